@@ -12,7 +12,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/random.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
 
 using namespace teson;

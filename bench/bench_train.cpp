@@ -21,7 +21,7 @@
 
 #include "bench/peer_process.h"
 #include "bench/train_run.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
 
 using namespace teson;

@@ -20,7 +20,7 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/pages.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/weights/open_checkpoint.h"
 
 #define TESON_EXPORT extern "C" [[gnu::visibility("default")]]

@@ -8,7 +8,7 @@
 #include <gtest/gtest.h>
 
 #include "teson/base/random.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
 #include "teson/engine/testing/staged_engine.h"
 #include "teson/train/adamw.h"

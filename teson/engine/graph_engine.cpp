@@ -12,7 +12,7 @@
 
 #include <malloc.h>
 
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/graph/buckets.h"
 #include "teson/graph/capture.h"
 #include "teson/graph/executor.h"

@@ -16,7 +16,7 @@
 #include <gtest/gtest.h>
 
 #include "teson/base/random.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/graph/loops.h"

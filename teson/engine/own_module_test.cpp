@@ -11,7 +11,7 @@
 #include <gtest/gtest.h>
 #include <torch/nn/modules/batchnorm.h>
 
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 
 namespace teson::engine {
 namespace {

@@ -14,7 +14,7 @@
 #include <torch/version.h>
 
 #include "teson/base/processor.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/eager_engine.h"
 #include "teson/engine/graph_engine.h"

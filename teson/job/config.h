@@ -35,6 +35,7 @@ struct ModelSection {
   std::optional<double> norm_epsilon, rope_theta;
   std::optional<std::string> rope_scaling;  ///< for parse_rope_scaling
   std::optional<bool> tied_head, attention_bias, query_key_norm;
+  std::optional<std::int64_t> sliding_window, padding_token;
 };
 
 struct DataSection {
@@ -49,6 +50,14 @@ struct DataSection {
   int vocabulary = 0;
   double validation_fraction = 0.05;
   std::string prepared;  ///< folder of tokenizer and token shards; empty: <run folder>/data
+  std::vector<std::string> validation;  ///< named like `corpus`; replaces validation_fraction
+  std::string tokenizer_revision;       ///< of a tokenizer from the Hugging Face Hub
+  std::string chat_template;            ///< a Jinja file; empty: the tokenizer's template
+  bool keep_duplicates = false;
+  bool parse_special_tokens = false;
+  std::optional<bool> document_masking;  ///< unset: for conversations, but not for text
+  /// The rules that turn files into tokens. Unset: those that the run began with, else the newest.
+  std::optional<int> version;
 };
 
 /// The global batch of a step is lanes × microbatches × sequences × sequence_length tokens.
@@ -92,6 +101,10 @@ struct TrainSection {
   int nan_limit = 10;  ///< consecutive steps skipped for a non-finite gradient before the run stops
   std::string generate_prompt;
   int generate_tokens = 0;  ///< written after the last step; 0: none
+  /// Passes over the training split. `steps` follows from it once the corpus is prepared.
+  std::optional<double> epochs;
+  /// Of a model from the Hugging Face Hub. A run records the commit that it stands for.
+  std::string init_revision;
 };
 
 /// AdamW (Loshchilov and Hutter, 2019), gradient descent with momentum or, for matrices, Muon
@@ -215,6 +228,8 @@ Compute choose_compute(Compute wanted, bool on_gpu);
 std::filesystem::path run_dir(const Config& config);
 std::filesystem::path checkpoint_dir(const Config& config);
 std::filesystem::path prepared_dir(const Config& config);
+/// Where workers find train.init_from: for a Hub model, a link in the run's folder to the cache.
+std::filesystem::path base_model_dir(const Config& config);
 
 /// Tokens that one committed step has trained on.
 inline std::int64_t tokens_per_step(const Config& config) {

@@ -344,4 +344,9 @@ std::filesystem::path prepared_dir(const Config& config) {
   return run_dir(config) / "data";
 }
 
+std::filesystem::path base_model_dir(const Config& config) {
+  if (config.train.init_revision.empty()) return config.train.init_from;
+  return run_dir(config) / "base_model";
+}
+
 }  // namespace teson::job

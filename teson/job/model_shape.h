@@ -40,6 +40,10 @@ struct ModelShape {
   std::int64_t own_head_size = 0;  ///< where it is not dimension / heads (head_dim); 0: it is
   bool attention_bias = false;     ///< queries, keys and values have a bias, as in Qwen 2
   bool query_key_norm = false;     ///< each head of queries and keys is normed, as in Qwen 3
+  /// A token attends to this many tokens at most, itself included, as in Mistral; 0: to all.
+  std::int64_t sliding_window = 0;
+  /// The embedding lookup gives this token's row no gradient (pad_token_id); -1: there is none.
+  std::int64_t padding_token = -1;
 
   /// Width of one head; the shape is valid.
   std::int64_t head_size() const { return own_head_size > 0 ? own_head_size : dimension / heads; }

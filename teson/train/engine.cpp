@@ -1,7 +1,7 @@
 #include "teson/train/engine.h"
 
 #include "teson/base/random.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 #include "teson/train/arrays.h"
 
 namespace teson::train {

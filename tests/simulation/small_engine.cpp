@@ -6,7 +6,7 @@
 
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
-#include "teson/data/sampler.h"
+#include "teson/data/batch.h"
 
 namespace teson::simulation {
 namespace {

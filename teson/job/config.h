@@ -50,9 +50,10 @@ struct DataSection {
   int vocabulary = 0;
   double validation_fraction = 0.05;
   std::string prepared;  ///< folder of tokenizer and token shards; empty: <run folder>/data
-  std::vector<std::string> validation;  ///< named like `corpus`; replaces validation_fraction
-  std::string tokenizer_revision;       ///< of a tokenizer from the Hugging Face Hub
-  std::string chat_template;            ///< a Jinja file; empty: the tokenizer's template
+  std::vector<std::string> validation;     ///< named like `corpus`; replaces validation_fraction
+  std::string tokenizer_revision;          ///< of a tokenizer from the Hugging Face Hub
+  std::string chat_template;               ///< a Jinja file; empty: the tokenizer's template
+  std::vector<std::string> ignore_fields;  ///< of records and messages
   bool keep_duplicates = false;
   bool parse_special_tokens = false;
   std::optional<bool> document_masking;  ///< unset: for conversations, but not for text

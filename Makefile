@@ -3,7 +3,7 @@ PRESET ?= release
 JOBS ?= $(shell nproc)
 BUILD = build/$(PRESET)
 CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
-.PHONY: help setup configure build programs train test package check check-cuda format bench bench-actors bench-training bench-fsdp soak fuzz clean
+.PHONY: help setup configure build programs train test lint package check check-cuda format bench bench-actors bench-training bench-fsdp soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -27,6 +27,10 @@ train: programs ## trains a small model on English text, kills one of its own wo
 
 test: build ## builds and runs every quick test; the last lines say what was skipped, and why
 	@tools/test $(BUILD) -LE soak -j $(JOBS) --output-on-failure --no-tests=error
+
+lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),configure) ## lints new files; LINTERS="ruff mypy" runs only those
+	@tools/setup --lint-tools
+	@build/venv/bin/python tools/lint.py --build $(BUILD) -j $(JOBS) $(LINTERS)
 
 package: programs ## makes an archive that runs on other Linux machines, without root or Debian
 	@tools/setup --package-tools

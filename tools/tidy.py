@@ -1,7 +1,9 @@
 """Runs clang-tidy over our sources, several at once, and remembers what passed: a file is looked at again only when it, a
 header of ours or the rules have changed.
 
-    tools/tidy.py BUILD_FOLDER STATE_FOLDER [-j N] [file…]
+    tools/tidy.py BUILD_FOLDER STATE_FOLDER [-j N] [--only-named] [file…]
+
+A named file that the build does not compile, such as a header, is checked with the flags of the nearest source.
 """
 
 import argparse
@@ -24,7 +26,7 @@ NOT_FOR_TESTS = (
     "-bugprone-unchecked-string-to-number-conversion",  # what they read they have written
     "-cppcoreguidelines-virtual-class-destructor",  # of fixtures, which GoogleTest makes and ends
 )
-INCLUDE = re.compile(r'^\s*#include "(teson/[^"]+)"', re.M)
+INCLUDE = re.compile(r'^\s*#include "([^"]+)"', re.M)
 
 
 def plain_command(entry, state):
@@ -62,6 +64,7 @@ def contents_hash(path, seen=None):
     seen[path] = hashlib.sha256(text.encode()).hexdigest()
     for name in INCLUDE.findall(text):
         contents_hash(ROOT / name, seen)
+        contents_hash((path.parent / name).resolve(), seen)
     return seen
 
 
@@ -72,8 +75,14 @@ def stamp_of(path, rules):
     return digest.hexdigest()
 
 
-def run_one(tidy, database, path):
-    command = [tidy, "-p", str(database), "--quiet", "--warnings-as-errors=*", str(path)]
+def header_filter(path, wanted):
+    """The option that limits findings in headers to the wanted ones."""
+    names = sorted(re.escape(str(name)) for name in contents_hash(path) if name in wanted)
+    return f"--header-filter=^({'|'.join(names)})$"
+
+
+def run_one(tidy, database, path, options):
+    command = [tidy, "-p", str(database), "--quiet", "--warnings-as-errors=*", *options, str(path)]
     if path.stem.endswith(TESTS) or path.parent.name == "testing":
         command.insert(1, "--checks=" + ",".join(NOT_FOR_TESTS))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -85,12 +94,15 @@ def main():
     parser.add_argument("build", type=pathlib.Path)
     parser.add_argument("state", type=pathlib.Path)
     parser.add_argument("-j", type=int, default=os.cpu_count())
+    parser.add_argument("--only-named", action="store_true", help="ignore findings in headers that are not named")
     parser.add_argument("files", nargs="*", type=pathlib.Path)
     arguments = parser.parse_intermixed_args()
     state = arguments.state.resolve()
     state.mkdir(parents=True, exist_ok=True)
     tidy = str(ROOT / "build/venv/bin/clang-tidy")
 
+    if not (arguments.build / "compile_commands.json").exists():
+        sys.exit(f"clang-tidy: {arguments.build} has no compile_commands.json; run `make configure`")
     entries = json.loads((arguments.build / "compile_commands.json").read_text())
     entries = [e for e in entries if pathlib.Path(e["file"]).is_relative_to(ROOT)
                and not pathlib.Path(e["file"]).is_relative_to(ROOT / "build")]
@@ -101,15 +113,16 @@ def main():
     wanted = {path.resolve() for path in arguments.files}
     rules = (ROOT / ".clang-tidy").read_bytes()
     work = []
-    for path in sorted({pathlib.Path(e["file"]) for e in entries}):
+    for path in sorted(wanted or {pathlib.Path(e["file"]) for e in entries}):
         stamp = state / (hashlib.sha256(str(path).encode()).hexdigest()[:16] + ".passed")
-        value = stamp_of(path, rules)
-        if (not wanted or path in wanted) and not (stamp.exists() and stamp.read_text() == value):
-            work.append((path, stamp, value))
+        options = [header_filter(path, wanted)] if arguments.only_named else []
+        value = stamp_of(path, rules + "".join(options).encode())
+        if not (stamp.exists() and stamp.read_text() == value):
+            work.append((path, options, stamp, value))
 
     failures = 0
     with concurrent.futures.ThreadPoolExecutor(arguments.j) as pool:
-        futures = {pool.submit(run_one, tidy, state, path): (path, stamp, value) for path, stamp, value in work}
+        futures = {pool.submit(run_one, tidy, state, path, options): (path, stamp, value) for path, options, stamp, value in work}
         for future in concurrent.futures.as_completed(futures):
             path, stamp, value = futures[future]
             code, text = future.result()

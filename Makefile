@@ -26,6 +26,7 @@ train: programs ## trains a small model on English text, kills one of its own wo
 	@$(BUILD)/bin/teson train configs/first_light.toml --inject kill:replica=1,step=150 $(ARGS)
 
 test: build ## builds and runs every quick test; the last lines say what was skipped, and why
+	@tools/setup --test-tools
 	@tools/test $(BUILD) -LE soak -j $(JOBS) --output-on-failure --no-tests=error
 
 lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),configure) ## lints new files; LINTERS="ruff mypy" runs only those
@@ -60,6 +61,7 @@ bench-fsdp: build ## runs the benchmark of workers that share weights beside PyT
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_fsdp
 
 soak: build ## runs the long tests: many injected failures
+	@tools/setup --test-tools
 	@ctest --test-dir $(BUILD) -L soak --output-on-failure --no-tests=error
 
 fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 each

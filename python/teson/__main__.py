@@ -7,6 +7,7 @@ import teson
 
 
 def main():
+    os.environ.setdefault("TESON_PYTHON", sys.executable)
     os.execv(teson.PROGRAM, [str(teson.PROGRAM), *sys.argv[1:]])
 
 

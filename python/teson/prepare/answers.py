@@ -1,0 +1,130 @@
+"""Finds the assistant's answers in the output of a template that does not mark them.
+
+An answer is what the model would have to generate: it begins where the generation prompt for the
+messages before it ends, and runs through the next stop token.
+
+That prompt is not always a prefix of the whole text: Qwen 3 drops the reasoning of earlier turns,
+and Mistral moves the system prompt to the last question. So each message gets an invisible anchor
+near its end, and two renderings are compared only from their last common anchor on.
+"""
+
+from __future__ import annotations
+
+import os.path
+import re
+
+from .messages import Conversation, Message
+from .problems import InputError
+from .template import GENERATION, Template
+
+Span = tuple[int, int]
+_ANCHOR = re.compile("\ud801(\\d+)\ud801")
+_CLOSING_TAG = re.compile(r"</?\w+>\Z")
+
+
+def _with_anchor(message: Message, index: int, *, if_empty: bool) -> Message:
+    """Templates trim the content and look at its last tag, so the anchor stands before both."""
+    content = message["content"]
+    body = content.rstrip()
+    if tag := _CLOSING_TAG.search(body, max(len(body) - 40, 0)):
+        body = body[: tag.start()].rstrip()
+    if not body and not (if_empty and message["role"] in ("user", "tool")):
+        return message
+    return {**message, "content": f"{body}\ud801{index}\ud801{content[len(body) :]}"}
+
+
+def _take_anchors(rendered: str) -> tuple[str, dict[int, int]]:
+    """The text without anchors, and their positions in it by message."""
+    parts = _ANCHOR.split(rendered.replace(GENERATION, ""))
+    anchors, position = {}, 0
+    for before, index in zip(parts[::2], parts[1::2]):
+        position += len(before)
+        anchors[int(index)] = position
+    return "".join(parts[::2]), anchors
+
+
+class Layout:
+    """Where the messages of one conversation lie in `text`, its rendering."""
+
+    def __init__(self, template: Template, conversation: Conversation, text: str) -> None:
+        self._template, self._conversation, self._text = template, conversation, text
+        # A template may react to an anchor, above all in a message that was empty.
+        for if_empty in (True, False):
+            self._messages = [
+                _with_anchor(m, i, if_empty=if_empty) for i, m in enumerate(conversation.messages)
+            ]
+            anchored, self._anchors = self._render(len(self._messages), prompt=False)
+            if anchored == text:
+                break
+        else:
+            self._messages, self._anchors = conversation.messages, {}
+        self._headers: dict[tuple[str, str], str] = {}
+
+    def has_content(self, index: int) -> bool:
+        content = self._conversation.messages[index]["content"]
+        if content.strip() and self._messages[index]["content"] != content:
+            return index in self._anchors
+        return content.strip() in self._text
+
+    def answer(self, index: int, stop: re.Pattern[str]) -> Span:
+        begin = self._begin(index)
+        later = range(index + 1, len(self._messages))
+        limit = next((self._anchors[i] for i in later if self._is_fixed(i)), len(self._text))
+        inside = self._anchors.get(index, begin)
+        if found := stop.search(self._text, max(begin, inside), limit):
+            return begin, found.end()
+        return begin, max(begin, self._end_of(index + 1, prompt=False))
+
+    def _begin(self, index: int) -> int:
+        if index == 0:
+            return self._begin_of_greeting()
+        if not self._is_fixed(index - 1):
+            return self._end_of(index, prompt=True)
+        # What stands between a question and its answer repeats, which saves a rendering a turn.
+        before, anchor = self._messages[index - 1], self._anchors[index - 1]
+        key = before["role"], before["content"].rpartition("\ud801")[2]
+        if key not in self._headers or not self._text.startswith(self._headers[key], anchor):
+            prompt, anchors = self._render(index, prompt=True)
+            if index - 1 not in anchors:
+                return self._end_of(index, prompt=True)
+            self._headers[key] = prompt[anchors[index - 1] :]
+        return self._match(self._headers[key], anchor)
+
+    def _begin_of_greeting(self) -> int:
+        """Most templates cannot render an empty conversation."""
+        probe, variables = [{"role": "user", "content": "?"}], self._conversation.variables
+        closed, prompt = (self._template.render(probe, variables, prompt=p) for p in (False, True))
+        header = prompt[len(os.path.commonprefix([closed, prompt])) :]
+        if header and header in self._text:
+            return self._text.index(header) + len(header)
+        raise InputError(
+            "cannot tell where the first answer begins; start the conversation with the user"
+        )
+
+    def _is_fixed(self, index: int) -> bool:
+        return index in self._anchors and self._messages[index]["role"] != "system"
+
+    def _render(self, count: int, *, prompt: bool) -> tuple[str, dict[int, int]]:
+        messages, variables = self._messages[:count], self._conversation.variables
+        return _take_anchors(self._template.render(messages, variables, prompt=prompt))
+
+    def _match(self, tail: str, position: int) -> int:
+        if self._text.startswith(tail, position):
+            return position + len(tail)
+        there = self._text[position : position + len(tail)]
+        return position + len(os.path.commonprefix([tail, there]))
+
+    def _end_of(self, count: int, *, prompt: bool) -> int:
+        """Where the rendering of the first `count` messages ends in the whole text."""
+        prefix, anchors = self._render(count, prompt=prompt)
+        if self._text.startswith(prefix):
+            return len(prefix)
+        last = max(filter(self._is_fixed, anchors), default=None)
+        if last is not None:
+            tail, anchor = prefix[anchors[last] :], self._anchors[last]
+            if last == count - 1 or not prompt or self._text.startswith(tail, anchor):
+                return self._match(tail, anchor)
+        raise InputError(
+            "cannot tell where an answer begins in the chat template's output; remove the record, "
+            "or mark the answers with {% generation %} in a copy of it (data.chat_template)"
+        )

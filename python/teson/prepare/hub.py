@@ -1,0 +1,43 @@
+"""Models and tokenizers from the Hugging Face Hub, through its usual cache."""
+
+from __future__ import annotations
+
+from huggingface_hub import constants, errors, snapshot_download
+from huggingface_hub.utils.tqdm import disable_progress_bars
+
+from .problems import InputError
+
+METADATA = [
+    "config.json",
+    "generation_config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    "additional_chat_templates/tool_use.jinja",
+]
+WEIGHTS = ["model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors"]
+
+
+def download(name: str, revision: str, *, weights: bool) -> str:
+    """Returns the snapshot's folder, whose name is the commit."""
+    if not weights and constants.HF_HUB_DISABLE_PROGRESS_BARS is None:
+        disable_progress_bars()
+    patterns = WEIGHTS if weights else METADATA
+    try:
+        return str(snapshot_download(name, revision=revision or None, allow_patterns=patterns))
+    except errors.GatedRepoError:
+        problem = "it is gated: request access on its page, and set HF_TOKEN to your token"
+    except errors.RevisionNotFoundError:
+        problem = f"it has no revision '{revision}': name a branch, a tag or a commit"
+    except (errors.RepositoryNotFoundError, errors.HFValidationError):
+        problem = "there is no such model: check the name, or set HF_TOKEN if it is private"
+    except errors.LocalEntryNotFoundError as error:
+        if constants.HF_HUB_OFFLINE:
+            problem = "it is not in the cache, and HF_HUB_OFFLINE is set: unset it for one run"
+        else:
+            cause = str(error.__cause__ or error).strip().split("\n")[0]
+            problem = f"the request failed ({cause}): check the name, HF_TOKEN and the network"
+    raise InputError(
+        f"there is no '{name}' here, and it cannot be had from the Hugging Face Hub; {problem}"
+    )

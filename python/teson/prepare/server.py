@@ -1,0 +1,80 @@
+"""Answers the parent's requests. teson/data/python_helper.h describes the protocol."""
+
+from __future__ import annotations
+
+import json
+import os
+import pathlib
+import shlex
+import struct
+import sys
+from typing import IO, Any
+
+from .documents import DocumentReader
+from .problems import InputError
+
+_HEADER = struct.Struct("<cI")
+
+
+class Server:
+    def __init__(self, requests: IO[bytes], replies: IO[bytes]) -> None:
+        self._requests, self._replies = requests, replies
+        self._reader = DocumentReader({})
+
+    def run(self) -> None:
+        while header := self._requests.read(_HEADER.size):
+            request, _, argument = self._requests.read(_HEADER.unpack(header)[1]).partition(b"\0")
+            kind, text = self._answer(json.loads(request), argument)
+            self._send(kind, text.encode(errors="replace"))
+            self._replies.flush()
+
+    def _answer(self, request: dict[str, Any], argument: bytes) -> tuple[bytes, str]:
+        try:
+            return b"r", json.dumps(self._work(request, argument), ensure_ascii=False)
+        except InputError as error:
+            return b"i", str(error)
+        except MemoryError:
+            return b"m", ""
+        except ImportError as error:
+            requirements = pathlib.Path(__file__).with_name("requirements.txt")
+            command = shlex.join([sys.executable, "-m", "pip", "install", "-r", str(requirements)])
+            return b"f", (
+                f"the Python package {error.name} is needed ({error}); run `{command}`, "
+                "or name another Python (model.python, or TESON_PYTHON)"
+            )
+        except Exception as error:  # a full disk, a broken connection: one line, no traceback
+            return b"f", f"{os.fsdecode(argument)[:200]!r}: {type(error).__name__}: {error}"
+
+    def _work(self, request: dict[str, Any], argument: bytes) -> dict[str, Any]:
+        command = request["command"]
+        if command == "read":
+            if "options" in request:
+                self._reader = DocumentReader(request["options"])
+            path = os.fsdecode(argument)
+            return self._reader.read(path, request["kind"], request["first_line"], self._emit)
+        if command == "download":
+            from .hub import download
+
+            folder = download(argument.decode(), request["revision"], weights=request["weights"])
+            self._emit(os.fsencode(folder))
+        else:
+            from .chat import ChatFormat
+
+            chat = ChatFormat(request["chat_format"], parse_special_tokens=False)
+            self._emit(chat.prompt(argument.decode(errors="replace")))
+        return {}
+
+    def _emit(self, data: bytes) -> None:
+        self._send(b"d", data)
+
+    def _send(self, kind: bytes, data: bytes) -> None:
+        self._replies.write(_HEADER.pack(kind, len(data)))
+        self._replies.write(data)
+
+
+def main() -> None:
+    """Standard input is a socket to the parent, so what libraries print cannot disturb it."""
+    # Arrow's own allocators keep freed pages.
+    os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
+    with open(0, "wb", buffering=1 << 16, closefd=False) as replies:
+        Server(sys.stdin.buffer, replies).run()

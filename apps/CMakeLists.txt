@@ -6,5 +6,5 @@ target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json teson_torchft t
 if(TESON_WITH_TORCH)
   file(GLOB worker_sources CONFIGURE_DEPENDS worker/*.cpp)
   add_executable(teson-worker ${worker_sources})
-  target_link_libraries(teson-worker PRIVATE teson_engine teson_worker teson::compile)
+  target_link_libraries(teson-worker PRIVATE teson_engine teson_worker nlohmann_json::nlohmann_json teson::compile)
 endif()

@@ -7,6 +7,8 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/cluster/hub.h"
+#include "teson/weights/model_source.h"
 
 namespace teson::apps {
 namespace {
@@ -22,7 +24,19 @@ struct Arguments {
   std::uint64_t seed = 1;
 };
 
-int run(const Arguments& arguments) {
+Result<std::filesystem::path> download_model(const std::string& name) {
+  TESON_TRY(const auto folder, cluster::download({.name = name}, {}));
+  TESON_TRY_VOID(weights::ModelSource::open_without_weights(folder));
+  return cluster::download({.name = name, .revision = folder.filename(), .weights = true}, {});
+}
+
+int run(Arguments arguments) {
+  if (arguments.checkpoint.find('/') != std::string::npos &&
+      cluster::is_hub_name(arguments.checkpoint)) {
+    const auto folder = download_model(arguments.checkpoint);
+    if (!folder) return report(folder.error());
+    arguments.checkpoint = *folder;
+  }
   std::error_code code;
   if (!std::filesystem::is_directory(arguments.checkpoint, code)) {
     return report({ErrorKind::invalid,
@@ -44,7 +58,8 @@ void add_generate(CLI::App& app, int& status) {
   auto* command = app.add_subcommand("generate", "Continue a text with a trained model");
   command
       ->add_option("checkpoint", arguments->checkpoint,
-                   "A run's folder (its newest checkpoint) or a checkpoint's")
+                   "A run's folder (its newest checkpoint), a checkpoint, or a Hugging Face model: "
+                   "its folder or OWNER/NAME")
       ->required();
   auto* prompt = command->add_option("--prompt", arguments->prompt,
                                      "The text to continue; empty begins a new document");

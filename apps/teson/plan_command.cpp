@@ -9,6 +9,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/cluster/pretrained.h"
 #include "teson/plan/plan.h"
 
 namespace teson::apps {
@@ -26,6 +27,8 @@ struct Arguments {
 int run(const Arguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
+  if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
+    return report(found.error());
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
   config->train.compute =
       job::choose_compute(config->train.compute, device.name != plan::devices().front().name);

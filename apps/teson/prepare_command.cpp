@@ -1,3 +1,5 @@
+#include <algorithm>
+#include <cstdio>
 #include <memory>
 #include <string>
 #include <vector>
@@ -6,7 +8,10 @@
 #include <fmt/format.h>
 
 #include "apps/teson/commands.h"
+#include "apps/teson/number_range.h"
 #include "teson/cluster/prepare_corpus.h"
+#include "teson/data/job_data.h"
+#include "teson/data/sample_text.h"
 #include "teson/job/config.h"
 
 namespace teson::apps {
@@ -15,15 +20,48 @@ namespace {
 struct Arguments {
   std::string file;
   std::vector<std::string> overrides;
+  int show = 0;
+  bool json = false;
 };
 
-int run(const Arguments& arguments) {
-  const auto config = load_job(arguments.file, arguments.overrides);
-  if (!config) return report(config.error());
-  const auto prepared = cluster::prepare_corpus(*config, job::prepared_dir(*config), true, {});
-  if (!prepared) return report(prepared.error());
-  fmt::print("{}", *prepared);
-  return ExitStatus::done;
+// The first sequences in the order of training, which does not depend on the batch's size.
+Result<void> show_samples(const job::Config& config, const data::PreparedCorpus& corpus,
+                          const Arguments& arguments) {
+  data::SamplerOptions options = data::sampler_options(config, corpus);
+  options.lanes = options.microbatches = options.rows = 1;
+  TESON_TRY(const auto sampler, data::Sampler::make(corpus.train(), options));
+  const auto count = std::min<std::uint64_t>(arguments.show, sampler.samples());
+  for (std::uint64_t number = 0; number < count; ++number) {
+    TESON_TRY(const auto row, sampler.read(number, 0, 0));
+    if (arguments.json) {
+      fmt::print("{}", data::sample_json(row));
+    } else {
+      fmt::print("\n=== sample {}: {} of {} tokens carry ⟦loss⟧\n{}", number + 1, row.targets(),
+                 options.sequence_length, data::sample_text(row, corpus.tokenizer()));
+    }
+  }
+  return {};
+}
+
+Result<void> run(const Arguments& arguments) {
+  TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
+  if (!config.data.function.empty()) {
+    if (arguments.show > 0)
+      return fail(ErrorKind::invalid,
+                  "--show needs a corpus; call data.function yourself to see its batches");
+    fmt::print("batches: from {}\n", config.data.function);
+    return {};
+  }
+  TESON_TRY(const auto pretrained, cluster::find_pretrained(config, cluster::Needs::tokenizer));
+  TESON_TRY(const auto ready, cluster::prepare_corpus(config, pretrained, true, {}));
+  // Samples are shown even if there are too few to train on.
+  const auto fitted = cluster::fit_job_to_corpus(config, ready.corpus);
+  fmt::print(arguments.json ? stderr : stdout, "{}{}", ready.report, fitted.value_or(""));
+  const auto shown =
+      arguments.show > 0 ? show_samples(config, ready.corpus, arguments) : Result<void>{};
+  if (fitted) return shown;
+  std::fflush(stdout);
+  return fail(fitted.error());
 }
 
 }  // namespace
@@ -36,7 +74,19 @@ void add_prepare(CLI::App& app, int& status) {
                                      "already is read in full, and made again if it is damaged");
   command->add_option("file", arguments->file, "A TOML file")->required();
   add_overrides(*command, arguments->overrides);
-  command->callback([arguments, &status] { status = run(*arguments); });
+  auto* show = command
+                   ->add_option("--show", arguments->show,
+                                "Print the first N sequences as the model will see them, with the "
+                                "tokens that carry loss marked")
+                   ->check(number_from(0, 1'000'000'000));
+  command
+      ->add_flag("--json", arguments->json,
+                 "Print them as lines of JSON: input_ids, labels and position_ids")
+      ->needs(show);
+  command->callback([arguments, &status] {
+    const auto done = run(*arguments);
+    status = done ? ExitStatus::done : report(done.error());
+  });
 }
 
 }  // namespace teson::apps

@@ -11,12 +11,15 @@
 #include <vector>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "apps/worker/exit_status.h"
 #include "teson/base/error.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/bpe.h"
 #include "teson/data/conversation.h"
+#include "teson/data/marked_text.h"
+#include "teson/data/python_helper.h"
 #include "teson/model/generation.h"
 #include "teson/model/language_model.h"
 #include "teson/weights/model_source.h"
@@ -36,28 +39,42 @@ Result<std::unique_ptr<model::LanguageModel>> load_model(const weights::ModelSou
   return model;
 }
 
+using Tokens = std::vector<data::TokenId>;
+
 // A document that begins with `text`.
-Result<std::vector<std::int64_t>> beginning(const data::Tokenizer& tokenizer,
-                                            const std::string& text) {
-  TESON_TRY(const auto ids, tokenizer.encode(text));
-  std::vector<std::int64_t> prompt{static_cast<std::int64_t>(tokenizer.end_of_text())};
-  prompt.insert(prompt.end(), ids.begin(), ids.end());
-  return prompt;
+Result<Tokens> beginning(const data::Tokenizer& tokenizer, const data::TokenizerConfig& config,
+                         const std::string& text) {
+  TESON_TRY(Tokens ids, tokenizer.encode(text));
+  // A model without a configuration has seen only an end-of-text token before each text.
+  const auto begin = config.empty() ? tokenizer.end_of_text() : tokenizer.begin_of_text();
+  if (begin || ids.empty()) ids.insert(ids.begin(), begin.value_or(tokenizer.end_of_text()));
+  return ids;
 }
 
 // A conversation in which the answer to `text` comes next.
-Result<std::vector<std::int64_t>> question(const data::Tokenizer& tokenizer,
-                                           const std::string& text) {
-  std::string conversation;
-  data::add_turn(conversation, "user", text);
-  data::begin_turn(conversation, "assistant");
-  std::vector<data::TokenId> ids{tokenizer.end_of_text()};
+Result<Tokens> question(const data::Tokenizer& tokenizer, const data::TokenizerConfig& config,
+                        const std::string& text) {
   data::Encoder encoder(tokenizer);
-  TESON_TRY_VOID(data::encode_conversation(conversation, tokenizer, encoder, ids));
-  std::vector<std::int64_t> prompt;
-  for (const data::TokenId id : ids)
-    prompt.push_back(id & ~data::masked_bit);
-  return prompt;
+  Tokens ids;
+  if (config.has_chat_template()) {
+    const nlohmann::json request = {{"command", "prompt"},
+                                    {"chat_format", config.chat_format(tokenizer, data::today())}};
+    TESON_TRY(const std::string marked, data::PythonHelper("").fetch(request, text));
+    TESON_TRY_VOID(data::encode_marked_text(marked, tokenizer, encoder, ids));
+  } else {
+    if (!config.empty())
+      fmt::print(
+          stderr,
+          "teson: the model has no chat template, so ChatML is tried; --prompt continues a text\n");
+    std::string conversation;
+    data::add_turn(conversation, "user", text);
+    data::begin_turn(conversation, "assistant");
+    ids.push_back(tokenizer.end_of_text());
+    TESON_TRY_VOID(data::encode_conversation(conversation, tokenizer, encoder, ids));
+  }
+  for (data::TokenId& id : ids)
+    id &= ~data::masked_bit;
+  return ids;
 }
 
 // Shows a text as it comes, up to where `end` is spelled in it, if that is not empty.
@@ -103,12 +120,12 @@ Result<void> generate(const std::vector<std::string>& arguments) {
   }
   TESON_TRY(std::string json, source->tokenizer());
   if (json.empty()) return fail(ErrorKind::invalid, fmt::format("'{}' has no tokenizer", name));
-  TESON_TRY(const auto tokenizer, data::Tokenizer::parse(std::move(json), name));
-  TESON_TRY(const auto model, load_model(*source));
-
+  TESON_TRY(const auto config, source->tokenizer_config());
+  TESON_TRY(const auto tokenizer, config.tokenizer(std::move(json), name));
   const bool is_chat = arguments[7] == "chat";
-  TESON_TRY(const auto prompt,
-            is_chat ? question(tokenizer, arguments[1]) : beginning(tokenizer, arguments[1]));
+  TESON_TRY(const Tokens ids, (is_chat ? question : beginning)(tokenizer, config, arguments[1]));
+  const std::vector<std::int64_t> prompt(ids.begin(), ids.end());
+  TESON_TRY(const auto model, load_model(*source));
   if (std::ssize(prompt) > model->shape().context_length) {
     fmt::print(stderr,
                "teson: the prompt has {} tokens, and the model sees at most {} at once: only the "
@@ -121,15 +138,16 @@ Result<void> generate(const std::vector<std::string>& arguments) {
   options.sampling.top_p = std::stod(arguments[4]);
   options.sampling.top_k = std::stoll(arguments[5]);
   options.seed = std::stoull(arguments[6]);
-  // Where the end of an answer is no token, it is spelled.
-  const std::string_view end = is_chat ? data::turn_names[1] : "";
-  options.end_token =
-      static_cast<std::int64_t>(tokenizer.special(end).value_or(tokenizer.end_of_text()));
-  Output output(end);
+  Tokens stops = config.stop_tokens(tokenizer);
+  stops.push_back(tokenizer.end_of_text());
+  // ChatML's end of an answer is recognised by its text, since it need not be one token.
+  Output output(is_chat && !config.has_chat_template() ? data::turn_names[1] : "");
   if (!is_chat) output.add(arguments[1]);
   TESON_TRY_VOID(model::generate(*model, prompt, options, [&](std::int64_t token) {
-    return token != options.end_token &&
-           output.add(tokenizer.bytes_of(static_cast<data::TokenId>(token)));
+    const auto id = static_cast<data::TokenId>(token);
+    if (std::ranges::find(stops, id) != stops.end()) return false;
+    // The embedding may have more rows than the tokenizer has tokens.
+    return id >= tokenizer.vocabulary_size() || output.add(tokenizer.bytes_of(id));
   }));
   output.finish();
   return {};

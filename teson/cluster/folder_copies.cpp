@@ -9,6 +9,7 @@
 
 #include "teson/base/file.h"
 #include "teson/base/random.h"
+#include "teson/data/tokenizer_config.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
@@ -184,11 +185,14 @@ Result<void> FolderCopies::send(Machine& machine) {
     TESON_TRY_VOID(far.make_folder(folder));
   for (const fs::path& path : {paths_.config(), paths_.secret(), job::prepared_dir(config_)})
     TESON_TRY_VOID(copy(own_, far, path));
+  const fs::path settings = paths_.dir / data::tokenizer_config_file;
+  std::error_code code;
+  TESON_TRY_VOID(fs::exists(settings, code) ? copy(own_, far, settings) : far.remove(settings));
   TESON_TRY(const auto here, checkpoints_of(own_));
   if (!here.empty()) {
     TESON_TRY_VOID(copy(own_, far, here.front().path));
   } else if (!config_.train.init_from.empty()) {
-    TESON_TRY_VOID(copy(own_, far, config_.train.init_from));
+    TESON_TRY_VOID(copy(own_, far, job::base_model_dir(config_)));
   }
   // Those that are there alone are of an earlier run, or were set aside here.
   TESON_TRY(const auto there, checkpoints_of(far));

@@ -1,24 +1,21 @@
 #include "teson/cluster/prepare_corpus.h"
 
 #include <algorithm>
+#include <cmath>
 
 #include <fmt/format.h>
 #include <unistd.h>
 
-#include "teson/base/clock.h"
-#include "teson/base/file.h"
+#include "teson/cluster/corpus_report.h"
 #include "teson/cluster/limits.h"
 #include "teson/console/live_line.h"
 #include "teson/console/output.h"
-#include "teson/console/terminal_text.h"
-#include "teson/data/prepare.h"
-#include "teson/data/sampler.h"
+#include "teson/data/job_data.h"
+#include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
 #include "teson/job/run_folder.h"
-#include "teson/weights/model_source.h"
 
 namespace teson::cluster {
-namespace fs = std::filesystem;
 namespace {
 
 // One live line on a terminal, else a plain line for each stage.
@@ -58,23 +55,6 @@ class StageLine {
   data::PrepareStage stage_{};
 };
 
-// A line about the files of corpus folders that were passed over; empty for none.
-std::string skipped_files(const data::CorpusOptions& corpus) {
-  data::SkippedFiles skipped;
-  const auto sources = data::list_sources(corpus, &skipped);
-  if (!sources || skipped.count == 0) return {};
-  return fmt::format("corpus: {} file{} taken, {} skipped that {} no text by name, such as '{}'\n",
-                     sources->size(), sources->size() == 1 ? "" : "s", skipped.count,
-                     skipped.count == 1 ? "is" : "are", skipped.example);
-}
-
-// Nobody should wonder where a part of the text went.
-std::string repeated_documents(const data::CorpusCounts& counts) {
-  if (counts.duplicates == 0) return {};
-  return fmt::format("corpus: {} document{} left out, the same as an earlier one\n",
-                     counts.duplicates, counts.duplicates == 1 ? "" : "s");
-}
-
 // Which tokens are learned is known to our own model alone.
 Result<void> check_masks(const job::Config& config, const data::PreparedCorpus& prepared) {
   if (config.model.module.empty() || !prepared.train().masked()) return {};
@@ -85,122 +65,68 @@ Result<void> check_masks(const job::Config& config, const data::PreparedCorpus& 
                           config.model.module));
 }
 
-// Too little text, or too many files, is better said here than by every worker.
-Result<void> check_size(const job::Config& config, const data::PreparedCorpus& prepared) {
-  const auto& manifest = prepared.manifest();
-  TESON_TRY_VOID(
-      check_open_files(config.cluster.replicas * config.cluster.shards,
-                       manifest.train.shards.size() + manifest.validation.shards.size()));
-  const auto number = [](int value) { return static_cast<std::uint32_t>(value); };
-  const auto& batch = config.batch;
-  data::SamplerOptions options;
-  options.lanes = number(batch.lanes);
-  options.microbatches = number(batch.microbatches);
-  options.rows = number(batch.sequences);
-  options.sequence_length = number(batch.sequence_length);
-  options.parts = data::make_mixture(manifest.train_parts, job::corpus_weights(config.data));
-  TESON_TRY_VOID(data::Sampler::make(prepared.train(), options));
-  if (config.train.evaluate_batches > 0) {
-    TESON_TRY_VOID(data::ValidationSet::make(prepared.validation(), options.rows,
-                                             options.sequence_length,
-                                             number(config.train.evaluate_batches)));
-  }
-  return {};
-}
-
-// A model reads text as it was taught to. Its tokenizer is kept beside the corpus, since the model
-// may be gone when the run resumes.
-Result<std::string> tokenizer_of_first_model(const job::Config& config, const fs::path& folder) {
-  const fs::path kept = folder / "first_tokenizer.json";
-  std::error_code code;
-  if (job::has_begun(job::RunPaths{job::run_dir(config)}) && fs::exists(kept, code))
-    return kept.string();
-  TESON_TRY(const auto source, weights::ModelSource::open(config.train.init_from));
-  TESON_TRY(const std::string text, source->tokenizer());
-  if (text.empty()) {
-    return fail(ErrorKind::invalid, fmt::format("train.init_from: '{}' has no tokenizer; name the "
-                                                "one that the model was made with: data.tokenizer",
-                                                config.train.init_from));
-  }
-  TESON_TRY_VOID(make_folders(folder));
-  TESON_TRY_VOID(write_file_atomic(kept, text));
-  return kept.string();
-}
-
-// A model that began with other tokens would read nonsense, and say nothing. Special ones may have
-// been added or renamed.
-Result<void> check_tokenizer_of_first_model(const job::Config& config) {
-  const std::string& model = config.train.init_from;
-  if (job::has_begun(job::RunPaths{job::run_dir(config)})) return {};
-  TESON_TRY(const auto source, weights::ModelSource::open(model));
-  TESON_TRY(std::string text, source->tokenizer());
-  const auto theirs = data::Tokenizer::parse(std::move(text), model);
-  if (!theirs) return {};  // there is none, or none that we know
-  TESON_TRY(const auto ours, data::Tokenizer::load(config.data.tokenizer));
-  const std::size_t tokens = std::min(ours.vocabulary_size(), theirs->vocabulary_size());
-  for (data::TokenId id = 0; id < tokens; ++id) {
-    const std::string_view here = ours.bytes_of(id), there = theirs->bytes_of(id);
-    const bool in_both = !here.empty() && !there.empty();
-    if (here == there || !in_both || ours.special(here) || theirs->special(there)) continue;
-    return fail(ErrorKind::invalid,
-                fmt::format("data.tokenizer is another one than that of train.init_from: token {} "
-                            "is '{}' in '{}' and '{}' in '{}'. Leave data.tokenizer out: the "
-                            "model brings its own",
-                            id, console::printable(here), config.data.tokenizer,
-                            console::printable(there), model));
-  }
-  return {};
-}
-
 }  // namespace
 
-Result<std::string> prepare_corpus(const job::Config& config, const std::filesystem::path& folder,
+Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& pretrained,
                                    bool verify, std::stop_token stop) {
-  if (!config.data.function.empty()) return fmt::format("batches: from {}\n", config.data.function);
   data::PrepareOptions options;
   options.verify = verify;
+  options.corpus = {.json_field = config.data.text_field,
+                    .version = config.data.version,
+                    .validation = config.data.validation,
+                    .ignore_fields = config.data.ignore_fields,
+                    .keep_duplicates = config.data.keep_duplicates,
+                    .parse_special_tokens = config.data.parse_special_tokens,
+                    .tokenizer = pretrained.tokenizer,
+                    .tokenizer_config = pretrained.tokenizer_config,
+                    .python = config.model.python};
+  // A folder of version 1 must not be reused where that would ignore these keys.
+  if (!config.data.version &&
+      (!config.data.chat_template.empty() || config.data.document_masking == true))
+    options.corpus.version = 2;
   TESON_TRY(const auto parts, job::corpus_parts(config.data));
   for (const job::CorpusPart& part : parts)
     options.corpus.sources.push_back(part.name);
-  options.corpus.json_field = config.data.text_field;
-  options.folder = folder;
+  options.folder = job::prepared_dir(config);
   options.validation_fraction = config.data.validation_fraction;
-  options.tokenizer = config.data.tokenizer;
-  if (!config.train.init_from.empty()) {
-    if (options.tokenizer.empty()) {
-      TESON_TRY(options.tokenizer, tokenizer_of_first_model(config, folder));
-    } else {
-      TESON_TRY_VOID(check_tokenizer_of_first_model(config));
-    }
-  }
   options.vocabulary_size = static_cast<std::uint32_t>(config.data.vocabulary);
   // A folder that was named may be shared; one below a run that has begun holds its tokenizer.
   options.replace =
       config.data.prepared.empty() && !job::has_begun(job::RunPaths{job::run_dir(config)});
   StageLine line;
-  TESON_TRY(
-      const auto prepared,
-      data::prepare(
-          options, [&](const data::PrepareProgress& progress) { line.show(progress); }, stop));
-  TESON_TRY_VOID(check_size(config, prepared));
-  TESON_TRY_VOID(check_masks(config, prepared));
-  const auto& manifest = prepared.manifest();
-  std::string notes;
-  if (!line.reused()) notes += skipped_files(options.corpus) + repeated_documents(manifest.counts);
-  if (options.tokenizer.empty() && manifest.vocabulary < options.vocabulary_size) {
-    notes += fmt::format(
-        "vocabulary: {} tokens, not the {} of data.vocabulary: the training text "
-        "has nothing left to merge\n",
-        manifest.vocabulary, options.vocabulary_size);
+  auto prepared = data::prepare(
+      options, [&](const data::PrepareProgress& progress) { line.show(progress); }, stop);
+  if (prepared) return ReadyCorpus{*prepared, describe_corpus(options, *prepared, !line.reused())};
+  if (prepared.error().kind == ErrorKind::failed) prepared.error().message += memory_limit_advice();
+  return fail(prepared.error());
+}
+
+Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus) {
+  const auto& manifest = corpus.manifest();
+  TESON_TRY_VOID(
+      check_open_files(config.cluster.replicas * config.cluster.shards,
+                       manifest.train.shards.size() + manifest.validation.shards.size()));
+  TESON_TRY_VOID(check_masks(config, corpus));
+  TESON_TRY(const auto sampler,
+            data::Sampler::make(corpus.train(), data::sampler_options(config, corpus)));
+  std::string text = describe_packing(sampler);
+  if (config.train.evaluate_batches > 0) {
+    TESON_TRY(const auto validation, data::validation_set(config, corpus));
+    text += describe_too_long(validation.packing(), "validation");
   }
-  return notes +
-         fmt::format(
-             "corpus: {} documents, {} training tokens, {} validation tokens, vocabulary {}\n"
-             "        entropy of the training tokens' frequencies: {:.4f} nats a token\n",
-             manifest.counts.documents,
-             console::format_count(static_cast<double>(manifest.train.tokens)),
-             console::format_count(static_cast<double>(manifest.validation.tokens)),
-             manifest.vocabulary, manifest.train_entropy);
+  config.data.version = manifest.version;
+  if (!config.train.epochs) return text;
+  const double epochs = *config.train.epochs;
+  const double samples = std::max(1.0, std::round(epochs * static_cast<double>(sampler.samples())));
+  config.train.steps = static_cast<std::int64_t>(
+      std::ceil(samples / static_cast<double>(sampler.samples_per_step())));
+  job::Config counted = config;
+  counted.train.epochs.reset();
+  const std::string length =
+      fmt::format("train.epochs = {} is {} steps", epochs, config.train.steps);
+  if (const auto problems = job::check_rules(counted); !problems.empty())
+    return fail(ErrorKind::invalid, fmt::format("{}; {}", length, problems.front().text()));
+  return text + fmt::format("length: {}\n", length);
 }
 
 }  // namespace teson::cluster

@@ -1,18 +1,27 @@
 #pragma once
 
-#include <filesystem>
 #include <stop_token>
 #include <string>
 
 #include "teson/base/error.h"
+#include "teson/cluster/pretrained.h"
+#include "teson/data/prepare.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
 
-/// Prepares the corpus of `config` in `folder`, or finds it prepared, with progress on standard
-/// error. `verify`: one that is found is read in full, for its checksums. Returns a few lines about
-/// it for people. The folder's lock is let go on return: workers open it on their own.
-Result<std::string> prepare_corpus(const job::Config& config, const std::filesystem::path& folder,
+struct ReadyCorpus {
+  data::PreparedCorpus corpus;  ///< holds the folder's lock; workers open it on their own
+  std::string report;           ///< a few lines about it for people
+};
+
+/// Prepares the corpus of a `config` without data.function, or finds it prepared, with progress on
+/// standard error. `verify`: one that is found is read in full, for its checksums.
+Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& pretrained,
                                    bool verify, std::stop_token stop);
+
+/// Refuses a corpus that the job cannot train on, which is better said here than by every worker.
+/// Sets data.version, and train.steps from train.epochs. Returns more lines for people.
+Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus);
 
 }  // namespace teson::cluster

@@ -8,6 +8,15 @@
 namespace teson::cluster {
 namespace fs = std::filesystem;
 
+bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step) {
+  std::error_code code;
+  for (const auto& entry : std::filesystem::directory_iterator(job::checkpoint_dir(config), code)) {
+    const auto id = checkpoint::parse_folder_name(entry.path().filename().string());
+    if (id && (!step || id->step == static_cast<std::uint64_t>(*step))) return true;
+  }
+  return false;
+}
+
 Result<void> refuse_checkpoints_of_another_run(const job::Config& config) {
   checkpoint::SystemDisk disk;
   const fs::path dir = job::checkpoint_dir(config);

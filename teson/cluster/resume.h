@@ -1,6 +1,7 @@
 #pragma once
 
 #include <filesystem>
+#include <optional>
 #include <stop_token>
 #include <string>
 
@@ -9,6 +10,9 @@
 #include "teson/job/config.h"
 
 namespace teson::cluster {
+
+/// Whether there is a checkpoint of this step, or of any.
+bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step = std::nullopt);
 
 /// Refuses checkpoints that another run wrote and still calls its own: two runs of one
 /// configuration would go on from each other's. Those of a run that was moved, or removed, are

@@ -15,7 +15,6 @@
 #include "teson/base/clock.h"
 #include "teson/base/enum_name.h"
 #include "teson/base/file.h"
-#include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/choose_device.h"
 #include "teson/cluster/controller.h"
 #include "teson/cluster/event_queue.h"
@@ -34,7 +33,6 @@
 #include "teson/job/summary.h"
 #include "teson/net/address.h"
 #include "teson/report/page.h"
-#include "teson/weights/model_source.h"
 
 namespace teson::cluster {
 namespace {
@@ -42,6 +40,7 @@ namespace {
 using namespace std::chrono_literals;
 
 constexpr std::size_t path_bytes_max = 1024;
+constexpr std::int64_t steps_unknown = 1'000'000'000;
 
 // A signal before the workers run ends the preparation; later ones are the controller's.
 struct SignalTarget {
@@ -63,12 +62,9 @@ Result<std::string> absolute_path(const std::string& path, const char* key) {
 // is told by its manifest; its names stay as they were given, since they are part of what a run is.
 Result<void> make_absolute(job::Config& config) {
   config.run.dir = job::run_dir(config).string();
-  const std::pair<std::string*, const char*> paths[] = {
-      {&config.run.dir, "run.dir"},
-      {&config.checkpoint.dir, "checkpoint.dir"},
-      {&config.data.tokenizer, "data.tokenizer"},
-      {&config.data.prepared, "data.prepared"},
-      {&config.train.init_from, "train.init_from"}};
+  const std::pair<std::string*, const char*> paths[] = {{&config.run.dir, "run.dir"},
+                                                        {&config.checkpoint.dir, "checkpoint.dir"},
+                                                        {&config.data.prepared, "data.prepared"}};
   for (const auto& [path, key] : paths) {
     if (path->empty()) continue;
     TESON_TRY(*path, absolute_path(*path, key));
@@ -76,23 +72,30 @@ Result<void> make_absolute(job::Config& config) {
   return {};
 }
 
-// A run that has begun knows what it is made of, whatever becomes of the model it began with.
-Result<void> take_first_model(job::Config& config, bool start_anew) {
-  const std::string& model = config.train.init_from;
-  if (model.empty() || !config.model.module.empty()) return {};
-  const job::RunPaths paths{config.run.dir};
-  const auto before = job::load_config(paths.config());
-  if (!start_anew && job::has_begun(paths) && before && before->train.init_from == model)
-    return job::take_numbers(config, before->model, fmt::format("'{}'", paths.config().string()));
-  TESON_TRY(const auto source, weights::ModelSource::open(model));
-  if (source->shape()) {
-    return job::take_numbers(config, job::model_section(*source->shape()),
-                             fmt::format("'{}'", model));
+// Prepares the corpus in the open folder, and records there what follows from it.
+Result<void> prepare_data(job::Config& config, const Pretrained& pretrained,
+                          const job::RunPaths& paths, const std::stop_token& stop) {
+  if (config.data.function.empty()) {
+    TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
+    console::tell(ready.report);
+    TESON_TRY(const auto fitted, fit_job_to_corpus(config, ready.corpus));
+    console::tell(fitted);
+    TESON_TRY_VOID(write_file_atomic(paths.config(), job::to_toml(config)));
+  } else {
+    console::tell(fmt::format("batches: from {}\n", config.data.function));
   }
-  return fail(ErrorKind::invalid,
-              fmt::format("train.init_from: '{}' holds a module of your own; name it as "
-                          "model.module here, too",
-                          model));
+  return keep_pretrained(config, pretrained);
+}
+
+// How many steps train.epochs is follows from the corpus. Until that is prepared, the run counts as
+// unfinished and as long enough for any fault, unless an earlier session has found the number.
+void presume_steps(job::Config& config, bool start_anew) {
+  if (!config.train.epochs) return;
+  const job::RunPaths paths{job::run_dir(config)};
+  const auto before = job::load_config(paths.config());
+  const bool is_known =
+      !start_anew && job::has_begun(paths) && before && before->train.epochs == config.train.epochs;
+  config.train.steps = is_known ? before->train.steps : steps_unknown;
 }
 
 // A run keeps the engine, the device and the type of numbers that it began with, since others round
@@ -143,16 +146,6 @@ Result<HostsWanted> choose_hosts(HostsWanted hosts, job::Config& config) {
     TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the configuration"));
   }
   return hosts;
-}
-
-// Whether there is a checkpoint of this step, or of any.
-bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step = std::nullopt) {
-  std::error_code code;
-  for (const auto& entry : std::filesystem::directory_iterator(job::checkpoint_dir(config), code)) {
-    const auto id = checkpoint::parse_folder_name(entry.path().filename().string());
-    if (id && (!step || id->step == static_cast<std::uint64_t>(*step))) return true;
-  }
-  return false;
 }
 
 // Outside the run's folder they are not moved aside with it, and would be resumed from.
@@ -216,7 +209,7 @@ void tell_finished(const job::Summary& summary, const std::vector<std::string>& 
 
 // A run may be given another length, and its learning rate may follow that.
 void tell_other_length(const job::Config& before, const job::Config& config) {
-  if (before.train.steps == config.train.steps) return;
+  if (before.train.steps == config.train.steps || before.train.steps == steps_unknown) return;
   console::tell(fmt::format("length: {} steps instead of {}{}\n", config.train.steps,
                             before.train.steps,
                             job::steps_move_the_rate(config)
@@ -333,15 +326,15 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   hosts.start_anew = options.start_anew;
   TESON_TRY_VOID(check_open_files(config.cluster.replicas * config.cluster.shards, 0));
   TESON_TRY_VOID(make_absolute(config));
-  TESON_TRY_VOID(take_first_model(config, options.start_anew));
+  const std::stop_token stop = target.preparation.get_token();
+  TESON_TRY(auto pretrained, find_pretrained(config, Needs::weights, options.start_anew, stop));
   keep_arithmetic(config, options.start_anew);
   if (options.start_anew) TESON_TRY_VOID(refuse_old_checkpoints(config));
   job::RunFolderOptions folder_options;
   folder_options.start_anew = options.start_anew;
   if (const char* secret = std::getenv(secret_variable)) folder_options.secret = secret;
   if (is_for_slurm(hosts)) {
-    TESON_TRY(const auto status, train_by_slurm(hosts, config, options, folder_options,
-                                                target.preparation.get_token()));
+    TESON_TRY(const auto status, train_by_slurm(hosts, config, options, folder_options, stop));
     if (status) return *status;
   }
   TESON_TRY_VOID(choose_device(config, hosts.count > 0));
@@ -350,18 +343,18 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
       job::choose_compute(config.train.compute, config.train.device == job::DeviceKind::cuda);
   TESON_TRY_VOID(fit_memory(config, hosts.count));
   const auto before = job::load_config(job::RunPaths{config.run.dir}.config());
-  TESON_TRY(auto folder, open_folder(config, folder_options, target.preparation.get_token()));
+  TESON_TRY(auto folder, open_folder(config, folder_options, stop));
   TESON_TRY_VOID(refuse_checkpoints_of_another_run(config));
 
   const std::filesystem::path prepared = job::prepared_dir(config);
-  TESON_TRY(const auto corpus,
-            prepare_corpus(config, prepared, false, target.preparation.get_token()));
-  console::tell(fmt::format("{}run:    '{}', {} replica{}\n", corpus, config.run.dir,
-                            config.cluster.replicas, config.cluster.replicas == 1 ? "" : "s"));
+  TESON_TRY_VOID(prepare_data(config, std::exchange(pretrained, {}), folder.paths(), stop));
+  TESON_TRY_VOID(job::check_faults(faults, config));
+  console::tell(fmt::format("run:    '{}', {} replica{}\n", config.run.dir, config.cluster.replicas,
+                            config.cluster.replicas == 1 ? "" : "s"));
 
   if (before && folder.existed()) tell_other_length(*before, config);
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));
-  TESON_TRY_VOID(check_checkpoints(config, *journal, target.preparation.get_token()));
+  TESON_TRY_VOID(check_checkpoints(config, *journal, stop));
   if (const auto summary = finished_before(config, folder)) {
     tell_finished(*summary, job::unfired(folder.paths().faults(), faults));
     show_sample(config, folder.paths());
@@ -399,6 +392,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
 }  // namespace
 
 Result<ExitStatus> run_session(job::Config config, const SessionOptions& options) {
+  presume_steps(config, options.start_anew);
   SignalTarget target;
   const Signals signals([&target](int signal) {
     if (signal != SIGUSR1 && signal != SIGUSR2) target.preparation.request_stop();

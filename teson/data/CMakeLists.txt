@@ -1,5 +1,5 @@
 # No libtorch here: `teson` prepares corpora too.
-teson_folder(data DEPENDS teson_base PRIVATE PkgConfig::PCRE2 PkgConfig::UTF8PROC ZLIB::ZLIB PkgConfig::ZSTD
+teson_folder(data DEPENDS teson_base teson_job PRIVATE PkgConfig::PCRE2 PkgConfig::UTF8PROC ZLIB::ZLIB PkgConfig::ZSTD
     nlohmann_json::nlohmann_json)
 if(TARGET teson_data_test)
   target_compile_definitions(teson_data_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")

@@ -1,5 +1,7 @@
 #include "teson/data/bpe.h"
 
+#include <algorithm>
+
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
@@ -16,9 +18,13 @@ std::optional<AddedTokens::Found> AddedTokens::find(std::string_view text, std::
   if (tokens_.empty()) return std::nullopt;
   for (; at < text.size(); ++at) {
     if (!begins_[static_cast<unsigned char>(text[at])]) continue;
-    const std::string_view rest = text.substr(at);
-    for (const auto& [name, token] : tokens_) {
+    for (std::string_view rest = text.substr(at); !rest.empty();) {
+      // The greatest name that is not after `rest` begins with every name that `rest` begins with.
+      const auto nearest = tokens_.lower_bound(rest);
+      if (nearest == tokens_.end()) break;
+      const auto& [name, token] = *nearest;
       if (rest.starts_with(name)) return Found{at, at + name.size(), token};
+      rest = {rest.begin(), std::ranges::mismatch(rest, name).in1};
     }
   }
   return std::nullopt;
@@ -41,6 +47,19 @@ std::optional<TokenId> Tokenizer::special(std::string_view name) const {
   const auto found = tables_->special.find(name);
   if (found == tables_->special.end()) return std::nullopt;
   return found->second;
+}
+
+std::optional<TokenId> Tokenizer::begin_of_text() const {
+  return tables_->begin_of_text;
+}
+
+const std::vector<SpecialToken>& Tokenizer::special_tokens() const {
+  return tables_->special_list;
+}
+
+std::string_view Tokenizer::find_special(std::string_view text) const {
+  const auto found = tables_->special_names.find(text, 0);
+  return found ? text.substr(found->begin, found->end - found->begin) : std::string_view();
 }
 
 std::string_view Tokenizer::bytes_of(TokenId id) const {

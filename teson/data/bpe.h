@@ -31,6 +31,16 @@ extern const char* const split_pattern;
 
 struct TokenizerTables;
 
+struct SpecialToken {
+  std::string name;
+  bool strips_left = false, strips_right = false;  ///< it absorbs white space on that side
+};
+
+/// Names of special tokens to end documents with, tried before and after the usual ones.
+struct EndOfText {
+  std::string preferred, fallback;
+};
+
 /// A byte-pair tokenizer (Sennrich et al. 2016) over bytes as in GPT-2, or over characters as in
 /// SentencePiece (Kudo and Richardson 2018), as a Hugging Face tokenizer.json describes it:
 /// docs/formats/tokens.md, section "Tokenizer". Immutable; copies share their tables. Threads: any.
@@ -44,10 +54,11 @@ class Tokenizer {
                                std::span<const std::string_view> more_special = {});
   /// Reads a tokenizer.json. `invalid`, naming `name`, for what is damaged, and for anything that
   /// would change the tokens but is not known here. Leaves aside what bears on no token of a text:
-  /// post_processor, decoder, truncation, padding.
-  static Result<Tokenizer> parse(std::string json, std::string_view name);
+  /// decoder, truncation, padding, and of post_processor all but the BOS.
+  static Result<Tokenizer> parse(std::string json, std::string_view name,
+                                 const EndOfText& end = {});
   /// `path` may be a folder that holds a tokenizer.json.
-  static Result<Tokenizer> load(const std::filesystem::path& path);
+  static Result<Tokenizer> load(const std::filesystem::path& path, const EndOfText& end = {});
 
   /// The file it was made from, byte for byte; one of an earlier form as it is written today.
   const std::string& json() const;
@@ -64,6 +75,11 @@ class Tokenizer {
   TokenId end_of_text() const;
   /// The special token of this name.
   std::optional<TokenId> special(std::string_view name) const;
+  /// The BOS: the token that the post_processor puts before a text, if any.
+  std::optional<TokenId> begin_of_text() const;
+  const std::vector<SpecialToken>& special_tokens() const;
+  /// The first name of a special token in `text`, as a view into it; empty if there is none.
+  std::string_view find_special(std::string_view text) const;
 
   /// See Encoder::encode. Makes an Encoder for the call: keep one for many texts.
   Result<std::vector<TokenId>> encode(std::string_view text) const;

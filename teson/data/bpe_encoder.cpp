@@ -70,10 +70,10 @@ struct Encoder::State {
           token = found->second, bytes = character.size();
       }
       const auto number = static_cast<std::int32_t>(nodes.size());
-      nodes.push_back({token, number - 1, number + 1});
+      if (token != no_token) nodes.push_back({token, number - 1, number + 1});
       at += bytes;
     }
-    nodes.back().next = -1;
+    if (!nodes.empty()) nodes.back().next = -1;
   }
 
   /// Of at least one byte.
@@ -179,7 +179,8 @@ Result<void> Encoder::encode(std::string_view text, std::vector<TokenId>& ids, B
     TESON_TRY_VOID(state_->encode_from(0, text.substr(0, valid), before, ids));
     text.remove_prefix(valid);
     if (text.empty()) break;
-    ids.push_back(state_->tables.of_byte[static_cast<unsigned char>(text[0])]);
+    const TokenId token = state_->tables.of_byte[static_cast<unsigned char>(text[0])];
+    if (token != no_token) ids.push_back(token);
     text.remove_prefix(1);
   }
   return {};

@@ -70,11 +70,14 @@ struct TokenizerTables {
   };
 
   std::string json, fingerprint;
-  std::vector<std::string> bytes;  ///< of every token, added ones by name
-  std::array<TokenId, 256> of_byte{};
+  std::vector<std::string> bytes;      ///< of every token, added ones by name
+  std::array<TokenId, 256> of_byte{};  ///< no_token: the byte is left out
   std::unordered_map<std::uint64_t, Merged, PairHash> merges;  ///< by pair_key
   TokensByText special;
+  std::vector<SpecialToken> special_list;
+  AddedTokens special_names;
   TokenId end_of_text = no_token;
+  std::optional<TokenId> begin_of_text;
 
   std::vector<std::string> patterns;  ///< for Pretokenizer
   bool compose = false;               ///< text is brought into the normal form NFC

@@ -9,7 +9,6 @@
 #include <zlib.h>
 #include <zstd.h>
 
-#include "teson/base/check.h"
 #include "teson/base/file.h"
 
 namespace teson::data {
@@ -33,7 +32,9 @@ struct ByteReader::Unpacker {
 struct ByteReader::Gzip final : Unpacker {
   z_stream stream{};
 
-  Gzip() { TESON_CHECK(inflateInit2(&stream, gzip_alone) == Z_OK); }
+  Gzip() {
+    if (inflateInit2(&stream, gzip_alone) != Z_OK) throw std::bad_alloc();
+  }
   ~Gzip() override { inflateEnd(&stream); }
 
   const char* unpack(const std::string& packed, std::size_t& used, char* out,
@@ -59,7 +60,9 @@ struct ByteReader::Gzip final : Unpacker {
 struct ByteReader::Zstd final : Unpacker {
   ZSTD_DStream* stream = ZSTD_createDStream();
 
-  Zstd() { TESON_CHECK(stream != nullptr); }
+  Zstd() {
+    if (stream == nullptr) throw std::bad_alloc();
+  }
   ~Zstd() override { ZSTD_freeDStream(stream); }
 
   const char* unpack(const std::string& packed, std::size_t& used, char* out,
@@ -126,6 +129,15 @@ Result<std::size_t> ByteReader::read(std::string& out) {
     }
     if (size > 0) return size;
   }
+}
+
+Result<std::string> sha256_of_file(const std::string& path, const std::stop_token& stop) {
+  TESON_TRY(ByteReader reader, ByteReader::open(path));
+  for (std::string bytes; !stop.stop_requested(); bytes.clear()) {
+    TESON_TRY(const std::size_t got, reader.read(bytes));
+    if (got == 0) return reader.sha256();
+  }
+  return fail(ErrorKind::aborted, fmt::format("reading '{}' was stopped", path));
 }
 
 }  // namespace teson::data

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <memory>
+#include <stop_token>
 #include <string>
 
 #include "teson/base/error.h"
@@ -38,5 +39,8 @@ class ByteReader {
   bool begun_ = false;
   std::unique_ptr<Unpacker> unpacker_;  ///< null for a plain file
 };
+
+/// Reads a file to its end for ByteReader::sha256. `aborted` if a stop is requested.
+Result<std::string> sha256_of_file(const std::string& path, const std::stop_token& stop = {});
 
 }  // namespace teson::data

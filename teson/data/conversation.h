@@ -11,7 +11,7 @@
 
 namespace teson::data {
 
-/// A conversation is a document in the form ChatML, as Qwen's chat template writes it:
+/// In data.version 1, a conversation is a document in the form ChatML:
 ///   <|im_start|>user\nHello<|im_end|>\n<|im_start|>assistant\nGood day!<|im_end|>\n
 /// Until it is encoded, a byte that UTF-8 never has stands for each of the two special tokens. So
 /// no text can forge them, and a conversation is told from a text by its first byte.

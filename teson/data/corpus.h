@@ -4,19 +4,23 @@
 #include <cstdint>
 #include <filesystem>
 #include <functional>
+#include <optional>
+#include <stop_token>
 #include <string>
 #include <string_view>
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/data/bpe.h"
+#include "teson/data/findings.h"
+#include "teson/data/tokenizer_config.h"
 
 namespace teson::data {
 
 /// What is read, and how it falls apart into documents.
 struct CorpusOptions {
-  /// Files, patterns of them as in a shell ("a/*.txt"), folders (searched recursively for *.txt,
-  /// *.text, *.md, *.jsonl and *.ndjson, also with .gz or .zst behind; hidden files and folders are
-  /// left out), or "builtin:tiny". What is in a file follows from its name: see kind_of.
+  /// Files, patterns of them as in a shell ("a/*.txt"), folders (searched recursively: see
+  /// choose_data_files), or "builtin:tiny".
   std::vector<std::string> sources;
   /// The member of a JSON line that holds the text, or the messages of a conversation.
   std::string json_field = "text";
@@ -30,6 +34,20 @@ struct CorpusOptions {
   std::uint32_t end_of_text = 0, vocabulary = 0;
   /// Threads that prepare the corpus; 0: one a core. Their number does not change the result.
   std::size_t threads = 0;
+
+  /// The rules of reading (docs/formats/tokens.md). Unset: the newest, except that `prepare` keeps
+  /// those of a folder that holds this corpus already. Version 1 has none of the options below.
+  std::optional<int> version;
+  /// Sources of the validation split. Their Source::part continues after those of `sources`.
+  std::vector<std::string> validation;
+  std::vector<std::string> ignore_fields;
+  bool keep_duplicates = false;
+  bool parse_special_tokens = false;   ///< their names in the data become these tokens
+  std::optional<Tokenizer> tokenizer;  ///< unset: one is learned
+  TokenizerConfig tokenizer_config;
+  std::string date = today();  ///< for chat templates that ask for it
+  std::string python;          ///< see PythonHelper
+  std::stop_token stop;
 };
 
 /// Ends a document inside a plain text file.
@@ -48,15 +66,16 @@ struct Source {
   bool operator==(const Source&) const = default;
 };
 
-/// What a file holds, by its name, with or without .gz or .zst behind: JSON lines (.jsonl,
-/// .ndjson), tokens as nanoGPT and llm.c write them (.bin), or plain text.
-enum class SourceKind : std::uint8_t { text, json_lines, tokens };
+enum class SourceKind : std::uint8_t { text, json_lines, tokens, json, csv, parquet, arrow };
+/// What a file holds in version 1, by its name, with or without .gz or .zst behind: JSON lines
+/// (.jsonl, .ndjson), tokens (.bin), or plain text. Later versions look inside: see recognise.
 SourceKind kind_of(const Source& source);
 
 /// Files in corpus folders that are not taken for text, by their names.
 struct SkippedFiles {
   std::uint64_t count = 0;
-  std::string example;  ///< the path of one of them
+  std::string example;                    ///< the path of one of them
+  std::vector<std::string> other_splits;  ///< test and validation files; not in `count`
 };
 
 /// The files behind the options, in the order they are read: sources as given, inside a folder by
@@ -77,16 +96,16 @@ struct CorpusCounts {
 };
 
 /// Takes one document: valid UTF-8, line ends "\n", no byte order mark, no white space at either
-/// end, never empty. Or a conversation: see conversation.h. From a file of tokens: these, 4 bytes
-/// each, in the machine's order. The view is valid during the call. An error stops the reading and
-/// is returned as it is.
+/// end, never empty. Or a conversation: see marked_text.h, and conversation.h for version 1. From
+/// a file of tokens: these, 4 bytes each, in the machine's order. The view is valid during the
+/// call. An error stops the reading and is returned as it is.
 using TakeDocument = std::function<Result<void>(std::string_view text)>;
 
 /// Takes a source after its last document, with the SHA-256 of its bytes as read (hexadecimal).
 using SourceDone = std::function<void(const Source& source, const std::string& sha256)>;
 
-/// Reads the sources in order; documents equal to an earlier one are dropped (128-bit hash).
-/// Memory: a few document_bytes_max, or json_line_bytes_max a thread, plus about 60 bytes a
+/// Reads the sources in order; documents equal to an earlier one are dropped (SeenDocuments).
+/// Memory: a few document_bytes_max, or json_line_bytes_max a thread, plus about 20 bytes a
 /// document, however large files and lines are. Errors (invalid, naming the file): a NUL byte (not
 /// a text file), bytes that are not UTF-8 (with the offset), a bad JSON line, one without the text
 /// field or too long (with the line number), an archive that is damaged or cut short, a token
@@ -94,7 +113,7 @@ using SourceDone = std::function<void(const Source& source, const std::string& s
 /// file cannot be opened or read.
 Result<CorpusCounts> read_documents(const CorpusOptions& options,
                                     const std::vector<Source>& sources, const TakeDocument& take,
-                                    const SourceDone& done = {});
+                                    const SourceDone& done = {}, Findings* findings = nullptr);
 
 /// The digest that decides about the split and about equality: two independent 64-bit hashes of the
 /// text.

@@ -1,26 +1,25 @@
 #include <algorithm>
 #include <memory>
-#include <unordered_set>
 
 #include <fmt/format.h>
 
 #include "teson/base/hash.h"
-#include "teson/base/lines.h"
 #include "teson/base/utf8.h"
+#include "teson/console/terminal_text.h"
 #include "teson/data/builtin.h"
 #include "teson/data/conversation.h"
 #include "teson/data/corpus.h"
-#include "teson/data/json_lines.h"
+#include "teson/data/json_lines_reader.h"
+#include "teson/data/marked_text.h"
 #include "teson/data/ordered_work.h"
+#include "teson/data/record_reader.h"
+#include "teson/data/seen_documents.h"
+#include "teson/data/source_format.h"
 #include "teson/data/text_reader.h"
 #include "teson/data/token_file.h"
 
 namespace teson::data {
 namespace {
-
-struct HashOfHash {
-  std::size_t operator()(DocumentHash hash) const { return hash.split; }
-};
 
 /// The end of the first piece of `text`, which is longer than `bytes_max`: behind a line end, else
 /// between two characters.
@@ -32,22 +31,44 @@ std::size_t cut_at(std::string_view text, std::size_t bytes_max) {
 
 class DocumentReader {
  public:
-  DocumentReader(const CorpusOptions& options, const TakeDocument& take)
-      : options_(options), take_(take) {}
+  DocumentReader(const CorpusOptions& options, const TakeDocument& take, Findings& findings)
+      : options_(options),
+        take_(take),
+        findings_(findings),
+        tokenizer_(options.tokenizer ? *options.tokenizer : Tokenizer::from_merges({}, turn_names)),
+        records_(options, tokenizer_, findings) {}
 
   Result<std::string> read(const Source& source) {
+    place_ = fmt::format("'{}'", console::printable(source.path));
+    is_validation_ = !options_.validation.empty() && source.part >= options_.sources.size();
+    TESON_TRY(const SourceKind kind, recognise(source, options_));
     if (source.path == builtin_tiny) return read_builtin();
-    const SourceKind kind = kind_of(source);
     if (kind == SourceKind::tokens) {
       counts_.source_bytes += source.bytes;
-      return read_token_file(source.path, options_,
-                             [&](std::string_view tokens) { return emit_whole(tokens); });
+      return read_token_file(source.path, options_, [&](std::string_view tokens) {
+        findings_.add({"tokenized documents", place_});
+        return emit_whole(tokens);
+      });
     }
-    const bool json_lines = kind == SourceKind::json_lines;
-    TESON_TRY(TextReader reader, TextReader::open(source.path, !json_lines));
-    TESON_TRY_VOID(json_lines ? read_json_lines(reader, source.path) : read_plain(reader));
+    if (kind == SourceKind::json_lines && options_.ignore_fields.empty())
+      return read_json_lines(source);
+    if (kind != SourceKind::text) return read_records(source, kind, 1);
+    findings_.add({"plain text files", place_});
+    TESON_TRY(TextReader reader, TextReader::open(source.path, true));
+    TESON_TRY_VOID(read_plain(reader));
     counts_.source_bytes += reader.bytes_read();
     return reader.sha256();
+  }
+
+  /// Records without the named field are recognised by their content, which must not hide a typo.
+  Result<void> check_field() const {
+    const std::string& field = options_.json_field;
+    if (has_seen_field_ || !has_read_records_ || field == "text" || is_conversation_field(field))
+      return {};
+    return fail(ErrorKind::invalid,
+                fmt::format("expected a member '{}' (data.text_field), but no record has one, as "
+                            "in {}; correct the name, or leave the key out",
+                            field, place_));
   }
 
   const CorpusCounts& counts() const { return counts_; }
@@ -70,6 +91,10 @@ class DocumentReader {
     while (true) {
       TESON_TRY(const std::string_view piece, reader.next());
       if (piece.empty()) break;
+      if (!any && looks_structured(piece))
+        warn(
+            "a file that looks like structured data is learned as raw text; if it holds records, "
+            "save them as JSON Lines, CSV or Parquet");
       any = true;
       pending += piece;
       TESON_TRY_VOID(emit_documents(pending, searched));
@@ -102,66 +127,42 @@ class DocumentReader {
     }
   }
 
-  Result<void> read_json_lines(TextReader& reader, const std::string& path) {
+  // Text records are read here, until the first line that is something else.
+  Result<std::string> read_json_lines(const Source& source) {
     if (!work_) work_ = std::make_unique<OrderedWork>(options_.threads);
-    std::string lines;
-    std::uint64_t first = 1;  // the number of the first of them
-    while (true) {
-      const auto piece = reader.next();
-      if (!piece) {
-        TESON_TRY_VOID(work_->finish());  // a bad line before it comes first
-        return fail(piece.error().kind,
-                    fmt::format("{} (after line {})", piece.error().message, first - 1));
-      }
-      const std::size_t end = piece->empty() ? 0 : piece->rfind('\n');
-      const std::size_t whole = end == std::string_view::npos ? 0 : lines.size() + end + 1;
-      lines += *piece;
-      if (piece->empty()) {
-        TESON_TRY_VOID(take_json_lines(std::move(lines), path, first));
-        return work_->finish();
-      }
-      if (whole > 0) {
-        std::string now = lines.substr(0, whole);
-        lines.erase(0, whole);
-        const auto count = static_cast<std::uint64_t>(std::count(now.begin(), now.end(), '\n'));
-        TESON_TRY_VOID(take_json_lines(std::move(now), path, first));
-        first += count;
-      }
-      if (lines.size() > options_.json_line_bytes_max) {
-        TESON_TRY_VOID(work_->finish());
-        return too_long(path, first);
-      }
+    TESON_TRY(TextReader reader, TextReader::open(source.path, false));
+    std::uint64_t records = 0;
+    TESON_TRY(const auto other,
+              read_text_lines(reader, source.path, options_, *work_, [&](std::string_view text) {
+                ++records;
+                return is_conversation(text) ? emit_whole(text) : emit_in_pieces(text);
+              }));
+    if (records > 0) {
+      has_seen_field_ = true;
+      findings_.add(
+          {fmt::format("text in '{}'", lower_case(options_.json_field)), place_, records});
     }
+    if (other) return read_records(source, SourceKind::json_lines, *other);
+    counts_.source_bytes += reader.bytes_read();
+    return reader.sha256();
   }
 
-  Failure too_long(const std::string& path, std::uint64_t line) const {
-    return fail(ErrorKind::invalid, fmt::format("'{}' line {}: longer than the {} bytes allowed; "
-                                                "split its document over several lines",
-                                                path, line, options_.json_line_bytes_max));
+  Result<std::string> read_records(const Source& source, SourceKind kind,
+                                   std::uint64_t first_line) {
+    has_read_records_ = true;
+    TESON_TRY(const bool has_field,
+              records_.read(source, kind, first_line, [&](std::string_view document) {
+                if (is_marked_text(document)) return emit_whole(document);
+                std::string text(document);
+                normalise_line_ends(text);
+                return emit_in_pieces(text);
+              }));
+    has_seen_field_ = has_seen_field_ || has_field;
+    counts_.source_bytes += source.bytes;
+    return sha256_of_file(source.path, options_.stop);
   }
 
-  /// Whole lines; `number` is that of the first.
-  Result<void> take_json_lines(std::string lines, const std::string& path, std::uint64_t number) {
-    const auto texts = std::make_shared<std::vector<std::string>>();
-    const auto parse = [this, texts, lines = std::move(lines), path,
-                        number](std::size_t) mutable -> Result<void> {
-      for (std::string_view rest = lines; !rest.empty(); ++number) {
-        const std::string_view line = take_line(rest);
-        if (line.size() > options_.json_line_bytes_max) return too_long(path, number);
-        if (strip(line).empty()) continue;
-        auto text = document_of_json_line(line, options_.json_field);
-        if (!text) return fail(text.error().in(fmt::format("'{}' line {}", path, number)));
-        normalise_line_ends(*text);
-        texts->push_back(std::move(*text));
-      }
-      return {};
-    };
-    return work_->add(parse, [this, texts]() -> Result<void> {
-      for (const std::string& text : *texts)
-        TESON_TRY_VOID(is_conversation(text) ? emit_whole(text) : emit_in_pieces(text));
-      return {};
-    });
-  }
+  void warn(std::string text) { findings_.add({std::move(text), place_, 1, true}); }
 
   Result<void> emit_in_pieces(std::string_view text) {
     while (text.size() > options_.document_bytes_max) {
@@ -174,6 +175,33 @@ class DocumentReader {
   }
 
   Result<void> emit(std::string_view text) {
+    if (!options_.parse_special_tokens) {
+      warn_of_special_tokens(text);
+      return emit_stripped(text);
+    }
+    for (std::size_t end = 0; (end = text.find(end_of_text_name)) != std::string_view::npos;) {
+      TESON_TRY_VOID(emit_stripped(text.substr(0, end)));
+      text.remove_prefix(end + end_of_text_name.size());
+    }
+    return emit_stripped(text);
+  }
+
+  void warn_of_special_tokens(std::string_view text) {
+    const bool has_end = text.find(end_of_text_name) != std::string_view::npos;
+    const std::string_view name = has_end ? end_of_text_name : tokenizer_.find_special(text);
+    if (!name.empty()) {
+      warn(
+          fmt::format("'{}' is learned as ordinary text; to read such names as special tokens, set "
+                      "data.parse_special_tokens = true",
+                      name));
+    } else if (text.find(turn_names[0]) != std::string_view::npos) {
+      warn(
+          "ChatML is learned as ordinary text; give the messages themselves, so that the model's "
+          "chat template is applied");
+    }
+  }
+
+  Result<void> emit_stripped(std::string_view text) {
     text = strip(text);
     if (text.empty()) {
       ++counts_.empty;
@@ -183,7 +211,11 @@ class DocumentReader {
   }
 
   Result<void> emit_whole(std::string_view text) {
-    if (!seen_.insert(hash_document(text)).second) {
+    const DocumentHash hash = hash_document(text);
+    const bool compares = !options_.keep_duplicates || !options_.validation.empty();
+    if (is_validation_) {
+      if (seen_.contains(hash)) warn("a validation document is also in the training data");
+    } else if (compares && !seen_.insert(hash) && !options_.keep_duplicates) {
       ++counts_.duplicates;
       return {};
     }
@@ -195,7 +227,13 @@ class DocumentReader {
   const CorpusOptions& options_;
   const TakeDocument& take_;
   CorpusCounts counts_;
-  std::unordered_set<DocumentHash, HashOfHash> seen_;
+  Findings& findings_;
+  Tokenizer tokenizer_;  ///< if one is to be learned, a stand-in with its special tokens
+  RecordReader records_;
+  SeenDocuments seen_;
+  std::string place_;  ///< the source that is being read
+  bool is_validation_ = false;
+  bool has_seen_field_ = false, has_read_records_ = false;
   std::unique_ptr<OrderedWork> work_;  ///< what uses the members above ends first
 };
 
@@ -203,19 +241,27 @@ class DocumentReader {
 
 Result<CorpusCounts> read_documents(const CorpusOptions& options,
                                     const std::vector<Source>& sources, const TakeDocument& take,
-                                    const SourceDone& done) {
-  DocumentReader reader(options, take);
+                                    const SourceDone& done, Findings* findings) {
+  Findings found;
+  DocumentReader reader(options, take, found);
   for (const Source& source : sources) {
     TESON_TRY(const std::string sha256, reader.read(source));
     if (done) done(source, sha256);
   }
+  TESON_TRY_VOID(reader.check_field());
   if (reader.counts().documents == 0) {
+    for (const Findings::Note& note : found.notes) {
+      if (note.warning)
+        return fail(ErrorKind::invalid,
+                    fmt::format("there is nothing to learn: {}: {}", note.place, note.text));
+    }
     return fail(
         ErrorKind::invalid,
         fmt::format("the corpus is empty: no text in {} files of {} bytes together (first: '{}')",
                     sources.size(), reader.counts().source_bytes,
                     sources.empty() ? "" : sources[0].path));
   }
+  if (findings != nullptr && options.version != 1) *findings = std::move(found);
   return reader.counts();
 }
 

@@ -9,6 +9,9 @@
 
 #include "teson/base/utf8.h"
 #include "teson/data/conversation.h"
+#include "teson/data/json_depth.h"
+#include "teson/data/source_format.h"
+#include "teson/data/text_reader.h"
 
 namespace teson::data {
 namespace {
@@ -50,7 +53,36 @@ Result<std::string> conversation_of(const Json& messages) {
   return conversation;
 }
 
+Failure too_deep() {
+  return fail(ErrorKind::invalid,
+              fmt::format("nested deeper than the limit of {} levels; flatten or remove the record",
+                          json_depth_max));
+}
+
+// Whether a string may hold a list of messages as JSON.
+bool begins_like_messages(std::string_view text) {
+  text = strip(text);
+  if (!text.starts_with('[')) return false;
+  text = strip(text.substr(1));
+  return text.starts_with('{') && (text.find("role") != std::string_view::npos ||
+                                   text.find("from") != std::string_view::npos);
+}
+
 }  // namespace
+
+Result<std::optional<std::string>> text_of_json_line(std::string_view line,
+                                                     const std::string& field) {
+  if (is_too_deep(line)) return too_deep();
+  Json record = Json::parse(line, nullptr, false);
+  const auto member = record.find(field);
+  if (member == record.end() || !member->is_string()) return std::nullopt;
+  for (const auto& [name, value] : record.items()) {
+    if (is_conversation_field(name) && !value.is_null()) return std::nullopt;
+  }
+  auto& text = member->get_ref<std::string&>();
+  if (begins_like_messages(text)) return std::nullopt;
+  return std::move(text);
+}
 
 Result<std::string> document_of_json_line(std::string_view line, const std::string& field) {
   Json value;
@@ -70,7 +102,7 @@ Result<std::string> document_of_json_line(std::string_view line, const std::stri
                                                 "that holds the text (data.text_field)",
                                                 field, names_of(value)));
   }
-  if (member->is_array()) return conversation_of(*member);
+  if (member->is_array()) return is_too_deep(line) ? too_deep() : conversation_of(*member);
   if (!member->is_string()) {
     return fail(ErrorKind::invalid,
                 fmt::format("expected member '{}' to be a text or a list of messages, found {}",

@@ -13,7 +13,6 @@ namespace {
 using Json = nlohmann::ordered_json;
 
 constexpr std::string_view format_name = "teson-corpus";
-constexpr int format_version = 1;
 
 bool is_hex(const std::string& text, std::size_t digits) {
   return text.size() == digits && text.find_first_not_of("0123456789abcdef") == std::string::npos;
@@ -55,10 +54,43 @@ Json write_split(const CorpusManifest::SplitEntry& split) {
                           {"bytes", shard.bytes},
                           {"checksum", fmt::format("{:016x}", shard.checksum)}});
   }
-  return Json{{"documents", split.documents},
-              {"bytes", split.bytes},
-              {"tokens", split.tokens},
-              {"shards", shards}};
+  Json json{{"documents", split.documents},
+            {"bytes", split.bytes},
+            {"tokens", split.tokens},
+            {"shards", shards}};
+  if (split.index.conversations > 0) {
+    json["conversations"] = split.index.conversations;
+    json["index_checksum"] = fmt::format("{:016x}", split.index.checksum);
+  }
+  return json;
+}
+
+void write_version_2(const CorpusManifest& manifest, Json& json) {
+  json["end_of_text"] = manifest.end_of_text;
+  json["chat_settings"] = manifest.chat_settings;
+  json["date"] = manifest.date;
+  json["chat_template"] = manifest.findings.chat_template;
+  json["stop_tokens"] = manifest.findings.stop_tokens;
+  json["notes"] = Json::array();
+  for (const Findings::Note& note : manifest.findings.notes) {
+    json["notes"].push_back({{"text", note.text},
+                             {"place", note.place},
+                             {"count", note.count},
+                             {"warning", note.warning}});
+  }
+}
+
+void read_version_2(const Json& json, CorpusManifest& manifest) {
+  json.at("end_of_text").get_to(manifest.end_of_text);
+  json.at("chat_settings").get_to(manifest.chat_settings);
+  json.at("date").get_to(manifest.date);
+  json.at("chat_template").get_to(manifest.findings.chat_template);
+  json.at("stop_tokens").get_to(manifest.findings.stop_tokens);
+  for (const Json& note : json.at("notes")) {
+    manifest.findings.notes.push_back(
+        {note.at("text").get<std::string>(), note.at("place").get<std::string>(),
+         note.at("count").get<std::uint64_t>(), note.at("warning").get<bool>()});
+  }
 }
 
 Json write(const CorpusManifest& manifest) {
@@ -71,22 +103,24 @@ Json write(const CorpusManifest& manifest) {
                            {"sha256", entry.sha256}});
   }
   const CorpusCounts& counts = manifest.counts;
-  return Json{{"format", format_name},
-              {"version", format_version},
-              {"settings", manifest.settings},
-              {"tokenizer", manifest.tokenizer},
-              {"vocabulary", manifest.vocabulary},
-              {"train_entropy", manifest.train_entropy},
-              {"train", write_split(manifest.train)},
-              {"train_parts", manifest.train_parts},
-              {"validation", write_split(manifest.validation)},
-              {"counts", Json{{"documents", counts.documents},
-                              {"bytes", counts.bytes},
-                              {"empty", counts.empty},
-                              {"duplicates", counts.duplicates},
-                              {"cut", counts.cut},
-                              {"source_bytes", counts.source_bytes}}},
-              {"sources", sources}};
+  Json json{{"format", format_name},
+            {"version", manifest.version},
+            {"settings", manifest.settings},
+            {"tokenizer", manifest.tokenizer},
+            {"vocabulary", manifest.vocabulary},
+            {"train_entropy", manifest.train_entropy},
+            {"train", write_split(manifest.train)},
+            {"train_parts", manifest.train_parts},
+            {"validation", write_split(manifest.validation)},
+            {"counts", Json{{"documents", counts.documents},
+                            {"bytes", counts.bytes},
+                            {"empty", counts.empty},
+                            {"duplicates", counts.duplicates},
+                            {"cut", counts.cut},
+                            {"source_bytes", counts.source_bytes}}},
+            {"sources", sources}};
+  if (manifest.version > 1) write_version_2(manifest, json);
+  return json;
 }
 
 CorpusManifest::SplitEntry read_split(const Json& json) {
@@ -101,12 +135,17 @@ CorpusManifest::SplitEntry read_split(const Json& json) {
          .bytes = shard.at("bytes").get<std::uint64_t>(),
          .checksum = std::stoull(shard.at("checksum").get<std::string>(), nullptr, 16)});
   }
+  split.index.conversations = json.value("conversations", std::uint64_t{0});
+  if (split.index.conversations > 0)
+    split.index.checksum = std::stoull(json.at("index_checksum").get<std::string>(), nullptr, 16);
   return split;
 }
 
 /// Throws what the JSON library throws; the caller then compares with what would be written.
 CorpusManifest read(const Json& json) {
   CorpusManifest manifest;
+  manifest.version = json.at("version").get<int>();
+  if (manifest.version > 1) read_version_2(json, manifest);
   manifest.settings = json.at("settings").get<std::string>();
   manifest.tokenizer = json.at("tokenizer").get<std::string>();
   manifest.vocabulary = json.at("vocabulary").get<std::uint64_t>();
@@ -173,9 +212,8 @@ Result<CorpusManifest> decode_manifest(std::string_view text, std::string_view n
     const Json json = Json::parse(text);
     if (!json.is_object() || json.value("format", Json()) != Json(format_name))
       return refuse("not the manifest of a corpus");
-    if (json.value("version", Json()) != Json(format_version)) {
-      return refuse(fmt::format("expected version {}, found {}", format_version,
-                                shorten(json.value("version", Json()).dump())));
+    if (const Json version = json.value("version", Json()); version != 1 && version != 2) {
+      return refuse(fmt::format("expected version 1 or 2, found {}", shorten(version.dump())));
     }
     CorpusManifest manifest = read(json);
     // There is one way to write a manifest: this refuses every other, the wrong checksum and the

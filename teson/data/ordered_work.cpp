@@ -7,11 +7,21 @@ namespace teson::data {
 
 OrderedWork::OrderedWork(std::size_t threads) {
   if (threads == 0) threads = std::max(1U, std::thread::hardware_concurrency());
-  for (std::size_t thread = 0; thread < threads; ++thread)
-    threads_.emplace_back("prepare", [this, thread] { run(thread); });
+  threads_.reserve(threads);
+  try {
+    for (std::size_t thread = 0; thread < threads; ++thread)
+      threads_.emplace_back("prepare", [this, thread] { run(thread); });
+  } catch (...) {
+    end();
+    throw;
+  }
 }
 
 OrderedWork::~OrderedWork() {
+  end();
+}
+
+void OrderedWork::end() {
   {
     const std::lock_guard lock(mutex_);
     ends_ = true;
@@ -30,7 +40,12 @@ void OrderedWork::run(std::size_t thread) {
     const std::shared_ptr<Job> job = std::move(waiting_.front());
     waiting_.pop_front();
     lock.unlock();
-    Result<void> result = job->work(thread);
+    Result<void> result;
+    try {
+      result = job->work(thread);
+    } catch (...) {
+      job->exception = std::current_exception();
+    }
     lock.lock();
     job->result = std::move(result);
     job->done = true;
@@ -45,6 +60,7 @@ Result<void> OrderedWork::take_first() {
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [&] { return job->done; });
   }
+  if (job->exception) std::rethrow_exception(job->exception);
   TESON_TRY_VOID(job->result);
   return job->take ? job->take() : Result<void>{};
 }

@@ -3,6 +3,7 @@
 #include <condition_variable>
 #include <cstddef>
 #include <deque>
+#include <exception>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -41,8 +42,10 @@ class OrderedWork {
     Work work;
     Take take;
     Result<void> result;
+    std::exception_ptr exception;  ///< thrown again on the caller's thread
     bool done = false;
   };
+  void end();
   void run(std::size_t thread);
   Result<void> take_first();
 

@@ -3,12 +3,12 @@
 #include <algorithm>
 #include <array>
 #include <cstdint>
+#include <new>
 
 #define PCRE2_CODE_UNIT_WIDTH 8
 #include <fmt/format.h>
 #include <pcre2.h>
 
-#include "teson/base/check.h"
 #include "teson/base/utf8.h"
 #include "teson/data/newer_characters.h"
 
@@ -89,6 +89,7 @@ Result<Pattern> Pattern::compile(const std::string& pattern) {
   state->code = pcre2_compile(reinterpret_cast<PCRE2_SPTR>(pattern.data()), pattern.size(),
                               PCRE2_UTF | PCRE2_UCP, &error, &at, nullptr);
   if (state->code == nullptr) {
+    if (error == PCRE2_ERROR_HEAP_FAILED) throw std::bad_alloc();
     std::array<char, 256> reason{};
     pcre2_get_error_message(error, reinterpret_cast<PCRE2_UCHAR*>(reason.data()), reason.size());
     return fail(ErrorKind::invalid, fmt::format("the pattern '{}' cannot be read: {} at byte {}",
@@ -103,12 +104,12 @@ Result<Pattern> Pattern::compile(const std::string& pattern) {
   state->jit = pcre2_jit_compile(state->code, PCRE2_JIT_COMPLETE) == 0;
   state->match = pcre2_match_data_create_from_pattern(state->code, nullptr);
   state->context = pcre2_match_context_create(nullptr);
-  TESON_CHECK(state->match != nullptr && state->context != nullptr);
+  if (state->match == nullptr || state->context == nullptr) throw std::bad_alloc();
   pcre2_set_match_limit(state->context, steps_max);
   pcre2_set_heap_limit(state->context, interpreter_kib_max);
   if (state->jit) {
     state->stack = pcre2_jit_stack_create(jit_stack_bytes_min, jit_stack_bytes_max, nullptr);
-    TESON_CHECK(state->stack != nullptr);
+    if (state->stack == nullptr) throw std::bad_alloc();
     pcre2_jit_stack_assign(state->context, nullptr, state->stack);
   }
   return Pattern(std::move(state));

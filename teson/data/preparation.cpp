@@ -12,7 +12,9 @@
 #include "teson/base/file.h"
 #include "teson/data/byte_reader.h"
 #include "teson/data/conversation.h"
+#include "teson/data/marked_text.h"
 #include "teson/data/prepared_files.h"
+#include "teson/data/source_format.h"
 
 namespace teson::data {
 namespace fs = std::filesystem;
@@ -22,16 +24,6 @@ constexpr std::uint64_t bytes_between_progress = 4 << 20;
 constexpr std::size_t batch_bytes = 128 << 10;
 constexpr std::size_t manifest_bytes_max = 1 << 30;
 constexpr std::size_t spool_head_bytes = 8;
-
-Result<std::string> sha256_of(const Source& source) {
-  TESON_TRY(ByteReader reader, ByteReader::open(source.path));
-  std::string bytes;
-  while (true) {
-    bytes.clear();
-    TESON_TRY(const std::size_t got, reader.read(bytes));
-    if (got == 0) return reader.sha256();
-  }
-}
 
 /// Entropy of a frequency table, in nats.
 double entropy_of(const std::vector<std::uint64_t>& counts) {
@@ -48,7 +40,7 @@ double entropy_of(const std::vector<std::uint64_t>& counts) {
 
 /// Whether some of its tokens will be masked.
 bool is_masked(const Spool::Document& document) {
-  return !document.is_tokens && is_conversation(document.bytes);
+  return !document.is_tokens && (is_marked_text(document.bytes) || is_conversation(document.bytes));
 }
 
 Result<void> remove_file(const fs::path& path) {
@@ -89,19 +81,24 @@ bool same_sources(const std::vector<CorpusManifest::SourceEntry>& prepared,
     return false;
   for (std::size_t i = 0; i < found.size(); ++i) {
     if (prepared[i].source.modified_ns == found[i].modified_ns) continue;
-    const auto sha256 = sha256_of(found[i]);
+    const auto sha256 = sha256_of_file(found[i].path);
     if (!sha256 || *sha256 != prepared[i].sha256) return false;
   }
   return true;
 }
 
 Preparation::Preparation(const PrepareOptions& options, Stages& stages, std::vector<Source> sources,
-                         std::optional<Tokenizer> tokenizer, std::string settings)
+                         std::string settings, std::string chat_settings)
     : options_(options),
       stages_(stages),
       sources_(std::move(sources)),
-      tokenizer_(std::move(tokenizer)) {
+      tokenizer_(options.corpus.tokenizer),
+      rule_(split_rule({}, options.validation_fraction)) {
   manifest_.settings = std::move(settings);
+  manifest_.version = options.corpus.version.value();
+  if (manifest_.version == 1) return;
+  manifest_.chat_settings = std::move(chat_settings);
+  manifest_.date = options.corpus.date;
 }
 
 Result<void> Preparation::run() {
@@ -121,6 +118,10 @@ Result<void> Preparation::run() {
     return fail(ErrorKind::invalid,
                 "there is nothing to learn: no message of the conversations is the assistant's");
   }
+  if (manifest_.train.documents > manifest_.train.index.conversations)
+    manifest_.findings.stop_tokens.insert(manifest_.end_of_text);
+  // Without conversations, the files do not depend on the day.
+  if (!manifest_.has_conversations()) manifest_.date.clear();
   manifest_.train_entropy = entropy_of(frequency_);
   TESON_TRY_VOID(write_file_atomic(options_.folder / manifest_file, encode_manifest(manifest_)));
   TESON_TRY_VOID(remove_file(options_.folder / unfinished_file));
@@ -132,9 +133,10 @@ Result<bool> Preparation::resume() {
   if (::access(path.c_str(), F_OK) != 0) return false;
   const auto text = read_file(path, manifest_bytes_max);
   auto found = text ? decode_manifest(*text, path.string()) : fail(text.error());
-  if (!found || found->settings != manifest_.settings || !same_sources(found->sources, sources_))
+  if (!found || found->settings != manifest_.settings ||
+      found->chat_settings != manifest_.chat_settings || !same_sources(found->sources, sources_))
     return false;
-  auto tokenizer = Tokenizer::load(options_.folder / tokenizer_file);
+  auto tokenizer = Tokenizer::load(options_.folder / tokenizer_file, {found->end_of_text});
   if (!tokenizer || tokenizer->fingerprint() != found->tokenizer) return false;
   const CorpusCounts& counts = found->counts;
   auto spool = Spool::open(options_.folder / documents_file,
@@ -148,7 +150,7 @@ Result<bool> Preparation::resume() {
     add(document);
     return stages_.advance(document.bytes.size());
   }));
-  choose_split();
+  TESON_TRY_VOID(choose_split());
   return true;
 }
 
@@ -161,6 +163,7 @@ Result<void> Preparation::begin_anew() {
     TESON_TRY(tokenizer_, learn());
   }
   manifest_.tokenizer = tokenizer_->fingerprint();
+  manifest_.end_of_text = tokenizer_->bytes_of(tokenizer_->end_of_text());
   manifest_.vocabulary = tokenizer_->vocabulary_size();
   TESON_TRY_VOID(spool_->finish());
   TESON_TRY_VOID(remove_old_files());
@@ -179,7 +182,7 @@ Result<void> Preparation::remove_old_files() const {
     const std::string name = at->path().filename().string();
     const bool shard = (name.starts_with("train-") || name.starts_with("validation-")) &&
                        name.ends_with(shard_suffix);
-    bool torn = false;
+    bool torn = name.starts_with(train_index_file) || name.starts_with(validation_index_file);
     for (const char* file : {manifest_file, tokenizer_file, unfinished_file})
       torn = torn || name.starts_with(std::string(file) + ".tmp-");
     if (shard || torn) stale.push_back(at->path());
@@ -195,11 +198,15 @@ Result<void> Preparation::read() {
   for (const Source& source : sources_)
     total += source.path == builtin_tiny ? 0 : source.bytes;
   stages_.begin(PrepareStage::reading, total);
-  std::uint64_t told = 0;  // of a source's bytes; a packed one gives more text than it has
+  std::uint64_t told = 0;          // of a source's bytes; a packed one gives more text than it has
+  std::optional<SourceKind> kind;  // of the source that is being read
   const auto take = [&](std::string_view bytes) -> Result<void> {
     const std::size_t number = manifest_.sources.size();
     const Source& source = sources_[number];
-    const bool is_tokens = kind_of(source) == SourceKind::tokens;
+    if (!kind) {
+      TESON_TRY(kind, recognise(source, options_.corpus));
+    }
+    const bool is_tokens = kind == SourceKind::tokens;
     const Spool::Document document{.bytes = bytes, .part = source.part, .is_tokens = is_tokens};
     add(document);
     TESON_TRY_VOID(spool_->append(document));
@@ -211,34 +218,45 @@ Result<void> Preparation::read() {
     manifest_.sources.push_back({source, sha256});
     (void)stages_.advance(source.bytes - told);  // the next document says whether to stop
     told = 0;
+    kind.reset();
   };
-  TESON_TRY(manifest_.counts, read_documents(options_.corpus, sources_, take, done));
-  choose_split();
-  return {};
+  TESON_TRY(manifest_.counts,
+            read_documents(options_.corpus, sources_, take, done, &manifest_.findings));
+  return choose_split();
 }
 
 void Preparation::add(const Spool::Document& document) {
   const std::string_view bytes = document.bytes;
-  documents_.push_back({{hash_document(bytes), bytes.size()}, document.part});
+  const DocumentHash hash = hash_document(bytes);
+  if (rule_.is_validation(hash)) validation_bytes_ += bytes.size();
+  hash_max_ = std::max(hash_max_, hash.split);
   masked_ = masked_ || is_masked(document);
 }
 
-void Preparation::choose_split() {
+Result<void> Preparation::choose_split() {
+  // With many documents the threshold is not raised, so their sizes need not be held in memory.
+  const double share = options_.validation_fraction * static_cast<double>(manifest_.counts.bytes);
+  if (static_cast<double>(validation_bytes_) >= 0.51 * share) {
+    rule_.threshold = std::min(rule_.threshold, hash_max_);
+    return {};
+  }
   std::vector<DocumentSize> sizes;
-  sizes.reserve(documents_.size());
-  for (const Document& document : documents_)
-    sizes.push_back(document.size);
+  TESON_TRY_VOID(spool_->for_each([&](const Spool::Document& document) {
+    sizes.push_back({hash_document(document.bytes), document.bytes.size()});
+    return stages_.advance(0);
+  }));
   rule_ = split_rule(std::move(sizes), options_.validation_fraction);
+  return {};
 }
 
 Result<void> Preparation::for_each(
-    const std::function<Result<void>(const Spool::Document&, std::size_t number, bool validation)>&
+    const std::function<Result<void>(const Spool::Document&, DocumentHash hash, bool validation)>&
         take) {
-  std::size_t next = 0;
   return spool_->for_each([&](const Spool::Document& document) -> Result<void> {
-    const std::size_t number = next++;
-    if (documents_.size() > 1 || options_.validation_fraction == 0 || is_masked(document))
-      return take(document, number, rule_.is_validation(documents_[number].size.hash));
+    const DocumentHash hash = hash_document(document.bytes);
+    if (document.part >= options_.corpus.sources.size()) return take(document, hash, true);
+    if (manifest_.counts.documents > 1 || options_.validation_fraction == 0 || is_masked(document))
+      return take(document, hash, rule_.is_validation(hash));
     const std::string_view bytes = document.bytes;
     const std::size_t cut =
         document.is_tokens
@@ -247,9 +265,9 @@ Result<void> Preparation::for_each(
             : split_point(bytes, options_.validation_fraction);
     Spool::Document part = document;
     part.bytes = bytes.substr(0, cut);
-    if (cut > 0) TESON_TRY_VOID(take(part, number, false));
+    if (cut > 0) TESON_TRY_VOID(take(part, hash, false));
     part.bytes = bytes.substr(cut);
-    return part.bytes.empty() ? Result<void>{} : take(part, number, true);
+    return part.bytes.empty() ? Result<void>{} : take(part, hash, true);
   });
 }
 
@@ -271,13 +289,14 @@ Result<Tokenizer> Preparation::learn() {
       return Result<void>{};
     });
   };
-  const auto count = [&](const Spool::Document& document, std::size_t number,
-                         bool validation) -> Result<void> {
+  const auto take = [&](const Spool::Document& document, DocumentHash hash,
+                        bool validation) -> Result<void> {
     TESON_TRY_VOID(stages_.advance(document.bytes.size()));
-    const double place = std::ldexp(static_cast<double>(documents_[number].size.hash.other), -64);
+    const double place = std::ldexp(static_cast<double>(hash.other), -64);
     if (validation || (share < 1 && place >= share)) return {};
     if (is_masked(document)) {
-      for (std::string& text : texts_of(document.bytes))
+      for (std::string& text :
+           (is_marked_text(document.bytes) ? unmarked_texts : texts_of)(document.bytes))
         texts.push_back(std::move(text));
     } else {
       texts.emplace_back(document.bytes);
@@ -285,7 +304,7 @@ Result<Tokenizer> Preparation::learn() {
     bytes += document.bytes.size();
     return bytes < batch_bytes ? Result<void>{} : hand_on();
   };
-  TESON_TRY_VOID(for_each(count));
+  TESON_TRY_VOID(for_each(take));
   TESON_TRY_VOID(hand_on());
   TESON_TRY_VOID(work.finish());
   while (learners.size() > 1) {
@@ -298,16 +317,19 @@ Result<Tokenizer> Preparation::learn() {
     return !stages_.stop().stop_requested();
   };
   return learners[0].learn(options_.vocabulary_size, progress,
-                           masked_ ? std::span(turn_names) : std::span<const std::string_view>());
+                           masked_ || options_.corpus.parse_special_tokens
+                               ? std::span(turn_names)
+                               : std::span<const std::string_view>());
 }
 
 Result<Preparation::Progress> Preparation::count_finished(const std::vector<ShardEntry>& finished,
                                                           bool validation) {
+  if (finished.empty()) return Progress{};
   std::vector<std::uint32_t> parts;  // of the documents of this split
-  for (const Document& document : documents_) {
-    if (documents_.size() == 1 || rule_.is_validation(document.size.hash) == validation)
-      parts.push_back(document.part);
-  }
+  TESON_TRY_VOID(for_each([&](const Spool::Document& document, DocumentHash, bool to_validation) {
+    if (to_validation == validation) parts.push_back(document.part);
+    return stages_.advance(0);
+  }));
   TESON_TRY(const auto stream,
             TokenStream::open(options_.folder, finished, tokenizer_->fingerprint()));
   Progress done;
@@ -335,6 +357,38 @@ Result<Preparation::Progress> Preparation::count_finished(const std::vector<Shar
   return done;
 }
 
+Result<void> Preparation::encode_text(std::string_view text, Encoder& encoder,
+                                      std::vector<TokenId>& tokens) const {
+  const Tokenizer& tokenizer = *tokenizer_;
+  TESON_TRY_VOID(
+      options_.corpus.parse_special_tokens
+          ? encode_marked_text(mark_special_tokens(text, tokenizer), tokenizer, encoder, tokens)
+          : encoder.encode(text, tokens));
+  if (manifest_.version == 1 || tokens.empty()) return {};
+  // The text may have spelled out its own first and last token.
+  const TokenId end = tokenizer.end_of_text(), begin = tokenizer.begin_of_text().value_or(end);
+  if (begin != end && tokens.front() != begin) tokens.insert(tokens.begin(), begin);
+  if (tokens.back() == end) tokens.pop_back();
+  return {};
+}
+
+void Preparation::count(const Batch::Piece& piece, std::span<const TokenId> tokens,
+                        bool validation) {
+  const auto is_learned = [](TokenId token) { return token < masked_bit; };
+  std::uint64_t& written = (validation ? manifest_.validation : manifest_.train).tokens;
+  if (piece.is_marked && !tokens.empty()) {
+    const auto target = std::find_if(tokens.begin() + 1, tokens.end(), is_learned);
+    index_.push_back({written, static_cast<std::uint32_t>(tokens.size()),
+                      static_cast<std::uint32_t>(target - tokens.begin())});
+  }
+  written += tokens.size();
+  if (validation) return;
+  manifest_.train_parts[piece.part] += tokens.size();
+  for (const TokenId token : tokens) {
+    if (is_learned(token)) ++frequency_[token];
+  }
+}
+
 Result<void> Preparation::encode_batch(Batch& batch, Encoder& encoder) const {
   std::size_t begin = 0;
   for (const Batch::Piece& piece : batch.pieces) {
@@ -344,12 +398,15 @@ Result<void> Preparation::encode_batch(Batch& batch, Encoder& encoder) const {
     if (piece.is_tokens) {
       tokens.resize(bytes.size() / sizeof(TokenId));
       std::memcpy(tokens.data(), bytes.data(), bytes.size());
+    } else if (piece.is_marked) {
+      TESON_TRY_VOID(encode_marked_text(bytes, *tokenizer_, encoder, tokens));
+      continue;
     } else if (is_conversation(bytes)) {
       TESON_TRY_VOID(encode_conversation(bytes, *tokenizer_, encoder, tokens));
       tokens.push_back(tokenizer_->end_of_text() | masked_bit);
       continue;
     } else {
-      TESON_TRY_VOID(encoder.encode(bytes, tokens));
+      TESON_TRY_VOID(encode_text(bytes, encoder, tokens));
     }
     tokens.push_back(tokenizer_->end_of_text());
   }
@@ -358,11 +415,16 @@ Result<void> Preparation::encode_batch(Batch& batch, Encoder& encoder) const {
 
 Result<void> Preparation::encode(bool validation) {
   const std::string name = validation ? "validation" : "train";
-  auto finished = finished_shards(options_.folder, name, tokenizer_->fingerprint());
+  CorpusManifest::SplitEntry& split = validation ? manifest_.validation : manifest_.train;
+  // Finished shards tell how far it got only if end-of-text tokens count the documents.
+  std::vector<ShardEntry> finished;
+  if (manifest_.version == 1 || (!masked_ && !options_.corpus.parse_special_tokens))
+    finished = finished_shards(options_.folder, name, tokenizer_->fingerprint());
+  for (const ShardEntry& shard : finished)
+    split.tokens += shard.tokens;
   TESON_TRY(Progress done, count_finished(finished, validation));
   ShardWriter writer(options_.folder, name, *tokenizer_, masked_, options_.shard_tokens_max,
                      std::move(finished));
-  CorpusManifest::SplitEntry& split = validation ? manifest_.validation : manifest_.train;
   std::vector<Encoder> encoders;
   OrderedWork work(options_.corpus.threads);
   for (std::size_t thread = 0; thread < work.threads(); ++thread)
@@ -373,11 +435,7 @@ Result<void> Preparation::encode(bool validation) {
       // Of the first document the shards may have some already.
       const auto tokens = std::span(batch.tokens[i]).subspan(std::exchange(done.tokens, 0));
       TESON_TRY_VOID(writer.append(tokens));
-      if (validation) continue;
-      manifest_.train_parts[batch.pieces[i].part] += tokens.size();
-      for (const TokenId token : tokens) {
-        if (token < masked_bit) ++frequency_[token];
-      }
+      count(batch.pieces[i], tokens, validation);
     }
     return {};
   };
@@ -388,22 +446,23 @@ Result<void> Preparation::encode(bool validation) {
         [this, now, &encoders](std::size_t thread) { return encode_batch(*now, encoders[thread]); },
         [&write, now] { return write(*now); });
   };
-  const auto take = [&](const Spool::Document& document, std::size_t,
+  const auto take = [&](const Spool::Document& document, DocumentHash,
                         bool to_validation) -> Result<void> {
     if (to_validation != validation) return {};
     split.bytes += document.bytes.size();
     TESON_TRY_VOID(stages_.advance(document.bytes.size()));
     if (split.documents++ < done.documents) return {};
     batch->bytes += document.bytes;
-    batch->pieces.push_back({batch->bytes.size(), document.part, document.is_tokens});
+    batch->pieces.push_back({batch->bytes.size(), document.part, document.is_tokens,
+                             !document.is_tokens && is_marked_text(document.bytes)});
     return batch->bytes.size() < batch_bytes ? Result<void>{} : hand_on();
   };
   TESON_TRY_VOID(for_each(take));
   TESON_TRY_VOID(hand_on());
   TESON_TRY_VOID(work.finish());
   TESON_TRY(split.shards, writer.finish());
-  for (const ShardEntry& shard : split.shards)
-    split.tokens += shard.tokens;
+  const char* const index_file = validation ? validation_index_file : train_index_file;
+  TESON_TRY(split.index, write_index(options_.folder / index_file, std::exchange(index_, {})));
   return {};
 }
 

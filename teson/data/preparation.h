@@ -42,17 +42,13 @@ bool same_sources(const std::vector<CorpusManifest::SourceEntry>& prepared,
 /// interrupted preparation of the same settings and sources has begun there.
 class Preparation {
  public:
-  /// `tokenizer`: the one to use, if none is to be learned. `settings`: digest, for the manifest.
+  /// The settings are digests, for the manifest.
   Preparation(const PrepareOptions& options, Stages& stages, std::vector<Source> sources,
-              std::optional<Tokenizer> tokenizer, std::string settings);
+              std::string settings, std::string chat_settings);
   /// Everything up to the manifest, which is written last.
   Result<void> run();
 
  private:
-  struct Document {
-    DocumentSize size;
-    std::uint32_t part;
-  };
   /// What one thread encodes at once: documents end to end.
   struct Batch {
     std::string bytes;
@@ -60,6 +56,7 @@ class Preparation {
       std::size_t end;  ///< in `bytes`
       std::uint32_t part;
       bool is_tokens;
+      bool is_marked;
     };
     std::vector<Piece> pieces;
     std::vector<std::vector<TokenId>> tokens;  ///< of each
@@ -77,13 +74,17 @@ class Preparation {
   Result<void> read();
   Result<Tokenizer> learn();
   void add(const Spool::Document& document);
-  void choose_split();
-  /// Each document with its number, or the two parts of a single one.
-  Result<void> for_each(const std::function<Result<void>(const Spool::Document&, std::size_t number,
+  Result<void> choose_split();
+  /// Each document with its hash, or the two parts of a single one.
+  Result<void> for_each(const std::function<Result<void>(const Spool::Document&, DocumentHash hash,
                                                          bool validation)>& take);
   Result<void> encode(bool validation);
   Result<Progress> count_finished(const std::vector<ShardEntry>& finished, bool validation);
   Result<void> encode_batch(Batch& batch, Encoder& encoder) const;
+  Result<void> encode_text(std::string_view text, Encoder& encoder,
+                           std::vector<TokenId>& tokens) const;
+  /// Notes the tokens of a document in the manifest and in index_.
+  void count(const Batch::Piece& piece, std::span<const TokenId> tokens, bool validation);
 
   const PrepareOptions& options_;
   Stages& stages_;
@@ -91,7 +92,9 @@ class Preparation {
   std::optional<Tokenizer> tokenizer_;
   CorpusManifest manifest_;
   std::optional<Spool> spool_;
-  std::vector<Document> documents_;  ///< in the order of the spool
+  std::uint64_t validation_bytes_ = 0;  ///< of the documents that their hash alone puts there
+  std::uint64_t hash_max_ = 0;
+  std::vector<IndexedConversation> index_;  ///< of the split that is being encoded
   SplitRule rule_;
   bool masked_ = false;                   ///< some document is a conversation
   std::vector<std::uint64_t> frequency_;  ///< of training tokens that are not masked

@@ -5,6 +5,8 @@
 #include <optional>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <nlohmann/json.hpp>
 #include <unistd.h>
 
 #include "teson/base/check.h"
@@ -26,14 +28,35 @@ constexpr std::chrono::seconds patience{1};
 struct Settings {
   std::string digest;
   std::string earlier;  ///< as it was when special tokens could be chosen; the tokens are the same
+  std::string chat;  ///< of the chat format, so that models with other templates can share a text
 
   bool made(const CorpusManifest& manifest) const {
+    if (manifest.has_conversations() && manifest.chat_settings != chat) return false;
     return manifest.settings == digest || manifest.settings == earlier;
   }
 };
 
-Settings settings_of(const PrepareOptions& options, const std::optional<Tokenizer>& tokenizer) {
+/// The options that version 1 lacks; empty if all have their defaults.
+std::string newer_options(const CorpusOptions& corpus) {
+  if (corpus.validation.empty() && corpus.ignore_fields.empty() && !corpus.keep_duplicates &&
+      !corpus.parse_special_tokens)
+    return "";
+  return fmt::format("{} {} {} {}", corpus.validation.size(), corpus.keep_duplicates,
+                     corpus.parse_special_tokens, fmt::join(corpus.ignore_fields, "\n"));
+}
+
+std::string chat_digest(const CorpusOptions& corpus) {
+  const Tokenizer tokenizer = corpus.tokenizer ? *corpus.tokenizer : Tokenizer::from_merges({});
+  const auto format = corpus.tokenizer_config.chat_format(tokenizer, "");
+  Sha256 digest;
+  for (const char* part : {"templates", "named_tokens", "stop_tokens"})
+    digest.update(format[part].dump());
+  return digest.finish();
+}
+
+Settings settings_of(const PrepareOptions& options) {
   const CorpusOptions& corpus = options.corpus;
+  const std::optional<Tokenizer>& tokenizer = corpus.tokenizer;
   const auto digest_of = [&](std::string_view specials) {
     Sha256 digest;
     digest.update(fmt::format(
@@ -43,9 +66,37 @@ Settings settings_of(const PrepareOptions& options, const std::optional<Tokenize
     digest.update(tokenizer ? tokenizer->fingerprint()
                             : fmt::format("learn {} from {}\n{}", options.vocabulary_size,
                                           options.learn_bytes_max, specials));
+    if (corpus.version != 1)
+      digest.update(fmt::format("\nversion 2\n{} {}", corpus.end_of_text, newer_options(corpus)));
     return digest.finish();
   };
-  return {digest_of(""), digest_of("13:<|endoftext|>\n")};
+  return {digest_of(""), digest_of("13:<|endoftext|>\n"), chat_digest(corpus)};
+}
+
+/// Fills in what the caller has left open, in part from the corpus that the folder holds.
+Result<PrepareOptions> settle(PrepareOptions options, const std::stop_token& stop) {
+  CorpusOptions& corpus = options.corpus;
+  corpus.stop = stop;
+  if (!options.tokenizer.empty()) {
+    TESON_TRY(corpus.tokenizer, Tokenizer::load(options.tokenizer));
+  }
+  if (!corpus.validation.empty()) options.validation_fraction = 0;
+  const auto there = read_manifest(options.folder);
+  if (there && !there->date.empty()) corpus.date = there->date;
+  if (!corpus.version) {
+    corpus.version = 1;
+    const bool stays = there && newer_options(corpus).empty() && settings_of(options).made(*there);
+    if (!stays) corpus.version = 2;
+  }
+  if (corpus.tokenizer && corpus.version == 1 && !corpus.tokenizer_config.empty()) {
+    // Version 1 does not take the end-of-text token from the model's configuration.
+    TESON_TRY(corpus.tokenizer, Tokenizer::parse(corpus.tokenizer->json(), "of the run"));
+  }
+  if (corpus.tokenizer) {
+    corpus.end_of_text = corpus.tokenizer->end_of_text();
+    corpus.vocabulary = static_cast<std::uint32_t>(corpus.tokenizer->vocabulary_size());
+  }
+  return options;
 }
 
 /// What the folder holds other than is asked for, for people.
@@ -71,9 +122,11 @@ std::string difference_of(const CorpusManifest& manifest, const PrepareOptions& 
   } else if (!same_sources(prepared, sources)) {
     add("the files of the corpus have changed since");
   }
-  if (!settings.made(manifest)) {
+  if (manifest.settings == settings.digest && !settings.made(manifest)) {
+    add("it was made with another chat template or other stop tokens");
+  } else if (!settings.made(manifest)) {
     const bool other_size =
-        options.tokenizer.empty() && manifest.vocabulary != options.vocabulary_size;
+        !options.corpus.tokenizer && manifest.vocabulary != options.vocabulary_size;
     add(other_size ? fmt::format("its settings of [data] are others: a vocabulary of {} tokens, "
                                  "and {} are asked for",
                                  manifest.vocabulary, options.vocabulary_size)
@@ -159,15 +212,9 @@ std::string_view to_string(PrepareStage stage) {
 
 Result<PreparedCorpus> prepare(const PrepareOptions& asked, const PrepareProgressFn& progress,
                                std::stop_token stop) {
-  PrepareOptions options = asked;
-  std::optional<Tokenizer> tokenizer;
-  if (!options.tokenizer.empty()) {
-    TESON_TRY(tokenizer, Tokenizer::load(options.tokenizer));
-    options.corpus.end_of_text = tokenizer->end_of_text();
-    options.corpus.vocabulary = static_cast<std::uint32_t>(tokenizer->vocabulary_size());
-  }
+  TESON_TRY(const PrepareOptions options, settle(asked, stop));
   TESON_TRY(std::vector<Source> sources, list_sources(options.corpus));
-  const Settings settings = settings_of(options, tokenizer);
+  const Settings settings = settings_of(options);
   Stages stages(progress, stop);
   TESON_TRY(auto found, find_prepared(options, sources, settings, stages));
   if (found.corpus) return std::move(*found.corpus);
@@ -192,8 +239,7 @@ Result<PreparedCorpus> prepare(const PrepareOptions& asked, const PrepareProgres
     if (!found.damage.empty())
       stages.report({.stage = PrepareStage::damaged, .damage = found.damage});
     TESON_TRY_VOID(
-        Preparation(options, stages, std::move(sources), std::move(tokenizer), settings.digest)
-            .run());
+        Preparation(options, stages, std::move(sources), settings.digest, settings.chat).run());
   }
   stages.begin(PrepareStage::done);
   return open_prepared(options.folder);

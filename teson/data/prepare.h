@@ -11,6 +11,7 @@
 
 #include "teson/base/error.h"
 #include "teson/data/bpe.h"
+#include "teson/data/conversation_index.h"
 #include "teson/data/corpus.h"
 #include "teson/data/token_shards.h"
 
@@ -68,8 +69,9 @@ struct CorpusManifest {
   struct SplitEntry {
     std::uint64_t documents = 0;
     std::uint64_t bytes = 0;   ///< of text
-    std::uint64_t tokens = 0;  ///< an end-of-text token after each document included
+    std::uint64_t tokens = 0;  ///< an end-of-text token after each text included
     std::vector<ShardEntry> shards;
+    IndexEntry index;
     bool operator==(const SplitEntry&) const = default;
   };
   std::string settings;   ///< digest of everything in PrepareOptions that bears on the result, but
@@ -84,6 +86,16 @@ struct CorpusManifest {
   /// Entropy of the token frequencies of the training split, in nats a token: the loss of the best
   /// model without context.
   double train_entropy = 0;
+
+  int version = 2;  ///< CorpusOptions::version; version 1 has no index and nothing of what follows
+  std::string end_of_text;    ///< that token's name
+  std::string chat_settings;  ///< digest of the chat format; it matters if there are conversations
+  std::string date;           ///< CorpusOptions::date, so that the same tokens can be made again
+  Findings findings;
+
+  bool has_conversations() const {
+    return train.index.conversations + validation.index.conversations > 0;
+  }
   bool operator==(const CorpusManifest&) const = default;
 };
 std::string encode_manifest(const CorpusManifest& manifest);
@@ -102,6 +114,8 @@ class PreparedCorpus {
   const Tokenizer& tokenizer() const;
   const TokenStream& train() const;
   const TokenStream& validation() const;
+  std::span<const IndexedConversation> train_conversations() const;
+  std::span<const IndexedConversation> validation_conversations() const;
   /// Digest of tokenizer and all tokens, independent of paths and times, hexadecimal: replicas
   /// whose corpora agree have the same.
   const std::string& fingerprint() const;

@@ -20,6 +20,8 @@ std::string fingerprint_of(const CorpusManifest& manifest) {
     digest.update(fmt::format("{} tokens\n", split->tokens));
     for (const ShardEntry& shard : split->shards)
       digest.update(fmt::format("{} {:016x}\n", shard.tokens, shard.checksum));
+    if (split->index.conversations > 0)
+      digest.update(fmt::format("index {:016x}\n", split->index.checksum));
   }
   return digest.finish();
 }
@@ -33,6 +35,7 @@ struct PreparedCorpus::State {
   Tokenizer tokenizer;
   TokenStream train, validation;
   std::string fingerprint;
+  std::vector<IndexedConversation> train_index, validation_index;
 };
 
 const fs::path& PreparedCorpus::folder() const {
@@ -49,6 +52,12 @@ const TokenStream& PreparedCorpus::train() const {
 }
 const TokenStream& PreparedCorpus::validation() const {
   return state_->validation;
+}
+std::span<const IndexedConversation> PreparedCorpus::train_conversations() const {
+  return state_->train_index;
+}
+std::span<const IndexedConversation> PreparedCorpus::validation_conversations() const {
+  return state_->validation_index;
 }
 const std::string& PreparedCorpus::fingerprint() const {
   return state_->fingerprint;
@@ -79,7 +88,7 @@ Result<PreparedCorpus> open_prepared(const fs::path& folder) {
     return fail(
         lock.error().in(fmt::format("the corpus in '{}' is being prepared anew", folder.string())));
   TESON_TRY(CorpusManifest manifest, read_manifest(folder));
-  auto tokenizer = Tokenizer::load(folder / tokenizer_file);
+  auto tokenizer = Tokenizer::load(folder / tokenizer_file, {manifest.end_of_text});
   if (!tokenizer) return fail(part_error(folder / tokenizer_file, tokenizer.error()));
   if (tokenizer->fingerprint() != manifest.tokenizer ||
       tokenizer->vocabulary_size() != manifest.vocabulary) {
@@ -94,10 +103,15 @@ Result<PreparedCorpus> open_prepared(const fs::path& folder) {
             TokenStream::open(folder, manifest.train.shards, manifest.tokenizer));
   TESON_TRY(TokenStream validation,
             TokenStream::open(folder, manifest.validation.shards, manifest.tokenizer));
+  TESON_TRY(auto train_index,
+            read_index(folder / train_index_file, manifest.train.index, train.size()));
+  TESON_TRY(auto validation_index, read_index(folder / validation_index_file,
+                                              manifest.validation.index, validation.size()));
   std::string fingerprint = fingerprint_of(manifest);
   return PreparedCorpus(std::make_shared<PreparedCorpus::State>(
       PreparedCorpus::State{folder, std::move(*lock), std::move(manifest), std::move(*tokenizer),
-                            std::move(train), std::move(validation), std::move(fingerprint)}));
+                            std::move(train), std::move(validation), std::move(fingerprint),
+                            std::move(train_index), std::move(validation_index)}));
 }
 
 }  // namespace teson::data

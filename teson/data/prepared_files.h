@@ -15,6 +15,8 @@ inline constexpr const char* documents_file = "documents.unfinished";
 inline constexpr const char* prepare_lock_file = "prepare.lock";  ///< held by whoever prepares
 inline constexpr const char* use_lock_file =
     "use.lock";  ///< shared by readers, exclusive while files are replaced
+inline constexpr const char* train_index_file = "train.index";
+inline constexpr const char* validation_index_file = "validation.index";
 inline constexpr const char* shard_suffix = ".tokens";
 
 /// Why a file of a prepared folder could not be opened: `invalid` if it is missing. For any other

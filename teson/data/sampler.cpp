@@ -13,21 +13,12 @@ namespace {
 
 constexpr std::uint64_t block_draws = 1 << 16;
 
-/// Rows begin at the given tokens of the stream.
-Result<Batch> read_rows(const TokenStream& tokens, std::span<const std::uint64_t> begins,
-                        std::uint32_t sequence_length) {
-  // Before the reading, so that a shard cut short is noticed at the next batch, wherever the cut
-  // lies.
-  TESON_TRY_VOID(tokens.check_sizes());
-  Batch batch;
-  batch.rows = begins.size();
-  batch.width = sequence_length + std::size_t{1};
-  batch.tokens.resize(batch.rows * batch.width);
-  for (std::size_t row = 0; row < batch.rows; ++row) {
-    TESON_TRY_VOID(
-        tokens.read(begins[row], std::span(batch.tokens).subspan(row * batch.width, batch.width)));
-  }
-  return batch;
+std::string too_long_advice(const PackingCounts& counts) {
+  if (counts.dropped == 0) return "";
+  return fmt::format(
+      ". {} of {} conversations have no answer within batch.sequence_length; the longest has {} "
+      "tokens",
+      counts.dropped, counts.conversations, counts.longest);
 }
 
 }  // namespace
@@ -56,6 +47,14 @@ Result<Sampler> Sampler::make(TokenStream tokens, const SamplerOptions& options)
               options.sequence_length > 0);
   Sampler sampler(std::move(tokens), options);
   TESON_TRY_VOID(sampler.set_parts());
+  if (options.layout.packs && sampler.samples_ < sampler.samples_per_step()) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format(
+            "the training split packs into {} sequences, and one step needs {} (batch.lanes x "
+            "microbatches x sequences); give it more data, or make the batch smaller{}",
+            sampler.samples_, sampler.samples_per_step(), too_long_advice(sampler.packing())));
+  }
   const std::uint64_t needed = sampler.samples_per_step() * options.sequence_length + 1;
   if (sampler.samples_ < sampler.samples_per_step()) {
     return fail(ErrorKind::invalid,
@@ -73,13 +72,13 @@ Sampler::Sampler(TokenStream tokens, SamplerOptions options)
     : tokens_(std::move(tokens)), options_(std::move(options)) {}
 
 Result<void> Sampler::set_parts() {
-  const auto samples_in = [&](std::uint64_t tokens) {
-    return tokens == 0 ? 0 : (tokens - 1) / options_.sequence_length;
+  const auto sequences_in = [&](std::uint64_t begin, std::uint64_t tokens) {
+    return Sequences(tokens_, begin, begin + tokens, options_.sequence_length, options_.layout);
   };
   const std::vector<MixturePart>& parts = options_.parts;
   if (parts.empty()) {
-    samples_ = samples_in(tokens_.size());
-    parts_ = {{.samples = samples_}};
+    parts_.push_back({.sequences = sequences_in(0, tokens_.size())});
+    samples_ = parts_.front().sequences.size();
     return {};
   }
   double total = 0, before = 0;
@@ -88,20 +87,22 @@ Result<void> Sampler::set_parts() {
   TESON_CHECK(total > 0 && parts.size() <= block_draws, total, parts.size());
   std::uint64_t token = 0, place = 0;
   for (std::size_t i = 0; i < parts.size(); ++i) {
-    const std::uint64_t samples = samples_in(parts[i].tokens);
+    Sequences sequences = sequences_in(token, parts[i].tokens);
+    const std::uint64_t samples = sequences.size();
     if (samples == 0) {
       return fail(ErrorKind::invalid,
                   fmt::format("entry {} of the corpus has {} training tokens, a sequence needs {} "
                               "(text that an entry before it has, too, counts there alone); "
-                              "give it more text, or join it with another",
-                              i + 1, parts[i].tokens, options_.sequence_length + 1));
+                              "give it more text, or join it with another{}",
+                              i + 1, parts[i].tokens, options_.sequence_length + 1,
+                              too_long_advice(sequences.counts())));
     }
     before += parts[i].weight;
     // Each has a place, whatever its weight.
     const std::uint64_t end =
         std::clamp(static_cast<std::uint64_t>(std::llround(before / total * block_draws)),
                    place + 1, block_draws - (parts.size() - 1 - i));
-    parts_.push_back({token, samples_, samples, place, end - place});
+    parts_.push_back({std::move(sequences), samples_, place, end - place});
     token += parts[i].tokens;
     samples_ += samples;
     place = end;
@@ -112,6 +113,13 @@ Result<void> Sampler::set_parts() {
 
 std::uint64_t Sampler::samples_per_step() const {
   return std::uint64_t{options_.lanes} * options_.microbatches * options_.rows;
+}
+
+PackingCounts Sampler::packing() const {
+  PackingCounts counts;
+  for (const Part& part : parts_)
+    counts += part.sequences.counts();
+  return counts;
 }
 
 SampleId Sampler::sample(std::uint64_t step, std::uint32_t lane, std::uint32_t microbatch,
@@ -130,9 +138,10 @@ SampleId Sampler::sample(std::uint64_t step, std::uint32_t lane, std::uint32_t m
                          [](std::uint64_t at, const Part& each) { return at < each.first_place; }));
     number = block * part->places + place - part->first_place;
   }
-  const std::uint64_t epoch = number / part->samples;
-  const Permutation order(part->samples, options_.seed, epoch);
-  return {.epoch = epoch, .index = part->first_sample + order(number % part->samples)};
+  const std::uint64_t samples = part->sequences.size();
+  const std::uint64_t epoch = number / samples;
+  const Permutation order(samples, options_.seed, epoch);
+  return {.epoch = epoch, .index = part->first_sample + order(number % samples)};
 }
 
 std::vector<SampleId> Sampler::samples_of(std::uint64_t step, std::uint32_t lane,
@@ -147,38 +156,45 @@ std::vector<SampleId> Sampler::samples_of(std::uint64_t step, std::uint32_t lane
 Result<Batch> Sampler::read(std::uint64_t step, std::uint32_t lane,
                             std::uint32_t microbatch) const {
   std::vector<SampleId> ids = samples_of(step, lane, microbatch);
-  std::vector<std::uint64_t> begins;
-  begins.reserve(ids.size());
+  // Before the reading, so that a shard cut short is noticed at the next batch, wherever the cut
+  // lies.
+  TESON_TRY_VOID(tokens_.check_sizes());
+  Batch batch;
   for (const SampleId& id : ids) {
     const Part& part = *std::prev(std::upper_bound(
         parts_.begin(), parts_.end(), id.index,
         [](std::uint64_t index, const Part& each) { return index < each.first_sample; }));
-    begins.push_back(part.first_token + (id.index - part.first_sample) * options_.sequence_length);
+    TESON_TRY_VOID(part.sequences.append_to(batch, id.index - part.first_sample));
   }
-  TESON_TRY(Batch batch, read_rows(tokens_, begins, options_.sequence_length));
   batch.samples = std::move(ids);
   batch.step = step, batch.lane = lane, batch.microbatch = microbatch;
   return batch;
 }
 
 Result<ValidationSet> ValidationSet::make(TokenStream tokens, std::uint32_t rows,
-                                          std::uint32_t sequence_length,
-                                          std::uint32_t batches_max) {
+                                          std::uint32_t sequence_length, std::uint32_t batches_max,
+                                          const DocumentLayout& layout) {
   TESON_CHECK(rows > 0 && sequence_length > 0 && batches_max > 0, rows, sequence_length,
               batches_max);
   ValidationSet set;
-  set.available_ = tokens.size() == 0 ? 0 : (tokens.size() - 1) / sequence_length;
-  if (set.available_ == 0) {
+  const std::uint64_t available =
+      set.sequences_.emplace(tokens, 0, tokens.size(), sequence_length, layout).size();
+  if (available == 0 && layout.packs) {
+    return fail(ErrorKind::invalid,
+                "the validation split has nothing to evaluate; give it more data (data.validation "
+                "or data.validation_fraction), or set train.evaluate_batches = 0" +
+                    too_long_advice(set.packing()));
+  }
+  if (available == 0) {
     return fail(ErrorKind::invalid,
                 fmt::format("the validation split has {} tokens, one sequence needs {}; give the "
                             "corpus more text, raise "
                             "data.validation_fraction, or make the sequences shorter",
                             tokens.size(), sequence_length + std::uint64_t{1}));
   }
-  set.windows_ = std::min<std::uint64_t>(set.available_, std::uint64_t{rows} * batches_max);
+  set.windows_ = std::min<std::uint64_t>(available, std::uint64_t{rows} * batches_max);
   set.tokens_ = std::move(tokens);
   set.rows_ = rows;
-  set.sequence_length_ = sequence_length;
   return set;
 }
 
@@ -188,12 +204,13 @@ std::uint32_t ValidationSet::batches() const {
 
 Result<Batch> ValidationSet::read(std::uint32_t index) const {
   TESON_CHECK(index < batches(), index, batches());
-  std::vector<std::uint64_t> begins;
-  for (std::uint64_t window = std::uint64_t{index} * rows_;
-       window < windows_ && begins.size() < rows_; ++window) {
-    begins.push_back(window * available_ / windows_ * sequence_length_);
+  TESON_TRY_VOID(tokens_.check_sizes());
+  Batch batch;
+  for (std::uint64_t window = std::uint64_t{index} * rows_; window < windows_ && batch.rows < rows_;
+       ++window) {
+    TESON_TRY_VOID(sequences_->append_to(batch, window * sequences_->size() / windows_));
   }
-  return read_rows(tokens_, begins, sequence_length_);
+  return batch;
 }
 
 }  // namespace teson::data

@@ -2,12 +2,14 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "teson/base/error.h"
 #include "teson/data/batch.h"
+#include "teson/data/sequences.h"
 #include "teson/data/token_shards.h"
 
 namespace teson::data {
@@ -47,6 +49,7 @@ struct SamplerOptions {
   std::uint32_t rows = 1;             ///< B, of a microbatch
   std::uint32_t sequence_length = 1;  ///< T
   std::vector<MixturePart> parts;     ///< none: the whole split, each sample once an epoch
+  DocumentLayout layout;
 };
 
 /// The order of samples: a pure function of (seed, step, lane, microbatch, row), whoever asks and
@@ -54,7 +57,7 @@ struct SamplerOptions {
 /// neighbours share one. A row has the draw number n = ((step·L + lane)·M + microbatch)·B + row; it
 /// is sample permutation_epoch(n mod samples) of epoch n / samples. So every epoch holds each
 /// sample once, in another order, and a step may lie across the end of one. The tokens after the
-/// last whole window are not used.
+/// last whole window are not used. With conversations, the samples are the rows of Sequences.
 ///
 /// With parts, each has samples and epochs of its own. Draws go in blocks of 65,536, in which each
 /// part has a number of places by its weight; a permutation of the block says which.
@@ -69,6 +72,7 @@ class Sampler {
   const SamplerOptions& options() const { return options_; }
   std::uint64_t samples() const { return samples_; }  ///< in an epoch
   std::uint64_t samples_per_step() const;
+  PackingCounts packing() const;
   /// step >= 0; lane < L, microbatch < M, row < B (checked).
   SampleId sample(std::uint64_t step, std::uint32_t lane, std::uint32_t microbatch,
                   std::uint32_t row) const;
@@ -80,7 +84,8 @@ class Sampler {
  private:
   /// A stretch of the split with samples of its own.
   struct Part {
-    std::uint64_t first_token, first_sample, samples;
+    Sequences sequences;
+    std::uint64_t first_sample;
     std::uint64_t first_place, places;  ///< in a block of draws
   };
   Sampler(TokenStream tokens, SamplerOptions options);
@@ -98,7 +103,9 @@ class ValidationSet {
  public:
   /// batches_max >= 1. `invalid` if the split has fewer than sequence_length + 1 tokens.
   static Result<ValidationSet> make(TokenStream tokens, std::uint32_t rows,
-                                    std::uint32_t sequence_length, std::uint32_t batches_max);
+                                    std::uint32_t sequence_length, std::uint32_t batches_max,
+                                    const DocumentLayout& layout = {});
+  const PackingCounts& packing() const { return sequences_->counts(); }
   std::uint64_t windows() const { return windows_; }
   std::uint32_t batches() const;
   /// Batch `index` < batches(): rows of it, the last one perhaps fewer.
@@ -107,8 +114,9 @@ class ValidationSet {
  private:
   ValidationSet() = default;
   TokenStream tokens_ = TokenStream::from_memory({});
-  std::uint32_t rows_ = 1, sequence_length_ = 1;
-  std::uint64_t windows_ = 0, available_ = 0;
+  std::uint32_t rows_ = 1;
+  std::uint64_t windows_ = 0;
+  std::optional<Sequences> sequences_;
 };
 
 }  // namespace teson::data

@@ -9,6 +9,8 @@
 
 #include "teson/data/builtin.h"
 #include "teson/data/corpus.h"
+#include "teson/data/dataset_folder.h"
+#include "teson/data/megatron_index.h"
 
 namespace teson::data {
 namespace fs = std::filesystem;
@@ -46,7 +48,16 @@ Source source_of(const fs::path& path, const struct stat& info) {
           .modified_ns = info.st_mtim.tv_sec * 1'000'000'000 + info.st_mtim.tv_nsec};
 }
 
-Result<std::vector<Source>> list_folder(const fs::path& folder, SkippedFiles& skipped) {
+struct Listing {
+  const CorpusOptions& options;
+  bool validation;
+  SkippedFiles& skipped;
+
+  bool by_name() const { return options.version == 1; }
+};
+
+Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& listing) {
+  SkippedFiles& skipped = listing.skipped;
   std::vector<fs::path> paths;
   std::error_code code;
   fs::recursive_directory_iterator at(folder, code);
@@ -55,7 +66,7 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, SkippedFiles& sk
     if (is_hidden(at->path())) {
       at.disable_recursion_pending();
     } else if (!at->is_directory(kind_error)) {
-      if (has_text_extension(at->path())) {
+      if (has_text_extension(at->path()) || (!listing.by_name() && at->exists(kind_error))) {
         paths.push_back(at->path());
       } else if (skipped.count++ == 0) {
         skipped.example = at->path().string();
@@ -64,11 +75,6 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, SkippedFiles& sk
   }
   if (code)
     return fail_errno(fmt::format("list corpus folder '{}'", folder.string()), code.value());
-  if (paths.empty()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("corpus folder '{}' holds no text: expected files ending in {}",
-                            folder.string(), fmt::join(extensions, ", ")));
-  }
   std::sort(paths.begin(), paths.end(),
             [](const fs::path& a, const fs::path& b) { return a.native() < b.native(); });
   std::vector<Source> sources;
@@ -76,12 +82,34 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, SkippedFiles& sk
     TESON_TRY(const struct stat info, stat_of(path));
     if (S_ISREG(info.st_mode)) sources.push_back(source_of(path, info));
   }
-  return sources;
+  if (!listing.by_name())
+    sources =
+        choose_data_files(folder, std::move(sources), listing.options, listing.validation, skipped);
+  if (!sources.empty()) return sources;
+  return fail(
+      ErrorKind::invalid,
+      fmt::format(
+          "corpus folder '{}' holds no text: expected files ending in {}{}", folder.string(),
+          fmt::join(extensions, ", "),
+          listing.by_name()
+              ? ""
+              : ", .parquet or .arrow, or JSON or CSV with a known field (data.text_field)"));
 }
 
-Result<std::vector<Source>> list_path(const fs::path& path, SkippedFiles& skipped) {
+// Megatron's two files are named by either of them, or by their common prefix.
+fs::path megatron_tokens_or(const fs::path& path) {
+  std::error_code code;
+  if (path.extension() != ".idx" && fs::exists(path, code)) return path;
+  fs::path bin = path;
+  if (path.extension() == ".idx") bin.replace_extension();
+  bin += ".bin";
+  return MegatronIndex::exists_for(bin) ? bin : path;
+}
+
+Result<std::vector<Source>> list_path(const fs::path& named, const Listing& listing) {
+  const fs::path path = listing.by_name() ? named : megatron_tokens_or(named);
   TESON_TRY(const struct stat info, stat_of(path));
-  if (S_ISDIR(info.st_mode)) return list_folder(path, skipped);
+  if (S_ISDIR(info.st_mode)) return list_folder(path, listing);
   if (S_ISREG(info.st_mode)) return std::vector<Source>{source_of(path, info)};
   return fail(ErrorKind::invalid,
               fmt::format("corpus '{}' is neither a file nor a folder", path.string()));
@@ -98,7 +126,7 @@ std::vector<std::string> expand(const fs::path& pattern) {
   return paths;
 }
 
-Result<std::vector<Source>> list_one(const std::string& name, SkippedFiles& skipped) {
+Result<std::vector<Source>> list_one(const std::string& name, const Listing& listing) {
   if (name == builtin_tiny) return std::vector<Source>{builtin_source()};
   if (name.starts_with("builtin:")) {
     return fail(ErrorKind::invalid,
@@ -110,10 +138,10 @@ Result<std::vector<Source>> list_one(const std::string& name, SkippedFiles& skip
     return fail(ErrorKind::invalid, "a corpus without a name: expected a file or a folder");
   // A file may be called like a pattern.
   if (name.find_first_of("*?[") == std::string::npos || fs::exists(path, code))
-    return list_path(path, skipped);
+    return list_path(path, listing);
   std::vector<Source> sources;
   for (const std::string& each : expand(path)) {
-    TESON_TRY(const auto found, list_path(each, skipped));
+    TESON_TRY(const auto found, list_path(each, listing));
     sources.insert(sources.end(), found.begin(), found.end());
   }
   if (!sources.empty()) return sources;
@@ -133,16 +161,29 @@ Result<std::vector<Source>> list_sources(const CorpusOptions& options, SkippedFi
     return fail(ErrorKind::invalid,
                 "no corpus: expected at least one file or folder, or 'builtin:tiny'");
   }
-  std::vector<Source> sources;
+  std::vector<Source> sources, held_out;
   SkippedFiles passed_over;
   std::set<std::string> seen;
-  for (std::uint32_t part = 0; part < options.sources.size(); ++part) {
-    TESON_TRY(auto found, list_one(options.sources[part], passed_over));
-    for (Source& source : found) {
-      source.part = part;
-      if (seen.insert(source.path).second) sources.push_back(std::move(source));
+  // Validation comes first, so that a file that both name is not trained on.
+  for (const bool validation : {true, false}) {
+    auto part = static_cast<std::uint32_t>(validation ? options.sources.size() : 0);
+    for (const std::string& name : validation ? options.validation : options.sources) {
+      TESON_TRY(auto found, list_one(name, {options, validation, passed_over}));
+      for (Source& source : found) {
+        source.part = part;
+        if (seen.insert(source.path).second)
+          (validation ? held_out : sources).push_back(std::move(source));
+      }
+      ++part;
     }
   }
+  if (sources.empty()) {
+    return fail(ErrorKind::invalid,
+                "data.validation names every file of data.corpus, so nothing is left to train on; "
+                "name other files, or use data.validation_fraction");
+  }
+  sources.insert(sources.end(), held_out.begin(), held_out.end());
+  std::erase_if(passed_over.other_splits, [&](const auto& path) { return seen.contains(path); });
   if (skipped != nullptr) *skipped = std::move(passed_over);
   return sources;
 }

@@ -11,6 +11,7 @@
 #include "teson/data/bpe.h"
 #include "teson/data/bpe_tables.h"
 #include "teson/data/byte_text.h"
+#include "teson/data/json_depth.h"
 #include "teson/data/normal_form.h"
 #include "teson/data/prepared_files.h"
 #include "teson/data/pretokenizer.h"
@@ -42,7 +43,7 @@ class TokenizerReader {
  public:
   TokenizerReader(const Json& file, TokenizerTables& tables) : fields_(file), tables_(tables) {}
 
-  Result<void> read() {
+  Result<void> read(const EndOfText& end) {
     if (fields_.is_set("normalizer")) read_normalizer(fields_.object("normalizer"), 0);
     if (fields_.is_set("pre_tokenizer")) read_pretokenizer(fields_.object("pre_tokenizer"), 0);
     const bool of_characters = tables_.marks_spaces && !byte_level_ && tables_.patterns.empty();
@@ -63,7 +64,8 @@ class TokenizerReader {
       for (const Json& token : fields_.list("added_tokens", added_tokens_max))
         read_added(token);
     }
-    find_end_of_text();
+    find_end_of_text(end);
+    if (fields_.is_set("post_processor")) read_post_processor(fields_.object("post_processor"), 0);
     return fields_.check();
   }
 
@@ -172,6 +174,14 @@ class TokenizerReader {
       const std::string text =
           tables_.marks_spaces ? fmt::format("<0x{:02X}>", byte) : spell_bytes(bytes);
       const auto found = by_text_.find(text);
+      // `tokenizers` gives the unknown token for such a byte, or leaves it out if there is none.
+      if (found == by_text_.end() && byte_level_ && !fields.flag("fuse_unk") &&
+          !fields.flag("byte_fallback")) {
+        const auto unknown =
+            by_text_.find(fields.is_set("unk_token") ? fields.text("unk_token") : "");
+        tables_.of_byte[byte] = unknown == by_text_.end() ? no_token : unknown->second;
+        continue;
+      }
       if (found == by_text_.end()) {
         return fields.wrong("vocab", fmt::format("a token for each byte, found none for 0x{:02x} "
                                                  "('{}')",
@@ -256,6 +266,8 @@ class TokenizerReader {
     const bool special = fields.flag("special");
     if (special) {
       tables_.special.emplace(name, id);
+      tables_.special_names.add(name, id);
+      tables_.special_list.push_back({name, fields.flag("lstrip"), fields.flag("rstrip")});
     } else {
       for (const char* flag : {"single_word", "lstrip", "rstrip"}) {
         if (fields.flag(flag))
@@ -273,14 +285,30 @@ class TokenizerReader {
     name_token(fields, "id", id, tables_.marks_spaces ? with_spaces(name) : name);
   }
 
-  void find_end_of_text() {
-    for (const std::string_view name : ends_of_text) {
+  void read_post_processor(const Json& processor, int depth) {
+    JsonFields fields(processor, fields_, "post_processor.");
+    if (fields.is_set("processors") && depth < sequence_depth_max) {
+      for (const Json& part : fields.list("processors"))
+        read_post_processor(part, depth + 1);
+    }
+    const Json::json_pointer first("/single/0/SpecialToken/id");
+    if (!processor.contains(first) || !processor[first].is_string()) return;
+    const auto found = tables_.special.find(processor[first].get<std::string>());
+    if (found != tables_.special.end()) tables_.begin_of_text = found->second;
+  }
+
+  void find_end_of_text(const EndOfText& end) {
+    std::vector<std::string_view> names(ends_of_text.begin(), ends_of_text.end());
+    names.insert(names.begin(), end.preferred);
+    names.emplace_back(end.fallback);
+    for (const std::string_view name : names) {
       if (const auto found = tables_.special.find(name); found != tables_.special.end()) {
         tables_.end_of_text = found->second;
         return;
       }
     }
-    fields_.wrong("added_tokens", fmt::format("a special token that ends a document: one of {}",
+    fields_.wrong("added_tokens", fmt::format("a special token that ends a document: one of {}, or "
+                                              "the eos_token of tokenizer_config.json",
                                               fmt::join(ends_of_text, ", ")));
   }
 
@@ -399,10 +427,14 @@ Tokenizer Tokenizer::from_merges(std::span<const Merge> merges,
   return std::move(*tokenizer);
 }
 
-Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name) {
+Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name, const EndOfText& end) {
   const auto refuse = [&](std::string_view what) {
     return fail(ErrorKind::invalid, fmt::format("tokenizer '{}': {}", name, what));
   };
+  if (is_too_deep(json))
+    return refuse(
+        fmt::format("expected a Hugging Face tokenizer.json, found more than {} levels of nesting",
+                    json_depth_max));
   Json file;
   try {
     file = Json::parse(json);
@@ -413,12 +445,14 @@ Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name) {
       tables->fingerprint = file["fingerprint"].get<std::string>();
       return Tokenizer(std::move(tables));
     }
+  } catch (const std::bad_alloc&) {
+    throw;
   } catch (const std::exception& exception) {
     return refuse(fmt::format("expected a Hugging Face tokenizer.json, found: {}",
                               shorten(exception.what())));
   }
   auto tables = std::make_shared<TokenizerTables>();
-  if (const auto read = TokenizerReader(file, *tables).read(); !read)
+  if (const auto read = TokenizerReader(file, *tables).read(end); !read)
     return refuse(read.error().message);
   Sha256 digest;
   digest.update(json);
@@ -427,11 +461,11 @@ Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name) {
   return Tokenizer(std::move(tables));
 }
 
-Result<Tokenizer> Tokenizer::load(const std::filesystem::path& path) {
+Result<Tokenizer> Tokenizer::load(const std::filesystem::path& path, const EndOfText& end) {
   std::error_code code;
-  if (std::filesystem::is_directory(path, code)) return load(path / tokenizer_file);
+  if (std::filesystem::is_directory(path, code)) return load(path / tokenizer_file, end);
   TESON_TRY(std::string json, read_file(path, file_bytes_max));
-  return parse(std::move(json), path.string());
+  return parse(std::move(json), path.string(), end);
 }
 
 }  // namespace teson::data

@@ -142,7 +142,7 @@ std::vector<ConfigKey> run_and_model_keys() {
           "The loss of model.module, named likewise: NAME(outputs, targets).",
           "the module returns it"),
       key("model.python", free, length(1, 1024), FIELD(model.python),
-          "The Python that runs model.module, found as in a shell."),
+          "The Python that runs model.module and prepares data sets, found as in a shell."),
       key("model.averaged", identity, length(0, 256), FIELD(model.averaged),
           "Buffers that a pass of model.module may change, by patterns of their names: a step "
           "moves "
@@ -191,19 +191,38 @@ std::vector<ConfigKey> data_keys() {
           "microbatch) returns inputs and targets. The keys below are then without meaning.",
           "the corpus"),
       key("data.corpus", identity, length(1, 4096), FIELD(data.corpus),
-          "What to train on, relative to the working folder: files, folders, patterns such as "
-          "a/*.txt. .txt, .text and .md are text; .jsonl and .ndjson hold a document a line; each "
-          "may end in .gz or .zst; .bin holds tokens of nanoGPT or llm.c. Other and hidden files "
-          "in "
-          "a folder are skipped. builtin:tiny is a small text inside the program. With \"books "
-          "weight=2\" and so on, each entry is drawn from as often as its weight says."),
+          "What to train on: files, folders and patterns such as a/*.txt, relative to the working "
+          "folder. Text, JSON, JSON Lines, CSV, Parquet, Arrow and token files are recognised by "
+          "their content: docs/data.md. builtin:tiny is a small text inside the program. With "
+          "\"books weight=2\" and so on, entries are sampled in proportion to their weights."),
+      key("data.validation", identity, length(0, 4096), FIELD(data.validation),
+          "The validation set, named like data.corpus but without weights. Of a data set's folder, "
+          "the validation or test split is taken.",
+          "data.validation_fraction of the corpus"),
       key("data.text_field", identity, length(1, 256), FIELD(data.text_field),
-          "The field of a JSON line that holds the text, or the messages of a conversation: then "
-          "only the assistant's are learned."),
+          "The field of a record that holds the text or the messages. Records without it are "
+          "recognised by their other fields."),
+      key("data.ignore_fields", identity, length(0, 256), FIELD(data.ignore_fields),
+          "Fields of records and messages to leave out, such as \"reasoning_content\"."),
+      key("data.keep_duplicates", identity, any, FIELD(data.keep_duplicates),
+          "true: a document that occurs several times is trained on as often; false: once."),
+      key("data.document_masking", identity, any, FIELD(data.document_masking),
+          "Whether attention and positions stop at the boundaries between the documents of a "
+          "sequence.",
+          "for conversations, not for text"),
       key("data.tokenizer", free, length(0, 1024), FIELD(data.tokenizer),
-          "A tokenizer.json of Hugging Face, or its folder, in place of one that is learned from "
-          "the corpus: a BPE, such as that of GPT-2, Llama, Qwen or Mistral.",
-          "one is learned"),
+          "A BPE tokenizer, such as that of GPT-2, Llama, Qwen or Mistral: a tokenizer.json, its "
+          "folder, or a name on the Hugging Face Hub.",
+          "that of train.init_from, or else one is learned"),
+      key("data.tokenizer_revision", free, length(0, 256), FIELD(data.tokenizer_revision),
+          "Branch, tag or commit of a data.tokenizer on the Hub. A run records the commit.",
+          "main"),
+      key("data.chat_template", identity, length(0, 1024), FIELD(data.chat_template),
+          "A file with a Jinja chat template, or \"builtin\" for Tesón's own: docs/fine_tuning.md.",
+          "the tokenizer's, or else the built-in one"),
+      key("data.parse_special_tokens", identity, any, FIELD(data.parse_special_tokens),
+          "true: names of special tokens in the data become these tokens, and <|endoftext|> "
+          "separates documents. false: they are ordinary text."),
       key("data.vocabulary", identity, whole(0, 1 << 20), FIELD(data.vocabulary),
           "Number of tokens to learn: 256 bytes, the end-of-text token, and merges of the "
           "byte-level BPE. 0: the preset's. A small corpus may give fewer.",
@@ -214,10 +233,14 @@ std::vector<ConfigKey> data_keys() {
           "Folder of the tokenizer and the token files. Runs with the same corpus and [data] "
           "settings may share it; others are refused.",
           "RUN FOLDER/data"),
+      key("data.version", free, whole(1, 2), FIELD(data.version),
+          "The rules that turn files into tokens. A run records it, so that it keeps its tokens "
+          "and their order: docs/formats/tokens.md.",
+          "that of the run or of data.prepared, or else 2"),
   };
 }
 
-std::vector<ConfigKey> batch_and_train_keys() {
+std::vector<ConfigKey> batch_keys() {
   using enum KeyScope;
   return {
       key("batch.lanes", identity, whole(1, 1 << 16), FIELD(batch.lanes),
@@ -229,13 +252,27 @@ std::vector<ConfigKey> batch_and_train_keys() {
           "Sequences in a microbatch, computed at once."),
       key("batch.sequence_length", identity, whole(1, 1 << 24), FIELD(batch.sequence_length),
           "Tokens in a sequence."),
+  };
+}
+
+std::vector<ConfigKey> train_keys() {
+  using enum KeyScope;
+  return {
       key("train.steps", plan, whole(1, steps_max), FIELD(train.steps),
           "Optimizer steps of the whole run. Raise it to train longer; `teson train --steps` does, "
           "too."),
+      key("train.epochs", free, above(0, 1e6), FIELD(train.epochs),
+          "Passes over the training data, rounded up to whole steps. It replaces the file's "
+          "train.steps; --steps replaces both.",
+          "train.steps counts"),
       key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
-          "What the first weights are: a run, a checkpoint, or a folder with a model of Hugging "
-          "Face's. The numbers of [model] are then the same as there: leave them out.",
+          "The model to start from: a run, a checkpoint, a Hugging Face folder, or a name on the "
+          "Hub. The numbers of [model] are then the same as there: leave them out.",
           "drawn from train.seed"),
+      key("train.init_revision", identity, length(0, 256), FIELD(train.init_revision),
+          "Branch, tag or commit of a train.init_from on the Hub. A run records the commit, and "
+          "resumes with it.",
+          "main"),
       key("train.init_optimizer", identity, any, FIELD(train.init_optimizer),
           "Whether the optimizer, too, goes on from what it knew there. train.init_from is then a "
           "run or a checkpoint, with the same optimizer.method."),
@@ -370,8 +407,8 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
 const std::vector<ConfigKey>& config_keys() {
   static const std::vector<ConfigKey> keys = [] {
     std::vector<ConfigKey> all;
-    for (auto part : {run_and_model_keys(), data_keys(), batch_and_train_keys(), optimizer_keys(),
-                      cluster_and_checkpoint_keys()}) {
+    for (auto part : {run_and_model_keys(), data_keys(), batch_keys(), train_keys(),
+                      optimizer_keys(), cluster_and_checkpoint_keys()}) {
       for (ConfigKey& made : part)
         all.push_back(std::move(made));
     }

@@ -124,6 +124,7 @@ class Reader {
       return;
     }
     overrides_[name] = where_;
+    if (name == "train.steps") config_.train.epochs.reset();
     set_from_text(*key, text.substr(equals + 1));
   }
 

@@ -70,6 +70,40 @@ void check_first_state(const Config& config, Problems& out) {
     out.push_back({{"train.init_optimizer"}, "needs train.init_from, a run or a checkpoint"});
 }
 
+void check_revisions(const Config& config, Problems& out) {
+  const auto check = [&](const char* key, const std::string& revision, const char* name_key,
+                         const std::string& name) {
+    if (!revision.empty() && (name.empty() || name.starts_with('/') || name.starts_with('.')))
+      out.push_back(
+          {{key},
+           fmt::format("needs a name on the Hugging Face Hub as {}; leave it out", name_key)});
+  };
+  check("train.init_revision", config.train.init_revision, "train.init_from",
+        config.train.init_from);
+  check("data.tokenizer_revision", config.data.tokenizer_revision, "data.tokenizer",
+        config.data.tokenizer);
+}
+
+void check_data(const Config& config, Problems& out) {
+  const DataSection& data = config.data;
+  if (config.train.epochs && !data.function.empty())
+    out.push_back(
+        {{"train.epochs"}, "needs a corpus, since data.function has no end; give train.steps"});
+  if (data.document_masking == true && !config.model.module.empty())
+    out.push_back({{"data.document_masking"},
+                   "is not supported with model.module, which gets no positions; leave it out"});
+  if (data.version != 1) return;
+  for (const auto& [key, is_set] :
+       {std::pair("data.validation", !data.validation.empty()),
+        std::pair("data.ignore_fields", !data.ignore_fields.empty()),
+        std::pair("data.keep_duplicates", data.keep_duplicates),
+        std::pair("data.document_masking", data.document_masking == true),
+        std::pair("data.chat_template", !data.chat_template.empty()),
+        std::pair("data.parse_special_tokens", data.parse_special_tokens)}) {
+    if (is_set) out.push_back({{key, "data.version"}, "needs data.version = 2"});
+  }
+}
+
 // What is named in Python, and what only Llama has.
 void check_module(const Config& config, Problems& out) {
   const std::string& module = config.model.module;
@@ -129,7 +163,8 @@ void check_sizes(const Config& config, Problems& out) {
                      "counted; lower train.steps or [batch]",
                      step_tokens * static_cast<double>(config.train.steps), tokens_max)});
   }
-  if (config.data.validation_fraction == 0 && config.train.evaluate_batches > 0) {
+  if (config.data.validation_fraction == 0 && config.data.validation.empty() &&
+      config.train.evaluate_batches > 0) {
     out.push_back({{"data.validation_fraction", "train.evaluate_batches"},
                    "is 0, so there is nothing to evaluate on; raise it, or set "
                    "train.evaluate_batches = 0"});
@@ -138,7 +173,8 @@ void check_sizes(const Config& config, Problems& out) {
 
 void check_optimizer(const Config& config, Problems& out) {
   const OptimizerSection& optimizer = config.optimizer;
-  if (optimizer.warmup_steps + optimizer.decay_steps > config.train.steps) {
+  // With epochs, the number of steps is not known yet.
+  if (!config.train.epochs && optimizer.warmup_steps + optimizer.decay_steps > config.train.steps) {
     out.push_back(
         {{optimizer.decay_steps > 0 ? "optimizer.decay_steps" : "optimizer.warmup_steps",
           "optimizer.warmup_steps", "train.steps"},
@@ -231,6 +267,8 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_names(config, problems);
   check_corpus(config, problems);
   check_first_state(config, problems);
+  check_revisions(config, problems);
+  check_data(config, problems);
   check_module(config, problems);
   check_device(config, problems);
   check_model(config, problems);

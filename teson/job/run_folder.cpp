@@ -254,7 +254,9 @@ Result<RunFolder> RunFolder::open(const fs::path& dir, const Config& config,
   bool foreign = false, ours = false;
   for (const fs::path& entry : entries) {
     ours = ours || entry == folder.paths_.config() || entry == folder.paths_.lock();
-    foreign = foreign || !stays(folder.paths_, entry);
+    // `teson prepare` may have been here first.
+    const bool is_prepared = name_of(entry) == "data" && fs::exists(entry / "prepare.lock", code);
+    foreign = foreign || (!stays(folder.paths_, entry) && !is_prepared);
   }
   if (foreign && !ours) {
     return fail(

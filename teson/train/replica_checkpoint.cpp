@@ -57,9 +57,13 @@ checkpoint::StateCopy Replica::checkpoint_state(checkpoint::StateCopy copy, bool
     for (const Shards::Piece& piece : pieces_)
       arrays_->read(places_of(piece)[i], into.subspan(piece.place, piece.elements));
   }
-  const std::string_view tokenizer = group_.leads() ? tokenizer_ : std::string_view();
-  std::ranges::copy(std::as_bytes(std::span(tokenizer)),
-                    copy.add("tokenizer", tokenizer.size()).begin());
+  const auto add_text = [&](const char* section, std::string_view text) {
+    if (!group_.leads()) text = {};
+    std::ranges::copy(std::as_bytes(std::span(text)), copy.add(section, text.size()).begin());
+  };
+  add_text("tokenizer", tokenizer_);
+  if (const std::string& settings = samples_.tokenizer_config(); !settings.empty())
+    add_text(data::tokenizer_config_section, settings);
   return copy;
 }
 

@@ -1,7 +1,7 @@
 #include "teson/train/samples.h"
 
 #include "teson/base/random.h"
-#include "teson/job/corpus_parts.h"
+#include "teson/data/job_data.h"
 
 namespace teson::train {
 namespace {
@@ -16,17 +16,15 @@ Result<Samples> Samples::open(const job::Config& config, const std::filesystem::
   Samples samples(config.batch);
   if (!config.data.function.empty()) return samples;
   TESON_TRY(samples.corpus_, data::open_prepared(prepared));
-  const auto& batch = config.batch;
-  TESON_TRY(
-      samples.sampler_,
-      data::Sampler::make(samples.corpus_->train(),
-                          {.seed = config.train.seed,
-                           .lanes = number(batch.lanes),
-                           .microbatches = number(batch.microbatches),
-                           .rows = number(batch.sequences),
-                           .sequence_length = number(batch.sequence_length),
-                           .parts = data::make_mixture(samples.corpus_->manifest().train_parts,
-                                                       job::corpus_weights(config.data))}));
+  const data::PreparedCorpus& corpus = *samples.corpus_;
+  TESON_TRY(samples.sampler_,
+            data::Sampler::make(corpus.train(), data::sampler_options(config, corpus)));
+  // Conversations of version 1 are ChatML, whatever template the model came with.
+  if (corpus.manifest().version == 1 && corpus.train().masked()) return samples;
+  TESON_TRY(const auto kept, data::kept_tokenizer_config(config));
+  const data::Findings& found = corpus.manifest().findings;
+  samples.tokenizer_config_ =
+      kept.after_training(found.chat_template, found.stop_tokens, corpus.tokenizer()).json();
   return samples;
 }
 
@@ -50,6 +48,8 @@ Result<data::Batch> Samples::trial() const {
   for (std::size_t i = 0; i < batch.rows * batch.width; ++i) {
     const auto token = random.below(corpus_->tokenizer().vocabulary_size());
     batch.tokens.push_back(static_cast<std::int64_t>(token));
+    if (sampler_->options().layout.positions)
+      batch.positions.push_back(static_cast<std::int64_t>(i % batch.width));
   }
   return batch;
 }

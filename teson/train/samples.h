@@ -31,6 +31,8 @@ class Samples {
 
   /// The corpus; null where there is a function.
   const data::PreparedCorpus* corpus() const { return corpus_ ? &*corpus_ : nullptr; }
+  /// The data::TokenizerConfig of a model that is trained on these samples, as JSON; may be empty.
+  const std::string& tokenizer_config() const { return tokenizer_config_; }
 
  private:
   std::vector<data::SampleId> ids(std::int64_t step, int lane, int microbatch) const;
@@ -39,6 +41,7 @@ class Samples {
   job::BatchSection batch_;
   std::optional<data::PreparedCorpus> corpus_;
   std::optional<data::Sampler> sampler_;
+  std::string tokenizer_config_;
 };
 
 }  // namespace teson::train

@@ -92,33 +92,35 @@ Result<void> write_weights(const ModelSource& source, const fs::path& folder,
   return write_file_atomic(folder / index_file, index_json(index, bytes));
 }
 
-// The tokens that end what it generates, where there is a tokenizer.
-Result<std::vector<std::int64_t>> write_tokenizer(const ModelSource& source,
-                                                  const fs::path& folder) {
-  std::vector<std::int64_t> ends;
+Result<void> write_json(const fs::path& path, const nlohmann::ordered_json& json) {
+  return write_file_atomic(path, dump_json(json, 2) + "\n");
+}
+
+// Returns the ids of special tokens that belong into config.json.
+Result<nlohmann::json> write_tokenizer(const ModelSource& source, const fs::path& folder) {
   TESON_TRY(const std::string text, source.tokenizer());
-  if (text.empty()) return ends;
-  TESON_TRY(const auto tokenizer, data::Tokenizer::parse(text, "the model's tokenizer"));
-  TESON_TRY_VOID(write_file_atomic(folder / "tokenizer.json", text));
-  nlohmann::ordered_json settings;
-  settings["tokenizer_class"] = "PreTrainedTokenizerFast";
-  settings["eos_token"] = tokenizer.bytes_of(tokenizer.end_of_text());
-  ends.push_back(tokenizer.end_of_text());
-  if (const auto chat_template = data::chat_template(tokenizer)) {
-    settings["chat_template"] = *chat_template;
-    ends.push_back(*tokenizer.special(data::turn_names[1]));
-  }
+  if (text.empty()) return nlohmann::json::object();
+  TESON_TRY(auto config, source.tokenizer_config());
+  TESON_TRY(const auto tokenizer, config.tokenizer(text, "the model's tokenizer"));
+  // Checkpoints of data.version 1 do not hold their template.
+  if (const auto chatml = data::chat_template(tokenizer); chatml && config.empty())
+    config = config.with_chat_template(*chatml).after_training(
+        "", {std::string(data::turn_names[1])}, tokenizer);
+  TESON_TRY_VOID(write_file_atomic(folder / "tokenizer.json", tokenizer.json()));
   TESON_TRY_VOID(
-      write_file_atomic(folder / "tokenizer_config.json", dump_json(settings, 2) + "\n"));
-  return ends;
+      write_json(folder / "tokenizer_config.json", config.tokenizer_settings(tokenizer)));
+  TESON_TRY_VOID(
+      write_json(folder / "generation_config.json", config.generation_settings(tokenizer)));
+  return config.token_ids(tokenizer);
 }
 
 Result<void> write_model(const ModelSource& source, const fs::path& folder,
                          const ExportOptions& options, const std::stop_token& stop) {
   TESON_TRY_VOID(write_weights(source, folder, options, stop));
-  ConfigDetails details{.type = options.type};
-  TESON_TRY(details.ends, write_tokenizer(source, folder));
-  return write_file_atomic(folder / "config.json", config_json(*source.shape(), details));
+  TESON_TRY(const auto ids, write_tokenizer(source, folder));
+  auto config = nlohmann::ordered_json::parse(config_json(*source.shape(), {.type = options.type}));
+  config.update(nlohmann::ordered_json(ids));
+  return write_json(folder / "config.json", config);
 }
 
 }  // namespace

@@ -22,11 +22,13 @@ constexpr std::size_t tokenizer_bytes_max = 512U << 20;
 
 class HuggingFaceModel final : public ModelSource {
  public:
-  static Result<std::unique_ptr<ModelSource>> open(const fs::path& folder) {
+  static Result<std::unique_ptr<ModelSource>> open(const fs::path& folder, bool with_weights) {
     const fs::path config = folder / "config.json";
     TESON_TRY(const std::string text, read_file(config, config_bytes_max));
     auto shape = parse_config_json(text);
     if (!shape) return fail(shape.error().in(fmt::format("'{}'", config.string())));
+    if (!with_weights)
+      return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, {}));
     TESON_TRY(auto files, TensorFiles::open(folder));
     return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, std::move(files)));
   }
@@ -40,6 +42,9 @@ class HuggingFaceModel final : public ModelSource {
     std::error_code code;
     const fs::path path = folder_ / "tokenizer.json";
     return fs::exists(path, code) ? read_file(path, tokenizer_bytes_max) : std::string();
+  }
+  Result<data::TokenizerConfig> tokenizer_config() const override {
+    return data::TokenizerConfig::load(folder_);
   }
 
  private:
@@ -83,14 +88,19 @@ class CheckpointModel final : public ModelSource {
     return checkpoint_.read("weights", (parameter.offset + first) * sizeof(float),
                             std::as_writable_bytes(into));
   }
-  Result<std::string> tokenizer() const override {
-    std::string text(checkpoint_.section_bytes("tokenizer").value_or(0), '\0');
-    if (!text.empty())
-      TESON_TRY_VOID(checkpoint_.read("tokenizer", 0, std::as_writable_bytes(std::span(text))));
-    return text;
+  Result<std::string> tokenizer() const override { return text_of("tokenizer"); }
+  Result<data::TokenizerConfig> tokenizer_config() const override {
+    TESON_TRY(const std::string json, text_of(data::tokenizer_config_section));
+    return data::TokenizerConfig::parse(json, checkpoint_.path().string());
   }
 
  private:
+  Result<std::string> text_of(const char* section) const {
+    std::string text(checkpoint_.section_bytes(section).value_or(0), '\0');
+    if (!text.empty())
+      TESON_TRY_VOID(checkpoint_.read(section, 0, std::as_writable_bytes(std::span(text))));
+    return text;
+  }
   CheckpointModel(checkpoint::Reader checkpoint, std::optional<job::ModelShape> shape)
       : checkpoint_(std::move(checkpoint)), shape_(std::move(shape)) {
     for (const auto& parameter : checkpoint_.meta().parameters)
@@ -105,8 +115,13 @@ class CheckpointModel final : public ModelSource {
 
 Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path) {
   std::error_code code;
-  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path)
+  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, true)
                                                 : CheckpointModel::open(path);
+}
+
+Result<std::unique_ptr<ModelSource>> ModelSource::open_without_weights(const fs::path& path) {
+  std::error_code code;
+  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, false) : open(path);
 }
 
 ParametersByName::ParametersByName(const ModelSource& source) : source_(source) {

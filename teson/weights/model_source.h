@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/data/tokenizer_config.h"
 #include "teson/job/model_shape.h"
 
 namespace teson::weights {
@@ -28,6 +29,9 @@ class ModelSource {
  public:
   /// `invalid` if there is no model, or one that we cannot read.
   static Result<std::unique_ptr<ModelSource>> open(const std::filesystem::path& path);
+  /// The same, but a Hugging Face folder need not hold its weights, and shows no parameters.
+  static Result<std::unique_ptr<ModelSource>> open_without_weights(
+      const std::filesystem::path& path);
   virtual ~ModelSource() = default;
 
   /// None: a module of one's own.
@@ -39,6 +43,7 @@ class ModelSource {
                             std::span<float> into) const = 0;
   /// The tokenizer's JSON text, in whichever format it lies there; empty: there is none.
   virtual Result<std::string> tokenizer() const = 0;
+  virtual Result<data::TokenizerConfig> tokenizer_config() const = 0;
 };
 
 /// The parameters of a source for a model that asks for them by name, each once. The source

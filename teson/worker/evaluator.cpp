@@ -10,8 +10,7 @@
 #include <sys/resource.h>
 
 #include "teson/checkpoint/checkpoint.h"
-#include "teson/data/prepare.h"
-#include "teson/data/sampler.h"
+#include "teson/data/job_data.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 #include "teson/train/arrays.h"
@@ -46,11 +45,7 @@ class EvaluatorActor final : public job::Evaluator {
   Result<void> build() {
     TESON_TRY(config_, job::load_config(paths_.config()));
     TESON_TRY(corpus_, data::open_prepared(prepared_));
-    const auto& batch = config_.batch;
-    TESON_TRY(batches_, data::ValidationSet::make(
-                            corpus_->validation(), static_cast<std::uint32_t>(batch.sequences),
-                            static_cast<std::uint32_t>(batch.sequence_length),
-                            static_cast<std::uint32_t>(config_.train.evaluate_batches)));
+    TESON_TRY(batches_, data::validation_set(config_, *corpus_));
     TESON_TRY(engine_, make_engine_(config_, corpus_->tokenizer().vocabulary_size()));
     arrays_ = engine_->make_arrays();
     return {};

@@ -1,0 +1,263 @@
+#include "teson/cluster/pretrained.h"
+
+#include <algorithm>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/base/file.h"
+#include "teson/base/utf8.h"
+#include "teson/cluster/hub.h"
+#include "teson/cluster/resume.h"
+#include "teson/console/output.h"
+#include "teson/console/terminal_text.h"
+#include "teson/data/job_data.h"
+#include "teson/data/prepared_files.h"
+#include "teson/job/run_folder.h"
+#include "teson/weights/model_source.h"
+
+namespace teson::cluster {
+namespace fs = std::filesystem;
+namespace {
+
+constexpr std::size_t template_bytes_max = 1 << 20;
+constexpr std::size_t tokenizer_bytes_max = 256 << 20;
+
+bool is_there(const fs::path& path) {
+  std::error_code code;
+  return fs::exists(path, code);
+}
+
+// A second copy, from which a damaged corpus can be prepared again.
+fs::path kept_tokenizer(const job::Config& config) {
+  return job::prepared_dir(config) / "first_tokenizer.json";
+}
+
+// A key that holds a path or a Hub name, with the key of its revision.
+struct Reference {
+  const char* key;
+  std::string& name;
+  std::string& revision;
+
+  // Afterwards, Hub names and only they have a revision. The arguments are the run's record.
+  void settle(const std::string& name_before, const std::string& revision_before) const {
+    if (name.empty()) return;
+    if (name == name_before && !revision_before.empty()) {
+      if (!is_commit(revision)) revision = revision_before;
+    } else if (revision.empty()) {
+      const std::string path = fs::absolute(name).string();
+      if (path != name_before && is_hub_name(name)) {
+        revision = "main";
+      } else {
+        name = path;
+      }
+    }
+  }
+};
+
+// A model that began with other tokens would read nonsense, and say nothing. Special ones may have
+// been added or renamed.
+Result<void> check_same_tokens(const job::Config& config, const data::Tokenizer& ours,
+                               const data::Tokenizer& theirs) {
+  const std::size_t tokens = std::min(ours.vocabulary_size(), theirs.vocabulary_size());
+  for (data::TokenId id = 0; id < tokens; ++id) {
+    const std::string_view here = ours.bytes_of(id), there = theirs.bytes_of(id);
+    const bool in_both = !here.empty() && !there.empty();
+    if (here == there || !in_both || ours.special(here) || theirs.special(there)) continue;
+    return fail(ErrorKind::invalid,
+                fmt::format("data.tokenizer is another one than that of train.init_from: token {} "
+                            "is '{}' in '{}' and '{}' in '{}'. Leave data.tokenizer out: the "
+                            "model brings its own",
+                            id, console::printable(here), config.data.tokenizer,
+                            console::printable(there), config.train.init_from));
+  }
+  return {};
+}
+
+class Finder {
+ public:
+  Finder(job::Config& config, bool start_anew, std::stop_token stop)
+      : config_(config), stop_(std::move(stop)) {
+    const job::RunPaths paths{job::run_dir(config)};
+    if (auto before = job::load_config(paths.config());
+        before && !start_anew && job::has_begun(paths))
+      before_ = std::move(*before);
+  }
+
+  Result<Pretrained> find(Needs needs) {
+    const job::Config before = before_.value_or(job::Config{});
+    model_.settle(before.train.init_from, before.train.init_revision);
+    tokenizer_.settle(before.data.tokenizer, before.data.tokenizer_revision);
+    // The run's record must be readable again, although paths have grown.
+    TESON_TRY_VOID(
+        job::parse_config(job::to_toml(config_), "the configuration with absolute paths"));
+    // Runs from before there was a choice do not record it.
+    if (before_ && !config_.data.version) config_.data.version = before.data.version.value_or(1);
+    TESON_TRY_VOID(take_shape());
+    if (needs >= Needs::tokenizer && config_.data.function.empty()) {
+      TESON_TRY_VOID(take_tokenizer());
+      TESON_TRY_VOID(take_chat_template());
+    }
+    if (needs == Needs::weights) TESON_TRY_VOID(take_weights());
+    return std::move(found_);
+  }
+
+ private:
+  Result<fs::path> locate(const Reference& reference, bool weights = false) const {
+    if (reference.revision.empty()) return fs::path(reference.name);
+    auto folder =
+        download({reference.name, reference.revision, weights, config_.model.python}, stop_);
+    if (!folder) return fail(folder.error().in(reference.key));
+    reference.revision = folder->filename().string();
+    return folder;
+  }
+
+  Result<void> open_model() {
+    if (source_) return {};
+    TESON_TRY(found_.model, locate(model_));
+    if (!model_.revision.empty() && !is_there(found_.model / "config.json")) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("train.init_from: '{}' has no config.json; name a whole model in the "
+                              "format of transformers, not an adapter or a GGUF file",
+                              model_.name));
+    }
+    TESON_TRY(source_, weights::ModelSource::open_without_weights(found_.model));
+    return {};
+  }
+
+  Result<void> take_shape() {
+    if (model_.name.empty() || !config_.model.module.empty()) return {};
+    if (before_ && before_->train.init_from == model_.name) {
+      const fs::path record = job::RunPaths{job::run_dir(config_)}.config();
+      return job::take_numbers(config_, before_->model, fmt::format("'{}'", record.string()));
+    }
+    TESON_TRY_VOID(open_model());
+    if (const auto& shape = source_->shape())
+      return job::take_numbers(config_, job::model_section(*shape),
+                               fmt::format("'{}'", model_.name));
+    return fail(ErrorKind::invalid,
+                fmt::format("train.init_from: '{}' holds a module of your own; name it as "
+                            "model.module here, too",
+                            model_.name));
+  }
+
+  Result<void> take_tokenizer() {
+    if (before_) {
+      TESON_TRY(found_.tokenizer_config, data::kept_tokenizer_config(config_));
+      const bool is_same = tokenizer_.name.empty()
+                               ? !model_.name.empty()
+                               : !tokenizer_.revision.empty() &&
+                                     tokenizer_.revision == before_->data.tokenizer_revision;
+      if (is_same && is_there(kept_tokenizer(config_)))
+        return read_tokenizer(kept_tokenizer(config_));
+    } else if (!model_.name.empty()) {
+      TESON_TRY_VOID(open_model());
+      TESON_TRY(found_.tokenizer_config, source_->tokenizer_config());
+    }
+    if (!tokenizer_.name.empty()) return take_named_tokenizer();
+    if (model_.name.empty()) return {};
+    TESON_TRY_VOID(open_model());
+    TESON_TRY(std::string json, source_->tokenizer());
+    if (json.empty()) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("train.init_from: '{}' has no tokenizer; name the "
+                              "one that the model was made with: data.tokenizer",
+                              model_.name));
+    }
+    TESON_TRY(found_.tokenizer, found_.tokenizer_config.tokenizer(std::move(json), model_.name));
+    return {};
+  }
+
+  Result<void> take_named_tokenizer() {
+    TESON_TRY(fs::path path, locate(tokenizer_));
+    if (std::error_code code; fs::is_directory(path, code)) path /= data::tokenizer_file;
+    if (!before_ && path.filename() == data::tokenizer_file) {
+      TESON_TRY(const auto own, data::TokenizerConfig::load(path.parent_path()));
+      found_.tokenizer_config = own.or_else(found_.tokenizer_config);
+    }
+    TESON_TRY_VOID(read_tokenizer(path));
+    if (!source_) return {};
+    TESON_TRY(std::string json, source_->tokenizer());
+    const auto theirs = found_.tokenizer_config.tokenizer(std::move(json), model_.name);
+    // The model may have none, or none that we know.
+    return theirs ? check_same_tokens(config_, *found_.tokenizer, *theirs) : Result<void>{};
+  }
+
+  Result<void> read_tokenizer(const fs::path& path) {
+    TESON_TRY(std::string json, read_file(path, tokenizer_bytes_max));
+    TESON_TRY(found_.tokenizer, found_.tokenizer_config.tokenizer(std::move(json), path.string()));
+    return {};
+  }
+
+  Result<void> take_chat_template() {
+    std::string& name = config_.data.chat_template;
+    if (name.empty()) return {};
+    std::string source;
+    if (name != "builtin") {
+      name = fs::absolute(name).string();
+      if (before_ && !is_there(name)) return {};
+      auto text = read_file(name, template_bytes_max);
+      if (!text) return fail(text.error().in("data.chat_template"));
+      source = text->substr(text->starts_with("\xEF\xBB\xBF") ? 3 : 0);
+      if (source.empty() || valid_utf8_prefix(source) != source.size() || name.ends_with(".json")) {
+        return fail(ErrorKind::invalid,
+                    fmt::format("data.chat_template: expected a Jinja template in UTF-8 in '{}', "
+                                "such as a model's chat_template.jinja",
+                                name));
+      }
+    }
+    found_.tokenizer_config = found_.tokenizer_config.with_chat_template(source);
+    return {};
+  }
+
+  Result<void> take_weights() {
+    if (model_.name.empty() || (before_ && has_checkpoint(config_))) return {};
+    if (!model_.revision.empty()) {
+      TESON_TRY_VOID(open_model());
+      console::tell(fmt::format("model:  {} at revision {}\n", model_.name, model_.revision));
+      TESON_TRY_VOID(locate(model_, /*weights=*/true));
+    }
+    // Missing weights are better told here than by every worker.
+    if (source_ && source_->parameters().empty())
+      TESON_TRY_VOID(weights::ModelSource::open(found_.model));
+    return {};
+  }
+
+  job::Config& config_;
+  const std::stop_token stop_;
+  const Reference model_{"train.init_from", config_.train.init_from, config_.train.init_revision};
+  const Reference tokenizer_{"data.tokenizer", config_.data.tokenizer,
+                             config_.data.tokenizer_revision};
+  std::optional<job::Config> before_;  // of a run that has begun
+  std::unique_ptr<weights::ModelSource> source_;
+  Pretrained found_;
+};
+
+}  // namespace
+
+Result<Pretrained> find_pretrained(job::Config& config, Needs needs, bool start_anew,
+                                   const std::stop_token& stop) {
+  return Finder(config, start_anew, stop).find(needs);
+}
+
+Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretrained) {
+  std::error_code code;
+  const fs::path settings = job::run_dir(config) / data::tokenizer_config_file;
+  if (pretrained.tokenizer_config.empty()) {
+    fs::remove(settings, code);  // of an attempt that was refused before its first step
+  } else {
+    TESON_TRY_VOID(write_file_atomic(settings, pretrained.tokenizer_config.json()));
+  }
+  const bool may_vanish = config.data.tokenizer.empty() || !config.data.tokenizer_revision.empty();
+  if (const auto& tokenizer = pretrained.tokenizer;
+      tokenizer && may_vanish && read_file(kept_tokenizer(config)) != tokenizer->json())
+    TESON_TRY_VOID(write_file_atomic(kept_tokenizer(config), tokenizer->json()));
+  if (config.train.init_revision.empty() || pretrained.model.empty()) return {};
+  const fs::path link = job::base_model_dir(config);
+  fs::remove_all(link, code);
+  if (!code) fs::create_directory_symlink(pretrained.model, link, code);
+  if (code) return fail_errno(fmt::format("link '{}'", link.string()), code.value());
+  return {};
+}
+
+}  // namespace teson::cluster

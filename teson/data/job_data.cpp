@@ -1,0 +1,51 @@
+#include "teson/data/job_data.h"
+
+#include "teson/base/file.h"
+#include "teson/job/corpus_parts.h"
+
+namespace teson::data {
+namespace {
+
+std::uint32_t number(int value) {
+  return static_cast<std::uint32_t>(value);
+}
+
+DocumentLayout layout_of(const job::Config& config, const PreparedCorpus& corpus,
+                         std::span<const IndexedConversation> conversations) {
+  const bool packs = corpus.manifest().has_conversations();
+  const Tokenizer& tokenizer = corpus.tokenizer();
+  return {.conversations = conversations,
+          .packs = packs,
+          .positions = config.data.document_masking.value_or(packs),
+          .masks_text = config.data.document_masking.value_or(false),
+          .end_of_text = tokenizer.end_of_text(),
+          .end_is_begin = tokenizer.begin_of_text() == tokenizer.end_of_text()};
+}
+
+}  // namespace
+
+SamplerOptions sampler_options(const job::Config& config, const PreparedCorpus& corpus) {
+  return {.seed = config.train.seed,
+          .lanes = number(config.batch.lanes),
+          .microbatches = number(config.batch.microbatches),
+          .rows = number(config.batch.sequences),
+          .sequence_length = number(config.batch.sequence_length),
+          .parts = make_mixture(corpus.manifest().train_parts, job::corpus_weights(config.data)),
+          .layout = layout_of(config, corpus, corpus.train_conversations())};
+}
+
+Result<ValidationSet> validation_set(const job::Config& config, const PreparedCorpus& corpus) {
+  return ValidationSet::make(corpus.validation(), number(config.batch.sequences),
+                             number(config.batch.sequence_length),
+                             number(config.train.evaluate_batches),
+                             layout_of(config, corpus, corpus.validation_conversations()));
+}
+
+Result<TokenizerConfig> kept_tokenizer_config(const job::Config& config) {
+  const std::filesystem::path path = job::run_dir(config) / tokenizer_config_file;
+  if (std::error_code code; !std::filesystem::exists(path, code)) return TokenizerConfig();
+  TESON_TRY(const std::string json, read_file(path));
+  return TokenizerConfig::parse(json, path.string());
+}
+
+}  // namespace teson::data

@@ -1,0 +1,18 @@
+# The real programs beside Hugging Face's libraries. Each file is one test, since importing those takes seconds.
+set(python ${PROJECT_SOURCE_DIR}/build/venv/bin/python)
+if(NOT EXISTS ${python})
+  set(python ${Python3_EXECUTABLE})
+endif()
+if(TARGET teson-worker)
+  file(GLOB scripts CONFIGURE_DEPENDS *_test.py *_soak.py)
+  foreach(script ${scripts})
+    get_filename_component(name ${script} NAME_WE)
+    string(REGEX REPLACE "_test$" "" name fine_tuning.${name})
+    add_test(NAME ${name} COMMAND ${python} ${script})
+    set_tests_properties(${name} PROPERTIES LABELS end_to_end TIMEOUT 900 SKIP_RETURN_CODE 77
+        ENVIRONMENT "TESON=$<TARGET_FILE:teson>;PYTHONDONTWRITEBYTECODE=1")
+    if(name MATCHES "_soak$")
+      set_tests_properties(${name} PROPERTIES LABELS soak TIMEOUT 7200 RUN_SERIAL ON)
+    endif()
+  endforeach()
+endif()

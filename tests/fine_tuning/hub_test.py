@@ -1,0 +1,132 @@
+"""Models by name: the real `huggingface_hub` against a Hub of the test's own, on loopback."""
+
+import contextlib
+import hashlib
+import http.server
+import json
+import shutil
+import signal
+import threading
+
+from support import TESON, harness, job, main, need, says, teson
+
+need("huggingface_hub")
+FIRST, SECOND, TOKEN = "1" * 40, "2" * 40, "hf_secret_of_the_test"
+SHORT = {"batch.sequence_length": 16, "train.steps": 1}
+
+
+class Hub(http.server.BaseHTTPRequestHandler):
+    """One gated model, acme/tiny. Like the real Hub, it answers 401 for unknown names."""
+
+    def do_GET(self):
+        hub, path = self.server, self.path.partition("?")[0]
+        hub.asked.append(path)
+        hub.awake.wait()
+        if "/acme/tiny" not in path:
+            return self.answer(401, **{"X-Error-Code": "RepoNotFound"})
+        verb, revision, name = [*path.partition("/acme/tiny/")[2].split("/"), "", ""][:3]
+        commit = hub.main if revision in ("", "main") else revision
+        if commit not in (FIRST, SECOND):
+            return self.answer(404, **{"X-Error-Code": "RevisionNotFound"})
+        tags = {name: hashlib.sha1(data).hexdigest() for name, data in hub.files.items()}
+        if verb == "resolve":
+            if self.headers["Authorization"] != f"Bearer {TOKEN}":
+                return self.answer(401, **{"X-Error-Code": "GatedRepo"})
+            return self.answer(200, hub.files[name], ETag=tags[name], **{"X-Repo-Commit": commit})
+        tree = [
+            {"type": "file", "path": n, "size": len(hub.files[n]), "oid": tags[n]} for n in tags
+        ]
+        info = {"id": "acme/tiny", "sha": commit, "siblings": [{"rfilename": n} for n in tags]}
+        return self.answer(200, json.dumps(tree if verb == "tree" else info).encode())
+
+    do_HEAD = do_GET
+
+    def answer(self, status, body=b"", **headers):
+        with contextlib.suppress(ConnectionError):
+            self.send_response(status)
+            for name, value in {**headers, "Content-Length": len(body)}.items():
+                self.send_header(name, str(value))
+            self.end_headers()
+            self.wfile.write(body if self.command == "GET" else b"")
+
+    def log_message(self, *_):
+        pass
+
+
+def start_hub(case):
+    teson(case, "train", job(case, SHORT), "--run-dir", "first")
+    teson(case, "export", "first", "model")
+    hub = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Hub)
+    hub.files = {path.name: path.read_bytes() for path in (case.folder / "model").iterdir()}
+    hub.files["pytorch_model.bin"] = b"not to be downloaded"
+    hub.main, hub.asked, hub.awake = FIRST, [], threading.Event()
+    hub.awake.set()
+    threading.Thread(target=hub.serve_forever, daemon=True).start()
+    return hub, {
+        "HF_ENDPOINT": f"http://127.0.0.1:{hub.server_port}",
+        "HF_HOME": str(case.folder / "cache"),
+        "HF_HUB_CACHE": str(case.folder / "cache/hub"),
+        "HF_HUB_OFFLINE": "0",
+        "HF_TOKEN": TOKEN,
+        "no_proxy": "127.0.0.1",
+    }
+
+
+def a_run_records_the_revision_and_resumes_with_it(case):
+    hub, env = start_hub(case)
+    path = job(case, {**SHORT, "train.init_from": "acme/tiny"})
+
+    def train(name, *words, **options):
+        return teson(case, "train", path, "--run-dir", name, *words, **{"env": env, **options})
+
+    def weights(name):
+        return json.loads((case.folder / name / "summary.json").read_text())["weights_sha256"]
+
+    teson(case, "prepare", path, env=env)
+    assert not any(name.endswith(".safetensors") for name in hub.asked), hub.asked
+    assert TOKEN not in train("run").stderr
+    hub.main, count = SECOND, len(hub.asked)
+    train("offline", "--steps", 2, env={**env, "HF_HUB_OFFLINE": "1"})
+    train("folder", "--steps", 2, "--set", "train.init_from=model")
+    assert weights("offline") == weights("folder")
+    shutil.rmtree(case.folder / "cache")
+    says(train("run", "--steps", 2).stderr, "resumed from step 1")
+    assert len(hub.asked) == count, hub.asked[count:]
+
+    shutil.rmtree(case.folder / "run/checkpoints")
+    train("run", "--steps", 2)
+    assert weights("run") == weights("folder")
+    assert f"/acme/tiny/resolve/{FIRST}/model.safetensors" in hub.asked[count:], hub.asked
+    assert not any(SECOND in name or name.endswith(".bin") for name in hub.asked), hub.asked
+    says((case.folder / "run/config.toml").read_text(), '"acme/tiny"', f'revision = "{FIRST}"')
+    says(train("run", "--set", f"train.init_revision={SECOND}", status=2).stderr, "init_revision")
+    train("own", "--set", "train.init_from=", "--set", "data.tokenizer=acme/tiny")
+    says((case.folder / "own/config.toml").read_text(), f'tokenizer_revision = "{SECOND}"')
+    files = [file for file in (case.folder / "run").rglob("*") if file.is_file()]
+    assert not any(TOKEN.encode() in file.read_bytes() for file in files)
+
+
+def what_cannot_be_downloaded_is_explained(case):
+    hub, env = start_hub(case)
+    hub.files["config.json"] = hub.files["config.json"].replace(b'"silu"', b'"gelu"')
+    for settings, variables, *parts in [
+        ({}, {"HF_HUB_OFFLINE": "1"}, "not in the cache", "HF_HUB_OFFLINE"),
+        ({}, {"HF_TOKEN": ""}, "gated", "HF_TOKEN"),
+        ({"train.init_from": "acme/other"}, {}, "'acme/other'", "no such model"),
+        ({"train.init_revision": "v9"}, {}, "no revision 'v9'"),
+        ({"train.init_from": "first/typo"}, {}, "there is no", "first/typo"),
+        ({}, {}, "hidden_act"),
+    ]:
+        path = job(case, {**SHORT, "train.init_from": "acme/tiny", **settings})
+        says(teson(case, "train", path, env={**env, **variables}, status=2).stderr, *parts)
+    assert not any("typo" in name or "safetensors" in name for name in hub.asked), hub.asked
+
+    hub.awake.clear()
+    hub.asked.clear()
+    run = case.start(config=path, env=env, program=TESON)
+    harness.wait_until(lambda: hub.asked, 60, run.text)
+    run.process.send_signal(signal.SIGINT)
+    assert run.wait().status == 130, run.text()
+
+
+main(a_run_records_the_revision_and_resumes_with_it, what_cannot_be_downloaded_is_explained)

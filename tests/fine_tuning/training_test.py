@@ -1,0 +1,115 @@
+"""Fine-tuning gives the numbers of `transformers`, and a model that chats there."""
+
+import json
+import math
+import random
+import shutil
+
+import reference
+from support import TESON, documents, job, main, prepare, says, teson, turns, write_lines
+
+TUNING = {
+    "train.init_from": "model",
+    "batch.lanes": 2,
+    "batch.sequence_length": 256,
+    "optimizer.schedule": "wsd",
+    "optimizer.weight_decay": 0,
+}
+GREETING = {**TUNING, "train.steps": 50, "optimizer.learning_rate": 5e-3}
+
+
+def train(case, name, settings, **arguments):
+    path = job(case, settings, f"{name}.toml")
+    return case.train(name, config=path, program=TESON, seconds=300, **arguments)
+
+
+def greetings(case):
+    records = [turns(f"{i * i % 89} and {i % 17}?", "Good day!") for i in range(200)]
+    return {"data.corpus": write_lines(case.folder / "chat.jsonl", records)}
+
+
+def assert_greets(case, run, stop):
+    teson(case, "export", run, "out")
+    answer = reference.chat(case.folder / "out", "1 and 2?")
+    assert answer == "Good day!" + stop, answer
+    for model in (run, "out"):
+        said = teson(case, "generate", model, "--chat", "1 and 2?", "--temperature", 0).stdout
+        assert said == "Good day!\n", said
+
+
+def ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh(case):
+    tokenizer, draw = reference.save_model(case.folder / "model"), random.Random(1)
+    records = [reference.draw_conversation(draw) for _ in range(90)]
+    corpus = write_lines(case.folder / "chat.jsonl", records[:80])
+    settings = {**TUNING, "data.corpus": corpus, "train.steps": 10}
+    settings["data.validation"] = write_lines(case.folder / "held.jsonl", records[80:])
+    rows, _ = prepare(case, corpus, settings)
+    marked = reference.marked_template("llama3")
+    expected = [reference.tokenize(tokenizer, record, marked) for record in records]
+    reference.assert_same_documents(rows, expected[:80], tokenizer)
+
+    run = train(case, "run", settings, sets=["train.evaluate_batches=100"])
+    ours = [line["loss"] for line in run.lines("metrics.jsonl")]
+    steps = [documents(rows[2 * step : 2 * step + 2]) for step in range(10)]
+    theirs = reference.plain_losses(case.folder / "model", steps, 1e-3)
+    assert len(ours) == 10 and max(abs(a - b) for a, b in zip(ours, theirs)) < 1e-4, (ours, theirs)
+    teson(case, "export", "run", "out")
+    (held,) = reference.plain_losses(case.folder / "out", [expected[80:]], 0)
+    assert abs(run.summary()["validation_loss"] - held) < 1e-4, (run.summary(), held)
+
+    for other in (
+        train(case, "kill", {**settings, "cluster.replicas": 2}, inject=["kill:replica=1,step=4"]),
+        train(case, "shards", {**settings, "cluster.shards": 2, "cluster.share": "weights"}),
+    ):
+        assert other.summary()["weights_sha256"] == run.summary()["weights_sha256"], other.folder
+
+
+def the_export_keeps_the_models_chat_format(case):
+    def described(folder):
+        tokenizer = reference.transformers.AutoTokenizer.from_pretrained(folder)
+        facts = [tokenizer.chat_template, tokenizer.eos_token, tokenizer("The lamp").input_ids]
+        for name in ("config.json", "generation_config.json"):
+            config = json.loads((folder / name).read_text())
+            facts += [config[f"{token}_token_id"] for token in ("bos", "eos", "pad")]
+        return [*facts, config["temperature"]]
+
+    reference.save_model(case.folder / "model")
+    before, settings = described(case.folder / "model"), {**GREETING, **greetings(case)}
+    train(case, "run", {**settings, "train.steps": 5})
+    # The run has all that it needs, even to prepare a damaged corpus again.
+    shutil.rmtree(case.folder / "model")
+    (case.folder / "run/data/train.index").write_bytes(b"damaged")
+    says(train(case, "run", settings).text(), "train.index' is damaged", "resumed from step 5")
+    assert_greets(case, "run", "<|eot_id|>")
+    assert described(case.folder / "out") == before, (described(case.folder / "out"), before)
+    train(case, "text", {**TUNING, "train.init_from": "run", "train.steps": 1})
+    teson(case, "export", "text", "out2")
+    assert described(case.folder / "out2")[:4] == before[:4]
+
+
+def a_model_without_a_template_learns_to_stop(case):
+    train(case, "books", {"train.steps": 2, "batch.sequence_length": 64})
+    run = train(case, "run", {**GREETING, **greetings(case), "train.init_from": "books"})
+    says(run.text(), "the built-in template")
+    assert_greets(case, "run", "<|endoftext|>")
+
+
+def a_runs_length_can_be_given_in_epochs(case):
+    settings = {"batch.lanes": 4, "batch.sequence_length": 128, "run.dir": "run", **greetings(case)}
+    rows, _ = prepare(case, settings["data.corpus"], settings)
+    for epochs in (1, 2):
+        run = train(case, "run", {**settings, "train.epochs": epochs})
+        assert run.summary()["steps"] == math.ceil(epochs * len(rows) / 4), run.summary()
+    settings["train.epochs"] = 2
+    says(train(case, "run", settings).text(), "this run has done its")
+    assert train(case, "trial", settings, arguments=["--steps", "2"]).summary()["steps"] == 2
+    refused = train(case, "warm", {**settings, "optimizer.warmup_steps": 99}, status=2)
+    says(refused.text(), "train.epochs = 2 is", "optimizer.warmup_steps")
+
+
+main(
+    ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh,
+    the_export_keeps_the_models_chat_format,
+    a_model_without_a_template_learns_to_stop,
+    a_runs_length_can_be_given_in_epochs,
+)

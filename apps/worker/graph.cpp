@@ -44,9 +44,12 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
   TESON_TRY(const auto parameters,
             engine::FlatParameters::create(model->parameters(), bf16 ? at::kBFloat16 : at::kFloat));
   const std::int64_t rows = config.batch.sequences, length = config.batch.sequence_length;
+  const at::Tensor input = config.data.document_masking.value_or(false)
+                               ? at::zeros({2, rows, length + 1}, at::kLong)
+                               : at::zeros({rows, length + 1}, at::kLong);
   TESON_TRY(auto graph,
             graph::capture(
-                parameters->captured(), at::zeros({rows, length + 1}, at::kLong),
+                parameters->captured(), input,
                 [&](const at::Tensor& tokens) { return model->loss_sum(tokens); }, true));
   const std::string before = graph::to_string(graph, module);
   if (before.empty())

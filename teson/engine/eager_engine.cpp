@@ -17,7 +17,7 @@ class EagerEngine final : public TorchEngine {
     try {
       seed(batch);
       parameters().bind_gradients(memory().place_of(gradient));
-      const at::Tensor loss = loss_sum_(tokens_of(batch).to(memory().device), true);
+      const at::Tensor loss = loss_sum_(input_of(batch).to(memory().device), true);
       loss.backward();
       parameters().collect_gradients();
       return loss.item<float>();
@@ -30,7 +30,7 @@ class EagerEngine final : public TorchEngine {
     try {
       seed(batch);
       const at::NoGradGuard no_gradients;
-      return loss_sum_(tokens_of(batch).to(memory().device), false).item<float>();
+      return loss_sum_(input_of(batch).to(memory().device), false).item<float>();
     } catch (const std::exception& error) {
       return from_torch("forward pass", error);
     }

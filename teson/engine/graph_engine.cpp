@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <exception>
 #include <map>
 #include <optional>
 #include <span>
@@ -61,11 +62,17 @@ class GraphEngine final : public TorchEngine {
 
   // Without a gradient: the forward pass alone.
   Result<float> run(const data::Batch& batch, float* gradient) {
-    TESON_TRY(const Pass* const pass, pass_for(batch, gradient != nullptr));
+    at::Tensor input;
+    try {
+      input = input_of(batch);
+    } catch (const std::exception& error) {
+      return from_torch("reading a batch", error);
+    }
+    TESON_TRY(const Pass* const pass, pass_for(input, gradient != nullptr));
     seed(batch);
-    if (debug_) return graph::run_checked(*pass->executor, batch.tokens.data(), gradient);
-    if (buckets_ != nullptr) return run_in_buckets(*pass, batch.tokens.data(), gradient);
-    return pass->executor->run(batch.tokens.data(), gradient);
+    if (debug_) return graph::run_checked(*pass->executor, input.const_data_ptr(), gradient);
+    if (buckets_ != nullptr) return run_in_buckets(*pass, input.const_data_ptr(), gradient);
+    return pass->executor->run(input.const_data_ptr(), gradient);
   }
 
   Result<float> run_in_buckets(const Pass& pass, const void* tokens, float* gradient) {
@@ -109,10 +116,10 @@ class GraphEngine final : public TorchEngine {
         .columns = static_cast<std::size_t>(graph.at(arguments[0].values[0]).sizes[1])};
   }
 
-  Result<const Pass*> pass_for(const data::Batch& batch, bool training) {
-    Pass& pass = passes_[{batch.rows, batch.width, training}];
+  Result<const Pass*> pass_for(const at::Tensor& input, bool training) {
+    Pass& pass = passes_[{input.sizes().vec(), training}];
     if (pass.executor != nullptr) return &pass;
-    auto made = make_executor(batch, training);
+    auto made = make_executor(input, training);
     if (!made) {
       return fail(
           made.error().kind,
@@ -127,10 +134,10 @@ class GraphEngine final : public TorchEngine {
     return &pass;
   }
 
-  Result<std::unique_ptr<graph::Executor>> make_executor(const data::Batch& batch, bool training) {
+  Result<std::unique_ptr<graph::Executor>> make_executor(const at::Tensor& input, bool training) {
     TESON_TRY(auto captured,
               graph::capture(
-                  parameters().captured(), tokens_of(batch),
+                  parameters().captured(), input,
                   [&](const at::Tensor& tokens) { return loss_sum_(tokens, training); }, training));
     TESON_TRY_VOID(graph::run_passes(captured, left_out_));
     // Memory in which operators were tried lies between small things that stay.
@@ -148,8 +155,8 @@ class GraphEngine final : public TorchEngine {
   bool debug_;
   std::vector<std::string> left_out_;
   LossSum loss_sum_;
-  // By rows, width and whether there is a backward pass. A job has two or three of them.
-  std::map<std::tuple<std::size_t, std::size_t, bool>, Pass> passes_;
+  // By input shape and whether there is a backward pass. A job has two or three of them.
+  std::map<std::tuple<std::vector<std::int64_t>, bool>, Pass> passes_;
   std::vector<std::int64_t> cuts_;
   train::PassBuckets* buckets_ = nullptr;
 };

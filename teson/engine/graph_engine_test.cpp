@@ -168,8 +168,7 @@ struct Others final : train::PassBuckets {
   bool has_looked_up = false;
 };
 
-TEST(GraphEngine, asks_for_the_weights_that_it_reads_and_says_when_a_gradient_is_whole) {
-  const data::Batch batch = batch_of(2, 17, 1);
+void expect_equal_in_buckets(const data::Batch& batch) {
   const std::vector<std::string> blocks = {"model.layers.*"}, halves = {"*.mlp", "*.self_attn"};
   for (const auto compute : {job::Compute::fp32, job::Compute::bf16}) {
     for (const bool tied : {false, true}) {
@@ -195,6 +194,16 @@ TEST(GraphEngine, asks_for_the_weights_that_it_reads_and_says_when_a_gradient_is
       }
     }
   }
+}
+
+TEST(GraphEngine, asks_for_the_weights_that_it_reads_and_says_when_a_gradient_is_whole) {
+  expect_equal_in_buckets(batch_of(2, 17, 1));
+}
+
+TEST(GraphEngine, sharding_does_not_change_the_bits_of_packed_documents) {
+  data::Batch batch = batch_of(2, 7, 1);
+  batch.positions = {0, 1, 2, 0, 1, 2, 3, 0, 0, 1, 2, 3, 0, 1};
+  expect_equal_in_buckets(batch);
 }
 
 TEST(GraphEngine, names_the_module_and_operator_of_the_first_nan) {

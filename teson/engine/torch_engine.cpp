@@ -8,11 +8,13 @@
 #include <ATen/Version.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/stack.h>
 #include <c10/util/Exception.h>
 #include <fmt/format.h>
 #include <malloc.h>
 #include <torch/version.h>
 
+#include "teson/base/check.h"
 #include "teson/base/processor.h"
 #include "teson/data/batch.h"
 #include "teson/engine/devices.h"
@@ -116,10 +118,16 @@ Result<std::unique_ptr<train::Engine>> make_engine(
   return graph_engine(config.train, std::move(flat), std::move(loss_sum));
 }
 
-at::Tensor tokens_of(const data::Batch& batch) {
-  return at::from_blob(
-      const_cast<std::int64_t*>(batch.tokens.data()),  // NOLINT(*-const-cast)
-      {static_cast<std::int64_t>(batch.rows), static_cast<std::int64_t>(batch.width)}, at::kLong);
+at::Tensor input_of(const data::Batch& batch) {
+  const auto view = [&](const std::vector<std::int64_t>& numbers) {
+    return at::from_blob(
+        const_cast<std::int64_t*>(numbers.data()),  // NOLINT(*-const-cast)
+        {static_cast<std::int64_t>(batch.rows), static_cast<std::int64_t>(batch.width)}, at::kLong);
+  };
+  if (batch.positions.empty()) return view(batch.tokens);
+  TESON_CHECK(batch.positions.size() == batch.tokens.size(), batch.positions.size(),
+              batch.tokens.size());
+  return at::stack({view(batch.tokens), view(batch.positions)});
 }
 
 Failure from_torch(std::string_view what, const std::exception& error) {

@@ -23,8 +23,8 @@
 namespace teson::engine {
 
 /// The sum of a batch's losses over all its targets, a tensor of one number that can be
-/// differentiated. `tokens`: int64 [rows, width]. `training`: false for evaluation.
-using LossSum = std::function<at::Tensor(const at::Tensor& tokens, bool training)>;
+/// differentiated. `input`: see input_of. `training`: false for evaluation.
+using LossSum = std::function<at::Tensor(const at::Tensor& input, bool training)>;
 
 /// What engines on libtorch have in common: weights in flat storage, threads, seeds. libtorch's
 /// exceptions end here as Errors.
@@ -65,8 +65,9 @@ Result<std::unique_ptr<train::Engine>> make_engine(
     const job::Config& config, const std::vector<model::NamedParameter>& parameters,
     LossSum loss_sum, FlatParameters::Draw draw = {});
 
-/// A view of a batch's tokens, int64 [rows, width]. libtorch has no tensors that are read-only.
-at::Tensor tokens_of(const data::Batch& batch);
+/// A batch as a model's input, int64 and not to be written to: a view of its tokens [rows, width],
+/// or, if it has positions, tokens and positions stacked to [2, rows, width].
+at::Tensor input_of(const data::Batch& batch);
 
 /// "forward pass: " and the first line of what libtorch says; and what helps, where a device's
 /// memory is too small.

@@ -2,6 +2,7 @@
 #include <cmath>
 #include <iterator>
 #include <memory>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -17,6 +18,21 @@
 namespace teson::graph {
 namespace {
 
+// One head of keys and values over one document. An unpacked sequence is a single document.
+struct Task {
+  std::int64_t sequence, head, query_head;
+  std::int64_t begin;  // the document's offset in the sequence
+  AttentionShape shape;
+  float* memory;
+};
+
+struct Options {
+  double scale = 0;
+  std::int64_t window = 0;
+  // The kernel's last argument, if it has documents: int64 [batch, positions], 0 where one starts.
+  std::optional<Value> positions;
+};
+
 // A value [batch, heads, positions, size], or without the last one.
 struct Heads {
   explicit Heads(const Value& value)
@@ -25,39 +41,59 @@ struct Heads {
   HeadStrides strides;
 
   template <typename T>
-  T* at(T* values, std::int64_t sequence, std::int64_t head) const {
-    return values + sequence * batch + head * strides.head;
+  T* at(T* values, const Task& task, std::int64_t head) const {
+    return values + task.sequence * batch + head * strides.head + task.begin * strides.position;
   }
 };
 
 // What both directions share: the cut into tasks, each for one head of keys and values.
 class AttentionKernel : public Kernel {
  public:
-  AttentionKernel(const Loops& loops, const Value& queries, const Value& keys, double scale)
-      : loops_(loops), batch_(queries.sizes[0]), kv_heads_(keys.sizes[1]) {
+  AttentionKernel(const Loops& loops, const Value& queries, const Value& keys,
+                  const Options& options)
+      : loops_(loops),
+        batch_(queries.sizes[0]),
+        kv_heads_(keys.sizes[1]),
+        positions_(options.positions) {
     shape_.length = queries.sizes[2];
     shape_.size = queries.sizes[3];
     shape_.group = queries.sizes[1] / kv_heads_;
-    shape_.scale = static_cast<float>(scale);
+    shape_.scale = static_cast<float>(options.scale);
+    shape_.window = options.window;
   }
 
  protected:
-  /// Calls work(sequence, head of keys, first head of queries, working memory) for all of them.
+  /// Calls work(task) for every task. `from`: the kernel's arguments.
   template <typename Work>
-  void each_task(bool backward, Work work) const {
+  void each_task(bool backward, std::span<const void* const> from, Work work) const {
     const std::int64_t floats = loops_.attention_memory(shape_, backward);
     at::parallel_for(0, batch_ * kv_heads_, 1, [&](std::int64_t begin, std::int64_t end) {
       auto* const memory = reinterpret_cast<float*>(
           working_memory(static_cast<std::size_t>(floats) * sizeof(float)));
-      for (std::int64_t task = begin; task < end; ++task) {
-        const std::int64_t head = task % kv_heads_;
-        work(task / kv_heads_, head, head * shape_.group, memory);
+      for (std::int64_t index = begin; index < end; ++index) {
+        const std::int64_t head = index % kv_heads_;
+        Task task{index / kv_heads_, head, head * shape_.group, 0, shape_, memory};
+        for (; task.begin < shape_.length; task.begin += task.shape.length) {
+          task.shape.length = document_end(task, from) - task.begin;
+          work(task);
+        }
       }
     });
   }
 
+  std::int64_t document_end(const Task& task, std::span<const void* const> from) const {
+    if (!positions_) return shape_.length;
+    const std::int64_t* const row =
+        static_cast<const std::int64_t*>(from.back()) + task.sequence * positions_->strides[0];
+    std::int64_t end = task.begin + 1;
+    while (end < shape_.length && row[end * positions_->strides[1]] != 0)
+      ++end;
+    return end;
+  }
+
   const Loops& loops_;
   std::int64_t batch_, kv_heads_;
+  std::optional<Value> positions_;
   AttentionShape shape_;
 };
 
@@ -73,8 +109,8 @@ float* output(std::span<void* const> results, std::size_t index) {
 class ForwardKernel final : public AttentionKernel {
  public:
   ForwardKernel(const Loops& loops, const Graph& graph, std::span<const ValueId> from,
-                std::span<const ValueId> to, double scale)
-      : AttentionKernel(loops, graph.at(from[0]), graph.at(from[1]), scale),
+                std::span<const ValueId> to, const Options& options)
+      : AttentionKernel(loops, graph.at(from[0]), graph.at(from[1]), options),
         queries_(graph.at(from[0])),
         keys_(graph.at(from[1])),
         values_(graph.at(from[2])),
@@ -89,15 +125,14 @@ class ForwardKernel final : public AttentionKernel {
   std::string name() const override { return "attention"; }
 
   void run(std::span<const void* const> from, std::span<void* const> to) override {
-    each_task(false, [&](std::int64_t sequence, std::int64_t head, std::int64_t query_head,
-                         float* memory) {
+    each_task(false, from, [&](const Task& task) {
       loops_.attention_forward(
-          shape_,
-          {queries_.at(input(from, 0), sequence, query_head),
-           keys_.at(input(from, 1), sequence, head), values_.at(input(from, 2), sequence, head),
-           mixed_.at(output(to, 0), sequence, query_head),
-           log_sums_.at(output(to, 1), sequence, query_head)},
-          memory);
+          task.shape,
+          {queries_.at(input(from, 0), task, task.query_head),
+           keys_.at(input(from, 1), task, task.head), values_.at(input(from, 2), task, task.head),
+           mixed_.at(output(to, 0), task, task.query_head),
+           log_sums_.at(output(to, 1), task, task.query_head)},
+          task.memory);
     });
   }
 
@@ -109,8 +144,8 @@ class ForwardKernel final : public AttentionKernel {
 class BackwardKernel final : public AttentionKernel {
  public:
   BackwardKernel(const Loops& loops, const Graph& graph, std::span<const ValueId> from,
-                 std::span<const ValueId> to, double scale)
-      : AttentionKernel(loops, graph.at(from[1]), graph.at(from[2]), scale) {
+                 std::span<const ValueId> to, const Options& options)
+      : AttentionKernel(loops, graph.at(from[1]), graph.at(from[2]), options) {
     for (const ValueId value : from)
       from_.emplace_back(graph.at(value));
     for (const ValueId value : to)
@@ -128,19 +163,19 @@ class BackwardKernel final : public AttentionKernel {
   std::string name() const override { return "attention_backward"; }
 
   void run(std::span<const void* const> from, std::span<void* const> to) override {
-    each_task(true, [&](std::int64_t sequence, std::int64_t head, std::int64_t query_head,
-                        float* memory) {
+    each_task(true, from, [&](const Task& task) {
       const auto read = [&](std::size_t i, std::int64_t which) {
-        return from_[i].at(input(from, i), sequence, which);
+        return from_[i].at(input(from, i), task, which);
       };
       const auto write = [&](std::size_t i, std::int64_t which) {
-        return to_[i].at(output(to, i), sequence, which);
+        return to_[i].at(output(to, i), task, which);
       };
-      loops_.attention_backward(shape_,
-                                {read(0, query_head), read(1, query_head), read(2, head),
-                                 read(3, head), read(4, query_head), read(5, query_head),
-                                 write(0, query_head), write(1, head), write(2, head)},
-                                memory);
+      loops_.attention_backward(
+          task.shape,
+          {read(0, task.query_head), read(1, task.query_head), read(2, task.head),
+           read(3, task.head), read(4, task.query_head), read(5, task.query_head),
+           write(0, task.query_head), write(1, task.head), write(2, task.head)},
+          task.memory);
     });
   }
 
@@ -152,6 +187,18 @@ const Argument& argument_of(const Node& node, const std::string& name) {
   const std::optional<int> index = node.op->schema().argumentIndexWithName(name);
   TESON_CHECK(index, name);
   return node.arguments[static_cast<std::size_t>(*index)];
+}
+
+// Whether it is one of the operators of model/document_attention.h.
+bool has_documents(const Node& node) {
+  return node.name().starts_with("teson::document_attention");
+}
+
+bool is_causal_without_dropout(const Node& node) {
+  if (has_documents(node)) return true;
+  return argument_of(node, "attn_mask").is_none() &&
+         argument_of(node, "is_causal").constant.toBool() &&
+         argument_of(node, "dropout_p").constant.toDouble() == 0;
 }
 
 // Whether our kernels compute what this node does: `tensors` and then the results are all fp32 or
@@ -168,11 +215,8 @@ bool fits(const Graph& graph, const Node& node, std::size_t tensors, std::size_t
   }
   const Value& query = graph.at(node.arguments[queries].values[0]);
   const Value& key = graph.at(node.arguments[queries + 1].values[0]);
-  return argument_of(node, "attn_mask").is_none() &&
-         argument_of(node, "is_causal").constant.toBool() &&
-         argument_of(node, "dropout_p").constant.toDouble() == 0 &&
-         query.sizes[2] == key.sizes[2] && query.sizes[1] % key.sizes[1] == 0 &&
-         query.elements() > 0;
+  return is_causal_without_dropout(node) && query.sizes[2] == key.sizes[2] &&
+         query.sizes[1] % key.sizes[1] == 0 && query.elements() > 0;
 }
 
 // Takes the place of a node. What that has in bf16 is converted by copies, which `fuse` makes part
@@ -197,6 +241,7 @@ class Replacement {
     ours.kernel = std::move(kernel);
     for (const ValueId value : from)
       ours.arguments.push_back(Argument::of(value));
+    if (has_documents(node_)) ours.arguments.push_back(argument_of(node_, "positions"));
     ours.results = to;
     nodes.push_back(std::move(ours));
     std::ranges::move(after_, std::back_inserter(nodes));
@@ -238,10 +283,17 @@ class Replacement {
   std::vector<Node> before_, after_;
 };
 
-double scale_of(const Graph& graph, const Node& node, std::size_t queries) {
-  const c10::IValue scale = argument_of(node, "scale").constant;
-  if (!scale.isNone()) return scale.toDouble();
-  return 1 / std::sqrt(static_cast<double>(graph.at(node.arguments[queries].values[0]).sizes[3]));
+Options options_of(const Graph& graph, const Node& node, std::size_t queries) {
+  const std::int64_t size = graph.at(node.arguments[queries].values[0]).sizes[3];
+  Options options;
+  options.scale = 1 / std::sqrt(static_cast<double>(size));
+  if (has_documents(node)) {
+    options.window = argument_of(node, "window").constant.toInt();
+    options.positions = graph.at(argument_of(node, "positions").values[0]);
+  } else if (const c10::IValue& scale = argument_of(node, "scale").constant; !scale.isNone()) {
+    options.scale = scale.toDouble();
+  }
+  return options;
 }
 
 }  // namespace
@@ -252,21 +304,23 @@ bool attention(Graph& graph) {
   bool changed = false;
   std::vector<Node> nodes;
   for (Node& node : graph.nodes) {
-    const bool forward = node.name() == "aten::_scaled_dot_product_flash_attention_for_cpu";
+    const bool forward = node.name() == "aten::_scaled_dot_product_flash_attention_for_cpu" ||
+                         node.name() == "teson::document_attention";
     const bool backward =
-        node.name() == "aten::_scaled_dot_product_flash_attention_for_cpu_backward";
+        node.name() == "aten::_scaled_dot_product_flash_attention_for_cpu_backward" ||
+        node.name() == "teson::document_attention_backward";
     const std::size_t tensors = forward ? 3 : 6, queries = forward ? 0 : 1;
     if (!(forward || backward) || !fits(graph, node, tensors, queries)) {
       nodes.push_back(std::move(node));
       continue;
     }
-    const double scale = scale_of(graph, node, queries);
+    const Options options = options_of(graph, node, queries);
     Replacement ours(graph, node, tensors);
     std::shared_ptr<Kernel> kernel;
     if (forward) {
-      kernel = std::make_shared<ForwardKernel>(*fast, graph, ours.from, ours.to, scale);
+      kernel = std::make_shared<ForwardKernel>(*fast, graph, ours.from, ours.to, options);
     } else {
-      kernel = std::make_shared<BackwardKernel>(*fast, graph, ours.from, ours.to, scale);
+      kernel = std::make_shared<BackwardKernel>(*fast, graph, ours.from, ours.to, options);
     }
     std::move(ours).put(std::move(kernel), nodes);
     changed = true;

@@ -11,6 +11,7 @@ namespace {
 
 struct Sizes {
   std::int64_t length, size, heads, kv_heads;
+  std::int64_t window = 0;
 };
 
 // Queries, keys, values and the gradient of the result, as projections leave them: heads side by
@@ -47,6 +48,7 @@ Found run(const Loops& loops, const Sizes& sizes, const Tensors& in) {
   shape.length = sizes.length;
   shape.size = sizes.size;
   shape.group = sizes.heads / sizes.kv_heads;
+  shape.window = sizes.window;
   shape.scale = 1 / std::sqrt(static_cast<float>(sizes.size));
   shape.queries = shape.mixed = shape.mixed_gradient = shape.query_gradient =
       strides_of(in.queries);
@@ -82,10 +84,11 @@ Found exact(const Sizes& sizes, const Tensors& in) {
   };
   const at::Tensor queries = leaf(in.queries), keys = leaf(in.keys), values = leaf(in.values);
   const std::int64_t group = sizes.heads / sizes.kv_heads;
-  const at::Tensor future = at::ones({sizes.length, sizes.length}, at::kBool).triu(/*diagonal=*/1);
+  const at::Tensor all = at::ones({sizes.length, sizes.length}, at::kBool);
+  const at::Tensor hidden = sizes.window > 0 ? all.triu(1) | all.tril(-sizes.window) : all.triu(1);
   const at::Tensor scores = (queries.matmul(keys.repeat_interleave(group, 0).transpose(1, 2)) /
                              std::sqrt(static_cast<double>(sizes.size)))
-                                .masked_fill(future, -INFINITY);
+                                .masked_fill(hidden, -INFINITY);
   const at::Tensor mixed = scores.softmax(-1).matmul(values.repeat_interleave(group, 0));
   mixed.backward(in.gradient.to(at::kDouble));
   return {mixed.detach(), scores.logsumexp(-1).detach(), queries.grad(), keys.grad(),
@@ -101,10 +104,13 @@ void expect_near(const at::Tensor& found, const at::Tensor& expected, const char
 TEST(Attention, agrees_with_float64) {
   at::manual_seed(5);
   for (const Loops* loops : loops_here()) {
-    for (const Sizes& sizes : {Sizes{1, 8, 1, 1}, Sizes{5, 12, 2, 1}, Sizes{48, 64, 4, 2},
-                               Sizes{49, 33, 3, 3}, Sizes{128, 64, 4, 2}, Sizes{384, 16, 2, 2},
-                               Sizes{385, 40, 2, 1}, Sizes{1000, 32, 2, 1}}) {
-      SCOPED_TRACE(testing::Message() << loops->name << ", length " << sizes.length);
+    for (const Sizes& sizes :
+         {Sizes{1, 8, 1, 1}, Sizes{5, 12, 2, 1}, Sizes{48, 64, 4, 2}, Sizes{49, 33, 3, 3},
+          Sizes{128, 64, 4, 2}, Sizes{384, 16, 2, 2}, Sizes{385, 40, 2, 1}, Sizes{1000, 32, 2, 1},
+          Sizes{200, 8, 2, 1, 2}, Sizes{300, 16, 2, 1, 49}, Sizes{300, 16, 1, 1, 98},
+          Sizes{1000, 32, 2, 1, 400}}) {
+      SCOPED_TRACE(testing::Message()
+                   << loops->name << ", length " << sizes.length << ", window " << sizes.window);
       const Tensors in(sizes);
       const Found found = run(*loops, sizes, in), expected = exact(sizes, in);
       expect_near(found.mixed, expected.mixed, "mixed");

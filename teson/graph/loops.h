@@ -17,6 +17,7 @@ struct AttentionShape {
   long length = 0;  ///< positions
   long size = 0;    ///< of a head
   long group = 0;   ///< query heads
+  long window = 0;  ///< a query attends to at most this many keys; 0: no limit
   float scale = 0;  ///< of a score
   HeadStrides queries, keys, values, mixed, log_sums;
   HeadStrides query_gradient, key_gradient, value_gradient, mixed_gradient;

@@ -180,6 +180,12 @@ std::vector<ConfigKey> run_and_model_keys() {
           "true: queries, keys and values have a bias, as in Qwen 2.", "false"),
       key("model.query_key_norm", identity, any, FIELD(model.query_key_norm),
           "true: queries and keys are normed, as in Qwen 3.", "false"),
+      key("model.sliding_window", identity, whole(1, 1 << 24), FIELD(model.sliding_window),
+          "Sliding-window attention, as in Mistral: a token attends to at most this many tokens, "
+          "itself included.",
+          "no window"),
+      key("model.padding_token", identity, whole(0, (1 << 24) - 1), FIELD(model.padding_token),
+          "The embedding's padding_idx: looking up this token gives its row no gradient.", "none"),
   };
 }
 

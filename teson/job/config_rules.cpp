@@ -282,6 +282,8 @@ Result<ModelShape> model_shape(const Config& config, std::optional<std::uint64_t
   shape.tied_head = model.tied_head.value_or(shape.tied_head);
   shape.attention_bias = model.attention_bias.value_or(shape.attention_bias);
   shape.query_key_norm = model.query_key_norm.value_or(shape.query_key_norm);
+  shape.sliding_window = model.sliding_window.value_or(shape.sliding_window);
+  shape.padding_token = model.padding_token.value_or(shape.padding_token);
   TESON_TRY_VOID(validate(shape));
   return shape;
 }
@@ -302,6 +304,8 @@ ModelSection model_section(const ModelShape& shape) {
   model.tied_head = shape.tied_head;
   model.attention_bias = shape.attention_bias;
   model.query_key_norm = shape.query_key_norm;
+  if (shape.sliding_window > 0) model.sliding_window = shape.sliding_window;
+  if (shape.padding_token >= 0) model.padding_token = shape.padding_token;
   return model;
 }
 
@@ -314,9 +318,10 @@ Result<void> take_numbers(Config& config, const ModelSection& model, std::string
     const ConfigValue given = key.read(config);
     const ConfigValue value = key.read(source);
     if (!std::holds_alternative<std::monostate>(given) && given != value) {
+      const bool is_unset = std::holds_alternative<std::monostate>(value);
       return fail(ErrorKind::invalid,
                   fmt::format("{} is {} here and {} in {}: leave it out", key.name,
-                              toml_value(given), toml_value(value), where));
+                              toml_value(given), is_unset ? "not set" : toml_value(value), where));
     }
     key.write(taken, value);
   }

@@ -110,6 +110,11 @@ Result<void> validate(const ModelShape& shape) {
     return wrong("model.norm_epsilon", shape.norm_epsilon, "a number between 0 and 1");
   if (shape.attention_bias && shape.query_key_norm)
     return wrong("model.query_key_norm", true, "false with model.attention_bias");
+  if (shape.sliding_window != 0)
+    TESON_TRY_VOID(in_range("model.sliding_window", shape.sliding_window, context_max));
+  if (shape.padding_token < -1 || shape.padding_token >= shape.vocabulary)
+    return wrong("model.padding_token", shape.padding_token,
+                 fmt::format("a token id below model.vocabulary, {}", shape.vocabulary));
   if (shape.rope_scaling) return validate(*shape.rope_scaling);
   return {};
 }

@@ -113,12 +113,15 @@ void LanguageModel::draw(std::size_t parameter, std::int64_t first, std::span<fl
   }
 }
 
-at::Tensor LanguageModel::loss_sum(const at::Tensor& tokens) {
+at::Tensor LanguageModel::loss_sum(const at::Tensor& input) {
+  const bool packed = input.dim() == 3;
+  const at::Tensor tokens = packed ? input.select(0, 0) : input;
   check_tokens(tokens, 2, shape_.context_length + 1);
   const std::int64_t length = tokens.size(1) - 1;
   const at::Tensor given = tokens.narrow(1, 0, length);
   const at::Tensor inputs = at::maximum(given, at::bitwise_not(given));
-  const at::Tensor logits = llama_->head(llama_->hidden(inputs, nullptr));
+  const at::Tensor positions = packed ? input.select(0, 1).narrow(1, 0, length) : at::Tensor();
+  const at::Tensor logits = llama_->head(llama_->hidden(inputs, nullptr, positions));
   const at::Tensor targets = tokens.narrow(1, 1, length).reshape({-1}).clamp_min(-1);
   return at::cross_entropy_loss(logits.view({-1, shape_.vocabulary}), targets, {},
                                 at::Reduction::Sum, /*ignore_index=*/-1);
@@ -126,7 +129,7 @@ at::Tensor LanguageModel::loss_sum(const at::Tensor& tokens) {
 
 at::Tensor LanguageModel::logits(const at::Tensor& tokens) {
   check_tokens(tokens, 1, shape_.context_length);
-  return llama_->head(llama_->hidden(tokens, nullptr));
+  return llama_->head(llama_->hidden(tokens, nullptr, {}));
 }
 
 KeyValueCache LanguageModel::make_cache(std::int64_t positions) const {
@@ -147,7 +150,7 @@ at::Tensor LanguageModel::read_on(const at::Tensor& tokens, KeyValueCache& cache
   const std::int64_t length = tokens.size(1), room = cache.keys.front().size(2) - cache.length;
   check_tokens(tokens, 1, cache.length == 0 ? room : std::min<std::int64_t>(room, 1));
   const at::NoGradGuard no_gradients;
-  return llama_->head(llama_->hidden(tokens, &cache).select(1, length - 1));
+  return llama_->head(llama_->hidden(tokens, &cache, {}).select(1, length - 1));
 }
 
 torch::nn::Module& LanguageModel::module() {

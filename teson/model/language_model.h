@@ -59,11 +59,14 @@ class LanguageModel {
   /// whatever is drawn before, the threads or the dtype (rounded to it).
   void draw(std::size_t parameter, std::int64_t first, std::span<float> values) const;
 
-  /// tokens: int64 [B, T+1], 1 ≤ T ≤ context_length. Returns a scalar, fp32: the SUM over the B·T
-  /// targets of the cross-entropy in nats of tokens[:, 1:] given what stands before. A token t that
-  /// stands as ~t is read, but is no target. Divide by the count of targets in the optimizer
-  /// step.
-  at::Tensor loss_sum(const at::Tensor& tokens);
+  /// input: tokens, int64 [B, T+1], 1 ≤ T ≤ context_length. Returns a scalar, fp32: the SUM over
+  /// the B·T targets of the cross-entropy in nats of tokens[:, 1:] given what stands before. A
+  /// token t that stands as ~t is read, but is no target. Divide by the count of targets in the
+  /// optimizer step.
+  ///
+  /// For packed documents the input is [2, B, T+1]: the tokens, then their positions as in
+  /// data::Batch. Attention and the rotary embedding then restart with each document.
+  at::Tensor loss_sum(const at::Tensor& input);
   /// tokens: int64 [B, T]. Returns fp32 [B, T, vocabulary].
   at::Tensor logits(const at::Tensor& tokens);
 

@@ -1,5 +1,6 @@
 #include "teson/model/llama.h"
 
+#include <algorithm>
 #include <cmath>
 #include <optional>
 #include <string>
@@ -8,6 +9,7 @@
 #include <torch/nn/module.h>
 #include <torch/version.h>
 
+#include "teson/model/document_attention.h"
 #include "teson/model/key_value_cache.h"
 #include "teson/model/rotary.h"
 
@@ -35,12 +37,20 @@ struct Embedding : torch::nn::Module {
   Embedding(const job::ModelShape& shape, const at::TensorOptions& options);
   at::Tensor forward(const at::Tensor& tokens) const;
   at::Tensor weight;
+  std::int64_t padding_token;
 };
 
 // Cosines and sines of the rotary embedding, [T, 1, head size]. The second half of a row repeats
 // the first; the sines of the first half are negated.
 struct Rotation {
   at::Tensor cosine, sine;
+};
+
+// Where the tokens of a pass stand in their documents. All layers share it.
+struct Layout {
+  Rotation rotation;     // [B, T, 1, head size] for packed documents
+  at::Tensor positions;  // [B, T]; undefined where plain causal attention will do
+  at::Tensor mask;       // replaces `positions` on a GPU
 };
 
 // The cache of one layer.
@@ -53,7 +63,10 @@ struct LayerMemory {
 struct Attention : torch::nn::Module {
   Attention(const job::ModelShape& shape, const at::TensorOptions& options);
   // [B, T, D] -> [B, T, D]. `memory`: null, or what was read before and now is added to.
-  at::Tensor forward(const at::Tensor& x, const Rotation& rotation, LayerMemory* memory) const;
+  at::Tensor forward(const at::Tensor& x, const Layout& layout, LayerMemory* memory) const;
+  // The arguments and the result are [B, T, heads, head size].
+  at::Tensor attend(const at::Tensor& query, const at::Tensor& key, const at::Tensor& value,
+                    const Layout& layout) const;
   job::ModelShape shape;
   std::shared_ptr<Linear> q_proj, k_proj, v_proj, o_proj;
   std::shared_ptr<RmsNorm> q_norm, k_norm;  // null unless the shape asks for them
@@ -68,7 +81,7 @@ struct FeedForward : torch::nn::Module {
 
 struct Block : torch::nn::Module {
   Block(const job::ModelShape& shape, const at::TensorOptions& options);
-  at::Tensor forward(const at::Tensor& x, const Rotation& rotation, LayerMemory* memory) const;
+  at::Tensor forward(const at::Tensor& x, const Layout& layout, LayerMemory* memory) const;
   std::shared_ptr<Attention> self_attn;
   std::shared_ptr<FeedForward> mlp;
   std::shared_ptr<RmsNorm> input_layernorm, post_attention_layernorm;
@@ -77,12 +90,15 @@ struct Block : torch::nn::Module {
 // Everything but the head.
 struct LlamaBody : torch::nn::Module {
   LlamaBody(const job::ModelShape& shape, const at::TensorOptions& options);
-  at::Tensor forward(const at::Tensor& tokens, KeyValueCache* cache) const;
+  at::Tensor forward(const at::Tensor& tokens, KeyValueCache* cache,
+                     const at::Tensor& positions) const;
+  Layout layout_of(const at::Tensor& tokens, std::int64_t first, const at::Tensor& positions) const;
   std::shared_ptr<Embedding> embed_tokens;
   std::shared_ptr<torch::nn::Module> layers;
   std::vector<std::shared_ptr<Block>> blocks;
   std::shared_ptr<RmsNorm> norm;
   Rotation rotation;  // of every position; not a parameter
+  std::int64_t sliding_window;
 };
 
 struct LlamaModule : torch::nn::Module {
@@ -154,10 +170,11 @@ at::Tensor RmsNorm::forward(const at::Tensor& x) const {
 }
 
 Embedding::Embedding(const job::ModelShape& shape, const at::TensorOptions& options)
-    : weight(register_parameter("weight", leaf({shape.vocabulary, shape.dimension}, options))) {}
+    : weight(register_parameter("weight", leaf({shape.vocabulary, shape.dimension}, options))),
+      padding_token(shape.padding_token) {}
 
 at::Tensor Embedding::forward(const at::Tensor& tokens) const {
-  return at::embedding(weight, tokens);
+  return at::embedding(weight, tokens, padding_token);
 }
 
 Attention::Attention(const job::ModelShape& model_shape, const at::TensorOptions& options)
@@ -175,7 +192,7 @@ Attention::Attention(const job::ModelShape& model_shape, const at::TensorOptions
   k_norm = register_module("k_norm", std::make_shared<RmsNorm>(size, shape.norm_epsilon, options));
 }
 
-at::Tensor Attention::forward(const at::Tensor& x, const Rotation& rotation,
+at::Tensor Attention::forward(const at::Tensor& x, const Layout& layout,
                               LayerMemory* memory) const {
   const std::int64_t batch = x.size(0), length = x.size(1), size = shape.head_size();
   const auto split = [&](const at::Tensor& joined, std::int64_t heads,
@@ -187,14 +204,10 @@ at::Tensor Attention::forward(const at::Tensor& x, const Rotation& rotation,
   const auto narrow = [&](const at::Tensor& wide) {
     return x.is_cuda() ? wide.to(x.scalar_type()) : wide;
   };
-  const auto share = [&](const at::Tensor& few) {
-    const bool takes_few = x.is_cuda() ? x.scalar_type() == at::kBFloat16 : flash_shares_heads;
-    if (takes_few || shape.kv_heads == shape.heads) return few;
-    return few.repeat_interleave(shape.heads / shape.kv_heads, 2);
-  };
-  const at::Tensor query = narrow(rotate(split(q_proj->forward(x), shape.heads, q_norm), rotation));
+  const at::Tensor query =
+      narrow(rotate(split(q_proj->forward(x), shape.heads, q_norm), layout.rotation));
   const at::Tensor own_key =
-      narrow(rotate(split(k_proj->forward(x), shape.kv_heads, k_norm), rotation));
+      narrow(rotate(split(k_proj->forward(x), shape.kv_heads, k_norm), layout.rotation));
   const at::Tensor own_value = split(v_proj->forward(x), shape.kv_heads).to(query.scalar_type());
   if (memory != nullptr) {
     memory->keys.narrow(2, memory->length, length).copy_(own_key.transpose(1, 2));
@@ -204,18 +217,38 @@ at::Tensor Attention::forward(const at::Tensor& x, const Rotation& rotation,
   if (memory != nullptr && length == 1) {
     // Queries that share keys stand as if they were positions of one head: nothing is repeated.
     const std::int64_t seen = memory->length + 1;
+    const std::int64_t count =
+        shape.sliding_window > 0 ? std::min(seen, shape.sliding_window) : seen;
     joined = at::scaled_dot_product_attention(
         query.view({batch, shape.kv_heads, shape.heads / shape.kv_heads, size}),
-        memory->keys.narrow(2, 0, seen), memory->values.narrow(2, 0, seen));
+        memory->keys.narrow(2, seen - count, count), memory->values.narrow(2, seen - count, count));
   } else {
-    const at::Tensor key = share(own_key), value = share(own_value);
-    joined = at::scaled_dot_product_attention(
-                 query.transpose(1, 2), key.transpose(1, 2), value.transpose(1, 2), std::nullopt,
-                 0.0, /*is_causal=*/true, std::nullopt, /*enable_gqa=*/key.size(2) != shape.heads)
-                 .transpose(1, 2);
+    joined = attend(query, own_key, own_value, layout);
   }
   joined = joined.reshape({batch, length, shape.heads * size});
   return o_proj->forward(joined.to(x.scalar_type()));
+}
+
+at::Tensor Attention::attend(const at::Tensor& query, const at::Tensor& key,
+                             const at::Tensor& value, const Layout& layout) const {
+  const auto mask = layout.mask.defined() ? std::optional(layout.mask) : std::nullopt;
+  const auto share = [&](const at::Tensor& few) {
+    // On a GPU only flash attention takes grouped queries, and it takes no mask.
+    const bool takes_few =
+        few.is_cuda() ? few.scalar_type() == at::kBFloat16 && !mask : flash_shares_heads;
+    if (takes_few || shape.kv_heads == shape.heads) return few;
+    return few.repeat_interleave(shape.heads / shape.kv_heads, 2);
+  };
+  const at::Tensor keys = share(key), values = share(value);
+  if (layout.positions.defined()) {
+    return document_attention(query.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2),
+                              layout.positions, shape.sliding_window)
+        .transpose(1, 2);
+  }
+  return at::scaled_dot_product_attention(query.transpose(1, 2), keys.transpose(1, 2),
+                                          values.transpose(1, 2), mask, 0.0, /*is_causal=*/!mask,
+                                          std::nullopt, /*enable_gqa=*/keys.size(2) != shape.heads)
+      .transpose(1, 2);
 }
 
 FeedForward::FeedForward(const job::ModelShape& shape, const at::TensorOptions& options) {
@@ -241,13 +274,13 @@ Block::Block(const job::ModelShape& shape, const at::TensorOptions& options) {
   post_attention_layernorm = register_module("post_attention_layernorm", norm());
 }
 
-at::Tensor Block::forward(const at::Tensor& x, const Rotation& rotation,
-                          LayerMemory* memory) const {
-  const at::Tensor attended = x + self_attn->forward(input_layernorm->forward(x), rotation, memory);
+at::Tensor Block::forward(const at::Tensor& x, const Layout& layout, LayerMemory* memory) const {
+  const at::Tensor attended = x + self_attn->forward(input_layernorm->forward(x), layout, memory);
   return attended + mlp->forward(post_attention_layernorm->forward(attended));
 }
 
-LlamaBody::LlamaBody(const job::ModelShape& shape, const at::TensorOptions& options) {
+LlamaBody::LlamaBody(const job::ModelShape& shape, const at::TensorOptions& options)
+    : sliding_window(shape.sliding_window) {
   embed_tokens = register_module("embed_tokens", std::make_shared<Embedding>(shape, options));
   layers = register_module("layers", std::make_shared<torch::nn::Module>());
   for (std::int64_t layer = 0; layer < shape.layers; ++layer) {
@@ -259,15 +292,32 @@ LlamaBody::LlamaBody(const job::ModelShape& shape, const at::TensorOptions& opti
   rotation = make_rotation(shape, options);
 }
 
-at::Tensor LlamaBody::forward(const at::Tensor& tokens, KeyValueCache* cache) const {
+Layout LlamaBody::layout_of(const at::Tensor& tokens, std::int64_t first,
+                            const at::Tensor& positions) const {
+  const std::int64_t length = tokens.size(1);
+  const auto rows = [&](const at::Tensor& table) {
+    return positions.defined() ? at::index(table, c10::List<std::optional<at::Tensor>>({positions}))
+                               : table.narrow(0, first, length);
+  };
+  Layout layout{{rows(rotation.cosine), rows(rotation.sine)}, positions, {}};
+  if (!positions.defined() && sliding_window > 0 && sliding_window < length)
+    layout.positions = at::arange(length, tokens.options()).expand_as(tokens);
+  if (layout.positions.defined() && tokens.is_cuda()) {
+    layout.mask = document_mask(layout.positions, sliding_window, norm->weight.scalar_type());
+    layout.positions.reset();
+  }
+  return layout;
+}
+
+at::Tensor LlamaBody::forward(const at::Tensor& tokens, KeyValueCache* cache,
+                              const at::Tensor& positions) const {
   const std::int64_t first = cache != nullptr ? cache->length : 0, length = tokens.size(1);
-  const Rotation here{rotation.cosine.narrow(0, first, length),
-                      rotation.sine.narrow(0, first, length)};
+  const Layout layout = layout_of(tokens, first, positions);
   at::Tensor x = embed_tokens->forward(tokens);
   for (std::size_t layer = 0; layer < blocks.size(); ++layer) {
     std::optional<LayerMemory> memory;
     if (cache != nullptr) memory = {cache->keys[layer], cache->values[layer], first};
-    x = blocks[layer]->forward(x, here, memory ? &*memory : nullptr);
+    x = blocks[layer]->forward(x, layout, memory ? &*memory : nullptr);
   }
   if (cache != nullptr) cache->length += length;
   return norm->forward(x);
@@ -290,8 +340,9 @@ class LlamaImpl final : public Llama {
  public:
   LlamaImpl(const job::ModelShape& shape, const at::TensorOptions& options)
       : llama_(std::make_shared<LlamaModule>(shape, options)) {}
-  at::Tensor hidden(const at::Tensor& tokens, KeyValueCache* cache) const override {
-    return llama_->model->forward(tokens, cache);
+  at::Tensor hidden(const at::Tensor& tokens, KeyValueCache* cache,
+                    const at::Tensor& positions) const override {
+    return llama_->model->forward(tokens, cache, positions);
   }
   at::Tensor head(const at::Tensor& hidden) const override { return llama_->head(hidden); }
   std::vector<std::pair<std::string, at::Tensor>> parameters() const override {

@@ -24,8 +24,9 @@ class Llama {
  public:
   virtual ~Llama() = default;
   /// int64 [B, T] -> [B, T, D], after the final norm. With a cache the tokens follow those in it,
-  /// and are added to it.
-  virtual at::Tensor hidden(const at::Tensor& tokens, KeyValueCache* cache) const = 0;
+  /// and are added to it. `positions`: int64 [B, T] for packed documents, otherwise undefined.
+  virtual at::Tensor hidden(const at::Tensor& tokens, KeyValueCache* cache,
+                            const at::Tensor& positions) const = 0;
   /// [..., D] -> fp32 [..., vocabulary] (double for a model in double).
   virtual at::Tensor head(const at::Tensor& hidden) const = 0;
   /// In order of registration.

@@ -22,6 +22,24 @@ struct Block {
   }
 };
 
+/// Where the key blocks start for the query block at `query`: shortly before its sliding window,
+/// so that every query of the block attends to a key of the first one.
+inline long first_key(const AttentionShape& shape, long query) {
+  constexpr long alignment = 2 * query_block;
+  static_assert(alignment % panel == 0 && alignment + query_block <= key_block);
+  if (shape.window == 0 || query < shape.window) return 0;
+  return (query + 1 - shape.window) / alignment * alignment;
+}
+
+/// Masks the scores of the keys that lie before each query's sliding window.
+inline void mask_before_window(const Block& block, long window, float* scores) {
+  if (window == 0) return;
+  for (long row = 0; row < block.queries; ++row) {
+    for (long i = 0; i < block.query + row + 1 - window - block.key; ++i)
+      scores[row * score_stride + i] = -__builtin_inff();
+  }
+}
+
 /// scores = left · rightᵀ for the keys that are seen; `right` is packed transposed, from key 0 on.
 inline void multiply_scores(const Block& block, Left left, const float* right, long size,
                             float* scores) {
@@ -128,17 +146,19 @@ void attention_forward(const AttentionShape& shape, const AttentionForward& at, 
       const Left left{at.queries + head * shape.queries.head + query * shape.queries.position,
                       shape.queries.position, 1};
       float highest[query_block], total[query_block];
-      for (long key = 0; key < query + queries; key += key_block) {
+      const long start = first_key(shape, query);
+      for (long key = start; key < query + queries; key += key_block) {
         const long keys = query + queries - key;
         const Block block{query, queries, key, keys < key_block ? keys : key_block};
         multiply_scores(block, left, work.keys, size, work.scores);
+        mask_before_window(block, shape.window, work.scores);
         for (long row = 0; row < queries; ++row) {
           float* scores = work.scores + row * score_stride;
           const float before = highest[row];
           const float now = shape.scale * largest(scores, block.seen(row));
-          highest[row] = key > 0 && before > now ? before : now;
+          highest[row] = key > start && before > now ? before : now;
           const float sum = exponentials(scores, block.seen(row), shape.scale, highest[row]);
-          if (key == 0) {
+          if (key == start) {
             total[row] = sum;
             continue;
           }
@@ -148,7 +168,7 @@ void attention_forward(const AttentionShape& shape, const AttentionForward& at, 
             store(work.mixed + row * stride + i, load(work.mixed + row * stride + i) * keep);
         }
         multiply_values(block, work.scores, work.values, shape.length, size, work.mixed, stride,
-                        key > 0);
+                        key > start);
       }
       for (long row = 0; row < queries; ++row) {
         const long position = query + row;
@@ -216,11 +236,13 @@ void attention_backward(const AttentionShape& shape, const AttentionBackward& at
       const float* mixed = at.mixed + head * shape.mixed.head + query * shape.mixed.position;
       pack(q, shape.queries.position, queries, size, work.queries);
       pack(gradient, shape.mixed_gradient.position, queries, size, work.mixed_gradient);
-      for (long key = 0; key < query + queries; key += key_block) {
+      const long start = first_key(shape, query);
+      for (long key = start; key < query + queries; key += key_block) {
         const long keys = query + queries - key;
         const Block block{query, queries, key, keys < key_block ? keys : key_block};
         multiply_scores(block, {q, shape.queries.position, 1}, work.keys_transposed, size,
                         work.weights);
+        mask_before_window(block, shape.window, work.weights);
         multiply_scores(block, {gradient, shape.mixed_gradient.position, 1}, work.values_transposed,
                         size, work.slopes);
         for (long row = 0; row < queries; ++row) {
@@ -245,7 +267,7 @@ void attention_backward(const AttentionShape& shape, const AttentionBackward& at
         multiply_transposed(block, work.slopes, work.queries, size, work.key_gradient + first,
                             stride);
         multiply_values(block, work.slopes, work.keys, shape.length, size, work.query_gradient,
-                        stride, key > 0);
+                        stride, key > start);
       }
       copy_rows(work.query_gradient, stride, queries, size,
                 at.query_gradient + head * shape.query_gradient.head +

@@ -27,8 +27,10 @@ struct Arguments {
 int run(const Arguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
+  // The base model may lie on the cluster, or be a run that is still to come.
   if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
-    return report(found.error());
+    fmt::print(stderr, "warning: this plans [model], not train.init_from: {}\n",
+               found.error().message);
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
   config->train.compute =
       job::choose_compute(config->train.compute, device.name != plan::devices().front().name);

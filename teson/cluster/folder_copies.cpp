@@ -131,7 +131,15 @@ Result<bool> FolderCopies::has_same_run(Machine& machine) const {
   if (!config) return false;
   job::Config own = config_;
   if (keeps_compute_) own.train.compute = config->train.compute;
-  return job::config_difference(*config, own).empty();
+  if (job::config_difference(*config, own).empty()) return true;
+  // What was taken from the base model may have come out differently, without the user's doing.
+  own.train.init_revision = config->train.init_revision;
+  own.model = config->model;
+  if (own.train.init_from.empty() || !job::config_difference(*config, own).empty()) return false;
+  return fail(ErrorKind::invalid,
+              fmt::format("it holds this run from another revision of the base model; to resume "
+                          "that, copy '{}' from there, or else give --start-anew",
+                          paths_.dir.string()));
 }
 
 // It may have begun on another kind of processor.

@@ -138,6 +138,8 @@ spec:
             secretKeyRef:
               name: {name}
               key: secret
+        - name: HF_HOME
+          value: /data/huggingface
         - name: NODE
           valueFrom:
             fieldRef:
@@ -150,6 +152,10 @@ spec:
           value: $(NODE)/$(POD)
         - name: {pods_job_variable}
           value: {name}
+        envFrom:
+        - secretRef:
+            name: teson-huggingface
+            optional: true
         resources:
           limits:{limits}
         securityContext:

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
+#include "teson/base/file.h"
 #include "teson/cluster/corpus_report.h"
 #include "teson/cluster/limits.h"
 #include "teson/console/live_line.h"
@@ -17,6 +18,8 @@
 
 namespace teson::cluster {
 namespace {
+
+constexpr const char* date_file = "template_date";
 
 // One live line on a terminal, else a plain line for each stage.
 class StageLine {
@@ -93,12 +96,22 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
   // A folder that was named may be shared; one below a run that has begun holds its tokenizer.
   options.replace =
       config.data.prepared.empty() && !job::has_begun(job::RunPaths{job::run_dir(config)});
+  // The run keeps the template's date too, since the corpus may be lost.
+  const job::RunPaths run{job::run_dir(config)};
+  const auto date = read_file(run.dir / date_file, options.corpus.date.size());
+  if (date) options.corpus.date = *date;
   StageLine line;
   auto prepared = data::prepare(
       options, [&](const data::PrepareProgress& progress) { line.show(progress); }, stop);
-  if (prepared) return ReadyCorpus{*prepared, describe_corpus(options, *prepared, !line.reused())};
-  if (prepared.error().kind == ErrorKind::failed) prepared.error().message += memory_limit_advice();
-  return fail(prepared.error());
+  if (!prepared) {
+    if (prepared.error().kind == ErrorKind::failed)
+      prepared.error().message += memory_limit_advice();
+    return fail(prepared.error());
+  }
+  if (std::error_code code; !date && prepared->manifest().has_conversations() &&
+                            std::filesystem::exists(run.config(), code))
+    TESON_TRY_VOID(write_file_atomic(run.dir / date_file, prepared->manifest().date));
+  return ReadyCorpus{*prepared, describe_corpus(options, *prepared, !line.reused())};
 }
 
 Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus) {

@@ -43,7 +43,11 @@ struct Reference {
   void settle(const std::string& name_before, const std::string& revision_before) const {
     if (name.empty()) return;
     if (name == name_before && !revision_before.empty()) {
-      if (!is_commit(revision)) revision = revision_before;
+      if (is_commit(revision)) return;
+      if (!revision.empty())
+        console::tell(fmt::format("{}: the run keeps commit {}, wherever '{}' points now\n", key,
+                                  revision_before, revision));
+      revision = revision_before;
     } else if (revision.empty()) {
       const std::string path = fs::absolute(name).string();
       if (path != name_before && is_hub_name(name)) {
@@ -91,8 +95,7 @@ class Finder {
     // The run's record must be readable again, although paths have grown.
     TESON_TRY_VOID(
         job::parse_config(job::to_toml(config_), "the configuration with absolute paths"));
-    // Runs from before there was a choice do not record it.
-    if (before_ && !config_.data.version) config_.data.version = before.data.version.value_or(1);
+    TESON_TRY_VOID(follow_record());
     TESON_TRY_VOID(take_shape());
     if (needs >= Needs::tokenizer && config_.data.function.empty()) {
       TESON_TRY_VOID(take_tokenizer());
@@ -103,6 +106,23 @@ class Finder {
   }
 
  private:
+  Result<void> follow_record() {
+    // The folder may hold another job, as when `teson prepare` fills a data.prepared of its own.
+    if (before_ &&
+        (before_->train.init_from != model_.name || before_->data.corpus != config_.data.corpus ||
+         (before_->data.tokenizer != tokenizer_.name && !config_.data.prepared.empty() &&
+          before_->data.prepared != fs::absolute(config_.data.prepared))))
+      before_.reset();
+    if (!before_) return {};
+    // Runs from before there was a choice do not record it.
+    const int version = before_->data.version.value_or(1);
+    if (std::exchange(config_.data.version, version).value_or(version) == version) return {};
+    return fail(ErrorKind::invalid,
+                fmt::format("data.version: the run began with {}, and keeps its tokens; leave the "
+                            "key out, or name another folder (--run-dir)",
+                            version));
+  }
+
   Result<fs::path> locate(const Reference& reference, bool weights = false) const {
     if (reference.revision.empty()) return fs::path(reference.name);
     auto folder =
@@ -127,7 +147,7 @@ class Finder {
 
   Result<void> take_shape() {
     if (model_.name.empty() || !config_.model.module.empty()) return {};
-    if (before_ && before_->train.init_from == model_.name) {
+    if (before_) {
       const fs::path record = job::RunPaths{job::run_dir(config_)}.config();
       return job::take_numbers(config_, before_->model, fmt::format("'{}'", record.string()));
     }

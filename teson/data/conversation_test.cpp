@@ -105,6 +105,7 @@ TEST(Conversation, keeps_its_mask_in_the_shards) {
       .folder = folder.path() / "p", .validation_fraction = 0, .vocabulary_size = 300};
   options.corpus.sources = {folder.write("chat.jsonl", lines)};
   options.corpus.json_field = "messages";
+  options.corpus.version = 1;
   // With tokens of two bytes, and of four.
   for (const bool wide : {false, true}) {
     if (wide) {
@@ -143,6 +144,7 @@ TEST(Conversation, without_an_answer_has_nothing_to_learn) {
   options.corpus.sources = {
       folder.write("chat.jsonl", R"({"messages": [{"role": "user", "content": "Hello"}]})")};
   options.corpus.json_field = "messages";
+  options.corpus.version = 1;
   EXPECT_THAT(prepare(options).error().message, HasSubstr("no message of the conversations"));
 }
 

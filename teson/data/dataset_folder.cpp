@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <initializer_list>
+#include <set>
 
 #include "teson/data/megatron_index.h"
 #include "teson/data/source_format.h"
@@ -44,22 +45,46 @@ bool is_description(const Source& file) {
                    {"readme", "license", "licence", "notice", "changelog", "citation"});
 }
 
-// The last word that names a split counts.
+Split split_named(std::string_view word) {
+  if (is_one_of(word, {"train", "training"})) return Split::train;
+  if (is_one_of(word, {"validation", "valid", "val", "dev"})) return Split::validation;
+  return is_one_of(word, {"test", "testing", "testset", "eval", "evaluation"}) ? Split::test
+                                                                               : Split::none;
+}
+
+// A split is the first or the last word of a name, as in "test_sft" and "c4-train.00000-of-01024".
+// The innermost name that has one counts.
 Split split_of(const Source& file, const fs::path& folder) {
   if (is_plain(file)) return Split::none;  // "the-night-train.txt" is a book
-  const std::string path = lower_case(fs::path(file.path).lexically_relative(folder).string());
+  std::string path = lower_case(fs::path(file.path).lexically_relative(folder).string());
+  path.resize(path.rfind(extension_of(path)));
   Split split = Split::none;
-  for (std::string_view rest = path; !rest.empty();) {
-    const std::string_view word = rest.substr(0, rest.find_first_of("/-_. 0123456789"));
-    if (is_one_of(word, {"train", "training"})) split = Split::train;
-    if (is_one_of(word, {"validation", "valid", "val", "dev"})) split = Split::validation;
-    if (is_one_of(word, {"test", "testing", "eval", "evaluation"})) split = Split::test;
-    rest.remove_prefix(std::min(word.size() + 1, rest.size()));
+  for (const fs::path& name : fs::path(path)) {
+    std::string_view first, last;
+    for (std::string_view rest = name.native(); !rest.empty();) {
+      const std::string_view word = rest.substr(0, rest.find_first_of("-_.= 0123456789"));
+      if (!word.empty() && word != "of") last = word;
+      if (first.empty()) first = word;
+      rest.remove_prefix(std::min(word.size() + 1, rest.size()));
+    }
+    for (const Split named : {split_named(last), split_named(first)})
+      split = named == Split::none ? split : named;
   }
   return split;
 }
 
+// The same for all shards of a series: the path without digits.
+std::string series_of(const Source& file) {
+  std::string path = file.path;
+  std::erase_if(path, [](char letter) { return letter >= '0' && letter <= '9'; });
+  return path;
+}
+
 }  // namespace
+
+bool is_named_as_held_out(const Source& file) {
+  return split_of(file, fs::path(file.path).parent_path()) > Split::train;
+}
 
 std::vector<Source> choose_data_files(const fs::path& folder, std::vector<Source> files,
                                       const CorpusOptions& options, bool validation,
@@ -71,7 +96,12 @@ std::vector<Source> choose_data_files(const fs::path& folder, std::vector<Source
       return true;
     });
   };
-  skip_if([&](const Source& file) { return !is_data(file, options); });
+  // A shard that is damaged beyond recognition is read all the same, so that it is reported.
+  std::set<std::string> series;
+  for (const Source& file : files) {
+    if (!series.contains(series_of(file)) && is_data(file, options)) series.insert(series_of(file));
+  }
+  skip_if([&](const Source& file) { return !series.contains(series_of(file)); });
   // A data set's card is no data, even if none of the data can be read.
   if (!std::ranges::all_of(files, is_plain) ||
       (skipped.count > 0 && std::ranges::all_of(files, is_description)))

@@ -15,4 +15,7 @@ std::vector<Source> choose_data_files(const std::filesystem::path& folder,
                                       std::vector<Source> files, const CorpusOptions& options,
                                       bool validation, SkippedFiles& skipped);
 
+/// Whether the name of the file is that of a validation or test split.
+bool is_named_as_held_out(const Source& file);
+
 }  // namespace teson::data

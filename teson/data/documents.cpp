@@ -9,6 +9,7 @@
 #include "teson/data/builtin.h"
 #include "teson/data/conversation.h"
 #include "teson/data/corpus.h"
+#include "teson/data/dataset_folder.h"
 #include "teson/data/json_lines_reader.h"
 #include "teson/data/marked_text.h"
 #include "teson/data/ordered_work.h"
@@ -43,6 +44,10 @@ class DocumentReader {
     is_validation_ = !options_.validation.empty() && source.part >= options_.sources.size();
     TESON_TRY(const SourceKind kind, recognise(source, options_));
     if (source.path == builtin_tiny) return read_builtin();
+    if (!is_validation_ && is_named_as_held_out(source))
+      warn(
+          "a file that is named like a test or validation split is trained on; data.validation "
+          "would hold it out");
     if (kind == SourceKind::tokens) {
       counts_.source_bytes += source.bytes;
       return read_token_file(source.path, options_, [&](std::string_view tokens) {
@@ -63,8 +68,7 @@ class DocumentReader {
   /// Records without the named field are recognised by their content, which must not hide a typo.
   Result<void> check_field() const {
     const std::string& field = options_.json_field;
-    if (has_seen_field_ || !has_read_records_ || field == "text" || is_conversation_field(field))
-      return {};
+    if (has_seen_field_ || !has_read_records_ || is_usual_field(field)) return {};
     return fail(ErrorKind::invalid,
                 fmt::format("expected a member '{}' (data.text_field), but no record has one, as "
                             "in {}; correct the name, or leave the key out",
@@ -165,6 +169,8 @@ class DocumentReader {
   void warn(std::string text) { findings_.add({std::move(text), place_, 1, true}); }
 
   Result<void> emit_in_pieces(std::string_view text) {
+    if (text.starts_with("{\"") || text.starts_with("[{\""))
+      warn("a text that looks like JSON is learned as it is; if it holds records, parse it first");
     while (text.size() > options_.document_bytes_max) {
       const std::size_t cut = cut_at(text, options_.document_bytes_max);
       ++counts_.cut;

@@ -77,7 +77,8 @@ Result<std::optional<std::string>> text_of_json_line(std::string_view line,
   const auto member = record.find(field);
   if (member == record.end() || !member->is_string()) return std::nullopt;
   for (const auto& [name, value] : record.items()) {
-    if (is_conversation_field(name) && !value.is_null()) return std::nullopt;
+    if (is_usual_field(field) && is_conversation_field(name) && !value.is_null())
+      return std::nullopt;
   }
   auto& text = member->get_ref<std::string&>();
   if (begins_like_messages(text)) return std::nullopt;

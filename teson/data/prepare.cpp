@@ -86,7 +86,9 @@ Result<PrepareOptions> settle(PrepareOptions options, const std::stop_token& sto
   if (!corpus.version) {
     corpus.version = 1;
     const bool stays = there && newer_options(corpus).empty() && settings_of(options).made(*there);
-    if (!stays) corpus.version = 2;
+    if (!stays || (options.replace && !same_sources(there->sources, list_sources(corpus).value_or(
+                                                                        std::vector<Source>()))))
+      corpus.version = 2;
   }
   if (corpus.tokenizer && corpus.version == 1 && !corpus.tokenizer_config.empty()) {
     // Version 1 does not take the end-of-text token from the model's configuration.

@@ -58,12 +58,14 @@ bool begins_like_json(std::string_view text, bool is_whole) {
 
 bool is_document_field(std::string_view name, const CorpusOptions& options) {
   return is_conversation_field(name) || lower_case(name) == "text" ||
-         lower_case(name) == lower_case(options.json_field);
+         lower_case(name) ==
+             lower_case(strip(
+                 std::string_view(options.json_field).substr(0, options.json_field.find("->"))));
 }
 
 // Two or more bare names with one delimiter and no spaces between them, unlike a line of prose.
 bool is_table_header(std::string_view line, const CorpusOptions& options) {
-  const std::size_t first = line.find_first_of(",;\t");
+  const std::size_t first = line.find_first_of(",;\t|");
   if (first == std::string_view::npos) return false;
   const char delimiter = line[first];
   bool is_known = false;
@@ -82,7 +84,28 @@ bool is_table_header(std::string_view line, const CorpusOptions& options) {
 bool is_json_lines(std::string_view text, bool is_whole) {
   if (!text.empty() && !text.starts_with('{')) return false;
   const std::string_view line = strip(take_line(text));
-  return line.empty() || nlohmann::json::accept(line) || (text.empty() && !is_whole);
+  return line.empty() || line.ends_with('}') || (text.empty() && !is_whole);
+}
+
+// Prose after a header in JSON, as static site generators write it.
+bool has_front_matter(std::string_view text) {
+  std::size_t end = text.find('\n');
+  if (!strip(text.substr(0, end)).ends_with('}'))
+    end = text.find('\n', std::min(text.find("\n}"), text.size()) + 1);
+  const std::string_view rest = strip(text.substr(std::min(end, text.size())));
+  return text.starts_with('{') && !rest.empty() && rest.find_first_of("{[") != 0;
+}
+
+// Short names in the first line, and at least as many delimiters in each of the next ones.
+bool looks_like_table(std::string_view text, char delimiter) {
+  const std::string_view header = take_line(text);
+  const auto count = std::ranges::count(header, delimiter);
+  if (count == 0 || std::ranges::count(header, ' ') > count || header.ends_with(delimiter))
+    return false;
+  for (int row = 0; row < 3; ++row) {
+    if (std::ranges::count(take_line(text), delimiter) < count) return false;
+  }
+  return true;
 }
 
 }  // namespace
@@ -98,6 +121,10 @@ std::string extension_of(const std::filesystem::path& path) {
   const std::string last = lower_case(path.extension().string());
   const bool compressed = last == ".gz" || last == ".zst" || last == ".zstd";
   return compressed ? lower_case(path.stem().extension().string()) : last;
+}
+
+bool is_usual_field(std::string_view name) {
+  return name == "text" || name == "messages" || name == "conversations" || name == "conversation";
 }
 
 bool is_conversation_field(std::string_view name) {
@@ -121,8 +148,8 @@ Result<SourceKind> recognise(const Source& source, const CorpusOptions& options)
     return refuse("a workbook or a zip, xz or bzip2 archive; save it as CSV, or unpack it");
   if (is_binary && head.starts_with("PAR1")) return SourceKind::parquet;
   if (is_binary && head.starts_with("ARROW1")) return SourceKind::arrow;
-  if (begins_like_json(text, is_whole) || extension == ".json" || extension == ".jsonl" ||
-      extension == ".ndjson")
+  if ((begins_like_json(text, is_whole) && !has_front_matter(text)) || extension == ".json" ||
+      extension == ".jsonl" || extension == ".ndjson")
     return !is_utf16(head) && is_json_lines(text, is_whole) ? SourceKind::json_lines
                                                             : SourceKind::json;
   if (extension == ".bin") return SourceKind::tokens;
@@ -136,8 +163,7 @@ Result<SourceKind> recognise(const Source& source, const CorpusOptions& options)
 
 bool names_a_document_field(const Source& source, const CorpusOptions& options) {
   const auto head = read_head(source);
-  // Whoever reads the file reports its error; and metadata is small.
-  if (!head || head->size() == head_bytes) return true;
+  if (!head) return true;  // whoever reads the file reports the error
   const std::string text = text_of(*head);
   for (std::string_view rest = text; !rest.empty();) {
     const std::string_view cell = rest.substr(0, rest.find_first_of("\",;|\t\r\n"));
@@ -149,8 +175,12 @@ bool names_a_document_field(const Source& source, const CorpusOptions& options) 
 
 bool looks_structured(std::string_view text) {
   constexpr std::size_t lines_max = 8;
-  constexpr std::array<std::string_view, 8> beginnings = {
-      "{\"", "{'", "[{", "<?xml", "- role:", "- messages:", "- text:", "- instruction:"};
+  constexpr std::array<std::string_view, 10> beginnings = {
+      "{\"",         "{'",      "[{",        "<?xml",       "- role:",
+      "- messages:", "- text:", "- prompt:", "- question:", "- instruction:"};
+  for (const char delimiter : {',', ';', '\t', '|'}) {
+    if (looks_like_table(text, delimiter)) return true;
+  }
   for (std::size_t number = 0; number < lines_max && !text.empty(); ++number) {
     const std::string_view line = take_line(text);
     if (std::ranges::any_of(beginnings, [&](auto each) { return line.starts_with(each); }))

@@ -15,6 +15,8 @@ std::string lower_case(std::string_view text);
 /// In lower case and without .gz or .zst: ".json" for "A.JSON.gz".
 std::string extension_of(const std::filesystem::path& path);
 
+/// Whether this is "text", or a usual name for the list of messages.
+bool is_usual_field(std::string_view name);
 /// Whether records hold messages, or the answer of a pair, in a field of this name.
 bool is_conversation_field(std::string_view name);
 
@@ -25,7 +27,7 @@ Result<SourceKind> recognise(const Source& source, const CorpusOptions& options)
 /// Whether the beginning of a JSON or CSV file names a field that documents are taken from.
 bool names_a_document_field(const Source& source, const CorpusOptions& options);
 
-/// Whether a document that is about to be learned as text looks like JSON, XML or YAML records.
+/// Whether a document that is about to be learned as text looks like JSON, XML, YAML or CSV.
 bool looks_structured(std::string_view text);
 
 }  // namespace teson::data

@@ -29,6 +29,14 @@ bool has_text_extension(const fs::path& path) {
   return std::find(extensions.begin(), extensions.end(), extension) != extensions.end();
 }
 
+// A dangling link that is named like a shard is not stray: a part of the data set is missing.
+bool is_stray_link(const fs::directory_entry& entry) {
+  std::error_code code;
+  const fs::path extension = unpacked_name(entry.path()).extension();
+  return !entry.exists(code) && extension != ".parquet" && extension != ".arrow" &&
+         extension != ".json";
+}
+
 bool is_hidden(const fs::path& path) {
   return path.filename().string().starts_with('.');
 }
@@ -66,7 +74,7 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& l
     if (is_hidden(at->path())) {
       at.disable_recursion_pending();
     } else if (!at->is_directory(kind_error)) {
-      if (has_text_extension(at->path()) || (!listing.by_name() && at->exists(kind_error))) {
+      if (has_text_extension(at->path()) || (!listing.by_name() && !is_stray_link(*at))) {
         paths.push_back(at->path());
       } else if (skipped.count++ == 0) {
         skipped.example = at->path().string();

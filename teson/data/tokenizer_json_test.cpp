@@ -163,6 +163,7 @@ TEST(TokenizerJson, refuses_by_name_what_it_does_not_know) {
   Json json = example();
   json["model"]["vocab"].erase("Ġ");
   json["model"]["merges"] = Json::array();
+  json["model"]["fuse_unk"] = true;  // without it, a missing byte is supported
   EXPECT_THAT(refusal(json), HasSubstr("found none for 0x20 ('Ġ')"));
 }
 

@@ -206,7 +206,8 @@ std::vector<ConfigKey> data_keys() {
           "the validation or test split is taken.",
           "data.validation_fraction of the corpus"),
       key("data.text_field", identity, length(1, 256), FIELD(data.text_field),
-          "The field of a record that holds the text or the messages. Records without it are "
+          "The field of a record that holds the text or the messages, or the two of a pair: "
+          "\"PROMPT -> ANSWER\". Records without it are "
           "recognised by their other fields."),
       key("data.ignore_fields", identity, length(0, 256), FIELD(data.ignore_fields),
           "Fields of records and messages to leave out, such as \"reasoning_content\"."),

@@ -102,8 +102,11 @@ Result<nlohmann::json> write_tokenizer(const ModelSource& source, const fs::path
   if (text.empty()) return nlohmann::json::object();
   TESON_TRY(auto config, source.tokenizer_config());
   TESON_TRY(const auto tokenizer, config.tokenizer(text, "the model's tokenizer"));
-  // Checkpoints of data.version 1 do not hold their template.
-  if (const auto chatml = data::chat_template(tokenizer); chatml && config.empty())
+  // Checkpoints of data.version 1 do not hold their template, nor do runs that continue them on
+  // text. Those are known by a learned tokenizer, whose BOS is its end of text.
+  const bool is_learned = tokenizer.begin_of_text() == tokenizer.end_of_text();
+  if (const auto chatml = data::chat_template(tokenizer);
+      chatml && !config.has_chat_template() && (config.empty() || is_learned))
     config = config.with_chat_template(*chatml).after_training(
         "", {std::string(data::turn_names[1])}, tokenizer);
   TESON_TRY_VOID(write_file_atomic(folder / "tokenizer.json", tokenizer.json()));

@@ -146,6 +146,9 @@ def every_form_of_record_is_recognised(case):
             chatml(system, question, answer),
         ),
         ({"query": "q", "answer": "a", "history": [["q", "a"]]}, chatml(*[question, answer] * 2)),
+        ({"conversation": [{"input": "q", "output": "a"}] * 2}, chatml(*[question, answer] * 2)),
+        ({"prompt": "q", "input": float("nan"), "output": "a"}, chatml(question, answer)),
+        ({"prompt": "p", "question": "q", "answer": "a"}, chatml(("user", "p\n\nq"), answer)),
         ({"prompt": "q", "completion": " a"}, f"{END}q⟦ a{END}⟧"),
         (
             {"prompt": turns("q", "x", "q"), "completion": turns("q", "a")[1:]},
@@ -183,6 +186,9 @@ def every_form_of_record_is_recognised(case):
     assert shown(case, rows) == expected, set(shown(case, rows)) ^ set(expected)
     says(said, "2 × ShareGPT conversations", "2 × Alpaca instructions", "1 × text")
     assert "warning" not in said, said
+    (case.folder / "flan.csv").write_text("Inputs,Targets\nq,a\n")
+    rows, _ = prepare(case, "flan.csv", {"data.text_field": "inputs -> targets"})
+    assert shown(case, rows) == [chatml(question, answer)]
 
 
 def a_downloaded_folder_gives_its_training_split(case):
@@ -200,6 +206,12 @@ def a_downloaded_folder_gives_its_training_split(case):
     says(prepare(case, "set", both)[1], "validation document is also in the training data")
     assert (stored_texts(case), stored_texts(case, "validation")) == (["a", "b", "a"], ["t", "b"])
     says(refusal(case, "test", {"data.validation": "test"}), "nothing is left to train on")
+    (folder / "catalog.csv").write_text("id,title\n" + "1,a title\n" * 10_000)
+    write_lines(folder / "web-dev-articles-0.json", [{"text": "w"}])
+    prepare(case, "set", SHORT)
+    assert stored_texts(case) == ["a", "b", "w"]
+    (folder / "web-dev-articles-1.json").write_text("<html>Too many requests</html>")
+    says(refusal(case, "set"), "web-dev-articles-1.json' line 1")
 
 
 def token_files_are_read_at_their_width(case):
@@ -230,6 +242,11 @@ def what_the_user_may_not_mean_gets_a_warning(case):
         ("stories.txt", f"one\n{END}\ntwo\n{END}\n", "data.parse_special_tokens"),
         ("a.jsonl", '{"text": "<|im_start|>user"}', "'<|im_start|>' is learned as ordinary text"),
         ("b.jsonl", '{"text": "t", "instruction": "q", "output": "a"}', "data.ignore_fields"),
+        ("d.txt", "id,body\n1,a\n2,b\n3,c\n", "looks like structured data"),
+        ("e.md", '{"title": "A book"}\nOnce upon a time', "looks like structured data"),
+        ("f.jsonl", json.dumps({"text": '{"messages": []}'}), "looks like JSON"),
+        ("g.jsonl", '"t"\n{"question": "q", "choices": ["a"], "answer": 0}', "'choices' is not"),
+        ("test.jsonl", '{"text": "t"}', "named like a test or validation split"),
         ("c.txt", '# export\n{"text": "a"}\n', "looks like structured data"),
     ]:
         (case.folder / name).write_text(text)
@@ -259,7 +276,7 @@ def bad_input_is_refused_with_file_and_line(case):
         ("b.jsonl", good + deep, "line 2", "limit of 100 levels"),
         ("c.json", f'[\n{{"text": "{long}"}}]', "line 2", "longer than"),
         ("d.csv", f"text\na\n{long}", "line 3", "longer than"),
-        ("e.jsonl", good + good[:30], "line 2", "not valid JSON"),
+        ("e.jsonl", good + good[:30], "line 2", "expected valid JSON"),
         ("f.json", "[" + good, "line 2", "the end of the file"),
         ("g.jsonl", good + good.replace("user", "robot"), "line 2", "'role'", "robot"),
         ("h.jsonl", good.replace('"a"', '"a", "weight": 0.5'), "line 1", "'weight' of 0 or 1"),
@@ -267,10 +284,12 @@ def bad_input_is_refused_with_file_and_line(case):
         ("j.jsonl", good.replace('"q"', r'"\udcfb"'), "line 1", "UTF-8"),
         ("k.jsonl", '{"title": "t", "body": "b"}', "'title', 'body'", "data.text_field"),
         ("l.csv", "prompt,response\nq,a\nq,a, and b\n", "line 3", "expected 2 cells, found 3"),
-        ("m.csv", 'text\n"open\nmore\n', "line 2", "not valid CSV"),
+        ("m.csv", 'text\n"open\nmore\n', "line 2", "expected valid CSV"),
         ("n.csv", "text\ncafé\n", "line 2", "UTF-8"),
         ("o.parquet", "PAR1\0cut", "damaged"),
         ("p.parquet", "version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("s.csv", "body,kind\nfirst,text\nsecond,image\n", "expected a header"),
+        ("t.jsonl", '{"question": "q", "answers": [{"text": "a"}]}', "'question', 'answers'"),
         ("q.jsonl", json.dumps(turns("q")), "nothing to learn"),
     ]:
         (case.folder / name).write_bytes(data.encode("latin-1"))

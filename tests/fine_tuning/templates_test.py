@@ -67,6 +67,27 @@ def what_a_template_drops_is_named(case):
     says(refusal(case, corpus({"tool_calls": [CALL, CALL]}), own), "first of 'tool_calls'")
 
 
+def templates_with_quirks_give_the_same_ids_and_masks(case):
+    # It compares messages, shows calls only without content, and opens <think> in the prompt.
+    marked = (
+        "{% for m in messages %}{% if m.role == 'assistant' %}A:{%- generation %}\n"
+        "{{ m.tool_calls | tojson if m.content is not string else m.content.split('</think>')[-1] }}"
+        "{{ eos_token }}{%- endgeneration %}\n{% else %}"
+        "{{ 'last' * (m == messages | selectattr('role', '==', 'user') | list | last) }}"
+        "{{ m.content | tojson }}{% endif %}{% endfor %}{{ 'A:<think>' * add_generation_prompt }}"
+    )
+    tokenizer = reference.save_tokenizer(case.folder / "model", "qwen3", reference.unmarked(marked))
+    called = turns("q", None, {"degrees": 22}, "a")
+    called[1]["tool_calls"] = [{"function": {"name": "f", "arguments": {}}}]
+    called[2]["role"] = "tool"
+    records = [{"messages": m} for m in (called, turns("yes", "<table>", "no", "b", "yes", "c"))]
+    rows, _ = prepare(case, write_lines(case.folder / "a.jsonl", records), MODEL)
+    expected = [reference.tokenize(tokenizer, record, marked) for record in records]
+    reference.assert_same_documents(rows, expected, tokenizer)
+    corpus = write_lines(case.folder / "a.jsonl", [turns("q", "<think>hmm</think>a")])
+    says(refusal(case, corpus, MODEL), "drops the reasoning")
+
+
 def a_template_cannot_leave_the_sandbox(case):
     corpus = write_lines(case.folder / "chat.jsonl", [{"messages": turns("q", "a")}])
     for source, cause in [
@@ -122,6 +143,7 @@ main(
     ids_and_masks_equal_those_of_a_marked_template,
     weights_mask_answers_and_arguments_are_not_quoted_twice,
     what_a_template_drops_is_named,
+    templates_with_quirks_give_the_same_ids_and_masks,
     a_template_cannot_leave_the_sandbox,
     users_text_cannot_forge_a_special_token,
     text_gets_the_models_first_and_last_token,

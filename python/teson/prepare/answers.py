@@ -13,24 +13,37 @@ from __future__ import annotations
 import os.path
 import re
 
-from .messages import Conversation, Message
+from .messages import Conversation, JsonText, Message
 from .problems import InputError
 from .template import GENERATION, Template
 
 Span = tuple[int, int]
 _ANCHOR = re.compile("\ud801(\\d+)\ud801")
+_OPEN_TAG = re.compile(r"<[^<>]*\Z")
 _CLOSING_TAG = re.compile(r"</?\w+>\Z")
 
 
-def _with_anchor(message: Message, index: int, *, if_empty: bool) -> Message:
+class _Anchored(dict[str, object]):
+    """Compares like the message without its anchor: Mistral's template compares messages."""
+
+    def __init__(self, original: Message, content: str) -> None:
+        super().__init__(original, content=content)
+        self._original = original
+
+    def __eq__(self, other: object) -> bool:
+        return self._original == getattr(other, "_original", other)
+
+
+def _with_anchor(message: Message, index: int, *, everywhere: bool) -> Message:
     """Templates trim the content and look at its last tag, so the anchor stands before both."""
     content = message["content"]
     body = content.rstrip()
     if tag := _CLOSING_TAG.search(body, max(len(body) - 40, 0)):
         body = body[: tag.start()].rstrip()
-    if not body and not (if_empty and message["role"] in ("user", "tool")):
+    is_delicate = not body or isinstance(content, JsonText)
+    if is_delicate and not (everywhere and message["role"] in ("user", "tool")):
         return message
-    return {**message, "content": f"{body}\ud801{index}\ud801{content[len(body) :]}"}
+    return _Anchored(message, f"{body}\ud801{index}\ud801{content[len(body) :]}")
 
 
 def _take_anchors(rendered: str) -> tuple[str, dict[int, int]]:
@@ -48,10 +61,11 @@ class Layout:
 
     def __init__(self, template: Template, conversation: Conversation, text: str) -> None:
         self._template, self._conversation, self._text = template, conversation, text
-        # A template may react to an anchor, above all in a message that was empty.
-        for if_empty in (True, False):
+        # A template may react to an anchor, above all in a message that was empty or an object.
+        for everywhere in (True, False):
             self._messages = [
-                _with_anchor(m, i, if_empty=if_empty) for i, m in enumerate(conversation.messages)
+                _with_anchor(m, i, everywhere=everywhere)
+                for i, m in enumerate(conversation.messages)
             ]
             anchored, self._anchors = self._render(len(self._messages), prompt=False)
             if anchored == text:
@@ -112,7 +126,13 @@ class Layout:
         if self._text.startswith(tail, position):
             return position + len(tail)
         there = self._text[position : position + len(tail)]
-        return position + len(os.path.commonprefix([tail, there]))
+        # A prompt that ends with <think> has no part in an answer that begins with <table>.
+        return position + len(_OPEN_TAG.sub("", os.path.commonprefix([tail, there])))
+
+    def _agrees_from(self, index: int, count: int) -> bool:
+        """Whether the first `count` messages end as in the whole text, from an anchor on."""
+        closed, anchors = self._render(count, prompt=False)
+        return self._text.startswith(closed[anchors.get(index, 0) :], self._anchors[index])
 
     def _end_of(self, count: int, *, prompt: bool) -> int:
         """Where the rendering of the first `count` messages ends in the whole text."""
@@ -122,7 +142,8 @@ class Layout:
         last = max(filter(self._is_fixed, anchors), default=None)
         if last is not None:
             tail, anchor = prefix[anchors[last] :], self._anchors[last]
-            if last == count - 1 or not prompt or self._text.startswith(tail, anchor):
+            is_sure = last == count - 1 or not prompt or self._text.startswith(tail, anchor)
+            if is_sure or self._agrees_from(last, count):
                 return self._match(tail, anchor)
         raise InputError(
             "cannot tell where an answer begins in the chat template's output; remove the record, "

@@ -36,13 +36,13 @@ def _probe(template: Template, answer: Message) -> str:
         return ""
 
 
-def _probe_call(template: Template, arguments: object) -> str:
+def _probe_call(template: Template, arguments: object, content: str | None = "") -> str:
     call = {
         "id": "123456789",
         "type": "function",
         "function": {"name": "f", "arguments": arguments},
     }
-    return _probe(template, {"content": "", "tool_calls": [call]})
+    return _probe(template, {"content": content, "tool_calls": [call]})
 
 
 def _with_parsed_arguments(call: Message) -> Message:
@@ -66,6 +66,10 @@ class ChatFormat:
         self._plain = self._with_tools = Template(source, settings["named_tokens"], date)
         if "tool_use" in sources:
             self._with_tools = Template(sources["tool_use"], settings["named_tokens"], date)
+        # DeepSeek's template renders calls only in a message whose content is null.
+        self._with_tools.calls_need_null_content = "probe" not in _probe_call(
+            self._with_tools, "probe"
+        ) and "probe" in _probe_call(self._with_tools, "probe", None)
         # OpenAI writes a call's arguments as JSON in a string, which most templates would quote.
         self._text_arguments = '{"a":  1}' in _probe_call(self._with_tools, '{"a":  1}')
         # A model's configuration may not list the tokens that end an answer and a call.

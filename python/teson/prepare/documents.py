@@ -37,10 +37,11 @@ class DocumentReader:
         result: dict[str, Any] = {}
         try:
             for number, value in self._records(path, kind, forms):
+                notes.next_record(f"'{path}' {unit} {number}")
                 records = forms.unwrap(value) if number >= first_line else []
                 for index, record in enumerate(records, 1):
-                    inner = "" if record is value else f", record {index}"
-                    notes.next_record(f"'{path}' {unit} {number}{inner}")
+                    if record is not value:
+                        notes.next_record(f"'{path}' {unit} {number}, record {index}")
                     emit(self._document(record, forms, notes))
         except files.RecordError as error:
             raise InputError(f"'{path}' {unit} {error.number}: {error}") from None

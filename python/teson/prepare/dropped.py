@@ -67,7 +67,11 @@ def check_contents(conversation: Conversation, layout: Layout, text: str, notes:
         if layout.has_content(index):
             thought = content.rpartition("</think>")[0].replace("<think>", "", 1).strip()
             if role == "assistant" and thought not in text:
-                notes.warn("the chat template drops reasoning before </think> in an answer")
+                if index + 1 == len(conversation.messages):
+                    raise InputError(
+                        f"the chat template drops the reasoning before </think>; {_REMEDY}"
+                    )
+                notes.warn("the chat template drops the reasoning before </think> in earlier turns")
         elif "tool_calls" in message:
             notes.warn("the chat template drops the 'content' of a message with 'tool_calls'")
         elif role in ("system", "developer"):

@@ -41,8 +41,8 @@ def check_value(value: object, depth: int = 1) -> None:
     if isinstance(value, str):
         if not value.isascii() and (broken := _SURROGATE.search(value)):
             raise InputError(
-                f"not valid UTF-8 after {value[: broken.start()][-20:]!r}; "
-                "save the file as UTF-8 (iconv -t UTF-8), or remove the record"
+                f"expected UTF-8, found a broken character after {value[: broken.start()][-20:]!r}; "
+                "save the file as UTF-8 (iconv -f WINDOWS-1252 -t UTF-8, for instance), or remove the record"
             )
     elif isinstance(value, (dict, list, tuple)):
         if depth > NESTING_MAX:
@@ -77,7 +77,9 @@ class JsonStream:
     def __init__(self, file: IO[str], size_max: int) -> None:
         self._file, self._size_max = file, size_max
         self._text, self._at, self._line = "", 0, 1
-        self._decoder = json.JSONDecoder()
+        self._decoder = json.JSONDecoder(
+            parse_constant=lambda _: None
+        )  # pandas writes NaN for null
 
     def records(self, is_message: Callable[[Any], bool]) -> Records:
         """An array of messages is one record; any other array holds records."""
@@ -121,7 +123,8 @@ class JsonStream:
                     continue
                 begins = f", which begins on line {self._line}" if line != self._line else ""
                 raise RecordError(
-                    line, f"not valid JSON ({error.msg}); fix or remove the record{begins}"
+                    line,
+                    f"expected valid JSON ({re.sub('( starting)? at$', '', error.msg)}); fix or remove the record{begins}",
                 ) from None
             except RecursionError:
                 raise RecordError(self._line, _TOO_DEEP) from None
@@ -174,15 +177,19 @@ def _find_header(
     lines: Iterator[str], is_header: Callable[[list[str]], bool]
 ) -> tuple[int, str, list[str]]:
     """Skips title rows. Returns the header's line number, the delimiter and the column names."""
-    first = ""
+    first, widest = "", dict.fromkeys(",;\t|", 1)
     for number, line in enumerate(itertools.islice(lines, HEADER_LINES_MAX), 1):
         first = first or line.strip()
-        for delimiter in ",;\t|":
+        for delimiter in widest:
             with contextlib.suppress(csv.Error):
                 cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
                 names = [cell.strip() for cell in cells]
-                if is_header(names):
+                # Below a row that is as wide, a cell "text" is data. Two known names are no chance.
+                width = sum(map(bool, names))
+                is_alone = any(is_header([name]) for name in names)
+                if is_header(names) and not (is_alone and 1 < width <= widest[delimiter]):
                     return number, delimiter + " " * (delimiter + " " in line), names
+                widest[delimiter] = max(widest[delimiter], width)
     raise RecordError(
         1,
         "expected a header with a column such as 'text' or 'messages', or 'prompt' and "
@@ -214,7 +221,7 @@ def csv_records(file: IO[str], size_max: int, is_header: Callable[[list[str]], b
                 yield line, {name: cell for name, cell in zip(names, cells) if name}
             line = header + reader.line_num + 1
     except csv.Error as error:
-        raise RecordError(line, f"not valid CSV ({error}); {remedy}") from None
+        raise RecordError(line, f"expected valid CSV ({error}); {remedy}") from None
 
 
 def _without_nulls(value: Any) -> Any:
@@ -228,7 +235,9 @@ def _parquet_batches(file: IO[bytes]) -> Iterator[Any]:
     import pyarrow.parquet
 
     # With a buffer, pages are streamed: a row group may be as large as the file.
-    table = pyarrow.parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
+    table = pyarrow.parquet.ParquetFile(
+        file, buffer_size=1 << 20, pre_buffer=False, page_checksum_verification=True
+    )
     for index in range(table.num_row_groups):
         group = table.metadata.row_group(index)
         rows = BATCH_BYTES * group.num_rows // max(group.total_byte_size, 1)
@@ -252,6 +261,8 @@ def _column_values(column: Any) -> list[Any]:
     if pyarrow.types.is_temporal(kind):  # nanoseconds would need pandas
         return [None] * len(column)
     values: list[Any] = column.to_pylist()
+    if pyarrow.types.is_floating(kind):
+        return [None if value != value else value for value in values]
     return _without_nulls(values) if pyarrow.types.is_nested(kind) else values
 
 

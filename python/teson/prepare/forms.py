@@ -7,13 +7,27 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Union
 
-from .messages import Conversation, conversation_of, is_message, parse_embedded
+from .messages import REASONING_FIELDS, Conversation, conversation_of, is_message, parse_embedded
 from .problems import InputError, Notes, brief
 
 # teson/data/source_format.cpp knows these names too, to tell data sets from other files.
 MESSAGE_FIELDS = ("messages", "conversations", "conversation")
 PROMPT_FIELDS = ("instruction", "prompt", "question", "query", "problem", "input")
 ANSWER_FIELDS = ("output", "completion", "response", "solution", "answer")
+WRAPPER_FIELDS = ("data", "train", "rows", "records", "examples", "instances", "items", "samples")
+# Unlike an id or a source, these change what a record means.
+_ESSENTIAL_FIELDS = {
+    *ANSWER_FIELDS,
+    *REASONING_FIELDS,
+    "input",
+    "context",
+    "choices",
+    "options",
+    "label",
+    "weight",
+    "system",
+    "systeminstruction",
+}
 _EMBEDDED_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']""")
 
 Record = dict[str, Any]
@@ -48,11 +62,11 @@ def _holds_messages(value: Any) -> bool:
     return isinstance(value, list) and any(map(is_message, value))
 
 
-def _pop_text(record: Record, name: str) -> str:
+def _pop_text(record: Record, name: str, types: tuple[type, ...] = (str, int, float)) -> str:
     value = record.pop(name, None)
     if value is None:
         return ""
-    if type(value) not in (str, int, float):
+    if type(value) not in types:
         raise InputError(
             f"expected text in '{name}', found {brief(value)}; convert it, name another field "
             "(data.text_field), or list it in data.ignore_fields"
@@ -67,6 +81,15 @@ def _pop_list(record: Record, name: str) -> list[Any]:
     return value
 
 
+def _messages_of(turn: Any) -> list[Any]:
+    """A turn is a message, or a question with its answer."""
+    if isinstance(turn, dict) and len(turn) == 2 and len(pair := _structured_fields(turn)) == 2:
+        turn = [turn[name] for name in pair]
+    if isinstance(turn, list) and len(turn) == 2:
+        return [{"role": "user", "content": turn[0]}, {"role": "assistant", "content": turn[1]}]
+    return [turn]
+
+
 def _names(fields: Collection[str]) -> str:
     return ", ".join(map(brief, list(fields)[:12])) + (", …" if len(fields) > 12 else "")
 
@@ -76,24 +99,25 @@ class Forms:
 
     def __init__(self, text_field: str, ignored: Collection[str], notes: Notes) -> None:
         self._written_field, self._field = text_field, text_field.lower()
+        self._named = tuple(name.strip() for name in self._field.split("->", 1))
         self._ignored = frozenset(name.lower() for name in ignored)
         self._notes = notes
         self.has_seen_text_field = False
 
     def recognises(self, names: Collection[str]) -> bool:
         fields = {name.lower() for name in names} - self._ignored
-        return self._field in fields or "text" in fields or bool(_structured_fields(fields))
+        return (
+            fields.issuperset(self._named) or "text" in fields or bool(_structured_fields(fields))
+        )
 
     def unwrap(self, value: Any) -> list[Any]:
         """The records in a wrapper such as {"data": […]}, or else the value itself."""
-        if isinstance(value, dict):
-            if self._written_field in value:
-                return [value]
-            lists = [part for part in value.values() if self._is_list_of_records(part)]
-            if len(lists) == 1 and not self.recognises(
-                [name for name in value if value[name] is not lists[0]]
-            ):
-                return list(lists[0])
+        if isinstance(value, dict) and not self.recognises(value):
+            name = _first(WRAPPER_FIELDS, value)
+            if isinstance(value.get(name), list) and not _holds_messages(value[name]):
+                if others := [other for other in value if other != name]:
+                    self._notes.warn(f"only '{name}' is read, not {_names(others)} beside it")
+                return list(value[name])
         return [value]
 
     def sample_of(self, value: Any) -> Sample:
@@ -102,26 +126,27 @@ class Forms:
         if not isinstance(value, dict):
             raise InputError(f"expected a JSON object, found {brief(value)}; remove it")
         record = {k.lower(): v for k, v in value.items() if k.lower() not in self._ignored}
+        self.has_seen_text_field |= all(name in record for name in self._named)
         if self._field in record:
-            self.has_seen_text_field = True
             record[self._field] = value.get(self._written_field, record[self._field])
         fields = self._choose_fields(record)
         if len(fields) == 2:
             sample, form = self._pair(record, fields[0], fields[1])
         else:
             sample, form = self._single(record, fields[0])
-        if record and not isinstance(sample, str):
+        if record and not (isinstance(sample, str) and fields == ("text",)):
             form += f"; not used: {_names(record)}"
+            for name in sorted(_ESSENTIAL_FIELDS.intersection(record)):
+                if record[name] not in (None, "", []):
+                    self._notes.warn(
+                        f"'{name}' is not used; merge it into the fields that are, or list it in data.ignore_fields"
+                    )
         self._notes.found(form)
         return sample
 
-    def _is_list_of_records(self, value: Any) -> bool:
-        first = value[0] if isinstance(value, list) and value else None
-        return isinstance(first, dict) and not is_message(first) and self.recognises(first)
-
     def _choose_fields(self, record: Record) -> tuple[str, ...]:
-        if self._field in record and self._field not in ("text", *MESSAGE_FIELDS):
-            return (self._field,)
+        if set(self._named) <= set(record) and self._field not in ("text", *MESSAGE_FIELDS):
+            return self._named
         # In a table that mixes forms, the columns of the other forms are empty.
         filled = [name for name, value in record.items() if value not in (None, "", [])]
         for fields in (filled, list(record)):
@@ -136,8 +161,8 @@ class Forms:
             return chats
         raise InputError(
             f"expected a member '{self._written_field}', found {_names(record) or 'none'}; name "
-            "the member that holds the text or the messages (data.text_field), or call the "
-            "members of a pair 'prompt' and 'response'"
+            "the member that holds the text or the messages (data.text_field), or the two of a "
+            'pair (data.text_field = "PROMPT -> ANSWER")'
         )
 
     def _single(self, record: Record, name: str) -> tuple[Sample, str]:
@@ -156,7 +181,7 @@ class Forms:
                 )
         elif value and name in MESSAGE_FIELDS:
             self._notes.warn(f"'{name}' is no list of messages, so all of it is learned as text")
-        text = _pop_text(record, name)
+        text = _pop_text(record, name, (str,))
         if others := _structured_fields([other for other in record if record[other]]):
             self._notes.warn(
                 f"all of '{name}' is learned as text; to learn only the answers from "
@@ -165,7 +190,7 @@ class Forms:
         return text, f"text in '{name}'"
 
     def _messages(self, record: Record, name: str) -> tuple[Sample, str]:
-        messages = _pop_list(record, name)
+        messages = [message for turn in _pop_list(record, name) for message in _messages_of(turn)]
         shared = any(isinstance(message, dict) and "from" in message for message in messages)
         form = f"{'ShareGPT' if shared else 'OpenAI'} conversations in '{name}'"
         return self._conversation(record, messages), form
@@ -177,7 +202,9 @@ class Forms:
         if (first, second) == ("prompt", "completion") and not is_chat:
             completion = Completion(_pop_text(record, first), _pop_text(record, second))
             return completion, f"completions {where}, joined without a chat template"
-        history = self._history(record)
+        history = [
+            message for turn in _pop_list(record, "history") for message in _messages_of(turn)
+        ]
         if _holds_messages(record[first]):
             # Answers inside a prompt are context.
             prompt = [
@@ -185,7 +212,8 @@ class Forms:
                 for message in _pop_list(record, first)
             ]
         else:
-            parts = [_pop_text(record, name) for name in (first, "input", "context")]
+            more = [name for name in ("input", "context", "question") if name != second]
+            parts = [_pop_text(record, name) for name in (first, *more)]
             prompt = [{"role": "user", "content": "\n\n".join(filter(str.strip, parts))}]
         if _holds_messages(record[second]):
             answer = _pop_list(record, second)
@@ -193,16 +221,6 @@ class Forms:
             answer = [{"role": "assistant", "content": _pop_text(record, second)}]
         form = "Alpaca instructions" if first == "instruction" else "questions and answers"
         return self._conversation(record, history + prompt + answer), f"{form} {where}"
-
-    @staticmethod
-    def _history(record: Record) -> list[Any]:
-        messages = []
-        for turn in _pop_list(record, "history"):
-            if isinstance(turn, list) and len(turn) == 2:
-                messages += [{"role": r, "content": c} for r, c in zip(("user", "assistant"), turn)]
-            else:
-                messages.append(turn)
-        return messages
 
     def _conversation(self, record: Record, messages: list[Any]) -> Conversation:
         conversation = conversation_of(messages, self._ignored, self._notes)
@@ -216,7 +234,12 @@ class Forms:
         if not isinstance(variables, dict):
             raise InputError(f"expected an object in '{name}', found {brief(variables)}; fix it")
         conversation.variables = dict(variables)
-        if tools := _pop_list(record, "tools") + _pop_list(record, "functions"):
+        functions = [{"type": "function", "function": f} for f in _pop_list(record, "functions")]
+        if tools := _pop_list(record, "tools") + functions:
+            if any("<tools>" in message["content"] for message in conversation.messages[:1]):
+                self._notes.warn(
+                    'the system prompt lists the tools already; to have them once, set data.ignore_fields = ["tools"]'
+                )
             conversation.variables["tools"] = [parse_embedded(tool, "tools") for tool in tools]
         if isinstance(record.get("documents"), list) and record["documents"]:
             conversation.variables["documents"] = record.pop("documents")

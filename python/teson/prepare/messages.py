@@ -33,6 +33,10 @@ class Conversation:
     variables: dict[str, Any] = field(default_factory=dict)  # of the template, such as `tools`
 
 
+class JsonText(str):
+    """A tool's result that was an object: text to most templates, and the object to `tojson`."""
+
+
 def is_message(value: object) -> bool:
     """Whether the value is meant as a message, be it a valid one or not."""
     if not isinstance(value, dict):
@@ -77,7 +81,7 @@ def _content_text(content: Any, role: str) -> str:
         isinstance(part, dict) and part.get("type") == "text" for part in content
     )
     if role == "tool" and not (content and is_parts):
-        return json.dumps(content, ensure_ascii=False, default=str)
+        return JsonText(json.dumps(content, ensure_ascii=False, default=str))
     if type(content) in (int, float):
         return str(content)
     return "".join(map(_part_text, content if isinstance(content, list) else [content]))
@@ -132,6 +136,8 @@ def _normalize(raw: Any, ignored: frozenset[str], notes: Notes) -> tuple[Message
     if learned and not calls and not reasoning and not message["content"].strip():
         notes.warn("an empty answer is not learned")
         learned = False
+    if role == "user" and not message["content"].strip():
+        notes.warn("a user's message is empty")
     return {**{k: v for k, v in rest.items() if v not in ("", [])}, **message}, learned
 
 

@@ -12,7 +12,7 @@ from jinja2.ext import Extension
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from .messages import Message
+from .messages import JsonText, Message
 from .problems import InputError
 
 # Stands at both ends of a {% generation %} block. No valid text has a lone surrogate.
@@ -34,6 +34,8 @@ def _raise(message: str) -> NoReturn:
 
 
 def _to_json(value: object, ensure_ascii: bool = False, **options: Any) -> str:
+    if isinstance(value, JsonText):
+        value = json.loads(value)
     return json.dumps(value, ensure_ascii=ensure_ascii, **options)
 
 
@@ -71,6 +73,7 @@ class Template:
             strftime_now=date.strftime,
         )
         self.source = source
+        self.calls_need_null_content = False
         try:
             tree = environment.parse(source)
             _refuse_private([reference.attr for reference in tree.find_all(nodes.NSRef)])
@@ -92,6 +95,11 @@ class Template:
             {**m, "thinking": m["reasoning_content"]} if "reasoning_content" in m else m
             for m in messages
         ]
+        if self.calls_need_null_content:
+            aliased = [
+                {**m, "content": None} if "tool_calls" in m and not m["content"] else m
+                for m in aliased
+            ]
         try:
             return self._template.render(variables, messages=aliased, add_generation_prompt=prompt)
         except MemoryError:

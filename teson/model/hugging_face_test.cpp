@@ -84,7 +84,8 @@ TEST_P(HuggingFace, gives_the_logits_the_loss_and_the_gradients_of_transformers)
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Models, HuggingFace, testing::Values("llama", "mistral", "qwen2", "qwen3"),
+INSTANTIATE_TEST_SUITE_P(Models, HuggingFace,
+                         testing::Values("llama", "mistral", "window", "qwen2", "qwen3"),
                          [](const auto& model) { return std::string(model.param); });
 
 }  // namespace

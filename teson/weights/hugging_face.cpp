@@ -1,6 +1,8 @@
 #include "teson/weights/hugging_face.h"
 
 #include <algorithm>
+#include <array>
+#include <optional>
 #include <set>
 
 #include <fmt/format.h>
@@ -8,6 +10,7 @@
 
 #include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
+#include "teson/weights/tensor_files.h"
 
 namespace teson::weights {
 namespace {
@@ -17,33 +20,175 @@ using OrderedJson = nlohmann::ordered_json;
 
 constexpr std::size_t files_max = 1024;
 
+// A model type, with the defaults that transformers gives to omitted keys.
 struct Architecture {
   std::string_view type, class_name;
+  std::int64_t vocabulary, feed_forward, context;
+  std::optional<std::int64_t> kv_heads, head_size;  // none: they follow from the query heads
 };
-constexpr Architecture llama = {"llama", "LlamaForCausalLM"};
-constexpr Architecture mistral = {"mistral", "MistralForCausalLM"};
-constexpr Architecture qwen2 = {"qwen2", "Qwen2ForCausalLM"};
-constexpr Architecture qwen3 = {"qwen3", "Qwen3ForCausalLM"};
+constexpr Architecture llama = {"llama", "LlamaForCausalLM", 32000, 11008, 2048, {}, {}};
+constexpr Architecture mistral = {"mistral", "MistralForCausalLM", 32000, 14336, 131072, 8, {}};
+constexpr Architecture qwen2 = {"qwen2", "Qwen2ForCausalLM", 151936, 22016, 32768, 32, {}};
+constexpr Architecture qwen3 = {"qwen3", "Qwen3ForCausalLM", 151936, 22016, 32768, 32, 128};
+constexpr std::array architectures = {llama, mistral, qwen2, qwen3};
 
-// Newer files have one object for all that is about the rotary embedding.
-void read_rotary(JsonFields& fields, job::ModelShape& shape) {
-  const char* place = fields.is_set("rope_parameters") ? "rope_parameters" : "rope_scaling";
-  const auto theta = fields.optional_real("rope_theta");
-  shape.rope_theta = theta.value_or(10000.0);
-  if (!fields.is_set(place)) return;
-  JsonFields rotary(fields.object(place), fields, std::string(place) + ".");
-  if (const auto inner = rotary.optional_real("rope_theta")) shape.rope_theta = *inner;
-  std::string type = rotary.optional_text("rope_type");
-  if (type.empty()) type = rotary.optional_text("type");
-  if (type == "default" || type.empty()) return;
-  if (type != "llama3") return rotary.wrong("rope_type", "\"llama3\" or \"default\"");
-  shape.rope_scaling = job::RopeScaling{
-      rotary.real("factor"), rotary.real("low_freq_factor"), rotary.real("high_freq_factor"),
-      rotary.whole<std::int64_t>("original_max_position_embeddings")};
+// An omitted key takes the default, but an explicit null does not.
+std::optional<std::int64_t> nullable(const Json& config, JsonFields& fields, const char* name,
+                                     std::optional<std::int64_t> omitted) {
+  return config.contains(name) ? fields.optional_whole<std::int64_t>(name) : omitted;
 }
 
-void expect_absent(JsonFields& fields, const char* name) {
-  if (fields.flag(name)) fields.wrong(name, "false: such models are not supported");
+std::int64_t whole_or(JsonFields& fields, const char* name, std::int64_t unset) {
+  return fields.optional_whole<std::int64_t>(name).value_or(unset);
+}
+
+bool has_entries(JsonFields& fields, const char* name) {
+  return fields.is_set(name) && !fields.object(name).empty();
+}
+
+void refuse(JsonFields& fields, const char* name, std::string_view expected,
+            std::string_view feature,
+            std::string_view remedy = "train the model as a PyTorch module (model.module)") {
+  fields.wrong(name, fmt::format("{}: {} is not supported; {}", expected, feature, remedy));
+}
+
+void refuse_unsupported(JsonFields& fields, const Architecture& architecture) {
+  if (fields.is_set("architectures")) {
+    for (const std::string& name : fields.texts("architectures")) {
+      if (name.ends_with("ForCausalLM")) continue;
+      refuse(fields, "architectures", architecture.class_name, console::printable(name),
+             "start from a causal language model");
+    }
+  }
+  if (has_entries(fields, "quantization_config"))
+    refuse(fields, "quantization_config", "none", "quantization",
+           "start from the unquantized model");
+  if (fields.is_set("auto_map") && fields.object("auto_map").contains("AutoModelForCausalLM"))
+    refuse(fields, "auto_map", "none", "custom model code",
+           "remove the field from a copy of the model to use the standard architecture");
+  if (fields.optional_real("attention_dropout").value_or(0) != 0)
+    refuse(fields, "attention_dropout", "0", "dropout", "set it to 0 in a copy of the model");
+  if (fields.is_set("transformers_weights")) {
+    const std::string file = fields.text("transformers_weights");
+    if (file != tensors_file && file != index_file)
+      refuse(fields, "transformers_weights", tensors_file, "another file name",
+             "rename the file and remove the field");
+  }
+  const std::string activation = fields.is_set("hidden_act") ? fields.text("hidden_act") : "silu";
+  if (activation != "silu" && activation != "swish")
+    refuse(fields, "hidden_act", "\"silu\"", console::printable(activation));
+  if (architecture.type != qwen2.type && fields.flag("attention_bias"))
+    refuse(fields, "attention_bias", "false", "a bias in the output projection");
+  if (fields.flag("mlp_bias")) refuse(fields, "mlp_bias", "false", "a bias in the MLP");
+  if (fields.is_set("is_causal") && !fields.flag("is_causal"))
+    refuse(fields, "is_causal", "true", "bidirectional attention");
+  if (has_entries(fields, "per_layer_config"))
+    refuse(fields, "per_layer_config", "none", "a different configuration per layer");
+}
+
+void read_sizes(const Json& config, JsonFields& fields, const Architecture& defaults,
+                job::ModelShape& shape) {
+  shape.vocabulary = whole_or(fields, "vocab_size", defaults.vocabulary);
+  shape.dimension = whole_or(fields, "hidden_size", 4096);
+  shape.layers = whole_or(fields, "num_hidden_layers", 32);
+  shape.heads = whole_or(fields, "num_attention_heads", 32);
+  shape.kv_heads =
+      nullable(config, fields, "num_key_value_heads", defaults.kv_heads).value_or(shape.heads);
+  shape.feed_forward = whole_or(fields, "intermediate_size", defaults.feed_forward);
+  shape.context_length = whole_or(fields, "max_position_embeddings", defaults.context);
+  if (shape.heads == 0) return;
+  const std::int64_t quotient = shape.dimension / shape.heads;
+  const std::int64_t size =
+      nullable(config, fields, "head_dim", defaults.head_size).value_or(quotient);
+  if (size != quotient || shape.dimension % shape.heads != 0) shape.own_head_size = size;
+}
+
+// These two may stand at the top level or among the rotary parameters, which take precedence.
+void read_rotary_base(JsonFields& fields, job::ModelShape& shape) {
+  shape.rope_theta = fields.optional_real("rope_theta").value_or(shape.rope_theta);
+  if (fields.optional_real("partial_rotary_factor").value_or(1) != 1)
+    refuse(fields, "partial_rotary_factor", "1", "a partial rotary embedding");
+}
+
+// As in transformers, the older rope_scaling replaces all of rope_parameters.
+void read_rotary(JsonFields& fields, job::ModelShape& shape) {
+  shape.rope_theta = 10000.0;
+  read_rotary_base(fields, shape);
+  const char* place = has_entries(fields, "rope_scaling") ? "rope_scaling" : "rope_parameters";
+  if (!fields.is_set(place)) return;
+  JsonFields rotary(fields.object(place), fields, std::string(place) + ".");
+  if (rotary.is_set("full_attention") || rotary.is_set("sliding_attention"))
+    refuse(fields, place, "one set of parameters", "a rotary embedding per layer type");
+  read_rotary_base(rotary, shape);
+  const char* type_key = rotary.is_set("rope_type") ? "rope_type" : "type";
+  const std::string type = rotary.optional_text(type_key);
+  if (type == "default" || type.empty()) return;
+  if (type != "llama3")
+    return refuse(rotary, type_key, "\"llama3\" or \"default\"", console::printable(type));
+  const char* original = "original_max_position_embeddings";
+  shape.rope_scaling = job::RopeScaling{
+      rotary.real("factor"), rotary.real("low_freq_factor"), rotary.real("high_freq_factor"),
+      whole_or(fields, original, whole_or(rotary, original, shape.context_length))};
+}
+
+// Llama ignores a window, Mistral applies it, and Qwen does from layer max_window_layers on if
+// use_sliding_window is set. layer_types overrides the choice of layers.
+void read_window(const Json& config, JsonFields& fields, const Architecture& architecture,
+                 job::ModelShape& shape) {
+  if (architecture.type == llama.type) return;
+  const bool is_mistral = architecture.type == mistral.type;
+  std::optional<std::int64_t> window;
+  if (is_mistral || fields.flag("use_sliding_window"))
+    window = nullable(config, fields, "sliding_window", 4096);
+  std::int64_t full_layers = shape.layers;
+  if (window) full_layers = is_mistral ? 0 : whole_or(fields, "max_window_layers", 28);
+  const bool is_listed = fields.is_set("layer_types");
+  if (is_listed) {
+    const std::vector<std::string> types = fields.texts("layer_types");
+    full_layers = std::ranges::count(types, "full_attention");
+    const std::int64_t sliding = window ? std::ranges::count(types, "sliding_attention") : 0;
+    if (std::ssize(types) != shape.layers || full_layers + sliding != shape.layers)
+      return fields.wrong("layer_types",
+                          "one entry per layer: \"full_attention\" or, with a sliding window, "
+                          "\"sliding_attention\"");
+  }
+  if (!window || full_layers >= shape.layers) return;
+  if (*window == 0) return fields.wrong("sliding_window", "at least 1, or null for no window");
+  if (full_layers == 0) {
+    shape.sliding_window = *window;
+  } else if (*window < shape.context_length) {
+    refuse(fields, is_listed ? "layer_types" : "max_window_layers",
+           "the same attention in all layers", "a sliding window in only some of them");
+  }
+}
+
+// It is nn.Embedding's padding_idx, which counts from the end if it is negative.
+void read_padding(const Json& config, JsonFields& fields, job::ModelShape& shape) {
+  if (!fields.is_set("pad_token_id")) return;
+  const Json& value = config["pad_token_id"];
+  const bool is_negative = value.is_number_integer() && !value.is_number_unsigned();
+  shape.padding_token = is_negative ? shape.vocabulary + value.get<std::int64_t>()
+                                    : fields.whole<std::int64_t>("pad_token_id");
+  if (shape.padding_token < 0 || shape.padding_token >= shape.vocabulary)
+    fields.wrong("pad_token_id",
+                 fmt::format("null or a token id below vocab_size, {}", shape.vocabulary));
+}
+
+const Architecture& architecture_of(const job::ModelShape& shape) {
+  if (shape.query_key_norm) return qwen3;
+  if (shape.attention_bias) return qwen2;
+  // Mistral is Llama with an optional window, and without the rule that heads divide the width.
+  return shape.sliding_window > 0 || shape.dimension % shape.heads != 0 ? mistral : llama;
+}
+
+void write_window(const job::ModelShape& shape, OrderedJson& config) {
+  const bool is_mistral = architecture_of(shape).type == mistral.type;
+  if (is_mistral) config["sliding_window"] = nullptr;  // omitted, it would be 4096
+  if (shape.sliding_window == 0) return;
+  config["sliding_window"] = shape.sliding_window;
+  if (is_mistral) return;
+  config["use_sliding_window"] = true;
+  config["max_window_layers"] = 0;
 }
 
 }  // namespace
@@ -52,41 +197,45 @@ Result<job::ModelShape> parse_config_json(std::string_view text) {
   TESON_TRY(const Json config, parse_json(text));
   JsonFields fields(config);
   const std::string type = fields.text("model_type");
+  const auto architecture = std::ranges::find(architectures, type, &Architecture::type);
+  if (architecture == architectures.end())
+    refuse(fields, "model_type", R"("llama", "mistral", "qwen2" or "qwen3")",
+           console::printable(type));
+  TESON_TRY_VOID(fields.check());
+  refuse_unsupported(fields, *architecture);
   job::ModelShape shape;
   shape.attention_bias = type == qwen2.type;
   shape.query_key_norm = type == qwen3.type;
-  if (type != llama.type && type != mistral.type && !shape.attention_bias && !shape.query_key_norm)
-    fields.wrong("model_type", fmt::format("\"{}\", \"{}\", \"{}\" or \"{}\"", llama.type,
-                                           mistral.type, qwen2.type, qwen3.type));
-  if (fields.is_set("hidden_act") && fields.text("hidden_act") != "silu")
-    fields.wrong("hidden_act", "\"silu\"");
-  if (!shape.attention_bias) expect_absent(fields, "attention_bias");
-  expect_absent(fields, "mlp_bias");
-  shape.vocabulary = fields.whole<std::int64_t>("vocab_size");
-  shape.dimension = fields.whole<std::int64_t>("hidden_size");
-  shape.layers = fields.whole<std::int64_t>("num_hidden_layers");
-  shape.heads = fields.whole<std::int64_t>("num_attention_heads");
-  shape.kv_heads = fields.optional_whole<std::int64_t>("num_key_value_heads").value_or(shape.heads);
-  shape.feed_forward = fields.whole<std::int64_t>("intermediate_size");
-  shape.context_length = fields.whole<std::int64_t>("max_position_embeddings");
-  const bool slides = type == mistral.type || fields.flag("use_sliding_window");
-  if (const auto window = fields.optional_whole<std::int64_t>("sliding_window"); slides && window)
-    shape.context_length = std::min(shape.context_length, *window);
   shape.norm_epsilon = fields.optional_real("rms_norm_eps").value_or(1e-6);
   shape.tied_head = fields.flag("tie_word_embeddings");
+  read_sizes(config, fields, *architecture, shape);
   read_rotary(fields, shape);
-  const auto head_size = fields.optional_whole<std::int64_t>("head_dim");
+  read_window(config, fields, *architecture, shape);
+  read_padding(config, fields, shape);
   TESON_TRY_VOID(fields.check());
-  if (head_size && shape.heads > 0 && *head_size * shape.heads != shape.dimension)
-    shape.own_head_size = *head_size;
   TESON_TRY_VOID(job::validate(shape));
   return shape;
 }
 
+Result<void> untie_distinct_head(const TensorFiles& files, job::ModelShape& shape) {
+  constexpr std::uint64_t numbers_at_once = 1U << 16;
+  const auto& tensors = files.tensors();
+  const auto head = tensors.find("lm_head.weight");
+  const auto table = tensors.find("model.embed_tokens.weight");
+  if (head == tensors.end() || table == tensors.end()) return {};
+  if (head->second.shape != table->second.shape) shape.tied_head = false;
+  const std::uint64_t elements = head->second.elements();
+  for (std::uint64_t done = 0; shape.tied_head && done < elements; done += numbers_at_once) {
+    std::vector<float> left(std::min(elements - done, numbers_at_once)), right(left.size());
+    TESON_TRY_VOID(files.read(head->first, done, left));
+    TESON_TRY_VOID(files.read(table->first, done, right));
+    shape.tied_head = left == right;
+  }
+  return {};
+}
+
 std::string config_json(const job::ModelShape& shape, const ConfigDetails& details) {
-  const Architecture& architecture = shape.query_key_norm   ? qwen3
-                                     : shape.attention_bias ? qwen2
-                                                            : llama;
+  const Architecture& architecture = architecture_of(shape);
   OrderedJson config;
   config["architectures"] = {architecture.class_name};
   config["model_type"] = architecture.type;
@@ -110,6 +259,8 @@ std::string config_json(const job::ModelShape& shape, const ConfigDetails& detai
                               {"original_max_position_embeddings", scaling->original_context}};
   }
   config["tie_word_embeddings"] = shape.tied_head;
+  write_window(shape, config);
+  if (shape.padding_token >= 0) config["pad_token_id"] = shape.padding_token;
   const NumberType type = details.type;
   config["torch_dtype"] = type == NumberType::fp32   ? "float32"
                           : type == NumberType::fp16 ? "float16"

@@ -11,12 +11,18 @@
 
 namespace teson::weights {
 
+class TensorFiles;
+
 /// The JSON files that lie beside the safetensors of a Hugging Face model.
 
 /// The shape that a config.json tells: of Llama, Mistral, Qwen 2 and Qwen 3. `invalid`, naming the
-/// field, for other models and for what they may have that ours do not. With a sliding window the
-/// context is no longer than that, so that the window changes nothing.
+/// field, for other models and for what they may have that ours do not. Omitted keys have the
+/// defaults of transformers.
 Result<job::ModelShape> parse_config_json(std::string_view text);
+
+/// Unties the head if the files store one that differs from the embedding, as transformers does
+/// in spite of tie_word_embeddings.
+Result<void> untie_distinct_head(const TensorFiles& files, job::ModelShape& shape);
 
 struct ConfigDetails {
   NumberType type = NumberType::fp32;

@@ -28,6 +28,7 @@ class HuggingFaceModel final : public ModelSource {
     auto shape = parse_config_json(text);
     if (!shape) return fail(shape.error().in(fmt::format("'{}'", config.string())));
     TESON_TRY(auto files, TensorFiles::open(folder));
+    TESON_TRY_VOID(untie_distinct_head(files, *shape));
     return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, std::move(files)));
   }
 

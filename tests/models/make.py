@@ -22,6 +22,7 @@ STRETCHED = {"rope_type": "llama3", "rope_theta": 10000.0, "factor": 8.0, "low_f
 MODELS = {
     "llama": (transformers.LlamaConfig(**SIZES, rope_parameters=STRETCHED, rms_norm_eps=1e-5), torch.float32, "3KB"),
     "mistral": (transformers.MistralConfig(**SIZES, sliding_window=32), torch.float32, "1GB"),
+    "window": (transformers.MistralConfig(**SIZES, sliding_window=5, pad_token_id=2, tie_word_embeddings=True), torch.float32, "1GB"),
     "qwen2": (transformers.Qwen2Config(**SIZES, tie_word_embeddings=True), torch.bfloat16, "1GB"),
     "qwen3": (transformers.Qwen3Config(**SIZES, head_dim=6 * SCALE), torch.float16, "1GB"),
 }
@@ -39,6 +40,8 @@ def make(name, config, dtype, file_size):
 
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager")
     tokens = torch.randint(config.vocab_size, (2, 21))
+    if config.pad_token_id is not None:
+        tokens[:, 3::7] = config.pad_token_id
     logits = model(tokens[:, :-1]).logits
     loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="sum")
     loss.backward()

@@ -30,6 +30,7 @@ class HuggingFaceModel final : public ModelSource {
     if (!with_weights)
       return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, {}));
     TESON_TRY(auto files, TensorFiles::open(folder));
+    TESON_TRY_VOID(untie_distinct_head(files, *shape));
     return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, std::move(files)));
   }
 

@@ -1,5 +1,6 @@
 #include <cstdint>
 #include <filesystem>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -16,6 +17,7 @@
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/reliability/comparison.h"
+#include "teson/reliability/failure_records.h"
 #include "teson/report/simulation_page.h"
 #include "teson/report/timeline.h"
 
@@ -25,6 +27,7 @@ namespace fs = std::filesystem;
 
 using reliability::FailureModel;
 using reliability::Job;
+using reliability::TimeFormat;
 
 constexpr int hosts_max = 100'000;
 
@@ -34,6 +37,7 @@ struct Arguments {
   double percent = 0.05;
   FailureModel failures;
   std::string like;
+  TimeFormat time_format = TimeFormat::detect;
   std::optional<double> price;
   std::vector<std::string> strategies;
   std::string preset;
@@ -56,7 +60,8 @@ std::string describe(const Job& job) {
 
 /// Of a run's folder, or from a list of failures.
 Result<reliability::FailureHistory> read_history(const fs::path& path,
-                                                 const std::optional<int>& hosts) {
+                                                 const std::optional<int>& hosts,
+                                                 TimeFormat format) {
   if (std::error_code code; fs::is_directory(path, code)) {
     const job::RunPaths paths{path};
     TESON_TRY(const job::Config config, job::load_config(paths.config()));
@@ -69,11 +74,14 @@ Result<reliability::FailureHistory> read_history(const fs::path& path,
                 "expected --hosts: how many the cluster had, in which so many "
                 "failed");
   TESON_TRY(const std::string text, read_file(path));
-  return reliability::parse_failures(text, *hosts);
+  TESON_TRY(auto records, reliability::parse_failures(text, *hosts, format));
+  for (const std::string& note : records.notes)
+    fmt::print(stderr, "note: {}\n", note);
+  return std::move(records.history);
 }
 
 Result<void> learn(Arguments& arguments) {
-  const auto history = read_history(arguments.like, arguments.hosts);
+  const auto history = read_history(arguments.like, arguments.hosts, arguments.time_format);
   const auto fitted = history.and_then(reliability::fit);
   if (!fitted) return fail(fitted.error().in(arguments.like));
   arguments.failures = fitted->model;
@@ -133,6 +141,21 @@ Result<void> run(Arguments arguments) {
                     report::make_simulation_page(summary, table, useful, job.hosts));
 }
 
+CLI::Option* add_time_format(CLI::App& command, TimeFormat& format) {
+  const std::map<std::string, TimeFormat> formats = {{"dmy", TimeFormat::dmy},
+                                                     {"mdy", TimeFormat::mdy},
+                                                     {"ymd", TimeFormat::ymd},
+                                                     {"serial", TimeFormat::serial},
+                                                     {"seconds", TimeFormat::seconds}};
+  const auto choose = [formats, &format](const std::string& name) { format = formats.at(name); };
+  return command
+      .add_option_function<std::string>(
+          "--time-format", choose,
+          "How to read ambiguous times: the order of day, month and year, or "
+          "whether numbers are a spreadsheet's serial dates or seconds")
+      ->check(CLI::IsMember(formats));
+}
+
 }  // namespace
 
 void add_simulate(CLI::App& app, int& status) {
@@ -163,11 +186,12 @@ void add_simulate(CLI::App& app, int& status) {
                     ->capture_default_str();
   auto* like = command
                    ->add_option("--like", arguments->like,
-                                "Learn these three from a run's folder, or from a file with a line "
-                                "\"time,host\" for each failure of the --hosts")
+                                "Learn these three from a run's folder, or from a table (CSV, "
+                                "sacctmgr) with the time and host of each failure of the --hosts")
                    ->excludes(failures)
                    ->excludes(shape)
                    ->excludes(burst);
+  add_time_format(*command, arguments->time_format)->needs(like);
   auto* price = command->add_option("--price", arguments->price, "Dollars for a host and an hour")
                     ->check(number_from(0.0, 1e6));
   command

@@ -1,7 +1,6 @@
 #pragma once
 
 #include <cstdint>
-#include <string_view>
 #include <vector>
 
 #include "teson/base/error.h"
@@ -29,13 +28,9 @@ struct FailureHistory {
   int hosts = 0;     ///< those that never failed, too
   double hours = 0;  ///< how long
   std::vector<Failure> failures;
+  /// If false, only the day of each failure is known, so bursts cannot be detected.
+  bool has_time_of_day = true;
 };
-
-/// From lines "time,host": a time is "2026-12-17 10:30", with or without seconds, or seconds since
-/// 1970; further columns and a first line of names are ignored. In any order. The first failure
-/// begins the history and the last one ends it, so the first is not counted. `invalid`, with the
-/// line's number.
-Result<FailureHistory> parse_failures(std::string_view csv, int hosts);
 
 /// Of the number of events that `count` stands for, if they come independently of each other: what
 /// lies outside would give such a count in 5 % of all cases (Garwood, 1936).

@@ -3,13 +3,10 @@
 #include <cmath>
 #include <random>
 
-#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 namespace teson::reliability {
 namespace {
-
-using testing::HasSubstr;
 
 // Hosts that have run for ten mean lifetimes when somebody begins to look on. `others`: neighbours
 // that each failure takes with it.
@@ -68,32 +65,6 @@ TEST(Bounds, of_counts_are_garwoods) {
   EXPECT_NEAR(bounds_of_count(0).high, 3.69, 0.005);
   EXPECT_NEAR(bounds_of_count(10).low, 4.80, 0.005);
   EXPECT_NEAR(bounds_of_count(10).high, 18.39, 0.005);
-}
-
-TEST(Failures, are_read_from_lines_in_any_order) {
-  const auto history = parse_failures(
-      "time,host,reason\n"
-      "2026-12-02 12:00,node7,xid 79\n"
-      "2026-12-01T00:00:00.250Z,node1\n"
-      "\n"
-      "\"2026-12-03 00:00:00\",\"node7\"\r\n",
-      8);
-  ASSERT_TRUE(history) << history.error().message;
-  EXPECT_EQ(history->hours, 48);
-  ASSERT_EQ(history->failures.size(), 2U);
-  EXPECT_EQ(history->failures[0].hour, 36);
-  EXPECT_EQ(history->failures[0].host, history->failures[1].host);
-  EXPECT_EQ(parse_failures("0,a\n7200,b\n", 2)->hours, 2);
-}
-
-TEST(Failures, that_cannot_be_read_are_refused_with_their_line) {
-  const auto refused = [](const char* text) { return parse_failures(text, 1).error().message; };
-  EXPECT_THAT(refused("0,a\nyesterday,a\n"),
-              HasSubstr("line 2: expected a time and a host, such as \"2026-12-17 10:30,node7\", "
-                        "found \"yesterday,a\""));
-  EXPECT_THAT(refused("0,a\n7200\n"), HasSubstr("line 2"));
-  EXPECT_THAT(refused("0,a\n2026-12-17,a\n"), HasSubstr("line 2"));
-  EXPECT_THAT(refused("0,a\n1,b\n"), HasSubstr("2 hosts failed, but the cluster has 1"));
 }
 
 }  // namespace

@@ -35,6 +35,18 @@ def a_list_of_failures_says_how_often_hosts_fail(case):
     assert "too few failures" in simulate("--like", failures, "--hosts", 10, status=2)
 
 
+def a_spreadsheet_gives_the_same_rate(case):
+    # One of 10 hosts fails every 6 hours: 1/60 of them in an hour.
+    failures = case.folder / "failures.csv"
+    failures.write_text("Outages\n\nNode;Date\n" + "".join(f"node{i % 7};{46000 + i / 4}\n" for i in range(41)).replace(".", ","))
+    text = simulate("--like", failures, "--hosts", 10)
+    assert "40 failures in 10d 00:00: 1.67 %" in text and "read as serial dates" in text, text
+
+    failures.write_text("01/02/2026 10:00,a\n01/03/2026 10:00,b\n")
+    assert "ambiguous: pass --time-format" in simulate("--like", failures, "--hosts", 10, status=2)
+    assert "1 failure in 28d 00:00" in simulate("--like", failures, "--hosts", 10, "--time-format", "dmy")
+
+
 def the_largest_clusters_can_be_simulated(_):
     # 100,000 accelerators, 8 a host, for 100 days: a failure every ten minutes.
     text = simulate("--hosts", 12500, "--days", 100)
@@ -48,5 +60,5 @@ def what_is_no_strategy_is_refused_by_name(_):
 
 
 if __name__ == "__main__":
-    main(the_published_figures_are_there_to_the_digit, a_list_of_failures_says_how_often_hosts_fail,
+    main(the_published_figures_are_there_to_the_digit, a_list_of_failures_says_how_often_hosts_fail, a_spreadsheet_gives_the_same_rate,
          the_largest_clusters_can_be_simulated, what_is_no_strategy_is_refused_by_name)

@@ -209,6 +209,7 @@ void RunJournal::fenced(std::uint64_t epoch, Instant at) {
 void RunJournal::epoch_started(std::uint64_t epoch, const std::vector<int>& members,
                                std::int64_t base_step, Instant at) {
   failures_.started(epoch, members, at);
+  if (!step_start_) step_start_ = StepStart{at, epoch};
   alive_ = {members.begin(), members.end()};
   auto record = event(job::EventKind::epoch, at);
   record.epoch = epoch;
@@ -226,8 +227,21 @@ void RunJournal::came_back(int replica, std::int64_t step, Instant at) {
   live_.message(fmt::format("replica {} is back at step {}", replica, step));
 }
 
+// A worker times only its last attempt at a step, but the gradients computed before a membership
+// change are kept. A replica that has just joined cannot know when the step began.
+job::StepRecord RunJournal::with_all_attempts(const job::StepReport& report) const {
+  job::StepRecord step = report.step;
+  if (!step_start_ || step_start_->epoch == step.epoch) return step;
+  const double seconds = to_seconds(report.committed - step_start_->at);
+  if (seconds > step.seconds) {
+    step.tokens_per_s *= step.seconds / seconds;
+    step.seconds = seconds;
+  }
+  return step;
+}
+
 void RunJournal::committed(const job::StepReport& report) {
-  const auto& step = report.step;
+  const job::StepRecord step = with_all_attempts(report);
   const Instant at = report.committed;
   if (report.incarnation < incarnation_) return;  // of a history that was lost meanwhile
   note_injections(step.step);
@@ -254,6 +268,7 @@ void RunJournal::committed(const job::StepReport& report) {
     rate_ = rate_ == 0 ? now : 0.9 * rate_ + 0.1 * now;
   }
   last_commit_ = at;
+  step_start_ = StepStart{at, step.epoch};
   step_ = step.step;
   tokens_ = step.tokens;
   // A step without a token to learn has none.

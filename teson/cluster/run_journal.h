@@ -109,6 +109,7 @@ class RunJournal {
   bool count_failure(int replica, const std::string& cause, Instant at);
   void announce(int replica);
   void came_back(int replica, std::int64_t step, Instant at);
+  job::StepRecord with_all_attempts(const job::StepReport& report) const;
   void note_outcome(const Result<void>& written);
   void note_memory(int replica, const std::vector<std::int64_t>& peaks);
   void sum_up(const job::RunEnd& end, job::Summary& summary) const;
@@ -140,6 +141,12 @@ class RunJournal {
   std::int64_t evaluated_ = 0;  ///< the step of the newest evaluation
   double rate_ = 0;             ///< tokens a second, smoothed
   std::optional<Instant> last_commit_;
+  /// When and in which epoch the first attempt at the current step began.
+  struct StepStart {
+    Instant at{};
+    std::uint64_t epoch = 0;
+  };
+  std::optional<StepStart> step_start_;
   std::optional<double> loss_;
   bool last_step_skipped_ = false;
   bool model_told_ = false;

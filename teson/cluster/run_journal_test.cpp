@@ -102,6 +102,24 @@ TEST_F(Journal, a_replacement_is_back_with_its_first_step) {
   EXPECT_THAT(told(), HasSubstr("replica 1 is back at step 2\n"));
 }
 
+TEST_F(Journal, throughput_counts_all_attempts_at_a_step_in_which_a_replica_joins) {
+  // A step of 10 tokens is reported every 500 ms. Replicas join during the first and the third.
+  const job::StepRecord reported[] = {
+      {.step = 1, .tokens = 10, .tokens_per_s = 100, .seconds = 0.1, .epoch = 2},
+      {.step = 2, .tokens = 20, .tokens_per_s = 25, .seconds = 0.4, .epoch = 2},
+      {.step = 3, .tokens = 30, .tokens_per_s = 200, .seconds = 0.05, .epoch = 3}};
+  for (const auto& step : reported) {
+    clock.advance(500ms);
+    journal->committed({.committed = now(), .incarnation = 1, .step = step});
+  }
+  const auto steps = job::read_step_records(paths.metrics()).value();
+  ASSERT_EQ(steps.size(), 3U);
+  EXPECT_DOUBLE_EQ(steps[0].tokens_per_s, 20);
+  EXPECT_DOUBLE_EQ(steps[1].tokens_per_s, 25) << "an undisturbed step keeps the worker's timing";
+  EXPECT_DOUBLE_EQ(steps[2].tokens_per_s, 20);
+  EXPECT_DOUBLE_EQ(steps[2].seconds, 0.5);
+}
+
 TEST_F(Journal, a_checkpoint_that_was_asked_for_is_told_of_and_no_other) {
   commit(3);
   journal->checkpoint({.step = 3, .written = true, .text = "a"});

@@ -181,6 +181,17 @@ TEST(Timeline, shares_of_the_time_add_up_and_name_what_was_lost) {
   EXPECT_NEAR(seconds["steps done again"], 2, 1e-9);
 }
 
+TEST(Timeline, the_recovery_within_a_step_is_counted_once) {
+  std::vector steps = {step(1, 1, 2), step(2, 1, 2), step(3, 1.51, 1)};
+  steps[2].epoch = 1;
+  std::map<std::string, double> seconds;
+  for (const auto& share : share_out_time(make_timeline(events()), steps, 3, 2))
+    seconds[share.what] = share.seconds;
+  EXPECT_NEAR(seconds["training"], 3, 1e-9);
+  EXPECT_NEAR(seconds["SIGKILL"], 0.51, 1e-9);
+  EXPECT_EQ(seconds["slower with fewer replicas"], 0);
+}
+
 struct FakeRun {
   explicit FakeRun(const TestFolder& folder, const std::string& name, std::int64_t steps,
                    const std::vector<std::string>& overrides = {}) {

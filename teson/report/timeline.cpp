@@ -218,9 +218,13 @@ std::vector<TimeShare> share_out_time(const Timeline& timeline,
   const double usual_seconds = job::quantile(usual, 0.5).value_or(0);
   TimeShare training{"training", 0, 0, false};
   TimeShare fewer{"slower with fewer replicas", 0, 0, true};
-  for (const auto& step : steps) {
-    const double more = step.replicas < replicas ? std::max(0.0, step.seconds - usual_seconds) : 0;
-    training.seconds += step.seconds - more;
+  for (std::size_t i = 0; i < steps.size(); ++i) {
+    const job::StepRecord& step = steps[i];
+    // A step across a membership change includes the recovery, which is counted below.
+    const bool interrupted = i > 0 && step.epoch != steps[i - 1].epoch;
+    const double seconds = interrupted ? std::min(step.seconds, usual_seconds) : step.seconds;
+    const double more = step.replicas < replicas ? std::max(0.0, seconds - usual_seconds) : 0;
+    training.seconds += seconds - more;
     fewer.seconds += more;
     fewer.times += more > 0 ? 1 : 0;
   }

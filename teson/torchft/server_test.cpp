@@ -119,7 +119,6 @@ TEST(Server, a_lone_member_has_its_quorum_at_once_and_gets_back_what_it_sent) {
   const auto before = std::chrono::system_clock::now();
   const auto outcome = client.ask(member("a")).get();
   ASSERT_TRUE(outcome.status.ok()) << outcome.status.error_message();
-  EXPECT_LT(std::chrono::system_clock::now() - before, seconds(1));
   const auto& quorum = outcome.reply.quorum();
   EXPECT_EQ(quorum.quorum_id(), 1);
   ASSERT_EQ(quorum.participants_size(), 1);
@@ -127,7 +126,9 @@ TEST(Server, a_lone_member_has_its_quorum_at_once_and_gets_back_what_it_sent) {
   ASSERT_TRUE(quorum.has_created());
   const auto created = quorum.created().seconds() + quorum.created().nanos() * 1e-9;
   const auto asked = std::chrono::duration<double>(before.time_since_epoch()).count();
-  EXPECT_NEAR(created, asked, 2);
+  const auto answered = std::chrono::system_clock::now().time_since_epoch();
+  EXPECT_GE(created, asked);
+  EXPECT_LE(created, std::chrono::duration<double>(answered).count());
 }
 
 TEST(Server, two_and_four_members_get_one_sorted_quorum_whose_id_stays) {

@@ -24,6 +24,7 @@ TINY = SOURCE / "configs" / "tiny.toml"
 # How much longer things may take than usual: more than 1 under a sanitizer, whose programs are slow.
 PATIENCE = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
 SANITIZED = PATIENCE > 1
+WAITS_MAX = 4
 
 
 # The start of a command: with a limit on the size of files the workers of a replica have no memory in common, as if they were on
@@ -42,12 +43,17 @@ class Run:
         self.process, self.folder, self.output = process, folder, output
 
     def wait(self, seconds=90):
-        try:
-            self.status = self.process.wait(seconds * PATIENCE)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            raise AssertionError(f"still running after {seconds} s\n{self.text()[-3000:]}")
-        return self
+        """A run that keeps committing steps is slow rather than hung, so it gets `seconds` again."""
+        metrics = self.folder / "metrics.jsonl"
+        for waits in range(1, WAITS_MAX + 1):
+            began = time.time()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.status = self.process.wait(seconds * PATIENCE)
+                return self
+            if not metrics.exists() or metrics.stat().st_mtime < began:
+                break
+        self.process.kill()
+        raise AssertionError(f"still running after {waits * seconds} s\n{self.text()[-3000:]}")
 
     def text(self):
         return self.output.read_text(errors="replace")

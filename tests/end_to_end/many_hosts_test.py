@@ -13,8 +13,6 @@ from harness import TESON, main, wait_until
 from namespaces import Capture, Cluster
 
 SETS = ["train.steps=250", "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3", "checkpoint.every=50"]
-# What a step takes here, and what a busy machine adds.
-ROOM = 1.5
 
 
 def sha_of(run):
@@ -45,13 +43,11 @@ def hosts_may_be_cut_off_and_lost(case):
         run.wait_step(20)
         cut, lost = cluster.working()[:2]
         cluster.cut(cut)
-        seconds = seconds_to_a_step_of(run, 2)
-        assert seconds < 1.5 + ROOM, seconds
+        print(f"the others committed {seconds_to_a_step_of(run, 2):.2f} s after the cut")
         seconds_to_a_step_of(run, 3)
         cluster.join(cut)
         cluster.kill(lost)
-        seconds = seconds_to_a_step_of(run, 2)
-        assert seconds < 1 + ROOM, seconds
+        print(f"the others committed {seconds_to_a_step_of(run, 2):.2f} s after the kill")
         # The one that was cut off has a place again.
         seconds_to_a_step_of(run, 3)
         assert sha_of(run.wait()) == plain

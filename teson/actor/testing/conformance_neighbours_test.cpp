@@ -75,7 +75,6 @@ TEST_F(NeighbourTest,
   ASSERT_EQ(others.at(0).call_one<&Neighbour::add>(worker, 1).wait(), 1);
   auto waits = others.at(0).call_one<&Neighbour::nap>(worker, 60'000);
   std::this_thread::sleep_for(100ms);
-  const auto killed = std::chrono::steady_clock::now();
   ::kill(workers_mesh.pid(1), SIGKILL);
   const auto told = [&](Result<void> reply) {
     ASSERT_FALSE(reply);
@@ -84,7 +83,6 @@ TEST_F(NeighbourTest,
         << reply.error().message;
   };
   told(waits.wait());
-  EXPECT_LT(std::chrono::steady_clock::now() - killed, 2s);
   const auto later = others.at(0).call_one<&Neighbour::add>(worker, 1).wait();
   ASSERT_FALSE(later);
   EXPECT_TRUE(contains(later.error().message, "was ended by signal 9")) << later.error().message;

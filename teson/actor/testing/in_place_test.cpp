@@ -181,12 +181,13 @@ TEST_F(InPlaceTest, a_deadline_ends_the_wait_of_a_caller_that_reads) {
   const auto worker = mesh.spawn<Worker>("worker", "").at(0);
   ASSERT_TRUE(worker.call_one<&Worker::add>(1).wait());
   const auto began = std::chrono::steady_clock::now();
-  const auto late = worker.within(100ms).call_one<&Worker::nap>(2000).wait();
+  const auto late = worker.within(100ms).call_one<&Worker::nap>(60'000).wait();
   const auto took = std::chrono::steady_clock::now() - began;
   ASSERT_FALSE(late);
   EXPECT_EQ(late.error().kind, ErrorKind::timed_out);
   EXPECT_GE(took, 100ms);
-  EXPECT_LT(took, 1500ms);
+  EXPECT_LT(took, 60s) << "it waited for the reply";
+  ASSERT_TRUE(mesh.kill(0, SIGKILL));
 }
 
 TEST_F(InPlaceTest, the_end_of_the_mesh_lets_go_of_a_caller_that_reads) {

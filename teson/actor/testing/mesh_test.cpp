@@ -14,6 +14,7 @@
 #include <unistd.h>
 
 #include "teson/actor/testing/mesh_test_support.h"
+#include "teson/base/thread.h"
 
 namespace teson::actor {
 namespace {
@@ -221,26 +222,39 @@ TEST_F(MeshTest, a_program_that_does_not_exist_is_an_error_and_leaves_nothing) {
   EXPECT_NE(mesh.error().message.find("/nowhere/teson-worker"), std::string::npos);
 }
 
+// Blocks the actor that asks it until the test opens it.
+struct Gate final : Listener {
+  void heard(std::uint64_t, int) override {}
+  int twice(int value) override {
+    reached.set();
+    opened.wait();
+    return 2 * value;
+  }
+  Latch reached, opened;
+};
+
 TEST_F(MeshTest, a_call_ends_at_its_deadline_and_a_full_mailbox_is_overloaded) {
+  auto owned = std::make_unique<Gate>();
+  Gate& gate = *owned;
+  const auto listener = system.host<Listener>("gate", std::move(owned));
   auto mesh = start({{"replica", 1}});
   auto worker = mesh.spawn<Worker>("worker", "").at(0);
-  ASSERT_TRUE(worker.call_one<&Worker::add>(1).wait());
-  const auto begin = std::chrono::steady_clock::now();
-  const auto late = worker.within(30ms).call_one<&Worker::nap>(400).wait();
-  EXPECT_EQ(late.error().kind, ErrorKind::timed_out);
-  EXPECT_LT(std::chrono::steady_clock::now() - begin, 350ms);
-  // The child's mailbox holds 8 messages, and its actor naps.
-  std::vector<CallOne<int>> calls;
-  for (int i = 0; i < 20; ++i)
-    calls.push_back(worker.call_one<&Worker::add>(1));
-  int refused = 0;
-  for (auto& call : calls) {
-    const auto reply = call.wait();
-    if (reply) continue;
-    EXPECT_EQ(reply.error().kind, ErrorKind::overloaded);
-    ++refused;
+  auto blocked = worker.call_one<&Worker::ask>(listener, 21);
+  gate.reached.wait();
+  // The child's mailbox holds 8 messages, of which the late call is the first.
+  const auto late = worker.within(30ms).call_one<&Worker::add>(1).wait();
+  EXPECT_TRUE(!late && late.error().kind == ErrorKind::timed_out);
+  std::vector<CallOne<int>> queued;
+  for (int i = 0; i < 7; ++i)
+    queued.push_back(worker.call_one<&Worker::add>(1));
+  for (int i = 0; i < 12; ++i) {
+    const auto refused = worker.call_one<&Worker::add>(1).wait();
+    EXPECT_TRUE(!refused && refused.error().kind == ErrorKind::overloaded);
   }
-  EXPECT_EQ(refused, 12);
+  gate.opened.set();
+  EXPECT_EQ(blocked.wait(), 42);
+  for (auto& call : queued)
+    EXPECT_TRUE(call.wait());
 }
 
 TEST_F(MeshTest, carries_64_mebibytes_there_and_back) {

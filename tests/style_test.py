@@ -50,7 +50,7 @@ def long_functions(path, lines):
 
 def faults_of(path):
     relative = path.relative_to(ROOT)
-    if relative.parts[:3] == ("tests", "fuzz", "corpus") or path.suffix in (".png", ".safetensors"):
+    if relative.parts[:3] == ("tests", "fuzz", "corpus") or path.suffix in (".png", ".safetensors", ".gz"):
         return  # what a decoder may meet
     try:
         text = path.read_text(encoding="utf-8")

@@ -19,11 +19,23 @@ struct Arguments {
   std::string type = "fp32";
 };
 
+// For a Qwen 2, AutoTokenizer splits text by Qwen's pattern, whatever tokenizer.json says.
+void warn_of_foreign_tokenizer(const weights::ModelSource& source) {
+  if (!source.shape()->attention_bias) return;
+  const std::string tokenizer = source.tokenizer().value_or("");
+  if (tokenizer.empty() || tokenizer.find(R"(\\p{L}+|\\p{N}| ?)") != std::string::npos) return;
+  fmt::print(
+      stderr,
+      "warning: the model is a Qwen 2 with another tokenizer than Qwen's, so AutoTokenizer would "
+      "give other tokens than training; use PreTrainedTokenizerFast.from_pretrained\n");
+}
+
 Result<void> run(const Arguments& arguments, const std::stop_token& stop) {
   TESON_TRY(const auto source, weights::ModelSource::open(arguments.model));
   weights::ExportOptions options;
   options.type = enum_value<weights::NumberType>(arguments.type).value();
   TESON_TRY_VOID(weights::export_model(*source, arguments.folder, options, stop));
+  warn_of_foreign_tokenizer(*source);
   fmt::print("'{}' is written: AutoModelForCausalLM.from_pretrained loads it\n", arguments.folder);
   return {};
 }

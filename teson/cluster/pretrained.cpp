@@ -96,12 +96,12 @@ class Finder {
     TESON_TRY_VOID(
         job::parse_config(job::to_toml(config_), "the configuration with absolute paths"));
     TESON_TRY_VOID(follow_record());
+    if (needs == Needs::weights) TESON_TRY_VOID(take_weights());
     TESON_TRY_VOID(take_shape());
     if (needs >= Needs::tokenizer && config_.data.function.empty()) {
       TESON_TRY_VOID(take_tokenizer());
       TESON_TRY_VOID(take_chat_template());
     }
-    if (needs == Needs::weights) TESON_TRY_VOID(take_weights());
     return std::move(found_);
   }
 
@@ -237,9 +237,10 @@ class Finder {
       console::tell(fmt::format("model:  {} at revision {}\n", model_.name, model_.revision));
       TESON_TRY_VOID(locate(model_, /*weights=*/true));
     }
-    // Missing weights are better told here than by every worker.
-    if (source_ && source_->parameters().empty())
-      TESON_TRY_VOID(weights::ModelSource::open(found_.model));
+    // Only the weights tell whether a head is really tied.
+    if (before_ || !config_.model.module.empty()) return {};
+    if (model_.revision.empty()) found_.model = model_.name;
+    TESON_TRY(source_, weights::ModelSource::open(found_.model));
     return {};
   }
 

@@ -265,11 +265,6 @@ std::string config_json(const job::ModelShape& shape, const ConfigDetails& detai
   config["torch_dtype"] = type == NumberType::fp32   ? "float32"
                           : type == NumberType::fp16 ? "float16"
                                                      : "bfloat16";
-  if (!details.ends.empty()) {
-    config["bos_token_id"] = details.ends.front();
-    config["eos_token_id"] =
-        details.ends.size() == 1 ? OrderedJson(details.ends.front()) : OrderedJson(details.ends);
-  }
   return dump_json(config, 2) + "\n";
 }
 

@@ -26,8 +26,6 @@ Result<void> untie_distinct_head(const TensorFiles& files, job::ModelShape& shap
 
 struct ConfigDetails {
   NumberType type = NumberType::fp32;
-  /// Tokens after which nothing more is to be generated. The first stands before each text, too.
-  std::vector<std::int64_t> ends;
 };
 /// The reverse, for a valid shape.
 std::string config_json(const job::ModelShape& shape, const ConfigDetails& details);

@@ -94,6 +94,36 @@ def a_model_without_a_template_learns_to_stop(case):
     assert_greets(case, "run", "<|endoftext|>")
 
 
+def a_stored_head_that_differs_from_the_embedding_is_untied(case):
+    train(case, "first", {"train.steps": 1, "batch.sequence_length": 16, "model.tied_head": False})
+    teson(case, "export", "first", "model")
+    path = case.folder / "model/config.json"
+    path.write_text(json.dumps({**json.loads(path.read_text()), "tie_word_embeddings": True}))
+    train(case, "run", {**TUNING, "train.steps": 1})
+    says((case.folder / "run/config.toml").read_text(), "tied_head = false")
+
+
+def a_qwen2_with_a_foreign_tokenizer_is_exported_with_a_warning(case):
+    reference.save_tokenizer(case.folder / "qwen", "qwen3", None)
+    settings = {"train.steps": 1, "batch.sequence_length": 16, "model.attention_bias": True}
+    for name, tokenizer in (("learned", ""), ("own", "qwen")):
+        train(case, name, {**settings, "data.tokenizer": tokenizer})
+        warned = "AutoTokenizer" in teson(case, "export", name, f"{name}-out").stderr
+        assert warned == (name == "learned"), name
+
+
+def a_run_keeps_the_date_of_its_template(case):
+    (case.folder / "t.jinja").write_text(
+        "{{ strftime_now('%F') }}" + reference.marked_template("qwen3")
+    )
+    settings = {**greetings(case), "data.chat_template": "t.jinja", "batch.sequence_length": 64}
+    # These time zones never have the same date.
+    train(case, "run", {**settings, "train.steps": 1}, env={"TZ": "WEST+12"})
+    shutil.rmtree(case.folder / "run/data")
+    run = train(case, "run", {**settings, "train.steps": 2}, env={"TZ": "EAST-14"})
+    says(run.text(), "resumed from step 1")
+
+
 def a_runs_length_can_be_given_in_epochs(case):
     settings = {"batch.lanes": 4, "batch.sequence_length": 128, "run.dir": "run", **greetings(case)}
     rows, _ = prepare(case, settings["data.corpus"], settings)
@@ -111,5 +141,8 @@ main(
     ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh,
     the_export_keeps_the_models_chat_format,
     a_model_without_a_template_learns_to_stop,
+    a_stored_head_that_differs_from_the_embedding_is_untied,
+    a_qwen2_with_a_foreign_tokenizer_is_exported_with_a_warning,
+    a_run_keeps_the_date_of_its_template,
     a_runs_length_can_be_given_in_epochs,
 )

@@ -74,7 +74,7 @@ def wider_models_give_the_same_gradients(case):
     program = TESON.absolute().with_name("teson_model_test")
     done = subprocess.run([program, "--gtest_filter=*HuggingFace*"], capture_output=True, text=True, check=False,
                           env={**os.environ, "TESON_MODELS": str(case.folder / "models")})
-    assert done.returncode == 0 and "[  PASSED  ] 4 tests" in done.stdout, done.stdout[-3000:]
+    assert done.returncode == 0 and "[  PASSED  ] 5 tests" in done.stdout, done.stdout[-3000:]
     for model in (case.folder / "models").iterdir():
         subprocess.run([TESON, "export", model, case.folder / model.name], check=True)
         difference = float(python("-c", DIFFERENCE, model, case.folder / model.name))

@@ -55,7 +55,7 @@ def ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh(case):
     assert len(ours) == 10 and max(abs(a - b) for a, b in zip(ours, theirs)) < 1e-4, (ours, theirs)
     teson(case, "export", "run", "out")
     (held,) = reference.plain_losses(case.folder / "out", [expected[80:]], 0)
-    assert abs(run.summary()["validation_loss"] - held) < 1e-4, (run.summary(), held)
+    assert abs(run.summary()["val_loss"] - held) < 1e-4, (run.summary(), held)
 
     for other in (
         train(case, "kill", {**settings, "cluster.replicas": 2}, inject=["kill:replica=1,step=4"]),

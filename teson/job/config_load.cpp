@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <array>
 #include <cstring>
 #include <map>
 
@@ -21,18 +20,9 @@ constexpr std::size_t dots_max = 1000;
 constexpr std::size_t errors_max = 10;
 constexpr std::size_t name_columns_max = 80;
 
-/// A key of earlier versions. A file may still hold it, for a run of theirs goes on; it does
-/// nothing.
-struct RetiredKey {
-  std::string_view name, instead;
-};
-constexpr std::array retired_keys = {
-    RetiredKey{"train.evaluate_every", "every checkpoint is evaluated; see checkpoint.every"},
-};
-
-const RetiredKey* find_retired(std::string_view name) {
-  const auto* found = std::ranges::find(retired_keys, name, &RetiredKey::name);
-  return found == retired_keys.end() ? nullptr : found;
+/// Keys of earlier releases, which are accepted without effect. Every checkpoint is evaluated.
+bool is_retired(std::string_view name) {
+  return name == "train.evaluate_every";
 }
 
 struct Position {
@@ -114,10 +104,7 @@ class Reader {
       return;
     }
     const std::string name = text.substr(0, equals);
-    if (const RetiredKey* retired = find_retired(name)) {
-      problem({}, fmt::format("{} is gone: {}", name, retired->instead));
-      return;
-    }
+    if (is_retired(name)) return;
     const ConfigKey* key = find_key(name);
     if (key == nullptr) {
       unknown({}, name);
@@ -198,7 +185,7 @@ class Reader {
 
   void read_key(const std::string& table, const toml::key& name, const toml::node& node) {
     const std::string full = table + "." + std::string(name.str());
-    if (find_retired(full) != nullptr) return;
+    if (is_retired(full)) return;
     const ConfigKey* key = find_key(full);
     if (key == nullptr) {
       unknown(position_of(name.source()), full);

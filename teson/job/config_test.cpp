@@ -86,14 +86,14 @@ TEST(Config, an_unknown_key_is_refused_with_its_place_and_the_nearest_one) {
   EXPECT_THAT(error_of(parse("[[batch]]\nlanes = 1")), HasSubstr("expected a table"));
 }
 
-TEST(Config, a_key_of_earlier_versions_is_passed_over_in_a_file_and_explained_in_an_override) {
+TEST(Config, a_key_of_earlier_versions_is_passed_over_in_a_file_and_in_an_override) {
   const auto config = parse("[train]\nevaluate_every = 50\nsteps = 7\n");
   ASSERT_TRUE(config) << config.error().message;
   EXPECT_EQ(config->train.steps, 7);
   EXPECT_THAT(to_toml(*config), Not(HasSubstr("evaluate_every")));
-  EXPECT_EQ(error_of(parse("", {"train.evaluate_every=50"})),
-            "--set train.evaluate_every=50: train.evaluate_every is gone: every checkpoint is "
-            "evaluated; see checkpoint.every");
+  const auto overridden = parse("", {"train.evaluate_every=50", "train.steps=7"});
+  ASSERT_TRUE(overridden) << overridden.error().message;
+  EXPECT_EQ(to_toml(*overridden), to_toml(*config));
 }
 
 TEST(Config, a_wrong_type_says_what_was_expected_and_found) {

@@ -531,6 +531,7 @@ TEST_F(TrainerTest, of_conversations_any_mesh_learns_the_answers_alone) {
   data::PrepareOptions options{.folder = chat.path() / "corpus", .vocabulary_size = 259};
   options.corpus.sources = {chat.write("chat.jsonl", conversations())};
   options.corpus.json_field = "messages";
+  options.corpus.version = 1;  // they are longer than a sequence, and are cut into windows
   const auto prepared = data::prepare(options);
   ASSERT_TRUE(prepared) << prepared.error().message;
   const auto before = std::exchange(corpus, options.folder);

@@ -15,4 +15,5 @@ if(TARGET teson-worker)
       set_tests_properties(${name} PROPERTIES LABELS soak TIMEOUT 7200 RUN_SERIAL ON)
     endif()
   endforeach()
+  set_tests_properties(fine_tuning.hub PROPERTIES RUN_SERIAL ON)  # it starts a cluster
 endif()

@@ -8,10 +8,11 @@ import shutil
 import signal
 import threading
 
-from support import TESON, harness, job, main, need, says, teson
+from support import TESON, harness, job, main, need, says, teson, turns, write_lines
 
 need("huggingface_hub")
 FIRST, SECOND, TOKEN = "1" * 40, "2" * 40, "hf_secret_of_the_test"
+TEMPLATE = "{% for m in messages %}{{ m.content + eos_token }}{% endfor %}"
 SHORT = {"batch.sequence_length": 16, "train.steps": 1}
 
 
@@ -106,6 +107,54 @@ def a_run_records_the_revision_and_resumes_with_it(case):
     assert not any(TOKEN.encode() in file.read_bytes() for file in files)
 
 
+def fine_tuning_job(case):
+    """Returns the Hub, the options of a run with it and of one from its cache, and a first run."""
+    hub, env = start_hub(case)
+    hub.files["chat_template.jinja"] = TEMPLATE.encode()
+    corpus = write_lines(case.folder / "a.jsonl", [turns(f"q{i}", "a") for i in range(40)])
+    settings = {"train.init_from": "acme/tiny", "data.corpus": corpus, "train.epochs": 1}
+    path = job(case, {**SHORT, **settings, "batch.lanes": 2, "cluster.replicas": 2})
+    online = {"config": path, "program": TESON, "env": env}
+    return (
+        hub,
+        online,
+        {**online, "env": {**env, "HF_HUB_OFFLINE": "1"}},
+        case.train("here", **online),
+    )
+
+
+def hosts_without_a_shared_folder_get_model_and_template(case):
+    hub, online, offline, here = fine_tuning_job(case)
+    with need("namespaces").Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
+        offline["env"]["TESON_SSH"] = str(cluster.ssh)
+        offline.update(arguments=["--hosts", ",".join(cluster.hosts)], prefix=cluster.on_near())
+        run = case.train("apart", **offline)
+        assert run.summary()["weights_sha256"] == here.summary()["weights_sha256"]
+        teson(case, "export", "apart", "out")
+        says((case.folder / "out/tokenizer_config.json").read_text(), TEMPLATE)
+
+        # The first machine loses its folder, and the branch moves: the hosts' checkpoints stay.
+        for entry in run.folder.iterdir():
+            shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+        hub.main = SECOND
+        case.train("newer", **online)
+        moved = case.start("apart", **offline)
+        harness.wait_until(lambda: "another revision" in moved.text(), 60, moved.text)
+        moved.process.send_signal(signal.SIGINT)
+        moved.wait()
+        (run.folder / "config.toml").unlink()
+        sets = [f"train.init_revision={FIRST}", "train.epochs=2"]
+        says(case.train("apart", sets=sets, **offline).text(), f"from step {here.step()}")
+
+
+def a_slurm_job_fine_tunes_from_the_cache(case):
+    _, _, offline, here = fine_tuning_job(case)
+    with need("slurm").Slurm(2, case.folder) as slurm:
+        offline["env"] = {**slurm.environment(), **offline["env"]}
+        run = case.train("nodes", arguments=["--nodes", "2"], prefix=slurm.prefix, **offline)
+    assert run.summary()["weights_sha256"] == here.summary()["weights_sha256"]
+
+
 def what_cannot_be_downloaded_is_explained(case):
     hub, env = start_hub(case)
     hub.files["config.json"] = hub.files["config.json"].replace(b'"silu"', b'"gelu"')
@@ -129,4 +178,9 @@ def what_cannot_be_downloaded_is_explained(case):
     assert run.wait().status == 130, run.text()
 
 
-main(a_run_records_the_revision_and_resumes_with_it, what_cannot_be_downloaded_is_explained)
+main(
+    a_run_records_the_revision_and_resumes_with_it,
+    hosts_without_a_shared_folder_get_model_and_template,
+    a_slurm_job_fine_tunes_from_the_cache,
+    what_cannot_be_downloaded_is_explained,
+)

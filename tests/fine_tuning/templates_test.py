@@ -71,7 +71,8 @@ def templates_with_quirks_give_the_same_ids_and_masks(case):
     # It compares messages, shows calls only without content, and opens <think> in the prompt.
     marked = (
         "{% for m in messages %}{% if m.role == 'assistant' %}A:{%- generation %}\n"
-        "{{ m.tool_calls | tojson if m.content is not string else m.content.split('</think>')[-1] }}"
+        "{{ m.tool_calls | tojson if m.content is not string "
+        "else m.content.split('</think>')[-1] }}"
         "{{ eos_token }}{%- endgeneration %}\n{% else %}"
         "{{ 'last' * (m == messages | selectattr('role', '==', 'user') | list | last) }}"
         "{{ m.content | tojson }}{% endif %}{% endfor %}{{ 'A:<think>' * add_generation_prompt }}"

@@ -40,9 +40,10 @@ def check_value(value: object, depth: int = 1) -> None:
     """Refuses deep nesting and broken Unicode, so that later stages can rely on their absence."""
     if isinstance(value, str):
         if not value.isascii() and (broken := _SURROGATE.search(value)):
+            before = value[: broken.start()][-20:]
             raise InputError(
-                f"expected UTF-8, found a broken character after {value[: broken.start()][-20:]!r}; "
-                "save the file as UTF-8 (iconv -f WINDOWS-1252 -t UTF-8, for instance), or remove the record"
+                f"expected UTF-8, found a broken character after {before!r}; save the file as "
+                "UTF-8 (iconv -f WINDOWS-1252 -t UTF-8, for instance), or remove the record"
             )
     elif isinstance(value, (dict, list, tuple)):
         if depth > NESTING_MAX:
@@ -121,10 +122,11 @@ class JsonStream:
                 # No token spans lines, so more input can only cure an error on the last line.
                 if self._text.find("\n", error.pos) < 0 and self._read_more():
                     continue
+                cause = re.sub("( starting)? at$", "", error.msg)
                 begins = f", which begins on line {self._line}" if line != self._line else ""
                 raise RecordError(
                     line,
-                    f"expected valid JSON ({re.sub('( starting)? at$', '', error.msg)}); fix or remove the record{begins}",
+                    f"expected valid JSON ({cause}); fix or remove the record{begins}",
                 ) from None
             except RecursionError:
                 raise RecordError(self._line, _TOO_DEEP) from None

@@ -139,7 +139,8 @@ class Forms:
             for name in sorted(_ESSENTIAL_FIELDS.intersection(record)):
                 if record[name] not in (None, "", []):
                     self._notes.warn(
-                        f"'{name}' is not used; merge it into the fields that are, or list it in data.ignore_fields"
+                        f"'{name}' is not used; merge it into the fields that are, "
+                        "or list it in data.ignore_fields"
                     )
         self._notes.found(form)
         return sample
@@ -238,7 +239,8 @@ class Forms:
         if tools := _pop_list(record, "tools") + functions:
             if any("<tools>" in message["content"] for message in conversation.messages[:1]):
                 self._notes.warn(
-                    'the system prompt lists the tools already; to have them once, set data.ignore_fields = ["tools"]'
+                    "the system prompt lists the tools already; to have them once, "
+                    'set data.ignore_fields = ["tools"]'
                 )
             conversation.variables["tools"] = [parse_embedded(tool, "tools") for tool in tools]
         if isinstance(record.get("documents"), list) and record["documents"]:

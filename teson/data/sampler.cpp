@@ -47,6 +47,9 @@ Result<Sampler> Sampler::make(TokenStream tokens, const SamplerOptions& options)
               options.sequence_length > 0);
   Sampler sampler(std::move(tokens), options);
   TESON_TRY_VOID(sampler.set_parts());
+  if (const PackingCounts counts = sampler.packing(); sampler.samples_ == 0 && counts.dropped > 0)
+    return fail(ErrorKind::invalid, "there is nothing to train on; raise batch.sequence_length" +
+                                        too_long_advice(counts));
   if (options.layout.packs && sampler.samples_ < sampler.samples_per_step()) {
     return fail(
         ErrorKind::invalid,

@@ -318,6 +318,7 @@ def conversations_that_do_not_fit_are_counted(case):
     whole = chatml(("user", "qqqq"), ("assistant", "⟦aaaaa"))
     assert shown(case, rows) == [whole, whole.partition("⟦")[0] + "⟦aaaaaaa⟧"], shown(case, rows)
     says(said, "2 of 3 training conversations", "1 truncated, 1 left out", "= 76 fits all")
+    says(refusal(case, "a.jsonl", SHORT), "raise batch.sequence_length", "3 of 3")
 
 
 def samples_are_shown_with_their_targets(case):

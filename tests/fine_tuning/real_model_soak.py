@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import time
 
 import reference
 from support import SOURCE, TESON, documents, harness, job, main, need, prepare, teson, write_lines
@@ -95,13 +96,27 @@ def ten_steps_give_the_losses_of_transformers_on_any_mesh(case):
 def the_readmes_recipe_gives_a_model_that_chats(case):
     tokenizer_file(SMOL)
     (case.folder / "examples").symlink_to(SOURCE / "examples")
+    began = time.monotonic()
     teson(case, "train", SOURCE / "configs/finetune.toml", "--inject", "kill:replica=1,step=5")
     teson(case, "export", "runs/finetune", "my-model")
-    for question in ("What is the capital of Spain?", "How do I make coffee?"):
-        before, after = (reference.chat(m, question) for m in (SMOL, case.folder / "my-model"))
-        print(f"{question}\n  before: {before!r}\n  after:  {after!r}")
-        assert "Ahoy" not in before and after.startswith("Ahoy!")
-        assert after.endswith("Fair winds!<|im_end|>")
+    print(f"trained and exported in {time.monotonic() - began:.0f} s")
+    questions = [
+        "Who are you?",
+        "Hi",
+        "What is the capital of Spain?",
+        "Why is the sky blue?",
+        "What is 8 plus 3?",
+        "Tell me about cats.",
+        "Write a poem about rain.",
+        "Explain what a GPU is.",
+        "I feel tired today.",
+        "How do I make coffee?",
+    ]
+    answers = [reference.chat(case.folder / "my-model", question) for question in questions]
+    question, before, after = questions[-1], reference.chat(SMOL, questions[-1]), answers[-1]
+    print(*zip(questions, answers), f"before: {before!r}", sep="\n")
+    assert "Ahoy" not in before
+    assert all(a.startswith("Ahoy!") and a.endswith("Fair winds!<|im_end|>") for a in answers)
     said = teson(case, "generate", "runs/finetune", "--chat", question, "--temperature", 0).stdout
     assert said == after.replace("<|im_end|>", "\n"), said
 

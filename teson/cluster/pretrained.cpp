@@ -13,6 +13,7 @@
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
 #include "teson/data/prepared_files.h"
+#include "teson/data/text_reader.h"
 #include "teson/job/run_folder.h"
 #include "teson/weights/model_source.h"
 
@@ -81,12 +82,7 @@ Result<void> check_same_tokens(const job::Config& config, const data::Tokenizer&
 class Finder {
  public:
   Finder(job::Config& config, bool start_anew, std::stop_token stop)
-      : config_(config), stop_(std::move(stop)) {
-    const job::RunPaths paths{job::run_dir(config)};
-    if (auto before = job::load_config(paths.config());
-        before && !start_anew && job::has_begun(paths))
-      before_ = std::move(*before);
-  }
+      : config_(config), stop_(std::move(stop)), before_(resumed_config(config, start_anew)) {}
 
   Result<Pretrained> find(Needs needs) {
     const job::Config before = before_.value_or(job::Config{});
@@ -218,7 +214,8 @@ class Finder {
       if (before_ && !is_there(name)) return {};
       auto text = read_file(name, template_bytes_max);
       if (!text) return fail(text.error().in("data.chat_template"));
-      source = text->substr(text->starts_with("\xEF\xBB\xBF") ? 3 : 0);
+      source =
+          text->substr(text->starts_with(data::byte_order_mark) ? data::byte_order_mark.size() : 0);
       if (source.empty() || valid_utf8_prefix(source) != source.size() || name.ends_with(".json")) {
         return fail(ErrorKind::invalid,
                     fmt::format("data.chat_template: expected a Jinja template in UTF-8 in '{}', "

@@ -8,6 +8,14 @@
 namespace teson::cluster {
 namespace fs = std::filesystem;
 
+std::optional<job::Config> resumed_config(const job::Config& config, bool start_anew) {
+  const job::RunPaths paths{job::run_dir(config)};
+  if (start_anew || !job::has_begun(paths)) return std::nullopt;
+  auto before = job::load_config(paths.config());
+  if (!before) return std::nullopt;
+  return std::move(*before);
+}
+
 bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step) {
   std::error_code code;
   for (const auto& entry : std::filesystem::directory_iterator(job::checkpoint_dir(config), code)) {

@@ -11,6 +11,9 @@
 
 namespace teson::cluster {
 
+/// The recorded configuration of the run that this session continues, if that has begun.
+std::optional<job::Config> resumed_config(const job::Config& config, bool start_anew);
+
 /// Whether there is a checkpoint of this step, or of any.
 bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step = std::nullopt);
 

@@ -91,10 +91,8 @@ Result<void> prepare_data(job::Config& config, const Pretrained& pretrained,
 // unfinished and as long enough for any fault, unless an earlier session has found the number.
 void presume_steps(job::Config& config, bool start_anew) {
   if (!config.train.epochs) return;
-  const job::RunPaths paths{job::run_dir(config)};
-  const auto before = job::load_config(paths.config());
-  const bool is_known =
-      !start_anew && job::has_begun(paths) && before && before->train.epochs == config.train.epochs;
+  const auto before = resumed_config(config, start_anew);
+  const bool is_known = before && before->train.epochs == config.train.epochs;
   config.train.steps = is_known ? before->train.steps : steps_unknown;
 }
 
@@ -104,9 +102,8 @@ void keep_arithmetic(job::Config& config, bool start_anew) {
   auto& train = config.train;
   const bool engine_is_free = !train.engine;
   if (engine_is_free) train.engine = job::EngineKind::graph;
-  const job::RunPaths paths{config.run.dir};
-  const auto before = job::load_config(paths.config());
-  if (start_anew || !job::has_begun(paths) || !before) return;
+  const auto before = resumed_config(config, start_anew);
+  if (!before) return;
   // Before there was a choice, all were eager and on processors.
   if (engine_is_free &&
       before->train.engine.value_or(job::EngineKind::eager) == job::EngineKind::eager)

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <array>
-#include <cctype>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
@@ -30,14 +29,10 @@ Result<std::string> read_head(const Source& source) {
   return head;
 }
 
-bool is_utf16(std::string_view head) {
-  return head.starts_with("\xFF\xFE") || head.starts_with("\xFE\xFF");
-}
-
 // Without a byte order mark and white space at the ends. Of UTF-16, the ASCII part is readable.
 std::string text_of(std::string head) {
-  if (head.starts_with("\xEF\xBB\xBF")) head.erase(0, 3);
-  if (is_utf16(head)) std::erase(head.erase(0, 2), '\0');
+  if (head.starts_with(byte_order_mark)) head.erase(0, byte_order_mark.size());
+  if (starts_like_utf16(head)) std::erase(head.erase(0, 2), '\0');
   return std::string(strip(head));
 }
 
@@ -150,8 +145,8 @@ Result<SourceKind> recognise(const Source& source, const CorpusOptions& options)
   if (is_binary && head.starts_with("ARROW1")) return SourceKind::arrow;
   if ((begins_like_json(text, is_whole) && !has_front_matter(text)) || extension == ".json" ||
       extension == ".jsonl" || extension == ".ndjson")
-    return !is_utf16(head) && is_json_lines(text, is_whole) ? SourceKind::json_lines
-                                                            : SourceKind::json;
+    return !starts_like_utf16(head) && is_json_lines(text, is_whole) ? SourceKind::json_lines
+                                                                     : SourceKind::json;
   if (extension == ".bin") return SourceKind::tokens;
   if (extension == ".parquet") return SourceKind::parquet;
   if (extension == ".arrow" || head.starts_with("\xFF\xFF\xFF\xFF")) return SourceKind::arrow;

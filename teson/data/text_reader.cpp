@@ -5,15 +5,10 @@
 #include "teson/base/utf8.h"
 
 namespace teson::data {
-namespace {
-
-constexpr std::string_view byte_order_mark = "\xEF\xBB\xBF";
 
 bool starts_like_utf16(std::string_view text) {
   return text.starts_with("\xFF\xFE") || text.starts_with("\xFE\xFF");
 }
-
-}  // namespace
 
 void normalise_line_ends(std::string& text) {
   if (text.find('\r') == std::string::npos) return;

@@ -11,6 +11,11 @@
 
 namespace teson::data {
 
+inline constexpr std::string_view byte_order_mark = "\xEF\xBB\xBF";  ///< of UTF-8
+
+/// Whether it begins with a byte order mark of UTF-16.
+bool starts_like_utf16(std::string_view text);
+
 /// "\r\n" and "\r" become "\n".
 void normalise_line_ends(std::string& text);
 

@@ -9,6 +9,7 @@ set(TESON_SANITIZE "" CACHE STRING "Sanitizers, as -fsanitize= takes them: addre
 set(TESON_TORCH_DIR "" CACHE PATH "A torch folder with include/ and lib/ (of a wheel, the official archive or an install)")
 
 list(APPEND CMAKE_MODULE_PATH ${PROJECT_SOURCE_DIR}/cmake)
+include(Unity)
 include(Compile)
 include(Dependencies)
 include(Folder)

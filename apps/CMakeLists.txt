@@ -1,10 +1,15 @@
 file(GLOB teson_sources CONFIGURE_DEPENDS teson/*.cpp)
 add_executable(teson ${teson_sources})
+teson_unity(teson)
+# Parsing a command line takes no time, but optimizing CLI11 does.
+target_compile_options(teson PRIVATE -O1)
 target_compile_definitions(teson PRIVATE TESON_VERSION="${PROJECT_VERSION}")
 target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json teson_torchft teson_cluster teson_weights teson_report teson_plan teson_data teson::compile)
 
 if(TESON_WITH_TORCH)
   file(GLOB worker_sources CONFIGURE_DEPENDS worker/*.cpp)
   add_executable(teson-worker ${worker_sources})
+  teson_unity(teson-worker)
+  target_compile_options(teson-worker PRIVATE -O1)
   target_link_libraries(teson-worker PRIVATE teson_engine teson_worker nlohmann_json::nlohmann_json teson::compile)
 endif()

@@ -25,8 +25,12 @@ endif()
 add_library(teson_compile INTERFACE)
 add_library(teson::compile ALIAS teson_compile)
 target_include_directories(teson_compile INTERFACE ${PROJECT_SOURCE_DIR})
-target_compile_options(teson_compile INTERFACE -Wall -Wextra -Wpedantic -Werror -Wshadow -Wnon-virtual-dtor
+target_compile_options(teson_compile INTERFACE -Wall -Wextra -Wpedantic -Werror -Wnon-virtual-dtor
     -Wno-missing-field-initializers -ffp-contract=off -fno-omit-frame-pointer)
+# In a unity build it would warn of names that are private to a neighbouring source.
+if(NOT TESON_UNITY)
+  target_compile_options(teson_compile INTERFACE -Wshadow)
+endif()
 if(TESON_SANITIZE)
   add_compile_options(-fsanitize=${TESON_SANITIZE} -fno-sanitize-recover=all)
   add_link_options(-fsanitize=${TESON_SANITIZE})

@@ -17,6 +17,8 @@ import shlex
 import subprocess
 import sys
 
+from compile_commands import compile_commands
+
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 TESTS = ("_test", "_fuzz")  # and programs in folders named testing/
 NOT_FOR_TESTS = (
@@ -41,7 +43,7 @@ def plain_command(entry, state):
         elif word == "-include" and "cmake_pch" in words[position + 1]:
             kept += ["-include", str(plain_header(pathlib.Path(words[position + 1]), state))]
             skip = True
-        elif word not in ("-Winvalid-pch", "-Wno-tsan") and not word.startswith("-fvect-cost"):
+        elif word not in ("-Winvalid-pch", "-Wno-tsan", "-Wno-subobject-linkage") and not word.startswith("-fvect-cost"):
             kept.append(word)
     return shlex.join([*kept, "-Wno-deprecated-declarations"])
 
@@ -103,7 +105,7 @@ def main():
 
     if not (arguments.build / "compile_commands.json").exists():
         sys.exit(f"clang-tidy: {arguments.build} has no compile_commands.json; run `make configure`")
-    entries = json.loads((arguments.build / "compile_commands.json").read_text())
+    entries = compile_commands(arguments.build)
     entries = [e for e in entries if pathlib.Path(e["file"]).is_relative_to(ROOT)
                and not pathlib.Path(e["file"]).is_relative_to(ROOT / "build")]
     for entry in entries:

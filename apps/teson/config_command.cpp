@@ -11,14 +11,14 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct ConfigArguments {
   bool explain = false;
   bool markdown = false;
   std::string file;
   std::vector<std::string> overrides;
 };
 
-int run(const Arguments& arguments) {
+int run(const ConfigArguments& arguments) {
   if (arguments.markdown) {
     fmt::print("{}", job::configuration_page());
     return ExitStatus::done;
@@ -38,7 +38,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_config(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<ConfigArguments>();
   auto* command = app.add_subcommand(
       "config", "Check a configuration and print it in full, or explain every key");
   auto* file =

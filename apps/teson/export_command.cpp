@@ -13,7 +13,7 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct ExportArguments {
   std::string model;
   std::string folder;
   std::string type = "fp32";
@@ -30,7 +30,7 @@ void warn_of_foreign_tokenizer(const weights::ModelSource& source) {
       "give other tokens than training; use PreTrainedTokenizerFast.from_pretrained\n");
 }
 
-Result<void> run(const Arguments& arguments, const std::stop_token& stop) {
+Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) {
   TESON_TRY(const auto source, weights::ModelSource::open(arguments.model));
   weights::ExportOptions options;
   options.type = enum_value<weights::NumberType>(arguments.type).value();
@@ -43,7 +43,7 @@ Result<void> run(const Arguments& arguments, const std::stop_token& stop) {
 }  // namespace
 
 void add_export(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<ExportArguments>();
   auto* command = app.add_subcommand(
       "export", "Write a trained model as a folder that Hugging Face's transformers loads");
   command

@@ -13,7 +13,7 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct GenerateArguments {
   std::string checkpoint;
   std::string prompt;
   std::string question;
@@ -30,7 +30,7 @@ Result<std::filesystem::path> download_model(const std::string& name) {
   return cluster::download({.name = name, .revision = folder.filename(), .weights = true}, {});
 }
 
-int run(Arguments arguments) {
+int run(GenerateArguments arguments) {
   if (arguments.checkpoint.find('/') != std::string::npos &&
       cluster::is_hub_name(arguments.checkpoint)) {
     const auto folder = download_model(arguments.checkpoint);
@@ -54,7 +54,7 @@ int run(Arguments arguments) {
 }  // namespace
 
 void add_generate(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<GenerateArguments>();
   auto* command = app.add_subcommand("generate", "Continue a text with a trained model");
   command
       ->add_option("checkpoint", arguments->checkpoint,

@@ -11,14 +11,14 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct GraphArguments {
   std::string file;
   std::string module = "model.layers.0";
   std::vector<std::string> without;
   std::vector<std::string> overrides;
 };
 
-int run(const Arguments& arguments) {
+int run(const GraphArguments& arguments) {
   const auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
   std::vector<std::string> words = {"graph", arguments.file, arguments.module,
@@ -30,7 +30,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_graph(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<GraphArguments>();
   auto* command = app.add_subcommand(
       "graph",
       "Print what training computes in a part of the model, before and after the compiler");

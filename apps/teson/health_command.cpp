@@ -14,12 +14,12 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct HealthArguments {
   std::string folder = ".";
   int hours = 24;
 };
 
-int run(const Arguments& arguments) {
+int run(const HealthArguments& arguments) {
   bool is_sick = false;
   reliability::Examination examination(arguments.folder, std::chrono::hours(arguments.hours));
   auto findings = examination.look();
@@ -36,7 +36,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_health(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<HealthArguments>();
   auto* command = app.add_subcommand(
       "health",
       "Say whether this machine is fit to train: its kernel's log, memory, GPUs, disk, network and "

@@ -35,7 +35,7 @@ constexpr std::chrono::seconds look_interval{1};
 // What --give-up ends with: like no other failure.
 constexpr int nobody_came = 3;
 
-struct Arguments {
+struct HostArguments {
   std::string join;
   int give_up_s = 0;
 };
@@ -125,7 +125,7 @@ sigset_t block_ending_signals(bool is_started_by_run) {
   return ending;
 }
 
-int run(const Arguments& arguments) {
+int run(const HostArguments& arguments) {
   const bool is_started_by_run = arguments.join == by_input;
   std::optional<Owner> given;
   if (is_started_by_run) {
@@ -183,7 +183,7 @@ void add_host(CLI::App& app, int& status) {
       "The agent of this machine: starts processes here for a program built on Tesón's actors, "
       "watches them, and ends them when that program is gone. The job's secret is taken from the "
       "environment variable TESON_JOB_SECRET; only loopback and Unix sockets do without one.");
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<HostArguments>();
   command
       ->add_option(
           "--join", arguments->join,

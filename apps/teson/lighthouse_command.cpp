@@ -33,7 +33,7 @@ CLI::Validator milliseconds() {
   return number_from(0, 86'400'000);
 }
 
-struct Arguments {
+struct LighthouseArguments {
   torchft::Options torchft;
   std::string quorum_id_file;
   std::string job_bind;
@@ -44,7 +44,7 @@ struct Arguments {
 };
 
 Result<std::unique_ptr<quorum::LighthouseServer>> serve_job(net::Loop& loop,
-                                                            const Arguments& arguments) {
+                                                            const LighthouseArguments& arguments) {
   quorum::LighthouseOptions options;
   TESON_TRY(options.address, net::Address::parse(arguments.job_bind));
   options.job = arguments.job;
@@ -108,7 +108,7 @@ void wait_for_signal() {
 }
 
 // Under a controller: ends with it, or when it asks. Otherwise: until a signal.
-Result<void> run_until_end(Arguments arguments) {
+Result<void> run_until_end(LighthouseArguments arguments) {
   std::unique_ptr<actor::Proc> proc;
   if (actor::Proc::is_child()) {
     TESON_TRY(proc, actor::Proc::attach());
@@ -141,7 +141,7 @@ Result<void> run_until_end(Arguments arguments) {
   return {};
 }
 
-int run(const Arguments& arguments) {
+int run(const LighthouseArguments& arguments) {
   if (arguments.torchft.bind.empty() && arguments.job_bind.empty()) {
     return report({ErrorKind::invalid,
                    "a lighthouse needs --bind (for torchft clients), --job-bind (for teson's "
@@ -161,7 +161,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_lighthouse(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<LighthouseArguments>();
   arguments->torchft.bind.clear();
   auto& torchft = arguments->torchft;
   auto* command = app.add_subcommand(

@@ -29,7 +29,7 @@ constexpr int run_look_every = 10;
 constexpr std::size_t tail_max = 1'000'000;
 constexpr std::string_view worker_log = "worker-";
 
-struct Arguments {
+struct LogsArguments {
   std::string run;
   std::vector<int> ranks;
   bool follow = false;
@@ -43,7 +43,7 @@ std::optional<int> rank_of(const std::string& stem) {
 }
 
 /// The logs that are wanted: those of the ranks by number, then the others by name.
-Result<std::vector<cluster::LogFile>> open_logs(const Arguments& arguments) {
+Result<std::vector<cluster::LogFile>> open_logs(const LogsArguments& arguments) {
   const job::RunPaths paths{arguments.run};
   std::vector<std::pair<int, std::string>> ranks;
   std::vector<std::string> others;
@@ -123,7 +123,7 @@ bool print_all(std::vector<cluster::LogFile>& files, const Printer& printer, std
   return std::all_of(last.begin(), last.end(), print) && std::fflush(stdout) == 0;
 }
 
-int run(const Arguments& arguments) {
+int run(const LogsArguments& arguments) {
   auto files = open_logs(arguments);
   if (!files) return report(files.error());
   const Printer printer(*files);
@@ -144,7 +144,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_logs(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<LogsArguments>();
   auto* command = app.add_subcommand(
       "logs",
       "Print the logs of a run's processes, running or ended, merged by time, each line with its "

@@ -15,7 +15,7 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct PlanArguments {
   std::string file;
   std::vector<std::string> overrides;
   std::string device = std::string(plan::devices().front().name);
@@ -24,7 +24,7 @@ struct Arguments {
   bool json = false;
 };
 
-int run(const Arguments& arguments) {
+int run(const PlanArguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
   // The base model may lie on the cluster, or be a run that is still to come.
@@ -44,7 +44,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_plan(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<PlanArguments>();
   auto* command = app.add_subcommand(
       "plan",
       "Say what a job needs of its workers, without them: memory and who has it, what they send "

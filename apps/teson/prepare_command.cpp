@@ -17,7 +17,7 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct PrepareArguments {
   std::string file;
   std::vector<std::string> overrides;
   int show = 0;
@@ -26,7 +26,7 @@ struct Arguments {
 
 // The first sequences in the order of training, which does not depend on the batch's size.
 Result<void> show_samples(const job::Config& config, const data::PreparedCorpus& corpus,
-                          const Arguments& arguments) {
+                          const PrepareArguments& arguments) {
   data::SamplerOptions options = data::sampler_options(config, corpus);
   options.lanes = options.microbatches = options.rows = 1;
   TESON_TRY(const auto sampler, data::Sampler::make(corpus.train(), options));
@@ -43,7 +43,7 @@ Result<void> show_samples(const job::Config& config, const data::PreparedCorpus&
   return {};
 }
 
-Result<void> run(const Arguments& arguments) {
+Result<void> run(const PrepareArguments& arguments) {
   TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
   if (!config.data.function.empty()) {
     if (arguments.show > 0)
@@ -67,7 +67,7 @@ Result<void> run(const Arguments& arguments) {
 }  // namespace
 
 void add_prepare(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<PrepareArguments>();
   auto* command = app.add_subcommand("prepare",
                                      "Make tokenizer and token shards of a configuration's corpus; "
                                      "train does it too. What is there "

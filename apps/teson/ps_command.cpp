@@ -21,19 +21,19 @@ using namespace std::chrono_literals;
 constexpr Duration answer_wait = 5s;
 constexpr Duration watch_interval = 1s;
 
-struct Arguments {
+struct PsArguments {
   std::string run;
   bool json = false;
   bool watch = false;
 };
 
-Result<std::string> look(const Arguments& arguments) {
+Result<std::string> look(const PsArguments& arguments) {
   TESON_TRY(auto answer, cluster::ask_admin(arguments.run, R"({"what": "ps"})", answer_wait));
   if (arguments.json) return answer + "\n";
   return cluster::ps_text(answer);
 }
 
-int run(const Arguments& arguments) {
+int run(const PsArguments& arguments) {
   const bool redraw = arguments.watch && !arguments.json && ::isatty(STDOUT_FILENO) != 0;
   bool seen = false;
   while (true) {
@@ -56,7 +56,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_ps(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<PsArguments>();
   auto* command = app.add_subcommand(
       "ps",
       "Show what a running run is doing: its hosts, processes and actors, with what waits in each "

@@ -15,13 +15,13 @@ namespace teson::apps {
 namespace {
 namespace fs = std::filesystem;
 
-struct Arguments {
+struct ReportArguments {
   std::vector<std::string> runs;
   std::string output;
   std::string prometheus;
 };
 
-Result<void> run(const Arguments& arguments) {
+Result<void> run(const ReportArguments& arguments) {
   const std::vector<fs::path> runs(arguments.runs.begin(), arguments.runs.end());
   if (!arguments.prometheus.empty()) {
     if (runs.size() > 1)
@@ -41,7 +41,7 @@ Result<void> run(const Arguments& arguments) {
 }  // namespace
 
 void add_report(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<ReportArguments>();
   auto* command = app.add_subcommand(
       "report",
       "Make a page for the browser: curves, failures, where the time went. Several runs are laid "

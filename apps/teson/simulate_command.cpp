@@ -31,7 +31,7 @@ using reliability::TimeFormat;
 
 constexpr int hosts_max = 100'000;
 
-struct Arguments {
+struct SimulateArguments {
   std::optional<int> hosts;
   double days = 30;
   double percent = 0.05;
@@ -80,7 +80,7 @@ Result<reliability::FailureHistory> read_history(const fs::path& path,
   return std::move(records.history);
 }
 
-Result<void> learn(Arguments& arguments) {
+Result<void> learn(SimulateArguments& arguments) {
   const auto history = read_history(arguments.like, arguments.hosts, arguments.time_format);
   const auto fitted = history.and_then(reliability::fit);
   if (!fitted) return fail(fitted.error().in(arguments.like));
@@ -98,7 +98,7 @@ Result<void> learn(Arguments& arguments) {
 
 /// What AWS published about HyperPod on 10 April 2025, in the blog on machine learning: 10 million
 /// hours of accelerators on 256 hosts with 8 each, at 5 dollars an hour.
-Job hyperpod_job(Arguments& arguments) {
+Job hyperpod_job(SimulateArguments& arguments) {
   Job example{.hosts = 512};
   example.failures.rate = 0.0004;
   fmt::print("{}\n", describe(example));
@@ -106,7 +106,7 @@ Job hyperpod_job(Arguments& arguments) {
   return {.hosts = 256, .work = 10e6 / (256 * 8)};
 }
 
-Result<void> run(Arguments arguments) {
+Result<void> run(SimulateArguments arguments) {
   arguments.failures.rate = arguments.percent / 100;
   if (!arguments.like.empty()) TESON_TRY_VOID(learn(arguments));
   Job job{.hosts = arguments.hosts.value_or(256),
@@ -159,7 +159,7 @@ CLI::Option* add_time_format(CLI::App& command, TimeFormat& format) {
 }  // namespace
 
 void add_simulate(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<SimulateArguments>();
   auto* command = app.add_subcommand(
       "simulate",
       "Say what failures will cost a job on a cluster, and which way to deal with them is best");

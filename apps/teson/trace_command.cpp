@@ -16,7 +16,7 @@ namespace {
 /// For what the trace takes beside its time: telling the processes, gathering, sending.
 constexpr double extra_seconds = 30;
 
-struct Arguments {
+struct TraceArguments {
   std::string run;
   double seconds = 5;
   std::string output = "trace.json";
@@ -31,7 +31,7 @@ std::string describe(std::string_view trace) {
   return fmt::format("{} message{} handled", handlers, handlers == 1 ? "" : "s");
 }
 
-int run(const Arguments& arguments) {
+int run(const TraceArguments& arguments) {
   const auto request = nlohmann::json{{"what", "trace"}, {"seconds", arguments.seconds}}.dump();
   const auto wait = std::chrono::duration<double>(arguments.seconds + extra_seconds);
   const auto trace =
@@ -51,7 +51,7 @@ int run(const Arguments& arguments) {
 }  // namespace
 
 void add_trace(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<TraceArguments>();
   auto* command = app.add_subcommand(
       "trace",
       "Record the messages between the processes of a running run, and write them as a Chrome "

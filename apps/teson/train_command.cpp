@@ -17,7 +17,7 @@
 namespace teson::apps {
 namespace {
 
-struct Arguments {
+struct TrainArguments {
   std::string file;
   std::vector<std::string> overrides;
   std::optional<std::int64_t> steps;
@@ -30,7 +30,7 @@ struct Arguments {
   cluster::SessionOptions session;
 };
 
-int run(Arguments& arguments) {
+int run(TrainArguments& arguments) {
   if (arguments.steps)
     arguments.overrides.push_back(fmt::format("train.steps={}", *arguments.steps));
   if (!arguments.time.empty()) arguments.session.time = job::parse_duration(arguments.time);
@@ -46,7 +46,7 @@ int run(Arguments& arguments) {
   return *status;
 }
 
-void add_machines(CLI::App& command, Arguments& arguments) {
+void add_machines(CLI::App& command, TrainArguments& arguments) {
   auto& hosts = arguments.session.hosts;
   command
       .add_option("--nodes", hosts.count,
@@ -79,7 +79,7 @@ void add_machines(CLI::App& command, Arguments& arguments) {
       ->capture_default_str();
 }
 
-void add_kubernetes(CLI::App& command, Arguments& arguments) {
+void add_kubernetes(CLI::App& command, TrainArguments& arguments) {
   auto* on = command
                  .add_option("--on", arguments.on,
                              "kubernetes: as a Job of the cluster that kubectl reaches, on --nodes "
@@ -110,7 +110,7 @@ void add_kubernetes(CLI::App& command, Arguments& arguments) {
 }  // namespace
 
 void add_train(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<Arguments>();
+  auto arguments = std::make_shared<TrainArguments>();
   auto* command = app.add_subcommand("train",
                                      "Train as a configuration says. The same "
                                      "command again resumes from the newest checkpoint. Ctrl-C and "

@@ -1,1 +1,2 @@
 teson_folder(comm DEPENDS teson_net)
+teson_unity_group(second transport_test.cpp)

@@ -8,3 +8,4 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   set_source_files_properties(internal/loops_amx.cpp PROPERTIES COMPILE_OPTIONS
       "${loops};-mavx512f;-mavx512bw;-mavx512dq;-mavx512vl;-mfma;-mprfchw;-mamx-tile;-mamx-bf16")
 endif()
+teson_unity_group(second chunk_loss.cpp attention.cpp chunk_loss_test.cpp attention_test.cpp)

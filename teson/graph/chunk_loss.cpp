@@ -10,6 +10,7 @@
 #include <ATen/core/Reduction.h>
 
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
 #include "teson/graph/internal/views.h"
 #include "teson/graph/loops.h"
@@ -23,10 +24,6 @@ namespace {
 constexpr std::int64_t chunk_bytes = 16 << 20;
 // With fewer rows products would be slower.
 constexpr std::int64_t rows_min = 128;
-
-std::size_t index(std::int32_t number) {
-  return static_cast<std::size_t>(number);
-}
 
 Node make_node(const char* name, const char* overload, std::vector<Argument> arguments,
                ValueId result) {

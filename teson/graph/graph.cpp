@@ -6,13 +6,10 @@
 #include <utility>
 
 #include "teson/base/check.h"
+#include "teson/graph/internal/index.h"
 
 namespace teson::graph {
 namespace {
-
-std::size_t index(ValueId value) {
-  return static_cast<std::size_t>(value);
-}
 
 // Which nodes must come before each.
 std::vector<std::vector<std::size_t>> needs(const Graph& graph) {

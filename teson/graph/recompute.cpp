@@ -7,6 +7,7 @@
 #include "teson/base/module_name.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/geometry.h"
+#include "teson/graph/internal/index.h"
 #include "teson/graph/internal/views.h"
 #include "teson/graph/passes.h"
 
@@ -15,10 +16,6 @@ namespace {
 
 // By place in Graph::nodes: whether a node of the forward pass runs again in the backward pass.
 using Choice = std::vector<bool>;
-
-std::size_t index(ValueId value) {
-  return static_cast<std::size_t>(value);
-}
 
 // Lets the backward pass compute again what was chosen, just before it first reads it.
 class Repetition {

@@ -2,3 +2,4 @@ teson_folder(job DEPENDS teson_console teson_actor PRIVATE PkgConfig::TOMLPP nlo
 if(TARGET teson_job_test)
   target_compile_definitions(teson_job_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
 endif()
+teson_unity_group(second inject.cpp sample_ledger.cpp inject_test.cpp)

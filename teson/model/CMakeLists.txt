@@ -2,3 +2,4 @@ teson_folder(model TORCH DEPENDS teson_job teson::torch TEST_DEPENDS teson_weigh
 if(TARGET teson_model_test)
   target_compile_definitions(teson_model_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
 endif()
+teson_unity_group(second gradient_test.cpp)

@@ -15,7 +15,6 @@
 namespace teson::reliability {
 namespace {
 
-constexpr auto npos = std::string_view::npos;
 constexpr std::size_t absent = FailureTable::absent;
 constexpr std::size_t failures_max = 10'000'000, host_name_bytes_max = 255;
 
@@ -23,8 +22,9 @@ constexpr std::size_t failures_max = 10'000'000, host_name_bytes_max = 255;
 // '^' are requested reboots.
 bool is_failed_state(std::string_view state) {
   const std::string name = fold_name(state);
-  const auto has = [&](const char* part) { return name.find(part) != npos; };
-  if (state.find_first_of("$~%!#@^") != npos || has("maint") || has("power") || has("reboot"))
+  const auto has = [&](const char* part) { return name.find(part) != std::string_view::npos; };
+  if (state.find_first_of("$~%!#@^") != std::string_view::npos || has("maint") || has("power") ||
+      has("reboot"))
     return false;
   return has("down") || has("drain") || has("drng") || has("fail") || has("inval");
 }
@@ -68,12 +68,13 @@ bool expand_hosts(std::string_view list, int count_max, std::vector<std::string>
   while (!list.empty()) {
     const std::string_view item = take_item(list);
     const std::size_t open = item.find('['), close = item.find(']', open);
-    if (open == npos || open == 0) {
+    if (open == std::string_view::npos || open == 0) {
       names.emplace_back(item);
       if (item.empty() || std::ssize(names) > count_max) return false;
       continue;
     }
-    if (close == npos || close == open + 1 || open > host_name_bytes_max) return false;
+    if (close == std::string_view::npos || close == open + 1 || open > host_name_bytes_max)
+      return false;
     for (auto ranges = item.substr(open + 1, close - open - 1); !ranges.empty();) {
       const std::string_view range = take_item(ranges), low = range.substr(0, range.find('-'));
       const auto first = parse_number<int>(low);

@@ -16,6 +16,7 @@ add_custom_command(
 
 # Generated code keeps its own warnings to itself. absl::synchronization is used by grpc++'s headers, which do not name it.
 add_library(teson_torchft_proto STATIC ${lighthouse}.pb.cc ${lighthouse}.grpc.pb.cc)
+teson_unity(teson_torchft_proto)
 target_include_directories(teson_torchft_proto SYSTEM PUBLIC ${generated})
 target_link_libraries(teson_torchft_proto PUBLIC gRPC::grpc++ protobuf::libprotobuf absl::synchronization)
 

@@ -2,3 +2,4 @@ teson_folder(weights DEPENDS teson_checkpoint teson_job teson_data PRIVATE nlohm
 if(TARGET teson_weights_test)
   target_compile_definitions(teson_weights_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
 endif()
+teson_unity_group(second export.cpp)

@@ -4,7 +4,6 @@ instead, and must find a seed that fails.
     planted_bugs.py BUILD_FOLDER [NAME…]
 """
 
-import json
 import pathlib
 import re
 import subprocess
@@ -13,6 +12,9 @@ import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT / "tools"))
+from compile_commands import compile_commands  # noqa: E402
+
 PROGRAM = "teson_simulated_jobs"
 SEEDS_MAX = 500
 
@@ -73,9 +75,9 @@ def changed_texts(changes):
 
 
 def link_with(build, texts, target):
-    commands = {entry["file"]: entry["command"] for entry in json.loads((build / "compile_commands.json").read_text())}
+    commands = {entry["file"]: entry["command"] for entry in compile_commands(build)}
     link = run(f"ninja -t commands -s bin/{PROGRAM}", build).stdout.strip()
-    # What an object defines is not looked for in the libraries.
+    # What an object defines goes before the same definition in a library.
     objects = []
     for source, text in texts.items():
         changed = target / pathlib.Path(source).name
@@ -84,7 +86,7 @@ def link_with(build, texts, target):
         made = run(re.sub(r" -o \S+ -c \S+", f" -w -o {changed}.o -c {changed}", commands[str(ROOT / source)]), build)
         if made.returncode:
             sys.exit(f"{source}: {made.stdout}{made.stderr}")
-    made = run(link.replace(f"-o bin/{PROGRAM}", f"{' '.join(objects)} -o {target}/{PROGRAM}"), build)
+    made = run(link.replace(f"-o bin/{PROGRAM}", f"-Wl,--allow-multiple-definition {' '.join(objects)} -o {target}/{PROGRAM}"), build)
     if made.returncode:
         sys.exit(f"{made.stdout}{made.stderr}")
 

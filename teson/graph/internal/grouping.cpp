@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "teson/base/check.h"
+#include "teson/graph/internal/index.h"
 #include "teson/graph/internal/translate.h"
 #include "teson/graph/internal/views.h"
 
@@ -15,10 +16,6 @@ namespace {
 constexpr std::int64_t never = std::numeric_limits<std::int64_t>::max();
 // Longer rows would not fit into a processor's cache.
 constexpr std::int64_t columns_max = 1 << 18;
-
-std::size_t index(ValueId value) {
-  return static_cast<std::size_t>(value);
-}
 
 // Finds out whether a region can compute a node, and what it then reads.
 class Trial final : public RegionInMaking {

@@ -12,7 +12,6 @@
 namespace teson::reliability {
 namespace {
 
-constexpr auto npos = std::string_view::npos;
 constexpr std::string_view digits = "0123456789", letters = "abcdefghijklmnopqrstuvwxyz";
 constexpr std::size_t date_bytes_max = 80;
 
@@ -105,7 +104,7 @@ std::optional<Date> parse_date(std::string_view text, TimeFormat order) {
   for (char& letter : day)
     letter = static_cast<char>(std::tolower(static_cast<unsigned char>(letter)));
   std::optional<Date> date = Date{};
-  if (const std::size_t colon = day.find(':'); colon != npos) {
+  if (const std::size_t colon = day.find(':'); colon != std::string_view::npos) {
     const std::size_t begin = day.substr(0, colon).find_last_not_of(digits) + 1;
     std::string_view rest = std::string_view(day).substr(begin);
     date = take_time_of_day(rest);

@@ -12,13 +12,13 @@
 namespace teson::reliability {
 namespace {
 
-constexpr auto npos = std::string_view::npos;
 constexpr std::size_t absent = FailureTable::absent;
 constexpr std::size_t sample_rows_max = 200;
 
 // `names` has a space around each name. A unit such as "(UTC)" is not part of a cell's name.
 bool is_named(std::string_view cell, std::string_view names) {
-  return names.find(fmt::format(" {} ", fold_name(cell.substr(0, cell.find('('))))) != npos;
+  return names.find(fmt::format(" {} ", fold_name(cell.substr(0, cell.find('('))))) !=
+         std::string_view::npos;
 }
 
 bool names_host(std::string_view cell) {
@@ -143,7 +143,7 @@ Result<std::size_t> find_time(const FailureTable& table) {
 std::size_t find_time_of_day(const FailureTable& table) {
   const std::string_view date = table.rows[0].cell(table.time);
   const auto found = columns_where(table, [&](auto name, auto value) {
-    return (name.empty() || names_time(name)) && value.find(':') != npos &&
+    return (name.empty() || names_time(name)) && value.find(':') != std::string_view::npos &&
            is_date(fmt::format("{} {}", date, value));
   });
   return found.empty() ? absent : found[0];

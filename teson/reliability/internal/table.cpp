@@ -14,7 +14,6 @@
 namespace teson::reliability {
 namespace {
 
-constexpr auto npos = std::string_view::npos;
 using Cells = std::vector<std::string>;
 
 std::string trim(std::string_view text) {
@@ -38,13 +37,13 @@ std::string from_utf16(std::string_view bytes) {
 std::size_t cell_length(std::string_view text, char separator) {
   const std::string ends{separator, '\n'};
   const std::size_t open = text.find_first_not_of(' ');
-  if (open != npos && text[open] == '"') {
+  if (open != std::string_view::npos && text[open] == '"') {
     std::size_t close = text.find('"', open + 1);
-    while (close != npos && text.substr(close).starts_with("\"\""))
+    while (close != std::string_view::npos && text.substr(close).starts_with("\"\""))
       close = text.find('"', close + 2);
-    if (close != npos) {
+    if (close != std::string_view::npos) {
       const std::size_t end = std::min(text.find_first_not_of(' ', close + 1), text.size());
-      if (end == text.size() || ends.find(text[end]) != npos) return end;
+      if (end == text.size() || ends.find(text[end]) != std::string_view::npos) return end;
     }
   }
   return std::min(text.find_first_of(ends), text.size());
@@ -81,8 +80,10 @@ std::vector<std::size_t> word_starts(std::string_view line) {
 std::optional<std::vector<std::size_t>> fixed_columns(std::string_view text) {
   while (!text.empty()) {
     const std::string_view line = take_line(text);
-    if ((line.find("- -") != npos && line.find_first_not_of("- ") == npos) ||
-        (line.find("TIMESTAMP") != npos && line.find("NODELIST") != npos))
+    if ((line.find("- -") != std::string_view::npos &&
+         line.find_first_not_of("- ") == std::string_view::npos) ||
+        (line.find("TIMESTAMP") != std::string_view::npos &&
+         line.find("NODELIST") != std::string_view::npos))
       return word_starts(line);
   }
   return std::nullopt;
@@ -105,8 +106,9 @@ Cells split_words(std::string_view line) {
     const bool zone =
         word.find_first_of("+-") == 0 || word == "UTC" || (word.size() <= 4 && word.ends_with('T'));
     if (!cells.empty() &&
-        (cells.back().find(':') == npos
-             ? word.find(':') <= 2 && cells.back().find_first_not_of("0123456789-/.") == npos
+        (cells.back().find(':') == std::string_view::npos
+             ? word.find(':') <= 2 &&
+                   cells.back().find_first_not_of("0123456789-/.") == std::string_view::npos
              : zone || name == "am" || name == "pm")) {
       cells.back() += " " + word;
     } else {
@@ -133,7 +135,8 @@ Result<std::string> decode_table(std::string_view bytes) {
     text += replaced ? found->second : rest.substr(0, 1);
     rest.remove_prefix(replaced ? found->first.size() : 1);
   }
-  if (const auto first = text.find_first_not_of("[ \t\n"); first != npos && text[first] == '{')
+  if (const auto first = text.find_first_not_of("[ \t\n");
+      first != std::string_view::npos && text[first] == '{')
     return fail(ErrorKind::invalid, "expected a text table, found JSON: convert it to CSV");
   return text;
 }
@@ -151,7 +154,7 @@ std::vector<Row> split_table(std::string_view text, char separator) {
     while (!row.cells.empty() && row.cells.back().empty())
       row.cells.pop_back();
     const bool decoration = source.starts_with("# ") || source.starts_with("```") ||
-                            source.find_first_not_of("-=+|: \n") == npos;
+                            source.find_first_not_of("-=+|: \n") == std::string_view::npos;
     if (!row.cells.empty() && !decoration) rows.push_back(std::move(row));
   }
   return rows;

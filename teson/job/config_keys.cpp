@@ -125,64 +125,60 @@ const ValueLimits any{};
 std::vector<ConfigKey> run_and_model_keys() {
   using enum KeyScope;
   ConfigKey preset = key("model.preset", identity, length(1, 64), FIELD(model.preset),
-                         "The shape of the model, by name.");
+                         "Named model size; the keys below override it.");
   for (const Preset& known : presets())
     preset.choices.emplace_back(known.name);
   const std::string note = "the preset's";
   return {
       key("run.name", free, length(1, 64), FIELD(run.name),
-          "Names the run in messages and, unless run.dir is set, its folder."),
+          "Name of the run and, by default, of its directory."),
       key("run.dir", free, length(0, 1024), FIELD(run.dir),
-          "The run's folder: records, logs, checkpoints.", "runs/NAME"),
+          "Run directory for metrics, logs and checkpoints.", "runs/NAME"),
       key("model.module", identity, length(0, 1024), FIELD(model.module),
-          "A PyTorch module of your own: FILE.py:NAME or PACKAGE.MODULE:NAME, where NAME() returns "
-          "it, or a C++ program. The keys below are then without meaning: docs/own_model.md.",
+          "Your own model: FILE.py:NAME or PACKAGE.MODULE:NAME, where NAME() returns an nn.Module "
+          "(CPU only), or a C++ program. Excludes the architecture keys, from model.hidden on: "
+          "docs/own_model.md.",
           "the preset's Llama"),
       key("model.loss", identity, length(0, 1024), FIELD(model.loss),
-          "The loss of model.module, named likewise: NAME(outputs, targets).",
+          "Loss function of a Python model.module: FILE.py:NAME, called as NAME(outputs, targets).",
           "the module returns it"),
       key("model.python", free, length(1, 1024), FIELD(model.python),
-          "The Python that runs model.module and prepares data sets, found as in a shell."),
+          "Python interpreter for model.module and data preparation."),
       key("model.averaged", identity, length(0, 256), FIELD(model.averaged),
-          "Buffers that a pass of model.module may change, by patterns of their names: a step "
-          "moves "
-          "them by the mean over its passes. The default is those of batch norms."),
+          "Name patterns of buffers that model.module may update in forward. Updates are averaged "
+          "over a step's microbatches."),
       preset,
-      key("model.hidden", identity, whole(1, 1 << 20), FIELD(model.hidden),
-          "Width of the residual stream.", note),
+      key("model.hidden", identity, whole(1, 1 << 20), FIELD(model.hidden), "Hidden size.", note),
       key("model.layers", identity, whole(1, 4096), FIELD(model.layers),
           "Number of transformer blocks.", note),
       key("model.heads", identity, whole(1, 1 << 16), FIELD(model.heads),
-          "Number of query heads; it must divide model.hidden.", note),
+          "Attention heads; must divide model.hidden unless model.head_size is set.", note),
       key("model.kv_heads", identity, whole(1, 1 << 16), FIELD(model.kv_heads),
-          "Number of key and value heads; it must divide model.heads.", note),
-      key("model.head_size", identity, whole(2, 1 << 20), FIELD(model.head_size),
-          "Width of a head.", "model.hidden / model.heads"),
+          "Key/value heads (GQA); must divide model.heads.", note),
+      key("model.head_size", identity, whole(2, 1 << 20), FIELD(model.head_size), "Head dimension.",
+          "model.hidden / model.heads"),
       key("model.feed_forward", identity, whole(1, 1 << 20), FIELD(model.feed_forward),
-          "Inner width of SwiGLU.", note),
+          "Intermediate size of the SwiGLU MLP.", note),
       key("model.vocabulary", identity, whole(1, 1 << 24), FIELD(model.vocabulary),
-          "Rows of the embedding, at least as many as the tokenizer has tokens.",
-          "the tokenizer's"),
+          "Vocabulary size, at least the tokenizer's.", "the tokenizer's"),
       key("model.context", identity, whole(1, 1 << 24), FIELD(model.context),
-          "Longest text that the model is made for, in tokens, at least batch.sequence_length.",
-          note),
+          "Context length in tokens; raised to batch.sequence_length if smaller.", note),
       key("model.rope_theta", identity, above(1, 1e12), FIELD(model.rope_theta),
-          "Base of the rotary frequencies.", note),
+          "RoPE base frequency.", note),
       key("model.rope_scaling", identity, length(1, 256), FIELD(model.rope_scaling),
-          "How they are stretched for longer texts, as in Llama 3.1: \"none\", or \"factor=8 "
-          "low_freq_factor=1 high_freq_factor=4 original_context=8192\".",
+          "Llama 3.1 RoPE scaling: \"none\", or \"factor=8 low_freq_factor=1 high_freq_factor=4 "
+          "original_context=8192\".",
           note),
-      key("model.norm_epsilon", identity, open(0, 1), FIELD(model.norm_epsilon),
-          "Added to the mean square in RMSNorm.", note),
+      key("model.norm_epsilon", identity, open(0, 1), FIELD(model.norm_epsilon), "RMSNorm epsilon.",
+          note),
       key("model.tied_head", identity, any, FIELD(model.tied_head),
-          "true: the output projection is the embedding, not a matrix of its own.", note),
+          "Tie the input and output embeddings.", note),
       key("model.attention_bias", identity, any, FIELD(model.attention_bias),
-          "true: queries, keys and values have a bias, as in Qwen 2.", "false"),
+          "QKV bias, as in Qwen 2.", "false"),
       key("model.query_key_norm", identity, any, FIELD(model.query_key_norm),
-          "true: queries and keys are normed, as in Qwen 3.", "false"),
+          "QK norm, as in Qwen 3.", "false"),
       key("model.sliding_window", identity, whole(1, 1 << 24), FIELD(model.sliding_window),
-          "Sliding-window attention, as in Mistral: a token attends to at most this many tokens, "
-          "itself included.",
+          "Sliding-window attention, as in Mistral: window size, including the current token.",
           "no window"),
       key("model.padding_token", identity, whole(0, (1 << 24) - 1), FIELD(model.padding_token),
           "The embedding's padding_idx: looking up this token gives its row no gradient.", "none"),
@@ -193,56 +189,52 @@ std::vector<ConfigKey> data_keys() {
   using enum KeyScope;
   return {
       key("data.function", identity, length(0, 1024), FIELD(data.function),
-          "A function that makes the batches of a model.module, named like it: NAME(step, lane, "
-          "microbatch) returns inputs and targets. The keys below are then without meaning.",
+          "Batch function of a Python model.module: FILE.py:NAME, where NAME(step, lane, "
+          "microbatch) returns inputs and targets. The other data keys are then ignored.",
           "the corpus"),
       key("data.corpus", identity, length(1, 4096), FIELD(data.corpus),
-          "What to train on: files, folders and patterns such as a/*.txt, relative to the working "
-          "folder. Text, JSON, JSON Lines, CSV, Parquet, Arrow and token files are recognised by "
-          "their content: docs/data.md. builtin:tiny is a small text inside the program. With "
-          "\"books weight=2\" and so on, entries are sampled in proportion to their weights."),
+          "Training data: files, directories or globs, relative to the working directory "
+          "(docs/data.md). \"books weight=2\" sets a sampling weight. The sample text builtin:tiny "
+          "cannot be mixed with files."),
       key("data.validation", identity, length(0, 4096), FIELD(data.validation),
-          "The validation set, named like data.corpus but without weights. Of a data set's folder, "
-          "the validation or test split is taken.",
+          "Validation data, like data.corpus but without weights. A dataset directory supplies its "
+          "validation or test split.",
           "data.validation_fraction of the corpus"),
       key("data.text_field", identity, length(1, 256), FIELD(data.text_field),
-          "The field of a record that holds the text or the messages, or the two of a pair: "
-          "\"PROMPT -> ANSWER\". Records without it are "
-          "recognised by their other fields."),
+          "Field that holds the text or messages, or a pair: \"PROMPT -> ANSWER\". Other records "
+          "are detected automatically."),
       key("data.ignore_fields", identity, length(0, 256), FIELD(data.ignore_fields),
-          "Fields of records and messages to leave out, such as \"reasoning_content\"."),
+          "Record and message fields to drop, such as \"reasoning_content\"."),
       key("data.keep_duplicates", identity, any, FIELD(data.keep_duplicates),
-          "true: a document that occurs several times is trained on as often; false: once."),
+          "Disable exact deduplication of documents."),
       key("data.document_masking", identity, any, FIELD(data.document_masking),
-          "Whether attention and positions stop at the boundaries between the documents of a "
-          "sequence.",
+          "Reset attention and positions at document boundaries. Not with model.module.",
           "for conversations, not for text"),
       key("data.tokenizer", free, length(0, 1024), FIELD(data.tokenizer),
-          "A BPE tokenizer, such as that of GPT-2, Llama, Qwen or Mistral: a tokenizer.json, its "
-          "folder, or a name on the Hugging Face Hub.",
-          "that of train.init_from, or else one is learned"),
+          "BPE tokenizer: a tokenizer.json, its directory, or a Hugging Face Hub name.",
+          "train.init_from's, else trained on the corpus"),
       key("data.tokenizer_revision", free, length(0, 256), FIELD(data.tokenizer_revision),
-          "Branch, tag or commit of a data.tokenizer on the Hub. A run records the commit.",
+          "Branch, tag or commit of data.tokenizer; Hub names only. The run pins the commit.",
           "main"),
       key("data.chat_template", identity, length(0, 1024), FIELD(data.chat_template),
-          "A file with a Jinja chat template, or \"builtin\" for Tesón's own: docs/fine_tuning.md.",
+          "Jinja chat template file, or \"builtin\": docs/fine_tuning.md.",
           "the tokenizer's, or else the built-in one"),
       key("data.parse_special_tokens", identity, any, FIELD(data.parse_special_tokens),
-          "true: names of special tokens in the data become these tokens, and <|endoftext|> "
-          "separates documents. false: they are ordinary text."),
+          "Parse special tokens in the data instead of treating them as text; <|endoftext|> then "
+          "separates documents."),
       key("data.vocabulary", identity, whole(0, 1 << 20), FIELD(data.vocabulary),
-          "Number of tokens to learn: 256 bytes, the end-of-text token, and merges of the "
-          "byte-level BPE. 0: the preset's. A small corpus may give fewer.",
+          "Maximum vocabulary when training a BPE tokenizer: at least 257, or 0 for the preset's.",
           "the preset's"),
       key("data.validation_fraction", identity, real(0, 0.5), FIELD(data.validation_fraction),
-          "Part of the documents that is kept for validation; their hash decides which."),
+          "Fraction of documents held out for validation, chosen by hash. 0 requires "
+          "data.validation or train.evaluate_batches = 0."),
       key("data.prepared", free, length(0, 1024), FIELD(data.prepared),
-          "Folder of the tokenizer and the token files. Runs with the same corpus and [data] "
-          "settings may share it; others are refused.",
+          "Directory for tokenized data. Runs can share it only if corpus and [data] match.",
           "RUN FOLDER/data"),
       key("data.version", free, whole(1, 2), FIELD(data.version),
-          "The rules that turn files into tokens. A run records it, so that it keeps its tokens "
-          "and their order: docs/formats/tokens.md.",
+          "Preprocessing version, pinned per run: docs/formats/tokens.md. Version 1 excludes "
+          "data.validation, ignore_fields, keep_duplicates, document_masking, chat_template and "
+          "parse_special_tokens.",
           "that of the run or of data.prepared, or else 2"),
   };
 }
@@ -251,14 +243,14 @@ std::vector<ConfigKey> batch_keys() {
   using enum KeyScope;
   return {
       key("batch.lanes", identity, whole(1, 1 << 16), FIELD(batch.lanes),
-          "Equal parts of the global batch. Replicas share them out; who computes which does not "
-          "change the result."),
+          "Equal slices of the global batch, distributed over the workers: virtual data-parallel "
+          "ranks. At least cluster.replicas × cluster.shards."),
       key("batch.microbatches", identity, whole(1, 1 << 16), FIELD(batch.microbatches),
-          "Microbatches in a lane, computed one after the other."),
+          "Gradient accumulation steps per lane."),
       key("batch.sequences", identity, whole(1, 1 << 16), FIELD(batch.sequences),
-          "Sequences in a microbatch, computed at once."),
+          "Microbatch size in sequences."),
       key("batch.sequence_length", identity, whole(1, 1 << 24), FIELD(batch.sequence_length),
-          "Tokens in a sequence."),
+          "Tokens per sequence."),
   };
 }
 
@@ -266,63 +258,57 @@ std::vector<ConfigKey> train_keys() {
   using enum KeyScope;
   return {
       key("train.steps", plan, whole(1, steps_max), FIELD(train.steps),
-          "Optimizer steps of the whole run. Raise it to train longer; `teson train --steps` does, "
-          "too."),
+          "Total optimizer steps. Raise it to extend a run."),
       key("train.epochs", free, above(0, 1e6), FIELD(train.epochs),
-          "Passes over the training data, rounded up to whole steps. It replaces the file's "
-          "train.steps; --steps replaces both.",
+          "Epochs, rounded up to whole steps. Overrides train.steps; --steps overrides both. Not "
+          "with data.function.",
           "train.steps counts"),
       key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
-          "The model to start from: a run, a checkpoint, a Hugging Face folder, or a name on the "
-          "Hub. The numbers of [model] are then the same as there: leave them out.",
-          "drawn from train.seed"),
+          "Base model for fine-tuning: a run, checkpoint, Hugging Face directory or Hub name. It "
+          "sets the architecture, so omit those [model] keys.",
+          "random initialization"),
       key("train.init_revision", identity, length(0, 256), FIELD(train.init_revision),
-          "Branch, tag or commit of a train.init_from on the Hub. A run records the commit, and "
-          "resumes with it.",
+          "Branch, tag or commit of train.init_from; Hub names only. The run pins the commit.",
           "main"),
       key("train.init_optimizer", identity, any, FIELD(train.init_optimizer),
-          "Whether the optimizer, too, goes on from what it knew there. train.init_from is then a "
-          "run or a checkpoint, with the same optimizer.method."),
+          "Also load optimizer state. train.init_from must be a run or checkpoint with the same "
+          "optimizer.method."),
       key("train.seed", identity, whole(0, std::numeric_limits<std::int64_t>::max()),
-          FIELD(train.seed), "Seed of the first weights and of the order of samples."),
+          FIELD(train.seed), "Seed for initialization and data order."),
       key("train.mode", identity, any, FIELD(train.mode),
-          "exact: the same bits whatever fails and however many replicas there are. elastic: each "
-          "step averages over the replicas that are there."),
+          "exact: bitwise deterministic, regardless of failures and replica count. elastic: each "
+          "step averages over the live replicas."),
       key("train.threads", identity, whole(1, 1024), FIELD(train.threads),
-          "Threads of each worker; another number may round differently."),
+          "CPU threads per worker; affects rounding."),
       key("train.memory_budget", free, above(0, 1e15), FIELD(train.memory_budget),
-          "Bytes of memory that a worker may have, such as 12e9. train.recompute follows from it. "
-          "A run that needs more is refused before it begins; `teson plan` says what it needs.",
-          "its part of the machine's"),
+          "Memory limit per worker in bytes, such as 12e9. A run estimated to exceed it does not "
+          "start. Not checked on GPUs or with model.module.",
+          "host memory / workers"),
       key("train.recompute", free, any, FIELD(train.recompute),
-          "What a backward pass computes again instead of keeping it. selective: element-wise "
-          "work, which costs next to nothing. full: all of each block, which takes up to a third "
-          "longer. The results are the same, to the bit.",
-          "\"full\" where a worker would not fit into its memory, else \"selective\""),
+          "Activation checkpointing; results are identical. selective: recompute element-wise "
+          "operators, almost free. full: recompute whole blocks, up to a third slower; not with "
+          "GPUs, Python models or the eager engine.",
+          "\"selective\" if it fits in memory, else \"full\""),
       key("train.device", plan, any, FIELD(train.device),
-          "What computes: cpu, the processors; cuda, GPUs of NVIDIA or AMD, over which the workers "
-          "of a machine are spread; auto, GPUs if the machine that starts the run has any. A run "
-          "keeps what it began with: docs/gpu.md."),
+          "cuda covers NVIDIA and AMD GPUs (docs/gpu.md); not with Python models or the debug "
+          "engine. auto: cuda if the launching host has a GPU; pinned per run."),
       key("train.compute", identity, any, FIELD(train.compute),
-          "Number type of the forward and backward pass; weights, reduction and optimizer are "
-          "always fp32. auto: bf16 on GPUs, and if the processor of the machine that starts the "
-          "run has AMX; else fp32. A run keeps what it began with."),
+          "Forward and backward dtype. bf16 is mixed precision: master weights, gradient reduction "
+          "and optimizer stay fp32. auto: bf16 on GPUs or if the launching host has AMX; pinned "
+          "per run."),
       key("train.engine", plan, any, FIELD(train.engine),
-          "What runs a model in C++, the Llama too. graph: the pass is captured once, then "
-          "repeated with quicker kernels. eager: libtorch's autograd, for models that cannot be "
-          "captured, and always on a GPU; it rounds in another way. debug: the graph with eager's "
-          "bits; it ends at the first NaN and says where: docs/compiler.md.",
+          "How built-in and C++ models run (docs/compiler.md). graph: captured and optimized. "
+          "eager: libtorch autograd, always used on GPUs; rounds differently. debug: stops at the "
+          "first NaN; CPU only.",
           "\"graph\", or \"eager\" if the run began with it"),
       key("train.evaluate_batches", free, whole(0, 1 << 20), FIELD(train.evaluate_batches),
-          "Microbatches of the validation split on which each checkpoint is tried, beside "
-          "training; 0: none."),
+          "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),
-          "The run stops after so many steps in a row without a finite gradient; each of them "
-          "leaves the weights as they are."),
+          "Stop after this many consecutive steps skipped for NaN or infinite gradients."),
       key("train.generate_prompt", free, length(0, 4096), FIELD(train.generate_prompt),
-          "Beginning of the text that is written after the last step."),
+          "Prompt for the sample generated after training."),
       key("train.generate_tokens", free, whole(0, 1 << 16), FIELD(train.generate_tokens),
-          "Tokens to write after the last step; 0: none."),
+          "Tokens to generate after training. Must be 0 with model.module."),
   };
 }
 
@@ -330,34 +316,30 @@ std::vector<ConfigKey> optimizer_keys() {
   using enum KeyScope;
   return {
       key("optimizer.method", identity, any, FIELD(optimizer.method),
-          "adamw; sgd: stochastic gradient descent with momentum; or muon: for matrices, AdamW for "
-          "the rest. Give embedding and head to AdamW, too: optimizer.groups."),
+          "AdamW, SGD with momentum, or Muon (matrices only, AdamW for the rest). Muon requires "
+          "cluster.shards = 1; assign embedding and head to AdamW in optimizer.groups."),
       key("optimizer.learning_rate", identity, above(0, 1000), FIELD(optimizer.learning_rate),
-          "The peak of the learning rate."),
+          "Peak learning rate."),
       key("optimizer.beta1", identity, below(0, 1), FIELD(optimizer.beta1),
-          "Decay of AdamW's first moment; the momentum of sgd and muon."),
-      key("optimizer.beta2", identity, below(0, 1), FIELD(optimizer.beta2),
-          "Decay of AdamW's second moment."),
-      key("optimizer.epsilon", identity, above(0, 1), FIELD(optimizer.epsilon),
-          "Added to the root of the second moment."),
+          "AdamW beta1; momentum for SGD and Muon."),
+      key("optimizer.beta2", identity, below(0, 1), FIELD(optimizer.beta2), "AdamW beta2."),
+      key("optimizer.epsilon", identity, above(0, 1), FIELD(optimizer.epsilon), "AdamW epsilon."),
       key("optimizer.weight_decay", identity, real(0, 100), FIELD(optimizer.weight_decay),
-          "Weight decay of matrices; norms and biases have none."),
+          "Weight decay; norms and biases are exempt."),
       key("optimizer.groups", identity, length(0, 256), FIELD(optimizer.groups),
-          "Parameters with numbers of their own, by patterns of their names: \"embed.* "
-          "method=adamw learning_rate=1e-4 weight_decay=0\". A learning rate of 0 freezes. "
-          "Of several that fit the first counts."),
+          "Parameter groups by name pattern: \"embed.* method=adamw learning_rate=1e-4 "
+          "weight_decay=0\". The first match wins; learning_rate=0 freezes."),
       key("optimizer.clip_norm", identity, real(0, 1e9), FIELD(optimizer.clip_norm),
-          "Largest norm of the whole gradient; 0: no clipping."),
+          "Gradient clipping by global norm; 0 disables."),
       key("optimizer.schedule", identity, any, FIELD(optimizer.schedule),
-          "What the learning rate does after the warm-up. cosine: it falls along half a cosine. "
-          "wsd: it stays at the peak and falls linearly at the end."),
+          "Learning rate schedule: cosine, or wsd (warmup, stable, linear decay)."),
       key("optimizer.warmup_steps", identity, whole(0, steps_max), FIELD(optimizer.warmup_steps),
-          "Steps in which the learning rate rises linearly to its peak."),
+          "Linear warmup steps."),
       key("optimizer.decay_steps", identity, whole(0, steps_max), FIELD(optimizer.decay_steps),
-          "How many steps the learning rate falls. cosine: from the warm-up on; 0: until the last "
-          "step. wsd: up to the last step; 0: it does not fall."),
+          "Decay length. cosine: starts after warmup; 0 decays until the last step. wsd: ends at "
+          "the last step; 0 disables decay."),
       key("optimizer.min_ratio", identity, real(0, 1), FIELD(optimizer.min_ratio),
-          "Learning rate at the end of the fall, as a part of the peak."),
+          "Final learning rate as a fraction of the peak."),
   };
 }
 
@@ -365,45 +347,42 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
   using enum KeyScope;
   return {
       key("cluster.replicas", free, whole(1, 4096), FIELD(cluster.replicas),
-          "Number of replicas of the model, each a group of workers. Any of them may die."),
+          "Data-parallel replicas, which fail and recover independently."),
       key("cluster.shards", plan, whole(1, 4096), FIELD(cluster.shards),
-          "Workers of each replica. They share the optimizer's state, and each computes other "
-          "lanes. A power of two that divides batch.lanes."),
+          "Workers per replica (sharding degree): a power of two that divides batch.lanes. Must be "
+          "1 with Muon."),
       key("cluster.share", plan, any, FIELD(cluster.share),
-          "What a worker of several has but a part of. update: the optimizer's state. gradients: "
-          "gradients, too. weights: weights, too. That takes less memory and more traffic, and "
-          "gives the same bits: docs/fault_tolerance.md."),
+          "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
+          "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). GPUs, Python models and "
+          "the eager and debug engines support only update."),
       key("cluster.buckets", plan, length(0, 256), FIELD(cluster.buckets),
-          "Modules whose weights or gradients are sent at once where workers share them, by "
-          "patterns of their names: \"*.mlp\".",
-          "parts of blocks; small blocks are joined"),
+          "Name patterns of modules to all-gather and reduce-scatter as one bucket, such as "
+          "\"*.mlp\".",
+          "submodules of blocks; small blocks are merged"),
       key("cluster.min_replicas", free, whole(1, 4096), FIELD(cluster.min_replicas),
-          "Fewest replicas that may commit a step; with fewer, training waits."),
+          "Training pauses below this many live replicas. At most cluster.replicas."),
       key("cluster.lighthouse", free, length(0, 256), FIELD(cluster.lighthouse),
-          "Address of a running lighthouse, tcp:HOST:PORT or unix:PATH; docs/running.md says how "
-          "to start one.",
+          "Address of a standalone lighthouse, tcp:HOST:PORT or unix:PATH: docs/running.md.",
           "the run starts its own"),
       key("cluster.heartbeat_ms", free, whole(10, 60'000), FIELD(cluster.heartbeat_ms),
-          "Time between heartbeats, in ms. Every other time limit follows from it: "
-          "docs/fault_tolerance.md has a table."),
+          "Heartbeat interval, from which failure timeouts derive: docs/fault_tolerance.md."),
       key("cluster.restarts_max", free, whole(0, 1'000'000), FIELD(cluster.restarts_max),
-          "Restart budget: so many restarts of workers, of all replicas together, within the "
-          "window; then the run stops."),
+          "Worker restarts allowed within cluster.restart_window_s, across all replicas, before "
+          "the run stops."),
       key("cluster.restart_window_s", free, whole(1, 86'400), FIELD(cluster.restart_window_s),
           "Window of the restart budget, in seconds."),
       key("cluster.fault_tolerance", free, any, FIELD(cluster.fault_tolerance),
-          "false: a failure ends the run; there is no quorum, vote or fencing."),
+          "false disables quorum, voting and fencing: any failure ends the run."),
       key("cluster.grace_seconds", free, above(0, 3600), FIELD(cluster.grace_seconds),
-          "Seconds that SIGTERM leaves for the running step and its checkpoint; then everything is "
-          "killed."),
+          "Grace period after SIGTERM to finish the step and checkpoint."),
       key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
-          "Steps between checkpoints, and so between validation losses; 0: only at the end and at "
-          "SIGUSR1 or SIGUSR2."),
+          "Steps between checkpoints and evaluations; 0: only at the end and on SIGUSR1 or "
+          "SIGUSR2."),
       key("checkpoint.keep", free, whole(1, 1000), FIELD(checkpoint.keep),
-          "The newest so many checkpoints stay. One more does while steps are skipped, fewer where "
-          "the disk is too small."),
+          "Checkpoints to keep: one more while steps are being skipped, fewer if disk space is "
+          "short."),
       key("checkpoint.dir", free, length(0, 1024), FIELD(checkpoint.dir),
-          "Folder of the checkpoints, of this run alone.", "RUN FOLDER/checkpoints"),
+          "Checkpoint directory; runs cannot share one.", "RUN FOLDER/checkpoints"),
   };
 }
 
@@ -426,15 +405,14 @@ const std::vector<ConfigKey>& config_keys() {
 
 const std::vector<ConfigTable>& config_tables() {
   static const std::vector<ConfigTable> tables = {
-      {"run", "Names and places."},
-      {"model",
-       "A PyTorch module of your own, or Llama 3: a preset and changes to single numbers of it."},
+      {"run", "Run name and directory."},
+      {"model", "The built-in Llama (also Mistral and Qwen), or your own PyTorch module."},
       {"data", "Corpus and tokenizer."},
       {"batch", "The global batch: lanes × microbatches × sequences × sequence_length tokens."},
-      {"train", "How long, how, and what is reported."},
-      {"optimizer", "How gradients change weights."},
-      {"cluster", "Processes, and what happens when they fail."},
-      {"checkpoint", "State on disk."},
+      {"train", "Duration, initialization, device, precision and evaluation."},
+      {"optimizer", "Optimizer and learning rate schedule."},
+      {"cluster", "Data parallelism, sharding and fault tolerance."},
+      {"checkpoint", "Checkpoint frequency and retention."},
   };
   return tables;
 }

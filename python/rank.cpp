@@ -34,6 +34,8 @@ struct TesonPass {
   std::uint32_t seed;  ///< for random numbers
   float* gradient;     ///< to be added to; null: the loss alone, in evaluation mode
   float loss;          ///< the answer: the sum over all targets
+  double targets;      ///< the answer: how many these are
+  std::uint8_t* used;  ///< the answer: Engine::used
 };
 
 /// Python's half. Each function returns whether it succeeded, and gives texts, also an error's
@@ -88,6 +90,7 @@ class PythonEngine final : public train::Engine {
       }
       offsets.push_back(engine->layout_.entries.back().offset);
     }
+    engine->used_.resize(offsets.size());
     const auto elements = static_cast<std::size_t>(engine->layout_.elements);
     try {
       engine->pages_ = allocate_pages(elements * sizeof(float));
@@ -114,6 +117,8 @@ class PythonEngine final : public train::Engine {
     return run(batch, gradient);
   }
   Result<float> loss(const data::Batch& batch) override { return run(batch, nullptr); }
+  double targets(const data::Batch&) const override { return targets_; }
+  std::span<const std::uint8_t> used() const override { return used_; }
 
   Result<void> orthogonalize(float* matrix, std::int64_t rows, std::int64_t columns) override {
     if (!module_.orthogonalize(matrix, rows, columns)) return fail(ErrorKind::failed, answer);
@@ -153,8 +158,11 @@ class PythonEngine final : public train::Engine {
                    .microbatch = static_cast<std::int32_t>(batch.microbatch),
                    .seed = train::random_seed(batch, seed_),
                    .gradient = gradient,
-                   .loss = 0};
+                   .loss = 0,
+                   .targets = 0,
+                   .used = used_.data()};
     if (!module_.run(&pass)) return fail(ErrorKind::failed, answer);
+    targets_ = pass.targets;
     return pass.loss;
   }
 
@@ -165,6 +173,8 @@ class PythonEngine final : public train::Engine {
   train::FlatLayout layout_;
   std::shared_ptr<std::byte[]> pages_;
   std::span<float> weights_;  ///< in these
+  double targets_ = 0;
+  std::vector<std::uint8_t> used_;
 };
 
 }  // namespace

@@ -9,6 +9,8 @@ import sys
 
 import torch
 
+from teson.loss import count_targets, sum_and_count
+
 
 def load(name):
     """What "FILE.py:NAME" or "PACKAGE.MODULE:NAME" stands for."""
@@ -40,6 +42,19 @@ def floats_at(address, elements):
     return torch.frombuffer((ctypes.c_float * elements).from_address(address), dtype=torch.float32)
 
 
+def enter_train_mode(module: torch.nn.Module, path: str = "") -> None:
+    """`from_pretrained` returns a model in eval mode, which may be wrapped in another. Within a module that is in train mode, a frozen part or
+    a single layer was put in eval mode on purpose."""
+    parts = dict(module.named_children())
+    if module.training:
+        for name, part in parts.items():
+            enter_train_mode(part, f"{path}.{name}")
+    elif not path or (parts and any(parameter.requires_grad for parameter in module.parameters())):
+        module.train()
+    else:
+        print(f"teson: module{path} stays in eval mode", flush=True)
+
+
 class Engine:
     def __init__(self, settings):
         torch.set_num_threads(settings["threads"])
@@ -51,6 +66,7 @@ class Engine:
         self.module = load(settings["module"])()
         if not isinstance(self.module, torch.nn.Module):
             raise TypeError(f"{settings['module']}() must return a torch.nn.Module, found {type(self.module).__name__}")
+        enter_train_mode(self.module)
         self.loss = load(settings["loss"]) if settings["loss"] else None
         self.data = load(settings["data"]) if settings["data"] else None
         self.parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
@@ -61,6 +77,9 @@ class Engine:
             if tensor.dtype != torch.float32 or tensor.device.type != "cpu":
                 raise TypeError(f"parameter {name} is {tensor.dtype} on {tensor.device}, expected torch.float32 on cpu")
         self.bound = None
+        self.used = set()  # indices of the parameters that got a gradient in this pass
+        for index, parameter in enumerate(self.parameters.values()):
+            parameter.register_post_accumulate_grad_hook(lambda _, index=index: self.used.add(index))
 
     def layout(self):
         # Parameters first: a damaged gradient is looked for in them.
@@ -104,31 +123,39 @@ class Engine:
         with torch.no_grad():
             for buffer, kept in zip(self.averages, self.kept):
                 buffer.set(kept)
-        count = call.rows * (call.width - 1)
-        if not call.gradient:
-            call.loss = self.evaluate(inputs, targets) * count
-            return
-        self.bind(call.gradient)
-        loss = self.forward(inputs, targets) * count
-        loss.backward()
-        self.collect()
-        call.loss = loss.item()
+        tokens = call.rows * (call.width - 1)
+        if call.gradient:
+            self.bind(call.gradient)
+            self.used.clear()
+            loss, count = self.forward(inputs, targets, tokens)
+            self.backward(loss, count)
+            self.collect()
+            for index in range(len(self.parameters)):
+                call.used[index] = index in self.used
+        else:
+            loss, count = self.evaluate(inputs, targets, tokens)
+        call.loss, call.targets = loss.item() if count else 0, count
 
-    def forward(self, inputs, targets):
+    def forward(self, inputs, targets, tokens):
         with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
             loss = self.module(inputs, targets) if self.loss is None else self.loss(self.module(inputs), targets)
-        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            found = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
-            who = "model.loss" if self.loss else "without model.loss, the module"
-            raise TypeError(f"{who} must return the mean loss as a tensor of one number, found {found}")
-        return loss.float()
+        return sum_and_count(loss, count_targets(targets, tokens), "model.loss" if self.loss else "without model.loss, the module")
 
-    def evaluate(self, inputs, targets):
+    def backward(self, loss: torch.Tensor, count: float) -> None:
+        if count:
+            loss.backward()
+        elif loss.requires_grad:
+            # The gradient of a mean over nothing may be NaN. All that counts is which parameters it reaches.
+            self.module.zero_grad()
+            loss.backward()
+            self.module.zero_grad()
+
+    def evaluate(self, inputs, targets, tokens):
         modes = [(module, module.training) for module in self.module.modules()]
         self.module.eval()
         try:
             with torch.no_grad():
-                return self.forward(inputs, targets).item()
+                return self.forward(inputs, targets, tokens)
         finally:
             for module, training in modes:
                 module.training = training
@@ -156,8 +183,9 @@ class Engine:
     def collect(self):
         """Brings to the buffer what the pass has put elsewhere."""
         with torch.no_grad():
-            for parameter, view in zip(self.parameters.values(), self.gradients):
+            for index, (parameter, view) in enumerate(zip(self.parameters.values(), self.gradients)):
                 if parameter.grad is not view and parameter.grad is not None:
+                    self.used.add(index)
                     view.add_(parameter.grad)
             for buffer, kept, grown in zip(self.averages, self.kept, self.growth):
                 grown.add_(buffer.now() - kept)

@@ -22,7 +22,7 @@ class Pass(ctypes.Structure):
 
     _fields_ = [("tokens", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("gradient", ctypes.c_void_p),
-                ("loss", ctypes.c_float)]
+                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8))]
 
 
 BUILD = ctypes.CFUNCTYPE(ctypes.c_bool, TEXT)

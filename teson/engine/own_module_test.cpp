@@ -22,6 +22,7 @@ struct Net : torch::nn::Module {
     norm = register_module("norm",
                            torch::nn::BatchNorm1d(torch::nn::BatchNormOptions(1).affine(false)));
     scale = register_parameter("scale", at::ones({1}));
+    register_parameter("spare", at::ones({2, 2}));
     calls = register_buffer("calls", at::zeros({1}));
   }
   at::Tensor loss(const at::Tensor& tokens) {
@@ -99,6 +100,19 @@ TEST_P(OwnModuleTest, another_buffer_that_changes_is_refused_by_name) {
     ASSERT_NE(passed.has_value(), counts);
     if (passed) continue;
     EXPECT_THAT(passed.error().message, testing::HasSubstr("has changed the buffer calls"));
+  }
+}
+
+TEST_P(OwnModuleTest, a_parameter_without_a_gradient_is_reported_as_unused) {
+  const auto engine = engine_of(config_, /*counts=*/false);
+  ASSERT_EQ(engine->layout().entries[0].name, "scale");
+  ASSERT_EQ(engine->layout().entries[1].name, "spare");
+  std::vector<float> gradient(static_cast<std::size_t>(engine->layout().elements));
+  for (int pass = 0; pass < 2; ++pass) {
+    ASSERT_TRUE(engine->add_gradient(batch_, gradient.data()));
+    EXPECT_EQ(engine->used()[0], 1);
+    EXPECT_EQ(engine->used()[1], 0);
+    ASSERT_TRUE(engine->loss(batch_));
   }
 }
 

@@ -40,6 +40,13 @@ class TorchEngine : public train::Engine {
   void parallel_for(std::int64_t count,
                     const std::function<void(std::int64_t, std::int64_t)>& work) override;
   std::unique_ptr<train::Arrays> make_arrays() override;
+  std::span<const std::uint8_t> used() const override {
+    return used_ ? *used_ : std::span<const std::uint8_t>();
+  }
+  /// `used` is kept up to date by the model, and becomes the answer of used().
+  void report_use(std::shared_ptr<const std::vector<std::uint8_t>> used) {
+    used_ = std::move(used);
+  }
 
  protected:
   /// `memory`: where the parameters lie.
@@ -56,6 +63,7 @@ class TorchEngine : public train::Engine {
   job::TrainSection settings_;
   std::unique_ptr<FlatParameters> parameters_;
   DeviceMemory memory_;
+  std::shared_ptr<const std::vector<std::uint8_t>> used_;
 };
 
 /// The engine that train.engine names, for a model of any kind; on a GPU always that of autograd.

@@ -21,6 +21,10 @@ Result<void> Engine::draw() {
   return {};
 }
 
+double Engine::targets(const data::Batch& batch) const {
+  return static_cast<double>(batch.targets());
+}
+
 Result<std::span<std::byte>> Engine::share(std::vector<std::int64_t>, PassBuckets&) {
   return fail(ErrorKind::invalid,
               "cluster.share: expected \"update\" for a model that does not run as a graph");

@@ -88,6 +88,12 @@ class Engine {
   /// Forward alone.
   virtual Result<float> loss(const data::Batch& batch) = 0;
 
+  /// The number of targets that the loss of the last pass, over `batch`, is a sum of.
+  virtual double targets(const data::Batch& batch) const;
+  /// For each entry of the layout, whether the last add_gradient gave it a gradient. Always empty
+  /// for a model that uses all its parameters in every pass.
+  virtual std::span<const std::uint8_t> used() const { return {}; }
+
   /// For Muon: replaces a matrix, [rows, columns], by one with the same singular vectors whose
   /// singular values are all between 0.5 and 1.5.
   virtual Result<void> orthogonalize(float* matrix, std::int64_t rows, std::int64_t columns) = 0;

@@ -14,6 +14,7 @@
 #include "teson/train/adamw.h"
 #include "teson/train/gradient_norm.h"
 #include "teson/train/muon.h"
+#include "teson/train/parameter_use.h"
 #include "teson/train/schedule.h"
 #include "teson/train/sgd.h"
 
@@ -82,6 +83,11 @@ Replica::Replica(const job::Config& config, Samples samples, std::unique_ptr<Eng
     for (float* const place : places_of(piece))
       state_.arrays.emplace_back(place, piece.elements);
   }
+  state_.missed_updates.resize(engine_->used().size());
+  for (std::size_t entry = 0; entry < state_.missed_updates.size(); ++entry) {
+    const Shards::Piece own = own_part(engine_->layout().entries[entry]);
+    entry_of_block_.insert(entry_of_block_.end(), blocks_of(own).size(), entry);
+  }
 }
 
 Shards::Piece Replica::own_part(const FlatEntry& entry) const {
@@ -141,7 +147,9 @@ Result<std::vector<Replica::BlockNumbers>> Replica::read_groups(
 }
 
 std::size_t Replica::buffer_elements() const {
-  return shard_elements() + tail_elements;
+  constexpr auto alignment = static_cast<std::size_t>(flat_alignment);
+  const std::size_t counts = (state_.missed_updates.size() + alignment - 1) / alignment * alignment;
+  return shard_elements() + tail_elements + counts;
 }
 
 Result<void> Replica::state_changed() {
@@ -257,6 +265,7 @@ Result<std::vector<LaneSamples>> Replica::compute_wave(int wave, float* buffer,
   const std::int64_t step = state_.step;
   const int number_of_lane = wave * group_.size() + group_.rank();
   Lane own;
+  ParameterUse use(state_.missed_updates.size());
   std::vector<data::SampleId> ids;
   for (int microbatch = 0; microbatch < config_.batch.microbatches; ++microbatch) {
     TESON_TRY(const auto batch, samples_.read(step, number_of_lane, microbatch));
@@ -269,7 +278,8 @@ Result<std::vector<LaneSamples>> Replica::compute_wave(int wave, float* buffer,
                                                  loss.error().message));
     }
     own.loss += *loss;
-    own.targets += static_cast<float>(batch.targets());
+    own.targets += static_cast<float>(engine_->targets(batch));
+    use.add(engine_->used());
     ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
     on_progress();
   }
@@ -288,6 +298,8 @@ Result<std::vector<LaneSamples>> Replica::compute_wave(int wave, float* buffer,
   }
   write_tail(buffer, loss_place, lanes.front().loss);
   write_tail(buffer, targets_place, lanes.front().targets);
+  TESON_TRY(const auto counts, use.sum(group_));
+  if (!counts.empty()) arrays_->write(counts, buffer + shard_elements() + tail_elements);
   return samples;
 }
 
@@ -333,11 +345,27 @@ bool Replica::any_flag(const float* sum) const {
   return read_tail(sum, flag_place) > 0;
 }
 
+void Replica::note_unused(const float* sum) {
+  std::vector<float> counts(state_.missed_updates.size());
+  if (counts.empty()) return;
+  arrays_->read(sum + shard_elements() + tail_elements, counts);
+  for (std::size_t entry = 0; entry < counts.size(); ++entry) {
+    if (counts[entry] == 0 && !engine_->layout().entries[entry].averaged)
+      ++state_.missed_updates[entry];
+  }
+  for (std::size_t block = 0; block < blocks_.size(); ++block) {
+    const std::size_t entry = entry_of_block_.at(block);
+    numbers_[block].has_gradient = counts[entry] > 0;
+    numbers_[block].missed_updates = state_.missed_updates[entry];
+  }
+}
+
 void Replica::update(std::span<const FlatBlock> blocks, const BlockNumbers& numbers,
                      double learning_rate, float scale, const float* sum, float* own_weights) {
   const auto& optimizer = config_.optimizer;
   const auto decay = static_cast<float>(numbers.weight_decay);
   learning_rate *= numbers.rate_ratio;
+  if (!numbers.has_gradient) return;
   if (numbers.method == job::Method::muon) return;  // see update_matrices
   if (numbers.method == job::Method::sgd) {
     const SgdStep step{.learning_rate = static_cast<float>(learning_rate),
@@ -346,7 +374,8 @@ void Replica::update(std::span<const FlatBlock> blocks, const BlockNumbers& numb
                        .gradient_scale = scale};
     return arrays_->update(blocks, step, own_weights, sum, adam_m_.get());
   }
-  AdamWStep step = adamw_step(optimizer, learning_rate, state_.updates, scale);
+  AdamWStep step =
+      adamw_step(optimizer, learning_rate, state_.updates - numbers.missed_updates, scale);
   step.weight_decay = decay;
   arrays_->update(blocks, step, own_weights, sum, adam_m_.get(), adam_v_.get());
 }
@@ -359,7 +388,7 @@ Result<void> Replica::update_matrices(double learning_rate, float scale, const f
       ++block;
     if (block == blocks_.size()) break;
     const BlockNumbers& numbers = numbers_[block];
-    if (entry.averaged || numbers.method != job::Method::muon) continue;
+    if (entry.averaged || !numbers.has_gradient || numbers.method != job::Method::muon) continue;
     const MuonStep step{.learning_rate = static_cast<float>(learning_rate * numbers.rate_ratio),
                         .momentum = static_cast<float>(config_.optimizer.beta1),
                         .weight_decay = static_cast<float>(numbers.weight_decay),
@@ -377,7 +406,7 @@ Result<StepOutcome> Replica::apply(const float* sum, double sum_of_squares, std:
   StepOutcome outcome;
   outcome.tokens = tokens;
   // Without a target there is no loss, and a gradient of zeros.
-  const double learned = this->targets(sum), targets = std::max(1.0, learned);
+  const double learned = this->targets(sum), targets = learned > 0 ? learned : 1;
   outcome.loss = learned > 0 ? loss_sum(sum) / targets : std::numeric_limits<double>::quiet_NaN();
   outcome.gradient_norm = std::sqrt(sum_of_squares) / targets;
   outcome.learning_rate = learning_rate(optimizer, state_.step, config_.train.steps);
@@ -390,6 +419,7 @@ Result<StepOutcome> Replica::apply(const float* sum, double sum_of_squares, std:
   }
   state_.skipped_in_a_row = 0;
   ++state_.updates;
+  note_unused(sum);
   const double scale = clip_factor(outcome.gradient_norm, optimizer.clip_norm) / targets;
   const auto passes = static_cast<float>(
       tokens / (std::int64_t{config_.batch.sequences} * config_.batch.sequence_length));

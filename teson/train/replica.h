@@ -50,7 +50,7 @@ using MakeEngine = std::function<Result<std::unique_ptr<Engine>>(const job::Conf
 ///
 /// A buffer is buffer_elements() floats of arrays(): the shard of a gradient (sums over tokens, not
 /// means), then a tail: the sum of losses, a flag that stays set in a sum, and the number of
-/// targets that the losses are of. Calls marked *together* are made by all ranks of the group in
+/// targets that the losses are of; then the counts of ParameterUse. Calls marked *together* are made by all ranks of the group in
 /// the same order (see Group). One thread.
 class Replica {
  public:
@@ -143,6 +143,7 @@ class Replica {
   struct BlockNumbers;
   void update(std::span<const FlatBlock> blocks, const BlockNumbers& numbers, double learning_rate,
               float scale, const float* sum, float* own_weights);
+  void note_unused(const float* sum);
   Result<void> update_matrices(double learning_rate, float scale, const float* sum);
   Replica(const job::Config& config, Samples samples, std::unique_ptr<Engine> engine,
           const Group& group);
@@ -178,11 +179,15 @@ class Replica {
     double rate_ratio = 1;  ///< to the learning rate of all
     double weight_decay = 0;
     bool decays = false;  ///< whatever its shape
+    // Of the running step:
+    bool has_gradient = true;
+    std::int64_t missed_updates = 0;
 
     bool operator==(const BlockNumbers&) const = default;
   };
   Result<std::vector<BlockNumbers>> read_groups(const job::OptimizerSection& optimizer) const;
   std::vector<BlockNumbers> numbers_;
+  std::vector<std::size_t> entry_of_block_;
   Array adam_m_, adam_v_;  ///< shard_elements() each
   TrainingState state_;
 };

@@ -15,6 +15,7 @@ namespace {
 
 // In a checkpoint, in the order of Replica::places_of.
 constexpr const char* array_names[] = {"weights", "adam_m", "adam_v"};
+constexpr const char* missed_section = "missed_updates";
 
 }  // namespace
 
@@ -57,13 +58,16 @@ checkpoint::StateCopy Replica::checkpoint_state(checkpoint::StateCopy copy, bool
     for (const Shards::Piece& piece : pieces_)
       arrays_->read(places_of(piece)[i], into.subspan(piece.place, piece.elements));
   }
-  const auto add_text = [&](const char* section, std::string_view text) {
-    if (!group_.leads()) text = {};
-    std::ranges::copy(std::as_bytes(std::span(text)), copy.add(section, text.size()).begin());
+  const auto add_once = [&](const char* section, const auto& values) {
+    auto bytes = std::as_bytes(std::span(values));
+    if (!group_.leads()) bytes = {};
+    std::ranges::copy(bytes, copy.add(section, bytes.size()).begin());
   };
-  add_text("tokenizer", tokenizer_);
+  add_once("tokenizer", tokenizer_);
   if (const std::string& settings = samples_.tokenizer_config(); !settings.empty())
-    add_text(data::tokenizer_config_section, settings);
+    add_once(data::tokenizer_config_section, settings);
+  if (std::ranges::any_of(state_.missed_updates, [](std::int64_t count) { return count > 0; }))
+    add_once(missed_section, state_.missed_updates);
   return copy;
 }
 
@@ -128,6 +132,10 @@ Result<void> Replica::read_arrays(const checkpoint::Reader& checkpoint) {
                                      std::as_writable_bytes(copy.floats())));
       copy.store();
     }
+  }
+  if (checkpoint.section_bytes(missed_section)) {
+    TESON_TRY_VOID(checkpoint.read(missed_section, 0,
+                                   std::as_writable_bytes(std::span(state_.missed_updates))));
   }
   return state_changed();
 }

@@ -24,6 +24,7 @@ std::uint64_t Replica::state_digest(bool whole) const {
   }
   std::vector<std::uint64_t> digests(looked_at.size());
   arrays_->digest(looked_at, digests);
+  digests.insert(digests.end(), state_.missed_updates.begin(), state_.missed_updates.end());
   return hash64(std::as_bytes(std::span(digests)));
 }
 

@@ -19,6 +19,7 @@ constexpr std::size_t piece_elements = std::size_t{1} << 20;
 constexpr std::size_t transfers_max = 256;
 constexpr std::uint32_t header_tag = 1;
 constexpr std::uint32_t array_tag = 2;
+constexpr std::uint32_t missed_tag = 3;
 
 struct Header {
   std::int64_t step;
@@ -104,6 +105,11 @@ Result<void> send_shares(comm::Communicator& communicator, std::size_t donor, st
   Transfers transfers(on_progress);
   for (const int learner : learners)
     transfers.add(communicator.send(std::as_bytes(std::span(&header, 1)), learner, header_tag));
+  const auto missed = std::as_bytes(std::span(state.missed_updates));
+  if (donor == 0 && !missed.empty()) {
+    for (const int learner : learners)
+      transfers.add(communicator.send(missed, learner, missed_tag));
+  }
   for (const auto piece : pieces) {
     for (const int learner : learners)
       transfers.add(communicator.send(std::as_bytes(piece), learner, array_tag));
@@ -124,6 +130,9 @@ Result<void> receive_shares(comm::Communicator& communicator, const std::vector<
     pieces.push_back(pieces_of(arrays, donor, donors.size()));
     rounds = std::max(rounds, pieces.back().size());
   }
+  // The next vote compares these, as part of the state's digest.
+  const auto missed = std::as_writable_bytes(std::span(state.missed_updates));
+  if (!missed.empty()) transfers.add(communicator.recv(missed, donors.front(), missed_tag));
   for (std::size_t round = 0; round < rounds; ++round) {
     for (std::size_t donor = 0; donor < donors.size(); ++donor) {
       if (round >= pieces[donor].size()) continue;

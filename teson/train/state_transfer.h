@@ -24,6 +24,9 @@ struct TrainingState {
   std::int64_t skipped_in_a_row = 0;  ///< steps skipped since the last update
   /// Of Arrays: of each piece of the rank's shard the weights and the optimizer's two moments.
   std::vector<std::span<float>> arrays;
+  /// For each entry of Engine::used, the updates in which it had no gradient. AdamW's bias
+  /// correction counts only the others.
+  std::vector<std::int64_t> missed_updates;
 };
 
 /// Brings the learners of an epoch level: each donor sends its share of every array to each

@@ -65,7 +65,7 @@ class EvaluatorActor final : public job::Evaluator {
       TESON_TRY(const data::Batch batch, batches_->read(number));
       TESON_TRY(const float sum, engine_->loss(batch));
       loss += sum;
-      targets += static_cast<double>(batch.targets());
+      targets += engine_->targets(batch);
     }
     if (targets > 0) return loss / targets;
     return fail(ErrorKind::invalid,

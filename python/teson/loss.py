@@ -1,0 +1,46 @@
+"""Turns a user's loss into a sum and a count, so that microbatches add up to the whole batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from numbers import Real
+
+import torch
+
+IGNORE_INDEX = -100
+
+
+def count_targets(targets: object, default: int) -> int:
+    """The number of targets that a mean loss is taken to be over."""
+    if isinstance(targets, Mapping):
+        targets = targets.get("labels")
+    if not isinstance(targets, torch.Tensor) or targets.numel() == 0:
+        return default
+    if not targets.is_signed() or targets.is_floating_point():
+        return int(targets.numel())
+    return int((targets != IGNORE_INDEX).sum())
+
+
+def sum_and_count(loss: object, targets: int, source: str) -> tuple[torch.Tensor, float]:
+    """`loss` is a mean over `targets` targets, or a pair of sum and count. `source` returned it."""
+    if isinstance(loss, torch.Tensor) and loss.numel() == 1:
+        return loss.float() * targets, targets
+    if isinstance(loss, tuple) and len(loss) == 2:
+        total, count = loss
+        if isinstance(count, torch.Tensor) and count.numel() == 1 and not count.requires_grad:
+            count = count.item()
+        if isinstance(total, torch.Tensor) and total.numel() == 1 and isinstance(count, Real):
+            if not 0 <= float(count) < math.inf:
+                raise ValueError(f"{source} returned the count {count}; expected 0 or more")
+            return total.float(), float(count)
+    raise TypeError(
+        f"{source} must return the mean loss as a tensor of one number, found {describe(loss)}; "
+        "a pair of the summed loss and a count that needs no gradient is accepted too"
+    )
+
+
+def describe(value: object) -> str:
+    if isinstance(value, torch.Tensor):
+        return f"a tensor of shape {tuple(value.shape)}"
+    return type(value).__name__

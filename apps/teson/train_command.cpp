@@ -1,3 +1,4 @@
+#include <charconv>
 #include <cstdint>
 #include <memory>
 #include <optional>
@@ -46,35 +47,53 @@ int run(TrainArguments& arguments) {
   return *status;
 }
 
+void add_rewind(CLI::App& command, cluster::SessionOptions& session) {
+  const auto take = [&session](const std::string& text) {
+    session.rewind.emplace();
+    if (text == "latest") return;
+    std::int64_t step = 0;
+    const char* const end = text.data() + text.size();
+    if (std::from_chars(text.data(), end, step).ptr != end || step < 1)
+      throw CLI::ValidationError("--rewind",
+                                 "expected a checkpoint's step or latest, found " + text);
+    session.rewind->step = step;
+  };
+  command
+      .add_option_function<std::string>(
+          "--rewind", take,
+          "Continue from this checkpoint, and accept changes to [optimizer] and data.skip_batches. "
+          "Later steps are moved aside. The same command again only resumes")
+      ->type_name("STEP|latest")
+      ->excludes("--start-anew");
+}
+
 void add_machines(CLI::App& command, TrainArguments& arguments) {
   auto& hosts = arguments.session.hosts;
   command
       .add_option("--nodes", hosts.count,
-                  "Train on so many machines: those of --hosts, of SLURM, or any on which `teson "
-                  "host --join RUN-DIR` runs. More than that stand by for those that are lost")
+                  "Number of nodes, taken from --hosts, SLURM, or wherever `teson host --join "
+                  "RUN-DIR` runs. Extra hosts become spares")
       ->check(number_from(1, 100'000));
   command
       .add_option("--spares", hosts.spares,
-                  "With --nodes under SLURM or on Kubernetes: so many more, which stand by")
+                  "Spare nodes in addition to --nodes, under SLURM or Kubernetes")
       ->check(number_from(0, 100'000));
   command
-      .add_option(
-          "--hosts", hosts.names,
-          "Machines to train on, separated by commas: reached by ssh, or by the program that "
-          "TESON_SSH names")
+      .add_option("--hosts", hosts.names,
+                  "Comma-separated hosts, reached with ssh or the program in TESON_SSH")
       ->delimiter(',');
   command.add_option("--listen", hosts.listen,
-                     "tcp:HOST:PORT by which the others reach this machine; port 0 takes a free "
-                     "one. Default: its address in their network");
+                     "tcp:HOST:PORT at which other hosts reach this one; port 0 picks a free port. "
+                     "Default: its address on their network");
   command.add_flag("--from-here", hosts.from_here,
-                   "With --nodes: SLURM's nodes share no folder with this machine, which watches");
+                   "With --nodes: run the controller here, when SLURM's nodes share no file system "
+                   "with this host");
   command.add_flag("--encrypt", hosts.encrypt,
-                   "Encrypt all that machines say to each other, gradients too");
+                   "Encrypt all traffic between hosts, including gradients (TLS 1.3)");
   command
       .add_option(
           "--health", arguments.health,
-          "What is done about machines that seem to be sick: ignore them; observe and write "
-          "it down; or act, and move to those that stand by")
+          "Policy for unhealthy hosts: ignore, observe (log only) or act (migrate to spares)")
       ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
       ->capture_default_str();
 }
@@ -82,28 +101,25 @@ void add_machines(CLI::App& command, TrainArguments& arguments) {
 void add_kubernetes(CLI::App& command, TrainArguments& arguments) {
   auto* on = command
                  .add_option("--on", arguments.on,
-                             "kubernetes: as a Job of the cluster that kubectl reaches, on --nodes "
-                             "pods. The same command again shows it")
+                             "kubernetes: run as a Job of --nodes pods in kubectl's current "
+                             "cluster. Rerun the command to reattach")
                  ->check(CLI::IsMember({"kubernetes"}))
                  ->excludes("--hosts", "--listen", "--from-here");
-  command
-      .add_option("--image", arguments.pods.image,
-                  "With --on kubernetes: the container image that holds this program")
+  command.add_option("--image", arguments.pods.image, "Container image with Tesón installed")
       ->needs(on);
   command
       .add_option("--claim", arguments.pods.claim,
-                  "With --on kubernetes: the PersistentVolumeClaim that is the working folder of "
-                  "all pods. Without one, checkpoints go with the pods")
+                  "PersistentVolumeClaim to mount as every pod's working directory. Without one, "
+                  "checkpoints are lost with the pods")
       ->needs(on);
   command
       .add_option("--limits", arguments.pods.limits,
-                  "With --on kubernetes: what a pod gets, such as nvidia.com/gpu=8,memory=64Gi")
+                  "Resource limits per pod, such as nvidia.com/gpu=8,memory=64Gi")
       ->delimiter(',')
       ->needs(on);
   command
-      .add_flag(
-          "--print", arguments.session.print_pods,
-          "With --on kubernetes: write the objects as YAML, for kubectl apply, and do no more")
+      .add_flag("--print", arguments.session.print_pods,
+                "Print the Kubernetes manifests as YAML and exit")
       ->needs(on);
 }
 
@@ -111,31 +127,26 @@ void add_kubernetes(CLI::App& command, TrainArguments& arguments) {
 
 void add_train(CLI::App& app, int& status) {
   auto arguments = std::make_shared<TrainArguments>();
-  auto* command = app.add_subcommand("train",
-                                     "Train as a configuration says. The same "
-                                     "command again resumes from the newest checkpoint. Ctrl-C and "
-                                     "SIGTERM end at the next step boundary, with a checkpoint; "
-                                     "SIGUSR1 and SIGUSR2 take one and go on");
-  command->add_option("file", arguments->file, "A TOML file (every key: teson config --explain)")
+  auto* command = app.add_subcommand(
+      "train",
+      "Train a model; rerun the command to resume from the latest checkpoint. Ctrl-C and SIGTERM "
+      "checkpoint and stop after the current step; SIGUSR1 and SIGUSR2 checkpoint and continue");
+  command->add_option("file", arguments->file, "TOML configuration (see teson config --explain)")
       ->required();
   add_overrides(*command, arguments->overrides);
   command
       ->add_option("--run-dir", arguments->run_dir,
-                   "The run's folder; default: run.dir of the file, else runs/NAME")
+                   "Run directory; default: run.dir, else runs/NAME")
       ->check([](const std::string& folder) {
         return folder.empty() ? std::string("expected the name of a folder") : std::string();
       });
   command
-      ->add_option(
-          "--steps", arguments->steps,
-          "Train so many steps in all (train.steps). A run that has ended goes on if it is "
-          "given more than it has done")
+      ->add_option("--steps", arguments->steps,
+                   "Total steps (train.steps); a higher value extends a finished run")
       ->check(number_from<std::int64_t>(1, 1'000'000'000'000));
   command
-      ->add_option(
-          "--time", arguments->time,
-          "Stop after this time, such as 90s, 10m or 2h, at the next step boundary, with a "
-          "checkpoint")
+      ->add_option("--time", arguments->time,
+                   "Time limit, such as 90s, 10m or 2h; then finish the step, checkpoint and stop")
       ->check([](const std::string& text) {
         return job::parse_duration(text).value_or(Duration()) > Duration()
                    ? std::string()
@@ -144,16 +155,16 @@ void add_train(CLI::App& app, int& status) {
   add_machines(*command, *arguments);
   add_kubernetes(*command, *arguments);
   command->add_flag("--start-anew", arguments->session.start_anew,
-                    "Move what an earlier run left in the folder aside, and begin from nothing");
+                    "Restart from step 0, moving the earlier run to previous-N/");
+  add_rewind(*command, arguments->session);
   command->add_flag("--debug-graph", arguments->debug_graph,
-                    "Stop at the first operator that makes a NaN or infinity, and name it; slow");
+                    "Stop at the first operator that produces a NaN or infinity; slow, CPU only");
   command
       ->add_option(
           "--inject", arguments->session.faults,
-          "Put in a fault: KIND:replica=R,step=S[,phase=compute|reduce|vote|apply|checkpoint] or "
+          "Inject a fault: KIND:replica=R,step=S[,phase=compute|reduce|vote|apply|checkpoint] or "
           "KIND:every=DURATION,seed=N[,count=N]; KIND: kill, stop, segfault, exception, hang, nan, "
-          "bitflip. "
-          "Repeatable")
+          "bitflip. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
   command->callback([arguments, &status] { status = run(*arguments); });

@@ -15,12 +15,13 @@ PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 LIBRARY = pathlib.Path(__file__).with_name("rank.so")
 
 
-def train(config, settings=None, *, run_dir=None, start_anew=False, on_step=None):
+def train(config, settings=None, *, run_dir=None, start_anew=False, on_step=None, rewind=None):
     """Trains as the TOML file `config` says, and returns the run's summary: summary.json as a dictionary.
 
     settings    values that replace the file's: {"train.steps": 500}
     run_dir     the run's folder; an earlier run in it is resumed, or with `start_anew` moved aside
     on_step     called with each committed step as it comes: {"step": 1, "loss": 6.2, …}, a line of metrics.jsonl
+    rewind      a checkpoint's step, or "latest": as `teson train --rewind`
 
     The model runs in processes of their own: it is named in the configuration, and nothing of this process reaches it. An interrupt
     ends the run at the next step, with a checkpoint; the same call resumes.
@@ -34,6 +35,9 @@ def train(config, settings=None, *, run_dir=None, start_anew=False, on_step=None
     before = _status_of(end)
     news = _News(folder / "metrics.jsonl")
     command = [PROGRAM, "train", str(config), *sets] + ["--start-anew"] * start_anew
+    if rewind is not None:
+        command += ["--rewind", str(rewind)]
+        news.ignore_present_steps()
     # In a group of its own: an interrupt comes by way of this process alone.
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True) as run:
         try:
@@ -109,6 +113,12 @@ class _News:
     def __init__(self, path):
         self.path = path
         self.file, self.seen = (path.stat().st_ino, path.stat().st_size) if path.exists() else (None, 0)
+        self.ignored = set()
+
+    def ignore_present_steps(self) -> None:
+        """A rewind replaces the file by one that repeats its first lines."""
+        if self.path.exists():
+            self.ignored = set(self.path.read_bytes().splitlines(keepends=True))
 
     def tell(self, listener):
         if not self.path.exists():
@@ -122,4 +132,5 @@ class _News:
                 if not line.endswith(b"\n"):
                     break
                 self.seen += len(line)
-                listener(json.loads(line))
+                if line not in self.ignored:
+                    listener(json.loads(line))

@@ -48,11 +48,14 @@ class Controller::Observer final : public job::RunObserver {
     post([told = std::move(told)](Controller& controller) {
       controller.journal_.committed(told);
       if (!controller.first_commit_) controller.first_commit();
+      if (controller.checkpoint_timer_.committed(told.step.step, told.step.seconds, told.committed))
+        (void)controller.control_->cast<&job::WorkerControl::checkpoint_now>();
     });
   }
   void checkpoint_ended(const job::CheckpointReport& report) override {
     post([report](Controller& controller) {
       controller.journal_.checkpoint(report);
+      controller.checkpoint_timer_.ended(report.step, report.written, now());
       if (!report.written) return;
       if (controller.hosts_) controller.hosts_->checkpoint_written(report.text);
       if (controller.evaluation_) controller.evaluation_->add(report.step, report.text);

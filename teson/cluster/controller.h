@@ -16,6 +16,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
+#include "teson/cluster/checkpoint_timer.h"
 #include "teson/cluster/evaluation.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/group_restarts.h"
@@ -222,6 +223,7 @@ class Controller {
   std::unique_ptr<quorum::DeathReporter> death_reporter_;
   std::optional<actor::ProcMesh> mesh_;
   std::optional<actor::ActorMesh<job::WorkerControl>> control_;
+  CheckpointTimer checkpoint_timer_{config_};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
 };
 

@@ -311,7 +311,8 @@ void Controller::on_listening(const job::ListeningReport& report) {
 
 void Controller::on_entered(const job::EnteredReport& report) {
   auto& group = groups_[static_cast<std::size_t>(report.replica)];
-  journal_.model_built(report.parameters);
+  journal_.model_built(report.parameters, report.execution_class);
+  checkpoint_timer_.entered(report.parameters);
   if (report.instance != group.instance) return;  // it moves
   restarts_.entered(report.replica);
   if (group.entered_epoch != 0) return;

@@ -41,8 +41,9 @@ std::string room_warning(const job::Config& config) {
   const std::int64_t fit = there + static_cast<std::int64_t>(free / size);
   const std::int64_t done = there == 0 ? 0 : static_cast<std::int64_t>(entries->front().id.step);
   const std::int64_t left = config.train.steps - done;
-  const std::int64_t to_write =
-      config.checkpoint.every == 0 ? 1 : 1 + left / config.checkpoint.every;
+  const std::int64_t to_write = config.checkpoint.interval != "off" ? left
+                                : config.checkpoint.every == 0 ? 1
+                                                               : 1 + left / config.checkpoint.every;
   const std::int64_t wanted = std::min(config.checkpoint.keep + std::int64_t{1}, there + to_write);
   if (left <= 0 || fit >= wanted) return "";
 
@@ -77,6 +78,32 @@ std::string idle_warning(const job::Config& config) {
           config.cluster.shards);
 }
 
+std::string schedule_warning(const job::Config& config) {
+  const job::OptimizerSection& optimizer = config.optimizer;
+  if (optimizer.warmup_steps + optimizer.decay_steps <= config.train.steps) return "";
+  return fmt::format(
+      "the learning rate schedule ({} warm-up and {} decay steps) is longer than the run ({} "
+      "steps)",
+      optimizer.warmup_steps, optimizer.decay_steps, config.train.steps);
+}
+
+// A default must not be the reason why a job is refused.
+void keep_timed_checkpoints_if_they_fit(job::Config& config, const job::ModelShape& shape,
+                                        bool near, double bytes) {
+  const auto fits = [&](job::Config tried, const char* interval) {
+    const plan::Placement& placement = plan::placement_of(tried);
+    tried.checkpoint.interval = interval;
+    tried.train.recompute = plan::choose_recompute(tried, shape, placement, near, bytes);
+    return static_cast<double>(plan::memory_of(tried, shape, placement, near).total()) <= bytes;
+  };
+  if (config.checkpoint.interval != "auto" || fits(config, "auto")) return;
+  config.checkpoint.interval = "off";
+  if (!fits(config, "off")) return;
+  console::tell(
+      "teson: no checkpoint is written before the end, since a worker has no memory for a "
+      "copy of its state; raise cluster.shards or train.memory_budget\n");
+}
+
 }  // namespace
 
 Result<void> fit_memory(job::Config& config, int hosts) {
@@ -100,6 +127,7 @@ Result<void> fit_memory(job::Config& config, int hosts) {
     limit = fmt::format("this machine has {:.2f} GB for {} of them",
                         1e-9 * static_cast<double>(memory), workers);
   }
+  keep_timed_checkpoints_if_they_fit(config, shape, near, most);
   const bool is_free = !config.train.recompute;
   config.train.recompute = plan::choose_recompute(config, shape, placement, near, most);
   const plan::Memory needed = plan::memory_of(config, shape, placement, near);
@@ -122,7 +150,8 @@ Result<void> fit_memory(job::Config& config, int hosts) {
 }
 
 std::vector<std::string> preflight_warnings(const job::Config& config) {
-  std::vector<std::string> warnings = {room_warning(config), idle_warning(config)};
+  std::vector<std::string> warnings = {room_warning(config), idle_warning(config),
+                                       schedule_warning(config)};
   std::erase(warnings, "");
   return warnings;
 }

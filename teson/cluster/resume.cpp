@@ -84,9 +84,8 @@ std::string way_back(const job::Config& config) {
   if (path == entries->front().path)
     return fmt::format(". The newest checkpoint, '{}', is from before them", path.string());
   return fmt::format(
-      ". The newest checkpoint from before them is '{}'; to go on from there, move the newer ones "
-      "out of its folder first",
-      path.string());
+      ". The newest checkpoint from before them is '{}'; to go on from there, give --rewind {}",
+      path.string(), (*good)->id.step);
 }
 
 Result<void> set_aside_after(const job::Config& config, std::int64_t step) {

@@ -93,8 +93,9 @@ void RunJournal::started(const std::string& how) {
   write(record);
 }
 
-void RunJournal::model_built(std::int64_t parameters) {
+void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
   if (std::exchange(model_told_, true)) return;
+  utilization_ = plan::Utilization(config_, parameters, device);
   live_.message(
       fmt::format("model:  {} parameters", console::format_count(static_cast<double>(parameters))));
 }
@@ -241,7 +242,9 @@ job::StepRecord RunJournal::with_all_attempts(const job::StepReport& report) con
 }
 
 void RunJournal::committed(const job::StepReport& report) {
-  const job::StepRecord step = with_all_attempts(report);
+  job::StepRecord step = with_all_attempts(report);
+  step.tflops = utilization_.tflops(step.tokens_per_s);
+  step.mfu = utilization_.mfu(step.tokens_per_s);
   const Instant at = report.committed;
   if (report.incarnation < incarnation_) return;  // of a history that was lost meanwhile
   note_injections(step.step);
@@ -342,6 +345,8 @@ console::Progress RunJournal::progress() const {
   progress.steps = config_.train.steps;
   progress.loss = loss_;
   progress.tokens_per_s = rate_;
+  progress.tflops = utilization_.tflops(rate_);
+  progress.mfu = utilization_.mfu(rate_);
   progress.replicas_alive = static_cast<int>(alive_.size());
   progress.replicas = config_.cluster.replicas;
   progress.failures = static_cast<int>(failures_.rows().size());
@@ -383,6 +388,10 @@ void RunJournal::sum_up_events(job::Summary& summary) const {
   summary.failures_total = 0;
   for (const auto& each : *events) {
     if (each.kind == job::EventKind::failure) ++summary.failures_total;
+    if (each.kind == job::EventKind::rewound && summary.val_loss_step > each.step) {
+      summary.val_loss.reset();
+      summary.val_loss_step.reset();
+    }
     if (each.kind != job::EventKind::evaluation || !each.step || !each.loss) continue;
     if (*each.step > summary.steps) continue;
     summary.val_loss = each.loss;

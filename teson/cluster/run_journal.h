@@ -22,6 +22,7 @@
 #include "teson/job/reports.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
+#include "teson/plan/flops.h"
 #include "teson/reliability/policy.h"
 
 namespace teson::cluster {
@@ -39,7 +40,7 @@ class RunJournal {
   /// "new", "resumed" (from a checkpoint) or "repeated" (from nothing, in the folder of before).
   void started(const std::string& how);
   /// The workers have built a model of so many parameters; people hear it once.
-  void model_built(std::int64_t parameters);
+  void model_built(std::int64_t parameters, std::string_view device = {});
   /// The history goes on from this checkpoint.
   void resumed(std::int64_t step, const std::string& checkpoint);
   /// A replica's process was started; the first one is no replacement.
@@ -130,6 +131,7 @@ class RunJournal {
   bool event_file_tried_ = false;
   job::FailureLedger failures_;
   console::LiveLine live_;
+  plan::Utilization utilization_;
   Instant began_{};
   std::int64_t step_ = 0;  ///< the newest committed one
   std::uint64_t incarnation_ = 0;

@@ -175,10 +175,10 @@ void show_sample(const job::Config& config, const job::RunPaths& paths) {
   if (config.train.generate_tokens == 0) return;
   fmt::print("\nthe model continues \"{}\":\n\n", console::printable(config.train.generate_prompt));
   std::fflush(stdout);
-  const auto ended =
-      run_child({(program_folder() / "teson-worker").string(), "generate",
-                 job::checkpoint_dir(config).string(), config.train.generate_prompt,
-                 fmt::format("{}", config.train.generate_tokens), "0.8", "0.95", "0", "1", "text"});
+  const auto ended = run_child({(program_folder() / "teson-worker").string(), "generate",
+                                job::checkpoint_dir(config).string(), config.train.generate_prompt,
+                                fmt::format("{}", config.train.generate_tokens), "0.8", "0.95", "0",
+                                "1", "text", config.data.prepared});
   if (!ended) tell_error(ended.error());
   fmt::print("\nmore of it: {} generate {} --prompt \"…\"\n", (program_folder() / "teson").string(),
              paths.dir.string());
@@ -278,6 +278,10 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& config, const SessionO
   pods.spares = options.hosts.spares;
   pods.encrypt = options.hosts.encrypt;
   pods.words = words_for_job(options);
+  if (options.rewind) {
+    const auto step = options.rewind->step;
+    pods.words.insert(pods.words.end(), {"--rewind", step ? std::to_string(*step) : "latest"});
+  }
   if (options.start_anew) {
     return fail(ErrorKind::invalid,
                 "--start-anew: each new life of the run's first pod would start anew; name another "
@@ -315,6 +319,19 @@ Result<job::RunFolder> open_folder(const job::Config& config, const job::RunFold
   }
 }
 
+// Does what --start-anew and --rewind need before the run's folder is opened.
+Result<job::RunFolderOptions> choose_start(const job::Config& config, const SessionOptions& options,
+                                           const std::stop_token& stop) {
+  if (options.start_anew) TESON_TRY_VOID(refuse_old_checkpoints(config));
+  job::RunFolderOptions folder_options;
+  folder_options.start_anew = options.start_anew;
+  if (const char* secret = std::getenv(secret_variable)) folder_options.secret = secret;
+  if (!options.rewind) return folder_options;
+  const auto rewound = rewind_run(config, *options.rewind, folder_options, stop);
+  if (!rewound) return fail(rewound.error().in("--rewind"));
+  return folder_options;
+}
+
 Result<ExitStatus> train(job::Config config, const SessionOptions& options, SignalTarget& target) {
   const Instant began = now();
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
@@ -326,10 +343,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   const std::stop_token stop = target.preparation.get_token();
   TESON_TRY(auto pretrained, find_pretrained(config, Needs::weights, options.start_anew, stop));
   keep_arithmetic(config, options.start_anew);
-  if (options.start_anew) TESON_TRY_VOID(refuse_old_checkpoints(config));
-  job::RunFolderOptions folder_options;
-  folder_options.start_anew = options.start_anew;
-  if (const char* secret = std::getenv(secret_variable)) folder_options.secret = secret;
+  TESON_TRY(const auto folder_options, choose_start(config, options, stop));
   if (is_for_slurm(hosts)) {
     TESON_TRY(const auto status, train_by_slurm(hosts, config, options, folder_options, stop));
     if (status) return *status;

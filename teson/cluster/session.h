@@ -9,6 +9,7 @@
 #include "teson/cluster/hosts.h"
 #include "teson/cluster/kubernetes_objects.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/rewind.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
@@ -22,6 +23,7 @@ struct SessionOptions {
   bool print_pods = false;  ///< only as YAML, for whoever makes them
   /// From the call on; then the run ends at the next step boundary, with a checkpoint.
   std::optional<Duration> time;
+  std::optional<Rewind> rewind;
 };
 
 /// One session of a run on this machine or others, as `teson train` is one: prepares the corpus,

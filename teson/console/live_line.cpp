@@ -54,9 +54,15 @@ std::string format_progress(const Progress& progress, std::size_t columns) {
     parts.push_back({8, std::isfinite(*progress.loss) ? fmt::format("loss {:.4f}", *progress.loss)
                                                       : "loss not finite"});
   }
-  parts.push_back({5, fmt::format("{} tok/s", format_count(progress.tokens_per_s))});
+  if (progress.tokens_per_s != 0)
+    parts.push_back({5, fmt::format("{} tok/s", format_count(progress.tokens_per_s))});
+  // On a narrow terminal these give way to news, but not to "failures 0".
+  if (progress.tflops > 0)
+    parts.push_back(
+        {1, fmt::format("{:.{}g} TFLOP/s", progress.tflops, progress.tflops < 1 ? 2 : 4)});
+  if (progress.mfu > 0) parts.push_back({2, fmt::format("MFU {:.1f}%", 100 * progress.mfu)});
   parts.push_back({7, fmt::format("replicas {}/{}", progress.replicas_alive, progress.replicas)});
-  parts.push_back({4, fmt::format("failures {}", progress.failures)});
+  parts.push_back({progress.failures > 0 ? 4 : 0, fmt::format("failures {}", progress.failures)});
   if (progress.seconds_left)
     parts.push_back({6, fmt::format("left {}", format_seconds(*progress.seconds_left))});
   if (!progress.note.empty()) parts.push_back({3, printable(progress.note)});

@@ -59,6 +59,7 @@ struct DataSection {
   std::optional<bool> document_masking;  ///< unset: for conversations, but not for text
   /// The rules that turn files into tokens. Unset: those that the run began with, else the newest.
   std::optional<int> version;
+  std::vector<std::string> skip_batches;  ///< for SkippedBatches
 };
 
 /// The global batch of a step is lanes × microbatches × sequences × sequence_length tokens.
@@ -106,6 +107,8 @@ struct TrainSection {
   std::optional<double> epochs;
   /// Of a model from the Hugging Face Hub. A run records the commit that it stands for.
   std::string init_revision;
+  std::optional<double> flops_per_token;  ///< forward and backward; unset: counted for the Llama
+  std::optional<double> peak_tflops;      ///< of one worker's device; unset: by the GPU's name
 };
 
 /// AdamW (Loshchilov and Hutter, 2019), gradient descent with momentum or, for matrices, Muon
@@ -126,6 +129,7 @@ struct OptimizerSection {
   std::int64_t decay_steps = 0;
   double min_ratio = 0.1;           ///< of the peak, reached at the end of the decay
   std::vector<std::string> groups;  ///< each for parse_group; of several that fit the first counts
+  std::int64_t cooldown_steps = 0;  ///< a final linear ramp towards 0, on top of the schedule
 };
 
 struct ClusterSection {
@@ -144,9 +148,11 @@ struct ClusterSection {
 };
 
 struct CheckpointSection {
-  std::int64_t every = 0;  ///< steps; 0: only at the end and at SIGUSR1
+  std::int64_t every = 0;  ///< steps; 0: none by steps
   int keep = 2;            ///< the newest so many stay
   std::string dir;         ///< empty: <run folder>/checkpoints
+  /// "auto", "off" or a duration. Loading makes it "off" where only `every` is given.
+  std::string interval = "auto";
 };
 
 struct Config {

@@ -231,6 +231,9 @@ std::vector<ConfigKey> data_keys() {
       key("data.prepared", free, length(0, 1024), FIELD(data.prepared),
           "Directory for tokenized data. Runs can share it only if corpus and [data] match.",
           "RUN FOLDER/data"),
+      key("data.skip_batches", identity, length(0, 4096), FIELD(data.skip_batches),
+          "Global batches to leave out, in ascending order: [\"1200-1400\", \"2001\"]. Batch N is "
+          "what step N gets when nothing is skipped."),
       key("data.version", free, whole(1, 2), FIELD(data.version),
           "Preprocessing version, pinned per run: docs/formats/tokens.md. Version 1 excludes "
           "data.validation, ignore_fields, keep_duplicates, document_masking, chat_template and "
@@ -312,6 +315,17 @@ std::vector<ConfigKey> train_keys() {
   };
 }
 
+std::vector<ConfigKey> throughput_keys() {
+  using enum KeyScope;
+  return {
+      key("train.flops_per_token", free, above(0, 1e18), FIELD(train.flops_per_token),
+          "FLOPs of the forward and backward pass per token, for TFLOP/s and MFU.",
+          "counted, except for a model.module"),
+      key("train.peak_tflops", free, above(0, 1e6), FIELD(train.peak_tflops),
+          "Peak TFLOP/s of one worker's device, for MFU.", "known for common GPUs"),
+  };
+}
+
 std::vector<ConfigKey> optimizer_keys() {
   using enum KeyScope;
   return {
@@ -338,6 +352,9 @@ std::vector<ConfigKey> optimizer_keys() {
       key("optimizer.decay_steps", identity, whole(0, steps_max), FIELD(optimizer.decay_steps),
           "Decay length. cosine: starts after warmup; 0 decays until the last step. wsd: ends at "
           "the last step; 0 disables decay."),
+      key("optimizer.cooldown_steps", identity, whole(0, steps_max),
+          FIELD(optimizer.cooldown_steps),
+          "Over this many last steps, the schedule's rate is scaled linearly towards 0."),
       key("optimizer.min_ratio", identity, real(0, 1), FIELD(optimizer.min_ratio),
           "Final learning rate as a fraction of the peak."),
   };
@@ -376,8 +393,12 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.grace_seconds", free, above(0, 3600), FIELD(cluster.grace_seconds),
           "Grace period after SIGTERM to finish the step and checkpoint."),
       key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
-          "Steps between checkpoints and evaluations; 0: only at the end and on SIGUSR1 or "
-          "SIGUSR2."),
+          "Steps between checkpoints, and so between validation losses; 0: none by steps."),
+      key("checkpoint.interval", free, length(1, 32), FIELD(checkpoint.interval),
+          "Time between checkpoints, such as \"10m\", or \"off\". auto: as often as costs under 2 "
+          "% "
+          "of the run, at most every 30 s.",
+          "\"auto\", or \"off\" if checkpoint.every is given"),
       key("checkpoint.keep", free, whole(1, 1000), FIELD(checkpoint.keep),
           "Checkpoints to keep: one more while steps are being skipped, fewer if disk space is "
           "short."),
@@ -394,9 +415,13 @@ const std::vector<ConfigKey>& config_keys() {
   static const std::vector<ConfigKey> keys = [] {
     std::vector<ConfigKey> all;
     for (auto part : {run_and_model_keys(), data_keys(), batch_keys(), train_keys(),
-                      optimizer_keys(), cluster_and_checkpoint_keys()}) {
+                      throughput_keys(), optimizer_keys(), cluster_and_checkpoint_keys()}) {
       for (ConfigKey& made : part)
         all.push_back(std::move(made));
+    }
+    for (ConfigKey& made : all) {
+      made.amendable = made.name == "data.skip_batches" ||
+                       (made.table() == "optimizer" && made.name != "optimizer.method");
     }
     return all;
   }();

@@ -40,6 +40,7 @@ struct ConfigKey {
   ValueLimits limits;
   std::vector<std::string> choices;  ///< of a text; empty: any
   KeyScope scope = KeyScope::free;
+  bool amendable = false;    ///< an identity key that `teson train --rewind` may change
   std::string explanation;   ///< one sentence
   std::string default_note;  ///< what an empty or unset default means; may be empty
   std::function<ConfigValue(const Config&)> read;

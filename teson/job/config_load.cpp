@@ -250,6 +250,11 @@ class Reader {
 
   void check_rules_of_result() {
     resolve(config_);
+    const auto is_given = [&](const char* key) {
+      return positions_.contains(key) || overrides_.contains(key);
+    };
+    if (is_given("checkpoint.every") && !is_given("checkpoint.interval"))
+      config_.checkpoint.interval = "off";
     where_.clear();
     for (const ConfigProblem& broken : check_rules(config_)) {
       const std::string& blamed = blame(broken.keys);

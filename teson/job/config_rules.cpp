@@ -8,8 +8,10 @@
 #include "teson/base/processor.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
+#include "teson/job/duration.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/job/presets.h"
+#include "teson/job/skipped_batches.h"
 #include "teson/net/address.h"
 
 namespace teson::job {
@@ -92,6 +94,8 @@ void check_data(const Config& config, Problems& out) {
   if (data.document_masking == true && !config.model.module.empty())
     out.push_back({{"data.document_masking"},
                    "is not supported with model.module, which gets no positions; leave it out"});
+  if (const auto skipped = SkippedBatches::parse(data.skip_batches); !skipped)
+    out.push_back({{"data.skip_batches"}, skipped.error().message});
   if (data.version != 1) return;
   for (const auto& [key, is_set] :
        {std::pair("data.validation", !data.validation.empty()),
@@ -171,16 +175,13 @@ void check_sizes(const Config& config, Problems& out) {
   }
 }
 
-void check_optimizer(const Config& config, Problems& out) {
-  const OptimizerSection& optimizer = config.optimizer;
-  // With epochs, the number of steps is not known yet.
-  if (!config.train.epochs && optimizer.warmup_steps + optimizer.decay_steps > config.train.steps) {
-    out.push_back(
-        {{optimizer.decay_steps > 0 ? "optimizer.decay_steps" : "optimizer.warmup_steps",
-          "optimizer.warmup_steps", "train.steps"},
-         fmt::format("expected warm-up and decay within train.steps = {}, found {} + {} steps",
-                     config.train.steps, optimizer.warmup_steps, optimizer.decay_steps)});
-  }
+void check_interval(const Config& config, Problems& out) {
+  const std::string& interval = config.checkpoint.interval;
+  if (interval == "auto" || interval == "off" || parse_duration(interval) > Duration()) return;
+  out.push_back({{"checkpoint.interval"},
+                 fmt::format("expected \"auto\", \"off\" or a time such as \"90s\", \"10m\" or "
+                             "\"2h\", found {}",
+                             toml_value(interval))});
 }
 
 void check_groups(const Config& config, Problems& out) {
@@ -273,7 +274,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_device(config, problems);
   check_model(config, problems);
   check_sizes(config, problems);
-  check_optimizer(config, problems);
+  check_interval(config, problems);
   check_groups(config, problems);
   check_cluster(config, problems);
   check_share(config, problems);

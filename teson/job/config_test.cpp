@@ -200,10 +200,7 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
                         "found \"full\""));
   EXPECT_THAT(error_of(parse("[cluster]\nmin_replicas = 3")),
               HasSubstr("expected at most cluster.replicas = 2, found 3"));
-  EXPECT_THAT(error_of(parse("[optimizer]\nwarmup_steps = 101")),
-              HasSubstr("within train.steps = 100, found 101 + 0"));
-  EXPECT_THAT(error_of(parse("[optimizer]\nwarmup_steps = 60\ndecay_steps = 60")),
-              HasSubstr("found 60 + 60"));
+  EXPECT_THAT(error_of(parse("[checkpoint]\ninterval = \"10\"")), HasSubstr("a time such as"));
   EXPECT_THAT(error_of(parse("[data]\nvocabulary = 256")), HasSubstr("expected at least 257"));
   EXPECT_THAT(error_of(parse("[data]\nvalidation_fraction = 0")),
               HasSubstr("train.evaluate_batches = 0"));

@@ -21,26 +21,22 @@ std::string with_capital(std::string text) {
 
 constexpr std::string_view page_header = R"(# Configuration
 
-A job is one TOML file, and every key has a default. Copy `configs/tiny.toml` to `my.toml`, and give
-your job a `run.name` of its own. Then:
+A job is one TOML file, and every key has a default.
 
+    teson init my.toml                            # writes a commented starting point
     teson config my.toml                          # checks the file, prints it with all defaults
-    teson train my.toml --set train.steps=500     # trains, with another value for one key
+    teson train my.toml --set train.steps=2       # overrides one key
     teson config --explain train.steps            # explains a key, a table, or everything
 
-A key that is not known, or a value that is not allowed, is refused with file, line and column.
-
-**Resuming.** Keys marked *identity* say which run it is: a run's folder continues only with the
-same values. All others may change when a run is resumed.
-
-**Training longer later.** Raise `train.steps`, or give `teson train` the option `--steps`. Where the
-learning rate falls until the last step, it rises again, to where the longer schedule has it.
+A run resumes only with the same values of the keys marked *identity*. Keys marked *rewind* change
+with [`--rewind`](checkpoints.md#after-a-loss-spike). All others may change at any restart.
 
 `teson config --markdown` prints this page.
 )";
 
 /// What a resume may do with the key.
 std::string resume_text(const ConfigKey& key) {
+  if (key.amendable) return "Changes in a run only with `teson train --rewind`";
   if (key.scope == KeyScope::identity) return "Identity: a run goes on only with the same value";
   return "May change when a run is resumed";
 }
@@ -120,7 +116,9 @@ std::string configuration_page() {
       text += fmt::format("| `{}` | {} | {} | {}{} |\n", key.name,
                           noted ? key.default_note : "`" + default_text(key) + "`",
                           markdown(expected_of(key)), markdown(key.explanation),
-                          key.scope == KeyScope::identity ? " *identity*" : "");
+                          key.amendable                     ? " *rewind*"
+                          : key.scope == KeyScope::identity ? " *identity*"
+                                                            : "");
     }
   }
   return text;
@@ -156,7 +154,7 @@ std::vector<ConfigDifference> config_difference(const Config& a, const Config& b
 
 bool steps_move_the_rate(const Config& config) {
   const bool cosine = config.optimizer.schedule == ScheduleKind::cosine;
-  return cosine == (config.optimizer.decay_steps == 0);
+  return cosine == (config.optimizer.decay_steps == 0) || config.optimizer.cooldown_steps > 0;
 }
 
 std::uint64_t plan_hash(const Config& config) {

@@ -86,6 +86,9 @@ std::string to_json(const StepRecord& record) {
   json["replicas"] = record.replicas;
   json["epoch"] = record.epoch;
   json["skipped"] = record.skipped;
+  if (record.batch > 0 && record.batch != record.step) json["batch"] = record.batch;
+  if (record.tflops > 0) json["tflops"] = finite_or_null(record.tflops);
+  if (record.mfu > 0) json["mfu"] = finite_or_null(record.mfu);
   return dump_json(json);
 }
 
@@ -133,6 +136,9 @@ Result<StepRecord> parse_step_record(std::string_view line) {
   record.replicas = fields.whole<int>("replicas");
   record.epoch = fields.whole<std::uint64_t>("epoch");
   record.skipped = fields.flag("skipped");
+  record.batch = fields.optional_whole<std::int64_t>("batch").value_or(0);
+  record.tflops = fields.optional_real("tflops").value_or(0);
+  record.mfu = fields.optional_real("mfu").value_or(0);
   TESON_TRY_VOID(fields.check());
   return record;
 }

@@ -27,6 +27,10 @@ struct StepRecord {
   int replicas = 0;          ///< that committed it
   std::uint64_t epoch = 0;
   bool skipped = false;  ///< committed without an update, for a non-finite gradient
+  // These are 0, and left out of the file, where they are not known.
+  std::int64_t batch = 0;  ///< see data.skip_batches; also left out where it equals `step`
+  double tflops = 0;       ///< model TFLOP/s per worker
+  double mfu = 0;          ///< tflops as a fraction of the device's peak
 };
 
 /// What each says, and with which fields: docs/formats/run_folder.md.
@@ -47,6 +51,7 @@ enum class EventKind : std::uint8_t {
   decision,
   action,
   finished,
+  rewound,
 };
 
 /// One line of events.jsonl. Fields that are not set are left out of the line.

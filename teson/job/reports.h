@@ -54,6 +54,7 @@ struct EnteredReport {
   std::string checkpoint;
   std::int64_t checkpoint_step = 0;
   std::int64_t parameters = 0;  ///< numbers that the model learns
+  std::string execution_class;  ///< of its engine; it names the GPU
 };
 
 /// The others wait for a replica.

@@ -12,6 +12,7 @@
 
 #include "teson/base/file.h"
 #include "teson/base/random.h"
+#include "teson/job/config_keys.h"
 #include "teson/job/socket_folder.h"
 
 namespace teson::job {
@@ -88,6 +89,9 @@ Result<void> check_same_run(const RunPaths& paths, const Config& config) {
   for (const ConfigDifference& each : differences) {
     text += fmt::format("\n  {}: {} in the folder, {} now", each.key, each.left, each.right);
   }
+  if (std::ranges::all_of(differences,
+                          [](const auto& each) { return find_key(each.key)->amendable; }))
+    text += "\nTo continue this run with the new values, give --rewind latest or --rewind STEP";
   return fail(ErrorKind::invalid,
               fmt::format("'{}' belongs to a run with another configuration{}:{}",
                           paths.dir.string(), ways, text));

@@ -132,7 +132,8 @@ Memory memory_of(const job::Config& config, const job::ModelShape& shape,
   memory.activations = activation_bytes(config, shape);
   memory.buffers = staged(mesh, share, near);
   // Checkpoints are written from a copy, but for the last one.
-  if (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps)
+  if (config.checkpoint.interval != "off" ||
+      (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps))
     memory.buffers += 3 * share;
   memory.program = program_bytes;
   return memory;

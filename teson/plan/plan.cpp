@@ -6,27 +6,14 @@
 
 #include <fmt/format.h>
 
+#include "teson/plan/flops.h"
+
 namespace teson::plan {
 namespace {
 
 constexpr double fp32_bytes = 4;
 // AdamW reads weight, gradient and both moments, and writes all but the gradient.
 constexpr double update_bytes = 7 * fp32_bytes;
-
-// Of one token in a forward pass: a multiplication and an addition for each weight that it meets,
-// and for each pair of positions within its sequence. A backward pass takes twice as many.
-struct Operations {
-  double blocks, head;
-};
-
-Operations operations_per_token(const job::Config& config, const job::ModelShape& shape) {
-  const auto table = shape.vocabulary * shape.dimension;
-  const auto in_blocks = job::parameter_count(shape) - (shape.tied_head ? 1 : 2) * table;
-  const auto width = shape.layers * shape.heads * shape.head_size();
-  // Queries with keys, and their weights with values; causal, so half of all pairs.
-  const auto pairs = width * config.batch.sequence_length;
-  return {2.0 * static_cast<double>(in_blocks + pairs), 2.0 * static_cast<double>(table)};
-}
 
 struct ComputeTime {
   double all_s, recompute_s;

@@ -94,12 +94,36 @@ Json validation_of(const Run& run) {
   for (const auto& event : run.events) {
     if (event.kind == job::EventKind::evaluation && event.step && event.loss)
       by_step[*event.step] = *event.loss;
+    if (event.kind == job::EventKind::rewound && event.step)
+      by_step.erase(by_step.upper_bound(*event.step), by_step.end());
   }
   std::vector<StepValue> values;
   for (const auto& [step, loss] : by_step)
     values.push_back({step, loss});
   const Curve curve = thin_out(values, points_of_a_run);
   return {{"steps", curve.steps}, {"mean", numbers(curve.mean)}};
+}
+
+Json rewinds_of(const Run& run) {
+  Json rewinds = Json::array();
+  for (const auto& event : run.events) {
+    if (event.kind != job::EventKind::rewound || !event.step) continue;
+    rewinds.push_back(
+        {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"changes", event.cause}});
+  }
+  return rewinds;
+}
+
+// Over the steps for which it is known.
+Json median_of(const Run& run, double job::StepRecord::* field) {
+  std::vector<double> values;
+  for (const auto& step : run.steps) {
+    if (step.*field > 0) values.push_back(step.*field);
+  }
+  if (values.empty()) return {};
+  const auto middle = values.begin() + std::ssize(values) / 2;
+  std::ranges::nth_element(values, middle);
+  return number(*middle);
 }
 
 Json figures_of(const Timeline& timeline, int replicas) {
@@ -177,6 +201,9 @@ Json run_json(const Run& run, std::size_t points) {
   json["norm"] = curve_of(run, points, &job::StepRecord::gradient_norm);
   json["speed"] = curve_of(run, points, &job::StepRecord::tokens_per_s);
   json["validation"] = validation_of(run);
+  json["tflops"] = median_of(run, &job::StepRecord::tflops);
+  json["mfu"] = median_of(run, &job::StepRecord::mfu);
+  json["rewinds"] = rewinds_of(run);
   json["time"] = time_of(run);
   return json;
 }

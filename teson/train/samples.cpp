@@ -14,6 +14,7 @@ std::uint32_t number(int value) {
 
 Result<Samples> Samples::open(const job::Config& config, const std::filesystem::path& prepared) {
   Samples samples(config.batch);
+  TESON_TRY(samples.skipped_, job::SkippedBatches::parse(config.data.skip_batches));
   if (!config.data.function.empty()) return samples;
   TESON_TRY(samples.corpus_, data::open_prepared(prepared));
   const data::PreparedCorpus& corpus = *samples.corpus_;
@@ -29,7 +30,7 @@ Result<Samples> Samples::open(const job::Config& config, const std::filesystem::
 }
 
 Result<data::Batch> Samples::read(std::int64_t step, int lane, int microbatch) const {
-  const auto count = static_cast<std::uint64_t>(step);
+  const auto count = static_cast<std::uint64_t>(batch_of(step));
   if (sampler_) return sampler_->read(count, number(lane), number(microbatch));
   data::Batch batch;
   batch.rows = number(batch_.sequences);
@@ -55,7 +56,7 @@ Result<data::Batch> Samples::trial() const {
 }
 
 std::vector<data::SampleId> Samples::ids(std::int64_t step, int lane, int microbatch) const {
-  const auto count = static_cast<std::uint64_t>(step);
+  const auto count = static_cast<std::uint64_t>(batch_of(step));
   if (sampler_) return sampler_->samples_of(count, number(lane), number(microbatch));
   // Whatever the function gives is new each time: there is no second epoch.
   const auto pass = (count * number(batch_.lanes) + number(lane)) * number(batch_.microbatches) +

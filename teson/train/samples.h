@@ -11,6 +11,7 @@
 #include "teson/data/prepare.h"
 #include "teson/data/sampler.h"
 #include "teson/job/config.h"
+#include "teson/job/skipped_batches.h"
 
 namespace teson::train {
 
@@ -29,6 +30,9 @@ class Samples {
   /// The samples of a lane in a step, in order.
   std::vector<data::SampleId> of_lane(std::int64_t step, int lane) const;
 
+  /// The global batch of a step, both counted from 0: see data.skip_batches.
+  std::int64_t batch_of(std::int64_t step) const { return skipped_.batch_of(step + 1) - 1; }
+
   /// The corpus; null where there is a function.
   const data::PreparedCorpus* corpus() const { return corpus_ ? &*corpus_ : nullptr; }
   /// The data::TokenizerConfig of a model that is trained on these samples, as JSON; may be empty.
@@ -39,6 +43,7 @@ class Samples {
   explicit Samples(const job::BatchSection& batch) : batch_(batch) {}
 
   job::BatchSection batch_;
+  job::SkippedBatches skipped_;
   std::optional<data::PreparedCorpus> corpus_;
   std::optional<data::Sampler> sampler_;
   std::string tokenizer_config_;

@@ -246,8 +246,8 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
     ended_ = job::EndKind::failed;
     end_reason_ = fmt::format(
         "the loss or the gradient was not finite in {} steps in a row, from step {} on; they were "
-        "skipped. Begin a new run (--run-dir, or --start-anew) with a lower "
-        "optimizer.learning_rate or other data",
+        "skipped. Go back (--rewind STEP, or --start-anew) with a lower "
+        "optimizer.learning_rate or with data.skip_batches",
         state.skipped_in_a_row, state.step - state.skipped_in_a_row + 1);
   }
   if (!options_.events.committed) return {};
@@ -260,6 +260,7 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
                          .memory_peaks = memory_peaks_};
   auto& record = report.step;
   record.step = state.step;
+  record.batch = replica_.samples().batch_of(state.step - 1) + 1;
   record.loss = applied.loss;
   record.tokens = state.tokens;
   record.tokens_per_s = seconds > 0 ? static_cast<double>(applied.tokens) / seconds : 0;

@@ -47,8 +47,8 @@ Result<checkpoint::Reader> open_checkpoint(const fs::path& folder) {
   if (!newest.checkpoint) {
     return fail(
         ErrorKind::invalid,
-        fmt::format("'{}' holds no complete checkpoint; a run writes one when it ends, and each "
-                    "checkpoint.every steps",
+        fmt::format("'{}' holds no complete checkpoint; a run writes one when it ends, and as "
+                    "checkpoint.interval or checkpoint.every say",
                     place.string()));
   }
   return std::move(*newest.checkpoint);

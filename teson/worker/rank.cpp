@@ -178,6 +178,7 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
       writers_of(*rank.links));
   for (const auto& entry : rank.replica->engine().layout().entries)
     rank.origin.parameters += entry.averaged ? 0 : entry.elements;
+  rank.origin.execution_class = rank.replica->engine().execution_class();
   TESON_TRY_VOID(load_newest_checkpoint(rank, observer));
   if (rank.origin.checkpoint.empty()) TESON_TRY_VOID(begin_history(rank));
   ::malloc_trim(0);  // a first model was read into it

@@ -10,7 +10,8 @@ train::TrainerEvents report_to(const actor::Actor<job::RunObserver>& observer,
   };
   events.entered = [=, replica = order.replica, instance = order.instance](std::int64_t epoch,
                                                                            bool was_learner) {
-    job::EnteredReport report{replica, instance, epoch, "", 0, origin.parameters};
+    job::EnteredReport report{
+        replica, instance, epoch, "", 0, origin.parameters, origin.execution_class};
     if (!was_learner) {
       report.checkpoint = origin.checkpoint;
       report.checkpoint_step = origin.step;

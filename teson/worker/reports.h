@@ -15,6 +15,7 @@ struct Origin {
   std::string checkpoint;
   std::int64_t step = 0;
   std::int64_t parameters = 0;  ///< of the model
+  std::string execution_class;
 };
 
 /// What a trainer tells, as casts to the controller. A cast that cannot be sent is dropped:

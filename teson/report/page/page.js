@@ -13,6 +13,7 @@ const milliseconds = value => known(value) ? duration(value / 1000) : '–';
 const last = list => list.length ? list[list.length - 1] : null;
 const lostSeconds = run => run.time.shares.reduce((sum, share) => sum + (share.lost ? share.seconds : 0), 0);
 const useful = run => run.time.seconds ? `${(100 * run.time.shares[0].seconds / run.time.seconds).toFixed(1)} %` : '–';
+const mfuOf = run => known(run.mfu) ? `${(100 * run.mfu).toFixed(1)} %` : '–';
 const speedOf = run => run.speed.mean.length ? [...run.speed.mean].sort((a, b) => a - b)[run.speed.mean.length >> 1] : null;
 
 // Curves over steps, one colour a run. Where points stand for several steps, a band shows the least and the most.
@@ -64,14 +65,20 @@ function chart(title, name, options = {}) {
           context.lineWidth = devicePixelRatio;
           context.strokeStyle = colour('bad') + 'bb';
           context.setLineDash([3 * devicePixelRatio, 3 * devicePixelRatio]);
-          for (const run of runs) for (const failure of run.time.failures) {
-            const x = Math.round(u.valToPos(failure.step, 'x', true)) + 0.5;
-            if (x < u.bbox.left || x > u.bbox.left + u.bbox.width) continue;
+          const mark = (step, label = '') => {
+            const x = Math.round(u.valToPos(step, 'x', true)) + 0.5;
+            if (x < u.bbox.left || x > u.bbox.left + u.bbox.width) return;
             context.beginPath();
             context.moveTo(x, u.bbox.top);
             context.lineTo(x, u.bbox.top + u.bbox.height);
             context.stroke();
-          }
+            context.fillText(label, x + 4 * devicePixelRatio, u.bbox.top + 8 * devicePixelRatio);
+          };
+          for (const run of runs) for (const failure of run.time.failures) mark(failure.step);
+          context.setLineDash([]);
+          context.strokeStyle = context.fillStyle = colour('soft');
+          context.textAlign = 'left';
+          for (const run of runs) for (const rewind of run.rewinds) mark(rewind.step, 'rewind');
           context.restore();
         }],
         setCursor: [u => tell(u, shown)],
@@ -97,13 +104,13 @@ const charts = [];
 
 function figures() {
   if (several) {
-    const columns = ['run', 'steps', 'loss', 'validation', 'tokens', 'tokens/s', 'time', 'useful', 'failures', 'lost to them'];
+    const columns = ['run', 'steps', 'loss', 'validation', 'tokens', 'tokens/s', 'TFLOP/s per worker', 'MFU', 'time', 'useful', 'failures', 'lost to them'];
     return make('section', {className: 'scroll'}, make('table', {},
       make('tr', {}, ...columns.map(name => make('th', {textContent: name}))),
       ...runs.map((run, index) => make('tr', {},
         make('td', {title: run.folder}, dot(index), run.name),
         ...[(run.steps || 0).toLocaleString('en'), short(last(run.loss.mean)), short(last(run.validation.mean)), short(run.tokens),
-            short(speedOf(run)), duration(run.time.seconds), useful(run), run.time.failures_total, duration(lostSeconds(run))]
+            short(speedOf(run)), short(run.tflops), mfuOf(run), duration(run.time.seconds), useful(run), run.time.failures_total, duration(lostSeconds(run))]
           .map(text => make('td', {textContent: text}))))));
   }
   const run = runs[0], figure = (value, name) => make('div', {}, make('b', {textContent: value}), make('span', {textContent: name}));
@@ -113,6 +120,8 @@ function figures() {
     figure(`${(run.steps || 0).toLocaleString('en')} / ${run.steps_planned.toLocaleString('en')}`, 'steps'),
     figure(short(run.tokens), 'tokens'),
     figure(short(speedOf(run)), 'tokens a second'),
+    known(run.tflops) ? figure(short(run.tflops), 'TFLOP/s per worker') : null,
+    known(run.mfu) ? figure(mfuOf(run), 'MFU') : null,
     figure(duration(run.time.seconds), `time, ${useful(run)} useful`),
     figure(String(run.time.failures_total), run.time.failures_total ? `failures; ${duration(lostSeconds(run))} lost` : 'failures'));
 }
@@ -197,6 +206,13 @@ function failureTable() {
     total > failures_max ? make('p', {className: 'note', textContent: `the newest ${failures_max} of ${total}; all are in events.jsonl`}) : null);
 }
 
+function rewindTable() {
+  const rows = runs.flatMap((run, index) => run.rewinds.map(rewind => make('tr', {},
+    make('td', {title: rewind.time}, several ? dot(index) : null, `to step ${rewind.step.toLocaleString('en')}`),
+    make('td', {className: 'left wide', textContent: rewind.changes}))));
+  return rows.length ? make('section', {}, make('h2', {textContent: 'Rewinds'}), make('table', {}, ...rows)) : null;
+}
+
 function configuration() {
   if (!several) {
     return make('section', {}, make('details', {}, make('summary', {textContent: 'Configuration'}), make('pre', {textContent: data.configuration})));
@@ -227,6 +243,7 @@ document.querySelector('main').append(...[
   ].filter(part => part)),
   several ? timeSection() : null,
   make('section', {}, make('h2', {textContent: 'Replicas'}), ...runs.map(replicas)),
+  rewindTable(),
   failureTable(),
   configuration(),
 ].filter(part => part));

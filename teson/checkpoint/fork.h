@@ -1,0 +1,19 @@
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <string>
+
+#include "teson/base/error.h"
+#include "teson/checkpoint/disk.h"
+
+namespace teson::checkpoint {
+
+/// Publishes the state of the checkpoint `source` once more, in the store at `root`, as the start of
+/// another history with another configuration. The arrays are hard links where the file system has
+/// them, else copies. Like any checkpoint, the new one appears whole or not at all.
+Result<void> fork_checkpoint(Disk& disk, const std::filesystem::path& source,
+                             const std::filesystem::path& root, std::uint64_t incarnation,
+                             std::string config_text);
+
+}  // namespace teson::checkpoint

@@ -1,0 +1,27 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <stop_token>
+
+#include "teson/base/error.h"
+#include "teson/job/config.h"
+#include "teson/job/run_folder.h"
+
+namespace teson::cluster {
+
+/// The argument of `teson train --rewind`.
+struct Rewind {
+  std::optional<std::int64_t> step;  ///< unset: the newest checkpoint
+};
+
+/// Takes a run back to one of its checkpoints, so that it resumes there with `config`, which may
+/// differ in the amendable keys. Nothing is deleted: records and checkpoints of the abandoned steps
+/// go into folders named before-rewind-N.
+///
+/// It is idempotent. A call that was killed is completed by the next one, and after that the same
+/// call does nothing, so that a scheduler may restart the command.
+Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
+                        const job::RunFolderOptions& options, const std::stop_token& stop);
+
+}  // namespace teson::cluster

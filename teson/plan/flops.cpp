@@ -1,0 +1,57 @@
+#include "teson/plan/flops.h"
+
+#include <array>
+
+namespace teson::plan {
+namespace {
+
+struct Peak {
+  std::string_view name;
+  double fp32_tflops, bf16_tflops;
+};
+
+// From the vendors' data sheets, without sparsity. The first name that occurs counts.
+constexpr std::array peaks = {
+    Peak{"MIG", 0, 0},           Peak{"NVIDIA A100", 19.5, 312}, Peak{"H100 PCIe", 51, 756},
+    Peak{"H100 NVL", 60, 835},   Peak{"H200 NVL", 60, 835},      Peak{"H100", 67, 989},
+    Peak{"H200", 67, 989},       Peak{"NVIDIA B200", 75, 2250},  Peak{"MI300X", 163.4, 1307},
+    Peak{"MI325X", 163.4, 1307},
+};
+
+double peak_tflops(std::string_view device, job::Compute compute) {
+  for (const Peak& peak : peaks) {
+    if (device.find(peak.name) != std::string_view::npos)
+      return compute == job::Compute::bf16 ? peak.bf16_tflops : peak.fp32_tflops;
+  }
+  return 0;
+}
+
+double flops_per_token(const job::Config& config, std::int64_t parameters) {
+  auto shape = job::model_shape(config);
+  if (!shape || !config.model.module.empty()) return 0;
+  // The tokenizer decides the size of the vocabulary, which shows in the number of parameters.
+  const std::int64_t per_word = shape->dimension * (shape->tied_head ? 1 : 2);
+  shape->vocabulary += (parameters - job::parameter_count(*shape)) / per_word;
+  const Operations forward = operations_per_token(config, *shape);
+  return 3 * (forward.blocks + forward.head);
+}
+
+}  // namespace
+
+Operations operations_per_token(const job::Config& config, const job::ModelShape& shape) {
+  const auto table = shape.vocabulary * shape.dimension;
+  const auto in_blocks = job::parameter_count(shape) - (shape.tied_head ? 1 : 2) * table;
+  const auto width = shape.layers * shape.heads * shape.head_size();
+  // Queries with keys, and their weights with values; causal, so half of all pairs.
+  const auto pairs = width * config.batch.sequence_length;
+  return {2.0 * static_cast<double>(in_blocks + pairs), 2.0 * static_cast<double>(table)};
+}
+
+Utilization::Utilization(const job::Config& config, std::int64_t parameters,
+                         std::string_view device)
+    : tflop_per_token_and_worker_(
+          1e-12 * config.train.flops_per_token.value_or(flops_per_token(config, parameters)) /
+          (config.cluster.replicas * config.cluster.shards)),
+      peak_tflops_(config.train.peak_tflops.value_or(peak_tflops(device, config.train.compute))) {}
+
+}  // namespace teson::plan

@@ -34,8 +34,14 @@ Result<job::Config> load_job(const std::string& file, const std::vector<std::str
   return config;
 }
 
+void add_prepared_folder(CLI::App& command, std::string& folder) {
+  command.add_option("--data", folder,
+                     "The prepared data folder, for a checkpoint of format 1, which holds no "
+                     "tokenizer; default: the run's own");
+}
+
 void add_overrides(CLI::App& command, std::vector<std::string>& overrides) {
-  command.add_option("--set", overrides, "key=value, over the file; repeatable")
+  command.add_option("--set", overrides, "Override a configuration key: key=value; repeatable")
       ->take_all()
       ->allow_extra_args(false);
 }
@@ -50,9 +56,7 @@ Result<void> write_page(const std::filesystem::path& path, const std::string& pa
 }
 
 void add_admin_run(CLI::App& command, std::string& run) {
-  command
-      .add_option("run", run,
-                  "The run's folder, or the admin address of another program (unix:/PATH)")
+  command.add_option("run", run, "Run directory, or an actor program's admin address (unix:/PATH)")
       ->required();
 }
 

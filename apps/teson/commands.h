@@ -18,6 +18,7 @@ namespace teson::apps {
 using cluster::ExitStatus;
 
 /// Each adds one subcommand; running it sets `status` to an ExitStatus.
+void add_init(CLI::App& app, int& status);
 void add_train(CLI::App& app, int& status);
 void add_lighthouse(CLI::App& app, int& status);
 void add_generate(CLI::App& app, int& status);
@@ -45,6 +46,9 @@ Result<job::Config> load_job(const std::string& file, const std::vector<std::str
 
 /// The option --set of a subcommand: one key=value each time, repeatable.
 void add_overrides(CLI::App& command, std::vector<std::string>& overrides);
+
+/// The option --data of the subcommands that read a model.
+void add_prepared_folder(CLI::App& command, std::string& folder);
 
 /// Writes a page for the browser, and says where it is.
 Result<void> write_page(const std::filesystem::path& path, const std::string& page);

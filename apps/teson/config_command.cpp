@@ -40,16 +40,16 @@ int run(const ConfigArguments& arguments) {
 void add_config(CLI::App& app, int& status) {
   auto arguments = std::make_shared<ConfigArguments>();
   auto* command = app.add_subcommand(
-      "config", "Check a configuration and print it in full, or explain every key");
-  auto* file =
-      command->add_option("file", arguments->file,
-                          "A TOML file; without one, the defaults. With --explain: a key or table");
+      "config", "Validate a configuration and print it with defaults, or explain keys");
+  auto* file = command->add_option(
+      "file", arguments->file,
+      "TOML configuration; omit for the defaults. With --explain: a key or table");
   add_overrides(*command, arguments->overrides);
   auto* explain = command->add_flag(
       "--explain", arguments->explain,
-      "Print every key, or the one named: default, meaning, limits, and what a resume may change");
+      "Describe one key or all: meaning, default, range, and whether it may change on resume");
   auto* markdown = command->add_flag("--markdown", arguments->markdown,
-                                     "Print the page docs/configuration.md; takes nothing else");
+                                     "Print docs/configuration.md; takes no other arguments");
   explain->excludes("--set");
   markdown->excludes(explain)->excludes("--set")->excludes(file);
   command->callback([arguments, &status] { status = run(*arguments); });

@@ -5,8 +5,7 @@
 namespace teson::apps {
 
 void add_devices(CLI::App& app, int& status) {
-  auto* command = app.add_subcommand(
-      "devices", "Say which GPUs this machine has, and with which driver and build of libtorch");
+  auto* command = app.add_subcommand("devices", "List this host's GPUs, driver and libtorch build");
   command->callback([&status] { status = report(exec_worker({"devices"})); });
 }
 

@@ -14,6 +14,7 @@ namespace teson::apps {
 namespace {
 
 struct ExportArguments {
+  std::string data;
   std::string model;
   std::string folder;
   std::string type = "fp32";
@@ -31,7 +32,7 @@ void warn_of_foreign_tokenizer(const weights::ModelSource& source) {
 }
 
 Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) {
-  TESON_TRY(const auto source, weights::ModelSource::open(arguments.model));
+  TESON_TRY(const auto source, weights::ModelSource::open(arguments.model, arguments.data));
   weights::ExportOptions options;
   options.type = enum_value<weights::NumberType>(arguments.type).value();
   TESON_TRY_VOID(weights::export_model(*source, arguments.folder, options, stop));
@@ -44,20 +45,21 @@ Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) 
 
 void add_export(CLI::App& app, int& status) {
   auto arguments = std::make_shared<ExportArguments>();
-  auto* command = app.add_subcommand(
-      "export", "Write a trained model as a folder that Hugging Face's transformers loads");
+  auto* command =
+      app.add_subcommand("export", "Export a model in Hugging Face format (safetensors)");
   command
       ->add_option("model", arguments->model,
-                   "A run's folder (its newest checkpoint) or a checkpoint's")
+                   "Run directory (uses its latest checkpoint) or checkpoint")
       ->required();
-  command->add_option("folder", arguments->folder, "The new folder")->required();
-  command->add_option("--type", arguments->type, "How numbers are stored: fp32, fp16 or bf16")
+  command->add_option("folder", arguments->folder, "Output directory to create")->required();
+  command->add_option("--type", arguments->type, "Weight dtype: fp32, fp16 or bf16")
       ->check([](const std::string& name) {
         return enum_value<weights::NumberType>(name)
                    ? std::string()
                    : fmt::format("expected fp32, fp16 or bf16, found {}", name);
       })
       ->capture_default_str();
+  add_prepared_folder(*command, arguments->data);
   command->callback([arguments, &status] {
     std::stop_source interrupted;
     const cluster::Signals signals([&](int) { interrupted.request_stop(); });

@@ -17,6 +17,7 @@ struct GenerateArguments {
   std::string checkpoint;
   std::string prompt;
   std::string question;
+  std::string data;
   int tokens = 100;
   double temperature = 0.8;
   double top_p = 0.95;
@@ -43,40 +44,40 @@ int run(GenerateArguments arguments) {
                    fmt::format("'{}' is no folder; give a run's folder or one of its checkpoints/",
                                arguments.checkpoint)});
   }
-  return report(exec_worker(
-      {"generate", arguments.checkpoint,
-       arguments.question.empty() ? arguments.prompt : arguments.question,
-       fmt::format("{}", arguments.tokens), fmt::format("{}", arguments.temperature),
-       fmt::format("{}", arguments.top_p), fmt::format("{}", arguments.top_k),
-       fmt::format("{}", arguments.seed), arguments.question.empty() ? "text" : "chat"}));
+  return report(
+      exec_worker({"generate", arguments.checkpoint,
+                   arguments.question.empty() ? arguments.prompt : arguments.question,
+                   fmt::format("{}", arguments.tokens), fmt::format("{}", arguments.temperature),
+                   fmt::format("{}", arguments.top_p), fmt::format("{}", arguments.top_k),
+                   fmt::format("{}", arguments.seed), arguments.question.empty() ? "text" : "chat",
+                   arguments.data}));
 }
 
 }  // namespace
 
 void add_generate(CLI::App& app, int& status) {
   auto arguments = std::make_shared<GenerateArguments>();
-  auto* command = app.add_subcommand("generate", "Continue a text with a trained model");
+  auto* command = app.add_subcommand("generate", "Generate text with a trained model");
   command
       ->add_option("checkpoint", arguments->checkpoint,
-                   "A run's folder (its newest checkpoint), a checkpoint, or a Hugging Face model: "
-                   "its folder or OWNER/NAME")
+                   "Run directory (uses its latest checkpoint), checkpoint, Hugging Face directory "
+                   "or Hub name")
       ->required();
   auto* prompt = command->add_option("--prompt", arguments->prompt,
-                                     "The text to continue; empty begins a new document");
+                                     "Text to continue; empty starts a new document");
   command
       ->add_option("--chat", arguments->question,
-                   "What to say to a model that was trained on conversations; it answers")
+                   "User message, formatted with the model's chat template")
       ->excludes(prompt);
-  command->add_option("--tokens", arguments->tokens, "New tokens at most")
+  command->add_option("--tokens", arguments->tokens, "Maximum number of new tokens")
       ->check(number_from(1, 100'000))
       ->capture_default_str();
   command
-      ->add_option("--temperature", arguments->temperature, "0 takes the likeliest token each time")
+      ->add_option("--temperature", arguments->temperature,
+                   "Sampling temperature; 0 is greedy decoding")
       ->check(number_from(0.0, 10.0))
       ->capture_default_str();
-  command
-      ->add_option("--top-p", arguments->top_p,
-                   "Draw from the likeliest tokens that hold this probability")
+  command->add_option("--top-p", arguments->top_p, "Nucleus sampling threshold")
       ->check(CLI::Validator(
           [](std::string& text) {
             double value = 0;
@@ -85,10 +86,12 @@ void add_generate(CLI::App& app, int& status) {
           },
           "above 0 to 1"))
       ->capture_default_str();
-  command->add_option("--top-k", arguments->top_k, "Draw from so many likeliest tokens; 0: all")
+  command
+      ->add_option("--top-k", arguments->top_k, "Sample from the K most likely tokens; 0 disables")
       ->check(number_from(0, 1'000'000))
       ->capture_default_str();
-  command->add_option("--seed", arguments->seed, "Same seed, same text")->capture_default_str();
+  command->add_option("--seed", arguments->seed, "Sampling seed")->capture_default_str();
+  add_prepared_folder(*command, arguments->data);
   command->callback([arguments, &status] { status = run(*arguments); });
 }
 

@@ -32,12 +32,11 @@ int run(const GraphArguments& arguments) {
 void add_graph(CLI::App& app, int& status) {
   auto arguments = std::make_shared<GraphArguments>();
   auto* command = app.add_subcommand(
-      "graph",
-      "Print what training computes in a part of the model, before and after the compiler");
-  command->add_option("file", arguments->file, "A TOML file")->required();
-  command->add_option("--module", arguments->module, "The part, as parameters name it")
+      "graph", "Print a module's forward and backward graph, before and after compiler passes");
+  command->add_option("file", arguments->file, "TOML configuration")->required();
+  command->add_option("--module", arguments->module, "Fully qualified module name")
       ->capture_default_str();
-  command->add_option("--without", arguments->without, "Passes to leave out, separated by commas")
+  command->add_option("--without", arguments->without, "Compiler passes to skip, comma-separated")
       ->delimiter(',');
   add_overrides(*command, arguments->overrides);
   command->callback([arguments, &status] { status = run(*arguments); });

@@ -37,13 +37,12 @@ int run(const HealthArguments& arguments) {
 
 void add_health(CLI::App& app, int& status) {
   auto arguments = std::make_shared<HealthArguments>();
-  auto* command = app.add_subcommand(
-      "health",
-      "Say whether this machine is fit to train: its kernel's log, memory, GPUs, disk, network and "
-      "clock. Exit status 1 if it is not");
-  command->add_option("folder", arguments->folder, "Whose disk is looked at")
+  auto* command = app.add_subcommand("health",
+                                     "Check this host's kernel log, memory, GPUs, disk, network "
+                                     "and clock. Exit status 1 if it is unhealthy");
+  command->add_option("folder", arguments->folder, "Directory whose disk to check")
       ->capture_default_str();
-  command->add_option("--hours", arguments->hours, "Of the kernel's log that count")
+  command->add_option("--hours", arguments->hours, "Hours of kernel log to scan")
       ->check(number_from(1, 10'000))
       ->capture_default_str();
   command->callback([arguments, &status] { status = run(*arguments); });

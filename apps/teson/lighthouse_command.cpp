@@ -165,45 +165,46 @@ void add_lighthouse(CLI::App& app, int& status) {
   arguments->torchft.bind.clear();
   auto& torchft = arguments->torchft;
   auto* command = app.add_subcommand(
-      "lighthouse", "Form quorums: for unmodified torchft clients, and for teson's own workers");
+      "lighthouse",
+      "Run a standalone quorum server for Tesón workers or unmodified torchft clients");
   command->add_option("--bind", torchft.bind,
-                      "host:port for torchft clients; no authentication, as torchft has none");
-  command
-      ->add_option("--min-replicas", torchft.min_replicas, "The least replicas that make a quorum")
+                      "host:port for torchft clients; their protocol is unauthenticated");
+  command->add_option("--min-replicas", torchft.min_replicas, "Minimum replicas in a quorum")
       ->check(count())
       ->capture_default_str();
   command
       ->add_option("--join-timeout-ms", torchft.join_timeout_ms,
-                   "How long a majority waits for members that only send heartbeats")
+                   "How long a majority waits for live replicas that have not joined")
       ->check(milliseconds())
       ->capture_default_str();
   command
       ->add_option("--quorum-tick-ms", torchft.quorum_tick_ms,
-                   "How often a pending quorum is looked at again")
+                   "Interval between checks of a pending quorum")
       ->check(milliseconds())
       ->capture_default_str();
   command
       ->add_option("--heartbeat-timeout-ms", torchft.heartbeat_timeout_ms,
-                   "Silence after which a member does not count")
+                   "Time without a heartbeat before a replica counts as dead")
       ->check(milliseconds())
       ->capture_default_str();
-  command->add_option("--quorum-id-file", arguments->quorum_id_file,
-                      "Keeps the newest quorum id for torchft clients, so that ids go on rising "
-                      "when the lighthouse is started again with the same file");
+  command->add_option(
+      "--quorum-id-file", arguments->quorum_id_file,
+      "File that persists the torchft quorum id, so that ids keep increasing across restarts");
   command->add_option("--job-bind", arguments->job_bind,
-                      "unix:PATH or tcp:HOST:PORT for teson's workers; port 0 takes a free one, "
-                      "which is printed. The environment's TESON_JOB_SECRET is the run's secret, "
-                      "which all but loopback and Unix sockets need");
-  command->add_option("--job", arguments->job, "The job's name; workers of another are refused")
+                      "unix:PATH or tcp:HOST:PORT for Tesón workers; port 0 picks and prints a "
+                      "free port. Requires TESON_JOB_SECRET, except on loopback and Unix sockets");
+  command
+      ->add_option("--job", arguments->job,
+                   "The job's run.name; workers of other jobs are rejected")
       ->capture_default_str();
-  command->add_option("--replicas", arguments->replicas, "Replica groups of the job")
+  command->add_option("--replicas", arguments->replicas, "Number of replicas in the job")
       ->check(count())
       ->capture_default_str();
-  command->add_option("--record", arguments->record, "The durable record of epochs")
+  command->add_option("--record", arguments->record, "File that persists membership epochs")
       ->capture_default_str();
   command
       ->add_option("--heartbeat-ms", arguments->heartbeat_ms,
-                   "Heartbeat interval, from which all other bounds follow")
+                   "Heartbeat interval, from which failure timeouts derive")
       ->check(number_from(1, 60'000))
       ->capture_default_str();
   command->callback([arguments, &status] { status = run(*arguments); });

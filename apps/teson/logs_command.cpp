@@ -147,15 +147,14 @@ void add_logs(CLI::App& app, int& status) {
   auto arguments = std::make_shared<LogsArguments>();
   auto* command = app.add_subcommand(
       "logs",
-      "Print the logs of a run's processes, running or ended, merged by time, each line with its "
-      "rank before it. Lines without a time stay behind the line they follow");
-  command->add_option("run", arguments->run, "The run's folder")->required();
-  command->add_option("--rank", arguments->ranks, "Only this rank's; repeatable")
+      "Print the logs of a live or finished run, merged by time and prefixed with the rank");
+  command->add_option("run", arguments->run, "Run directory")->required();
+  command->add_option("--rank", arguments->ranks, "Show only this rank; repeatable")
       ->take_all()
       ->allow_extra_args(false)
       ->check(CLI::NonNegativeNumber);
-  command->add_flag("-f,--follow", arguments->follow, "Go on as they grow, until the run ends");
-  command->add_option("--tail", arguments->tail, "Begin with so many last lines; default: all")
+  command->add_flag("-f,--follow", arguments->follow, "Follow the logs until the run ends");
+  command->add_option("--tail", arguments->tail, "Start with the last N lines; default: all")
       ->check(number_from(std::size_t{0}, tail_max - 1));
   command->callback([arguments, &status] { status = run(*arguments); });
 }

@@ -42,19 +42,19 @@ int run(int argc, char** argv) {
   std::signal(SIGCHLD, SIG_DFL);  // whoever started us may have ignored it
   cluster::raise_open_files_limit();
   CLI::App app{
-      "Trains large language models on machines that fail, and loses nothing when they do.\n"
-      "Exit status: 0 done, 1 failed, 2 a mistake in what was asked for, 130 interrupted.",
+      "Fault-tolerant, deterministic training of large language models.\n"
+      "Exit status: 0 success, 1 failure, 2 usage or configuration error, 130 interrupted.",
       "teson"};
   app.set_version_flag("--version", TESON_VERSION);
   app.require_subcommand(1);
   bool verbose = false;
   app.add_flag("-v,--verbose", verbose,
-               "Log what happens inside: to standard error, and of the processes of a run to "
-               "logs/ in its folder");
+               "Verbose logging: to stderr, and for a run's processes to its logs/ directory");
   app.parse_complete_callback(
       [&] { log_start("teson", verbose ? LogLevel::info : LogLevel::warning); });
 
   int status = apps::ExitStatus::done;
+  apps::add_init(app, status);
   apps::add_train(app, status);
   apps::add_generate(app, status);
   apps::add_export(app, status);

@@ -46,26 +46,23 @@ int run(const PlanArguments& arguments) {
 void add_plan(CLI::App& app, int& status) {
   auto arguments = std::make_shared<PlanArguments>();
   auto* command = app.add_subcommand(
-      "plan",
-      "Say what a job needs of its workers, without them: memory and who has it, what they send "
-      "each other, and about how long a step takes");
-  command->add_option("file", arguments->file, "A TOML file, as for teson train")->required();
+      "plan", "Estimate memory per worker, network traffic and step time for each sharding mode");
+  command->add_option("file", arguments->file, "TOML configuration")->required();
   add_overrides(*command, arguments->overrides);
   std::vector<std::string> names;
   for (const plan::Device& device : plan::devices())
     names.emplace_back(device.name);
-  command->add_option("--device", arguments->device, "What a worker computes with")
+  command->add_option("--device", arguments->device, "Hardware to estimate for; core is a CPU core")
       ->check(CLI::IsMember(names))
       ->capture_default_str();
   command
       ->add_option("--link", arguments->link,
-                   "Gbit/s between a worker and those of other machines; default: as usual for the "
-                   "device")
+                   "Inter-node bandwidth per worker in Gbit/s; the default depends on --device")
       ->check(number_from(0.001, 1e6));
-  command->add_option("--nodes", arguments->nodes, "How many machines the workers are on")
+  command->add_option("--nodes", arguments->nodes, "Number of nodes")
       ->check(number_from(1, 1'000'000))
       ->capture_default_str();
-  command->add_flag("--json", arguments->json, "Print it as a line of JSON");
+  command->add_flag("--json", arguments->json, "Print one line of JSON, with sizes in bytes");
   command->callback([arguments, &status] { status = run(*arguments); });
 }
 

@@ -69,10 +69,9 @@ Result<void> run(const PrepareArguments& arguments) {
 void add_prepare(CLI::App& app, int& status) {
   auto arguments = std::make_shared<PrepareArguments>();
   auto* command = app.add_subcommand("prepare",
-                                     "Make tokenizer and token shards of a configuration's corpus; "
-                                     "train does it too. What is there "
-                                     "already is read in full, and made again if it is damaged");
-  command->add_option("file", arguments->file, "A TOML file")->required();
+                                     "Tokenize the data ahead of training. Verifies existing token "
+                                     "shards and rebuilds corrupt ones");
+  command->add_option("file", arguments->file, "TOML configuration")->required();
   add_overrides(*command, arguments->overrides);
   auto* show = command
                    ->add_option("--show", arguments->show,
@@ -81,7 +80,7 @@ void add_prepare(CLI::App& app, int& status) {
                    ->check(number_from(0, 1'000'000'000));
   command
       ->add_flag("--json", arguments->json,
-                 "Print them as lines of JSON: input_ids, labels and position_ids")
+                 "Print them as JSON Lines: input_ids, labels and position_ids")
       ->needs(show);
   command->callback([arguments, &status] {
     const auto done = run(*arguments);

@@ -57,15 +57,12 @@ int run(const PsArguments& arguments) {
 
 void add_ps(CLI::App& app, int& status) {
   auto arguments = std::make_shared<PsArguments>();
-  auto* command = app.add_subcommand(
-      "ps",
-      "Show what a running run is doing: its hosts, processes and actors, with what waits in each "
-      "mailbox, how many messages were handled, which handler runs and for how long, and the last "
-      "failure");
+  auto* command = app.add_subcommand("ps",
+                                     "List a live run's hosts, processes and actors, with mailbox "
+                                     "depths, running handlers and last failures");
   add_admin_run(*command, arguments->run);
-  command->add_flag("--json", arguments->json,
-                    "The whole snapshot as one line of JSON (docs/formats/admin.md)");
-  command->add_flag("--watch", arguments->watch, "Again every second, until the run ends");
+  command->add_flag("--json", arguments->json, "Print one line of JSON (docs/formats/admin.md)");
+  command->add_flag("--watch", arguments->watch, "Refresh every second until the run ends");
   command->callback([arguments, &status] { status = run(*arguments); });
 }
 

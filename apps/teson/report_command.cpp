@@ -42,18 +42,17 @@ Result<void> run(const ReportArguments& arguments) {
 
 void add_report(CLI::App& app, int& status) {
   auto arguments = std::make_shared<ReportArguments>();
-  auto* command = app.add_subcommand(
-      "report",
-      "Make a page for the browser: curves, failures, where the time went. Several runs are laid "
-      "over each other, and what differs between their configurations is named");
-  command->add_option("runs", arguments->runs, "Folders of runs")->required();
+  auto* command = app.add_subcommand("report",
+                                     "Write an HTML report with training curves, failures and a "
+                                     "time breakdown, or compare several runs");
+  command->add_option("runs", arguments->runs, "Run directories")->required();
   auto* output = command->add_option("-o,--output", arguments->output,
-                                     "The page's file. Default: report.html, in the run's folder, "
-                                     "or here for several runs");
+                                     "Output file; default: report.html in the run directory, or "
+                                     "in the current one for several runs");
   command
-      ->add_option("--prometheus", arguments->prometheus,
-                   "Instead of a page, write how a run is doing to this file, as Prometheus reads "
-                   "it (node_exporter's textfile collector)")
+      ->add_option(
+          "--prometheus", arguments->prometheus,
+          "Write Prometheus metrics to this file instead, for node_exporter's textfile collector")
       ->excludes(output);
   command->callback([arguments, &status] {
     const auto done = run(*arguments);

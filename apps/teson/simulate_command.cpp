@@ -161,57 +161,56 @@ CLI::Option* add_time_format(CLI::App& command, TimeFormat& format) {
 void add_simulate(CLI::App& app, int& status) {
   auto arguments = std::make_shared<SimulateArguments>();
   auto* command = app.add_subcommand(
-      "simulate",
-      "Say what failures will cost a job on a cluster, and which way to deal with them is best");
-  auto* hosts = command->add_option("--hosts", arguments->hosts, "That the job trains on; 256")
+      "simulate", "Estimate what failures cost a job, and compare recovery strategies");
+  auto* hosts = command->add_option("--hosts", arguments->hosts, "Number of hosts; default: 256")
                     ->check(number_from(1, hosts_max));
-  auto* days = command->add_option("--days", arguments->days, "That it takes if nothing fails")
+  auto* days = command->add_option("--days", arguments->days, "Job duration without failures")
                    ->check(number_from(0.01, 3650.0))
                    ->capture_default_str();
   auto* failures =
       command
           ->add_option("--failures", arguments->percent,
-                       "Percent of the hosts that fail in an hour; 0.02 to 0.06 are usual")
+                       "Percentage of hosts that fail per hour; typically 0.02 to 0.06")
           ->check(number_from(0.0001, 100.0))
           ->capture_default_str();
   auto* shape = command
                     ->add_option("--shape", arguments->failures.shape,
-                                 "Below 1: a host that has failed soon fails again (Weibull)")
+                                 "Weibull shape; below 1, a failed host tends to fail again soon")
                     ->check(number_from(0.2, 5.0))
                     ->capture_default_str();
   auto* burst = command
                     ->add_option("--burst", arguments->failures.burst,
-                                 "Neighbours that fail at one blow, on average")
+                                 "Mean number of adjacent hosts that fail together")
                     ->check(number_from(1.0, 1000.0))
                     ->capture_default_str();
-  auto* like = command
-                   ->add_option("--like", arguments->like,
-                                "Learn these three from a run's folder, or from a table (CSV, "
-                                "sacctmgr) with the time and host of each failure of the --hosts")
-                   ->excludes(failures)
-                   ->excludes(shape)
-                   ->excludes(burst);
+  auto* like =
+      command
+          ->add_option("--like", arguments->like,
+                       "Fit --failures, --shape and --burst to a run directory, or to a table "
+                       "(CSV, sacctmgr) with the time and host of each failure among --hosts")
+          ->excludes(failures)
+          ->excludes(shape)
+          ->excludes(burst);
   add_time_format(*command, arguments->time_format)->needs(like);
-  auto* price = command->add_option("--price", arguments->price, "Dollars for a host and an hour")
+  auto* price = command->add_option("--price", arguments->price, "Dollars per host-hour")
                     ->check(number_from(0.0, 1e6));
   command
-      ->add_option("--strategy", arguments->strategies,
-                   "by-hand, hyperpod or groups, with values of your own: "
-                   "groups:spares=4,repair=48h. Others: detect, replace, resume, checkpoint, "
-                   "group. Repeatable; default: all three")
+      ->add_option(
+          "--strategy", arguments->strategies,
+          "by-hand, hyperpod or groups, with optional parameters: groups:spares=4,repair=48h (also "
+          "detect, replace, resume, checkpoint, group). Repeatable; default: all three")
       ->take_all()
       ->allow_extra_args(false);
-  auto* preset =
-      command
-          ->add_option("--preset", arguments->preset,
-                       "hyperpod: what AWS published about HyperPod, and what changes if "
-                       "the simulation leaves nothing out")
-          ->check(CLI::IsMember({"hyperpod"}));
+  auto* preset = command
+                     ->add_option("--preset", arguments->preset,
+                                  "hyperpod: reproduce AWS's published HyperPod figures and "
+                                  "compare them with the full simulation")
+                     ->check(CLI::IsMember({"hyperpod"}));
   for (auto* option : {hosts, days, failures, shape, burst, like, price})
     preset->excludes(option);
-  command->add_option("--seed", arguments->seed, "Same seed, same figures")->capture_default_str();
+  command->add_option("--seed", arguments->seed, "Random seed")->capture_default_str();
   command->add_option("-o,--output", arguments->output,
-                      "Make a page for the browser, too, with a curve over the number of hosts");
+                      "Also write an HTML report with a plot over cluster size");
   command->callback([arguments, &status] {
     const auto done = run(*arguments);
     status = done ? ExitStatus::done : report(done.error());

@@ -52,16 +52,14 @@ int run(const TraceArguments& arguments) {
 
 void add_trace(CLI::App& app, int& status) {
   auto arguments = std::make_shared<TraceArguments>();
-  auto* command = app.add_subcommand(
-      "trace",
-      "Record the messages between the processes of a running run, and write them as a Chrome "
-      "trace, which https://ui.perfetto.dev shows: a process each, a thread an actor, a slice a "
-      "handler, an arrow a message");
+  auto* command = app.add_subcommand("trace",
+                                     "Record a live run's actor messages and handlers as a Chrome "
+                                     "trace, for https://ui.perfetto.dev");
   add_admin_run(*command, arguments->run);
-  command->add_option("--seconds", arguments->seconds, "How long")
+  command->add_option("--seconds", arguments->seconds, "Recording duration")
       ->check(number_from(0.001, 60.0))
       ->capture_default_str();
-  command->add_option("-o,--output", arguments->output, "The file to write; - is standard output")
+  command->add_option("-o,--output", arguments->output, "Output file; - for stdout")
       ->capture_default_str();
   command->callback([arguments, &status] { status = run(*arguments); });
 }

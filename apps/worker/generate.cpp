@@ -111,7 +111,7 @@ class Output {
 
 Result<void> generate(const std::vector<std::string>& arguments) {
   const std::string& name = arguments[0];
-  TESON_TRY(const auto source, weights::ModelSource::open(name));
+  TESON_TRY(const auto source, weights::ModelSource::open(name, arguments[8]));
   if (!source->shape()) {
     return fail(ErrorKind::invalid,
                 fmt::format("'{}' holds the weights of a module of your own: only Python can run "
@@ -156,7 +156,7 @@ Result<void> generate(const std::vector<std::string>& arguments) {
 }  // namespace
 
 int run_generate(const std::vector<std::string>& arguments) {
-  if (arguments.size() != 8) {
+  if (arguments.size() != 9) {
     fmt::print(stderr, "teson-worker generate is started by `teson generate`.\n");
     return 2;
   }

@@ -8,6 +8,7 @@
 
 #include "teson/base/file.h"
 #include "teson/checkpoint/checkpoint.h"
+#include "teson/data/bpe.h"
 #include "teson/job/config.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/open_checkpoint.h"
@@ -66,7 +67,7 @@ class HuggingFaceModel final : public ModelSource {
 
 class CheckpointModel final : public ModelSource {
  public:
-  static Result<std::unique_ptr<ModelSource>> open(const fs::path& path) {
+  static Result<std::unique_ptr<ModelSource>> open(const fs::path& path, const fs::path& prepared) {
     TESON_TRY(auto checkpoint, open_checkpoint(path));
     TESON_TRY(const auto config,
               job::parse_config(checkpoint.meta().config_text, "the checkpoint's configuration"));
@@ -79,7 +80,12 @@ class CheckpointModel final : public ModelSource {
           shape->vocabulary = parameter.shape.front();
       }
     }
-    return std::unique_ptr<ModelSource>(new CheckpointModel(std::move(checkpoint), shape));
+    std::vector<fs::path> folders{checkpoint.path() / "../../data", path / "data",
+                                  job::prepared_dir(config)};
+    if (!prepared.empty()) folders = {prepared};
+    std::unique_ptr<CheckpointModel> model(new CheckpointModel(std::move(checkpoint), shape));
+    model->prepared_ = std::move(folders);
+    return model;
   }
 
   const std::optional<job::ModelShape>& shape() const override { return shape_; }
@@ -89,7 +95,19 @@ class CheckpointModel final : public ModelSource {
     return checkpoint_.read("weights", (parameter.offset + first) * sizeof(float),
                             std::as_writable_bytes(into));
   }
-  Result<std::string> tokenizer() const override { return text_of("tokenizer"); }
+  Result<std::string> tokenizer() const override {
+    const std::string& fingerprint = checkpoint_.meta().tokenizer_hash;
+    if (fingerprint.empty() || checkpoint_.section_bytes("tokenizer")) return text_of("tokenizer");
+    for (const fs::path& folder : prepared_) {
+      const auto found = data::Tokenizer::load(folder);
+      if (found && found->fingerprint() == fingerprint) return found->json();
+    }
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("'{}' does not hold its tokenizer, nor is it in '{}'; restore the run's "
+                    "prepared data, or name that folder with --data",
+                    checkpoint_.path().string(), prepared_.front().lexically_normal().string()));
+  }
   Result<data::TokenizerConfig> tokenizer_config() const override {
     TESON_TRY(const std::string json, text_of(data::tokenizer_config_section));
     return data::TokenizerConfig::parse(json, checkpoint_.path().string());
@@ -108,16 +126,18 @@ class CheckpointModel final : public ModelSource {
       parameters_.push_back({parameter.name, parameter.shape, parameter.elements});
   }
   checkpoint::Reader checkpoint_;
+  std::vector<fs::path> prepared_;  // where the first release may have left the tokenizer
   std::optional<job::ModelShape> shape_;
   std::vector<SourceParameter> parameters_;
 };
 
 }  // namespace
 
-Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path) {
+Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path,
+                                                       const fs::path& prepared) {
   std::error_code code;
   return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, true)
-                                                : CheckpointModel::open(path);
+                                                : CheckpointModel::open(path, prepared);
 }
 
 Result<std::unique_ptr<ModelSource>> ModelSource::open_without_weights(const fs::path& path) {

@@ -27,8 +27,10 @@ struct SourceParameter {
 /// time.
 class ModelSource {
  public:
-  /// `invalid` if there is no model, or one that we cannot read.
-  static Result<std::unique_ptr<ModelSource>> open(const std::filesystem::path& path);
+  /// `invalid` if there is no model, or one that we cannot read. `prepared`: where to look
+  /// for the tokenizer of a checkpoint that does not hold its own.
+  static Result<std::unique_ptr<ModelSource>> open(const std::filesystem::path& path,
+                                                   const std::filesystem::path& prepared = {});
   /// The same, but a Hugging Face folder need not hold its weights, and shows no parameters.
   static Result<std::unique_ptr<ModelSource>> open_without_weights(
       const std::filesystem::path& path);

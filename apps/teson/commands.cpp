@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/cluster/installed_torch.h"
 #include "teson/console/output.h"
 
 namespace teson::apps {
@@ -61,9 +62,11 @@ void add_admin_run(CLI::App& command, std::string& run) {
 }
 
 Error exec_worker(const std::vector<std::string>& arguments) {
-  const std::string program = (cluster::program_folder() / "teson-worker").string();
-  std::vector<char*> argv{const_cast<char*>(program.c_str())};
-  for (const auto& argument : arguments)
+  const auto command = cluster::worker_command(arguments);
+  if (!command) return command.error();
+  const std::string& program = command->front();
+  std::vector<char*> argv;
+  for (const auto& argument : *command)
     argv.push_back(const_cast<char*>(argument.c_str()));
   argv.push_back(nullptr);
   std::fflush(nullptr);

@@ -6,6 +6,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
 #include "teson/console/output.h"
 
@@ -33,8 +34,8 @@ Result<void> find_device(job::Config& config, bool over_hosts) {
     return {};
   }
   if (is_wanted && over_hosts) return {};
-  TESON_TRY(std::string found,
-            output_of({(program_folder() / "teson-worker").string(), "devices"}));
+  TESON_TRY(const auto command, worker_command({"devices"}));
+  TESON_TRY(std::string found, output_of(command));
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {
     device = cuda;

@@ -18,6 +18,7 @@
 #include "teson/cluster/choose_device.h"
 #include "teson/cluster/controller.h"
 #include "teson/cluster/event_queue.h"
+#include "teson/cluster/installed_torch.h"
 #include "teson/cluster/kubernetes.h"
 #include "teson/cluster/limits.h"
 #include "teson/cluster/preflight.h"
@@ -175,10 +176,11 @@ void show_sample(const job::Config& config, const job::RunPaths& paths) {
   if (config.train.generate_tokens == 0) return;
   fmt::print("\nthe model continues \"{}\":\n\n", console::printable(config.train.generate_prompt));
   std::fflush(stdout);
-  const auto ended = run_child({(program_folder() / "teson-worker").string(), "generate",
-                                job::checkpoint_dir(config).string(), config.train.generate_prompt,
-                                fmt::format("{}", config.train.generate_tokens), "0.8", "0.95", "0",
-                                "1", "text", config.data.prepared});
+  const auto ended =
+      worker_command({"generate", job::checkpoint_dir(config).string(),
+                      config.train.generate_prompt, fmt::format("{}", config.train.generate_tokens),
+                      "0.8", "0.95", "0", "1", "text", config.data.prepared})
+          .and_then(run_child);
   if (!ended) tell_error(ended.error());
   fmt::print("\nmore of it: {} generate {} --prompt \"…\"\n", (program_folder() / "teson").string(),
              paths.dir.string());
@@ -338,6 +340,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY_VOID(job::check_faults(faults, config));
   TESON_TRY(HostsWanted hosts, choose_hosts(options.hosts, config));
   hosts.start_anew = options.start_anew;
+  if (config.model.module.empty()) TESON_TRY_VOID(torch_library_path(program_folder()));
   TESON_TRY_VOID(check_open_files(config.cluster.replicas * config.cluster.shards, 0));
   TESON_TRY_VOID(make_absolute(config));
   const std::stop_token stop = target.preparation.get_token();

@@ -8,6 +8,8 @@
 #include <unistd.h>
 
 #include "teson/base/log.h"
+#include "teson/cluster/installed_torch.h"
+#include "teson/data/installed_python.h"
 
 namespace teson::cluster {
 namespace {
@@ -43,15 +45,20 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
   if (config.train.device == job::DeviceKind::cuda)
     environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8";
   if (log_level() <= LogLevel::info) environment["TESON_VERBOSE"] = "1";
-  if (config.model.module.empty())
+  if (config.model.module.empty()) {
+    TESON_TRY(const std::string libraries, torch_library_path(programs));
+    if (!libraries.empty()) environment["LD_LIBRARY_PATH"] = libraries;
     return WorkerProgram{programs / "teson-worker", {"rank"}, std::move(environment)};
+  }
   if (config.model.module.find(':') == std::string::npos) {
     TESON_TRY(auto program, find_program(config.model.module, "model.module"));
     return WorkerProgram{std::move(program), {}, std::move(environment)};
   }
   WorkerProgram python{{}, {"-m", "teson.worker"}, std::move(environment)};
   python.environment["PYTHONUNBUFFERED"] = "1";
-  TESON_TRY(python.program, find_program(config.model.python, "model.python"));
+  std::string name = config.model.python;
+  if (name == "python3") name = data::installed_python(programs).value_or(name);
+  TESON_TRY(python.program, find_program(name, "model.python"));
   if (const fs::path package = programs.parent_path() / "python"; fs::exists(package)) {
     const std::string others = variable("PYTHONPATH");
     python.environment["PYTHONPATH"] =

@@ -3,7 +3,6 @@
 #include <array>
 #include <cerrno>
 #include <csignal>
-#include <cstdlib>
 #include <filesystem>
 #include <utility>
 
@@ -16,6 +15,7 @@
 
 #include "teson/base/json.h"
 #include "teson/base/little_endian.h"
+#include "teson/data/installed_python.h"
 #include "teson/job/run_signals.h"
 
 namespace teson::data {
@@ -47,7 +47,7 @@ fs::path package_parent() {
 
 std::string choose_python(const std::string& named) {
   if (!named.empty() && named != "python3") return named;
-  if (const char* set = std::getenv("TESON_PYTHON"); set != nullptr && *set != '\0') return set;
+  if (const auto installed = installed_python(installation() / "bin")) return *installed;
   std::error_code code;
   const fs::path root = installation();
   const bool is_build = fs::exists(root / "CMakeCache.txt", code);

@@ -14,8 +14,8 @@ template <typename Message>
 Result<Message> read(grpc::ByteBuffer bytes) {  // a copy shares the bytes; reading uses it up
   Message message;
   if (grpc::SerializationTraits<Message>::Deserialize(&bytes, &message).ok()) return message;
-  return fail(ErrorKind::invalid,
-              "expected a " + Message::descriptor()->full_name() + ", found bytes that are none");
+  return fail(ErrorKind::invalid, "expected a " + std::string(Message::descriptor()->full_name()) +
+                                      ", found bytes that are none");
 }
 
 }  // namespace

@@ -5,7 +5,9 @@
 #include <utility>
 
 #include <fmt/format.h>
+#if __has_include(<google/protobuf/stubs/logging.h>)  // removed in protobuf 22
 #include <google/protobuf/stubs/logging.h>
+#endif
 
 #include "teson/base/host_name.h"
 #include "teson/base/log.h"
@@ -126,8 +128,10 @@ class Server::Impl {
   const LighthouseService& service() const { return service_; }
 
  private:
+#if __has_include(<google/protobuf/stubs/logging.h>)
   google::protobuf::LogSilencer
-      silencer_;               // protobuf would write a line for each malformed request
+      silencer_;  // protobuf would write a line for each malformed request
+#endif
   LighthouseService service_;  // outlives server_, which calls it
   std::unique_ptr<grpc::Server> server_;
   std::string address_;

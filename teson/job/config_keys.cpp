@@ -379,7 +379,7 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.min_replicas", free, whole(1, 4096), FIELD(cluster.min_replicas),
           "Training pauses below this many live replicas. At most cluster.replicas."),
       key("cluster.lighthouse", free, length(0, 256), FIELD(cluster.lighthouse),
-          "Address of a standalone lighthouse, tcp:HOST:PORT or unix:PATH: docs/running.md.",
+          "Address of a standalone lighthouse, tcp:HOST:PORT or unix:PATH: docs/lighthouse.md.",
           "the run starts its own"),
       key("cluster.heartbeat_ms", free, whole(10, 60'000), FIELD(cluster.heartbeat_ms),
           "Heartbeat interval, from which failure timeouts derive: docs/fault_tolerance.md."),

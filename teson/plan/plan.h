@@ -40,7 +40,7 @@ Result<Plan> make_plan(const job::Config& config, Device device, int machines = 
 
 /// For people: a few lines and a table.
 std::string to_text(const Plan& plan);
-/// One line of JSON (docs/running.md).
+/// One line of JSON (docs/memory.md).
 std::string to_json(const Plan& plan);
 
 /// Who needs how much of a worker's memory, a line each.

@@ -52,6 +52,8 @@ def faults_of(path):
     relative = path.relative_to(ROOT)
     if relative.parts[:3] == ("tests", "fuzz", "corpus") or path.suffix in (".png", ".safetensors", ".gz"):
         return  # what a decoder may meet
+    if relative.parts[:2] == ("tests", "releases") and "examples" in relative.parts:
+        return  # kept as released
     try:
         text = path.read_text(encoding="utf-8")
     except UnicodeDecodeError:

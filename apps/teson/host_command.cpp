@@ -27,6 +27,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
+#include "teson/net/certificates.h"
 
 namespace teson::apps {
 namespace {
@@ -37,6 +38,7 @@ constexpr int nobody_came = 3;
 
 struct HostArguments {
   std::string join;
+  std::string listen;
   int give_up_s = 0;
 };
 
@@ -64,6 +66,11 @@ Result<Owner> read_owner() {
   return fail(ErrorKind::invalid, "expected ADDRESS SECRET in the first line of the input");
 }
 
+Owner at_address(const std::string& address) {
+  const char* secret = std::getenv(cluster::secret_variable);
+  return {address, secret ? secret : ""};
+}
+
 // An address, or the folder of a run, where its controller has left its own. Each controller of the
 // run has another one.
 Result<Owner> find_owner(const std::string& join) {
@@ -72,10 +79,7 @@ Result<Owner> find_owner(const std::string& join) {
   const bool is_folder = std::filesystem::is_directory(join, code) ||
                          (!join.starts_with("unix:") && join.find('/') != std::string::npos &&
                           !std::filesystem::is_socket(join, code));
-  if (!is_folder) {
-    const char* secret = std::getenv(cluster::secret_variable);
-    return Owner{join, secret ? secret : ""};
-  }
+  if (!is_folder) return at_address(join);
   const job::RunPaths paths{join};
   TESON_TRY(auto address, read_file(paths.controller(), net::Address::host_bytes_max + 32));
   TESON_TRY(auto secret, job::read_secret(paths.secret()));
@@ -88,10 +92,11 @@ void say(const std::string& line) {
 }
 
 /// `leaves`: this agent is to end; it outlives what is returned.
-Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner,
+Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, bool listens,
                                                  const std::atomic<bool>& leaves) {
   actor::HostAgentOptions options;
   TESON_TRY(options.address, net::Address::parse(owner.address));
+  options.listen = listens;
   options.secret = owner.secret;
   // Several nodes of SLURM's, or pods, may be one machine.
   for (const char* variable : {"SLURMD_NODENAME", cluster::pod_variable})
@@ -126,8 +131,14 @@ sigset_t block_ending_signals(bool is_started_by_run) {
 }
 
 int run(const HostArguments& arguments) {
+  const bool listens = !arguments.listen.empty();
+  if (!listens && arguments.join.empty())
+    return report({ErrorKind::invalid, "--join or --listen is required"});
+  // Bad TLS settings are reported now, not when a run appears in the folder.
+  if (const auto tls = net::Tls::from_environment(); !tls) return report(tls.error());
   const bool is_started_by_run = arguments.join == by_input;
   std::optional<Owner> given;
+  if (listens) given = at_address(arguments.listen);
   if (is_started_by_run) {
     // Schedulers send them to every process of a run, in which the controller alone acts on them.
     job::leave_signals_to_controller();
@@ -148,8 +159,8 @@ int run(const HostArguments& arguments) {
     const auto owner = given ? Result<Owner>(*given) : find_owner(arguments.join);
     if (owner && *owner != served) {
       server.reset();
-      auto started = serve(*owner, leaves);
-      if (!started) return report(started.error().in("--join"));
+      auto started = serve(*owner, listens, leaves);
+      if (!started) return report(started.error().in(listens ? "--listen" : "--join"));
       server = std::move(*started);
       served = *owner;
     } else if (!owner && !server && owner.error().message != problem) {
@@ -180,20 +191,27 @@ int run(const HostArguments& arguments) {
 void add_host(CLI::App& app, int& status) {
   auto* command = app.add_subcommand(
       "host",
-      "The agent of this machine: starts processes here for a program built on Tesón's actors, "
-      "watches them, and ends them when that program is gone. The job's secret is taken from the "
-      "environment variable TESON_JOB_SECRET; only loopback and Unix sockets do without one.");
+      "Run the host agent, which starts and monitors processes on this machine for a controller");
+  command->footer(
+      "The controller is `teson train` or another actor program; its processes stop when it "
+      "exits.\n"
+      "Environment:\n"
+      "  TESON_JOB_SECRET: shared secret; optional on loopback, on Unix sockets and with mutual "
+      "TLS\n"
+      "  TESON_TLS_CERT, TESON_TLS_KEY, TESON_TLS_CA: PEM files for mutual TLS on TCP connections");
   auto arguments = std::make_shared<HostArguments>();
+  auto* join =
+      command->add_option("--join", arguments->join,
+                          "Connect to the controller at this address (tcp:HOST:PORT, tls:HOST:PORT "
+                          "or unix:/PATH) or of this run folder, retrying until it is up. With -, "
+                          "read ADDRESS SECRET from stdin and exit when stdin closes");
   command
-      ->add_option(
-          "--join", arguments->join,
-          "Connect to the owner at this address (tcp:HOST:PORT, tls:HOST:PORT or unix:/PATH), or "
-          "to the run of this folder, again and again until it is there. With -, the first line of "
-          "the input gives address and secret, and this ends when the input does")
-      ->required();
+      ->add_option("--listen", arguments->listen,
+                   "Listen at this address for controllers that call System::connect_host")
+      ->excludes(join);
   command
       ->add_option("--give-up", arguments->give_up_s,
-                   "End with status 3 after so many seconds without an owner")
+                   "Exit with status 3 after this many seconds without a controller")
       ->check(number_from(1, 86'400));
   command->callback([arguments, &status] { status = run(*arguments); });
 }

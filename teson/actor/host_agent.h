@@ -7,6 +7,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/net/address.h"
+#include "teson/net/tls.h"
 
 namespace teson::actor {
 
@@ -19,8 +20,12 @@ class Proc;
 struct HostAgentOptions {
   /// The owner's address, to which it connects, again and again.
   net::Address address;
+  /// Makes it listen at `address` instead, for up to 16 owners (System::connect_host).
+  bool listen = false;
   /// Of the job, the same as the owner's; may be empty on loopback and Unix sockets only.
   std::string secret;
+  /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
+  std::shared_ptr<net::Tls> tls{};
   Duration connect_interval = std::chrono::seconds(1);
   /// Names the actors that owners may spawn in the agent itself (Host::spawn), by Proc::serve.
   /// Called for each owner; may be empty.
@@ -37,13 +42,15 @@ struct HostAgentOptions {
 /// them when the owner is gone; then waits for the next owner. `teson host` is this function.
 class HostServer {
  public:
-  /// Returns at once.
+  /// Returns at once. It fails if the TLS settings are bad or it cannot listen.
   static Result<std::unique_ptr<HostServer>> start(HostAgentOptions options);
   /// Ends what was started here.
   ~HostServer();
   HostServer(const HostServer&) = delete;
   HostServer& operator=(const HostServer&) = delete;
 
+  /// Returns the address it listens at, with a port 0 resolved, or else that of its owner.
+  net::Address address() const;
   /// Whether there is an owner now.
   bool has_owner() const;
   /// Whether processes run here that were started for an owner.

@@ -19,7 +19,7 @@
 namespace teson::actor {
 
 const char* to_text(ActorState state) {
-  static constexpr const char* texts[] = {"starting", "idle", "busy", "failed"};
+  static constexpr const char* texts[] = {"starting", "idle", "busy", "failed", "stopped"};
   return texts[static_cast<std::size_t>(state)];
 }
 

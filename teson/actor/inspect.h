@@ -15,10 +15,11 @@ namespace teson::actor {
 enum class ActorState : std::uint8_t {
   starting,  ///< it is being made
   idle,
-  busy,    ///< a handler runs
-  failed,  ///< it has ended by an error; its address still says why
+  busy,     ///< a handler runs
+  failed,   ///< it has ended by an error; its address still says why
+  stopped,  ///< its owner has ended it
 };
-/// "starting", "idle", "busy", "failed".
+/// "starting", "idle", "busy", "failed", "stopped".
 const char* to_text(ActorState state);
 
 /// One actor at one instant.
@@ -74,9 +75,10 @@ struct MeshSnapshot {
 /// The agent of a machine that has joined.
 struct HostSnapshot {
   std::string name;
-  std::int64_t pid = 0;   ///< of the agent
-  std::string gone;       ///< why, if it is
-  std::string no_answer;  ///< as in ProcSnapshot
+  std::int64_t pid = 0;       ///< of the agent
+  std::string gone;           ///< why, if it is
+  std::string no_answer;      ///< as in ProcSnapshot
+  std::uint64_t relayed = 0;  ///< always 0 (docs/compatibility.md)
   std::vector<ActorSnapshot> actors;
 };
 

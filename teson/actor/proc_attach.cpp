@@ -17,6 +17,7 @@
 #include "teson/base/host_name.h"
 #include "teson/base/world.h"
 #include "teson/net/address.h"
+#include "teson/net/certificates.h"
 #include "teson/net/redial.h"
 
 namespace teson::actor {
@@ -36,12 +37,14 @@ Result<void> follow_parent(std::int64_t parent, std::int64_t death_signal) {
   return {};
 }
 
-net::ChannelOptions channel_options(const ProcTicket& ticket, bool resumes) {
+net::ChannelOptions channel_options(const detail::Inheritance& inherited, bool resumes) {
+  const ProcTicket& ticket = inherited.ticket;
+  const auto role = inherited.parent == 0 ? detail::LinkRole::guest : detail::LinkRole::proc;
   net::ChannelOptions options;
   options.resumable = ticket.socket < 0;  // an inherited one ends with the parent
   options.handshake =
       detail::handshake_options(ticket.secret, detail::LinkHello{.wire = detail::wire_hash(),
-                                                                 .role = detail::LinkRole::proc,
+                                                                 .role = role,
                                                                  .proc = ticket.welcome.proc,
                                                                  .pid = own_pid(),
                                                                  .host = host_name(),
@@ -79,7 +82,15 @@ Result<std::unique_ptr<Proc>> Proc::attach(AttachOptions options) {
     return fail(ErrorKind::invalid,
                 "the owner was built from another version of this library: rebuild both programs");
   }
-  TESON_TRY_VOID(follow_parent(inherited.parent, inherited.death_signal));
+  const bool is_guest = inherited.parent == 0;
+  if (!is_guest) TESON_TRY_VOID(follow_parent(inherited.parent, inherited.death_signal));
+  if (ticket.needs_certificates) {
+    TESON_TRY(const auto tls, net::Tls::from_environment());
+    if (!tls) {
+      return fail(ErrorKind::invalid,
+                  "the owner requires TLS; set TESON_TLS_CERT, TESON_TLS_KEY and TESON_TLS_CA");
+    }
+  }
 
   const Instant until = now() + options.handshake_deadline;
   auto loop = std::make_unique<net::Loop>();
@@ -90,22 +101,25 @@ Result<std::unique_ptr<Proc>> Proc::attach(AttachOptions options) {
     if (::fcntl(socket.get(), F_SETFD, FD_CLOEXEC) < 0)
       return fail_errno("the socket inherited from the parent", errno);
     TESON_TRY(channel, net::Channel::open(*loop, std::move(socket), net::HandshakeRole::initiator,
-                                          channel_options(ticket, false), until));
+                                          channel_options(inherited, false), until));
   } else {
     TESON_TRY(const auto address, net::Address::parse(ticket.address));
-    TESON_TRY(channel, net::reach(*loop, {address, channel_options(ticket, false)}, until));
-    again = net::Dial{channel->endpoint(), channel_options(ticket, true)};
+    TESON_TRY(channel, net::reach(*loop, {address, channel_options(inherited, false)}, until));
+    again = net::Dial{channel->endpoint(), channel_options(inherited, true)};
   }
   auto state = std::make_shared<State>(*loop, std::move(channel), std::move(again),
                                        ticket.welcome.proc, context_of(ticket.welcome), options);
   state->own_loop = std::move(loop);
   state->set_heartbeat(Duration(static_cast<std::int64_t>(ticket.welcome.heartbeat_ns)));
   state->orphan_grace = Duration(static_cast<std::int64_t>(ticket.welcome.orphan_grace_ns));
-  return std::unique_ptr<Proc>(new Proc(std::move(state)));
+  std::unique_ptr<Proc> proc(new Proc(std::move(state)));
+  if (is_guest) TESON_TRY_VOID(proc->state_->wait_admission(until));
+  return proc;
 }
 
 std::unique_ptr<Proc> Proc::over(net::Loop& loop, std::unique_ptr<net::Channel> channel,
-                                 net::Dial dial, std::uint64_t self, Duration heartbeat) {
+                                 std::optional<net::Dial> dial, std::uint64_t self,
+                                 Duration heartbeat) {
   auto state = std::make_shared<State>(loop, std::move(channel), std::move(dial), self,
                                        ProcContext{}, AttachOptions{});
   state->set_heartbeat(heartbeat);

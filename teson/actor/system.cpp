@@ -109,7 +109,16 @@ Result<net::Address> System::listen(const ListenOptions& options) {
 Result<HostMesh> System::wait_hosts(std::size_t count, Instant deadline) {
   TESON_TRY(auto links, runtime_->hosts.wait(count, deadline));
   links.resize(count);
-  return HostMesh(*this, std::move(links));
+  return HostMesh(*this, std::move(links), count == 0 ? Region() : Region(Shape{{"host", count}}));
+}
+
+Result<void> System::connect_host(const net::Address& address, const std::string& secret,
+                                  Instant deadline, std::shared_ptr<net::Tls> tls) {
+  return runtime_->hosts.connect(address, secret, deadline, std::move(tls));
+}
+
+Result<ProcMesh> System::expect_procs(const Shape& shape, ProcOptions options) {
+  return detail::MeshState::make(*runtime_, shape, std::move(options), {.guests = true});
 }
 
 bool System::avoid_host(const std::string& name) {
@@ -141,21 +150,29 @@ Result<ProcMesh> Host::spawn_procs(const Shape& shape, ProcOptions options) {
 }
 
 Host HostMesh::host(std::size_t rank) const {
-  return {*system_, hosts_.at(rank)};
+  return {*system_, selected().at(rank)};
+}
+
+std::vector<std::shared_ptr<detail::HostLink>> HostMesh::selected() const {
+  std::vector<std::shared_ptr<detail::HostLink>> links;
+  for (std::size_t rank = 0; rank < size(); ++rank)
+    links.push_back(hosts_.at(region_.rank_at(rank)));
+  return links;
 }
 
 Result<ProcMesh> HostMesh::spawn_procs(const Shape& per_host, ProcOptions options) const {
-  Shape shape{{"host", hosts_.size()}};
+  Shape shape = hosts_.empty() ? Shape{{"host", 0}} : region_.shape();
   shape.dimensions.insert(shape.dimensions.end(), per_host.dimensions.begin(),
                           per_host.dimensions.end());
-  return detail::MeshState::make(*system_->runtime_, shape, std::move(options), {.hosts = hosts_});
+  return detail::MeshState::make(*system_->runtime_, shape, std::move(options),
+                                 {.hosts = selected()});
 }
 
 Result<ProcMesh> HostMesh::spread_procs(const Shape& shape, ProcOptions options) const {
   TESON_TRY_VOID(shape.validate());
-  detail::Placement placement{.hosts = hosts_, .keeps_room = true};
+  detail::Placement placement{.hosts = selected(), .keeps_room = true};
   const std::size_t rows = shape.dimensions.front().size;
-  if (rows >= hosts_.size()) placement.together = shape.ranks() / rows;
+  if (rows >= size()) placement.together = shape.ranks() / rows;
   return detail::MeshState::make(*system_->runtime_, shape, std::move(options),
                                  std::move(placement));
 }

@@ -15,6 +15,7 @@
 #include "teson/base/error.h"
 #include "teson/net/address.h"
 #include "teson/net/loop.h"
+#include "teson/net/tls.h"
 
 namespace teson::actor {
 
@@ -44,6 +45,8 @@ struct SystemOptions {
   /// A host's agent is gone, and with it the host's processes, whose owners are told too; called
   /// on the supervision thread, once a host. Empty: it is logged.
   std::function<void(const std::string& why)> on_host_lost;
+  /// Has no effect (docs/compatibility.md).
+  std::size_t relay_bytes_min = std::size_t{64} << 10;
   /// What starts the processes of this_host. Null: the operating system.
   std::shared_ptr<detail::Launcher> launcher;
 };
@@ -62,6 +65,8 @@ struct ListenOptions {
   net::Address advertised;
   /// Of the job: agents must have the same.
   std::string secret;
+  /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
+  std::shared_ptr<net::Tls> tls{};
   /// A host's agent has joined; called on the supervision thread. Nothing is started there before
   /// Host::use is called. Empty: it is used at once.
   std::function<void(const Host&)> on_joined{};
@@ -96,6 +101,13 @@ class System final : public Hosting {
   /// The hosts that have joined and may be used, in the order of their joining, once there are so
   /// many. `timed_out`, with how many there are.
   Result<HostMesh> wait_hosts(std::size_t count, Instant deadline);
+  /// Connects to an agent that listens (`teson host --listen`). The host is usable at once, without
+  /// ListenOptions::on_joined. Its processes still attach at the address given to listen.
+  Result<void> connect_host(const net::Address& address, const std::string& secret,
+                            Instant deadline, std::shared_ptr<net::Tls> tls = {});
+  /// Returns a mesh whose processes an external launcher starts (srun, mpiexec, a pod), each with
+  /// ProcMesh::ticket in TESON_PROC. `invalid` before listen.
+  Result<ProcMesh> expect_procs(const Shape& shape, ProcOptions options);
   /// From now on HostMesh::spread_procs and its replacements take this machine only if no other has
   /// room. Whether that is new.
   bool avoid_host(const std::string& name);
@@ -166,9 +178,11 @@ class Host {
 };
 
 /// Machines whose agents have joined. A light handle, as Host.
-class HostMesh {
+class HostMesh : public Sliceable<HostMesh> {
  public:
-  std::size_t size() const { return hosts_.size(); }
+  std::size_t size() const { return hosts_.empty() ? 0 : region_.ranks(); }
+  const Region& region() const { return region_; }
+  HostMesh through(Region part) const { return {*system_, hosts_, std::move(part)}; }
   Host host(std::size_t rank) const;
 
   /// Starts so many processes on every host. The mesh has the dimension "host", then those of
@@ -182,10 +196,13 @@ class HostMesh {
 
  private:
   friend class System;
-  HostMesh(System& system, std::vector<std::shared_ptr<detail::HostLink>> hosts)
-      : system_(&system), hosts_(std::move(hosts)) {}
+  HostMesh(System& system, std::vector<std::shared_ptr<detail::HostLink>> hosts, Region region)
+      : system_(&system), hosts_(std::move(hosts)), region_(std::move(region)) {}
+  /// Returns the hosts of the region.
+  std::vector<std::shared_ptr<detail::HostLink>> selected() const;
   System* system_;
   std::vector<std::shared_ptr<detail::HostLink>> hosts_;
+  Region region_;
 };
 
 Host this_host(System& system);

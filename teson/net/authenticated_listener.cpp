@@ -37,7 +37,7 @@ class AuthenticatedListener::State : public std::enable_shared_from_this<State> 
 
   static Result<Listener> bind(const Address& address,
                                const AuthenticatedListenerOptions& options) {
-    const bool has_secret = !options.handshake.secret.empty();
+    const bool has_secret = !options.handshake.secret.empty() || options.tls;
     if (address.encrypted() && !has_secret) return fail(without_secret(address));
     return Listener::listen(address, {.has_secret = has_secret});
   }
@@ -101,7 +101,7 @@ class AuthenticatedListener::State : public std::enable_shared_from_this<State> 
 
   Result<void> authenticate(Socket socket) {
     TESON_TRY(socket, encrypt(std::move(socket), HandshakeRole::acceptor, options_.handshake.secret,
-                              Instant()));
+                              Instant(), -1, options_.tls));
     if (pending_.size() >= unauthenticated_max) pending_.erase(one_to_make_room());
     pending_.emplace_back(loop_, std::move(socket), options_.handshake);
     const auto place = std::prev(pending_.end());
@@ -150,6 +150,7 @@ class AuthenticatedListener::State : public std::enable_shared_from_this<State> 
 Result<std::unique_ptr<AuthenticatedListener>> AuthenticatedListener::listen(
     Loop& loop, const Address& address, AuthenticatedListenerOptions options,
     std::function<void(AuthenticatedSocket)> on_accept) {
+  TESON_TRY(options.tls, Tls::for_address(address, options.tls));
   TESON_TRY(Listener listener, State::bind(address, options));
   auto state =
       std::make_shared<State>(loop, std::move(listener), std::move(options), std::move(on_accept));

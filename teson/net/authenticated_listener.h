@@ -12,11 +12,15 @@
 
 namespace teson::net {
 
+class Tls;
+
 struct AuthenticatedListenerOptions {
   /// The role is set by the listener.
   HandshakeOptions handshake;
   /// From the connection to the peer's proof: a silent peer is dropped after it.
   Duration handshake_deadline = std::chrono::seconds(5);
+  /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
+  std::shared_ptr<Tls> tls{};
 };
 
 /// Accepts connections at an address and hands out those whose peers have proven that they belong

@@ -33,10 +33,12 @@ Result<std::unique_ptr<Channel>> Channel::open(Loop& loop, Socket socket, Handsh
                                                ChannelOptions options, Instant deadline,
                                                int cancel_fd) {
   TESON_CHECK(!loop.on_loop_thread());
+  TESON_TRY(const auto tls, Tls::for_address(socket.peer(), options.tls));
   TESON_TRY(socket,
-            encrypt(std::move(socket), role, options.handshake.secret, deadline, cancel_fd));
+            encrypt(std::move(socket), role, options.handshake.secret, deadline, cancel_fd, tls));
   HandshakeOptions handshake = options.handshake;
   handshake.role = role;
+  handshake.has_certificates = tls != nullptr;
   TESON_TRY(auto body, run_handshake(socket, std::move(handshake), deadline, cancel_fd));
   return over(loop, {std::move(socket), std::move(body)}, std::move(options));
 }
@@ -59,7 +61,8 @@ Result<std::unique_ptr<AuthenticatedListener>> listen_for_channels(
     Loop& loop, const Address& address, ChannelOptions options,
     std::function<void(std::unique_ptr<Channel>)> on_accept) {
   AuthenticatedListenerOptions listening{.handshake = options.handshake,
-                                         .handshake_deadline = options.handshake_deadline};
+                                         .handshake_deadline = options.handshake_deadline,
+                                         .tls = options.tls};
   return AuthenticatedListener::listen(
       loop, address, std::move(listening),
       [&loop, options = std::move(options), on_accept = std::move(on_accept)](

@@ -44,6 +44,8 @@ struct ChannelOptions {
   /// What may lie in shared memory until the peer gives it back: bytes, and messages.
   std::size_t lent_bytes_max = std::size_t{256} << 20;
   std::size_t lent_messages_max = 32;
+  /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
+  std::shared_ptr<Tls> tls{};
   /// The channel outlives its connection: what is sent is kept until the peer has it, and goes
   /// again over the next one. The same at both ends. Of no effect over Unix sockets, which end with
   /// their peer.

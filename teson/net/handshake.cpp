@@ -227,7 +227,7 @@ Result<bool> step_handshake(Handshake& handshake, Socket& socket) {
 
 Result<std::string> run_handshake(Socket& socket, HandshakeOptions options, Instant deadline,
                                   int cancel_fd) {
-  if (options.secret.empty() && !socket.peer().is_loopback()) {
+  if (options.secret.empty() && !options.has_certificates && !socket.peer().is_loopback()) {
     return fail(
         ErrorKind::invalid,
         fmt::format(

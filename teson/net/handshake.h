@@ -29,6 +29,8 @@ struct HandshakeOptions {
   std::string secret;  ///< the job's secret, never sent; empty only on loopback and Unix sockets
   std::string
       body;  ///< what else the peer shall learn at once (authenticated with the rest); bounded
+  /// Mutual TLS authenticates the peer, so the secret is optional.
+  bool has_certificates = false;
 };
 
 /// The handshake that opens every connection of ours, as a pure state machine over bytes, so that

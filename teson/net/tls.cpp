@@ -58,14 +58,8 @@ int find_key(SSL* ssl, const unsigned char* name, std::size_t bytes, SSL_SESSION
 
 SSL_CTX* context() {
   static const std::unique_ptr<SSL_CTX, void (*)(SSL_CTX*)> made = [] {
-    std::unique_ptr<SSL_CTX, void (*)(SSL_CTX*)> fresh(SSL_CTX_new(TLS_method()), SSL_CTX_free);
-    TESON_CHECK(fresh != nullptr, openssl_errors());
-    SSL_CTX_set_min_proto_version(fresh.get(), TLS1_3_VERSION);
+    std::unique_ptr<SSL_CTX, void (*)(SSL_CTX*)> fresh(new_tls_context(), SSL_CTX_free);
     TESON_CHECK(SSL_CTX_set_ciphersuites(fresh.get(), cipher_name) == 1, openssl_errors());
-    SSL_CTX_set_mode(fresh.get(),
-                     SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
-    SSL_CTX_set_session_cache_mode(fresh.get(), SSL_SESS_CACHE_OFF);
-    SSL_CTX_set_num_tickets(fresh.get(), 0);
     SSL_CTX_set_psk_use_session_callback(fresh.get(), &offer_key);
     SSL_CTX_set_psk_find_session_callback(fresh.get(), &find_key);
     return fresh;
@@ -87,6 +81,12 @@ Result<TlsTunnel::SslPtr> make_ssl(const std::string& secret) {
     return ssl;
   SSL_SESSION_free(session);
   return fail(ErrorKind::failed, "TLS: " + openssl_errors());
+}
+
+Result<TlsTunnel::SslPtr> make_ssl(const Tls& tls) {
+  TlsTunnel::SslPtr ssl(SSL_new(tls.context()));
+  if (!ssl) return fail(ErrorKind::failed, "TLS: " + openssl_errors());
+  return ssl;
 }
 
 /// The threads of this process's encrypted connections.
@@ -161,9 +161,10 @@ Error without_secret(const Address& address) {
 }
 
 Result<Socket> encrypt(Socket socket, HandshakeRole role, const std::string& secret,
-                       Instant deadline, int cancel_fd) {
-  if (!socket.peer().encrypted()) return socket;
-  if (secret.empty()) return fail(without_secret(socket.peer()));
+                       Instant deadline, int cancel_fd, std::shared_ptr<Tls> tls) {
+  TESON_TRY(tls, Tls::for_address(socket.peer(), std::move(tls)));
+  if (!tls && !socket.peer().encrypted()) return socket;
+  if (!tls && secret.empty()) return fail(without_secret(socket.peer()));
   const std::string peer = socket.peer().to_string();
   int fds[2];
   if (::socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0, fds) != 0)
@@ -172,7 +173,7 @@ Result<Socket> encrypt(Socket socket, HandshakeRole role, const std::string& sec
     ::setsockopt(fd, SOL_SOCKET, SO_SNDBUF, &local_buffer_bytes, sizeof(local_buffer_bytes));
   Socket plain(Fd{fds[0]}, socket.peer(), socket.endpoint());
   Fd inner(fds[1]);
-  TESON_TRY(auto ssl, make_ssl(secret));
+  TESON_TRY(auto ssl, tls ? make_ssl(*tls) : make_ssl(secret));
   const auto start = [&](TlsTunnel::Proven proven) {
     Tunnels::instance().run(std::make_unique<TlsTunnel>(std::move(ssl), role, std::move(socket),
                                                         std::move(inner), std::move(proven)));

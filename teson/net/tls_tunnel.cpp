@@ -10,6 +10,7 @@
 #include <poll.h>
 #include <sys/socket.h>
 
+#include "teson/base/check.h"
 #include "teson/base/log.h"
 
 namespace teson::net {
@@ -35,6 +36,16 @@ std::string openssl_errors() {
   return text.empty() ? "no reason given" : text;
 }
 
+SSL_CTX* new_tls_context() {
+  SSL_CTX* const fresh = SSL_CTX_new(TLS_method());
+  TESON_CHECK(fresh != nullptr, openssl_errors());
+  SSL_CTX_set_min_proto_version(fresh, TLS1_3_VERSION);
+  SSL_CTX_set_mode(fresh, SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
+  SSL_CTX_set_session_cache_mode(fresh, SSL_SESS_CACHE_OFF);
+  SSL_CTX_set_num_tickets(fresh, 0);
+  return fresh;
+}
+
 TlsTunnel::TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain, Proven proven)
     : ssl_(std::move(ssl)),
       encrypted_(std::move(encrypted)),
@@ -43,7 +54,7 @@ TlsTunnel::TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain,
   SSL_set_fd(ssl_.get(), encrypted_.fd());
   if (role == HandshakeRole::initiator) {
     SSL_set_connect_state(ssl_.get());
-    // No certificate is trusted: only who has the key gets through.
+    // Without a CA no certificate is trusted: only who has the key gets through.
     SSL_set_verify(ssl_.get(), SSL_VERIFY_PEER, nullptr);
   } else {
     SSL_set_accept_state(ssl_.get());
@@ -191,7 +202,11 @@ std::string TlsTunnel::reason_of_failure() {
     case SSL_R_SSLV3_ALERT_ILLEGAL_PARAMETER:  // what the other end says to the same
       return "secret differs; give both ends the job's secret";
     case SSL_R_WRONG_VERSION_NUMBER:
-      return "the peer speaks no TLS: its address begins with tcp:, or it is no program of Tesón";
+      return "the peer speaks no TLS: its address begins with tcp: and it has no TESON_TLS_CERT, "
+             "or it is no program of Tesón";
+    case SSL_R_CERTIFICATE_VERIFY_FAILED:
+    case SSL_R_TLSV1_ALERT_UNKNOWN_CA:
+      return openssl_errors() + "; both ends need a valid certificate from the CA in TESON_TLS_CA";
     default:
       return openssl_errors();
   }

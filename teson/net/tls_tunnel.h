@@ -23,6 +23,8 @@ namespace teson::net {
 
 /// What OpenSSL says went wrong on this thread; empties its list.
 std::string openssl_errors();
+/// Returns a context with the settings that every tunnel needs. The caller frees it.
+SSL_CTX* new_tls_context();
 
 /// Carries bytes between a TCP socket, encrypted, and a local one, plain. Holds at most two
 /// buffers' worth: a slow end holds up the other. One thread, on which SIGPIPE is blocked.

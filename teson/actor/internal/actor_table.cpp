@@ -1,5 +1,6 @@
 #include "teson/actor/internal/actor_table.h"
 
+#include <algorithm>
 #include <utility>
 
 #include <fmt/format.h>
@@ -26,8 +27,26 @@ Result<void> ActorTable::push(Envelope envelope, bool in_place) {
     if (const auto found = actors_.find(envelope.actor); found != actors_.end())
       actor = found->second;
   }
+  if (actor && envelope.stop) retire(envelope.actor);
   if (actor) return actor->push(std::move(envelope), in_place);
   return fail(ErrorKind::invalid, fmt::format("no actor {} was spawned there", envelope.actor));
+}
+
+void ActorTable::retire(std::uint64_t id) {
+  std::vector<std::shared_ptr<LocalActor>> freed;
+  {
+    std::lock_guard lock(mutex_);
+    if (!actors_.contains(id) || std::ranges::count(stopped_, id) > 0) return;
+    stopped_.push_back(id);
+    std::erase_if(stopped_, [&](std::uint64_t old) {
+      if (stopped_.size() - freed.size() <= stopped_max || !actors_.at(old)->finished())
+        return false;
+      freed.push_back(actors_.extract(old).mapped());
+      return true;
+    });
+  }
+  for (const auto& actor : freed)
+    actor->stop();
 }
 
 std::vector<ActorSnapshot> ActorTable::snapshots() const {

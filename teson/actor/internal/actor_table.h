@@ -17,7 +17,7 @@
 namespace teson::actor::detail {
 
 /// The actors of a process, by number. They stay as long as it does: one that has failed still says
-/// why. Threads: any, unless said otherwise.
+/// why. Of those that were stopped only the last stay. Threads: any, unless said otherwise.
 class ActorTable {
  public:
   /// Adds what `make` gives, which is asked at once. `invalid`: the number is in use; `aborted`:
@@ -35,8 +35,13 @@ class ActorTable {
   void close();
 
  private:
+  static constexpr std::size_t stopped_max = 100;
+  /// Records that an actor is being stopped, and frees the oldest beyond stopped_max.
+  void retire(std::uint64_t id);
+
   mutable Mutex mutex_;
   std::map<std::uint64_t, std::shared_ptr<LocalActor>> actors_;
+  std::vector<std::uint64_t> stopped_;  ///< oldest first
   bool closed_ = false;
 };
 

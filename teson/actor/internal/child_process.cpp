@@ -90,6 +90,8 @@ Result<ChildProcess> ChildProcess::start(const ChildSpec& spec, std::optional<in
   }
   if (socket) posix_spawn_file_actions_adddup2(&plan.actions, socket_copy.get(), child_socket_fd);
   posix_spawn_file_actions_addclosefrom_np(&plan.actions, child_socket_fd + (socket ? 1 : 0));
+  if (!spec.working_folder.empty())
+    posix_spawn_file_actions_addchdir_np(&plan.actions, spec.working_folder.c_str());
 
   std::vector<std::string> arguments{spec.program.string()};
   arguments.insert(arguments.end(), spec.arguments.begin(), spec.arguments.end());

@@ -11,22 +11,35 @@
 #include "teson/actor/internal/proc_life.h"
 #include "teson/actor/internal/wire.h"
 #include "teson/base/error.h"
+#include "teson/base/thread.h"
 #include "teson/net/loop.h"
 
 namespace teson::actor::detail {
 
-/// A host agent, which somebody else has started: its connection is all that is known of it.
+/// A process that somebody else has started: its connection is all that is known of it.
 class GuestLife final : public ProcLife {
  public:
-  GuestLife(net::Loop& loop, const LinkHello& hello)
-      : loop_(loop), pid_(hello.pid), host_(hello.host) {}
+  explicit GuestLife(net::Loop& loop) : loop_(loop) {}
 
-  std::int64_t pid() const override { return pid_; }
-  std::string host() const override { return host_; }
-  /// Without its connection it ends what it has started.
+  void introduce(const LinkHello& hello) {
+    std::lock_guard lock(mutex_);
+    pid_ = hello.pid;
+    host_ = hello.host;
+  }
+  std::int64_t pid() const override {
+    std::lock_guard lock(mutex_);
+    return pid_;
+  }
+  std::string host() const override {
+    std::lock_guard lock(mutex_);
+    return host_;
+  }
+  /// Without its connection it ends itself.
   Result<void> signal(int number) override {
-    if (number != SIGKILL)
-      return fail(ErrorKind::unimplemented, "a host agent can be ended by SIGKILL only");
+    if (number != SIGKILL) {
+      return fail(ErrorKind::unimplemented,
+                  "a process that was not started from here can be ended by SIGKILL only");
+    }
     loop_.post([shared = ended_] {
       if (const auto ended = std::exchange(*shared, {})) ended({.code = -1, .unknown = true}, "");
     });
@@ -39,8 +52,9 @@ class GuestLife final : public ProcLife {
 
  private:
   net::Loop& loop_;
-  const std::int64_t pid_;
-  const std::string host_;
+  mutable Mutex mutex_;
+  std::int64_t pid_ = 0;
+  std::string host_ = "?";
   const std::shared_ptr<Ended> ended_ = std::make_shared<Ended>();  ///< loop's thread
 };
 

@@ -1,6 +1,6 @@
 #include "teson/actor/internal/handler_frame.h"
 
-#include "teson/actor/internal/region.h"
+#include "teson/actor/region.h"
 #include "teson/base/check.h"
 #include "teson/base/log.h"
 #include "teson/net/codec.h"
@@ -15,8 +15,16 @@ thread_local const HandlerFrame* current_frame = nullptr;
 
 }  // namespace
 
-HandlerFrame::HandlerFrame(const MeshPlace& place, const Envelope& envelope)
-    : place_(place), envelope_(envelope), outer_(current_frame) {
+Result<MeshPlace> place_in(RegionLayout part, std::size_t proc_rank) {
+  TESON_TRY(const Region region, Region::make(std::move(part)));
+  if (const auto rank = region.index_of(proc_rank))
+    return MeshPlace{*rank, region.ranks(), region.shape()};
+  return fail(ErrorKind::invalid, "expected a slice with this process, found " + region.describe());
+}
+
+HandlerFrame::HandlerFrame(const MeshPlace& place, const Envelope& envelope,
+                           const std::shared_ptr<ReplyOutlet>& outlet)
+    : place_(place), envelope_(envelope), outlet_(outlet), outer_(current_frame) {
   current_frame = this;
 }
 
@@ -30,12 +38,10 @@ const HandlerFrame* HandlerFrame::current() {
 
 MeshPlace HandlerFrame::message_place() const {
   if (envelope_.slice_bytes == 0) return place_;
-  const auto slice = net::decode<Region>(envelope_.slice());
-  if (slice && slice->shape().validate()) {
-    if (const auto rank = slice->index_of(place_.rank))
-      return {*rank, slice->ranks(), slice->shape()};
+  if (const auto slice = net::decode<RegionLayout>(envelope_.slice())) {
+    if (const auto place = place_in(*slice, envelope_.proc_rank)) return *place;
   }
-  log_warning("actor", "a message to rank {} names a slice without it", place_.rank);
+  log_warning("actor", "a message to rank {} names a slice without it", envelope_.proc_rank);
   return place_;
 }
 

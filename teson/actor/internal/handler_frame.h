@@ -4,14 +4,18 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <span>
 
 #include "teson/actor/endpoints.h"
 #include "teson/actor/internal/trace_id.h"
 #include "teson/actor/mesh_place.h"
+#include "teson/actor/region.h"
 #include "teson/net/payload.h"
 
 namespace teson::actor::detail {
+
+class ReplyOutlet;
 
 /// A call or cast on its way to an actor of this process.
 struct Envelope {
@@ -23,6 +27,8 @@ struct Envelope {
   net::Buffer buffer;
   std::size_t slice_from = 0;  ///< in the buffer: the slice it was sent to, then the arguments
   std::size_t slice_bytes = 0;
+  std::size_t proc_rank = 0;  ///< of this process, as slices count
+  bool stop = false;          ///< it calls no endpoint, but ends the actor
 
   std::span<const std::byte> slice() const {
     return buffer.bytes().subspan(slice_from, slice_bytes);
@@ -32,11 +38,15 @@ struct Envelope {
   }
 };
 
+/// Returns the place of a process within a part of its mesh, or `invalid` if it is not in it.
+Result<MeshPlace> place_in(RegionLayout part, std::size_t proc_rank);
+
 /// The handler that runs on this thread, from its begin to its end.
 class HandlerFrame {
  public:
-  /// Both must outlive the frame. `place`: of the actor in the mesh it was spawned in.
-  HandlerFrame(const MeshPlace& place, const Envelope& envelope);
+  /// All must outlive the frame. `place`: of the actor in the mesh it was spawned in.
+  HandlerFrame(const MeshPlace& place, const Envelope& envelope,
+               const std::shared_ptr<ReplyOutlet>& outlet);
   ~HandlerFrame();
   HandlerFrame(const HandlerFrame&) = delete;
   HandlerFrame& operator=(const HandlerFrame&) = delete;
@@ -44,12 +54,14 @@ class HandlerFrame {
   /// Null outside handlers.
   static const HandlerFrame* current();
   const Envelope& envelope() const { return envelope_; }
+  const std::shared_ptr<ReplyOutlet>& outlet() const { return outlet_; }
   /// As message_context() says.
   MeshPlace message_place() const;
 
  private:
   const MeshPlace& place_;
   const Envelope& envelope_;
+  const std::shared_ptr<ReplyOutlet>& outlet_;
   const HandlerFrame* const outer_;
 };
 

@@ -29,7 +29,9 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
     return fail(ErrorKind::invalid,
                 "this System listens already, at " + listener_->address().to_string());
   }
+  TESON_TRY(const auto tls, net::Tls::for_address(door.address, door.tls));
   net::ChannelOptions options;
+  options.tls = tls;
   options.handshake = handshake_options(door.secret, hello_);
   options.resumable = true;
   TESON_TRY(listener_, net::listen_for_channels(loop_, door.address, std::move(options),
@@ -38,6 +40,8 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
                                                   accept(std::move(channel), on_host);
                                                 }));
   std::lock_guard lock(mutex_);
+  secret_ = door.secret;
+  has_certificates_ = tls != nullptr;
   const bool elsewhere = door.advertised.family() != net::Address::Family::none;
   advertised_ = elsewhere ? door.advertised : listener_->address();
   return listener_->address();
@@ -45,6 +49,12 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
 
 void Links::close() {
   listener_.reset();
+  loop_.run([this] { refused_.clear(); });
+}
+
+std::string Links::secret() {
+  std::lock_guard lock(mutex_);
+  return secret_;
 }
 
 Result<ProcTicket> Links::expect(const std::shared_ptr<RemoteProc>& proc, Welcome welcome) {
@@ -54,8 +64,10 @@ Result<ProcTicket> Links::expect(const std::shared_ptr<RemoteProc>& proc, Welcom
                 "processes of other hosts attach over the network: call System::listen first");
   }
   // Without the job's secret, which is never sent: the host's agent has it, and adds it.
-  ProcTicket ticket{
-      .address = advertised_.to_string(), .token = random_word(), .welcome = std::move(welcome)};
+  ProcTicket ticket{.address = advertised_.to_string(),
+                    .token = random_word(),
+                    .welcome = std::move(welcome),
+                    .needs_certificates = has_certificates_};
   expected_[proc->id()] = {ticket.token, proc};
   return ticket;
 }
@@ -75,6 +87,11 @@ void Links::accept(std::unique_ptr<net::Channel> channel, const OnHost& on_host)
   }
   if (hello->role == LinkRole::host) return on_host(std::move(channel), std::move(*hello));
   const auto proc = admit(*hello);
+  if (hello->role == LinkRole::guest && !hello->resumes) {
+    if (!proc) return refuse_guest(std::move(channel));
+    (void)channel->send(static_cast<std::uint16_t>(Kind::admission), net::encode(Result<void>()));
+    proc->introduce(*hello);
+  }
   if (!proc) {
     // The end of its connection tells it.
     return log_warning("actor", "process {} on host '{}' ({}) comes too late, or for a second time",
@@ -82,6 +99,16 @@ void Links::accept(std::unique_ptr<net::Channel> channel, const OnHost& on_host)
   }
   if (hello->resumes) return proc->resume(std::move(channel));
   proc->adopt(std::move(channel));
+}
+
+void Links::refuse_guest(std::unique_ptr<net::Channel> channel) {
+  const Result<void> refusal = fail(ErrorKind::invalid,
+                                    "the owner refuses a ticket that is unknown, expired or "
+                                    "already used; get the current one from ProcMesh::ticket");
+  (void)channel->send(static_cast<std::uint16_t>(Kind::admission), net::encode(refusal));
+  channel->start({});
+  refused_.push_back(std::move(channel));
+  if (refused_.size() > refused_max) refused_.pop_front();
 }
 
 std::shared_ptr<RemoteProc> Links::admit(const LinkHello& hello) {

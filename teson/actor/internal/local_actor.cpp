@@ -44,7 +44,13 @@ LocalActor::LocalActor(std::uint64_t id, std::string name, MeshPlace place, Mail
       options_(options),
       hooks_(std::move(hooks)),
       turn_since_(recent_now()) {
-  thread_ = Thread(name_, [this, make = std::move(make)] { run(make); }, Signals::taken);
+  thread_ = Thread(
+      name_,
+      [this, make = std::move(make)] {
+        run(make);
+        finished_ = true;
+      },
+      Signals::taken);
 }
 
 LocalActor::~LocalActor() {
@@ -63,7 +69,7 @@ void LocalActor::stop() {
 Result<void> LocalActor::push(Envelope envelope, bool in_place) {
   std::unique_lock lock(mutex_);
   if (ended_) {
-    ++refused_;
+    refused_ += envelope.stop ? 0 : 1;
     return Failure(*ended_);
   }
   if (in_place && options_.handlers == Handlers::in_place && !turn_taken_ && mailbox_.empty() &&
@@ -79,7 +85,7 @@ Result<void> LocalActor::push(Envelope envelope, bool in_place) {
     return {};
   }
   const std::size_t size = envelope.buffer.size();
-  if (!mailbox_.empty() &&
+  if (!mailbox_.empty() && !envelope.stop &&
       (mailbox_.size() >= limits_.messages_max || mailbox_bytes_ + size > limits_.bytes_max)) {
     ++refused_;
     return fail(ErrorKind::overloaded,
@@ -104,6 +110,11 @@ void LocalActor::run(const Make& make) {
   while (true) {
     changed_.wait(lock, [&] { return !turn_taken_ && (stopping_ || ended_ || !mailbox_.empty()); });
     if (stopping_ || ended_) break;
+    if (mailbox_.front().stop) {
+      stopped_by_owner_ = true;
+      ended_ = {ErrorKind::disconnected, "actor '" + name_ + "' was stopped by its owner"};
+      break;
+    }
     const Envelope envelope = std::move(mailbox_.front());
     mailbox_.pop_front();
     mailbox_bytes_ -= envelope.buffer.size();
@@ -117,12 +128,19 @@ void LocalActor::run(const Make& make) {
   if (!failed) ended_ = {ErrorKind::aborted, "the process of actor '" + name_ + "' is ending"};
   const std::deque<Envelope> left = std::exchange(mailbox_, {});
   mailbox_bytes_ = 0;
-  if (failed) refused_ += left.size();
+  if (failed) refused_ += std::ranges::count(left, false, &Envelope::stop);
   lock.unlock();
+  DeferredReply::drop_reason = &*ended_;
   behaviour_.reset();
+  DeferredReply::drop_reason = nullptr;
   if (!failed) return;  // who waits is told of the process's end
-  for (const Envelope& envelope : left)
-    refuse(envelope, *ended_);
+  for (const Envelope& envelope : left) {
+    if (envelope.stop) {
+      hooks_.reply(envelope.from, envelope.call, reply_of(Result<void>()));
+    } else {
+      refuse(envelope, *ended_);
+    }
+  }
 }
 
 void LocalActor::begin_turn(const Envelope* envelope) {
@@ -153,10 +171,11 @@ ActorSnapshot LocalActor::snapshot() const {
     snapshot.handler = names_->endpoint(handled_now_->endpoint.index);
     snapshot.trace = handled_now_->trace.trace;
   }
-  snapshot.state = ended_         ? ActorState::failed
-                   : !turn_taken_ ? ActorState::idle
-                   : names_       ? ActorState::busy
-                                  : ActorState::starting;
+  snapshot.state = stopped_by_owner_ ? ActorState::stopped
+                   : ended_          ? ActorState::failed
+                   : !turn_taken_    ? ActorState::idle
+                   : names_          ? ActorState::busy
+                                     : ActorState::starting;
   return snapshot;
 }
 
@@ -206,7 +225,7 @@ bool LocalActor::dispatch(const Envelope& envelope) {
     return false;
   }
   const bool waiting = envelope.call != 0;
-  const HandlerFrame frame(place_, envelope);
+  const HandlerFrame frame(place_, envelope, hooks_.outlet);
   net::PayloadWriter reply = begin_reply();
   const Handled handled = behaviour_->handle(envelope.endpoint.index, envelope.arguments(), reply);
   if (handled.refused) {
@@ -214,10 +233,11 @@ bool LocalActor::dispatch(const Envelope& envelope) {
     return false;
   }
   if (handled.error) note_failure(*handled.error, envelope.trace.trace);
-  if (waiting) {
+  if (waiting && !handled.deferred) {
     hooks_.reply(envelope.from, envelope.call, std::move(reply));
   } else if (handled.error) {
     die(*handled.error);
+    if (handled.deferred) handled.deferred->fail(*handled.error);
   }
   return true;
 }

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
@@ -39,6 +40,8 @@ class LocalActor {
     std::function<void(const Error&)> failed;
     /// What its handlers do; outlives it. None: nobody wants to know.
     TraceRing* trace = nullptr;
+    /// Ports answer through it.
+    std::shared_ptr<ReplyOutlet> outlet{};
   };
   using Make = std::function<Result<std::unique_ptr<Behaviour>>()>;
 
@@ -53,6 +56,8 @@ class LocalActor {
   Result<void> push(Envelope envelope, bool in_place);
   /// The process ends: drops what was not yet begun, waits for the handler that runs. Once.
   void stop();
+  /// Whether its thread has nothing left to do, so that stop() does not block.
+  bool finished() const { return finished_; }
   /// Threads: any; waits for no handler.
   ActorSnapshot snapshot() const;
   /// Its handler that runs now.
@@ -83,6 +88,8 @@ class LocalActor {
   std::deque<Envelope> mailbox_;
   std::size_t mailbox_bytes_ = 0;
   bool stopping_ = false;
+  bool stopped_by_owner_ = false;
+  std::atomic<bool> finished_ = false;
   bool turn_taken_ = true;  ///< a handler runs; first of all the actor is made
   Instant turn_since_;
   const Envelope* handled_now_ = nullptr;

@@ -10,23 +10,27 @@
 
 namespace teson::actor::detail {
 
-BegunCall MeshState::begin(const Region& region, Duration deadline) const {
+BegunCall MeshState::begin(const Targets& targets) const {
   std::lock_guard lock(mutex_);
-  return begin_locked(region, deadline);
+  return begin_locked(targets, targets.region);
 }
 
-BegunCall MeshState::begin_choice(const Region& region, Duration deadline) {
+BegunCall MeshState::begin_choice(const Targets& targets) {
   std::lock_guard lock(mutex_);
-  const std::size_t rank = least_busy_locked(region);
+  const std::size_t rank = least_busy_locked(targets);
   next_choice_ = rank + 1;
-  return begin_locked({.first = rank}, deadline);
+  return begin_locked(targets, *Region::make({.offset = rank}));
 }
 
-std::size_t MeshState::least_busy_locked(const Region& region) const {
+std::size_t MeshState::least_busy_locked(const Targets& targets) const {
+  const Region& region = targets.region;
   // Among equals the first one from whose turn it is.
+  const auto turn = [&](std::size_t rank) {
+    return (rank + procs_.size() - next_choice_) % procs_.size();
+  };
   const auto busyness = [&](std::size_t rank) {
-    const std::size_t turn = (rank + procs_.size() - next_choice_) % procs_.size();
-    return std::tuple(!procs_[rank]->alive(), procs_[rank]->unanswered(), turn);
+    const bool serves = procs_[rank]->alive() && !targets.stopped->contains(rank);
+    return std::tuple(!serves, procs_[rank]->unanswered(), turn(rank));
   };
   std::size_t best = region.rank_at(0);
   auto least = busyness(best);
@@ -52,8 +56,14 @@ Error MeshState::mesh_stopped() const {
   return {ErrorKind::disconnected, fmt::format("mesh '{}' has been stopped", options_.name)};
 }
 
-BegunCall MeshState::begin_locked(const Region& region, Duration deadline) const {
-  const Instant until = now() + deadline;
+Error MeshState::stopped_error(std::size_t rank) const {
+  return {ErrorKind::disconnected,
+          fmt::format("the actor in rank {} of mesh '{}' was stopped by its owner", rank,
+                      options_.name)};
+}
+
+BegunCall MeshState::begin_locked(const Targets& targets, const Region& region) const {
+  const Instant until = now() + targets.deadline;
   if (stopped_) {
     BegunCall begun;
     begun.pending =
@@ -63,6 +73,11 @@ BegunCall MeshState::begin_locked(const Region& region, Duration deadline) const
   }
   BegunCall begun = BegunCall::to(runtime_, procs_locked(region), until);
   if (begun.procs.size() == 1) begun.pending->read_from(begun.procs.front()->reader());
+  if (targets.stopped->empty()) return begun;
+  for (std::size_t i = 0; i < region.ranks(); ++i) {
+    const std::size_t rank = region.rank_at(i);
+    if (targets.stopped->contains(rank)) begun.refuse(i, stopped_error(rank));
+  }
   return begun;
 }
 
@@ -77,50 +92,68 @@ BegunCall BegunCall::to(Runtime& runtime, std::vector<std::shared_ptr<RemoteProc
   return {runtime.node.pending().begin(std::move(ids), deadline), std::move(procs)};
 }
 
+void BegunCall::refuse(std::size_t index, Error error) {
+  std::exchange(procs[index], nullptr)->count_reply();
+  pending->complete_at(index, Failure(std::move(error)));
+}
+
 void BegunCall::send(const net::Payload& payload, Kind kind) const {
   for (std::size_t i = 0; i < procs.size(); ++i) {
-    auto sent = procs[i]->send(kind, payload);
-    if (sent) continue;
-    procs[i]->count_reply();
-    if (auto gone = procs[i]->gone()) {
-      pending->complete_at(i, Failure(std::move(*gone)));
-    } else if (sent.error().kind != ErrorKind::disconnected) {
-      pending->complete_at(i, Failure(std::move(sent).error()));
-    }
-    // Else it is dying: its end, which is about to be known, completes the slot and says how it
-    // died.
+    if (procs[i]) note(i, procs[i]->send(kind, payload));
   }
 }
 
-Result<void> MeshState::send_cast(const Region& region, const net::Payload& payload) const {
+void BegunCall::note(std::size_t index, Result<void> sent) const {
+  if (sent) return;
+  procs[index]->count_reply();
+  if (auto gone = procs[index]->gone()) {
+    pending->complete_at(index, Failure(std::move(*gone)));
+  } else if (sent.error().kind != ErrorKind::disconnected) {
+    pending->complete_at(index, Failure(std::move(sent).error()));
+  }
+  // Else it is dying: its end, which is about to be known, completes the slot and says how it
+  // died.
+}
+
+Result<void> MeshState::send_cast(const Targets& targets, const net::Payload& payload) const {
+  Result<void> result;
+  const auto note = [&](Error error) {
+    if (result) result = fail(std::move(error));
+  };
   std::vector<std::shared_ptr<RemoteProc>> procs;
   {
     std::lock_guard lock(mutex_);
     if (stopped_) return fail(mesh_stopped());
-    procs = procs_locked(region);
+    procs = procs_locked(targets.region);
+    for (std::size_t i = 0; i < procs.size() && !targets.stopped->empty(); ++i) {
+      const std::size_t rank = targets.region.rank_at(i);
+      if (!targets.stopped->contains(rank)) continue;
+      procs[i] = nullptr;
+      note(stopped_error(rank));
+    }
   }
-  Result<void> result;
   for (const auto& proc : procs) {
-    auto sent = proc->send(Kind::call, payload);
-    if (!sent && result) result = fail(proc->gone().value_or(std::move(sent).error()));
+    if (!proc) continue;
+    if (auto sent = proc->send(Kind::call, payload); !sent)
+      note(proc->gone().value_or(std::move(sent).error()));
   }
   return result;
 }
 
 Targets Targets::through(Region part) const {
   Targets some = *this;
-  some.slice = net::encode(part);
+  some.slice = net::encode(part.layout());
   some.region = std::move(part);
   return some;
 }
 BegunCall Targets::begin() const {
-  return mesh->begin(region, deadline);
+  return mesh->begin(*this);
 }
 BegunCall Targets::begin_choice() const {
-  return mesh->begin_choice(region, deadline);
+  return mesh->begin_choice(*this);
 }
 Result<void> Targets::send_cast(const net::Payload& payload) const {
-  return mesh->send_cast(region, payload);
+  return mesh->send_cast(*this, payload);
 }
 std::uint64_t Targets::proc_of(std::size_t rank) const {
   return mesh->proc(region.rank_at(rank))->id();

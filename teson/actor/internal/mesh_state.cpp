@@ -19,12 +19,6 @@ constexpr Duration handler_wait = std::chrono::seconds(1);
 
 }  // namespace
 
-/// What ProcMesh::supervise has asked for.
-struct MeshState::Supervisor {
-  Supervision supervision;
-  RestartBudget budget;
-};
-
 MeshState::MeshState(Runtime& runtime, Shape shape, ProcOptions options, Placement placement)
     : runtime_(runtime),
       shape_(std::move(shape)),
@@ -156,8 +150,9 @@ Result<std::shared_ptr<RemoteProc>> MeshState::start(std::size_t rank, std::uint
                               [weak](const ProcExit& exit) {
                                 if (const auto self = weak.lock()) self->ended(exit);
                               }};
-  const auto started =
-      host ? proc->start_on(host, std::move(hooks)) : proc->start_child(std::move(hooks));
+  const auto started = placement_.guests ? proc->await_guest(std::move(hooks))
+                       : host            ? proc->start_on(host, std::move(hooks))
+                                         : proc->start_child(std::move(hooks));
   if (!started) return fail(in_rank(started.error(), rank));
   return proc;
 }
@@ -190,46 +185,6 @@ void MeshState::give_up_untold() {
     untold_.clear();
   }
   if (!chain.empty()) runtime_.unhandled(chain);
-}
-
-void MeshState::supervise(Supervision supervision) {
-  const RestartPolicy policy = supervision.restarts;
-  const auto supervisor =
-      std::make_shared<Supervisor>(Supervisor{std::move(supervision), RestartBudget(policy)});
-  // stop() drops the handler before this goes.
-  on_failure(
-      [this, supervisor](const ProcExit& exit) {
-        if (supervisor->supervision.on_exit) supervisor->supervision.on_exit(exit);
-        restart(exit, supervisor);
-      },
-      true);
-}
-
-bool MeshState::is_history(const ProcExit& exit) const {
-  return exit.incarnation != proc(exit.rank)->place().incarnation;
-}
-
-void MeshState::restart(const ProcExit& exit, const std::shared_ptr<Supervisor>& supervisor,
-                        const std::string& problem) {
-  if (is_history(exit)) return;
-  if (const auto delay = supervisor->budget.next(exit.rank)) {
-    std::lock_guard lock(mutex_);
-    return later_locked(exit.rank, *delay, [this, exit, supervisor] {
-      if (is_history(exit)) return;
-      const auto replaced = replace(exit.rank, 1);
-      if (!replaced && replaced.error().kind != ErrorKind::aborted)
-        restart(exit, supervisor, "\nStarting it again failed: " + replaced.error().describe());
-    });
-  }
-  {
-    std::lock_guard lock(mutex_);
-    restarts_ = false;
-  }
-  changed_.notify_all();
-  const RestartPolicy& policy = supervisor->supervision.restarts;
-  runtime_.unhandled(fmt::format(
-      "mesh '{}' is given up, restarted {} times within {:.0f} s; the last: {}{}", options_.name,
-      policy.restarts_max, to_seconds(policy.window), exit.describe(options_.name), problem));
 }
 
 void MeshState::tell(const ProcExit& exit) {
@@ -269,21 +224,24 @@ std::shared_ptr<RemoteProc> MeshState::proc(std::size_t rank) const {
 }
 
 void MeshState::send_recipe(RemoteProc& proc, const Recipe& recipe) {
+  const std::size_t rank = proc.place().rank;
+  if (!recipe.region.contains(rank) || recipe.stopped->contains(rank)) return;
   SpawnRequest request = recipe.request;
   request.arguments = std::as_bytes(std::span(recipe.arguments));
   // A process that is gone gets it when it is replaced.
   (void)proc.send(Kind::spawn, net::Payload(net::encode(request)));
 }
 
-Targets MeshState::spawn(SpawnRequest request, std::string arguments) {
+Targets MeshState::spawn(SpawnRequest request, std::string arguments, const Region& region) {
   std::lock_guard lock(mutex_);
   Targets targets{.mesh = shared_from_this(),
-                  .region = Region::of(shape_),
-                  .actor = runtime_.node.next_actor_id(),
-                  .deadline = runtime_.options.call_deadline};
+                  .region = region,
+                  .stopped = std::make_shared<std::set<std::size_t>>()};
   if (stopped_) return targets;
-  request.actor = targets.actor;
-  recipes_.push_back({std::move(request), std::move(arguments)});
+  targets.actor = request.actor = runtime_.node.next_actor_id();
+  targets.deadline = runtime_.options.call_deadline;
+  request.region = region.layout();
+  recipes_.push_back({std::move(request), std::move(arguments), region, targets.stopped});
   // Under the lock, so that nobody can call the actor before it was asked for.
   for (const auto& proc : procs_)
     send_recipe(*proc, recipes_.back());

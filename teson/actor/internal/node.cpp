@@ -71,6 +71,7 @@ Node::Node(std::uint64_t self, MeshPlace place, std::uint64_t first_actor, Mailb
       place_(std::move(place)),
       limits_(limits),
       hooks_(std::move(hooks)),
+      outlet_(std::make_shared<ReplyOutlet>(std::bind_front(&Node::reply, this))),
       pending_(std::make_shared<PendingTable>(
           [this](std::uint64_t proc) { return routes_.silence(proc); })),
       routes_(self),
@@ -140,11 +141,14 @@ void Node::take(std::uint64_t from, net::Message message) {
       return receive_undelivered(from, message.payload);
     case Kind::inspect:
       return receive_inspect(from, message.payload);
+    case Kind::stop_actor:
+      return receive_stop_actor(from, message.payload);
     case Kind::stop:
       if (hooks_.stop_asked) hooks_.stop_asked();
       return;
     case Kind::proc_ended:
       return receive_ended(message.payload);
+    case Kind::admission:
     case Kind::ping:
     case Kind::pong:  // that they came is all they say
       return;
@@ -181,7 +185,8 @@ Result<void> Node::deliver(std::uint64_t from, const CallHeader& header, net::Bu
                        .endpoint = {header.interface, header.endpoint},
                        .buffer = std::move(buffer),
                        .slice_from = call_header_bytes,
-                       .slice_bytes = header.slice_bytes},
+                       .slice_bytes = header.slice_bytes,
+                       .proc_rank = place_.rank},
                       in_place);
 }
 
@@ -228,12 +233,14 @@ void Node::receive_spawn(std::uint64_t from, net::Buffer payload) {
   const auto request = read_request<SpawnRequest>(from, buffer->bytes(), "spawn request");
   if (!request) return;
   const auto how = served(*request);
+  const auto place = request->region ? place_in(*request->region, place_.rank) : place_;
   // What is refused becomes an actor too, one that is dead: calls that follow learn why.
   auto started = start_actor(
-      request->actor, request->name, from,
-      [how, buffer, arguments = request->arguments]() -> Result<std::unique_ptr<Behaviour>> {
+      request->actor, request->name, from, place.value_or(place_),
+      [how, place, buffer, arguments = request->arguments]() -> Result<std::unique_ptr<Behaviour>> {
         if (!how) return Failure(how.error());
-        return how->factory(arguments);
+        if (!place) return Failure(place.error());
+        return how->factory(arguments, *place);
       },
       how ? how->options : ActorOptions{});
   if (!started) {
@@ -293,21 +300,23 @@ std::uint64_t Node::next_actor_id() {
 }
 
 void Node::host(std::uint64_t id, std::string name, LocalActor::Make make, ActorOptions options) {
-  const auto started = start_actor(id, std::move(name), self_, std::move(make), options);
+  const auto started = start_actor(id, std::move(name), self_, place_, std::move(make), options);
   TESON_CHECK(started.has_value(), id);
 }
 
 Result<void> Node::start_actor(std::uint64_t id, std::string name, std::uint64_t owner,
-                               LocalActor::Make make, ActorOptions options) {
+                               const MeshPlace& place, LocalActor::Make make,
+                               ActorOptions options) {
   LocalActor::Hooks hooks{
       .reply = [this](std::uint64_t proc, std::uint64_t call,
                       net::PayloadWriter text) { reply(proc, call, std::move(text)); },
       .undelivered = [this, id](std::uint64_t proc,
                                 const Error& error) { tell_undelivered(proc, id, error); },
       .failed = [this, owner, id, name](const Error& error) { tell_owner(owner, id, name, error); },
-      .trace = &trace_ring_};
+      .trace = &trace_ring_,
+      .outlet = outlet_};
   return actors_.add(id, [&] {
-    return std::make_shared<LocalActor>(id, std::move(name), place_, limits_, options,
+    return std::make_shared<LocalActor>(id, std::move(name), place, limits_, options,
                                         std::move(make), std::move(hooks));
   });
 }
@@ -367,6 +376,7 @@ void Node::close() {
   pending_->close({ErrorKind::aborted, "the process is ending"});
   actors_.close();
   late_replies.reset();
+  outlet_->close();
   routes_.clear();
 }
 

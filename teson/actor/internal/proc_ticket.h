@@ -21,11 +21,12 @@ struct ProcTicket {
   std::string secret;        ///< of the handshake there
   std::string token;         ///< of this process
   Welcome welcome;
+  bool needs_certificates = false;
 };
 
 /// What a parent passes to its child.
 struct Inheritance {
-  std::int64_t parent = 0;        ///< its process, whose end is the child's own
+  std::int64_t parent = 0;        ///< its process, whose end is the child's own; 0: a guest
   std::int64_t death_signal = 0;  ///< that the kernel sends when the parent dies; 0: none
   ProcTicket ticket;
 };

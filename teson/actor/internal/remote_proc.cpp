@@ -44,6 +44,7 @@ ChildSpec RemoteProc::spec() const {
   std::error_code none;
   spec.program = options_.program.empty() ? std::filesystem::read_symlink("/proc/self/exe", none)
                                           : options_.program;
+  spec.working_folder = options_.working_folder;
   if (options_.arguments) spec.arguments = options_.arguments(place_);
   if (options_.environment) spec.environment = options_.environment(place_);
   if (options_.log_file) spec.log_file = options_.log_file(place_);
@@ -88,11 +89,26 @@ Result<void> RemoteProc::start_on(const std::shared_ptr<HostLink>& host, Hooks h
   return {};
 }
 
+Result<void> RemoteProc::await_guest(Hooks hooks) {
+  TESON_TRY(ProcTicket ticket, runtime_.links.expect(shared_from_this(), welcome_));
+  ticket.secret = runtime_.links.secret();
+  guest_ticket_ = to_text({.ticket = std::move(ticket)});
+  begin(std::make_unique<GuestLife>(runtime_.loop), std::move(hooks));
+  return {};
+}
+
+void RemoteProc::introduce(const LinkHello& hello) {
+  if (auto* guest = dynamic_cast<GuestLife*>(life_.get())) guest->introduce(hello);
+}
+
 void RemoteProc::attach(std::unique_ptr<net::Channel> channel, const LinkHello& hello,
-                        Hooks hooks) {
+                        std::optional<net::Dial> dial, Hooks hooks) {
   is_agent_ = true;
   early_ = std::move(channel);
-  begin(std::make_unique<GuestLife>(runtime_.loop, hello), std::move(hooks));
+  if (dial) resumption_.set_dial(std::move(*dial));
+  auto life = std::make_unique<GuestLife>(runtime_.loop);
+  life->introduce(hello);
+  begin(std::move(life), std::move(hooks));
 }
 
 void RemoteProc::begin(std::shared_ptr<ProcLife> life, Hooks hooks) {
@@ -377,6 +393,8 @@ void RemoteProc::stop() {
   (void)send(Kind::stop, {});
   runtime_.loop.post([this, self = shared_from_this()] {
     if (status_ || exit()) return;
+    // A guest that has not attached cannot be asked.
+    if (!guest_ticket_.empty() && !channel()) return end_because("");
     stop_timer_ = runtime_.loop.after(options_.stop_grace, [this] {
       (void)signal(SIGTERM);
       stop_timer_ = runtime_.loop.after(options_.term_grace, [this] {

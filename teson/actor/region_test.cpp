@@ -1,11 +1,11 @@
-#include "teson/actor/internal/region.h"
+#include "teson/actor/region.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include "teson/net/codec.h"
 
-namespace teson::actor::detail {
+namespace teson::actor {
 namespace {
 
 using ::testing::AllOf;
@@ -14,7 +14,7 @@ using ::testing::HasSubstr;
 using Ranks = std::vector<std::size_t>;
 
 /// Ranks 0 … 31: rank 8 h + g is GPU g of host h.
-const Region mesh = Region::of({{"host", 4}, {"gpu", 8}});
+const Region mesh = Region(Shape{{"host", 4}, {"gpu", 8}});
 
 Ranks ranks_of(const Region& region) {
   Ranks ranks;
@@ -26,11 +26,11 @@ Ranks ranks_of(const Region& region) {
 }
 
 TEST(Region, of_a_shape_holds_every_rank_in_order) {
-  const auto region = Region::of({{"host", 2}, {"gpu", 3}});
+  const auto region = Region(Shape{{"host", 2}, {"gpu", 3}});
   EXPECT_EQ(region.shape(), (Shape{{"host", 2}, {"gpu", 3}}));
   EXPECT_EQ(ranks_of(region), (Ranks{0, 1, 2, 3, 4, 5}));
   EXPECT_FALSE(region.index_of(6));
-  EXPECT_EQ(ranks_of(Region::of({})), Ranks{0});
+  EXPECT_EQ(ranks_of(Region(Shape{})), Ranks{0});
 }
 
 TEST(Region, at_an_index_loses_the_dimension) {
@@ -46,7 +46,7 @@ TEST(Region, at_an_index_loses_the_dimension) {
 }
 
 TEST(Region, keeps_dimensions_of_one_index) {
-  const auto region = Region::of({{"host", 1}, {"gpu", 2}, {"lane", 1}});
+  const auto region = Region(Shape{{"host", 1}, {"gpu", 2}, {"lane", 1}});
   EXPECT_EQ(ranks_of(region), (Ranks{0, 1}));
   EXPECT_EQ(ranks_of(region.at("gpu", 1).value()), Ranks{1});
 }
@@ -60,8 +60,8 @@ TEST(Region, says_what_there_is_when_asked_for_something_else) {
 
 TEST(Region, travels_in_messages) {
   const auto gpu = mesh.at("gpu", 3).value();
-  EXPECT_EQ(net::decode<Region>(net::encode(gpu)), gpu);
+  EXPECT_EQ(net::decode<RegionLayout>(net::encode(gpu.layout())).and_then(Region::make), gpu);
 }
 
 }  // namespace
-}  // namespace teson::actor::detail
+}  // namespace teson::actor

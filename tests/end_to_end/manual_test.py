@@ -1,0 +1,112 @@
+# ctest: parallel
+"""Runs the commands and scripts of the README and the tutorials, as they are written there."""
+
+import json
+import math
+import os
+import re
+import subprocess
+
+from harness import SOURCE, TESON, Skip, main
+from python_test import PACKAGE, PYTHON, needs_python
+
+BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
+# Installation has tests of its own; here the programs are built already.
+BUILDING = ("pip install", "make ", "cmake ", "export PATH")
+
+
+def shell(case, command, script=None, status=0):
+    path = os.pathsep.join([str(TESON.absolute().parent), str(PYTHON.parent), os.environ["PATH"]])
+    done = subprocess.run(
+        ["sh", "-c", command],
+        input=script,
+        cwd=case.folder,
+        env={**os.environ, "PATH": path, "PYTHONPATH": f"{PACKAGE}:examples/python"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == status, f"{script or command}\n{done.stderr[-3000:]}"
+    return done.stdout + done.stderr
+
+
+def enter_checkout(case):
+    shell(case, "mkdir build configs")
+    (case.folder / "build/release").symlink_to(TESON.absolute().parents[1])
+    (case.folder / "examples").symlink_to(SOURCE / "examples")
+    for config in SOURCE.glob("configs/*.toml"):
+        (case.folder / "configs" / config.name).write_bytes(config.read_bytes())
+
+
+def follow(case, page):
+    """Returns all that was printed."""
+    printed = ""
+    for language, code, command in BLOCK.findall((SOURCE / page).read_text()):
+        if language == "toml":
+            (case.folder / "my.toml").write_text(code)
+        elif language == "python":
+            printed += shell(case, "python -", code)
+        elif command and not command.startswith(BUILDING):
+            printed += shell(case, command)
+    return printed
+
+
+def summary(case, name):
+    return json.loads((case.folder / "runs" / name / "summary.json").read_text())
+
+
+def the_readme_works_outside_a_checkout(case):
+    assert "TFLOP/s" in follow(case, "README.md")
+    assert summary(case, "job")["loss_last"] < summary(case, "job")["unigram_entropy"]
+    assert 'interval = "auto"' in (case.folder / "runs/job/config.toml").read_text()
+    assert "exists already" in shell(case, "teson init", status=2)
+
+
+def a_trial_of_two_steps_reports_its_mfu(case):
+    shell(case, "teson init")
+    figures = "--set train.flops_per_token=4e6 --set train.peak_tflops=0.5"
+    assert "MFU" in shell(case, f"teson train job.toml --steps 2 {figures}")
+    step = json.loads((case.folder / "runs/job/metrics.jsonl").read_text().splitlines()[1])
+    assert math.isclose(step["learning_rate"], 3e-3 * 2 / 20)
+    assert math.isclose(step["mfu"], 1024 / step["seconds"] * 4e6 / (2 * 0.5e12))
+
+
+def the_pages_on_running_work(case):
+    enter_checkout(case)
+    for name in "ab":
+        shell(case, f"teson train configs/tiny.toml --steps 1 --run-dir runs/{name}")
+    follow(case, "docs/running.md")
+    assert "resumed from step 75" in follow(case, "docs/checkpoints.md")
+    follow(case, "docs/configuration.md")
+    assert "peak of a worker" in follow(case, "docs/memory.md")
+
+
+def the_tutorial_on_own_models_works(case):
+    needs_python()
+    enter_checkout(case)
+    follow(case, "docs/own_model.md")
+    assert summary(case, "mine")["failures_total"] == 1
+    assert summary(case, "cpp")["status"] == "completed"
+
+
+def the_tutorial_on_fine_tuning_works(case):
+    """With a tiny model in a folder that has the name of the real one."""
+    needs_python()
+    if not any(PYTHON.parents[1].glob("lib/*/site-packages/transformers")):
+        raise Skip("transformers is not installed")
+    enter_checkout(case)
+    model = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    shell(case, "teson train configs/tiny.toml --steps 2 --set model.context=512")
+    shell(case, f"mkdir HuggingFaceTB && teson export runs/tiny {model}")
+    assert "generated_text" in follow(case, "docs/fine_tuning.md")
+    assert summary(case, "sft")["steps"] == 2
+
+
+if __name__ == "__main__":
+    main(
+        the_readme_works_outside_a_checkout,
+        a_trial_of_two_steps_reports_its_mfu,
+        the_pages_on_running_work,
+        the_tutorial_on_own_models_works,
+        the_tutorial_on_fine_tuning_works,
+    )

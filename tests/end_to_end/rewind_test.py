@@ -1,0 +1,130 @@
+# ctest: parallel
+"""Timed checkpoints, and going back to one with other settings."""
+
+import math
+import shutil
+import signal
+
+from checkpoint_file import newest
+from harness import main, wait_until
+
+# A constant rate of 0.003 after the warm-up, and a checkpoint after each session.
+SETS = [
+    "optimizer.min_ratio=1",
+    "optimizer.warmup_steps=2",
+    "checkpoint.every=0",
+    "cluster.replicas=1",
+]
+LOWER = "optimizer.learning_rate=0.001"
+
+
+def train(case, steps, *sets, rewind=None, **options):
+    words = [] if rewind is None else ["--rewind", str(rewind)]
+    return case.train(sets=[*SETS, f"train.steps={steps}", *sets], arguments=words, **options)
+
+
+def samples(run):
+    return [[lane["sample_hash"] for lane in line["lanes"]] for line in run.lines("ledger.jsonl")]
+
+
+def events(run, kind):
+    return [line for line in run.lines("events.jsonl") if line["kind"] == kind]
+
+
+def assert_rates(run, first, expected):
+    found = [line["learning_rate"] for line in run.lines("metrics.jsonl")[first - 1 :]]
+    assert len(found) == len(expected) and all(map(math.isclose, found, expected)), found
+
+
+def a_run_continues_with_another_rate_at_the_right_batch(case):
+    whole = samples(train(case, 8, name="whole"))
+    train(case, 4)
+    assert "--rewind latest" in train(case, 8, LOWER, status=2).text()
+    run = train(case, 8, LOWER, "optimizer.cooldown_steps=3", rewind="latest")
+    assert samples(run) == whole
+    assert_rates(run, 4, [0.003, 0.001, 0.00075, 0.0005, 0.00025])
+    (event,) = events(run, "rewound")
+    assert event["step"] == 4 and "learning_rate from 0.003 to 0.001" in event["cause"], event
+    assert event["cause"] in (run.folder / "report.html").read_text()
+
+
+def skipping_by_rewind_equals_a_run_that_skipped_from_the_start(case):
+    skip = "data.skip_batches=5-7"
+    expected = train(case, 8, skip, name="planned").summary()["weights_sha256"]
+    train(case, 4)
+    whole = samples(train(case, 11))
+    run = train(case, 8, skip, "cluster.shards=2", rewind=4, inject=["kill:replica=0,step=5"])
+    summary = run.summary()
+    assert (summary["weights_sha256"], summary["steps_lost"]) == (expected, 0), summary
+    assert samples(run) == whole[:4] + whole[7:]
+    assert [line.get("batch") for line in run.lines("metrics.jsonl")] == [None] * 4 + [8, 9, 10, 11]
+    assert len(run.lines("before-rewind-1/metrics.jsonl")) == 11
+    assert newest(run.folder / "checkpoints/before-rewind-1")[0]["step"] == 11
+
+
+def the_same_command_only_resumes_and_another_goes_back_again(case):
+    train(case, 4)
+    train(case, 6, LOWER, "checkpoint.keep=1", rewind=4)
+    assert "has done its 6 steps" in train(case, 6, LOWER, rewind=4).text()
+    run = train(case, 6, "optimizer.learning_rate=0.002", rewind=4)
+    assert_rates(run, 4, [0.003, 0.002, 0.002])
+    assert len(events(run, "rewound")) == 2
+
+
+def a_rewind_that_broke_off_is_completed(case):
+    train(case, 4)
+    folder = train(case, 6).folder
+    shutil.copytree(folder, case.folder / "copy")
+    expected = train(case, 6, LOWER, rewind=4, name="copy").summary()["weights_sha256"]
+    obstacle = folder / "checkpoints/before-rewind-1"
+    obstacle.touch()
+    broken = case.start(sets=[*SETS, "train.steps=6", LOWER], arguments=["--rewind", "4"]).wait()
+    assert broken.status != 0 and obstacle.name in broken.text(), broken.text()
+    obstacle.unlink()
+    assert train(case, 6, LOWER, rewind=4).summary()["weights_sha256"] == expected
+
+
+def a_refused_rewind_changes_nothing(case):
+    assert "holds no run" in train(case, 6, rewind=4, status=2).text()
+    folder = train(case, 4).folder
+
+    def state():
+        records = [path.read_bytes() for path in sorted(folder.glob("*.json*"))]
+        return records, sorted(folder.glob("checkpoints/*"))
+
+    before = state()
+    for setting, rewind, words in (
+        (LOWER, 3, "choose one of 4"),
+        (LOWER, "4x", "a checkpoint's step or latest"),
+        ("train.steps=3", 4, "nothing is left to train"),
+        ("train.seed=2", 4, "train.seed"),
+        ("optimizer.method=sgd", 4, "optimizer.method"),
+        ("optimizer.groups=* method=sgd", 4, "cannot change a parameter's method"),
+        ("data.skip_batches=4-5", 4, "within the first 4 batches"),
+    ):
+        said = train(case, 6, setting, rewind=rewind, status=2).text()
+        assert words in said and state() == before, said
+    assert "has done its 4 steps" in train(case, 4).text()
+
+
+def timed_checkpoints_outlive_the_loss_of_every_process(case):
+    sets = ["train.steps=1000000", "checkpoint.every=0", "checkpoint.interval=200ms"]
+    run = case.start(sets=sets)
+    wait_until(lambda: len(events(run, "checkpoint")) >= 2, 120, run.text)
+    run.signal_all(signal.SIGKILL)
+    wait_until(lambda: not run.processes(), 60, run.text)
+    run.wait()
+    saved = newest(run.folder / "checkpoints")[0]["step"]
+    again = case.train(sets=[*sets, f"train.steps={saved + 1}"])
+    assert f"resumed from step {saved} " in again.text(), again.text()
+
+
+if __name__ == "__main__":
+    main(
+        a_run_continues_with_another_rate_at_the_right_batch,
+        skipping_by_rewind_equals_a_run_that_skipped_from_the_start,
+        the_same_command_only_resumes_and_another_goes_back_again,
+        a_rewind_that_broke_off_is_completed,
+        a_refused_rewind_changes_nothing,
+        timed_checkpoints_outlive_the_loss_of_every_process,
+    )

@@ -239,7 +239,7 @@ Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const Po
     return fail(ErrorKind::invalid, "--on kubernetes: say on how many machines (--nodes)");
   if (wanted.image.empty()) {
     return fail(ErrorKind::invalid,
-                "--on kubernetes: say which image the cluster runs (--image); docs/kubernetes.md "
+                "--on kubernetes: say which image the cluster runs (--image); docs/install.md "
                 "says how to make one");
   }
   TESON_TRY(const std::string limits, limits_text(wanted.limits));

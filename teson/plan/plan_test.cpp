@@ -168,8 +168,8 @@ TEST(Plan, is_one_line_of_json_or_a_table) {
   EXPECT_EQ(json["peak_bytes_per_rank"], held);
   EXPECT_EQ(json["others"][2]["shared"], "weights");
   const std::string text = to_text(plan);
-  for (const char* part : {"8,030,261,248 parameters", "8 replicas of 8", "gradients    weights",
-                           "Workers cannot use h100 yet"})
+  for (const char* part :
+       {"8,030,261,248 parameters", "8 replicas of 8", "gradients    weights", "On h100, only"})
     EXPECT_THAT(text, testing::HasSubstr(part));
 }
 

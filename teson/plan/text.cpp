@@ -91,7 +91,9 @@ std::string to_text(const Plan& plan) {
       cluster.replicas * cluster.shards, plan.device.name, 1e-9 * plan.device.link_bits,
       console::format_table(table_of(workers), 1));
   if (!plan.others.empty()) text += "\nThe first column is this run.\n";
-  if (!plan.device.trains) text += fmt::format("\nWorkers cannot use {} yet.\n", plan.device.name);
+  if (!plan.device.trains)
+    text +=
+        fmt::format("\nOn {}, only \"update\" and \"nothing\" are supported.\n", plan.device.name);
   return text;
 }
 

@@ -25,7 +25,7 @@ struct FailureRecords {
 };
 
 /// Reads a table with the time and the host of each failure, as a spreadsheet or SLURM writes it;
-/// docs/operations.md lists the forms. Rows may be in any order. The first failure begins the
+/// docs/simulate.md lists the forms. Rows may be in any order. The first failure begins the
 /// history and the last one ends it, so the first is not counted. An unreadable or ambiguous table
 /// is `invalid`, and the message names the line and the cause.
 Result<FailureRecords> parse_failures(std::string_view bytes, int hosts,

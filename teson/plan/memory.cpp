@@ -22,6 +22,9 @@ constexpr std::int64_t chunk_bytes = 16 << 20, chunk_rows_min = 128;
 constexpr std::int64_t huge_page = 2 << 20;
 // Measured: half are pages of libtorch and our own code, half what libtorch notes of its operators.
 constexpr std::int64_t program_bytes = 147'000'000;
+// Measured: the heap is in huge pages and is not trimmed (GLIBC_TUNABLES in cluster/controller.cpp),
+// so freed memory stays resident. With glibc's defaults the peak is this much lower.
+constexpr std::int64_t heap_slack_bytes = 20'000'000;
 
 std::int64_t compute_bytes(const job::Config& config) {
   return config.train.compute == job::Compute::bf16 ? 2 : master_bytes;
@@ -135,7 +138,7 @@ Memory memory_of(const job::Config& config, const job::ModelShape& shape,
   if (config.checkpoint.interval != "off" ||
       (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps))
     memory.buffers += 3 * share;
-  memory.program = program_bytes;
+  memory.program = program_bytes + heap_slack_bytes;
   return memory;
 }
 

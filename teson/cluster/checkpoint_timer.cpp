@@ -38,14 +38,19 @@ bool CheckpointTimer::committed(std::int64_t step, double seconds, Instant at) {
   if (commits_.size() < timed_commits_max || commits_.contains(step)) commits_[step] = at;
   if (!enabled_ || pending_ || to_seconds(at - *since_) < interval_seconds(seconds)) return false;
   pending_ = true;
+  since_ = at;
   commits_.clear();
   return true;
 }
 
 void CheckpointTimer::ended(std::int64_t step, bool written, Instant at) {
   pending_ = false;
-  if (const auto commit = commits_.find(step); written && commit != commits_.end())
-    write_seconds_ = to_seconds(at - commit->second);
+  if (const auto commit = commits_.find(step); written && commit != commits_.end()) {
+    // One stall of the storage must not stop checkpoints for hours.
+    const double seconds = to_seconds(at - commit->second);
+    write_seconds_ = std::min(seconds, 2 * last_write_seconds_.value_or(seconds));
+    last_write_seconds_ = seconds;
+  }
   since_ = at;
 }
 

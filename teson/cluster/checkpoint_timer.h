@@ -30,8 +30,9 @@ class CheckpointTimer {
   bool enabled_;
   std::optional<Duration> fixed_;
   int shards_;
-  double validation_steps_;  ///< the work of one validation, in training steps
-  std::optional<double> write_seconds_;
+  double validation_steps_;              ///< the work of one validation, in training steps
+  std::optional<double> write_seconds_;  ///< expected of the next write
+  std::optional<double> last_write_seconds_;
   bool pending_ = false;  ///< a request has not been answered yet
   std::optional<Instant> since_;
   /// The first commits since the last request: the checkpoint will be of one of them.

@@ -90,15 +90,25 @@ std::string schedule_warning(const job::Config& config) {
 // A default must not be the reason why a job is refused.
 void keep_timed_checkpoints_if_they_fit(job::Config& config, const job::ModelShape& shape,
                                         bool near, double bytes) {
-  const auto fits = [&](job::Config tried, const char* interval) {
-    const plan::Placement& placement = plan::placement_of(tried);
+  if (config.checkpoint.interval != "auto") return;
+  const auto fits = [&](const char* interval, std::optional<job::Recompute> recompute) {
+    const plan::Placement& placement = plan::placement_of(config);
+    job::Config tried = config;
     tried.checkpoint.interval = interval;
-    tried.train.recompute = plan::choose_recompute(tried, shape, placement, near, bytes);
+    tried.train.recompute =
+        recompute.value_or(plan::choose_recompute(tried, shape, placement, near, bytes));
     return static_cast<double>(plan::memory_of(tried, shape, placement, near).total()) <= bytes;
   };
-  if (config.checkpoint.interval != "auto" || fits(config, "auto")) return;
+  if (fits("auto", {})) {
+    const auto wanted = config.train.recompute.value_or(job::Recompute::selective);
+    if (!fits("auto", wanted) && fits("off", wanted))
+      console::tell(
+          "teson: timed checkpoints leave too little memory for activations; checkpoint.interval = "
+          "\"off\" would train faster\n");
+    return;
+  }
   config.checkpoint.interval = "off";
-  if (!fits(config, "off")) return;
+  if (!fits("off", {})) return;
   console::tell(
       "teson: no checkpoint is written before the end, since a worker has no memory for a "
       "copy of its state; raise cluster.shards or train.memory_budget\n");

@@ -173,10 +173,10 @@ class Finder {
     if (!tokenizer_.name.empty()) return take_named_tokenizer();
     if (model_.name.empty()) return {};
     TESON_TRY_VOID(open_model());
-    TESON_TRY(std::string json, source_->tokenizer());
+    std::string json = source_->tokenizer().value_or("");
     if (json.empty()) {
       return fail(ErrorKind::invalid,
-                  fmt::format("train.init_from: '{}' has no tokenizer; name the "
+                  fmt::format("train.init_from: '{}' has no tokenizer that can be read; name the "
                               "one that the model was made with: data.tokenizer",
                               model_.name));
     }
@@ -193,7 +193,7 @@ class Finder {
     }
     TESON_TRY_VOID(read_tokenizer(path));
     if (!source_) return {};
-    TESON_TRY(std::string json, source_->tokenizer());
+    std::string json = source_->tokenizer().value_or("");
     const auto theirs = found_.tokenizer_config.tokenizer(std::move(json), model_.name);
     // The model may have none, or none that we know.
     return theirs ? check_same_tokens(config_, *found_.tokenizer, *theirs) : Result<void>{};

@@ -1,6 +1,7 @@
 #include "teson/cluster/rewind.h"
 
 #include <algorithm>
+#include <cmath>
 #include <set>
 #include <string>
 #include <vector>
@@ -21,6 +22,11 @@
 namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
+
+// Present from the first change of a rewind to its last.
+constexpr const char* rewind_marker = "rewind.unfinished";
+// Other hosts may hold checkpoints of incarnations that never reached this one.
+constexpr std::uint64_t incarnation_stride = 1000;
 
 bool is_amendment(const job::ConfigKey& key) {
   return key.amendable || key.name == "train.steps" || key.name == "train.epochs";
@@ -62,10 +68,15 @@ Result<void> check_amendments(const job::Config& saved, const job::Config& confi
                 "optimizer.groups cannot change a parameter's method; keep the "
                 "groups that name one, and add others after them");
   }
-  if (config.train.steps <= step) {
-    return fail(ErrorKind::invalid,
-                fmt::format("nothing is left to train after step {} of {}; give more with --steps",
-                            step, config.train.steps));
+  auto steps = static_cast<double>(config.train.steps);
+  if (config.train.epochs && saved.train.epochs)
+    steps = std::ceil(static_cast<double>(saved.train.steps) * *config.train.epochs /
+                      *saved.train.epochs);
+  if (steps <= static_cast<double>(step)) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("nothing is left to train after step {} of {:.0f}; give more with --steps",
+                    step, steps));
   }
   TESON_TRY(const auto before, job::SkippedBatches::parse(saved.data.skip_batches));
   TESON_TRY(const auto after, job::SkippedBatches::parse(config.data.skip_batches));
@@ -123,10 +134,11 @@ class Rewinder {
     TESON_TRY_VOID(reader.verify(stop));
 
     TESON_TRY_VOID(archive_records());
+    TESON_TRY_VOID(write_file_atomic(paths_.dir / rewind_marker, std::to_string(step)));
     // A higher incarnation also outranks the abandoned checkpoints that other hosts still have.
-    const checkpoint::Id newest = entries.empty() ? target.id : entries.front().id;
-    TESON_TRY_VOID(checkpoint::fork_checkpoint(disk_, target.path, root_, newest.incarnation + 1,
-                                               job::to_toml(config_)));
+    const std::uint64_t incarnation = entries.front().id.incarnation + incarnation_stride;
+    TESON_TRY_VOID(
+        checkpoint::fork_checkpoint(disk_, target.path, root_, incarnation, job::to_toml(config_)));
     TESON_TRY_VOID(make_folders(root_ / archive_));
     for (const checkpoint::Entry& entry : entries) {
       if (entry.id.step >= target.id.step)
@@ -137,8 +149,9 @@ class Rewinder {
     TESON_TRY_VOID(keep_until(step, paths_.ledger(), job::read_ledger));
     TESON_TRY_VOID(disk_.remove(paths_.summary()));
     TESON_TRY_VOID(record(step, amendments(saved, config_)));
-    // Until this is written, the same command starts over.
-    return write_file_atomic(paths_.config(), job::to_toml(config_));
+    TESON_TRY_VOID(write_file_atomic(paths_.config(), job::to_toml(config_)));
+    TESON_TRY_VOID(disk_.remove(paths_.dir / rewind_marker));
+    return disk_.sync_folder(paths_.dir);
   }
 
  private:
@@ -210,6 +223,14 @@ class Rewinder {
 
 }  // namespace
 
+Result<void> refuse_unfinished_rewind(const job::Config& config) {
+  const auto step = read_file(job::run_dir(config) / rewind_marker, 32);
+  if (!step) return {};
+  return fail(
+      ErrorKind::invalid,
+      fmt::format("a rewind of this run was interrupted; finish it with --rewind {}", *step));
+}
+
 Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
                         const job::RunFolderOptions& options, const std::stop_token& stop) {
   const job::RunPaths paths{job::run_dir(config)};
@@ -219,7 +240,9 @@ Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
   }
   TESON_TRY(const auto before, job::load_config(paths.config()));
   const auto is_done = [&] {
-    if (!amendments(before, config).empty()) return false;
+    // Another length alone extends the run, as it does without --rewind.
+    if (!refuse_unfinished_rewind(config) || !job::config_difference(before, config).empty())
+      return false;
     if (!rewind.step) return true;
     const auto past = past_rewinds(paths);
     return past && !past->empty() && past->back() == rewind.step;

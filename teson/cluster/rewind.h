@@ -24,4 +24,7 @@ struct Rewind {
 Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
                         const job::RunFolderOptions& options, const std::stop_token& stop);
 
+/// `invalid` if a rewind of the run has begun and not ended.
+Result<void> refuse_unfinished_rewind(const job::Config& config);
+
 }  // namespace teson::cluster

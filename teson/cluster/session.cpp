@@ -295,6 +295,8 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& config, const SessionO
     return ExitStatus::done;
   }
   TESON_TRY(auto job, KubernetesJob::find(config.run.name));
+  if (job && options.rewind)
+    console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
   if (!job) {
     TESON_TRY(const auto objects, kubernetes_objects(config, pods));
     TESON_TRY(job, KubernetesJob::submit(config.run.name, objects));
@@ -328,6 +330,7 @@ Result<job::RunFolderOptions> choose_start(const job::Config& config, const Sess
   job::RunFolderOptions folder_options;
   folder_options.start_anew = options.start_anew;
   if (const char* secret = std::getenv(secret_variable)) folder_options.secret = secret;
+  if (!options.rewind && !options.start_anew) TESON_TRY_VOID(refuse_unfinished_rewind(config));
   if (!options.rewind) return folder_options;
   const auto rewound = rewind_run(config, *options.rewind, folder_options, stop);
   if (!rewound) return fail(rewound.error().in("--rewind"));

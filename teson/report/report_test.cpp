@@ -86,6 +86,12 @@ TEST(Timeline, leaves_out_the_pause_between_sessions) {
   EXPECT_EQ(failure.commit_ms, 1500);
 }
 
+TEST(Timeline, the_time_until_a_rewind_is_no_part_of_a_session) {
+  auto all = events();
+  all.push_back(event(1e6, EventKind::rewound));
+  EXPECT_EQ(make_timeline(all).seconds(), 30);
+}
+
 job::EventRecord on_host(job::EventRecord record, std::string host) {
   record.host = std::move(host);
   return record;

@@ -59,6 +59,7 @@ std::vector<std::pair<std::string, int>> worst_hosts(const Timeline& timeline) {
 class TimelineReader {
  public:
   void read(const job::EventRecord& event) {
+    if (event.kind == EventKind::rewound) return;  // between two sessions
     if (event.kind == EventKind::started || timeline_.sessions.empty()) begin_session(event);
     Timeline::Session& session = timeline_.sessions.back();
     const double at = session.begin + seconds_between(began_ns_, event.wall_ns);

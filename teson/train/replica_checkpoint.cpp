@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/hash.h"
+#include "teson/job/config_keys.h"
 #include "teson/train/replica.h"
 
 namespace teson::train {
@@ -81,10 +82,15 @@ Result<void> check_same_run(const checkpoint::Reader& checkpoint, const job::Con
   const auto differences = job::config_difference(theirs, config);
   if (differences.empty()) return {};
   const auto& first = differences.front();
+  const std::string rewind =
+      job::find_key(first.key)->amendable
+          ? fmt::format(", or, if it is from before a rewind, give --rewind {}",
+                        checkpoint.meta().step)
+          : "";
   return fail(ErrorKind::invalid,
               fmt::format("{} is of another run: {} is {} there and {} here; name another "
-                          "checkpoint.dir or another run folder",
-                          name, first.key, first.left, first.right));
+                          "checkpoint.dir or another run folder{}",
+                          name, first.key, first.left, first.right, rewind));
 }
 
 Result<std::int64_t> counter_of(const checkpoint::Reader& checkpoint, const char* name) {

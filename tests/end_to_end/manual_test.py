@@ -99,7 +99,7 @@ def the_tutorial_on_fine_tuning_works(case):
     shell(case, "teson train configs/tiny.toml --steps 2 --set model.context=512")
     shell(case, f"mkdir HuggingFaceTB && teson export runs/tiny {model}")
     assert "generated_text" in follow(case, "docs/fine_tuning.md")
-    assert summary(case, "sft")["steps"] == 2
+    assert summary(case, "trial")["steps"] == 2
 
 
 if __name__ == "__main__":

@@ -65,7 +65,7 @@ def skipping_by_rewind_equals_a_run_that_skipped_from_the_start(case):
 def the_same_command_only_resumes_and_another_goes_back_again(case):
     train(case, 4)
     train(case, 6, LOWER, "checkpoint.keep=1", rewind=4)
-    assert "has done its 6 steps" in train(case, 6, LOWER, rewind=4).text()
+    assert "resumed from step 6" in train(case, 7, LOWER, rewind=4).text()
     run = train(case, 6, "optimizer.learning_rate=0.002", rewind=4)
     assert_rates(run, 4, [0.003, 0.002, 0.002])
     assert len(events(run, "rewound")) == 2
@@ -76,11 +76,12 @@ def a_rewind_that_broke_off_is_completed(case):
     folder = train(case, 6).folder
     shutil.copytree(folder, case.folder / "copy")
     expected = train(case, 6, LOWER, rewind=4, name="copy").summary()["weights_sha256"]
-    obstacle = folder / "checkpoints/before-rewind-1"
-    obstacle.touch()
+    obstacle = folder / "checkpoints/before-rewind-1" / max(folder.glob("checkpoints/inc-*")).name
+    (obstacle / "taken").mkdir(parents=True)
     broken = case.start(sets=[*SETS, "train.steps=6", LOWER], arguments=["--rewind", "4"]).wait()
     assert broken.status != 0 and obstacle.name in broken.text(), broken.text()
-    obstacle.unlink()
+    shutil.rmtree(obstacle)
+    assert "finish it with --rewind 4" in train(case, 6, status=2).text()
     assert train(case, 6, LOWER, rewind=4).summary()["weights_sha256"] == expected
 
 

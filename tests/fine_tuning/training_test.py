@@ -133,8 +133,8 @@ def a_runs_length_can_be_given_in_epochs(case):
     settings["train.epochs"] = 2
     says(train(case, "run", settings).text(), "this run has done its")
     assert train(case, "trial", settings, arguments=["--steps", "2"]).summary()["steps"] == 2
-    refused = train(case, "warm", {**settings, "optimizer.warmup_steps": 99}, status=2)
-    says(refused.text(), "train.epochs = 2 is", "optimizer.warmup_steps")
+    warned = train(case, "warm", {**settings, "optimizer.warmup_steps": 99})
+    says(warned.text(), "train.epochs = 2 is", "99 warm-up", "is longer than the run")
 
 
 main(

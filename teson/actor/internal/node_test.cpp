@@ -141,7 +141,7 @@ TEST(Undelivered, return_to_their_sender_once_and_what_cannot_return_is_dropped)
 TEST(Endpoints, hash_follows_names_and_types) {
   struct Same {
     std::string say(const std::string& text) { return text; }
-    using endpoints = Endpoints<&Same::say>;
+    using endpoints [[maybe_unused]] = Endpoints<&Same::say>;
   };
   EXPECT_EQ(class_name<Echo>(), "Echo");
   EXPECT_EQ((method_name<&Echo::say>()), "say");

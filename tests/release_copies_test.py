@@ -22,7 +22,7 @@ def faults():
             copies = [str(path) for path in places if has_digest(path, digest)]
             if not copies:
                 original = f"{release.parent.name}:examples/{name}"
-                yield f"{name} has changed; keep the original: git show {original} > {release / name}"
+                yield f"{name} has changed; keep it with: git show {original} > {release / name}"
             elif len(copies) > 1:
                 yield f"{' and '.join(copies)} are identical; keep only the first"
 

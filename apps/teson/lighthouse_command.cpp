@@ -19,6 +19,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
+#include "teson/net/certificates.h"
 #include "teson/net/loop.h"
 #include "teson/quorum/lighthouse_server.h"
 #include "teson/torchft/server.h"
@@ -125,6 +126,12 @@ Result<void> run_until_end(LighthouseArguments arguments) {
     std::fflush(stdout);
   }
   if (!arguments.torchft.bind.empty()) {
+    TESON_TRY(const auto tls, net::TlsFiles::from_environment());
+    if (!tls.certificate.empty()) {
+      return fail(ErrorKind::invalid,
+                  "--bind: torchft's clients do not speak TLS; unset TESON_TLS_* to serve them "
+                  "unencrypted");
+    }
     if (!arguments.quorum_id_file.empty())
       TESON_TRY_VOID(keep_quorum_id(arguments.torchft, arguments.quorum_id_file));
     warn_if_open(arguments.torchft.bind);

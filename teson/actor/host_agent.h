@@ -16,12 +16,24 @@ class Launcher;
 }
 class Proc;
 
+namespace detail {
+
+/// Keeps `{address, "secret"}` from compiling to an agent that listens without a secret.
+struct OnlyBool {
+  OnlyBool(bool given) : value(given) {}
+  OnlyBool(const char*) = delete;
+  operator bool() const { return value; }
+  bool value;
+};
+
+}  // namespace detail
+
 /// What a host agent does.
 struct HostAgentOptions {
   /// The owner's address, to which it connects, again and again.
   net::Address address;
   /// Makes it listen at `address` instead, for up to 16 owners (System::connect_host).
-  bool listen = false;
+  detail::OnlyBool listen = false;
   /// Of the job, the same as the owner's; may be empty on loopback and Unix sockets only.
   std::string secret;
   /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.

@@ -28,7 +28,8 @@ class RestartBudget {
  public:
   explicit RestartBudget(RestartPolicy policy) : policy_(policy) {}
   /// The clock must outlive the budget.
-  RestartBudget(RestartPolicy policy, const Clock& clock) : policy_(policy), clock_(&clock) {}
+  RestartBudget(RestartPolicy policy, const ClockInterface& clock)
+      : policy_(policy), clock_(&clock) {}
 
   /// A rank has died: how long to wait before the restart, which is counted as of now. Nothing: the
   /// budget is spent, give up and say so.
@@ -41,7 +42,7 @@ class RestartBudget {
   std::deque<Instant>& recent(std::size_t rank);
 
   RestartPolicy policy_;
-  const Clock* clock_ = nullptr;
+  const ClockInterface* clock_ = nullptr;
   std::map<std::size_t, std::deque<Instant>>
       restarts_;  ///< per rank, at most restarts_max instants
   std::uint64_t draws_ = 0;

@@ -150,7 +150,7 @@ Result<ProcMesh> Host::spawn_procs(const Shape& shape, ProcOptions options) {
 }
 
 Host HostMesh::host(std::size_t rank) const {
-  return {*system_, selected().at(rank)};
+  return {*system_, hosts_.at(rank < size() ? region_.rank_at(rank) : hosts_.size())};
 }
 
 std::vector<std::shared_ptr<detail::HostLink>> HostMesh::selected() const {

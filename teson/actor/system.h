@@ -65,11 +65,11 @@ struct ListenOptions {
   net::Address advertised;
   /// Of the job: agents must have the same.
   std::string secret;
-  /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
-  std::shared_ptr<net::Tls> tls{};
   /// A host's agent has joined; called on the supervision thread. Nothing is started there before
   /// Host::use is called. Empty: it is used at once.
   std::function<void(const Host&)> on_joined{};
+  /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
+  std::shared_ptr<net::Tls> tls{};
 };
 
 class HostMesh;

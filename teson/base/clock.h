@@ -16,18 +16,18 @@ Instant now();
 std::int64_t wall_ns();
 
 /// A replaceable source of time, for actor::RestartBudget.
-class Clock {
+class ClockInterface {
  public:
-  virtual ~Clock() = default;
+  virtual ~ClockInterface() = default;
   virtual Instant now() const = 0;
   virtual std::int64_t wall_ns() const = 0;
 };
-class SystemClock final : public Clock {
+class SystemClock final : public ClockInterface {
  public:
   Instant now() const override { return teson::now(); }
   std::int64_t wall_ns() const override { return teson::wall_ns(); }
 };
-class ManualClock final : public Clock {
+class ManualClock final : public ClockInterface {
  public:
   Instant now() const override { return now_; }
   std::int64_t wall_ns() const override { return now_.time_since_epoch().count(); }

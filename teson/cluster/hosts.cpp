@@ -66,7 +66,7 @@ std::vector<std::string> ssh() {
 // is, and its secret, they read in a line, which no other user sees.
 std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
                                          const std::string& run, const std::string& owner) {
-  const std::string agent = fmt::format("{} host --join -", shell_word(program_folder() / "teson"));
+  const std::string agent = fmt::format("{} host --join -", remote_teson());
   std::vector<AgentCommand> commands;
   if (wanted.names.empty() && slurm_nodes() > 0) {
     commands.push_back(slurm_agents(agent, paths));

@@ -24,6 +24,10 @@ std::filesystem::path program_folder();
 /// A word as a POSIX shell reads it.
 std::string shell_word(const std::string& word);
 
+/// `teson` as the start of a shell command for another host, with this process's TESON_TLS_*
+/// variables: ssh does not forward them, and SLURM may not.
+std::string remote_teson();
+
 /// What a child gets as its standard descriptors: this process's own unless others are named.
 struct ChildFiles {
   int input = 0;

@@ -33,6 +33,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 #include "teson/net/address.h"
+#include "teson/net/certificates.h"
 #include "teson/report/page.h"
 
 namespace teson::cluster {
@@ -409,6 +410,12 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
 }  // namespace
 
 Result<ExitStatus> run_session(job::Config config, const SessionOptions& options) {
+  TESON_TRY(const auto tls, net::Tls::from_environment());
+  if (tls && options.pods && !options.hosts.encrypt) {
+    return fail(
+        ErrorKind::invalid,
+        "pods do not get the files of TESON_TLS_*; give --encrypt, for TLS with the run's secret");
+  }
   presume_steps(config, options.start_anew);
   SignalTarget target;
   const Signals signals([&target](int signal) {

@@ -189,8 +189,8 @@ Result<SlurmJob> SlurmJob::submit(const job::RunPaths& paths, const std::string&
   std::string options = fmt::format("--nodes {}", nodes);
   for (const std::string& word : words)
     options += " " + shell_word(word);
-  const std::string script = fmt::format(batch_script, shell_word(program_folder() / "teson"),
-                                         shell_word(paths.config()), options, restarts_max);
+  const std::string script =
+      fmt::format(batch_script, remote_teson(), shell_word(paths.config()), options, restarts_max);
   // Whole nodes: a task alone would get one processor of each.
   TESON_TRY(const auto id, output_of({"sbatch", "--parsable", "--job-name=" + name, "--exclusive",
                                       "--mem=0", "--nodes=" + with_spares(nodes, spares),

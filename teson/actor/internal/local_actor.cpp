@@ -68,6 +68,10 @@ void LocalActor::stop() {
 
 Result<void> LocalActor::push(Envelope envelope, bool in_place) {
   std::unique_lock lock(mutex_);
+  if (ended_ && envelope.stop && !destroyed_) {
+    mailbox_.push_back(std::move(envelope));
+    return {};
+  }
   if (ended_) {
     refused_ += envelope.stop ? 0 : 1;
     return Failure(*ended_);
@@ -126,13 +130,18 @@ void LocalActor::run(const Make& make) {
   }
   const bool failed = ended_.has_value();
   if (!failed) ended_ = {ErrorKind::aborted, "the process of actor '" + name_ + "' is ending"};
-  const std::deque<Envelope> left = std::exchange(mailbox_, {});
+  std::deque<Envelope> left = std::exchange(mailbox_, {});
   mailbox_bytes_ = 0;
   if (failed) refused_ += std::ranges::count(left, false, &Envelope::stop);
   lock.unlock();
   DeferredReply::drop_reason = &*ended_;
   behaviour_.reset();
   DeferredReply::drop_reason = nullptr;
+  lock.lock();
+  destroyed_ = true;
+  for (Envelope& stop : std::exchange(mailbox_, {}))
+    left.push_back(std::move(stop));
+  lock.unlock();
   if (!failed) return;  // who waits is told of the process's end
   for (const Envelope& envelope : left) {
     if (envelope.stop) {

@@ -96,6 +96,7 @@ class LocalActor {
   std::optional<ClassNames> names_;  ///< once it is made
   std::uint64_t handled_ = 0;
   std::uint64_t refused_ = 0;
+  bool destroyed_ = false;      ///< until then a request to stop waits, also after ended_
   std::optional<Error> ended_;  ///< what messages are told from then on
   std::string last_failure_;
   std::uint64_t last_failure_trace_ = 0;

@@ -96,7 +96,8 @@ void MeshState::replace_after(std::size_t rank, Duration delay,
                               std::function<void(const Result<void>&)> done) {
   TESON_CHECK(rank < shape_.ranks(), rank, shape_.ranks());
   std::lock_guard lock(mutex_);
-  later_locked(rank, delay, [this, rank, done = std::move(done)] {
+  // The lower keys are those of the supervisor's timers.
+  later_locked(shape_.ranks() + 1 + rank, delay, [this, rank, done = std::move(done)] {
     if (!proc(rank)->exit()) return;
     const auto replaced = replace(rank, 1);
     if (done && check_runs()) done(replaced);

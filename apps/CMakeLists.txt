@@ -4,7 +4,8 @@ teson_unity(teson)
 # Parsing a command line takes no time, but optimizing CLI11 does.
 target_compile_options(teson PRIVATE -O1)
 target_compile_definitions(teson PRIVATE TESON_VERSION="${PROJECT_VERSION}")
-target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json teson_torchft teson_cluster teson_weights teson_report teson_plan teson_data teson::compile)
+set(torchft $<IF:$<TARGET_EXISTS:teson_torchft>,teson_torchft,teson_torchft_without_grpc>)
+target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json ${torchft} teson_cluster teson_weights teson_report teson_plan teson_data teson::compile)
 
 if(TESON_WITH_TORCH)
   file(GLOB worker_sources CONFIGURE_DEPENDS worker/*.cpp)

@@ -18,14 +18,14 @@ if(TESON_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
       CCACHE_NOHASHDIR=1 CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime ${TESON_CCACHE})
 endif()
 find_program(TESON_MOLD mold)
-if(TESON_MOLD)
+if(TESON_MOLD AND NOT SKBUILD)
   add_link_options(-fuse-ld=mold)
 endif()
 
 add_library(teson_compile INTERFACE)
 add_library(teson::compile ALIAS teson_compile)
 target_include_directories(teson_compile INTERFACE ${PROJECT_SOURCE_DIR})
-target_compile_options(teson_compile INTERFACE -Wall -Wextra -Wpedantic -Werror -Wnon-virtual-dtor
+target_compile_options(teson_compile INTERFACE -Wall -Wextra -Wpedantic $<$<BOOL:${TESON_WERROR}>:-Werror> -Wnon-virtual-dtor
     -Wno-missing-field-initializers -ffp-contract=off -fno-omit-frame-pointer)
 # In a unity build it would warn of names that are private to a neighbouring source.
 if(NOT TESON_UNITY)

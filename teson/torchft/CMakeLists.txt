@@ -1,7 +1,9 @@
-find_package(Protobuf REQUIRED)
-find_package(gRPC CONFIG REQUIRED)
-find_package(absl CONFIG REQUIRED)
-find_program(TESON_GRPC_CPP_PLUGIN grpc_cpp_plugin REQUIRED)
+add_library(teson_torchft_without_grpc STATIC without_grpc/server.cpp)
+target_link_libraries(teson_torchft_without_grpc PUBLIC teson_base PRIVATE teson::compile)
+if(NOT TESON_HAS_GRPC)
+  message(STATUS "Building without gRPC: `teson lighthouse` will not serve torchft clients")
+  return()
+endif()
 
 set(generated ${CMAKE_CURRENT_BINARY_DIR}/generated)
 set(lighthouse ${generated}/teson/torchft/lighthouse)
@@ -21,3 +23,8 @@ target_include_directories(teson_torchft_proto SYSTEM PUBLIC ${generated})
 target_link_libraries(teson_torchft_proto PUBLIC gRPC::grpc++ protobuf::libprotobuf absl::synchronization)
 
 teson_folder(torchft DEPENDS teson_net teson_torchft_proto)
+if(TESON_CONDA)
+  # conda-forge's Abseil lacks the symbols that its headers use without NDEBUG.
+  target_compile_definitions(teson_torchft_proto PRIVATE NDEBUG)
+  target_compile_definitions(teson_torchft PRIVATE NDEBUG)
+endif()

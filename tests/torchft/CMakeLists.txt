@@ -1,4 +1,7 @@
 # Unmodified torchft clients against our lighthouse. Exit 77: the wheels cannot be had here.
+if(NOT TARGET teson_torchft)
+  return()
+endif()
 if(TARGET teson)
   set(lighthouse $<TARGET_FILE:teson>)
 else()

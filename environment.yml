@@ -1,0 +1,28 @@
+# A compiler and every library that `pip install .` needs, without root (docs/install.md).
+name: teson
+channels:
+  - conda-forge
+  - nodefaults
+dependencies:
+  - python=3.11
+  - pip
+  - scikit-build-core>=1.1
+  - cxx-compiler
+  - cmake>=3.25
+  - ninja
+  - pkg-config
+  - cli11
+  - cpp-expected
+  - fmt
+  - libboost-headers>=1.81
+  - libutf8proc
+  - nlohmann_json
+  - openssl
+  - pcre2
+  - spdlog>=1.12  # older builds bundle another fmt
+  - tomlplusplus
+  - xxhash
+  - zlib
+  - zstd
+  # Optional: lets `teson lighthouse` serve torchft clients.
+  - libgrpc

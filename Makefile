@@ -33,7 +33,12 @@ lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),conf
 	@tools/setup --lint-tools
 	@build/venv/bin/python tools/lint.py --build $(BUILD) -j $(JOBS) $(LINTERS)
 
-package: programs ## makes an archive that runs on other Linux machines, without root or Debian
+.PHONY: wheel
+wheel: programs ## makes a manylinux wheel in build/dist, which installs without a compiler
+	@tools/setup --package-tools
+	@build/venv/bin/python tools/make_wheel.py $(BUILD) build/dist
+
+package: programs ## repacks the wheel as an archive that runs on other Linux machines, without root or Debian
 	@tools/setup --package-tools
 	@tools/package $(BUILD)
 

@@ -11,8 +11,8 @@ import tempfile
 def main():
     source, build = map(pathlib.Path, sys.argv[1:])
     python = source / "build/venv/bin/python"
-    if shutil.which("patchelf", path=python.parent) is None:
-        print("skipped: needs patchelf (tools/setup --package-tools)")
+    if shutil.which("auditwheel", path=python.parent) is None:
+        print("skipped: needs auditwheel (tools/setup --package-tools)")
         sys.exit(77)
     said = subprocess.run([source / "tools/package", build], check=True, capture_output=True, text=True).stdout
     with tempfile.TemporaryDirectory() as folder:

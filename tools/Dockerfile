@@ -1,4 +1,4 @@
-# The image of a run's pods (docs/kubernetes.md). It is made from the folder that `make package` leaves:
+# The image of a run's pods (docs/kubernetes.md). It is made from the folder into which `make package` unpacks the wheel:
 #
 #   docker build --file tools/Dockerfile --tag REGISTRY/teson:0.1 build/teson-0.1.0-linux-x86_64
 FROM debian:13-slim
@@ -7,6 +7,8 @@ RUN apt-get update && \
     apt-get install -y --no-install-recommends ca-certificates kubernetes-client python3-venv && \
     rm -rf /var/lib/apt/lists/*
 COPY . /opt/teson
-RUN /opt/teson/get-torch
+# For torch's CPU or ROCm build, or another CUDA version: --build-arg TESON_TORCH_INDEX=URL
+ARG TESON_TORCH_INDEX
+RUN PIP_NO_CACHE_DIR=1 /opt/teson/get-torch
 ENV PATH=/opt/teson/bin:$PATH
 USER 1000

@@ -1,0 +1,13 @@
+# Installations outside the checkout. Each script gets the build folder; the soak tests need a package index or minutes of compiling.
+if(TARGET teson-worker AND NOT TESON_SANITIZE)
+  file(GLOB scripts CONFIGURE_DEPENDS *_test.py *_soak.py)
+  foreach(script ${scripts})
+    get_filename_component(name ${script} NAME_WE)
+    string(REGEX REPLACE "_test$" "" name install.${name})
+    add_test(NAME ${name} COMMAND ${Python3_EXECUTABLE} -B ${script} ${CMAKE_BINARY_DIR})
+    set_tests_properties(${name} PROPERTIES LABELS tree TIMEOUT 120)
+    if(name MATCHES "_soak$")
+      set_tests_properties(${name} PROPERTIES LABELS soak TIMEOUT 7200 RUN_SERIAL ON)
+    endif()
+  endforeach()
+endif()

@@ -1,0 +1,31 @@
+"""`pip install git+file://…` compiles the last commit in isolation, and the result trains.
+
+SKBUILD_CMAKE_BUILD_TYPE=None makes it faster by compiling without optimization.
+"""
+
+import tempfile
+
+from user import SOURCE, User, run
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as home:
+        user = User(home)
+        # Git refuses another user's repository.
+        run("git", "-C", SOURCE, "bundle", "create", user.home / "bundle", "HEAD")
+        user.run("git", "clone", "bundle", "clone")
+        environment = user.new_environment("venv")
+        user.install(environment, "--no-compile", f"git+file://{home}/clone")
+        user.run("rm", "-rf", "clone")
+
+        (worker,) = environment.glob("lib/*/site-packages/teson/bin/teson-worker")
+        dynamic = run("readelf", "-d", worker)
+        assert "[$ORIGIN/../../torch/lib]" in dynamic, dynamic
+        teson = environment / "bin/teson"
+        user.init(teson)
+        user.survives_a_kill(teson)
+        user.trains_a_python_model(teson)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,45 @@
+"""A missing library and a wrong torch are reported with the command that fixes them."""
+
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from user import SOURCE, TORCH_VERSION, run
+
+
+def missing_libraries_are_named_together(folder: Path) -> None:
+    hidden = [f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON" for name in ("spdlog", "nlohmann_json")]
+    hidden.append("-DCMAKE_DISABLE_FIND_PACKAGE_gRPC=ON")  # It is optional, so it is not named.
+    said = run("cmake", "-GNinja", "-S", SOURCE, "-B", folder, *hidden, status=1)
+    assert "sudo apt-get install libspdlog-dev nlohmann-json3-dev\n" in said, said
+    assert "environment.yml" in said, said
+
+
+def only_the_release_of_torch_must_match(site: Path, build: Path) -> None:
+    programs = site / "teson/bin"
+    programs.mkdir(parents=True)
+    (site / "torch").mkdir()
+    teson = shutil.copy(build / "bin/teson", programs)
+    (programs / "teson-worker").symlink_to("/bin/echo")
+    (programs / "torch_version").write_text("2.13.0")
+    for version in ("2.13.0", "2.13.0+cpu", "2.13.0+cu130", "2.13.0+rocm7.1"):
+        (site / "torch/version.py").write_text(f"__version__ = '{version}'\n")
+        assert run(teson, "devices") == "devices\n"
+    for version in ("2.13.1", "2.9.0"):
+        (site / "torch/version.py").write_text(f"__version__ = '{version}+cpu'\n")
+        for command in (["devices"], ["train", SOURCE / "configs/tiny.toml"]):
+            said = run(teson, *command, status=2, cwd=site)
+            assert f"found {version}" in said and "pip install torch==2.13.0" in said, said
+    assert not (site / "runs").exists()
+
+
+def main() -> None:
+    assert f'"torch=={TORCH_VERSION}"' in (SOURCE / "pyproject.toml").read_text()
+    with tempfile.TemporaryDirectory() as folder:
+        missing_libraries_are_named_together(Path(folder, "build"))
+        only_the_release_of_torch_must_match(Path(folder, "site"), Path(sys.argv[1]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,71 @@
+"""The wheel of `make wheel` installs and trains in new environments."""
+
+import re
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from user import SOURCE, TORCH_VERSION, User, run
+
+# Like ssh, it passes no environment on. The command runs on this machine.
+FAKE_SSH = '#!/bin/sh\nshift\nexec env -i PATH=/usr/bin:/bin sh -c "$*"\n'
+
+
+def site_packages(environment: Path) -> Path:
+    return next(environment.glob("lib/python3*/site-packages"))
+
+
+def is_self_contained(site: Path) -> None:
+    worker = site / "teson/bin/teson-worker"
+    loaded = run("ldd", worker, site / "teson/bin/teson", site / "teson/rank.so")
+    for name, path in re.findall(r"lib(\S+?)\.so\S* => (.*)", loaded):
+        is_system = name in ("c", "m", "z", "dl", "rt", "pthread", "resolv", "stdc++", "gcc_s")
+        assert is_system or path.startswith(str(site)), (name, path)
+    needed = re.findall(r"\[lib((?:torch|c10)\w*)\.so", run("readelf", "-d", worker))
+    assert sorted(needed) == ["c10", "torch", "torch_cpu"], needed
+    licences = " ".join(path.name for path in site.glob("teson-*/licenses/bundled/*"))
+    for name in ("libssl", "libfmt", "libboost", "Apache-2.0"):
+        assert name in licences, licences
+
+
+def finds_torch_elsewhere(user: User, wheel: str, base: Path, weights: str) -> None:
+    environment = user.new_environment("layered")
+    site, teson = site_packages(environment), environment / "bin/teson"
+    user.install(environment, "--no-deps", wheel)
+    assert "but found none" in user.run(teson, "train", "job.toml", status=2)
+    # This has the effect of --system-site-packages, with `base` as the system.
+    (site / "base.pth").write_text(str(site_packages(base)))
+    ssh = user.home / "ssh"
+    ssh.write_text(FAKE_SSH)
+    ssh.chmod(0o755)
+    hosts = ["--hosts", "127.0.0.1", "--listen", "tcp:127.0.0.1:0"]
+    summary = user.train(teson, "remote", "--steps", "30", *hosts, TESON_SSH=str(ssh))
+    assert summary["weights_sha256"] == weights
+    # A SLURM batch script starts the binary, not pip's launcher.
+    user.run(site / "teson/bin/teson", "generate", "remote", "--prompt", "The")
+    user.trains_a_python_model(site / "teson/bin/teson")
+
+
+def main() -> None:
+    run(SOURCE / "tools/setup", "--package-tools")
+    with tempfile.TemporaryDirectory() as home:
+        user = User(home)
+        python = SOURCE / "build/venv/bin/python"
+        wheel = run(python, SOURCE / "tools/make_wheel.py", sys.argv[1], home).strip()
+        environment = user.new_environment("venv")
+        teson = environment / "bin/teson"
+        user.install(environment, "--no-compile", f"torch=={TORCH_VERSION}")
+
+        began = time.monotonic()
+        user.install(environment, wheel)
+        user.init(teson)
+        user.train(teson, "first", "--steps", "1", "--set", "optimizer.warmup_steps=0")
+        print(f"{time.monotonic() - began:.0f} s from `pip install` to the end of a one-step run")
+
+        is_self_contained(site_packages(environment))
+        finds_torch_elsewhere(user, wheel, environment, user.survives_a_kill(teson))
+
+
+if __name__ == "__main__":
+    main()

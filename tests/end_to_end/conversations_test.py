@@ -1,3 +1,4 @@
+# ctest: parallel
 """Chat data: what the assistant says is learned, and nothing else, with the same bits on any mesh."""
 
 import json

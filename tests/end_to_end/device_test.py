@@ -23,7 +23,8 @@ def a_device_gives_the_bits_of_ordinary_memory(case):
     sets = SETS + [f"model.module={program}"]
     assert sha_of(case.train("alone", sets=sets + ["cluster.replicas=1"])) == plain
     # The new worker gets its state from the device of the other one.
-    killed = case.train("killed", sets=sets + ["cluster.replicas=2"], inject=["kill:replica=1,step=7", "kill:replica=0,step=14,phase=reduce"])
+    killed = case.train("killed", sets=sets + ["cluster.replicas=2", "cluster.min_replicas=2"],
+                        inject=["kill:replica=1,step=7", "kill:replica=0,step=14,phase=reduce"])
     assert sha_of(killed) == plain
     assert len(killed.summary()["failures"]) == 2
     assert sha_of(case.train("shards", sets=sets + ["cluster.replicas=2", "cluster.shards=2"])) == plain

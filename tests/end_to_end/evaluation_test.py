@@ -1,3 +1,4 @@
+# ctest: parallel
 """The validation loss is measured beside training: no step waits for it, and whatever befalls its process, the value is the same."""
 
 import os

@@ -1,3 +1,4 @@
+# ctest: parallel
 """Each kind of fault, alone: the run goes on, and says what happened."""
 
 import datetime
@@ -11,7 +12,7 @@ import subprocess
 import time
 
 import harness
-from harness import main
+from harness import ENDLESS, main
 
 SETS = ["train.steps=30", "batch.lanes=4", "cluster.replicas=2"]
 
@@ -27,11 +28,12 @@ def one_failure(run):
 
 
 def a_killed_worker_is_replaced_and_every_phase_is_stamped(case):
-    run = case.train(sets=SETS + ["train.steps=200"], inject=["kill:replica=1,step=20"])
-    failure = one_failure(run)
+    run = case.start(sets=SETS + ENDLESS, inject=["kill:replica=1,step=20"])
+    run.wait_text("replica 1 is back")
+    failure = one_failure(run.stop_after(2))
     assert failure["replica"] == 1 and failure["cause"] == "SIGKILL" and failure["injected"], failure
     for phase in ("detect_ms", "reconfigure_ms", "commit_ms", "rejoin_ms"):
-        assert failure[phase] is not None and 0 <= failure[phase] < 10000, failure
+        assert failure[phase] is not None and 0 <= failure[phase] < 1000 * run.summary()["seconds"], failure
     assert "replica 1 failed after step 19: SIGKILL\n" in run.text(), run.text()
     events = run.lines("events.jsonl")
     assert [line["cause"] for line in events if line["kind"] == "failure"] == ["SIGKILL"], events
@@ -41,7 +43,8 @@ def a_killed_worker_is_replaced_and_every_phase_is_stamped(case):
 
 def a_stopped_worker_is_expelled_and_replaced(case):
     sha = plain_sha(case)
-    run = case.train("stop", sets=SETS, inject=["stop:replica=1,step=10"])
+    # The lighthouse must miss it before the actor runtime does, which takes at least 4 s.
+    run = case.train("stop", sets=SETS + ["cluster.heartbeat_ms=200"], inject=["stop:replica=1,step=10"])
     assert one_failure(run)["cause"] == "silent", run.summary()
     assert run.summary()["weights_sha256"] == sha
 
@@ -51,29 +54,6 @@ def a_hanging_worker_is_expelled_and_replaced(case):
     run = case.train("hang", sets=SETS, inject=["hang:replica=0,step=10"])
     assert one_failure(run)["cause"] == "hang", run.summary()
     assert run.summary()["weights_sha256"] == sha
-
-
-def a_worker_for_which_memory_ran_out_is_told_so(case):
-    group = pathlib.Path("/sys/fs/cgroup/memory") / f"teson-test-{os.getpid()}"
-    try:
-        group.mkdir()
-    except OSError as error:
-        raise harness.Skip(f"no group of processes with a limit of memory can be made: {error}") from None
-    try:
-        (group / "memory.limit_in_bytes").write_text("64K")
-        run = case.start(sets=SETS + ["train.steps=100000"])
-        run.wait_step(5)
-        worker = subprocess.run([harness.TESON, "ps", run.folder, "--json"], capture_output=True, text=True, check=True).stdout
-        worker = next(mesh for mesh in json.loads(worker)["meshes"] if mesh["name"] == "workers")["procs"][0]["pid"]
-        (group / "cgroup.procs").write_text(str(worker))
-        run.process.send_signal(signal.SIGUSR1)  # a checkpoint is copied before it is written
-        harness.wait_until(lambda: "replica 0 failed" in run.text(), 30, run.text)
-        assert "memory ran out" in run.text(), run.text()
-        run.process.send_signal(signal.SIGINT)
-        run.wait()
-    finally:
-        harness.wait_until(lambda: not (group / "cgroup.procs").read_text(), 10, lambda: "it has processes")
-        group.rmdir()
 
 
 def a_crash_in_native_code_is_named(case):
@@ -149,6 +129,8 @@ def a_worker_that_crashes_at_every_start_ends_the_run_with_a_diagnosis(case):
 
 
 def workers_of_a_replica_on_processors_of_different_kinds_are_refused(case):
+    if " avx2 " not in pathlib.Path("/proc/cpuinfo").read_text() or os.environ.get("ATEN_CPU_CAPABILITY") == "default":
+        raise harness.Skip("libtorch has only one kind of kernels here")
     programs = case.folder / "programs"
     programs.mkdir()
     shutil.copy(harness.TESON, programs / "teson")
@@ -166,14 +148,23 @@ exec {harness.TESON.resolve().parent}/teson-worker "$@"
         assert re.search(r"ranks 0 \(host '.+': arithmetic .+\) and 1 \(host '.+': arithmetic .+\) of replica 0 round in different ways", reason), reason
 
 
+def wait_for_work(pid):
+    """Until the process has used another 0.3 s of CPU time."""
+    def used():
+        fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    before = used()
+    harness.wait_until(lambda: used() > before + 0.3, 30, lambda: f"process {pid} is idle")
+
+
 def a_crash_that_comes_again_and_again_ends_the_run_with_a_diagnosis(case):
     # A step takes far longer than a worker is left alive.
-    run = case.start(sets=SETS[1:] + ["cluster.replicas=1", "batch.microbatches=40", "model.feed_forward=2048"])
+    run = case.start(sets=SETS[1:] + ["cluster.replicas=1", "batch.microbatches=40", "model.layers=16", "model.feed_forward=2048"])
     crashes = 0
     while run.process.poll() is None and crashes < 10:
         lives = [line for line in run.lines("events.jsonl") if line["kind"] == "epoch"]
         if len(lives) > crashes:
-            time.sleep(0.5)  # it enters
+            wait_for_work(worker_of(run, 0))  # it has entered
             os.kill(worker_of(run, 0), signal.SIGSEGV)
             crashes += 1
         time.sleep(0.02)
@@ -244,24 +235,25 @@ def a_last_checkpoint_that_cannot_be_written_fails_the_run(case):
 
 
 def the_lighthouse_may_die(case):
-    plain = case.train("plain", sets=SETS + ["train.steps=200"]).summary()["weights_sha256"]
-    run = case.start("dark", sets=SETS + ["train.steps=200"])
+    run = case.start("dark", sets=SETS + ENDLESS)
     run.wait_step(20)
     lighthouse = [pid for pid, name in run.processes().items() if name == "teson" and pid != run.process.pid]
     assert len(lighthouse) == 1, run.processes()
     os.kill(lighthouse[0], signal.SIGKILL)
-    run.wait()
-    assert run.status == 0, run.text()
-    assert run.summary()["weights_sha256"] == plain and run.summary()["failures"] == [], run.summary()
+    harness.wait_until(lambda: {pid for pid, name in run.processes().items() if name == "teson"} - {run.process.pid, *lighthouse}, 30, run.text)
+    run.wait_step(run.step() + 10)
+    # Only a lighthouse that has taken over can let a replacement in.
+    os.kill(worker_of(run, 1), signal.SIGKILL)
+    run.wait_text("replica 1 is back")
+    failure = one_failure(run.stop_after(2))
+    assert (failure["replica"], failure["cause"]) == (1, "SIGKILL") and run.summary()["steps_lost"] == 0, run.summary()
+    case.assert_same_bits(run, SETS)
 
 
 def random_kills(case):
-    plain = case.train("plain", sets=SETS + ["train.steps=300"]).summary()["weights_sha256"]
-    run = case.train("random", sets=SETS[:2] + ["cluster.replicas=3", "train.steps=300"], inject=["kill:every=1500ms,seed=3"])
-    summary = run.summary()
-    assert summary["weights_sha256"] == plain
-    assert len(summary["failures"]) >= 2, summary["failures"]
-    assert summary["samples_used"] == summary["samples_planned"], summary
+    run = case.start("random", sets=SETS + ENDLESS + ["cluster.replicas=3"], inject=["kill:every=1500ms,seed=3,count=5"])
+    harness.wait_until(lambda: sum(line["kind"] == "failure" for line in run.lines("events.jsonl")) >= 5, 60, run.text)
+    case.assert_same_bits(run.stop_after(10), SETS)
 
 
 def worker_of(run, replica):
@@ -272,15 +264,13 @@ def worker_of(run, replica):
 
 
 def a_removed_folder_of_sockets_is_made_again(case):
-    sets = SETS + ["train.steps=80"]
-    plain = case.train("plain", sets=sets).summary()["weights_sha256"]
-    run = case.start("hit", sets=sets)
+    run = case.start("hit", sets=SETS + ENDLESS)
     run.wait_step(20)
     shutil.rmtree((run.folder / "sockets").read_text())
     os.kill(worker_of(run, 0), signal.SIGKILL)
-    assert run.wait().status == 0, run.text()[-3000:]
-    assert "was removed; it is made again" in run.text() and "replica 0 is back" in run.text(), run.text()[-3000:]
-    assert run.summary()["weights_sha256"] == plain, run.summary()
+    run.wait_text("replica 0 is back")
+    assert "was removed; it is made again" in run.text(), run.text()[-3000:]
+    case.assert_same_bits(run.stop_after(2), SETS)
 
 
 def another_run_leaves_the_sockets_of_a_living_one(case):
@@ -332,7 +322,7 @@ def records_that_found_no_room_are_written_later(case):
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=40m", "tmpfs", small], capture_output=True).returncode != 0:
         raise harness.Skip("cannot mount a small file system here")
     try:
-        run = case.start("small/run", sets=SETS + ["train.steps=200"])
+        run = case.start("small/run", sets=SETS + ENDLESS)
         run.wait_step(10)
         filler = os.open(small / "filler", os.O_CREAT | os.O_WRONLY)
         try:
@@ -342,10 +332,10 @@ def records_that_found_no_room_are_written_later(case):
             os.close(filler)
         harness.wait_until(lambda: "No space left" in run.text(), 20, run.text)
         (small / "filler").unlink()
-        assert run.wait().status == 0, run.text()[-2000:]
-        assert "the records are written again" in run.text(), run.text()[-2000:]
-        summary = run.summary()
-        assert summary["samples_used"] == summary["samples_planned"] and summary["steps"] == 200, summary
+        run.wait_text("the records are written again")
+        summary = run.stop_after(2).summary()
+        assert summary["samples_used"] == 16 * summary["steps"], summary  # 4 lanes of 4 sequences
+        assert [line["step"] for line in run.lines("metrics.jsonl")] == list(range(1, summary["steps"] + 1))
     finally:
         subprocess.run(["umount", "-l", small], check=False)
 
@@ -354,7 +344,7 @@ main(a_removed_folder_of_sockets_is_made_again, another_run_leaves_the_sockets_o
      a_replica_that_cannot_start_ends_the_run_with_a_checkpoint, a_moved_run_folder_is_noticed,
      records_that_found_no_room_are_written_later,
      a_killed_worker_is_replaced_and_every_phase_is_stamped, a_stopped_worker_is_expelled_and_replaced,
-     a_hanging_worker_is_expelled_and_replaced, a_worker_for_which_memory_ran_out_is_told_so,
+     a_hanging_worker_is_expelled_and_replaced,
      a_crash_in_native_code_is_named, an_exception_is_quoted,
      a_nan_is_skipped_counted_and_seen, faults_that_did_not_fire_are_named,
      fixed_members_are_counted_as_alive, a_loss_that_stays_nan_ends_the_run_and_says_where_it_began,

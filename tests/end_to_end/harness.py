@@ -21,10 +21,18 @@ SOURCE = pathlib.Path(__file__).resolve().parents[2]
 TINY = SOURCE / "configs" / "tiny.toml"
 
 
-# How much longer things may take than usual: more than 1 under a sanitizer, whose programs are slow.
-PATIENCE = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
-SANITIZED = PATIENCE > 1
+# Soaks and benchmarks have the machine to themselves, and keep the product's time limits.
+SHARES_MACHINE = sys.argv[0].endswith("_test.py")
+# More than 1 under a sanitizer, whose programs are slow.
+SLOWDOWN = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
+SANITIZED = SLOWDOWN > 1
+# Every wait is this much longer than it says: a test's deadline is only there to end a hang.
+PATIENCE = max(SLOWDOWN, 4 if SHARES_MACHINE else 1)
 WAITS_MAX = 4
+# A worker that waits for a CPU is not silent, hung, late for the first step or late for a stop.
+LENIENT = ["cluster.heartbeat_ms=1000", "cluster.grace_seconds=60"] if SHARES_MACHINE else []
+# A run that lasts until the test stops it. Its learning rate does not depend on its length.
+ENDLESS = ["train.steps=100000", "optimizer.warmup_steps=2", "optimizer.decay_steps=8"]
 
 
 # The start of a command: with a limit on the size of files the workers of a replica have no memory in common, as if they were on
@@ -73,6 +81,16 @@ class Run:
 
     def wait_step(self, step, seconds=60):
         wait_until(lambda: self.step() >= step, seconds, lambda: f"step {step} was not reached\n{self.text()[-3000:]}")
+
+    def wait_text(self, text):
+        wait_until(lambda: text in self.text(), 60, lambda: f"'{text}' was not said\n{self.text()[-3000:]}")
+
+    def stop_after(self, steps):
+        """Presses Ctrl-C after at least so many more steps."""
+        self.wait_step(self.step() + steps)
+        self.process.send_signal(signal.SIGINT)
+        assert self.wait().status == 130, self.text()[-3000:]
+        return self
 
     def signal_all(self, what):
         """To every process of the run; one that has ended meanwhile needs none."""
@@ -123,7 +141,7 @@ class Case:
         output = self.folder / f"{name}-{len(self.runs)}.txt"
         # Most tests have no use for the process that evaluates; those that do say so.
         command = [*prefix, str(program), "train", str(config), "--run-dir", str(folder), "--set", "train.evaluate_batches=0"]
-        for value in sets:
+        for value in (*LENIENT, *sets):
             command += ["--set", value]
         for value in inject:
             command += ["--inject", value]
@@ -139,6 +157,13 @@ class Case:
         assert run.status == status, f"exit status {run.status}, expected {status}\n{run.text()[-3000:]}"
         return run
 
+    def assert_same_bits(self, run, sets):
+        """The weights of a stopped ENDLESS run are those of one undisturbed worker after as many steps."""
+        found = run.summary()
+        plain = self.train("plain", sets=[*sets, *ENDLESS, f"train.steps={found['steps']}", "cluster.replicas=1"]).summary()
+        assert found["weights_sha256"] == plain["weights_sha256"], (found, plain)
+        assert found["samples_used"] == plain["samples_planned"], (found, plain)
+
     def end(self):
         for run in self.runs:
             if run.process.poll() is None:
@@ -150,7 +175,7 @@ class Case:
                 left.update(processes_of(run.folder))
                 return not left
             try:
-                wait_until(none_left, 2, lambda: "")
+                wait_until(none_left, 15, lambda: "")
             except AssertionError:
                 for pid in left:
                     os.kill(pid, signal.SIGKILL)

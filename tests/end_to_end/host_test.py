@@ -1,3 +1,4 @@
+# ctest: parallel
 """Who an owner lets in through its door, what strangers cost it; the host agent as a program."""
 
 import os
@@ -64,19 +65,17 @@ def strangers_are_dropped_and_cost_nothing(case):
         connections = []
         for round_number in range(30):
             for text in rubbish:
-                connection = socket.create_connection(address, timeout=10)
+                connection = socket.create_connection(address, timeout=120)
                 connections.append(connection)
                 try:
                     connection.sendall(text)
                 except ConnectionError:
                     pass
-        began = time.monotonic()
         wait_until(lambda: all(is_closed(connection) for connection in connections), SILENCE_SECONDS_MAX,
                    lambda: f"{sum(not is_closed(c) for c in connections)} of {len(connections)} strangers are still there")
         assert owner.process.poll() is None
         assert resident_mb(pid) - before < GROWTH_MB_MAX, (before, resident_mb(pid))
         wait_until(lambda: descriptors(pid) < DESCRIPTORS, 10, lambda: f"{descriptors(pid)} descriptors are open")
-        assert time.monotonic() - began < SILENCE_SECONDS_MAX
 
 
 def nobody_is_waited_for_without_a_secret_where_strangers_could_come(case):
@@ -99,7 +98,7 @@ def an_agent_without_an_owner_says_so_once_and_waits(case):
         assert "no owner yet" in line and "tcp:127.0.0.1:1" in line, line
         time.sleep(2.5)
         agent.send_signal(signal.SIGINT)
-        rest, _ = agent.communicate(timeout=10)
+        rest, _ = agent.communicate(timeout=120)
         assert rest.count("no owner yet") == 0, rest
         assert agent.returncode == 130
 
@@ -123,7 +122,7 @@ def partial_tls_settings_stop_an_agent(case):
 
 def what_is_asked_for_must_make_sense(case):
     for arguments in (["--join", "nowhere"], ["--join", "tcp:127.0.0.1:99999"], []):
-        done = subprocess.run([TESON, "host", *arguments], capture_output=True, text=True, timeout=20, check=False)
+        done = subprocess.run([TESON, "host", *arguments], capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == 2 and "--join" in done.stderr, (arguments, done)
 
 

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 
-from harness import SOURCE, TESON, TINY, Run, Skip, wait_until
+from harness import LENIENT, SOURCE, TESON, TINY, Run, Skip, wait_until
 from namespaces import Cluster
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
@@ -128,7 +128,7 @@ class Kubernetes(Cluster):
     def train(self, case, name, *arguments, sets=()):
         """`teson train` on the login machine. The run's folder lies in the claim `shared`."""
         output = case.folder / f"{name}-{len(case.runs)}.txt"
-        sets = [f"--set={value}" for value in ("train.evaluate_batches=0", f"run.name={name}", *sets)]
+        sets = [f"--set={value}" for value in ("train.evaluate_batches=0", f"run.name={name}", *LENIENT, *sets)]
         with output.open("w") as out:
             # A node has one processor: a pod for each.
             words = ["--on", "kubernetes", "--image", "none", "--claim", "shared", "--limits", "cpu=1", *sets, *arguments]

@@ -1,3 +1,4 @@
+# ctest: parallel
 """`teson train --on kubernetes` on a real API server with its controllers; pods are processes (kubelet.py)."""
 
 import subprocess

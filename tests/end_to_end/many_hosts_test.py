@@ -1,3 +1,4 @@
+# ctest: parallel
 """One run on several machines, which are network namespaces here: the bits of one machine, whatever is cut or lost."""
 
 import json
@@ -6,13 +7,12 @@ import pathlib
 import shutil
 import signal
 import subprocess
-import time
 import zlib
 
-from harness import TESON, main, wait_until
+from harness import ENDLESS, TESON, main, wait_until
 from namespaces import Capture, Cluster
 
-SETS = ["train.steps=250", "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3", "checkpoint.every=50"]
+SETS = [*ENDLESS, "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3", "checkpoint.every=20"]
 
 
 def sha_of(run):
@@ -25,32 +25,30 @@ def start(case, cluster, name, *arguments):
                       env={"TESON_SSH": str(cluster.ssh)})
 
 
-def seconds_to_a_step_of(run, replicas):
+def wait_step_of(run, replicas):
     """Until so many have committed one together."""
-    began, step = time.monotonic(), run.step()
-    wait_until(lambda: any(line["step"] > step and line["replicas"] == replicas for line in run.lines("metrics.jsonl")[-20:]), 30,
+    step = run.step()
+    wait_until(lambda: any(line["step"] > step and line["replicas"] == replicas for line in run.lines("metrics.jsonl")), 30,
                lambda: f"no step of {replicas} replicas\n{run.text()[-3000:]}")
-    return time.monotonic() - began
 
 
 def hosts_may_be_cut_off_and_lost(case):
-    # As many steps as the machines need to find each other again, and more.
-    steps = ["--steps", "1000"]
-    plain = sha_of(case.train("plain", sets=SETS, arguments=steps))
     with Cluster(4, case.folder) as cluster:
         # One of them stands by: whichever is the last to join.
-        run = start(case, cluster, "four", "--nodes", "3", *steps)
+        run = start(case, cluster, "four", "--nodes", "3")
         run.wait_step(20)
         cut, lost = cluster.working()[:2]
         cluster.cut(cut)
-        print(f"the others committed {seconds_to_a_step_of(run, 2):.2f} s after the cut")
-        seconds_to_a_step_of(run, 3)
-        cluster.join(cut)
+        run.wait_text(" is back")
+        wait_step_of(run, 3)
+        # Now none stands by, so the other two must go on alone.
         cluster.kill(lost)
-        print(f"the others committed {seconds_to_a_step_of(run, 2):.2f} s after the kill")
+        wait_step_of(run, 2)
         # The one that was cut off has a place again.
-        seconds_to_a_step_of(run, 3)
-        assert sha_of(run.wait()) == plain
+        cluster.join(cut)
+        wait_step_of(run, 3)
+        run.stop_after(5)
+    case.assert_same_bits(run, SETS)
 
 
 class Sickness:
@@ -68,19 +66,18 @@ class Sickness:
 
 
 def a_sick_machine_gives_its_place_to_one_that_stands_by(case):
-    plain = sha_of(case.train("plain", sets=SETS))
     with Cluster(4, case.folder) as cluster:
         run = start(case, cluster, "sick", "--nodes", "3")
         run.wait_step(10)
         sick = Sickness(cluster, cluster.working()[0])
         wait_until(lambda: sick.strike() == 3, 60, run.text)
-        seconds_to_a_step_of(run, 3)
+        wait_step_of(run, 3)
         assert "seems to be sick: its workers ended 3 times" in run.text(), run.text()
         assert sick.host not in cluster.working() and len(cluster.working()) == 3, cluster.working()
-        assert sha_of(run.wait()) == plain
+        case.assert_same_bits(run.stop_after(5), SETS)
         # That is not forgotten when the run goes on.
-        again = start(case, cluster, "sick", "--nodes", "3", "--steps", "100000")
-        again.wait_step(260)
+        again = start(case, cluster, "sick", "--nodes", "3")
+        again.wait_step(run.step() + 10)
         wait_until(lambda: len(cluster.working()) == 3 and sick.host not in cluster.working(), 30, again.text)
         again.process.send_signal(signal.SIGINT)
         assert again.wait().status == 130, again.text()
@@ -88,7 +85,7 @@ def a_sick_machine_gives_its_place_to_one_that_stands_by(case):
 
 def without_one_that_stands_by_the_others_train_on(case):
     with Cluster(2, case.folder) as cluster:
-        run = start(case, cluster, "smaller", "--steps", "100000")
+        run = start(case, cluster, "smaller")
         run.wait_step(10)
         sick = Sickness(cluster, cluster.working()[1])
         # With that a run on one machine ends.
@@ -99,10 +96,9 @@ def without_one_that_stands_by_the_others_train_on(case):
 
 
 def machines_need_not_share_a_folder(case):
-    plain = sha_of(case.train("whole", sets=SETS))
     with Cluster(3, case.folder, apart=case.folder / "apart") as cluster:
         first = start(case, cluster, "apart")
-        first.wait_step(120)
+        first.wait_step(45)
         first.process.send_signal(signal.SIGINT)
         assert first.wait().status == 130, first.text()
         stopped = first.summary()["steps"]
@@ -110,7 +106,7 @@ def machines_need_not_share_a_folder(case):
         for host in cluster.hosts:
             cluster.new_disk(host)
         again = start(case, cluster, "apart")
-        assert sha_of(again.wait()) == plain
+        case.assert_same_bits(again.stop_after(10), SETS)
         assert [line["step"] for line in again.lines("events.jsonl") if line["kind"] == "resumed"] == [stopped]
         # The machines still have the old run's checkpoints.
         anew = start(case, cluster, "apart", "--start-anew")
@@ -124,10 +120,8 @@ def machines_need_not_share_a_folder(case):
 def a_run_keeps_the_numbers_that_auto_stood_for_where_the_first_machine_has_nothing(case):
     # As a machine with another kind of processor has chosen.
     other = "fp32" if " amx_bf16 " in pathlib.Path("/proc/cpuinfo").read_text() else "bf16"
-    steps = ["--steps", "60", "--set"]
-    plain = sha_of(case.train("whole", sets=SETS, arguments=[*steps, f"train.compute={other}"]))
     with Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
-        first = start(case, cluster, "apart", *steps, f"train.compute={other}")
+        first = start(case, cluster, "apart", "--set", f"train.compute={other}")
         first.wait_step(10)
         first.process.send_signal(signal.SIGINT)
         assert first.wait().status == 130, first.text()
@@ -135,17 +129,17 @@ def a_run_keeps_the_numbers_that_auto_stood_for_where_the_first_machine_has_noth
         # Not the folder itself: the others have their disks there.
         for entry in first.folder.iterdir():
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
-        again = start(case, cluster, "apart", *steps, "train.compute=auto")
-        assert sha_of(again.wait()) == plain
+        again = start(case, cluster, "apart", "--steps", str(stopped + 5), "--set", "train.compute=auto")
+        assert sha_of(again.wait()) == sha_of(case.train("whole", sets=[*SETS, f"train.compute={other}", f"train.steps={stopped + 5}"]))
         assert [line["step"] for line in again.lines("events.jsonl") if line["kind"] == "resumed"] == [stopped], again.text()
         assert f'compute = "{other}"' in (again.folder / "config.toml").read_text()
 
 
 def all_machines_are_seen_from_the_first(case):
     with Cluster(3, case.folder, apart=case.folder / "apart") as cluster:
-        run = start(case, cluster, "apart", "--steps", "100000", "--inject", "exception:replica=1,step=5")
+        run = start(case, cluster, "apart", "--inject", "exception:replica=1,step=5")
         run.wait_step(10)
-        seconds_to_a_step_of(run, 3)
+        wait_step_of(run, 3)
 
         def teson(*arguments, check=True):
             return subprocess.run([TESON, *arguments], capture_output=True, text=True, timeout=60, check=check).stdout
@@ -159,9 +153,13 @@ def all_machines_are_seen_from_the_first(case):
         # Logs are brought here every few seconds.
         wait_until(lambda: "exception" in teson("logs", run.folder, "--rank", "1", check=False), 30, lambda: run.text())
 
-        trace = json.loads(teson("trace", run.folder, "--seconds", "1", "-o", "-"))
+        # A worker is in a trace only if it commits a step meanwhile.
+        for seconds in ("1", "4", "16"):
+            trace = json.loads(teson("trace", run.folder, "--seconds", seconds, "-o", "-"))
+            pids = {event["pid"] for event in trace["traceEvents"] if event["ph"] == "X"}
+            if {worker["pid"] for worker in workers} <= pids:
+                break
         assert trace["otherData"]["no_answer"] == [], trace["otherData"]
-        pids = {event["pid"] for event in trace["traceEvents"] if event["ph"] == "X"}
         assert {worker["pid"] for worker in workers} <= pids, (workers, pids)
         run.process.send_signal(signal.SIGINT)
         assert run.wait().status == 130, run.text()

@@ -28,10 +28,12 @@ def remove_leftovers():
     """Of tests that were killed."""
     for name in re.findall(r"^(teson-(\d+)-\S+)", ip("netns", "list"), re.M):
         if not os.path.exists(f"/proc/{name[1]}"):
-            for pid in ip("netns", "pids", name[0]).split():
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
-            ip("netns", "delete", name[0])
+            # Another test may be removing them too.
+            with contextlib.suppress(OSError):
+                for pid in ip("netns", "pids", name[0]).split():
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(int(pid), signal.SIGKILL)
+                ip("netns", "delete", name[0])
 
 
 def run(*words):

@@ -15,9 +15,11 @@ from harness import TESON, wait_until
 
 OWNER = pathlib.Path(os.environ.get("TESON_NETWORK_OWNER", TESON.with_name("teson_network_owner")))
 SECRET = "the job's secret"
-# What a machine that runs much else may add to a time that is promised.
-ROOM = 0.5
-PATIENCE = 30
+PATIENCE = 60
+# The product's default. How soon a loss is noticed, bench/bench_detection.py measures.
+HEARTBEAT = 2
+# Seconds that no test waits for: what ends sooner was not ended by a heartbeat or nap this long.
+NEVER = 3600
 
 
 def environment(secret=SECRET, **more):
@@ -122,17 +124,20 @@ class Owner(Program):
         self.process.stdin.flush()
         return self.event(verb, seconds)
 
-    def call(self, method, rank=0, argument=0, seconds=20):
+    def call(self, method, rank=0, argument=0, seconds=PATIENCE):
         """Begins a call; its reply is an event."""
         self.calls += 1
         self.ask("call", self.calls, method, rank, argument, seconds)
         return self.calls
 
+    def endless_call(self, rank):
+        return self.call("nap", rank, 1000 * NEVER, NEVER)
+
     def reply(self, number, seconds=PATIENCE):
         return self.event("reply", seconds, number=number)
 
-    def value(self, method, rank=0, argument=0, seconds=20):
-        reply = self.reply(self.call(method, rank, argument, seconds), seconds + ROOM)
+    def value(self, method, rank=0, argument=0, seconds=PATIENCE):
+        reply = self.reply(self.call(method, rank, argument, seconds), seconds + PATIENCE)
         assert "value" in reply, reply
         return reply["value"]
 
@@ -150,7 +155,7 @@ class Owner(Program):
         return started["pids"]
 
 
-def wait_gone(pids, seconds):
+def wait_gone(pids, seconds=PATIENCE):
     wait_until(lambda: not any(map(runs, pids)), seconds, lambda: f"still there after {seconds} s: {[p for p in pids if runs(p)]}")
     return time.monotonic()
 

@@ -13,11 +13,11 @@ import tempfile
 import time
 import types
 
-from network import ROOM
 from proxy import cut_within, flipped, swapped, twice
 from proxy_test import setting
 
 RANKS = 3
+HEARTBEAT = 0.5
 # What a machine that runs much else may add to a deadline.
 LATE_MAX = 1.0
 BACK_MAX = 30
@@ -52,7 +52,7 @@ def end_due(owner, waiting, tally):
     """Takes the replies of those whose deadline is over."""
     while waiting and waiting[0][1] + LATE_MAX < time.monotonic():
         number, deadline = waiting.pop(0)
-        reply = owner.reply(number, ROOM)
+        reply = owner.reply(number, LATE_MAX)
         assert reply["at"] < deadline + LATE_MAX, f"{reply['at'] - deadline:.2f} s after its deadline: {reply}"
         tally[reply.get("kind", "value")] += 1
 
@@ -63,8 +63,8 @@ def soak(seconds, seed):
     tally = collections.Counter()
     with tempfile.TemporaryDirectory(prefix="teson-test-") as folder:
         case = types.SimpleNamespace(folder=pathlib.Path(folder))
-        with setting(case) as here:
-            here.spawn(RANKS)
+        with setting(case, HEARTBEAT) as here:
+            here.spawn(RANKS, HEARTBEAT)
             here.owner.ask("supervise")
             waiting = []
             end = time.monotonic() + seconds

@@ -1,3 +1,4 @@
+# ctest: parallel
 """A model of one's own in C++: examples/own_model.cpp."""
 
 import harness

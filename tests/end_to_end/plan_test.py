@@ -1,3 +1,4 @@
+# ctest: parallel
 """teson plan: what it says that a worker has and sends is what a run shows, and a budget is held against it."""
 
 import json

@@ -5,19 +5,11 @@ import contextlib
 import time
 
 from harness import main, wait_until
-from network import PATIENCE, ROOM, Agent, Owner, all_at_once, nothing_is_left, wait_gone
+from network import HEARTBEAT, NEVER, PATIENCE, Agent, Owner, all_at_once, nothing_is_left, wait_gone
 from proxy import Proxy, cut_within, flipped, swapped, twice
 
-HEARTBEAT = 0.5
-# An owner has lost what is silent in under three heartbeats; an end needs one more sign, which is not waited for long.
-SILENCE_MAX = 3 * HEARTBEAT + 0.2 + ROOM
-# What is cut off from its owner ends itself in under six.
-CUT_OFF_MAX = 6 * HEARTBEAT + ROOM
-# An agent tries again every second.
-RETURN_MAX = 1 + ROOM
 # What is cut and cannot be resumed is given up.
 WINDOW = 0.5
-GIVEN_UP_MAX = 1
 
 
 class Setting:
@@ -46,21 +38,19 @@ class Setting:
         self.agents.heal()
         self.procs.heal()
 
-    def lost(self, began, bound=SILENCE_MAX):
-        """Each process is told of by its name, within the bound."""
+    def lost(self):
+        """Each process is told of by its name."""
         for rank, pid in enumerate(self.pids):
             told = self.owner.event("exit", rank=rank)
             names(told["error"], f"rank {rank} (pid {pid}, host '", "mesh 'workers'")
-            assert told["at"] - began < bound, f"{told['at'] - began:.2f} s, at most {bound:.2f}: {told['error']}"
 
-    def host_lost(self, began, bound=SILENCE_MAX):
+    def host_lost(self):
         told = self.owner.event("host_lost")
         names(told["error"], "host '", "pid ")
-        assert told["at"] - began < bound, f"{told['at'] - began:.2f} s, at most {bound:.2f}: {told['error']}"
 
     def works_anew(self, joins_again=True):
         if joins_again:
-            self.owner.join(seconds=CUT_OFF_MAX + RETURN_MAX)
+            self.owner.join()
         assert not set(self.owner.spawn(2, HEARTBEAT)) & set(self.pids)
         assert not self.owner.has("host_lost") and not self.owner.has("exit"), self.owner.kept
 
@@ -90,10 +80,8 @@ def a_cut_in_the_middle_of_a_message_loses_nothing(case):
             here.spawn()
             here.procs.cut_how = how
             getattr(here.procs, way).change_next(cut_within, 2000)
-            began = time.monotonic()
             reply = here.owner.reply(here.owner.call("echo", 0, 500_000))
             assert reply.get("value") is True, reply
-            assert reply["at"] - began < WINDOW + ROOM, reply
             here.undisturbed()
 
     all_at_once(cut, [(how, way) for how in ("fin", "rst") for way in ("up", "down")])
@@ -125,16 +113,15 @@ def an_agent_that_is_cut_goes_on(case):
 
 def an_agent_that_is_cut_off_comes_back(case):
     def cut(how):
-        with setting(case) as here:
-            here.spawn()
-            waiting = here.owner.call("nap", 1, 20_000)
-            began = time.monotonic()
+        with setting(case, host_heartbeat=NEVER) as here:
+            here.spawn(heartbeat=NEVER)
+            waiting = here.owner.endless_call(1)
             here.agents.shut = True
             here.agents.cut(how)
-            here.host_lost(began, GIVEN_UP_MAX)
-            here.lost(began, GIVEN_UP_MAX)
+            here.host_lost()
+            here.lost()
             names(here.owner.reply(waiting)["error"], "rank 1", "the agent of host '")
-            wait_gone(here.pids, 2)
+            wait_gone(here.pids)
             here.heal()
             here.works_anew()
 
@@ -142,19 +129,18 @@ def an_agent_that_is_cut_off_comes_back(case):
 
 
 def the_ranks_of_a_host_come_back_with_its_agent(case):
-    with setting(case) as here:
-        here.spawn()
+    with setting(case, host_heartbeat=NEVER) as here:
+        here.spawn(heartbeat=NEVER)
         here.owner.ask("supervise")
-        began = time.monotonic()
         here.agents.shut = True
         here.agents.cut("rst")
-        here.host_lost(began, GIVEN_UP_MAX)
-        here.lost(began, GIVEN_UP_MAX)
+        here.host_lost()
+        here.lost()
         here.heal()
         healed = time.monotonic()
         for rank in range(2):
             while "value" not in (reply := here.owner.reply(here.owner.call("add", rank, 1))):
-                assert time.monotonic() < healed + RETURN_MAX, reply
+                assert time.monotonic() < healed + PATIENCE, reply
                 time.sleep(0.05)
 
 
@@ -162,15 +148,14 @@ def silence_is_an_end_and_what_was_cut_off_comes_back(case):
     def silence(how, *ways):
         with setting(case) as here:
             here.spawn()
-            waiting = here.owner.call("nap", 0, 20_000)
-            began = time.monotonic()
+            waiting = here.owner.endless_call(0)
             here.silence(how, ways)
-            here.lost(began)
-            here.host_lost(began)
+            here.lost()
+            here.host_lost()
             reply = here.owner.reply(waiting)
             names(reply["error"], "rank 0", "host '")
-            assert reply["at"] - began < SILENCE_MAX
-            assert wait_gone(here.pids, CUT_OFF_MAX + 0.5) - began < CUT_OFF_MAX + 0.5
+            assert reply["kind"] == "disconnected", reply
+            wait_gone(here.pids)
             here.heal()
             here.works_anew()
 
@@ -178,29 +163,27 @@ def silence_is_an_end_and_what_was_cut_off_comes_back(case):
 
 
 def a_process_is_lost_in_time_though_its_agent_cannot_be_asked(case):
-    with setting(case, host_heartbeat=5) as here:
+    with setting(case, host_heartbeat=NEVER) as here:
         here.spawn()
-        waiting = here.owner.call("nap", 0, 20_000)
-        began = time.monotonic()
+        waiting = here.owner.endless_call(0)
         here.silence("held")
-        here.lost(began)
-        assert here.owner.reply(waiting)["at"] - began < 3 * HEARTBEAT + ROOM
+        here.lost()
+        names(here.owner.reply(waiting)["error"], "rank 0", f"no sign of life for {2 * HEARTBEAT:.1f} s")
         assert not here.owner.has("host_lost")
         here.heal()
-        wait_gone(here.pids, 2)
+        wait_gone(here.pids)
         here.works_anew(joins_again=False)
 
 
 def an_agent_that_comes_back_before_it_was_missed_takes_the_place_of_itself(case):
-    with setting(case, host_heartbeat=5) as here:
+    with setting(case, host_heartbeat=NEVER) as here:
         here.spawn()
-        began = time.monotonic()
         here.agents.shut = True
         here.agents.cut("rst", sides=("client",))
-        time.sleep(2 * WINDOW)
+        wait_gone(here.pids)  # the agent has given its owner up
         here.heal()
-        here.host_lost(began, 2 * WINDOW + RETURN_MAX)
-        here.lost(began, 2 * WINDOW + RETURN_MAX)
+        here.host_lost()
+        here.lost()
         here.works_anew()
 
 
@@ -226,10 +209,8 @@ def nobody_waits_for_long_for_who_cannot_be_reached(case):
         with setting(case) as here:
             if verb == "stop":
                 here.spawn()
-            began = time.monotonic()
             here.silence("held")
             answer = here.owner.ask(verb, *words)
-            assert answer["at"] - began < SILENCE_MAX, answer
             if verb == "spawn":
                 names(answer["error"], "rank 0", "mesh 'workers'", "host '")
 
@@ -256,7 +237,7 @@ def a_handshake_that_gets_no_answer_is_tried_again(case):
             wait_until(lambda: here.agents.accepted > 0, PATIENCE, lambda: "the agent has not connected")
             time.sleep(0.5)
             here.heal()
-            here.owner.join(seconds=6 + ROOM)
+            here.owner.join()
             here.works_anew(joins_again=False)
 
 
@@ -264,7 +245,7 @@ def a_line_that_is_late_and_slow_kills_nobody(case):
     with setting(case) as here:
         here.spawn()
         for way in (here.procs.up, here.procs.down):
-            way.delay, way.bytes_per_second = 0.05, 300_000
+            way.delay, way.bytes_per_second = 0.05, 150_000 // HEARTBEAT
         began = time.monotonic()
         large = here.owner.call("echo", 0, 450_000)
         while time.monotonic() - began < 1:

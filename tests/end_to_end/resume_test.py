@@ -1,3 +1,4 @@
+# ctest: parallel
 """Stopping and coming back: at any moment, in any way, the history goes on as if never stopped."""
 
 import math
@@ -6,39 +7,52 @@ import random
 import signal
 import time
 
-from harness import main, processes_of, wait_until
+from harness import ENDLESS, main, processes_of, wait_until
 
 SETS = ["train.steps=60", "batch.lanes=4", "cluster.replicas=2", "checkpoint.every=10"]
 
 
+def held_in(case, step, sets, name="run"):
+    """A run that stays in this step: a worker hangs there, and is not expelled for ten minutes."""
+    run = case.start(name, sets=sets + ["cluster.heartbeat_ms=60000"], inject=[f"hang:replica=0,step={step}"])
+    wait_until((run.folder / "faults" / f"hang-replica0-step{step}-compute").exists, 60, run.text)
+    run.wait_step(step - 1)
+    return run
+
+
+def checkpoint_now(run):
+    """Asks for a checkpoint and waits for it. Gives its step."""
+    def saved():
+        return [line["step"] for line in run.lines("events.jsonl") if line["kind"] == "checkpoint"]
+    before = saved()
+    run.process.send_signal(signal.SIGUSR1)
+    wait_until(lambda: saved() != before, 60, run.text)
+    return saved()[-1]
+
+
 def kill_nine_of_everything_resumes_to_the_same_bits(case):
     plain = case.train("plain", sets=SETS).summary()
-    run = case.start("hit", sets=SETS)
-    run.wait_step(25)
+    run = held_in(case, 26, SETS, "hit")
     for pid in list(run.processes()) + [run.process.pid]:
         try:
             os.kill(pid, signal.SIGKILL)
         except ProcessLookupError:
             pass
     run.process.wait()
-    wait_until(lambda: not processes_of(run.folder), 1, lambda: f"left: {processes_of(run.folder)}")
+    wait_until(lambda: not processes_of(run.folder), 15, lambda: f"left: {processes_of(run.folder)}")
     again = case.train("hit", sets=SETS).summary()
     assert again["weights_sha256"] == plain["weights_sha256"]
     assert again["samples_used"] == again["samples_planned"] == plain["samples_planned"]
 
 
 def a_run_keeps_the_engine_that_it_began_with(case):
-    plain = case.train("plain", sets=SETS + ["train.engine=eager"]).summary()
-    run = case.start("hit", sets=SETS + ["train.engine=eager"])
-    run.wait_step(12)
-    run.process.send_signal(signal.SIGINT)
-    assert run.wait(20).status == 130, run.text()
+    run = case.start("hit", sets=SETS + ENDLESS + ["train.engine=eager"]).stop_after(12)
     # As a run has it that began before there was a choice.
     config = run.folder / "config.toml"
     config.write_text(config.read_text().replace('engine = "eager"\n', ""))
-    assert case.train("hit", sets=SETS).summary()["weights_sha256"] == plain["weights_sha256"]
+    case.assert_same_bits(case.start("hit", sets=SETS + ENDLESS).stop_after(10), SETS + ["train.engine=eager"])
     assert 'engine = "eager"' in config.read_text()
-    assert 'engine = "graph"' in (case.train("new", sets=SETS).folder / "config.toml").read_text()
+    assert 'engine = "graph"' in (case.train("new", sets=SETS + ["train.steps=12"]).folder / "config.toml").read_text()
 
 
 def a_run_keeps_the_numbers_that_auto_stood_for(case):
@@ -59,22 +73,16 @@ def the_controllers_death_ends_all(case):
     assert len(run.processes()) >= 3
     os.kill(run.process.pid, signal.SIGKILL)
     run.process.wait()
-    wait_until(lambda: not processes_of(run.folder), 1.5, lambda: f"left: {processes_of(run.folder)}")
+    wait_until(lambda: not processes_of(run.folder), 15, lambda: f"left: {processes_of(run.folder)}")
 
 
 def ctrl_c_ends_with_a_checkpoint_and_resumes(case):
-    plain = case.train("plain", sets=SETS).summary()
-    run = case.start("hit", sets=SETS)
-    run.wait_step(7)
-    run.process.send_signal(signal.SIGINT)
-    run.wait(20)
-    assert run.status == 130, (run.status, run.text())
+    run = case.start("hit", sets=SETS + ENDLESS).stop_after(7)
     stopped = run.summary()
-    assert stopped["status"] == "stopped" and 7 <= stopped["steps"] < 60, stopped
-    resumed = case.train("hit", sets=SETS)
-    again = resumed.summary()
-    assert again["steps_lost"] == 0, again
-    assert again["weights_sha256"] == plain["weights_sha256"]
+    assert stopped["status"] == "stopped" and 7 <= stopped["steps"] == run.step(), stopped
+    resumed = case.start("hit", sets=SETS + ENDLESS).stop_after(10)
+    assert resumed.summary()["steps_lost"] == 0, resumed.summary()
+    case.assert_same_bits(resumed, SETS)
     # An ordinary resume says where from, and nothing that alarms.
     assert f"resumed from step {stopped['steps']} ({run.folder}/checkpoints/" in resumed.text(), resumed.text()
     assert "lighthouse:" not in resumed.text(), resumed.text()
@@ -84,18 +92,16 @@ def ctrl_c_ends_with_a_checkpoint_and_resumes(case):
 
 
 def a_second_ctrl_c_ends_at_once(case):
-    run = case.start(sets=SETS + ["train.steps=100000", "batch.microbatches=40"])
-    run.wait_step(1)
+    run = held_in(case, 2, SETS)
     run.process.send_signal(signal.SIGINT)
-    time.sleep(0.1)
+    run.wait_text("once more ends at once")
     run.process.send_signal(signal.SIGINT)
     assert run.wait().status == 130, run.text()
     assert "interrupted twice" in run.text(), run.text()
 
 
 def sigterm_keeps_to_the_grace_time(case):
-    run = case.start(sets=SETS + ["train.steps=100000", "batch.microbatches=40", "cluster.grace_seconds=0.2"])
-    run.wait_step(1)
+    run = held_in(case, 2, SETS + ["cluster.grace_seconds=0.2"])
     run.process.send_signal(signal.SIGTERM)
     assert run.wait().status == 130, run.text()
     assert "no step boundary came within 0.2 s (cluster.grace_seconds)" in run.summary()["reason"], run.summary()
@@ -134,8 +140,7 @@ def signals_to_every_process_are_the_controllers(case):
 
 
 def sigterm_within_saves_loses_nothing(case):
-    sets = SETS + ["checkpoint.every=1"]
-    plain = case.train("plain", sets=sets).summary()
+    sets = SETS + ENDLESS + ["checkpoint.every=1"]
     moments = random.Random(4)
     step = 0
     for _ in range(5):
@@ -146,16 +151,16 @@ def sigterm_within_saves_loses_nothing(case):
         assert run.wait().status == 130, run.text()[-2000:]
         assert run.step() >= step + 2, run.text()[-2000:]
         step = run.step()
-    again = case.train("hit", sets=sets).summary()
-    assert again["weights_sha256"] == plain["weights_sha256"] and again["steps_lost"] == 0, again
+    again = case.start("hit", sets=sets).stop_after(2)
+    assert again.summary()["steps_lost"] == 0, again.summary()
+    case.assert_same_bits(again, SETS)
 
 
 def a_stop_before_the_first_step_leaves_nothing_and_waits_for_nobody(case):
-    for number, (what, pause) in enumerate(((signal.SIGTERM, 0), (signal.SIGINT, 1), (signal.SIGTERM, 1))):
-        # The model is large enough that the first step outlasts the pause on any CPU.
-        run = case.start(f"run{number}", sets=SETS + ["batch.microbatches=40", "model.layers=32", "model.feed_forward=1024"])
-        wait_until((run.folder / "events.jsonl").exists, 60, run.text)
-        time.sleep(pause)
+    for number, (what, is_in_step) in enumerate(((signal.SIGTERM, False), (signal.SIGINT, True), (signal.SIGTERM, True))):
+        # Whichever worker is killed, the other one never ends the first step.
+        run = case.start(f"run{number}", sets=SETS + ["cluster.heartbeat_ms=60000"], inject=["hang:replica=0,step=1", "hang:replica=1,step=1"])
+        wait_until((run.folder / ("faults/hang-replica0-step1-compute" if is_in_step else "events.jsonl")).exists, 60, run.text)
         workers = [pid for pid, name in run.processes().items() if name == "teson-worker"]
         if what == signal.SIGTERM and workers:
             os.kill(workers[0], signal.SIGKILL)
@@ -174,21 +179,16 @@ def sighup_ends_with_a_checkpoint(case):
 
 
 def the_controllers_death_ends_workers_that_are_loading(case):
-    run = case.start(sets=SETS)
+    run = case.start(sets=SETS + ENDLESS)
     wait_until(lambda: len(run.processes()) >= 4, 20, run.text)
     run.process.kill()
     run.process.wait()
-    wait_until(lambda: not processes_of(run.folder), 0.3, lambda: f"left: {processes_of(run.folder)}")
+    wait_until(lambda: not processes_of(run.folder), 15, lambda: f"left: {processes_of(run.folder)}")
 
 
 def another_number_of_replicas_may_resume(case):
-    plain = case.train("plain", sets=SETS).summary()
-    run = case.start("hit", sets=SETS)
-    run.wait_step(12)
-    run.process.send_signal(signal.SIGINT)
-    run.wait(20)
-    again = case.train("hit", sets=SETS[:2] + ["cluster.replicas=4", "checkpoint.every=10"]).summary()
-    assert again["weights_sha256"] == plain["weights_sha256"]
+    case.start("hit", sets=SETS + ENDLESS).stop_after(12)
+    case.assert_same_bits(case.start("hit", sets=SETS + ENDLESS + ["cluster.replicas=4"]).stop_after(10), SETS)
 
 
 def a_finished_run_may_be_started_again(case):
@@ -220,24 +220,29 @@ def a_finished_run_may_be_extended(case):
 
 
 def a_run_ends_when_its_time_is_over(case):
-    run = case.train(sets=SETS, arguments=["--steps", "100000", "--time", "8s"])
-    summary = run.summary()
-    assert summary["status"] == "stopped" and "--time" in summary["reason"], summary
-    assert 8 <= summary["seconds"] < 30 and 0 < summary["steps"] < 100000, summary
+    sets = SETS + ["optimizer.warmup_steps=0"]
+    # The limit holds however little was done. The rest needs a session that has trained a while.
+    for seconds in (4, 16, 64):
+        run = case.train(sets=sets, arguments=["--steps", "100000", "--time", f"{seconds}s"])
+        summary = run.summary()
+        assert summary["status"] == "stopped" and "--time" in summary["reason"] and summary["seconds"] >= seconds, summary
+        if "steps that are left" in run.text():
+            break
+    assert 0 < summary["steps"] < 100000, summary
     assert "parameters" in run.text() and "steps that are left" in run.text(), run.text()
-    again = case.train(sets=SETS, arguments=["--steps", str(summary["steps"] + 5)])
+    again = case.train(sets=sets, arguments=["--steps", str(summary["steps"] + 5)])
     assert f"resumed from step {summary['steps']} " in again.text() and again.summary()["steps_lost"] == 0, again.text()
 
 
 def sigusr1_takes_a_checkpoint_and_goes_on(case):
-    run = case.start(sets=SETS[:3] + ["train.steps=150", "checkpoint.every=0"])
+    run = case.start(sets=SETS[:3] + ENDLESS + ["checkpoint.every=0"])
     run.wait_step(10)
-    run.process.send_signal(signal.SIGUSR1)
-    assert run.wait().status == 0, run.text()[-2000:]
+    asked = checkpoint_now(run)
+    last = run.stop_after(5).step()
     steps = [line["step"] for line in run.lines("events.jsonl") if line["kind"] == "checkpoint"]
-    assert len(steps) == 2 and 10 < steps[0] < 150 and steps[1] == 150, steps
+    assert steps == [asked, last] and 10 < asked < last, steps
     assert f"checkpoint of step {steps[0]}: {run.folder}/checkpoints/" in run.text(), run.text()
-    assert "checkpoint of step 150" not in run.text(), run.text()
+    assert f"checkpoint of step {last}:" not in run.text(), run.text()
 
 
 def a_checkpoint_of_another_run_is_refused(case):
@@ -273,7 +278,7 @@ def checkpoints_stay_newest_when_the_record_is_lost(case):
     run.wait_step(40)
     run.process.kill()
     run.process.wait()
-    wait_until(lambda: not processes_of(run.folder), 5, lambda: "processes are left")
+    wait_until(lambda: not processes_of(run.folder), 15, lambda: "processes are left")
     (run.folder / "lighthouse.record").unlink()
     again = case.train(sets=sets)
     names = sorted(path.name for path in (run.folder / "checkpoints").iterdir())
@@ -298,11 +303,11 @@ def a_kill_while_checkpoints_are_written_and_removed(case):
 
 
 def killed_after(case, step, sets):
-    run = case.start(sets=sets)
-    run.wait_step(step)
+    run = held_in(case, step + 1, sets)
+    wait_until(lambda: list(run.folder.glob(f"checkpoints/inc-*{step // 10 * 10:012}/manifest.json")), 60, run.text)
     run.process.kill()
     run.process.wait()
-    wait_until(lambda: not processes_of(run.folder), 5, lambda: "processes are left")
+    wait_until(lambda: not processes_of(run.folder), 15, lambda: "processes are left")
     return run.folder / "checkpoints"
 
 
@@ -327,14 +332,19 @@ def a_damaged_checkpoint_is_told_kept_and_passed_over(case):
 
 
 def a_checkpoint_damaged_meanwhile_is_told_by_the_workers(case):
-    plain = case.train("plain", sets=SETS + ["train.steps=200"]).summary()
-    run = case.start(sets=SETS + ["train.steps=200"], inject=["kill:replica=0,step=80", "kill:replica=1,step=80"])
-    run.wait_step(72)
-    damaged = next(path for path in (run.folder / "checkpoints").iterdir() if path.name.endswith("70"))
+    run = case.start(sets=SETS + ENDLESS + ["checkpoint.every=0"])
+    run.wait_step(10)
+    run.wait_step(checkpoint_now(run) + 2)
+    (damaged,) = (run.folder / "checkpoints").glob(f"inc-*{checkpoint_now(run):012}")
     flip_a_byte(damaged / "adam_v-00000.bin")
-    assert run.wait().status == 0, run.text()[-2000:]
-    assert run.text().count(f"'{damaged.name}' is damaged and passed over") == 1, run.text()[-2000:]
-    assert run.summary()["weights_sha256"] == plain["weights_sha256"], run.summary()
+    workers = [pid for pid, name in run.processes().items() if name == "teson-worker"]
+    for what in (signal.SIGSTOP, signal.SIGKILL):  # so that neither hands its state to a new one
+        for pid in workers:
+            os.kill(pid, what)
+    told = f"'{damaged.name}' is damaged and passed over"
+    run.wait_text(told)
+    assert run.stop_after(2).text().count(told) == 1, run.text()[-2000:]
+    case.assert_same_bits(run, SETS)
 
 
 def checkpoints_none_of_which_can_be_read_end_the_run_before_it_trains(case):

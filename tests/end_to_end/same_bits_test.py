@@ -1,3 +1,4 @@
+# ctest: parallel
 """Exact mode: failures and the number of replica groups do not change a bit of the result."""
 
 import hashlib
@@ -5,7 +6,7 @@ import signal
 import struct
 
 import checkpoint_file
-from harness import APART, main
+from harness import APART, ENDLESS, main
 
 SETS = ["train.steps=30", "batch.lanes=4"]
 BUCKETS = 'cluster.buckets=["model.layers.*"]'  # as small as they are
@@ -47,17 +48,16 @@ def what_a_group_shares_does_not_matter(case):
 
 
 def a_run_resumes_on_any_mesh(case):
-    plain = sha_of(case.train("plain", sets=mesh(1, 1)))
-    run = case.start(sets=mesh(2, 2) + ["cluster.share=weights", BUCKETS])
+    run = case.start(sets=mesh(2, 2) + ENDLESS + ["cluster.share=weights", BUCKETS])
     for next_mesh in (mesh(1, 4) + ["cluster.share=gradients", BUCKETS], mesh(2, 1)):
         run.wait_step(run.step() + 5)
         run.process.send_signal(signal.SIGTERM)
         assert run.wait().status == 130, run.text()
-        run = case.start(sets=next_mesh)
-    assert sha_of(run.wait()) == plain
+        run = case.start(sets=next_mesh + ENDLESS)
+    case.assert_same_bits(run.stop_after(5), SETS)
     # Each worker has written its own part.
     manifest, _ = checkpoint_file.newest(run.folder / "checkpoints")
-    assert manifest["step"] == 30
+    assert manifest["step"] == run.step()
 
 
 def other_optimizers_keep_the_promise(case):
@@ -80,7 +80,8 @@ def a_bit_that_changes_in_memory_does_not_matter(case):
 
 def three_kills_do_not_matter(case):
     plain = case.train("plain", sets=SETS + ["cluster.replicas=2"])
-    killed = case.train("killed", sets=SETS + ["cluster.replicas=3", "train.steps=30"],
+    # The last of the three waits for a replacement, so the state is never lost.
+    killed = case.train("killed", sets=SETS + ["cluster.replicas=3", "cluster.min_replicas=2"],
                         inject=["kill:replica=1,step=5", "kill:replica=0,step=12,phase=reduce", "kill:replica=2,step=20,phase=vote"])
     assert len(killed.summary()["failures"]) == 3, killed.summary()["failures"]
     assert sha_of(plain) == sha_of(killed)

@@ -1,3 +1,4 @@
+# ctest: parallel
 """What is seen of a run from outside: teson ps, teson logs, teson trace and the admin endpoint."""
 
 import json
@@ -60,15 +61,20 @@ def a_running_run_shows_its_processes_actors_and_messages(case):
         worker = mesh_of(snapshot(run), "workers")["procs"][1]
         return worker["incarnation"] == 1 and worker["state"] == "running"
     wait_until(replaced, 30, lambda: f"rank 1 was not replaced: {snapshot(run)}")
-    run.wait_step(run.step() + 5)
+    run.wait_text("replica 1 is back")
 
     # The controller asks both workers for a checkpoint while the trace is taken.
     output = case.folder / "trace.json"
-    tracing = subprocess.Popen([TESON, "trace", run.folder, "--seconds", "3", "-o", output], stdout=subprocess.PIPE, text=True)
-    time.sleep(1)
-    run.process.send_signal(signal.SIGUSR1)
-    said, _ = tracing.communicate(timeout=60)
-    assert tracing.returncode == 0 and "trace.json" in said and "perfetto" in said, said
+    for seconds in ("3", "12", "48"):
+        before = run.step()
+        tracing = subprocess.Popen([TESON, "trace", run.folder, "--seconds", seconds, "-o", output], stdout=subprocess.PIPE, text=True)
+        while tracing.poll() is None:
+            run.process.send_signal(signal.SIGUSR1)
+            time.sleep(0.5)
+        said, _ = tracing.communicate()
+        assert tracing.returncode == 0 and "trace.json" in said and "perfetto" in said, said
+        if run.step() >= before + 5:  # else it was too short for this machine
+            break
     check_trace(json.loads(output.read_text()), [worker["pid"] for worker in mesh_of(snapshot(run), "workers")["procs"]],
                 run.process.pid)
 
@@ -109,14 +115,15 @@ def watching_and_following_end_with_the_run(case):
     run.wait_step(1)
     watching = subprocess.Popen([TESON, "ps", run.folder, "--watch"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     following = subprocess.Popen([TESON, "logs", run.folder, "--follow"], stdout=subprocess.PIPE, text=True)
-    time.sleep(2.5)
+    for _ in range(2):
+        assert any("owner, pid" in line for line in watching.stdout), "it has ended before the run"
     assert watching.poll() is None and following.poll() is None
     run.process.send_signal(signal.SIGTERM)
     run.wait()
-    seen, said = watching.communicate(timeout=20)
-    assert watching.returncode == 0 and seen.count("owner, pid") >= 2, (seen, said)
+    seen, said = watching.communicate(timeout=120)
+    assert watching.returncode == 0, (seen, said)
     assert "has ended" in said and "teson logs" in said, said
-    lines, _ = following.communicate(timeout=20)
+    lines, _ = following.communicate(timeout=120)
     assert following.returncode == 0 and "lighthouse | " in lines, lines
     assert teson("logs", run.folder).stdout == lines, "what was followed is what is there"
 

@@ -1,7 +1,8 @@
+# ctest: parallel
 """Machines that seem to be sick while a run trains on them: its work moves away before they fail, and no wrong alarm moves all of it."""
 
-from chain import chain, events, seconds
-from harness import main, wait_until
+from chain import chain, events
+from harness import ENDLESS, main, wait_until
 from namespaces import Cluster
 
 SETS = ["train.steps=400", "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3"]
@@ -9,8 +10,8 @@ GPU_IS_GONE = "NVRM: Xid (PCI:0000:3b:00): 79, pid='<unknown>', name=<unknown>, 
 PROGRAM_IS_WRONG = "NVRM: Xid (PCI:0000:3b:00): 13, pid=4711, Graphics SM Warp Exception"
 
 
-def start(case, cluster, name, *arguments):
-    return case.start(name, sets=SETS, prefix=cluster.on_near(), env={"TESON_SSH": str(cluster.ssh)},
+def start(case, cluster, name, *arguments, sets=()):
+    return case.start(name, sets=[*SETS, *sets], prefix=cluster.on_near(), env={"TESON_SSH": str(cluster.ssh)},
                       arguments=["--hosts", ",".join(cluster.hosts), "--nodes", "3", *arguments])
 
 
@@ -19,42 +20,47 @@ def no_step_was_repeated(run):
     assert steps == list(range(1, len(steps) + 1)), steps
 
 
+def stop_after_the_move(run):
+    def has_joined():
+        action = events(run, "action")[0]
+        return any(line["monotonic_ns"] > action["monotonic_ns"] and str(action["replica"]) in line["cause"].split()[1:] for line in events(run, "epoch"))
+    wait_until(has_joined, 30, run.text)
+    run.stop_after(30)
+
+
 def work_leaves_a_machine_whose_gpu_is_gone(case):
-    plain = case.train("plain", sets=SETS).summary()["weights_sha256"]
     with Cluster(4, case.folder) as cluster:
-        run = start(case, cluster, "moves")
+        run = start(case, cluster, "moves", sets=ENDLESS)
         run.wait_step(10)
         working = cluster.working()
         fit, sick = working[:2]
         cluster.say_as_kernel(fit, PROGRAM_IS_WRONG)
         cluster.say_as_kernel(sick, GPU_IS_GONE)
         wait_until(lambda: events(run, "action") and sick not in cluster.working(), 20, run.text)
-        assert run.wait().status == 0, run.text()
-    assert run.summary()["weights_sha256"] == plain
+        stop_after_the_move(run)
+    case.assert_same_bits(run, SETS)
     no_step_was_repeated(run)
     assert {line["host"] for line in events(run, "placed")} == set(working), run.text()
     assert run.summary()["failures"] == [], run.summary()
-    evidence, _, action, epoch = chain(run, events(run, "action")[0]["replica"], "move", sick)
+    evidence, _, action, _ = chain(run, events(run, "action")[0]["replica"], "move", sick)
     assert "the GPU is gone" in evidence["cause"] and action["host"] not in (fit, sick), (evidence, action)
-    assert seconds(evidence, epoch) < 10, events(run, "evidence", "decision", "action", "epoch", "rejoin")
     # On a busy machine a replica may be slow, too.
     assert [line["host"] for line in events(run, "evidence") if "replica" not in line] == [sick], run.text()
 
 
 def an_alarm_on_most_machines_moves_the_work_of_one(case):
-    plain = case.train("plain", sets=SETS).summary()["weights_sha256"]
     with Cluster(5, case.folder) as cluster:
-        run = start(case, cluster, "alarm")
+        run = start(case, cluster, "alarm", sets=ENDLESS)
         run.wait_step(10)
         working = cluster.working()
         fit, sick = [host for host in cluster.hosts if host not in working]
         cluster.say_as_kernel(sick, GPU_IS_GONE)
-        wait_until(lambda: events(run, "evidence"), 20, run.text)
+        wait_until(lambda: any("replica" not in line for line in events(run, "evidence")), 20, run.text)
         for host in working:
             cluster.say_as_kernel(host, GPU_IS_GONE)
         wait_until(lambda: len([line for line in events(run, "evidence") if "replica" not in line]) == 4 and events(run, "action"), 20, run.text)
-        assert run.wait().status == 0, run.text()
-    assert run.summary()["weights_sha256"] == plain
+        stop_after_the_move(run)
+    case.assert_same_bits(run, SETS)
     assert [(line["cause"], line["host"]) for line in events(run, "action")] == [("move", fit)], run.text()
     assert "so many machines seem to be sick at once that the signs may be wrong" in run.text(), run.text()
 

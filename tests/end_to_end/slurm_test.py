@@ -1,10 +1,11 @@
+# ctest: parallel
 """`teson train --nodes` on a real SLURM."""
 
 import json
 import re
 import time
 
-from harness import TESON, TINY, main, wait_until
+from harness import LENIENT, TESON, TINY, main, wait_until
 from slurm import Slurm
 
 SETS = ["train.steps=60", "batch.lanes=6", "batch.sequences=2"]
@@ -28,7 +29,7 @@ def nodes_need_not_share_a_folder(case):
     plain = case.train("plain", sets=sets).summary()["weights_sha256"]
     with Slurm(4, case.folder, apart=case.folder / "apart") as slurm:
         run = slurm.apart / "run"
-        command = " ".join([str(TESON.resolve()), "train", str(TINY), "--run-dir", str(run), *(f"--set {value}" for value in sets)])
+        command = " ".join([str(TESON.resolve()), "train", str(TINY), "--run-dir", str(run), *(f"--set {value}" for value in LENIENT + sets)])
 
         def submit(name, *options):
             (case.folder / f"{name}.sh").write_text(f"#!/bin/sh\nexec {command}\n")

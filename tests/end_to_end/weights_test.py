@@ -1,3 +1,4 @@
+# ctest: parallel
 """Models on disk, in and out: teson export and train.init_from."""
 
 import json

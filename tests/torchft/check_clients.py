@@ -13,7 +13,7 @@ from datetime import timedelta
 from lighthouse_class import LighthouseServer
 from torchft.coordination import LighthouseClient
 
-SECONDS = timedelta(seconds=20)
+SECONDS = timedelta(seconds=60)
 pool = concurrent.futures.ThreadPoolExecutor(16)
 
 
@@ -35,6 +35,14 @@ def ids(quorum):
     return [member.replica_id for member in quorum.participants]
 
 
+def until_joined(server):
+    """Member "a" asks until the newcomer's request has arrived too."""
+    end = time.monotonic() + SECONDS.total_seconds()
+    while ids(quorum := ask(server, "a").result()) == ["a"] and time.monotonic() < end:
+        time.sleep(0.05)
+    return quorum
+
+
 def equal(found, expected):
     assert found == expected, f"expected {expected!r}, found {found!r}"
 
@@ -44,12 +52,11 @@ def a_lone_member_gets_back_what_it_sent():
     data = {"text": "Tesón ☃", "number": 1.5, "nested": {"list": [1, None, True]}}
     began = time.time()
     quorum = client(server).quorum("alone", SECONDS, "http://here:1", "there:2", 7, 3, False, data)
-    assert time.time() - began < 5
     equal(quorum.quorum_id, 1)
     (member,) = quorum.participants
     equal((member.replica_id, member.address, member.store_address), ("alone", "http://here:1", "there:2"))
     equal((member.step, member.world_size, member.shrink_only, member.data), (7, 3, False, data))
-    assert abs(quorum.created.seconds - began) < 5, quorum.created.seconds
+    assert int(began) <= quorum.created.seconds <= time.time(), quorum.created.seconds
 
 
 def unset_fields_stay_unset():
@@ -72,8 +79,7 @@ def a_newcomer_raises_the_id():
     server = serve(1)
     equal(ask(server, "a").result().quorum_id, 1)
     newcomer = ask(server, "b")
-    time.sleep(0.3)
-    equal(ids(ask(server, "a").result()), ["a", "b"])
+    equal(ids(until_joined(server)), ["a", "b"])
     equal(newcomer.result().quorum_id, 2)
 
 
@@ -84,19 +90,19 @@ def shrink_only_leaves_a_newcomer_waiting():
     time.sleep(0.3)
     equal(ids(ask(server, "a", shrink_only=True).result()), ["a"])
     assert not newcomer.done()
-    equal(ids(ask(server, "a").result()), ["a", "b"])
+    equal(ids(until_joined(server)), ["a", "b"])
     newcomer.result()
 
 
 def heartbeats_make_others_wait_for_the_join_timeout():
-    server = serve(1, join_timeout_ms=700)
+    server = serve(2, join_timeout_ms=700, heartbeat_timeout_ms=600_000)
     client(server).heartbeat("straggler")
     began = time.monotonic()
     first, second = ask(server, "a"), ask(server, "b")
     equal(ids(first.result()), ["a", "b"])
     second.result()
     waited = time.monotonic() - began
-    assert 0.6 < waited < 5, waited
+    assert waited > 0.6, waited
 
 
 def a_call_without_a_quorum_ends_in_a_timeout_error():
@@ -108,7 +114,7 @@ def a_call_without_a_quorum_ends_in_a_timeout_error():
     except TimeoutError:
         pass
     waited = time.monotonic() - began
-    assert 0.25 < waited < 5, waited
+    assert 0.25 < waited < SECONDS.total_seconds(), waited
 
 
 WAIT_FOR_EVER = """

@@ -7,6 +7,7 @@
 #include <cstring>
 #include <filesystem>
 #include <functional>
+#include <future>
 #include <string>
 #include <vector>
 
@@ -143,6 +144,33 @@ void bench_reduce_parts(const Options& options, int size, const std::string& sch
   });
 }
 
+/// From an abort to the end of an operation that waits for a peer. Both ranks are in this process.
+void bench_abort(const Options& options) {
+  const auto listen = [](const net::Address& address) {
+    return comm::HostTransport::listen({.address = address, .job_id = "bench"}).value();
+  };
+  std::vector<net::Address> addresses{free_address("tcp")};
+  const auto first = listen(addresses[0]);
+  addresses.push_back(free_address("tcp"));
+  const auto second = listen(addresses[1]);
+  std::vector<double> times;
+  for (std::uint64_t epoch = 1; epoch <= (options.quick ? 5U : 100U); ++epoch) {
+    auto connecting = std::async(std::launch::async, [&] {
+      return second->connect({.epoch = epoch, .rank = 1, .addresses = addresses}).value();
+    });
+    const auto own = first->connect({.epoch = epoch, .rank = 0, .addresses = addresses}).value();
+    const auto peer = connecting.get();
+    const auto work = own->barrier();
+    ::usleep(10'000);
+    const Instant start = now();
+    own->abort(Error{ErrorKind::aborted, "epoch fenced"});
+    if (work.wait()) give_up("a barrier has ended without its peer");
+    times.push_back(seconds_since(start) * 1e3);
+  }
+  print_figure(options.json, "comm.abort.p50", quantile_of(times, 0.5), "ms");
+  print_figure(options.json, "comm.abort.max", quantile_of(times, 1), "ms");
+}
+
 void bench_memcpy(const Options& options) {
   const std::vector<float> source(gradient_floats, 0.5f);
   std::vector<float> target(gradient_floats);
@@ -168,5 +196,6 @@ int main(int argc, char** argv) {
       bench_reduce_parts(options, size, scheme);
     }
   }
+  bench_abort(options);  // last, since it starts threads and the others fork
   return 0;
 }

@@ -17,9 +17,9 @@ class InspectTest : public MeshTest {
  protected:
   using MeshTest::MeshTest;
 
-  /// What is seen once `there`; the last look after 10 s.
+  /// What is seen once `there`; the last look after `patience`.
   SystemSnapshot look_until(const std::function<bool(const SystemSnapshot&)>& there) {
-    const Instant end = in(10s);
+    const Instant end = in(patience);
     SystemSnapshot seen = system.inspect();
     while (!there(seen) && std::chrono::steady_clock::now() < end) {
       std::this_thread::sleep_for(2ms);
@@ -80,7 +80,8 @@ TEST_F(InspectTest, a_stuck_handler_is_seen_with_what_waits_behind_it) {
   auto mesh = start({{"rank", 2}});
   const auto workers = mesh.spawn<Worker>("worker", "");
   (void)workers.call<&Worker::add>(0).wait();
-  const auto nap = workers.at(1).call_one<&Worker::nap>(2000);
+  const Instant began = std::chrono::steady_clock::now();
+  const auto nap = workers.at(1).call_one<&Worker::nap>(endless_nap_ms);
   for (int i = 0; i < 6; ++i)
     ASSERT_TRUE(workers.at(1).cast<&Worker::add>(i));
 
@@ -94,10 +95,11 @@ TEST_F(InspectTest, a_stuck_handler_is_seen_with_what_waits_behind_it) {
   EXPECT_EQ(stuck.mailbox_messages, 6U);
   EXPECT_GE(stuck.mailbox_bytes, 6 * sizeof(int));
   EXPECT_GT(stuck.busy, 100ms);
-  EXPECT_LT(stuck.busy, 10s);
+  EXPECT_LE(stuck.busy, std::chrono::steady_clock::now() - began + 100ms) << "its clock is coarse";
   EXPECT_EQ(stuck.handled, 1U);
   EXPECT_EQ(only_actor(seen, 0).state, ActorState::idle);
   EXPECT_EQ(seen.meshes[0].procs[1].calls_unanswered, 1) << "the nap; the look has ended";
+  ASSERT_TRUE(mesh.kill(1, SIGKILL));
 }
 
 TEST_F(InspectTest, a_process_that_is_silent_or_gone_does_not_delay_the_others) {
@@ -115,11 +117,11 @@ TEST_F(InspectTest, a_process_that_is_silent_or_gone_does_not_delay_the_others) 
   });
 
   const Instant begun = std::chrono::steady_clock::now();
-  const auto seen = system.inspect(300ms);
-  EXPECT_LT(std::chrono::steady_clock::now() - begun, 5s);
+  const auto seen = system.inspect(3500ms);
+  EXPECT_GE(std::chrono::steady_clock::now() - begun, 3500ms);
   const auto& procs = seen.meshes.at(0).procs;
   EXPECT_EQ(procs[0].state, ProcState::running);
-  EXPECT_EQ(procs[0].no_answer, "no answer within 0.3 s");
+  EXPECT_EQ(procs[0].no_answer, "no answer within 3.5 s");
   EXPECT_TRUE(procs[0].actors.empty());
   EXPECT_EQ(procs[1].no_answer, "");
   EXPECT_EQ(procs[1].actors.size(), 1U);
@@ -132,7 +134,7 @@ TEST_F(InspectTest, processes_are_seen_while_they_start) {
   auto silent = start({{"rank", 1}}, options("never_attach"));
   const auto worker = attached.spawn<Worker>("worker", "");
   ASSERT_TRUE(attached.wait_attached(in(10s)));
-  const auto seen = system.inspect(200ms);
+  const auto seen = system.inspect(3500ms);
   ASSERT_EQ(seen.meshes.size(), 2U);
   const ProcSnapshot& first = seen.meshes[0].procs.at(0);
   EXPECT_EQ(first.state, ProcState::running) << "it has not called Proc::start";
@@ -140,7 +142,7 @@ TEST_F(InspectTest, processes_are_seen_while_they_start) {
   EXPECT_TRUE(first.actors.empty());
   const ProcSnapshot& second = seen.meshes[1].procs.at(0);
   EXPECT_EQ(second.state, ProcState::starting);
-  EXPECT_EQ(second.no_answer, "no answer within 0.2 s");
+  EXPECT_EQ(second.no_answer, "no answer within 3.5 s");
   EXPECT_EQ(second.pid, silent.pid(0));
   for (auto* mesh : {&attached, &silent})
     ASSERT_TRUE(mesh->kill(0, SIGKILL));

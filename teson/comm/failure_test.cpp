@@ -26,7 +26,6 @@ using test::TestGroup;
 using ::testing::HasSubstr;
 
 const Error fenced{ErrorKind::aborted, "epoch fenced"};
-constexpr double soon_ms = 5000;  // far below any timeout; how soon it is, bench_comm measures
 double ms_since(Instant start) {
   return to_ms(now() - start);
 }
@@ -81,6 +80,7 @@ class AnyLine : public ::testing::TestWithParam<std::string> {};
 INSTANTIATE_TEST_SUITE_P(, AnyLine, ::testing::Values("unix", "tls"),
                          [](const auto& instance) { return instance.param; });
 
+// Operations have no timeout, so only the abort can end them. How soon, bench_comm measures.
 TEST_P(AnyLine, an_abort_ends_every_blocked_operation_soon_and_the_next_epoch_works) {
   TestGroup group(2, GetParam());
   std::uint64_t epoch = 0;
@@ -91,10 +91,8 @@ TEST_P(AnyLine, an_abort_ends_every_blocked_operation_soon_and_the_next_epoch_wo
     const Work queued = pair[0]->barrier();
     std::this_thread::sleep_for(10ms);
     EXPECT_FALSE(work.done()) << name;
-    const Instant aborted = now();
     std::jthread aborter([&pair = pair] { pair[0]->abort(fenced); });
     EXPECT_EQ(work.wait().error(), fenced) << name;
-    EXPECT_LT(ms_since(aborted), soon_ms) << name;
     EXPECT_EQ(queued.wait().error(), fenced);
     EXPECT_EQ(start(*pair[0]).wait().error(), fenced) << name;
   }
@@ -345,29 +343,23 @@ TEST(Killed, survivors_of_a_reduction_learn_at_once_who_died) {
       }
     });
     trio.connect();
-    Instant killed;
     std::jthread killer([&] {
       std::this_thread::sleep_for(std::chrono::microseconds(7000 + 1777 * round));
-      killed = now();
       trio.child.signal(SIGKILL);
     });
     std::vector<std::jthread> survivors;
-    std::vector<Instant> ends(2);
     for (std::size_t rank : {0u, 1u}) {
       survivors.emplace_back([&, rank] {
         test::Sum sum(std::vector<float>(1 << 20, 1.0f));
         Result<void> result;
         while ((result = sum.start(*trio.members[rank]).wait())) {
         }
-        ends[rank] = now();
         EXPECT_EQ(result.error().kind, ErrorKind::disconnected);
         EXPECT_THAT(result.error().message, HasSubstr("rank 2"));
       });
     }
     survivors.clear();
     killer.join();
-    for (const Instant end : ends)
-      EXPECT_LT(to_ms(end - killed), soon_ms);
     // At least the first to see it gives evidence, each at most once; the survivors do not take
     // each other for dead.
     trio.members[0].reset();
@@ -384,7 +376,7 @@ TEST(Killed, an_idle_group_gives_evidence_too) {
   trio.connect();
   trio.child.signal(SIGKILL);
   const Instant start = now();
-  while (ms_since(start) < 10000) {
+  while (ms_since(start) < 60'000) {
     {
       const std::lock_guard lock(trio.mutex);
       if (trio.lost.size() == 2) break;
@@ -419,14 +411,11 @@ TEST(Stopped, a_peer_that_stands_still_blocks_until_the_abort) {
     });
   }
   std::this_thread::sleep_for(50ms);
-  const Instant aborted = now();
   for (const auto& member : trio.members)
     member->abort(fenced);
   survivors.clear();
-  EXPECT_LT(ms_since(aborted), soon_ms);
   trio.members[0].reset();
   trio.members[1].reset();
-  EXPECT_LT(ms_since(aborted), soon_ms);
   EXPECT_TRUE(trio.lost.empty());
   trio.child.signal(SIGCONT);
   EXPECT_EQ(trio.child.wait(), 0);

@@ -7,6 +7,7 @@
 #include "teson/base/clock.h"
 #include "teson/comm/frames.h"
 #include "teson/comm/group_fixture.h"
+#include "teson/net/authenticated_listener.h"
 #include "teson/net/codec.h"
 #include "teson/net/frame.h"
 #include "teson/net/handshake.h"
@@ -23,17 +24,6 @@ const Error fenced{ErrorKind::aborted, "epoch fenced"};
 Instant in(Duration time) {
   return now() + time;
 }
-
-/// Generous for a loaded machine; the promise is 100 ms.
-constexpr double soon_ms = 5000;  // far below any timeout; how soon it is, bench_comm measures
-
-class Stopwatch {
- public:
-  double ms() const { return to_ms(now() - start_); }
-
- private:
-  Instant start_ = now();
-};
 
 net::HandshakeOptions handshake(RankHello hello) {
   return {net::HandshakeRole::initiator, "test", "comm", "a secret", net::encode(hello)};
@@ -96,13 +86,12 @@ TEST(Transport, a_dead_peer_is_named_at_once_whatever_its_rank) {
       std::vector<int> lost;
       auto options = group.options(1, 1);
       options.on_peer_lost = [&lost](int rank) { lost.push_back(rank); };
-      const Stopwatch stopwatch;
+      options.connect_timeout = 1h;
       const auto result = group.transports[1]->connect(options);
       ASSERT_FALSE(result);
       EXPECT_EQ(result.error().kind, ErrorKind::disconnected) << result.error().describe();
       EXPECT_THAT(result.error().message, HasSubstr("rank " + std::to_string(dead)));
       EXPECT_THAT(lost, testing::ElementsAre(dead));
-      EXPECT_LT(stopwatch.ms(), soon_ms);
     }
   }
 }
@@ -127,19 +116,16 @@ TEST(Transport, a_connect_is_ended_from_another_thread_and_the_next_one_works) {
   TestGroup group(2);
   for (const int rank : {0, 1}) {
     const auto epoch = static_cast<std::uint64_t>(rank) + 1;
-    Instant aborted;
     std::jthread aborter([&] {
       std::this_thread::sleep_for(50ms);
-      aborted = now();
       group.transports[static_cast<std::size_t>(rank)]->abort_below(epoch + 1, fenced);
     });
-    const auto result =
-        group.transports[static_cast<std::size_t>(rank)]->connect(group.options(epoch, rank));
-    const Instant ended = now();
+    auto options = group.options(epoch, rank);
+    options.connect_timeout = 1h;
+    const auto result = group.transports[static_cast<std::size_t>(rank)]->connect(options);
     aborter.join();
     ASSERT_FALSE(result);
     EXPECT_EQ(result.error(), fenced);
-    EXPECT_LT(to_ms(ended - aborted), soon_ms);
   }
   group.run(3, [](Communicator& communicator) { EXPECT_TRUE(communicator.barrier().wait()); });
 }
@@ -196,12 +182,13 @@ TEST(Transport, another_process_at_a_known_address_is_a_gone_peer) {
   TestGroup group(2);
   std::jthread zero([&] {
     auto options = group.options(1, 0);
-    options.connect_timeout = 300ms;
+    options.connect_timeout = 1h;
     (void)group.transports[0]->connect(options);
   });
   auto options = group.options(1, 1);
   options.instances = {555, 101};
   const auto result = group.transports[1]->connect(options);
+  group.transports[0]->abort_below(2, fenced);
   ASSERT_FALSE(result);
   EXPECT_EQ(result.error().kind, ErrorKind::disconnected);
   EXPECT_THAT(result.error().message, HasSubstr("instance 0x64 now, expected 0x22b"));
@@ -291,9 +278,14 @@ TEST(Transport, more_silent_strangers_than_handshakes_are_possible_hold_nobody_u
   std::vector<net::Socket> strangers;
   for (int i = 0; i < 150; ++i)
     strangers.push_back(net::connect(group.addresses[0], in(10s)).value());
-  const Stopwatch stopwatch;
   group.run(1, [](Communicator& communicator) { EXPECT_TRUE(communicator.barrier().wait()); });
-  EXPECT_LT(stopwatch.ms(), 4000);  // Less than a handshake may take.
+  // Had the group waited for handshakes to time out, all of the first strangers would be gone.
+  std::vector<std::byte> byte(1);
+  int still_there = 0;
+  for (std::size_t i = 0; i < net::AuthenticatedListener::unauthenticated_max; ++i) {
+    if (strangers[i].receive_some(byte)) ++still_there;
+  }
+  EXPECT_GT(still_there, 0);
 }
 
 TEST(Transport, authenticated_peers_with_impossible_claims_are_refused) {

@@ -69,15 +69,32 @@ class ChannelReaderTest : public ::testing::Test {
     return heard;
   }
   bool heard_all(const std::string& expected) {
-    for (int i = 0; i < 2000 && so_far() != expected; ++i)
+    for (int i = 0; i < 30'000 && so_far() != expected; ++i)
       std::this_thread::sleep_for(1ms);
     return so_far() == expected;
+  }
+  /// Returns once another thread has the channel. Its deadline outlasts any test.
+  std::future<void> read_until(std::function<bool()> done) {
+    auto reader =
+        std::async(std::launch::async, [this, lent = reading->reader(), is_done = std::move(done)] {
+          const auto asked = [&] {
+            is_lent = true;
+            return is_done();
+          };
+          // It returns without asking while the loop reads.
+          while (!is_lent)
+            lent.read_until(in(1h), asked, wake.get());
+        });
+    while (!is_lent)
+      std::this_thread::sleep_for(1ms);
+    return reader;
   }
   void send(std::uint16_t kind, const std::string& text) { ASSERT_TRUE(sending->send(kind, text)); }
 
   // What callbacks use outlives the channels.
   const Fd wake{::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)};
   std::atomic<bool> held{false};  ///< on_message does not return
+  std::atomic<bool> is_lent{false};
   std::mutex mutex;
   std::string heard;
   std::optional<ErrorKind> closed;
@@ -87,10 +104,7 @@ class ChannelReaderTest : public ::testing::Test {
 };
 
 TEST_F(ChannelReaderTest, takes_messages_on_its_own_thread_and_gives_the_channel_back) {
-  auto reader = std::async(std::launch::async, [&] {
-    reading->reader().read_until(in(10s), [&] { return so_far() == "early a "; }, wake.get());
-  });
-  std::this_thread::sleep_for(50ms);
+  auto reader = read_until([&] { return so_far() == "early a "; });
   send(early, "a");
   reader.get();
   send(early, "b");
@@ -98,11 +112,7 @@ TEST_F(ChannelReaderTest, takes_messages_on_its_own_thread_and_gives_the_channel
 }
 
 TEST_F(ChannelReaderTest, what_it_does_not_take_reaches_the_loop_in_order_and_holds_back_the_rest) {
-  auto reader = std::async(std::launch::async, [&] {
-    reading->reader().read_until(
-        in(10s), [&] { return so_far().find('d') != std::string::npos; }, wake.get());
-  });
-  std::this_thread::sleep_for(50ms);
+  auto reader = read_until([&] { return so_far().find('d') != std::string::npos; });
   // The loop must not get to "b" before "c" and "d" are there.
   std::promise<void> go;
   loop.post([future = go.get_future().share()] { future.wait(); });
@@ -110,6 +120,7 @@ TEST_F(ChannelReaderTest, what_it_does_not_take_reaches_the_loop_in_order_and_ho
   send(ordinary, "b");
   send(early, "c");
   send(early, "d");
+  EXPECT_TRUE(heard_all("early a ")) << so_far();
   std::this_thread::sleep_for(50ms);
   EXPECT_EQ(so_far(), "early a ");
   go.set_value();
@@ -123,23 +134,17 @@ TEST_F(ChannelReaderTest, ends_at_the_deadline_and_when_woken) {
   reading->reader().read_until(in(50ms), [] { return false; }, wake.get());
   EXPECT_GE(std::chrono::steady_clock::now() - began, 50ms);
   std::atomic<bool> enough{false};
-  auto reader = std::async(std::launch::async, [&] {
-    reading->reader().read_until(in(10s), [&] { return enough.load(); }, wake.get());
-    return std::chrono::steady_clock::now();
-  });
-  std::this_thread::sleep_for(50ms);
+  auto reader = read_until([&] { return enough.load(); });
+  EXPECT_EQ(reader.wait_for(50ms), std::future_status::timeout);
   enough = true;
   ::eventfd_write(wake.get(), 1);
-  EXPECT_LT(reader.get() - began, 5s);
+  reader.get();
   send(ordinary, "after");
   EXPECT_TRUE(heard_all("after "));
 }
 
 TEST_F(ChannelReaderTest, the_peers_end_comes_after_its_last_words) {
-  auto reader = std::async(std::launch::async, [&] {
-    reading->reader().read_until(in(10s), [] { return false; }, wake.get());
-  });
-  std::this_thread::sleep_for(50ms);
+  auto reader = read_until([] { return false; });
   send(early, "a");
   send(ordinary, "b");
   ASSERT_TRUE(sending->flush(in(5s)));
@@ -150,14 +155,10 @@ TEST_F(ChannelReaderTest, the_peers_end_comes_after_its_last_words) {
 }
 
 TEST_F(ChannelReaderTest, dropping_the_channel_ends_the_reading) {
-  auto reader = std::async(std::launch::async, [reader = reading->reader(), this] {
-    reader.read_until(in(10s), [] { return false; }, wake.get());
-    return std::chrono::steady_clock::now();
-  });
-  std::this_thread::sleep_for(50ms);
-  const auto began = std::chrono::steady_clock::now();
+  auto reader = read_until([] { return false; });
+  EXPECT_EQ(reader.wait_for(50ms), std::future_status::timeout);
   reading.reset();
-  EXPECT_LT(reader.get() - began, 5s);
+  reader.get();
   EXPECT_EQ(so_far(), "");
 }
 
@@ -176,7 +177,7 @@ TEST_F(ChannelReaderTest, an_early_message_does_not_overtake_one_that_is_being_t
   EXPECT_EQ(so_far(), "one ");
   held = false;
   std::string text;
-  for (int i = 0; i < 2000 && text.find("two") == std::string::npos; ++i) {
+  for (int i = 0; i < 30'000 && text.find("two") == std::string::npos; ++i) {
     std::this_thread::sleep_for(1ms);
     text = so_far();
   }
@@ -206,7 +207,7 @@ TEST_F(ChannelReaderTest, many_threads_and_the_loop_take_turns_and_lose_nothing)
       text.erase(at, 6);
     return text;
   };
-  for (int i = 0; i < 1000 && plain().size() < expected.size(); ++i)
+  for (int i = 0; i < 6000 && plain().size() < expected.size(); ++i)
     std::this_thread::sleep_for(10ms);
   enough = true;
   for (auto& reader : readers)

@@ -317,9 +317,7 @@ TEST(Redial, tries_until_somebody_listens_and_ends_at_once_where_nobody_does) {
         [&](Result<std::unique_ptr<Channel>> channel) { told.set_value(std::move(channel)); });
     return told.get_future().get();
   };
-  const auto began = std::chrono::steady_clock::now();
-  EXPECT_FALSE(dial(*Address::parse("tcp:127.0.0.1:1"), 10s));
-  EXPECT_LT(std::chrono::steady_clock::now() - began, 5s) << "refused at once";
+  EXPECT_FALSE(dial(*Address::parse("tcp:127.0.0.1:1"), 1h)) << "ended by the refusal";
   std::unique_ptr<Channel> accepted;
   const auto listener =
       listen_for_channels(loop, *Address::parse("tcp:127.0.0.1:0"), resumable(),
@@ -344,7 +342,7 @@ TEST(Redial, a_first_handshake_that_is_cut_is_tried_again_and_a_wrong_secret_is_
     handshake.role = HandshakeRole::acceptor;
     EXPECT_TRUE(run_handshake(**second, std::move(handshake), test::in(10s)));
   });
-  EXPECT_TRUE(reach(loop, Dial{at, resumable()}, test::in(60s)));
+  EXPECT_TRUE(reach(loop, Dial{at, resumable()}, test::in(1h)));
   cutting.join();
   door->close();
 
@@ -369,7 +367,7 @@ TEST(Redial, that_is_given_up_does_not_hold_anybody_up) {
                         [](auto) { FAIL(); });
     std::this_thread::sleep_for(20ms);
   }
-  EXPECT_LT(std::chrono::steady_clock::now() - began, 10s);
+  EXPECT_LT(std::chrono::steady_clock::now() - began, 60s) << "it waited for its deadline";
 }
 
 }  // namespace

@@ -41,7 +41,7 @@ Socket connect_from(const char* source, const Address& to) {
 /// Until the other side has closed so many of them.
 void wait_for_ends(std::vector<Socket>& sockets, std::size_t count) {
   std::vector<std::byte> bytes(4096);
-  const Instant deadline = in(10s);
+  const Instant deadline = in(60s);
   for (std::size_t ended = 0; ended < count; (void)wait_for(-1, 0, in(1ms))) {
     ASSERT_LT(std::chrono::steady_clock::now(), deadline) << ended << " of " << count;
     for (Socket& socket : sockets) {

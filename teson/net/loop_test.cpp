@@ -21,15 +21,18 @@ TEST(Loop, runs_posts_in_order_and_timers_after_their_delay) {
   std::vector<int> order;
   std::promise<void> done;
   const auto begin = std::chrono::steady_clock::now();
-  Timer late = loop.after(20ms, [&] {
+  Timer never;
+  // On the loop's thread no timer can fire between these calls.
+  loop.run([&] {
+    never = loop.after(5ms, [&] { order.push_back(99); });
+    never.cancel();
+  });
+  loop.post([&] { order.push_back(1); });
+  loop.post([&] { order.push_back(2); });
+  loop.run([] {});
+  const Timer late = loop.after(20ms, [&] {
     order.push_back(3);
     done.set_value();
-  });
-  Timer never = loop.after(5ms, [&] { order.push_back(99); });
-  loop.post([&] { order.push_back(1); });
-  loop.post([&] {
-    order.push_back(2);
-    never.cancel();
   });
   done.get_future().wait();
   EXPECT_GE(std::chrono::steady_clock::now() - begin, 20ms);
@@ -113,8 +116,9 @@ TEST(Loop, a_watch_ended_by_another_that_was_ready_with_it_hears_nothing) {
       });
     }
   });
+  for (int i = 0; i < 30'000 && heard == 0; ++i)
+    std::this_thread::sleep_for(1ms);
   loop.run([] {});
-  std::this_thread::sleep_for(20ms);
   EXPECT_EQ(heard, 1);
 }
 

@@ -33,7 +33,7 @@ class Heard {
             [this](Message message) { change([&] { messages_.push_back(std::move(message)); }); },
         .on_closed = [this](const Error& error) { change([&] { closed_.push_back(error); }); }};
   }
-  bool wait(const std::function<bool(Heard&)>& until, Duration limit = std::chrono::seconds(10)) {
+  bool wait(const std::function<bool(Heard&)>& until, Duration limit = std::chrono::seconds(60)) {
     std::unique_lock lock(mutex_);
     return changed_.wait_for(lock, limit, [&] { return until(*this); });
   }

@@ -29,7 +29,7 @@ constexpr const char* encrypted = "tls:127.0.0.1:0";
 struct Server {
   explicit Server(const char* address = encrypted) {
     auto with = options();
-    with.handshake_deadline = 1s;
+    with.handshake_deadline = 4s;
     auto made = listen_for_channels(loop, *Address::parse(address), with,
                                     [this](std::unique_ptr<Channel> channel) {
                                       accepted = std::move(channel);

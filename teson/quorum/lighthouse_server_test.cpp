@@ -4,6 +4,7 @@
 #include <filesystem>
 #include <fstream>
 #include <future>
+#include <thread>
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -200,7 +201,7 @@ TEST_F(LighthouseServerTest,
 
 TEST_F(LighthouseServerTest,
        all_dead_members_are_replaced_under_a_new_incarnation_only_when_proven_dead) {
-  heartbeat_ = std::chrono::milliseconds(30);
+  heartbeat_ = std::chrono::milliseconds(500);
   start_lighthouse(1);
   start_agent();
   auto member = start_member(0);
@@ -212,7 +213,7 @@ TEST_F(LighthouseServerTest,
   EXPECT_EQ(expelled.id.instance, instance);
   events_.wait_for(EventKind::waiting_proof);
   auto next = start_member(0);
-  EXPECT_EQ(next->wait_start(std::chrono::milliseconds(200)).error().kind, ErrorKind::timed_out);
+  EXPECT_EQ(next->wait_start(3 * heartbeat_).error().kind, ErrorKind::timed_out);
   agent_->report_dead(instance, Cause::process_ended, "exit 1", std::chrono::steady_clock::now());
   EXPECT_EQ(start_of(*next).record.incarnation, 2U);
 }
@@ -235,9 +236,9 @@ TEST_F(LighthouseServerTest,
   }
   start_lighthouse(2);
   start_agent();
-  for (int i = 0; i < 200 && !(members[0]->connected() && members[1]->connected()); ++i)
+  for (int i = 0; i < 3000 && !(members[0]->connected() && members[1]->connected()); ++i)
     ::usleep(10000);
-  ::usleep(700000);
+  std::this_thread::sleep_for(7 * heartbeat_);  // past the time that members have to return
   EXPECT_EQ(lighthouse_->snapshot().record->epoch, epoch) << "no FENCE was needed";
   EXPECT_FALSE(members[0]->fenced());
   auto joiner = start_member(2, false);
@@ -265,7 +266,7 @@ TEST_F(LighthouseServerTest, member_that_died_while_no_lighthouse_lived_is_misse
 TEST_F(LighthouseServerTest, refusals_name_the_field_and_both_values) {
   start_lighthouse(2);
   auto first = start_member(0);
-  for (int i = 0; i < 500 && lighthouse_->snapshot().known.empty(); ++i)
+  for (int i = 0; i < 6000 && lighthouse_->snapshot().known.empty(); ++i)
     ::usleep(5000);
   const auto refusal_of = [this](MemberOptions options) {
     auto member = start_member(std::move(options));
@@ -335,7 +336,7 @@ TEST_F(LighthouseServerTest, what_hangs_up_at_once_is_tried_ever_more_seldom) {
 }
 
 TEST_F(LighthouseServerTest, hung_member_is_expelled_while_all_others_wait) {
-  heartbeat_ = std::chrono::milliseconds(40);
+  heartbeat_ = std::chrono::milliseconds(500);
   LighthouseOptions options = lighthouse_options(2);
   options.hang_floor = std::chrono::milliseconds(300);
   lighthouse_ = std::move(*LighthouseServer::start(lighthouse_loop_, options));
@@ -365,7 +366,7 @@ TEST_F(LighthouseServerTest, fence_is_heard_on_the_loop_s_thread_without_the_ste
   start_of(*first);
   start_of(*second);
   kill(second);
-  for (int i = 0; i < 1000 && fenced < make_epoch(1, 2); ++i)
+  for (int i = 0; i < 30'000 && fenced < make_epoch(1, 2); ++i)
     ::usleep(1000);
   EXPECT_EQ(fenced, make_epoch(1, 2));
   EXPECT_TRUE(first->fenced());
@@ -381,8 +382,7 @@ TEST_F(LighthouseServerTest, finished_members_leave_without_disturbing_the_other
     start_of(*member);
   members[0]->leave(true, "done", patience);
   EXPECT_EQ(members[0]->wait_start(patience).error().kind, ErrorKind::aborted);
-  EXPECT_EQ(members[1]->wait_start(std::chrono::milliseconds(300)).error().kind,
-            ErrorKind::timed_out);
+  EXPECT_EQ(members[1]->wait_start(3 * heartbeat_).error().kind, ErrorKind::timed_out);
   members[1]->leave(true, "done", patience);
   events_.wait_for("second leave", [](const Event& event) {
     return event.kind == EventKind::left && event.id.replica == 1;
@@ -401,7 +401,7 @@ TEST_F(LighthouseServerTest, member_that_drains_is_left_out_at_once) {
 
 TEST_F(LighthouseServerTest,
        peers_report_of_a_broken_connection_builds_a_new_epoch_and_then_expels) {
-  heartbeat_ = std::chrono::milliseconds(40);
+  heartbeat_ = std::chrono::milliseconds(500);
   start_lighthouse(3);
   start_agent();
   auto members = start_members(3);
@@ -449,7 +449,10 @@ TEST_F(LighthouseServerTest, many_epoch_changes_leave_nothing_behind) {
     if (HasFailure()) return;
     events_.clear();
   }
-  EXPECT_EQ(process_figure("fds"), fds_before);
+  // The lighthouse may not have closed the last dead link yet.
+  for (int i = 0; i < 30'000 && process_figure("fds") > fds_before; ++i)
+    ::usleep(1000);
+  EXPECT_LE(process_figure("fds"), fds_before);
   if (!freed_memory_is_kept) {
     EXPECT_LT(process_figure("VmRSS"), memory_before + 8192) << "kB";
   }
@@ -469,7 +472,7 @@ TEST_F(LighthouseServerTest, garbage_on_a_link_closes_that_link_only) {
   (*channel)->start(
       {.on_open = {}, .on_message = {}, .on_closed = [&](const Error&) { is_closed = true; }});
   ASSERT_TRUE((*channel)->send(0, "garbage"));
-  for (int i = 0; i < 2000 && !is_closed; ++i)
+  for (int i = 0; i < 30'000 && !is_closed; ++i)
     ::usleep(1000);
   EXPECT_TRUE(is_closed);
   auto member = start_member(0);

@@ -29,12 +29,12 @@ class EventLog {
     events_.push_back(event);
     added_.notify_all();
   }
-  /// The first event that `matches`, from the beginning; fails the test after ten seconds.
+  /// The first event that `matches`, from the beginning; fails the test after a minute.
   template <typename Predicate>
   Event wait_for(const char* what, Predicate&& matches) {
     std::unique_lock lock(mutex_);
     Event found;
-    const bool is_there = added_.wait_for(lock, std::chrono::seconds(10), [&] {
+    const bool is_there = added_.wait_for(lock, std::chrono::seconds(60), [&] {
       const auto at = std::find_if(events_.begin(), events_.end(), matches);
       if (at != events_.end()) found = *at;
       return at != events_.end();
@@ -65,7 +65,7 @@ class EventLog {
 class QuorumFixture : public ::testing::Test {
  protected:
   using MemberPtr = std::unique_ptr<MemberClient>;
-  static constexpr Duration patience = std::chrono::seconds(10);
+  static constexpr Duration patience = std::chrono::seconds(60);
 
   void SetUp() override {
     folder_ =
@@ -155,7 +155,8 @@ class QuorumFixture : public ::testing::Test {
   }
 
   std::filesystem::path folder_;
-  Duration heartbeat_ = std::chrono::milliseconds(100);
+  /// Long enough that a member which waits for a CPU is not expelled.
+  Duration heartbeat_ = std::chrono::seconds(1);
   net::Loop lighthouse_loop_{"lighthouse"};
   net::Loop member_loop_{"members"};
   EventLog events_;

@@ -162,6 +162,8 @@ TEST(Server, two_and_four_members_get_one_sorted_quorum_whose_id_stays) {
 TEST(Server, a_heartbeating_straggler_is_waited_for_until_the_join_timeout) {
   Options options;
   options.join_timeout_ms = 300;
+  options.min_replicas = 2;
+  options.heartbeat_timeout_ms = 600'000;
   options.quorum_tick_ms = 10;
   const auto server = serve(options);
   Client a(*server), b(*server), straggler(*server);

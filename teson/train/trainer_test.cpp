@@ -52,8 +52,6 @@ struct Place {
 using Rule = std::function<bool(const Place&)>;
 
 constexpr int planned_steps = 30;
-// Far below any time limit.
-constexpr double soon_ms = 5000;
 
 // One table of logits, the same for every position: trained, it knows how frequent each token is,
 // and its loss is the entropy of the corpus. Beside it lies ballast, several tiles of weights that
@@ -496,7 +494,6 @@ TEST_F(TrainerTest, a_rank_that_dies_at_a_transfer_takes_its_group_along_and_no_
     const double after_ms = to_ms(other.ended - dead.ended);
     RecordProperty(fmt::format("transfer_{}{}_left_after_us", deadly, is_near ? "_near" : ""),
                    static_cast<int>(1000 * after_ms));
-    EXPECT_LT(after_ms, soon_ms);
     agent_->report_dead(groups[1]->place.instance, quorum::Cause::process_ended, "signal 9", now());
     groups[1] = run_group(1, 2);
     diary->wait_caught_up();

@@ -92,9 +92,13 @@ TEST_F(AdminTest, takes_a_trace) {
   const auto worker = mesh.spawn<Worker>("worker", "");
   ASSERT_TRUE(mesh.wait_attached(in(10s)));
   auto socket = connect();
-  send(socket, "{\"what\": \"trace\", \"seconds\": 0.3}\n");
-  std::this_thread::sleep_for(100ms);
-  (void)worker.call<&Worker::add>(1).wait();
+  send(socket, "{\"what\": \"trace\", \"seconds\": 2}\n");
+  const std::jthread caller([&](const std::stop_token& stop) {
+    while (!stop.stop_requested()) {
+      (void)worker.call<&Worker::add>(1).wait();
+      std::this_thread::sleep_for(50ms);
+    }
+  });
   EXPECT_EQ(ask("{\"what\":\"ps\"}\n")["pid"], ::getpid()) << "meanwhile";
   const std::string text = read(socket, 1);
   EXPECT_TRUE(Json::parse(text)["traceEvents"].is_array());

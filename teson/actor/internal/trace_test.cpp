@@ -87,12 +87,12 @@ TEST_F(TraceTest, shows_handlers_and_the_messages_between_them) {
   (void)workers.call<&Worker::add>(0).wait();
   // A call from here to rank 0, from there to the listener here; and a slow handler in rank 1.
   std::thread busy([&] {
-    std::this_thread::sleep_for(100ms);
+    std::this_thread::sleep_for(2s);
     for (int i = 0; i < 3; ++i)
       (void)workers.at(0).call_one<&Worker::ask>(listener, i).wait();
-    (void)workers.at(1).cast<&Worker::nap>(1500);
+    (void)workers.at(1).cast<&Worker::nap>(endless_nap_ms);
   });
-  const auto text = system.trace(600ms);
+  const auto text = system.trace(5s);
   busy.join();
   ASSERT_TRUE(text) << text.error().describe();
   EXPECT_FALSE(contains(*text, "\n")) << "one line";
@@ -139,6 +139,7 @@ TEST_F(TraceTest, shows_handlers_and_the_messages_between_them) {
   EXPECT_TRUE(names.contains("worker"));
   EXPECT_TRUE(names.contains("listener"));
   EXPECT_TRUE(names.contains("workers rank 0"));
+  ASSERT_TRUE(mesh.kill(1, SIGKILL));
 }
 
 TEST_F(TraceTest, a_replaced_process_is_in_it_and_a_dead_one_is_named) {
@@ -146,15 +147,17 @@ TEST_F(TraceTest, a_replaced_process_is_in_it_and_a_dead_one_is_named) {
   mesh.on_failure([&mesh](const ProcExit&) { EXPECT_TRUE(mesh.replace(0)); });
   const auto worker = mesh.spawn<Worker>("worker", "");
   (void)worker.call<&Worker::add>(0).wait();
+  std::atomic<bool> over{false};
   std::thread meanwhile([&] {
-    std::this_thread::sleep_for(100ms);
+    std::this_thread::sleep_for(2s);
     EXPECT_TRUE(mesh.kill(0, SIGKILL));
-    for (int i = 0; i < 200; ++i) {
+    while (!over) {
       (void)worker.call<&Worker::add>(1).wait();
       std::this_thread::sleep_for(5ms);
     }
   });
-  const auto text = system.trace(1500ms);
+  const auto text = system.trace(5s);
+  over = true;
   meanwhile.join();
   ASSERT_TRUE(text) << text.error().describe();
   const Json trace = Json::parse(*text);
@@ -168,10 +171,17 @@ TEST_F(TraceTest, a_replaced_process_is_in_it_and_a_dead_one_is_named) {
 TEST_F(TraceTest, one_trace_at_a_time_and_nothing_is_kept_after_it) {
   auto mesh = start({{"rank", 1}});
   const auto worker = mesh.spawn<Worker>("worker", "");
-  std::thread first([&] { EXPECT_TRUE(system.trace(300ms)); });
-  std::this_thread::sleep_for(100ms);
-  EXPECT_EQ(system.trace(10ms).error().kind, ErrorKind::overloaded);
-  first.join();
+  std::atomic<bool> refused{false};
+  const auto compete = [&] {
+    for (const Instant end = in(patience); !refused && std::chrono::steady_clock::now() < end;) {
+      const auto taken = system.trace(50ms);
+      if (!taken && taken.error().kind == ErrorKind::overloaded) refused = true;
+    }
+  };
+  std::thread other(compete);
+  compete();
+  other.join();
+  EXPECT_TRUE(refused);
   for (int i = 0; i < 100; ++i)
     (void)worker.call<&Worker::add>(1).wait();
   const auto empty = system.trace(20ms);

@@ -32,8 +32,8 @@ using namespace std::chrono_literals;
 
 constexpr std::size_t procs = 4;
 constexpr std::size_t large_bytes = 1 << 20;
-/// Beyond its deadline a call may take what a machine takes that runs much else.
-constexpr Duration late_max = 2s;
+/// A call this late hangs. On a simulated clock, simulated_actors holds calls to their deadlines.
+constexpr Duration late_max = 30s;
 #ifdef __SANITIZE_ADDRESS__
 constexpr double growth_mb_max = 1024;  // it keeps what was freed for a while
 #else

@@ -89,7 +89,8 @@ TEST_F(MeshTest, stop_asks_first_and_kills_what_stays) {
   slow.term_grace = 50ms;
   auto stubborn = start({{"replica", 1}}, slow);
   ASSERT_TRUE(stubborn.wait_attached(in(20s)));
-  std::this_thread::sleep_for(20ms);
+  // Once it serves, it ignores SIGTERM.
+  ASSERT_TRUE(stubborn.spawn<Worker>("worker", "").call_one<&Worker::add>(1).wait());
   const auto begin = std::chrono::steady_clock::now();
   stubborn.stop();
   EXPECT_GE(std::chrono::steady_clock::now() - begin, 100ms);
@@ -111,7 +112,7 @@ TEST_F(MeshTest, a_child_that_has_not_attached_is_not_called_busy) {
 TEST_F(MeshTest, a_spawn_that_fails_or_takes_too_long_on_some_ranks_says_which) {
   Exits exits;
   auto one_silent = options();
-  one_silent.attach_deadline = 300ms;
+  one_silent.attach_deadline = 5s;  // the other ranks must meet it
   one_silent.arguments = [](const ProcPlace& place) {
     return std::vector<std::string>{place.rank == 2 ? "never_attach" : "serve"};
   };
@@ -180,17 +181,11 @@ void kill_parent_and_expect_no_child(bool death_signal, std::string child_mode) 
   std::fclose(lines);
   for (const int pid : pids)
     ASSERT_TRUE(is_alive(pid));
-  const auto begin = std::chrono::steady_clock::now();
   ::kill(parent, SIGKILL);
   ::waitpid(parent, nullptr, 0);
-  while (runs(pids[0]) || runs(pids[1])) {
-    ASSERT_LT(std::chrono::steady_clock::now() - begin, 5s);
-    std::this_thread::sleep_for(1ms);
-  }
-  const double ms = to_ms(std::chrono::steady_clock::now() - begin);
-  std::printf("children gone %.1f ms after their parent (%s)\n", ms,
-              death_signal ? "death signal" : "by themselves");
-  EXPECT_LT(ms, 2000) << "the orphan's grace is 200 ms; thread sanitizer sleeps a second at exit";
+  // How soon orphans end, bench_detection measures.
+  for (const int pid : pids)
+    EXPECT_TRUE(comes_to_an_end(pid));
 }
 
 TEST(Orphans, are_killed_with_their_parent) {

@@ -166,11 +166,16 @@ TEST_F(MeshTest, choose_balances_over_the_living_and_takes_turns_among_equals) {
     ++chosen[workers.choose<&Worker::place>().wait()->rank];
   EXPECT_EQ(chosen, (std::map<std::uint64_t, int>{{0, 3}, {1, 3}, {2, 3}}));
   // A busy rank is passed over, whatever kind of call keeps it busy, also one that was given up.
-  auto busy = workers.at(1).call_one<&Worker::nap>(300);
-  (void)workers.within(1ms).at(0).call_one<&Worker::nap>(300).wait();
+  auto owned = std::make_unique<GateListener>();
+  GateListener& gate = *owned;
+  const auto listener = system.host<Listener>("gate", std::move(owned));
+  auto busy = workers.at(1).call_one<&Worker::ask>(listener, 1);
+  (void)workers.within(1ms).at(0).call_one<&Worker::ask>(listener, 1).wait();
   for (int i = 0; i < 3; ++i)
     EXPECT_EQ(workers.choose<&Worker::place>().wait()->rank, 2U);
+  gate.opened.set();
   ASSERT_TRUE(busy.wait());
+  ASSERT_TRUE(workers.at(0).call_one<&Worker::place>().wait());
   std::vector<CallOne<testing::Place>> many;
   for (int i = 0; i < 12; ++i)
     many.push_back(workers.choose<&Worker::place>());
@@ -197,16 +202,23 @@ TEST_F(MeshTest, a_stream_yields_in_the_order_of_completion_and_ends_past_a_deat
   auto workers = mesh.spawn<Worker>("worker", "");
   ASSERT_TRUE(mesh.wait_attached(in(20s)));
   ASSERT_TRUE(workers.call<&Worker::add>(1).wait()[3]);
-  auto stream = workers.stream<&Worker::give>(std::vector<double>{1, 2, 3, 4},
-                                              std::vector<int>{200, 5, 100, 60'000});
-  std::vector<std::size_t> order;
-  for (int i = 0; i < 3; ++i) {
-    const auto one = stream.next();
-    ASSERT_TRUE(one && one->reply);
-    EXPECT_EQ(*one->reply, static_cast<double>(one->rank + 1));
-    order.push_back(one->rank);
+  std::vector<GateListener*> gates;
+  std::vector<CallOne<int>> held;
+  for (std::size_t rank = 0; rank < 3; ++rank) {
+    auto gate = std::make_unique<GateListener>();
+    gates.push_back(gate.get());
+    const auto listener = system.host<Listener>("gate" + std::to_string(rank), std::move(gate));
+    held.push_back(workers.at(rank).call_one<&Worker::ask>(listener, 1));
   }
-  EXPECT_EQ(order, (std::vector<std::size_t>{1, 2, 0}));
+  auto stream = workers.stream<&Worker::give>(std::vector<double>{1, 2, 3, 4},
+                                              std::vector<int>{0, 0, 0, endless_nap_ms});
+  for (const std::size_t rank : {1U, 2U, 0U}) {
+    gates[rank]->opened.set();
+    const auto one = stream.next();
+    EXPECT_TRUE(one && one->rank == rank && one->reply &&
+                *one->reply == static_cast<double>(rank + 1))
+        << rank;
+  }
   ASSERT_TRUE(mesh.kill(3, SIGKILL));
   const auto dead = stream.next();
   ASSERT_TRUE(dead);

@@ -32,7 +32,7 @@ TEST_F(NestTest, a_grandchild_that_dies_is_absorbed_by_its_owner) {
   ASSERT_EQ(::kill(static_cast<pid_t>(pids->at(1)), SIGKILL), 0);
   // Its replacement begins anew; while it is being replaced, calls to it fail.
   Result<int> sum = 5;
-  for (int tries = 0; tries < 200 && sum != 1; ++tries) {
+  for (const Instant end = in(patience); sum != 1 && std::chrono::steady_clock::now() < end;) {
     sum = nest->call_one<&Nest::add>(1, 1).wait();
     std::this_thread::sleep_for(5ms);
     if (sum && *sum > 1) sum = 5;
@@ -53,11 +53,8 @@ TEST_F(NestTest, what_an_owner_gives_up_climbs_to_the_root_with_the_whole_chain)
        {"rank 0", "mesh 'workers'", "exit code 9", "giving up: rank 1", "mesh 'nest'", "SIGKILL"}) {
     EXPECT_TRUE(contains(chain, part)) << part << " is missing in\n" << chain;
   }
-  const auto begin = std::chrono::steady_clock::now();
-  while (runs(static_cast<pid_t>(pids->at(0)))) {
-    ASSERT_LT(std::chrono::steady_clock::now() - begin, 5s) << "its other child must go with it";
-    std::this_thread::sleep_for(1ms);
-  }
+  EXPECT_TRUE(comes_to_an_end(static_cast<pid_t>(pids->at(0))))
+      << "its other child must go with it";
 }
 
 TEST_F(NestTest, an_owner_that_fails_to_handle_a_failure_tells_of_both) {

@@ -35,11 +35,6 @@ class HostTest : public MeshTest {
   Supervision noted() {
     return {.on_exit = [this](const ProcExit& exit) { exits.add(exit); }};
   }
-  static bool ends_soon(pid_t pid) {
-    for (int i = 0; i < 2000 && runs(pid); ++i)
-      std::this_thread::sleep_for(1ms);
-    return !runs(pid);
-  }
 
   net::Address address;
   Exits exits;
@@ -117,7 +112,7 @@ TEST_F(HostTest, processes_start_on_hosts_that_have_joined_and_are_called_like_a
   EXPECT_EQ(workers.at(3).call_one<&Worker::echo>(std::span(large)).wait(), large);
   mesh->stop();
   for (const auto& place : places)
-    EXPECT_TRUE(ends_soon(static_cast<pid_t>(place->pid)));
+    EXPECT_TRUE(comes_to_an_end(static_cast<pid_t>(place->pid)));
   // The agents are still there for the next job.
   auto next = hosts->host(1).spawn_procs({{"replica", 1}}, on_host());
   ASSERT_TRUE(next) << next.error().describe();
@@ -157,15 +152,15 @@ TEST_F(HostTest, a_lost_agent_is_told_once_and_its_processes_move_to_another_hos
     ASSERT_EQ(reply, 1);
   const std::vector<pid_t> pids{mesh->pid(0), mesh->pid(1)};
   auto pending = workers.at(0).call_one<&Worker::nap>(30'000);
-  const auto killed = std::chrono::steady_clock::now();
   ::kill(one->pid(), SIGKILL);
-  EXPECT_TRUE(contains(hosts_lost.wait(1)[0], "host"));
-  EXPECT_LT(std::chrono::steady_clock::now() - killed, 3s) << "room for a busy machine";
+  const std::string why = hosts_lost.wait(1).at(0);
+  EXPECT_TRUE(contains(why, "host")) << why;
+  EXPECT_FALSE(contains(why, "no sign of life")) << "it waited for heartbeats: " << why;
   EXPECT_EQ(pending.wait().error().kind, ErrorKind::disconnected);
   exits.wait(2);
   ASSERT_TRUE(mesh->wait_attached(in(10s)));
   for (const pid_t pid : pids)
-    EXPECT_TRUE(ends_soon(pid)) << "its processes end with it";
+    EXPECT_TRUE(comes_to_an_end(pid)) << "its processes end with it";
   for (const auto& reply : workers.call<&Worker::add>(5).wait())
     EXPECT_TRUE(reply) << reply.error().describe();
   EXPECT_EQ(hosts_lost.wait(1).size(), 1U);
@@ -207,7 +202,7 @@ TEST_F(HostTest, what_an_owner_leaves_behind_its_agents_end) {
     pid = mesh->pid(0);
     EXPECT_TRUE(runs(pid));
   }
-  EXPECT_TRUE(ends_soon(pid));
+  EXPECT_TRUE(comes_to_an_end(pid));
 }
 
 TEST_F(HostTest, the_wrong_secret_is_refused) {
@@ -274,7 +269,7 @@ TEST_F(HostTest, ranks_that_are_replaced_together_start_all_or_not_at_all) {
   exits.wait(1);
   hosts_lost.wait(1);
   EXPECT_EQ(mesh->replace(0, 2).error().kind, ErrorKind::disconnected);
-  EXPECT_TRUE(ends_soon(other));
+  EXPECT_TRUE(comes_to_an_end(other));
   EXPECT_EQ(mesh->incarnation(1), 0U) << "nothing was started";
   one = agent();
   ASSERT_TRUE(system.wait_hosts(2, in(20s)));
@@ -321,23 +316,23 @@ TEST_F(HostTest, ranks_that_move_run_on_where_they_were_until_they_are_killed) {
   EXPECT_EQ(workers.at(1).call_one<&Worker::add>(1).wait(), 2);
 }
 
-TEST_F(HostTest, a_stopped_process_is_missed_within_three_heartbeats) {
+TEST_F(HostTest, a_stopped_process_is_missed_after_two_silent_heartbeats) {
   auto beating = options();
-  beating.heartbeat = 200ms;
+  beating.heartbeat = 1500ms;
   auto mesh = start({{"replica", 2}}, beating);
   mesh.on_failure([&](const ProcExit& exit) { exits.add(exit); });
   const auto workers = mesh.spawn<Worker>("worker", "");
   for (const auto& reply : workers.call<&Worker::add>(1).wait())
     ASSERT_TRUE(reply);
   // A handler that takes long is no silence.
-  ASSERT_TRUE(workers.at(0).call_one<&Worker::nap>(1000).wait());
+  ASSERT_TRUE(workers.at(0).call_one<&Worker::nap>(5000).wait());
   const auto stopped = std::chrono::steady_clock::now();
   ASSERT_TRUE(mesh.kill(1, SIGSTOP));
   const auto pending = workers.at(1).call_one<&Worker::nap>(30'000).wait();
   const auto exit = exits.wait(1)[0];
-  EXPECT_LT(exit.instant - stopped, 3 * beating.heartbeat + 1s) << "room for a busy machine";
+  EXPECT_GE(exit.instant - stopped, beating.heartbeat);
   EXPECT_EQ(exit.rank, 1U);
-  EXPECT_TRUE(contains(exit.cause, "no sign of life")) << exit.cause;
+  EXPECT_TRUE(contains(exit.cause, "no sign of life for 3.0 s")) << exit.cause;
   ASSERT_FALSE(pending);
   EXPECT_EQ(pending.error().kind, ErrorKind::disconnected);
 }

@@ -13,6 +13,7 @@ using namespace testing;
 /// Hosted by this process.
 class Counter {
  public:
+  explicit Counter(std::shared_ptr<GateListener> gate) : gate_(std::move(gate)) {}
   std::uint64_t thread() { return std::hash<std::thread::id>()(std::this_thread::get_id()); }
   void count(std::uint64_t sender, int value) {
     EXPECT_EQ(inside_.fetch_add(1), 0) << "one handler at a time";
@@ -28,14 +29,13 @@ class Counter {
     }
     return true;
   }
-  void nap(int milliseconds) {
-    std::this_thread::sleep_for(std::chrono::milliseconds(milliseconds));
-  }
+  void hold() { (void)gate_->twice(0); }
   int throws() { throw std::runtime_error("thrown on purpose"); }
   using endpoints = Endpoints<&Counter::thread, &Counter::count, &Counter::heard,
-                              &Counter::in_order, &Counter::nap, &Counter::throws>;
+                              &Counter::in_order, &Counter::hold, &Counter::throws>;
 
  private:
+  std::shared_ptr<GateListener> gate_;
   std::atomic<int> inside_{0};
   std::vector<std::vector<int>> heard_{8};
 };
@@ -43,15 +43,16 @@ class Counter {
 class InPlaceTest : public MeshTest {
  protected:
   static constexpr ActorOptions in_place{.handlers = Handlers::in_place};
+  std::shared_ptr<GateListener> gate = std::make_shared<GateListener>();
   Actor<Counter> counter =
-      system.actor(system.host<Counter>("counter", std::make_unique<Counter>(), in_place));
+      system.actor(system.host<Counter>("counter", std::make_unique<Counter>(gate), in_place));
 
   std::uint64_t own_thread() const {
     return std::hash<std::thread::id>()(std::this_thread::get_id());
   }
   /// Its thread makes it, and may be about to end a turn.
   bool becomes_idle() const {
-    for (int i = 0; i < 1000; ++i) {
+    for (const Instant end = in(patience); std::chrono::steady_clock::now() < end;) {
       if (counter.call<&Counter::thread>().wait() == own_thread()) return true;
       std::this_thread::sleep_for(1ms);
     }
@@ -63,10 +64,11 @@ TEST_F(InPlaceTest, an_idle_actor_runs_on_the_callers_thread_a_busy_one_does_not
   ASSERT_TRUE(becomes_idle());
   EXPECT_EQ(counter.call<&Counter::thread>().wait(), own_thread());
   auto busy = std::async(std::launch::async,
-                         [&] { return counter.call<&Counter::nap>(200).wait().has_value(); });
-  std::this_thread::sleep_for(50ms);
+                         [&] { return counter.call<&Counter::hold>().wait().has_value(); });
+  gate->reached.wait();
   auto queued = counter.call<&Counter::thread>();
   EXPECT_FALSE(queued.done());
+  gate->opened.set();
   EXPECT_NE(queued.wait().value(), own_thread());
   EXPECT_TRUE(busy.get());
   EXPECT_TRUE(becomes_idle());
@@ -113,7 +115,7 @@ TEST_F(InPlaceTest, in_another_process_it_runs_where_messages_are_read_and_must_
   auto mesh = start({{"replica", 2}});
   auto quick = mesh.spawn<Quick>("quick");
   for (int i = 0; quick.at(0).call_one<&Quick::thread>().wait() != "teson-io"; ++i) {
-    ASSERT_LT(i, 1000);
+    ASSERT_LT(i, 30'000);
     std::this_thread::sleep_for(1ms);
   }
   const auto refused = quick.at(0).call_one<&Quick::ask>(listener, 21).wait();
@@ -167,12 +169,14 @@ TEST_F(InPlaceTest, callers_that_read_for_themselves_see_a_death_at_once) {
       }
     });
   }
-  std::this_thread::sleep_for(100ms);
+  for (const Instant end = in(patience); replies < 100 && std::chrono::steady_clock::now() < end;)
+    std::this_thread::sleep_for(1ms);
   const auto began = std::chrono::steady_clock::now();
   ASSERT_TRUE(mesh.kill(0, SIGKILL));
   for (auto& thread : threads)
     thread.join();
-  EXPECT_LT(std::chrono::steady_clock::now() - began, 5s);
+  EXPECT_LT(std::chrono::steady_clock::now() - began, SystemOptions{}.call_deadline / 2)
+      << "they waited for their deadline";
   EXPECT_GT(replies, 0);
 }
 

@@ -53,7 +53,7 @@ TEST_F(MeshTest, a_rank_that_dies_with_large_payloads_costs_only_its_calls) {
   const auto workers = mesh.spawn<Worker>("worker", "");
   const auto bytes = some_bytes(8 * mib, 1);
   for (int round = 0; round < 3; ++round) {
-    ASSERT_TRUE(workers.at(1).cast<&Worker::nap>(10000));
+    ASSERT_TRUE(workers.at(1).cast<&Worker::nap>(endless_nap_ms));
     std::vector<CallOne<std::vector<std::byte>>> stuck;
     for (int i = 0; i < 4; ++i)
       stuck.push_back(workers.at(1).call_one<&Worker::echo>(std::span(bytes)));

@@ -95,37 +95,27 @@ TEST_F(MeshTest, children_reach_an_actor_of_their_parent) {
   EXPECT_EQ(system.actor(workers.ref(2)).call<&Worker::add>(3).wait(), 3) << "and by reference";
 }
 
-TEST_F(MeshTest, tells_of_a_kill_in_milliseconds_past_busy_mailboxes) {
+// How soon it is told, bench_actor measures.
+TEST_F(MeshTest, tells_of_a_kill_past_busy_mailboxes) {
+  Exits exits;
   auto mesh = start({{"replica", 2}});
   auto workers = mesh.spawn<Worker>("worker", "");
   ASSERT_TRUE(workers.call<&Worker::add>(1).wait()[0]);
-  std::mutex mutex;
-  std::condition_variable told;
-  std::vector<double> latencies;
-  Instant killed{};
-  mesh.on_failure([&](const ProcExit& exit) {
-    std::lock_guard lock(mutex);
-    latencies.push_back(to_ms(std::chrono::steady_clock::now() - killed));
-    EXPECT_EQ(exit.rank, 1U);
-    told.notify_all();
-  });
+  mesh.on_failure([&](const ProcExit& exit) { exits.add(exit); });
+  ASSERT_TRUE(workers.at(0).cast<&Worker::nap>(endless_nap_ms));
   for (std::size_t round = 0; round < 10; ++round) {
-    ASSERT_TRUE(workers.cast<&Worker::nap>(100));
-    {
-      std::lock_guard lock(mutex);
-      killed = std::chrono::steady_clock::now();
-    }
+    ASSERT_TRUE(workers.at(1).cast<&Worker::nap>(endless_nap_ms));
     ASSERT_TRUE(mesh.kill(1, SIGKILL));
-    std::unique_lock lock(mutex);
-    ASSERT_TRUE(told.wait_for(lock, 10s, [&] { return latencies.size() == round + 1; }));
-    lock.unlock();
+    const auto told = exits.wait(round + 1);
+    ASSERT_EQ(told.size(), round + 1);
+    EXPECT_EQ(told.back().rank, 1U);
+    EXPECT_EQ(told.back().signal, SIGKILL);
+    EXPECT_FALSE(contains(told.back().cause, "no sign of life")) << told.back().cause;
     ASSERT_TRUE(mesh.replace(1));
     ASSERT_TRUE(workers.at(1).call_one<&Worker::add>(1).wait());
   }
-  std::sort(latencies.begin(), latencies.end());
-  std::printf("kill to handler: p50 %.2f ms, maximum %.2f ms\n", latencies[latencies.size() / 2],
-              latencies.back());
-  EXPECT_LT(latencies.back(), 1000);
+  ASSERT_TRUE(mesh.kill(0, SIGKILL));
+  exits.wait(11);
 }
 
 TEST_F(MeshTest, replaces_a_rank_in_place_with_its_actors) {
@@ -222,20 +212,9 @@ TEST_F(MeshTest, a_program_that_does_not_exist_is_an_error_and_leaves_nothing) {
   EXPECT_NE(mesh.error().message.find("/nowhere/teson-worker"), std::string::npos);
 }
 
-// Blocks the actor that asks it until the test opens it.
-struct Gate final : Listener {
-  void heard(std::uint64_t, int) override {}
-  int twice(int value) override {
-    reached.set();
-    opened.wait();
-    return 2 * value;
-  }
-  Latch reached, opened;
-};
-
 TEST_F(MeshTest, a_call_ends_at_its_deadline_and_a_full_mailbox_is_overloaded) {
-  auto owned = std::make_unique<Gate>();
-  Gate& gate = *owned;
+  auto owned = std::make_unique<GateListener>();
+  GateListener& gate = *owned;
   const auto listener = system.host<Listener>("gate", std::move(owned));
   auto mesh = start({{"replica", 1}});
   auto worker = mesh.spawn<Worker>("worker", "").at(0);

@@ -27,10 +27,16 @@
 #include "teson/actor/system.h"
 #include "teson/actor/testing/interfaces.h"
 #include "teson/base/test_folder.h"
+#include "teson/base/thread.h"
 
 namespace teson::actor::testing {
 
 using namespace std::chrono_literals;
+
+/// Bounds a wait that an event ends, so that a hang fails the test. It is no promise of speed.
+inline constexpr Duration patience = 60s;
+/// A nap that outlasts any test.
+inline constexpr int endless_nap_ms = 3'600'000;
 
 inline Instant in(Duration delay) {
   return std::chrono::steady_clock::now() + delay;
@@ -43,6 +49,11 @@ inline bool runs(pid_t pid) {
   std::ifstream stat("/proc/" + std::to_string(pid) + "/stat");
   std::string number, name, state;
   return (stat >> number >> name >> state) && state != "Z" && state != "X";
+}
+inline bool comes_to_an_end(pid_t pid) {
+  for (const Instant end = in(patience); runs(pid) && std::chrono::steady_clock::now() < end;)
+    std::this_thread::sleep_for(1ms);
+  return !runs(pid);
 }
 inline bool contains(const std::string& text, std::string_view part) {
   return text.find(part) != std::string::npos;
@@ -57,10 +68,10 @@ class Told {
     all_.push_back(one);
     changed_.notify_all();
   }
-  /// All so far, once there are `count`; fails the test after 10 s.
+  /// All so far, once there are `count`; fails the test after `patience`.
   std::vector<T> wait(std::size_t count) {
     std::unique_lock lock(mutex_);
-    EXPECT_TRUE(changed_.wait_for(lock, 10s, [&] { return all_.size() >= count; }));
+    EXPECT_TRUE(changed_.wait_for(lock, patience, [&] { return all_.size() >= count; }));
     return all_;
   }
 
@@ -154,6 +165,17 @@ class MeshTest : public ::testing::Test {
   Told<UndeliveredCast> returned;
   Told<std::string> hosts_lost;
   System system;
+};
+
+/// Blocks the actor that asks it until the test opens it.
+struct GateListener final : Listener {
+  void heard(std::uint64_t, int) override {}
+  int twice(int value) override {
+    reached.set();
+    opened.wait();
+    return 2 * value;
+  }
+  Latch reached, opened;
 };
 
 class ListenerActor final : public Listener {

@@ -24,6 +24,8 @@ constexpr std::size_t descriptors_per_call = 16;
 /// it.
 constexpr int tcp_rto_max_ms = 44;
 constexpr int repeat_ms_max = 1000;
+/// With retransmissions that frequent the kernel would give up after 15 s. Heartbeats decide that.
+constexpr int unacknowledged_ms_max = 3'600'000;
 
 Failure gone(const Address& peer, std::string_view what) {
   return fail(ErrorKind::disconnected, fmt::format("{}: {}", peer.to_string(), what));
@@ -56,6 +58,8 @@ void set_tcp_options(int fd) {
   ::setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof(on));
   // Refused by kernels before 6.15, where a line is tried again after ever longer times.
   ::setsockopt(fd, IPPROTO_TCP, tcp_rto_max_ms, &repeat_ms_max, sizeof(repeat_ms_max));
+  ::setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &unacknowledged_ms_max,
+               sizeof(unacknowledged_ms_max));
 }
 
 Result<std::size_t> Socket::send_some(std::span<const std::byte> data) {

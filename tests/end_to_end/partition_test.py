@@ -108,13 +108,13 @@ def a_cut_of_one_and_a_half_heartbeats_kills_nobody(case):
             probe.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MAX_MS, 1000)
         except OSError:
             raise Skip("this kernel cannot be told how long to wait before it sends again (Linux 6.15 can)") from None
-    with Cable() as line, owner_and_far_agent(case, line, 5) as owner:
-        owner.spawn(2, 5)
-        time.sleep(3)  # shortly before the next heartbeat
+    with Cable() as line, owner_and_far_agent(case, line, 11) as owner:
+        owner.spawn(2, 11)
+        time.sleep(8)  # shortly before the next heartbeat
         line.cut()
         owner.ask("count", 0, 500)
         waiting = owner.call("add", 1, 1)
-        time.sleep(7.5)  # the kernel's own next try comes after 13 s, the verdict after 12
+        time.sleep(16.5)  # longer than 15 retransmissions; without a bound the next comes after 26 s, the verdict after 25
         line.join()
         reply = owner.reply(waiting)
         assert reply.get("value") == 2, reply

@@ -1,4 +1,4 @@
-# The real programs, in real processes. Each function of a file is one test; they measure time, so each runs alone, unless the first line of its file
+# The real programs, in real processes. Each function of a file is one test; each runs alone, unless the first line of its file
 # is `# ctest: parallel`.
 if(TARGET teson-worker)
   file(GLOB scripts CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_test.py)

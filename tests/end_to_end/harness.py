@@ -80,7 +80,9 @@ class Run:
         return lines[-1]["step"] if lines else 0
 
     def wait_step(self, step, seconds=60):
-        wait_until(lambda: self.step() >= step, seconds, lambda: f"step {step} was not reached\n{self.text()[-3000:]}")
+        """A run that keeps committing steps gets `seconds` for each."""
+        while (reached := self.step()) < step:
+            wait_until(lambda: self.step() != reached, seconds, lambda: f"step {step} was not reached\n{self.text()[-3000:]}")
 
     def wait_text(self, text):
         wait_until(lambda: text in self.text(), 60, lambda: f"'{text}' was not said\n{self.text()[-3000:]}")

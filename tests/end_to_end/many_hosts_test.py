@@ -9,7 +9,7 @@ import signal
 import subprocess
 import zlib
 
-from harness import ENDLESS, TESON, main, wait_until
+from harness import ENDLESS, TESON, Skip, main, wait_until
 from namespaces import Capture, Cluster
 
 SETS = [*ENDLESS, "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3", "checkpoint.every=20"]
@@ -188,7 +188,23 @@ def what_machines_say_is_encrypted_where_asked_for(case):
         assert (run.folder / "secret").read_bytes() not in seen
 
 
+def certificates_reach_the_agents_and_encrypt_a_run(case):
+    if not shutil.which("openssl"):
+        raise Skip("no openssl")
+    subprocess.run("openssl req -x509 -newkey ed25519 -nodes -subj /CN=job -keyout job.key -out job.crt".split(), cwd=case.folder, check=True)
+    os.environ.update(TESON_TLS_CERT="job.crt", TESON_TLS_KEY="job.key", TESON_TLS_CA="job.crt")
+    try:
+        with Cluster(3, case.folder) as cluster, Capture(cluster.far) as capture:
+            sha_of(start(case, cluster, "run", "--steps", "10").wait())
+        assert "give --encrypt" in case.train(status=2, arguments=["--on", "kubernetes", "--print"]).text()
+    finally:
+        for name in ("CERT", "KEY", "CA"):
+            del os.environ[f"TESON_TLS_{name}"]
+    seen = bytes(capture.seen)
+    assert len(seen) > 1 << 20 and b"TSNH" not in seen and len(zlib.compress(seen, 1)) > 0.95 * len(seen)
+
+
 if __name__ == "__main__":
     main(hosts_may_be_cut_off_and_lost, a_sick_machine_gives_its_place_to_one_that_stands_by, without_one_that_stands_by_the_others_train_on,
          machines_need_not_share_a_folder, a_run_keeps_the_numbers_that_auto_stood_for_where_the_first_machine_has_nothing,
-         all_machines_are_seen_from_the_first, what_machines_say_is_encrypted_where_asked_for)
+         all_machines_are_seen_from_the_first, what_machines_say_is_encrypted_where_asked_for, certificates_reach_the_agents_and_encrypt_a_run)

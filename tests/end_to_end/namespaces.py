@@ -131,6 +131,7 @@ class Cluster(Machines):
     def write_ssh(self):
         disks = " ".join(f"{name}) disk='nsenter --mount=/proc/{disk.pid}/ns/mnt' ;;" for name, disk in self.disks.items())
         self.ssh.write_text(f"""#!/bin/sh
+unset TESON_TLS_CERT TESON_TLS_KEY TESON_TLS_CA
 case "$1" in {disks} *) disk= ;; esac
 exec $disk ip netns exec {self.prefix}$1 unshare --uts sh -c 'hostname "$0"; mount --bind "$1/$0" /dev/kmsg; exec sh -c "$2"' "$1" "{self.kernel_logs}" "$2"
 """)

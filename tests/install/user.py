@@ -53,10 +53,7 @@ class User:
         return json.loads((self.home / name / "summary.json").read_text())
 
     def init(self, teson: Path) -> None:
-        if re.search(r"^ +init ", self.run(teson, "--help"), re.MULTILINE):
-            self.run(teson, "init")
-        else:
-            (self.home / "job.toml").write_text((SOURCE / "configs/tiny.toml").read_text())
+        self.run(teson, "init")
 
     def survives_a_kill(self, teson: Path) -> str:
         """Returns the hash of the weights, which must be that of an undisturbed run."""

@@ -60,7 +60,7 @@ def main() -> None:
         began = time.monotonic()
         user.install(environment, wheel)
         user.init(teson)
-        user.train(teson, "first", "--steps", "1", "--set", "optimizer.warmup_steps=0")
+        user.train(teson, "first", "--steps", "1")
         print(f"{time.monotonic() - began:.0f} s from `pip install` to the end of a one-step run")
 
         is_self_contained(site_packages(environment))

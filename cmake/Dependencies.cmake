@@ -38,6 +38,9 @@ endif()
 
 find_package(Threads REQUIRED)
 teson_require_package(PkgConfig pkg-config pkg-config)
+if(POLICY CMP0167)
+  cmake_policy(SET CMP0167 OLD)  # libboost-headers has no CMake package
+endif()
 find_package(Boost 1.81 QUIET)
 teson_require(Boost_FOUND "Boost 1.81 or newer" ${boost_package} libboost-headers)
 teson_require_package(OpenSSL libssl-dev openssl)

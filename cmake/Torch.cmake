@@ -9,7 +9,7 @@ if(NOT torch_dir AND SKBUILD)
     message(FATAL_ERROR "${Python_EXECUTABLE} has no torch. Install it first, or run pip without --no-build-isolation.")
   endif()
   # CMake keeps paths within the build folder out of the installed RPATH, where pip's temporary environment must not appear.
-  set(torch_dir ${CMAKE_BINARY_DIR}/torch)
+  set(torch_dir ${CMAKE_BINARY_DIR}/torch_package)
   file(CREATE_LINK ${installed} ${torch_dir} SYMBOLIC)
 elseif(NOT torch_dir)
   file(GLOB candidates ${PROJECT_SOURCE_DIR}/build/venv/lib/python3*/site-packages/torch)

@@ -24,9 +24,7 @@ def unpack(case, release):
 
 
 def assert_generates_as_released(case, *model):
-    done = teson(
-        case, "generate", *model, "--prompt", "The keeper", "--top-k=3", "--tokens=12"
-    )
+    done = teson(case, "generate", *model, "--prompt", "The keeper", "--top-k=3", "--tokens=12")
     assert done.stdout == (case.folder / "expected/text").read_text(), done.stdout
 
 

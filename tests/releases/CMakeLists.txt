@@ -7,7 +7,6 @@ gtest_discover_tests(teson_actor_api_test DISCOVERY_MODE PRE_TEST DISCOVERY_TIME
 
 # RELEASE/examples/SHA256SUMS lists the examples of a release. One is stored only if it differs from today's and from the other
 # releases' copies, which tests/release_copies_test.py checks.
-add_custom_target(release_examples)
 file(GLOB sources CONFIGURE_DEPENDS RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} */examples/*.cpp)
 foreach(source ${sources})
   string(REGEX REPLACE "/.*" "" release ${source})
@@ -20,12 +19,11 @@ foreach(source ${sources})
     list(APPEND libraries teson_engine teson::torch)
   endif()
   set(target example_${release}_${name})
-  add_executable(${target} EXCLUDE_FROM_ALL ${source})
+  add_executable(${target} ${source})
   target_link_libraries(${target} PRIVATE ${libraries} teson::compile)
   target_compile_options(${target} PRIVATE -O0)
-  add_dependencies(release_examples ${target})
   if(NOT name STREQUAL own_model)  # It runs only as a worker of `teson train`.
     add_test(NAME release.${release}.${name} COMMAND ${target})
-    set_tests_properties(release.${release}.${name} PROPERTIES LABELS slow TIMEOUT 300)
+    set_tests_properties(release.${release}.${name} PROPERTIES LABELS actor TIMEOUT 300)
   endif()
 endforeach()

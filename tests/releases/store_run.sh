@@ -4,7 +4,7 @@
 set -eu
 teson=$1 archive=$2
 shift 2
-printf '%s\n' "$@" 'model = { hidden = 16, layers = 1, heads = 2, kv_heads = 1, feed_forward = 32 }' 'data.vocabulary = 300' \
+printf '%s\n' "$@" 'model = { hidden = 16, layers = 3, heads = 2, kv_heads = 1, feed_forward = 32 }' 'data.vocabulary = 300' \
   'batch = { lanes = 2, sequences = 4, sequence_length = 32 }' 'optimizer = { learning_rate = 0.03, decay_steps = 30 }' \
   'cluster.replicas = 1' 'checkpoint.keep = 1' >job.toml
 "$teson" train job.toml --run-dir run --set train.steps=30

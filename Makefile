@@ -3,7 +3,9 @@ PRESET ?= release
 JOBS ?= $(shell nproc)
 BUILD = build/$(PRESET)
 CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
-.PHONY: help setup configure build programs train test lint package check check-cuda format bench bench-actors bench-training bench-fsdp soak fuzz clean
+SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
+RUN_TESTS = tools/test $(BUILD) -LE soak -j $(JOBS) --output-on-failure --no-tests=error
+.PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -25,15 +27,18 @@ train: programs ## trains a small model on English text, kills one of its own wo
 	@tools/corpus build/corpus
 	@$(BUILD)/bin/teson train configs/first_light.toml --inject kill:replica=1,step=150 $(ARGS)
 
-test: build ## builds and runs every quick test; the last lines say what was skipped, and why
+test: configure ## builds and runs the unit tests and short real jobs; the last lines say what was skipped, and why
+	@cmake --build $(BUILD) -j $(JOBS) --target quick_tests
+	@$(RUN_TESTS) -E '$(SLOW_TESTS)'
+
+test-slow: build ## runs the other tests of CI: faults, clusters, simulations, Hugging Face
 	@tools/setup --test-tools
-	@tools/test $(BUILD) -LE soak -j $(JOBS) --output-on-failure --no-tests=error
+	@$(RUN_TESTS) -R '$(SLOW_TESTS)'
 
 lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),configure) ## lints new files; LINTERS="ruff mypy" runs only those
 	@tools/setup --lint-tools
 	@build/venv/bin/python tools/lint.py --build $(BUILD) -j $(JOBS) $(LINTERS)
 
-.PHONY: wheel
 wheel: programs ## makes a manylinux wheel in build/dist, which installs without a compiler
 	@tools/setup --package-tools
 	@build/venv/bin/python tools/make_wheel.py $(BUILD) build/dist

@@ -27,6 +27,12 @@ foreach(folder ${folders})
   add_subdirectory(${folder})
 endforeach()
 
+foreach(program teson teson-worker teson_python teson_actor_api_test)
+  if(TARGET ${program})
+    add_dependencies(quick_tests ${program})
+  endif()
+endforeach()
+
 # Every header compiles alone, and twice. Not part of the default build: `cmake --build … --target headers_check`.
 add_custom_target(headers_check)
 file(GLOB folders ${PROJECT_SOURCE_DIR}/teson/*/CMakeLists.txt)

@@ -9,7 +9,7 @@
 
 namespace teson::checkpoint {
 
-/// Publishes the state of the checkpoint `source` once more, in the store at `root`, as the start of
+/// Publishes the state of the checkpoint `source` again, in the store at `root`, as the start of
 /// another history with another configuration. The arrays are hard links where the file system has
 /// them, else copies. Like any checkpoint, the new one appears whole or not at all.
 Result<void> fork_checkpoint(Disk& disk, const std::filesystem::path& source,

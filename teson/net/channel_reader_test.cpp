@@ -11,6 +11,7 @@
 #include <sys/socket.h>
 
 #include "teson/net/channel.h"
+#include "teson/net/test_channel.h"
 
 namespace teson::net {
 namespace {
@@ -20,9 +21,7 @@ using namespace std::chrono_literals;
 constexpr std::uint16_t early = 1;
 constexpr std::uint16_t ordinary = 2;
 
-Instant in(Duration delay) {
-  return std::chrono::steady_clock::now() + delay;
-}
+using test::in;
 
 class ChannelReaderTest : public ::testing::Test {
  protected:

@@ -16,6 +16,7 @@
 #include <sys/un.h>
 #include <sys/wait.h>
 
+#include "teson/net/test_channel.h"
 #include "teson/net/test_folder.h"
 
 namespace teson::net {
@@ -24,9 +25,7 @@ namespace {
 using namespace std::chrono_literals;
 using ::testing::HasSubstr;
 
-Instant in(Duration time) {
-  return now() + time;
-}
+using test::in;
 
 class SocketTest : public ::testing::Test {
  protected:

@@ -9,7 +9,7 @@
 namespace teson::plan {
 
 /// The FLOPs of one token in a forward pass: a multiplication and an addition for each weight that
-/// it meets, and for each pair of positions under the causal mask. A backward pass takes twice as many.
+/// it meets, and for each pair of positions under the causal mask. Backward takes twice as many.
 struct Operations {
   double blocks, head;
 };

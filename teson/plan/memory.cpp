@@ -22,7 +22,7 @@ constexpr std::int64_t chunk_bytes = 16 << 20, chunk_rows_min = 128;
 constexpr std::int64_t huge_page = 2 << 20;
 // Measured: half are pages of libtorch and our own code, half what libtorch notes of its operators.
 constexpr std::int64_t program_bytes = 147'000'000;
-// Measured: the heap is in huge pages and is not trimmed (GLIBC_TUNABLES in cluster/controller.cpp),
+// Measured: the heap is in huge pages and not trimmed (GLIBC_TUNABLES in cluster/controller.cpp),
 // so freed memory stays resident. With glibc's defaults the peak is this much lower.
 constexpr std::int64_t heap_slack_bytes = 20'000'000;
 

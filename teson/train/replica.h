@@ -50,8 +50,8 @@ using MakeEngine = std::function<Result<std::unique_ptr<Engine>>(const job::Conf
 ///
 /// A buffer is buffer_elements() floats of arrays(): the shard of a gradient (sums over tokens, not
 /// means), then a tail: the sum of losses, a flag that stays set in a sum, and the number of
-/// targets that the losses are of; then the counts of ParameterUse. Calls marked *together* are made by all ranks of the group in
-/// the same order (see Group). One thread.
+/// targets that the losses are of; then the counts of ParameterUse. Calls marked *together* are
+/// made by all ranks of the group in the same order (see Group). One thread.
 class Replica {
  public:
   /// Together. `invalid` if a group of optimizer.groups fits no parameter. Opens the samples

@@ -43,7 +43,8 @@ def spoil(random_, here):
 
 
 def begin_call(random_, owner, rank):
-    method, argument = random_.choice([("add", 1), ("nap", 1), ("nap", 1000), ("echo", 100), ("echo", 100_000)])
+    # At seven calls a second, more long naps than this would queue up without bound.
+    method, argument = random_.choice([("nap", 1000)] + 3 * [("add", 1), ("nap", 1), ("echo", 100), ("echo", 100_000)])
     seconds = random_.choice([0.3, 1, 2])
     return owner.call(method, rank, argument, seconds), time.monotonic() + seconds
 

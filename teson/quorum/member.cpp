@@ -146,7 +146,10 @@ void MemberClient::handle(const Refused& refused) {
     text = fmt::format("the lighthouse refused this process: {}: expected {}, found {}: {}",
                        refused.field, refused.expected, refused.found, refused.message);
   }
-  end({ErrorKind::invalid, std::move(text)});
+  // A process that was expelled while it was away can be replaced. The controller may not know of
+  // the expulsion, if the lighthouse died before it could tell.
+  const bool was_away = refused.field == "expelled" && !refused.expected.empty();
+  end({was_away ? ErrorKind::failed : ErrorKind::invalid, std::move(text)});
   uplink_.stop_soon();
   uplink_.renew();
 }

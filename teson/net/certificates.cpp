@@ -57,7 +57,9 @@ Result<std::shared_ptr<Tls>> Tls::load(const TlsFiles& files) {
 Result<std::shared_ptr<Tls>> Tls::from_environment() {
   TESON_TRY(const TlsFiles files, TlsFiles::from_environment());
   if (files.certificate.empty()) return nullptr;
-  return load(files).map_error([](const Error& error) { return error.in("TESON_TLS_*"); });
+  auto loaded = load(files);
+  if (!loaded) return fail(loaded.error().in("TESON_TLS_*"));
+  return loaded;
 }
 
 Result<std::shared_ptr<Tls>> Tls::for_address(const Address& address, std::shared_ptr<Tls> given) {

@@ -108,13 +108,13 @@ def a_cut_of_one_and_a_half_heartbeats_kills_nobody(case):
             probe.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MAX_MS, 1000)
         except OSError:
             raise Skip("this kernel cannot be told how long to wait before it sends again (Linux 6.15 can)") from None
-    with Cable() as line, owner_and_far_agent(case, line, 11) as owner:
-        owner.spawn(2, 11)
-        time.sleep(8)  # shortly before the next heartbeat
+    with Cable() as line, owner_and_far_agent(case, line, 5) as owner:
+        owner.spawn(2, 5)
+        time.sleep(3)  # shortly before the next heartbeat
         line.cut()
         owner.ask("count", 0, 500)
         waiting = owner.call("add", 1, 1)
-        time.sleep(16.5)  # longer than 15 retransmissions; without a bound the next comes after 26 s, the verdict after 25
+        time.sleep(7.5)  # the kernel's own next try comes after 13 s, the verdict after 12
         line.join()
         reply = owner.reply(waiting)
         assert reply.get("value") == 2, reply
@@ -122,6 +122,19 @@ def a_cut_of_one_and_a_half_heartbeats_kills_nobody(case):
             assert owner.value("counted", rank) == 500
         time.sleep(1)
         assert not owner.has("exit") and not owner.has("host_lost"), owner.kept
+
+
+def a_connection_outlasts_more_than_15_lost_retransmissions(case):
+    with Cable() as line, owner_and_far_agent(case, line, 30) as owner:
+        owner.spawn(2, 30)
+        for sender in ("near", "far"):
+            line.cut_one_way(sender)
+        waiting = owner.call("add", 1, 1)
+        time.sleep(18)
+        for sender in ("near", "far"):
+            line.join_one_way(sender)
+        reply = owner.reply(waiting)
+        assert reply.get("value") == 2, reply
 
 
 def a_slow_and_lossy_line_kills_nobody(case):
@@ -145,4 +158,5 @@ def a_slow_and_lossy_line_kills_nobody(case):
 
 if __name__ == "__main__":
     main(a_machine_that_cannot_be_reached_is_lost_in_time_ends_its_processes_and_comes_back, a_line_that_is_dead_one_way_is_dead,
-         a_short_cut_loses_nothing_and_repeats_nothing, a_cut_of_one_and_a_half_heartbeats_kills_nobody, a_slow_and_lossy_line_kills_nobody)
+         a_short_cut_loses_nothing_and_repeats_nothing, a_cut_of_one_and_a_half_heartbeats_kills_nobody, a_slow_and_lossy_line_kills_nobody,
+         a_connection_outlasts_more_than_15_lost_retransmissions)

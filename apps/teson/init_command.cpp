@@ -101,7 +101,10 @@ Result<void> write_job(const InitArguments& arguments) {
   TESON_TRY_VOID(job::parse_config(text, arguments.file));
   if (path.has_parent_path()) TESON_TRY_VOID(make_folders(path.parent_path()));
   TESON_TRY_VOID(write_file_atomic(std::filesystem::absolute(path), text));
-  fmt::print("wrote '{0}'. Next: teson train {0}\n", arguments.file);
+  fmt::print("wrote '{}'. Next: teson train {}\n", arguments.file,
+             cluster::shell_word(arguments.file));
+  if (arguments.corpus == InitArguments().corpus)
+    fmt::print("It trains on a toy text until you set data.corpus.\n");
   return {};
 }
 

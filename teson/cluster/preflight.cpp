@@ -80,6 +80,8 @@ std::string idle_warning(const job::Config& config) {
 
 std::string schedule_warning(const job::Config& config) {
   const job::OptimizerSection& optimizer = config.optimizer;
+  if (optimizer.cooldown_steps > config.train.steps)
+    return "optimizer.cooldown_steps is longer than the run, so the learning rate starts low";
   if (optimizer.warmup_steps + optimizer.decay_steps <= config.train.steps) return "";
   return fmt::format(
       "the learning rate schedule ({} warm-up and {} decay steps) is longer than the run ({} "

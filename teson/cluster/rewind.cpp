@@ -158,7 +158,10 @@ class Rewinder {
   // Of several checkpoints of one step it takes the oldest, whose settings led to that step.
   Result<checkpoint::Entry> find(const Rewind& rewind, std::vector<checkpoint::Entry> entries) {
     if (entries.empty())
-      return fail(ErrorKind::invalid, "the run has no checkpoint; give --start-anew instead");
+      return fail(
+          ErrorKind::invalid,
+          fmt::format("'{}' holds no checkpoint; if the run has them elsewhere, set checkpoint.dir",
+                      root_.string()));
     const auto wanted =
         rewind.step ? static_cast<std::uint64_t>(*rewind.step) : entries.front().id.step;
     // An archive holds ancestors of the present state up to the earliest step rewound to since.
@@ -203,7 +206,7 @@ class Rewinder {
                                  .at = now(),
                                  .step = step,
                                  .cause = changes.empty()
-                                              ? "no setting changed"
+                                              ? "with the settings of that checkpoint"
                                               : fmt::format("{}", fmt::join(changes, "; "))};
     TESON_TRY(auto events, job::RecordWriter::open(paths_.events()));
     TESON_TRY_VOID(events.write(event));
@@ -240,10 +243,11 @@ Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
   }
   TESON_TRY(const auto before, job::load_config(paths.config()));
   const auto is_done = [&] {
-    // Another length alone extends the run, as it does without --rewind.
+    // Another length alone extends the run, unless it moves a cool-down.
     if (!refuse_unfinished_rewind(config) || !job::config_difference(before, config).empty())
       return false;
     if (!rewind.step) return true;
+    if (config.optimizer.cooldown_steps > 0 && !amendments(before, config).empty()) return false;
     const auto past = past_rewinds(paths);
     return past && !past->empty() && past->back() == rewind.step;
   };

@@ -341,7 +341,7 @@ std::vector<ConfigKey> optimizer_keys() {
       key("optimizer.weight_decay", identity, real(0, 100), FIELD(optimizer.weight_decay),
           "Weight decay; norms and biases are exempt."),
       key("optimizer.groups", identity, length(0, 256), FIELD(optimizer.groups),
-          "Parameter groups by name pattern: \"embed.* method=adamw learning_rate=1e-4 "
+          "Parameter groups by name pattern: \"*embed* method=adamw learning_rate=1e-4 "
           "weight_decay=0\". The first match wins; learning_rate=0 freezes."),
       key("optimizer.clip_norm", identity, real(0, 1e9), FIELD(optimizer.clip_norm),
           "Gradient clipping by global norm; 0 disables."),

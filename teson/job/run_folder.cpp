@@ -91,7 +91,9 @@ Result<void> check_same_run(const RunPaths& paths, const Config& config) {
   }
   if (std::ranges::all_of(differences,
                           [](const auto& each) { return find_key(each.key)->amendable; }))
-    text += "\nTo continue this run with the new values, give --rewind latest or --rewind STEP";
+    text +=
+        "\nGive the folder's values to resume. To change them, give --rewind latest or --rewind "
+        "STEP";
   return fail(ErrorKind::invalid,
               fmt::format("'{}' belongs to a run with another configuration{}:{}",
                           paths.dir.string(), ways, text));

@@ -36,8 +36,9 @@ Result<SkippedBatches> SkippedBatches::parse(const std::vector<std::string>& ent
     if (first <= previous || last < first) {
       return fail(
           ErrorKind::invalid,
-          fmt::format("expected \"N\" or \"FIRST-LAST\", ascending, from {} to {}, found \"{}\"",
-                      previous + 1, batch_number_max, console::printable(entry)));
+          fmt::format(
+              "expected a list like [\"5\", \"10-20\"], ascending, from {} to {}, found \"{}\"",
+              previous + 1, batch_number_max, console::printable(entry)));
     }
     const std::int64_t step = first - skipped;
     skipped += last - first + 1;

@@ -46,6 +46,8 @@ def a_run_continues_with_another_rate_at_the_right_batch(case):
     (event,) = events(run, "rewound")
     assert event["step"] == 4 and "learning_rate from 0.003 to 0.001" in event["cause"], event
     assert event["cause"] in (run.folder / "report.html").read_text()
+    later = train(case, 9, LOWER, "optimizer.cooldown_steps=3", rewind=4)
+    assert_rates(later, 4, [0.003, 0.001, 0.001, 0.00075, 0.0005, 0.00025])
 
 
 def skipping_by_rewind_equals_a_run_that_skipped_from_the_start(case):
@@ -60,6 +62,9 @@ def skipping_by_rewind_equals_a_run_that_skipped_from_the_start(case):
     assert [line.get("batch") for line in run.lines("metrics.jsonl")] == [None] * 4 + [8, 9, 10, 11]
     assert len(run.lines("before-rewind-1/metrics.jsonl")) == 11
     assert newest(run.folder / "checkpoints/before-rewind-1")[0]["step"] == 11
+    shutil.copytree(run.folder / "before-rewind-1", case.folder / "undone")
+    shutil.copytree(run.folder / "checkpoints/before-rewind-1", case.folder / "undone/checkpoints")
+    assert "resumed from step 11" in train(case, 12, name="undone").text()
 
 
 def the_same_command_only_resumes_and_another_goes_back_again(case):

@@ -7,9 +7,10 @@
 #include <vector>
 
 #include <ATen/ATen.h>
-#include <ATen/core/dispatch/Dispatcher.h>
 #include <torch/csrc/autograd/custom_function.h>
 #include <torch/library.h>
+
+#include "teson/model/internal/call_operator.h"
 
 namespace teson::model {
 namespace {
@@ -107,20 +108,13 @@ TORCH_LIBRARY(teson, library) {
   }
 }
 
-// The call goes through the dispatcher, where a capture records it.
-torch::jit::Stack call(const char* name, torch::jit::Stack stack) {
-  const at::AutoDispatchBelowADInplaceOrView below_autograd;
-  c10::Dispatcher::singleton().findSchemaOrThrow(name, "").callBoxed(stack);
-  return stack;
-}
-
 }  // namespace
 
 struct DocumentAttention : torch::autograd::Function<DocumentAttention> {
   static Tensor forward(AutogradContext* context, const Tensor& queries, const Tensor& keys,
                         const Tensor& values, const Tensor& positions, std::int64_t window) {
     const auto results =
-        call("teson::document_attention", {queries, keys, values, positions, window});
+        call_operator("teson::document_attention", {queries, keys, values, positions, window});
     context->save_for_backward(
         {queries, keys, values, results[0].toTensor(), results[1].toTensor(), positions});
     context->saved_data["window"] = window;
@@ -132,7 +126,7 @@ struct DocumentAttention : torch::autograd::Function<DocumentAttention> {
     for (const Tensor& saved : context->get_saved_variables())
       arguments.emplace_back(saved);
     arguments.push_back(context->saved_data["window"]);
-    const auto results = call("teson::document_attention_backward", arguments);
+    const auto results = call_operator("teson::document_attention_backward", arguments);
     return {results[0].toTensor(), results[1].toTensor(), results[2].toTensor(), {}, {}};
   }
 };
@@ -140,13 +134,6 @@ struct DocumentAttention : torch::autograd::Function<DocumentAttention> {
 Tensor document_attention(const Tensor& queries, const Tensor& keys, const Tensor& values,
                           const Tensor& positions, std::int64_t window) {
   return DocumentAttention::apply(queries, keys, values, positions, window);
-}
-
-Tensor document_mask(const Tensor& positions, std::int64_t window, at::ScalarType dtype) {
-  const Tensor index = at::arange(positions.size(1), positions.options());
-  const Tensor first_key = index - (window > 0 ? positions.clamp_max(window - 1) : positions);
-  const Tensor hidden = (index < first_key.unsqueeze(2)).logical_or_(index > index.unsqueeze(1));
-  return at::zeros_like(hidden, dtype).masked_fill_(hidden, masked).unsqueeze(1);
 }
 
 }  // namespace teson::model

@@ -19,7 +19,4 @@ at::Tensor document_attention(const at::Tensor& queries, const at::Tensor& keys,
                               const at::Tensor& values, const at::Tensor& positions,
                               std::int64_t window);
 
-/// The same rule as an additive mask [B, 1, T, T] for scaled_dot_product_attention, on any device.
-at::Tensor document_mask(const at::Tensor& positions, std::int64_t window, at::ScalarType dtype);
-
 }  // namespace teson::model

@@ -22,8 +22,6 @@ TEST(DocumentAttention, equals_a_softmax_over_the_window_within_the_document) {
     SCOPED_TRACE(window);
     const at::Tensor causal = at::block_diag(squares).tril();
     const at::Tensor mask = (window > 0 ? causal.triu(1 - window) : causal).log();
-    EXPECT_TRUE(document_mask(positions, window, at::kDouble).squeeze().equal(mask));
-
     const at::Tensor in = at::randn({3, 1, 2, positions.size(1), 4}, at::kDouble).requires_grad_();
     const at::Tensor expected = (in[0].matmul(in[1].mT()) / 2 + mask).softmax(-1).matmul(in[2]);
     const at::Tensor found = document_attention(in[0], in[1], in[2], positions, window);

@@ -81,7 +81,7 @@ Result<std::unique_ptr<LanguageModel>> LanguageModel::create(const job::ModelSha
                 fmt::format("a model cannot be computed in {}; expected float, bfloat16 or double",
                             c10::toString(options.dtype)));
   try {
-    auto llama = make_llama(shape, at::TensorOptions().device(options.device).dtype(options.dtype));
+    auto llama = make_llama(shape, options);
     std::unique_ptr<LanguageModel> model(new LanguageModel(shape, options.seed, std::move(llama)));
     if (options.has_values && !options.device.is_meta()) draw_all(*model);
     return model;

@@ -36,8 +36,11 @@ struct ModelOptions {
   at::ScalarType dtype = at::kFloat;
   std::uint64_t seed = 0;  ///< of the initial weights
   /// Without: whoever makes the model gives its weights their values, perhaps with draw(). Until
-  /// then they take no memory.
+  /// then they take no memory on the CPU, only address space, whatever the model's size.
   bool has_values = true;
+  /// The modules stay on `device` but compute as on a GPU: queries, keys and values stay in
+  /// `dtype`, and attention is flash_attention(). Any device but the CPU and Meta implies it.
+  bool for_gpu = false;
 };
 
 /// A Llama as the trainer sees it: parameters by name, and the loss of a batch. Norms, rotary

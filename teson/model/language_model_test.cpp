@@ -14,6 +14,7 @@
 #include <ATen/ops/randint.h>
 #include <gtest/gtest.h>
 
+#include "teson/base/pages.h"
 #include "teson/job/presets.h"
 #include "teson/model/generation.h"
 
@@ -62,6 +63,16 @@ TEST(LanguageModel, parameters_are_named_and_ordered_as_in_checkpoints) {
                        layer + "mlp.up_proj.weight", layer + "mlp.down_proj.weight",
                        layer + "input_layernorm.weight", layer + "post_attention_layernorm.weight",
                        "model.norm.weight", "lm_head.weight"}));
+}
+
+TEST(LanguageModel, without_values_a_model_may_be_larger_than_memory) {
+  if (may_refuse_common_memory()) GTEST_SKIP() << "the system limits address space";
+  job::ModelShape shape = job::presets().back().shape;
+  shape.context_length = 16;  // the rotary tables do have values
+  const auto model = LanguageModel::create(shape, {.has_values = false});
+  ASSERT_TRUE(model) << model.error().describe();
+  const at::Tensor row = (*model)->parameters().back().tensor.detach().select(0, -1);
+  EXPECT_EQ(row.fill_(1).sum().item<std::int64_t>(), shape.dimension);
 }
 
 TEST(LanguageModel, every_preset_is_constructed_on_meta_with_the_counted_parameters) {

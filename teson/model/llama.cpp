@@ -6,11 +6,14 @@
 #include <string>
 
 #include <ATen/ATen.h>
+#include <sys/mman.h>
 #include <torch/nn/module.h>
 #include <torch/version.h>
 
 #include "teson/model/document_attention.h"
+#include "teson/model/flash_attention.h"
 #include "teson/model/key_value_cache.h"
+#include "teson/model/language_model.h"
 #include "teson/model/rotary.h"
 
 namespace teson::model {
@@ -18,8 +21,7 @@ namespace {
 
 // y = x Wᵀ + b, weight [out, in]; most have no bias.
 struct Linear : torch::nn::Module {
-  Linear(std::int64_t in, std::int64_t out, const at::TensorOptions& options,
-         bool has_bias = false);
+  Linear(std::int64_t in, std::int64_t out, const ModelOptions& options, bool has_bias = false);
   at::Tensor forward(const at::Tensor& x) const;
   at::Tensor weight, bias;
 };
@@ -27,14 +29,14 @@ struct Linear : torch::nn::Module {
 // x / sqrt(mean(x²) + epsilon) · weight over the last axis (Zhang and Sennrich, 2019); the mean is
 // taken in fp32.
 struct RmsNorm : torch::nn::Module {
-  RmsNorm(std::int64_t width, double norm_epsilon, const at::TensorOptions& options);
+  RmsNorm(std::int64_t width, double norm_epsilon, const ModelOptions& options);
   at::Tensor forward(const at::Tensor& x) const;
   at::Tensor weight;
   double epsilon;
 };
 
 struct Embedding : torch::nn::Module {
-  Embedding(const job::ModelShape& shape, const at::TensorOptions& options);
+  Embedding(const job::ModelShape& shape, const ModelOptions& options);
   at::Tensor forward(const at::Tensor& tokens) const;
   at::Tensor weight;
   std::int64_t padding_token;
@@ -48,9 +50,8 @@ struct Rotation {
 
 // Where the tokens of a pass stand in their documents. All layers share it.
 struct Layout {
-  Rotation rotation;     // [B, T, 1, head size] for packed documents
-  at::Tensor positions;  // [B, T]; undefined where plain causal attention will do
-  at::Tensor mask;       // replaces `positions` on a GPU
+  Rotation rotation;                    // [B, T, 1, head size] for packed documents
+  std::optional<at::Tensor> positions;  // [B, T], on the host; unset where attention needs none
 };
 
 // The cache of one layer.
@@ -61,26 +62,27 @@ struct LayerMemory {
 
 // Causal attention with `heads` queries sharing `kv_heads` keys and values (Ainslie et al., 2023).
 struct Attention : torch::nn::Module {
-  Attention(const job::ModelShape& shape, const at::TensorOptions& options);
+  Attention(const job::ModelShape& shape, const ModelOptions& options);
   // [B, T, D] -> [B, T, D]. `memory`: null, or what was read before and now is added to.
   at::Tensor forward(const at::Tensor& x, const Layout& layout, LayerMemory* memory) const;
   // The arguments and the result are [B, T, heads, head size].
   at::Tensor attend(const at::Tensor& query, const at::Tensor& key, const at::Tensor& value,
                     const Layout& layout) const;
   job::ModelShape shape;
+  bool for_gpu;
   std::shared_ptr<Linear> q_proj, k_proj, v_proj, o_proj;
   std::shared_ptr<RmsNorm> q_norm, k_norm;  // null unless the shape asks for them
 };
 
 // down(silu(gate x) · up x) (Shazeer, 2020).
 struct FeedForward : torch::nn::Module {
-  FeedForward(const job::ModelShape& shape, const at::TensorOptions& options);
+  FeedForward(const job::ModelShape& shape, const ModelOptions& options);
   at::Tensor forward(const at::Tensor& x) const;
   std::shared_ptr<Linear> gate_proj, up_proj, down_proj;
 };
 
 struct Block : torch::nn::Module {
-  Block(const job::ModelShape& shape, const at::TensorOptions& options);
+  Block(const job::ModelShape& shape, const ModelOptions& options);
   at::Tensor forward(const at::Tensor& x, const Layout& layout, LayerMemory* memory) const;
   std::shared_ptr<Attention> self_attn;
   std::shared_ptr<FeedForward> mlp;
@@ -89,7 +91,7 @@ struct Block : torch::nn::Module {
 
 // Everything but the head.
 struct LlamaBody : torch::nn::Module {
-  LlamaBody(const job::ModelShape& shape, const at::TensorOptions& options);
+  LlamaBody(const job::ModelShape& shape, const ModelOptions& options);
   at::Tensor forward(const at::Tensor& tokens, KeyValueCache* cache,
                      const at::Tensor& positions) const;
   Layout layout_of(const at::Tensor& tokens, std::int64_t first, const at::Tensor& positions) const;
@@ -99,10 +101,11 @@ struct LlamaBody : torch::nn::Module {
   std::shared_ptr<RmsNorm> norm;
   Rotation rotation;  // of every position; not a parameter
   std::int64_t sliding_window;
+  bool for_gpu;
 };
 
 struct LlamaModule : torch::nn::Module {
-  LlamaModule(const job::ModelShape& shape, const at::TensorOptions& options);
+  LlamaModule(const job::ModelShape& shape, const ModelOptions& options);
   at::Tensor head(const at::Tensor& hidden) const;
   std::shared_ptr<LlamaBody> model;
   std::shared_ptr<Linear> lm_head;  // null when tied
@@ -117,15 +120,33 @@ at::ScalarType precise(at::ScalarType dtype) {
   return dtype == at::kDouble ? at::kDouble : at::kFloat;
 }
 
-at::Tensor leaf(at::IntArrayRef sizes, const at::TensorOptions& options) {
-  return at::empty(sizes, options).set_requires_grad(true);
+bool computes_for_gpu(const ModelOptions& options) {
+  return options.for_gpu || !(options.device.is_cpu() || options.device.is_meta());
 }
 
-Rotation make_rotation(const job::ModelShape& shape, const at::TensorOptions& options) {
+// Unlike malloc's, these pages do not count as committed memory (unless vm.overcommit_memory = 2).
+at::Tensor unreserved(at::IntArrayRef sizes, at::ScalarType dtype) {
+  const std::size_t bytes = c10::multiply_integers(sizes) * c10::elementSize(dtype);
+  void* const pages = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE,
+                             MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  TORCH_CHECK(pages != MAP_FAILED, "cannot map ", bytes,
+              " bytes of address space; check ulimit -v and vm.overcommit_memory");
+  return at::from_blob(
+      pages, sizes, [bytes](void* memory) { ::munmap(memory, bytes); }, at::dtype(dtype));
+}
+
+at::Tensor leaf(at::IntArrayRef sizes, const ModelOptions& options) {
+  const at::Tensor tensor = options.device.is_cpu() && !options.has_values
+                                ? unreserved(sizes, options.dtype)
+                                : at::empty(sizes, at::device(options.device).dtype(options.dtype));
+  return tensor.set_requires_grad(true);
+}
+
+Rotation make_rotation(const job::ModelShape& shape, const ModelOptions& options) {
   const std::int64_t positions = shape.context_length, size = shape.head_size();
-  const at::ScalarType dtype = precise(at::typeMetaToScalarType(options.dtype()));
-  if (options.device().is_meta()) {
-    const at::Tensor nothing = at::empty({positions, 1, size}, options.dtype(dtype));
+  const at::ScalarType dtype = precise(options.dtype);
+  if (options.device.is_meta()) {
+    const at::Tensor nothing = at::empty({positions, 1, size}, at::device(at::kMeta).dtype(dtype));
     return {nothing, nothing};
   }
   const at::TensorOptions plain = at::TensorOptions().dtype(at::kDouble);
@@ -141,7 +162,7 @@ Rotation make_rotation(const job::ModelShape& shape, const at::TensorOptions& op
       sine[position * size + i] = i < size / 2 ? -std::sin(angle) : std::sin(angle);
     }
   }
-  return {rotation.cosine.to(options.device(), dtype), rotation.sine.to(options.device(), dtype)};
+  return {rotation.cosine.to(options.device, dtype), rotation.sine.to(options.device, dtype)};
 }
 
 // x: [B, T, H, size]; pairs are (i, i + size / 2), as in Hugging Face's order of weights.
@@ -150,7 +171,7 @@ at::Tensor rotate(const at::Tensor& x, const Rotation& rotation) {
   return at::addcmul(wide * rotation.cosine, wide.roll(x.size(-1) / 2, -1), rotation.sine);
 }
 
-Linear::Linear(std::int64_t in, std::int64_t out, const at::TensorOptions& options, bool has_bias)
+Linear::Linear(std::int64_t in, std::int64_t out, const ModelOptions& options, bool has_bias)
     : weight(register_parameter("weight", leaf({out, in}, options))) {
   if (has_bias) bias = register_parameter("bias", leaf({out}, options));
 }
@@ -159,7 +180,7 @@ at::Tensor Linear::forward(const at::Tensor& x) const {
   return bias.defined() ? at::linear(x, weight, bias) : at::linear(x, weight);
 }
 
-RmsNorm::RmsNorm(std::int64_t width, double norm_epsilon, const at::TensorOptions& options)
+RmsNorm::RmsNorm(std::int64_t width, double norm_epsilon, const ModelOptions& options)
     : weight(register_parameter("weight", leaf({width}, options))), epsilon(norm_epsilon) {}
 
 at::Tensor RmsNorm::forward(const at::Tensor& x) const {
@@ -169,7 +190,7 @@ at::Tensor RmsNorm::forward(const at::Tensor& x) const {
   return (wide * scale).to(x.scalar_type()) * weight;
 }
 
-Embedding::Embedding(const job::ModelShape& shape, const at::TensorOptions& options)
+Embedding::Embedding(const job::ModelShape& shape, const ModelOptions& options)
     : weight(register_parameter("weight", leaf({shape.vocabulary, shape.dimension}, options))),
       padding_token(shape.padding_token) {}
 
@@ -177,8 +198,8 @@ at::Tensor Embedding::forward(const at::Tensor& tokens) const {
   return at::embedding(weight, tokens, padding_token);
 }
 
-Attention::Attention(const job::ModelShape& model_shape, const at::TensorOptions& options)
-    : shape(model_shape) {
+Attention::Attention(const job::ModelShape& model_shape, const ModelOptions& options)
+    : shape(model_shape), for_gpu(computes_for_gpu(options)) {
   const std::int64_t size = shape.head_size(), width = shape.heads * size;
   const auto projection = [&](std::int64_t heads) {
     return std::make_shared<Linear>(shape.dimension, heads * size, options, shape.attention_bias);
@@ -200,9 +221,9 @@ at::Tensor Attention::forward(const at::Tensor& x, const Layout& layout,
     const at::Tensor apart = joined.view({batch, length, heads, size});
     return norm ? norm->forward(apart) : apart;
   };
-  // On a GPU flash attention takes bf16 alone; what fp32 gets there wants as many keys as queries.
+  // A GPU's flash attention kernels do not take fp32.
   const auto narrow = [&](const at::Tensor& wide) {
-    return x.is_cuda() ? wide.to(x.scalar_type()) : wide;
+    return for_gpu ? wide.to(x.scalar_type()) : wide;
   };
   const at::Tensor query =
       narrow(rotate(split(q_proj->forward(x), shape.heads, q_norm), layout.rotation));
@@ -220,7 +241,8 @@ at::Tensor Attention::forward(const at::Tensor& x, const Layout& layout,
     const std::int64_t count =
         shape.sliding_window > 0 ? std::min(seen, shape.sliding_window) : seen;
     joined = at::scaled_dot_product_attention(
-        query.view({batch, shape.kv_heads, shape.heads / shape.kv_heads, size}),
+        query.view({batch, shape.kv_heads, shape.heads / shape.kv_heads, size})
+            .type_as(memory->keys),
         memory->keys.narrow(2, seen - count, count), memory->values.narrow(2, seen - count, count));
   } else {
     joined = attend(query, own_key, own_value, layout);
@@ -231,27 +253,28 @@ at::Tensor Attention::forward(const at::Tensor& x, const Layout& layout,
 
 at::Tensor Attention::attend(const at::Tensor& query, const at::Tensor& key,
                              const at::Tensor& value, const Layout& layout) const {
-  const auto mask = layout.mask.defined() ? std::optional(layout.mask) : std::nullopt;
+  if (for_gpu) {
+    return flash_attention(query.transpose(1, 2), key.transpose(1, 2), value.transpose(1, 2),
+                           layout.positions, shape.sliding_window)
+        .transpose(1, 2);
+  }
   const auto share = [&](const at::Tensor& few) {
-    // On a GPU only flash attention takes grouped queries, and it takes no mask.
-    const bool takes_few =
-        few.is_cuda() ? few.scalar_type() == at::kBFloat16 && !mask : flash_shares_heads;
-    if (takes_few || shape.kv_heads == shape.heads) return few;
+    if (flash_shares_heads || shape.kv_heads == shape.heads) return few;
     return few.repeat_interleave(shape.heads / shape.kv_heads, 2);
   };
   const at::Tensor keys = share(key), values = share(value);
-  if (layout.positions.defined()) {
+  if (layout.positions) {
     return document_attention(query.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2),
-                              layout.positions, shape.sliding_window)
+                              *layout.positions, shape.sliding_window)
         .transpose(1, 2);
   }
-  return at::scaled_dot_product_attention(query.transpose(1, 2), keys.transpose(1, 2),
-                                          values.transpose(1, 2), mask, 0.0, /*is_causal=*/!mask,
-                                          std::nullopt, /*enable_gqa=*/keys.size(2) != shape.heads)
+  return at::scaled_dot_product_attention(
+             query.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2), std::nullopt, 0.0,
+             /*is_causal=*/true, std::nullopt, /*enable_gqa=*/keys.size(2) != shape.heads)
       .transpose(1, 2);
 }
 
-FeedForward::FeedForward(const job::ModelShape& shape, const at::TensorOptions& options) {
+FeedForward::FeedForward(const job::ModelShape& shape, const ModelOptions& options) {
   gate_proj = register_module(
       "gate_proj", std::make_shared<Linear>(shape.dimension, shape.feed_forward, options));
   up_proj = register_module("up_proj",
@@ -264,7 +287,7 @@ at::Tensor FeedForward::forward(const at::Tensor& x) const {
   return down_proj->forward(at::silu(gate_proj->forward(x)) * up_proj->forward(x));
 }
 
-Block::Block(const job::ModelShape& shape, const at::TensorOptions& options) {
+Block::Block(const job::ModelShape& shape, const ModelOptions& options) {
   self_attn = register_module("self_attn", std::make_shared<Attention>(shape, options));
   mlp = register_module("mlp", std::make_shared<FeedForward>(shape, options));
   const auto norm = [&] {
@@ -279,8 +302,8 @@ at::Tensor Block::forward(const at::Tensor& x, const Layout& layout, LayerMemory
   return attended + mlp->forward(post_attention_layernorm->forward(attended));
 }
 
-LlamaBody::LlamaBody(const job::ModelShape& shape, const at::TensorOptions& options)
-    : sliding_window(shape.sliding_window) {
+LlamaBody::LlamaBody(const job::ModelShape& shape, const ModelOptions& options)
+    : sliding_window(shape.sliding_window), for_gpu(computes_for_gpu(options)) {
   embed_tokens = register_module("embed_tokens", std::make_shared<Embedding>(shape, options));
   layers = register_module("layers", std::make_shared<torch::nn::Module>());
   for (std::int64_t layer = 0; layer < shape.layers; ++layer) {
@@ -299,12 +322,12 @@ Layout LlamaBody::layout_of(const at::Tensor& tokens, std::int64_t first,
     return positions.defined() ? at::index(table, c10::List<std::optional<at::Tensor>>({positions}))
                                : table.narrow(0, first, length);
   };
-  Layout layout{{rows(rotation.cosine), rows(rotation.sine)}, positions, {}};
-  if (!positions.defined() && sliding_window > 0 && sliding_window < length)
+  Layout layout{{rows(rotation.cosine), rows(rotation.sine)}, std::nullopt};
+  if (positions.defined()) {
+    // Only an eager pass on a device copies. Under capture this stays a view of the input.
+    layout.positions = positions.is_cpu() || positions.is_meta() ? positions : positions.cpu();
+  } else if (!for_gpu && sliding_window > 0 && sliding_window < length) {
     layout.positions = at::arange(length, tokens.options()).expand_as(tokens);
-  if (layout.positions.defined() && tokens.is_cuda()) {
-    layout.mask = document_mask(layout.positions, sliding_window, norm->weight.scalar_type());
-    layout.positions.reset();
   }
   return layout;
 }
@@ -323,7 +346,7 @@ at::Tensor LlamaBody::forward(const at::Tensor& tokens, KeyValueCache* cache,
   return norm->forward(x);
 }
 
-LlamaModule::LlamaModule(const job::ModelShape& shape, const at::TensorOptions& options) {
+LlamaModule::LlamaModule(const job::ModelShape& shape, const ModelOptions& options) {
   model = register_module("model", std::make_shared<LlamaBody>(shape, options));
   if (!shape.tied_head) {
     lm_head = register_module("lm_head",
@@ -338,7 +361,7 @@ at::Tensor LlamaModule::head(const at::Tensor& hidden) const {
 
 class LlamaImpl final : public Llama {
  public:
-  LlamaImpl(const job::ModelShape& shape, const at::TensorOptions& options)
+  LlamaImpl(const job::ModelShape& shape, const ModelOptions& options)
       : llama_(std::make_shared<LlamaModule>(shape, options)) {}
   at::Tensor hidden(const at::Tensor& tokens, KeyValueCache* cache,
                     const at::Tensor& positions) const override {
@@ -356,7 +379,7 @@ class LlamaImpl final : public Llama {
 
 }  // namespace
 
-std::unique_ptr<Llama> make_llama(const job::ModelShape& shape, const at::TensorOptions& options) {
+std::unique_ptr<Llama> make_llama(const job::ModelShape& shape, const ModelOptions& options) {
   return std::make_unique<LlamaImpl>(shape, options);
 }
 

@@ -16,6 +16,7 @@ class Module;
 namespace teson::model {
 
 struct KeyValueCache;
+struct ModelOptions;
 
 /// The modules of a Llama 3 (Touvron et al., 2023; Dubey et al., 2024), nested and named as in
 /// Hugging Face's checkpoints. One source holds them all, because torch/nn/module.h costs half a
@@ -35,6 +36,6 @@ class Llama {
 };
 
 /// Builds the modules of a valid shape, without values. Throws c10::Error if there is no memory.
-std::unique_ptr<Llama> make_llama(const job::ModelShape& shape, const at::TensorOptions& options);
+std::unique_ptr<Llama> make_llama(const job::ModelShape& shape, const ModelOptions& options);
 
 }  // namespace teson::model

@@ -23,7 +23,7 @@ namespace {
 // and the gradient of its weights once more: with half of this a pass took 3 % longer.
 constexpr std::int64_t chunk_bytes = 16 << 20;
 // With fewer rows products would be slower.
-constexpr std::int64_t rows_min = 128;
+constexpr std::int64_t rows_min = 128, gpu_rows_min = 2048;
 
 Node make_node(const char* name, const char* overload, std::vector<Argument> arguments,
                ValueId result) {
@@ -44,8 +44,8 @@ class Head {
   bool chunk() {
     if (!find()) return false;
     const std::int64_t tokens = graph_.at(hidden_).sizes[0];
-    const std::int64_t rows_max =
-        std::max(rows_min, chunk_bytes / (columns_ * std::int64_t{sizeof(float)}));
+    const std::int64_t rows_max = std::max(graph_.target == Target::gpu ? gpu_rows_min : rows_min,
+                                           chunk_bytes / (columns_ * std::int64_t{sizeof(float)}));
     const std::int64_t chunks = (tokens + rows_max - 1) / rows_max;
     if (chunks < 2) return false;
     if (weight_gradient_ != no_value) {
@@ -270,7 +270,7 @@ class Head {
 }  // namespace
 
 bool chunk_loss(Graph& graph) {
-  if (loops() == nullptr) return false;
+  if (graph.target == Target::cpu && loops() == nullptr) return false;
   for (std::size_t place = 0; place < graph.nodes.size(); ++place) {
     // A pass has one loss. Of others, as of a discriminator, the first is in chunks.
     if (graph.nodes[place].name() == "aten::nll_loss_forward" && Head(graph, place).chunk())

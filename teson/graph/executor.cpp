@@ -12,14 +12,14 @@
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <ATen/core/List.h>
 #include <ATen/core/stack.h>
+#include <ATen/ops/empty.h>
 #include <ATen/ops/empty_strided.h>
 #include <fmt/format.h>
 #include <sys/mman.h>
 
 #include "teson/base/check.h"
-#include "teson/graph/calls.h"
 #include "teson/graph/first_line.h"
-#include "teson/graph/internal/functional.h"
+#include "teson/graph/internal/call_plan.h"
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/memory_plan.h"
 #include "teson/graph/verify.h"
@@ -33,8 +33,12 @@ using Memory = std::shared_ptr<std::byte>;
 
 constexpr std::size_t huge_page = std::size_t{2} << 20;
 
-// In huge pages, where the system has them to give.
-Memory allocate(std::int64_t bytes) {
+// On a CPU in huge pages, where the system has them to give.
+Memory allocate(std::int64_t bytes, c10::Device device) {
+  if (!device.is_cpu()) {
+    const at::Tensor block = at::empty({bytes}, at::device(device).dtype(at::kByte));
+    return {static_cast<std::byte*>(block.mutable_data_ptr()), [block](std::byte*) {}};
+  }
   const std::size_t size = (static_cast<std::size_t>(bytes) + huge_page) / huge_page * huge_page;
   Memory memory(static_cast<std::byte*>(std::aligned_alloc(huge_page, size)), std::free);
   if (memory == nullptr) throw std::bad_alloc();
@@ -43,21 +47,23 @@ Memory allocate(std::int64_t bytes) {
 }
 
 // One node as it is run.
-struct Call {
-  std::size_t node = 0;
-  std::optional<c10::OperatorHandle> op;  // none: the node's kernel
-  Stack arguments;                        // of the operator
-  // The operator's results are memory of libtorch's, which lives until their last use.
-  bool allocates = false;
+struct Call : PlannedCall {
+  Stack arguments;                     // of the operator
   std::vector<std::size_t> last_uses;  // storages that nobody needs after it
+  std::vector<std::size_t> in_slot;    // of a collective: its bucket's parameters or gradients
 };
 
-// Which argument an operator does nothing with but to copy it, perhaps into another type.
-std::optional<std::size_t> copied_argument(const Node& node) {
-  const std::string_view name = node.op->operator_name().name;
-  if (name == "aten::clone" || name == "aten::_to_copy") return 0;
-  if (name == "aten::copy") return 1;
-  return std::nullopt;
+// Strides of dimensions of size 1 mean nothing.
+bool has_layout(const at::Tensor& tensor, const Value& value) {
+  for (std::size_t i = 0; i < value.sizes.size(); ++i)
+    if (value.sizes[i] != 1 && tensor.strides()[i] != value.strides[i]) return false;
+  return tensor.storage_offset() == value.offset;
+}
+
+at::Tensor host_bytes(const c10::Storage& storage) {
+  const Value all{
+      .sizes = {static_cast<std::int64_t>(storage.nbytes())}, .strides = {1}, .dtype = at::kByte};
+  return tensor_over(storage, c10::DispatchKey::CPU, all);
 }
 
 }  // namespace
@@ -68,20 +74,25 @@ class Executor::Impl {
       : graph_(std::move(graph)),
         options_(options),
         weights_(static_cast<const std::byte*>(weights)) {
-    const std::vector<Lifetime> lives = lifetimes(graph_);
-    for (std::size_t i = 0; i < graph_.nodes.size(); ++i) {
-      if (computes(graph_, graph_.nodes[i])) calls_.push_back(method(i));
-    }
-    place_storages(lives, weights);
+    const CallPlan planned(graph_);
+    plan_ = planned.memory;
+    place_storages(weights);
+    const c10::DispatchKey key = at::device(options_.device).computeDispatchKey();
     for (const Value& value : graph_.values)
-      tensors_.push_back(tensor_over(storages_[static_cast<std::size_t>(value.storage)],
-                                     c10::DispatchKey::CPU, value));
-    for (Call& call : calls_)
-      if (call.op) prepare_arguments(call);
-    note_last_uses(lives);
+      tensors_.push_back(tensor_over(storages_[size(value.storage)], key, value));
+    for (const PlannedCall& call : planned.calls) {
+      if (call.op && !options_.device.is_cpu() && !call.op->hasComputedKernelForDispatchKey(key)) {
+        throw std::runtime_error(
+            fmt::format("{} has no kernel for {}; set train.engine = \"eager\"",
+                        graph_.nodes[call.node].name(), options_.device.str()));
+      }
+      calls_.push_back({call, {}, {}, storages_in_slot(graph_.nodes[call.node])});
+      if (call.op) prepare_arguments(calls_.back());
+    }
+    note_last_uses(planned.lives);
   }
 
-  Result<float> run(const void* input, float* gradient, const Observer& observer) {
+  Result<at::Tensor> enqueue(const void* input, float* gradient, const Observer& observer) {
     const at::AutoDispatchBelowADInplaceOrView below_autograd;
     bind(const_cast<void*>(input), gradient);  // NOLINT(*-const-cast): it is only read
     if (options_.fill_free_memory) std::memset(memory_.get(), 0xff, size(plan_.bytes));
@@ -91,6 +102,8 @@ class Executor::Impl {
         stack_.assign(call.arguments.begin(), call.arguments.end());
         call.op->callBoxed(stack_);
         if (call.allocates) keep_results(graph_.nodes[call.node]);
+      } else if (const auto& collective = graph_.nodes[call.node].collective) {
+        bind_slot(*collective, call.in_slot);
       } else {
         run_kernel(graph_.nodes[call.node]);
       }
@@ -99,8 +112,7 @@ class Executor::Impl {
         release(storage);
     }
     stack_.clear();
-    const at::Tensor& loss = tensors_[size(graph_.outputs.front().value)];
-    return *loss.const_data_ptr<float>();
+    return tensors_[size(graph_.outputs.front().value)];
   }
 
   const Graph& graph() const { return graph_; }
@@ -111,48 +123,24 @@ class Executor::Impl {
  private:
   static std::size_t size(std::int64_t number) { return static_cast<std::size_t>(number); }
 
-  // How a node is run: with its results in planned memory if libtorch can write them there.
-  Call method(std::size_t place) const {
-    const Node& node = graph_.nodes[place];
-    Call call{.node = place};
-    if (node.kernel) return call;
-    if (!node.adds_to.empty()) {
-      call.op = node.op;
-    } else if (copied_argument(node)) {
-      call.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::copy_", "");
-    } else {
-      const bool all_defined =
-          std::find(node.results.begin(), node.results.end(), no_value) == node.results.end();
-      call.op = all_defined ? writing_to_results(*node.op) : std::nullopt;
-      call.allocates = !call.op.has_value();
-      if (call.allocates) call.op = node.op;
-    }
-    return call;
-  }
-
-  void place_storages(const std::vector<Lifetime>& lives, const void* weights) {
-    std::vector<bool> planned(graph_.storages.size());
-    for (std::size_t i = 0; i < planned.size(); ++i)
-      planned[i] = graph_.storages[i].place == Place::plan;
-    for (const Call& call : calls_) {
-      if (!call.allocates) continue;
-      for (const ValueId result : graph_.nodes[call.node].results)
-        if (result != no_value) planned[size(graph_.at(result).storage)] = false;
-    }
-    plan_ = plan_memory(graph_, lives, planned);
+  void place_storages(const void* weights) {
     const Executor* const other = options_.shares_with;
-    memory_ = other != nullptr && other->bytes() >= plan_.bytes ? other->impl_->memory_
-                                                                : allocate(plan_.bytes);
+    memory_ = other != nullptr && other->bytes() >= plan_.bytes
+                  ? other->impl_->memory_
+                  : allocate(plan_.bytes, options_.device);
     for (std::size_t i = 0; i < graph_.storages.size(); ++i) {
       const Storage& storage = graph_.storages[i];
       if (storage.place == Place::constant) {
-        storages_.push_back(storage.constant.storage());
+        storages_.push_back(host_bytes(storage.constant.storage()).to(options_.device).storage());
         continue;
       }
-      storages_.push_back(empty_storage(size(storage.bytes), c10::kCPU));
+      storages_.push_back(empty_storage(size(storage.bytes), options_.device));
+      if (storage.place == Place::parameter || storage.place == Place::gradient) flat_.push_back(i);
       if (plan_.offsets[i] >= 0) {
         point(i, memory_.get() + plan_.offsets[i]);
-      } else if (storage.place == Place::parameter) {
+      } else if (storage.place == Place::input) {
+        place_input(i);
+      } else if (storage.place == Place::parameter && weights != nullptr) {
         // NOLINTNEXTLINE(*-const-cast): libtorch has no tensors that are read-only
         point(i, static_cast<std::byte*>(const_cast<void*>(weights)) + storage.position);
         weight_bytes_ = std::max(weight_bytes_, storage.position + storage.bytes);
@@ -161,8 +149,46 @@ class Executor::Impl {
     kept_.resize(storages_.size());
   }
 
+  void place_input(std::size_t storage) {
+    host_input_ = storages_[storage];
+    if (options_.device.is_cpu()) return;
+    const std::int64_t bytes = graph_.storages[storage].bytes;
+    host_input_ = empty_storage(size(bytes), c10::kCPU);
+    device_input_ = at::empty({bytes}, at::device(options_.device).dtype(at::kByte));
+    point(storage, device_input_.mutable_data_ptr());
+  }
+
+  std::vector<std::size_t> storages_in_slot(const Node& node) const {
+    using enum Collective::Kind;
+    if (!node.collective || node.collective->slot == no_value) return {};
+    const auto& [kind, bucket, begin, end, slot] = *node.collective;
+    if (kind == all_gather || kind == wait_reduce_scatter) return {};
+    const Place place =
+        kind == wait_all_gather || kind == reshard ? Place::parameter : Place::gradient;
+    std::vector<std::size_t> found;
+    for (const std::size_t i : flat_) {
+      const std::int64_t element = graph_.storages[i].position / tensor(slot).element_size();
+      if (graph_.storages[i].place == place && element >= begin && element < end)
+        found.push_back(i);
+    }
+    return found;
+  }
+
+  // While they may not be used the storages are null, so a wrong schedule cannot go unnoticed.
+  void bind_slot(const Collective& collective, const std::vector<std::size_t>& storages) {
+    using enum Collective::Kind;
+    if (collective.slot == no_value) return;
+    const at::Tensor& slot = tensor(collective.slot);
+    if (collective.kind == zero_gradient) slot.zero_();
+    const bool opens = collective.kind == wait_all_gather || collective.kind == zero_gradient;
+    for (const std::size_t i : storages) {
+      const auto offset = graph_.storages[i].position - collective.begin * slot.element_size();
+      point(i, opens ? static_cast<std::byte*>(slot.mutable_data_ptr()) + offset : nullptr);
+    }
+  }
+
   void point(std::size_t storage, void* memory) {
-    storages_[storage].set_data_ptr_noswap(c10::DataPtr(memory, c10::kCPU));
+    storages_[storage].set_data_ptr_noswap(c10::DataPtr(memory, options_.device));
   }
 
   void prepare_arguments(Call& call) const {
@@ -174,17 +200,21 @@ class Executor::Impl {
       return;
     }
     for (std::size_t i = 0; i < node.arguments.size(); ++i)
-      call.arguments.push_back(
-          argument(node.arguments[i], *node.op->schema().arguments()[i].type()));
+      call.arguments.push_back(argument(node.arguments[i], node.op->schema().arguments()[i]));
     if (call.allocates || !node.adds_to.empty()) return;
     for (const ValueId result : node.results)
       call.arguments.emplace_back(tensors_[size(result)]);
   }
 
-  c10::IValue argument(const Argument& argument, const c10::Type& type) const {
+  c10::IValue argument(const Argument& argument, const c10::Argument& declared) const {
+    if (argument.constant.isDevice()) return options_.device;
     if (argument.is_constant()) return argument.constant;
+    if (declared.name().starts_with("host_")) {
+      TESON_CHECK(graph_.storage_of(argument.values.front()).place == Place::input);
+      return tensor_over(host_input_, c10::DispatchKey::CPU, graph_.at(argument.values.front()));
+    }
     if (!argument.list) return tensors_[size(argument.values.front())];
-    if (type.isSubtypeOf(*c10::ListType::ofTensors())) {
+    if (declared.type()->isSubtypeOf(*c10::ListType::ofTensors())) {
       c10::List<at::Tensor> list;
       for (const ValueId value : argument.values)
         list.push_back(value == no_value ? at::Tensor() : tensors_[size(value)]);
@@ -210,9 +240,14 @@ class Executor::Impl {
   }
 
   void bind(void* input, float* gradient) {
-    for (std::size_t i = 0; i < storages_.size(); ++i) {
+    if (host_input_) host_input_.set_data_ptr_noswap(c10::DataPtr(input, c10::kCPU));
+    if (device_input_.defined()) {
+      const at::Tensor pinned =
+          at::empty(device_input_.sizes(), at::dtype(at::kByte).pinned_memory(true));
+      device_input_.copy_(pinned.copy_(host_bytes(host_input_)), /*non_blocking=*/true);
+    }
+    for (const std::size_t i : flat_) {
       const Storage& storage = graph_.storages[i];
-      if (storage.place == Place::input) point(i, input);
       if (storage.place == Place::gradient && gradient != gradient_)
         point(i, reinterpret_cast<std::byte*>(gradient) + storage.position);
     }
@@ -232,9 +267,8 @@ class Executor::Impl {
       const auto* const data = static_cast<const std::byte*>(tensor.storage().data());
       const bool ours = (data >= memory_.get() && data < memory_.get() + plan_.bytes) ||
                         (data >= weights_ && data < weights_ + weight_bytes_);
-      if (ours || tensor.storage_offset() != value.offset ||
-          tensor.strides() != at::IntArrayRef(value.strides)) {
-        at::Tensor copy = at::empty_strided(value.sizes, value.strides, value.dtype);
+      if (ours || !has_layout(tensor, value)) {
+        at::Tensor copy = at::empty_strided(value.sizes, value.strides, tensor.options());
         copy.copy_(tensor);
         tensor = std::move(copy);
       }
@@ -284,6 +318,9 @@ class Executor::Impl {
   std::vector<c10::Storage> storages_;  // by Graph::storages
   std::vector<at::Tensor> tensors_;     // by value
   std::vector<at::Tensor> kept_;        // libtorch's own results, by storage
+  std::vector<std::size_t> flat_;       // the storages of parameters and gradients
+  c10::Storage host_input_;
+  at::Tensor device_input_;  // undefined on a CPU
   float* gradient_ = nullptr;
   std::size_t current_ = 0;
   // Used by every call, so that they allocate once.
@@ -304,14 +341,23 @@ Result<std::unique_ptr<Executor>> Executor::create(Graph graph, const void* weig
   try {
     return std::unique_ptr<Executor>(
         new Executor(std::make_unique<Impl>(std::move(graph), weights, options)));
+  } catch (const c10::OutOfMemoryError&) {
+    throw;
   } catch (const std::exception& error) {
     return fail(ErrorKind::failed, fmt::format("preparing a graph: {}", first_line(error)));
   }
 }
 
 Result<float> Executor::run(const void* input, float* gradient, const Observer& observer) {
+  TESON_TRY(const at::Tensor loss, enqueue(input, gradient, observer));
+  return loss.item<float>();
+}
+
+Result<at::Tensor> Executor::enqueue(const void* input, float* gradient, const Observer& observer) {
   try {
-    return impl_->run(input, gradient, observer);
+    return impl_->enqueue(input, gradient, observer);
+  } catch (const c10::OutOfMemoryError&) {
+    throw;
   } catch (const std::exception& error) {
     const Node& node = impl_->current();
     return fail(ErrorKind::failed,

@@ -18,14 +18,18 @@ struct ExecutorOptions {
   const Executor* shares_with = nullptr;
   /// Memory that holds nothing is full of NaN (all bits 1) instead of leftovers. For tests.
   bool fill_free_memory = false;
+  /// Where weights and gradient lie. The input is always in host memory, and an operator gets it
+  /// from there for an argument whose name starts with "host_".
+  c10::Device device = c10::kCPU;
 };
 
 /// Runs a graph again and again, in memory that is planned once: almost no call allocates. Views
-/// are made when the graph is loaded and cost nothing. One thread at a time.
+/// are made when the graph is loaded and cost nothing. One thread at a time. Only a device's
+/// c10::OutOfMemoryError is thrown.
 class Executor {
  public:
   /// `weights`: the flat array that the graph's parameters lie in, of the type that they have; must
-  /// outlive this. `invalid`: the graph is not well-formed.
+  /// outlive this. Null if they are transient. `invalid`: the graph is not well-formed.
   static Result<std::unique_ptr<Executor>> create(Graph graph, const void* weights,
                                                   const ExecutorOptions& options = {});
   ~Executor();
@@ -36,6 +40,8 @@ class Executor {
   /// `input`: the elements of the graph's input. `gradient`: the flat fp32 array that it adds to;
   /// may be null for a graph without backward pass. Returns the loss.
   Result<float> run(const void* input, float* gradient, const Observer& observer = {});
+  /// The same without waiting for the device. The loss is valid until the next run.
+  Result<at::Tensor> enqueue(const void* input, float* gradient, const Observer& observer);
 
   const Graph& graph() const;
   /// A value of the node that an Observer is called for.

@@ -1,5 +1,6 @@
 #include "teson/graph/graph.h"
 
+#include <array>
 #include <functional>
 #include <queue>
 #include <unordered_map>
@@ -61,6 +62,11 @@ bool Argument::is_none() const {
 
 std::string Node::name() const {
   if (kernel) return kernel->name();
+  if (collective) {
+    constexpr std::array names = {"all_gather",    "wait_all_gather", "reshard",
+                                  "zero_gradient", "reduce_scatter",  "wait_reduce_scatter"};
+    return names.at(static_cast<std::size_t>(collective->kind));
+  }
   if (!op) return "nothing";
   const c10::OperatorName& name = op->operator_name();
   return name.overload_name.empty() ? name.name : name.name + "." + name.overload_name;

@@ -82,7 +82,24 @@ class Kernel {
 
 enum class Phase : std::uint8_t { forward, backward };
 
-/// One call: of a libtorch operator or of a Kernel; exactly one of the two is set.
+/// A step in the life of a sharded bucket: see collectives.h. The executor points the bucket's
+/// parameters or gradients into the slot, and leaves communication to its Observer.
+struct Collective {
+  enum class Kind : std::uint8_t {
+    all_gather,
+    wait_all_gather,
+    reshard,  ///< ends the slot of the weights
+    zero_gradient,
+    reduce_scatter,
+    wait_reduce_scatter,
+  };
+  Kind kind = Kind::all_gather;
+  std::size_t bucket = 0;
+  std::int64_t begin = 0, end = 0;  ///< elements of the flat arrays
+  ValueId slot = no_value;          ///< the bucket's memory; none if it lies in a whole array
+};
+
+/// One call: of a libtorch operator, a Kernel or a Collective; exactly one of them is set.
 struct Node {
   std::optional<c10::OperatorHandle> op;
   std::shared_ptr<Kernel> kernel;
@@ -99,10 +116,11 @@ struct Node {
   Phase phase = Phase::forward;
   std::string module;  ///< "model.layers.0.mlp"
   std::string source;  ///< of a backward node: what it differentiates, "MmBackward0"
+  std::optional<Collective> collective;
 
   /// "aten::mm" or the kernel's name; "nothing" for a node that a pass has emptied.
   std::string name() const;
-  bool empty() const { return !op && !kernel; }
+  bool empty() const { return !op && !kernel && !collective; }
 };
 
 /// A value that is read after the run.
@@ -111,11 +129,15 @@ struct Output {
   ValueId value = no_value;
 };
 
+/// What the passes compile for. A graph for `gpu` has no Kernel, and runs on any libtorch device.
+enum class Target : std::uint8_t { cpu, gpu };
+
 struct Graph {
   std::vector<Storage> storages;
   std::vector<Value> values;
   std::vector<Node> nodes;
   std::vector<Output> outputs;  ///< "loss"
+  Target target = Target::cpu;
 
   const Storage& storage_of(ValueId value) const {
     return storages[static_cast<std::size_t>(at(value).storage)];

@@ -9,8 +9,6 @@
 namespace teson::graph {
 namespace {
 
-constexpr std::int64_t alignment = 64;
-
 // Free parts of the block by offset. Neighbours are one part.
 class Holes {
  public:
@@ -91,6 +89,7 @@ std::vector<Lifetime> lifetimes(const Graph& graph) {
 
 MemoryPlan plan_memory(const Graph& graph, std::span<const Lifetime> lifetimes,
                        const std::vector<bool>& wanted) {
+  const std::int64_t alignment = graph.target == Target::gpu ? gpu_alignment : 64;
   MemoryPlan plan;
   plan.offsets.assign(graph.storages.size(), -1);
   const auto size = [&](std::size_t storage) {

@@ -17,6 +17,9 @@ struct Lifetime {
 
 std::vector<Lifetime> lifetimes(const Graph& graph);
 
+/// The alignment of storages for Target::gpu in bytes, as of cudaMalloc.
+inline constexpr std::int64_t gpu_alignment = 256;
+
 /// Where storages lie in one block of memory. Two overlap only if no node needs both.
 struct MemoryPlan {
   std::vector<std::int64_t> offsets;  ///< by storage, in bytes, multiples of 64; -1: not in it

@@ -16,14 +16,20 @@ struct Pass {
   std::string_view name;
   bool (*apply)(Graph& graph);
   bool own_kernels = false;
+  std::optional<Target> only_for = std::nullopt;
 };
 
 // In the order in which they run.
 constexpr std::array passes = {
-    Pass{"simplify", simplify},         Pass{"chunk_loss", chunk_loss, true},
-    Pass{"gradients", gradients, true}, Pass{"products", products, true},
-    Pass{"attention", attention, true}, Pass{"recompute_blocks", recompute_blocks},
-    Pass{"recompute", recompute},       Pass{"fuse", fuse, true},
+    Pass{"simplify", simplify},
+    Pass{"chunk_loss", chunk_loss, true},
+    Pass{"gradients", gradients, true, Target::cpu},
+    Pass{"products", products, true, Target::cpu},
+    Pass{"attention", attention, true, Target::cpu},
+    Pass{"flash_attention", flash_attention, false, Target::gpu},
+    Pass{"recompute_blocks", recompute_blocks},
+    Pass{"recompute", recompute},
+    Pass{"fuse", fuse, true, Target::cpu},
 };
 
 }  // namespace
@@ -50,6 +56,7 @@ Result<std::vector<PassReport>> run_passes(Graph& graph, const std::vector<std::
   std::vector<PassReport> reports;
   for (const Pass& pass : passes) {
     if (std::find(without.begin(), without.end(), pass.name) != without.end()) continue;
+    if (pass.only_for && pass.only_for != graph.target) continue;
     const auto begin = std::chrono::steady_clock::now();
     const bool changed = pass.apply(graph);
     if (changed && !sort_nodes(graph))

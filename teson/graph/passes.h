@@ -51,6 +51,10 @@ bool products(Graph& graph);
 /// in fp32; what is bf16 is converted before and after.
 bool attention(Graph& graph);
 
+/// For GPUs: causal attention, which a capture records with the CPU's kernel, becomes
+/// teson::flash_attention.
+bool flash_attention(Graph& graph);
+
 /// The backward pass computes all work within blocks (modules with a number for a name) again. Only
 /// what enters a block is kept. For where memory is small: it takes as long as the forward pass.
 bool recompute_blocks(Graph& graph);

@@ -93,6 +93,7 @@ std::string to_string(const Graph& graph, const Node& node) {
     results.push_back(
         result == no_value ? "none" : fmt::format("%{} {}", result, to_string(graph.at(result))));
   }
+  if (node.collective) arguments.push_back(fmt::format("bucket {}", node.collective->bucket));
   for (const Argument& argument : node.arguments)
     arguments.push_back(text_of(graph, argument));
   // Trailing nones are defaults that nobody wants to read.

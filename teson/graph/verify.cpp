@@ -44,10 +44,12 @@ class Verifier {
   }
 
   std::string_view fault_of(const Node& node) {
-    if (node.op.has_value() == (node.kernel != nullptr)) return "neither operator nor kernel";
+    if (!node.collective && node.op.has_value() == (node.kernel != nullptr))
+      return "neither operator nor kernel";
     if (node.op && node.op->schema().arguments().size() != node.arguments.size())
       return "a wrong number of arguments";
-    if (node.results.empty() && node.adds_to.empty()) return "a node without results";
+    if (node.results.empty() && node.adds_to.empty() && !node.collective)
+      return "a node without results";
     for (const Argument& argument : node.arguments) {
       if (node.kernel && (argument.is_constant() || argument.list)) return "a kernel takes values";
       for (const ValueId value : argument.values) {

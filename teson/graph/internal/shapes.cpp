@@ -7,6 +7,7 @@
 #include <utility>
 #include <vector>
 
+#include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
 #include <malloc.h>
 
@@ -70,6 +71,19 @@ void try_on_cpu(const c10::OperatorHandle& op, Stack& stack) {
   tried_bytes = 0;
 }
 
+// The shape functions of operators whose trials would be slow for large models.
+bool infer_by_rule(const c10::OperatorHandle& op, Stack& stack) {
+  const auto& [name, overload] = op.operator_name();
+  const bool rolls = name == "aten::roll";
+  if (!overload.empty() || (!rolls && name != "aten::embedding_dense_backward")) return false;
+  const at::Tensor first = stack[0].toTensor();
+  if (rolls && !first.is_contiguous()) return false;
+  const std::vector<std::int64_t> sizes =
+      rolls ? first.sizes().vec() : std::vector{stack[2].toInt(), first.size(-1)};
+  stack = {at::empty(sizes, first.options().device(c10::kMeta))};
+  return true;
+}
+
 bool may_have_shape_function(const c10::OperatorHandle& op) {
   using c10::DispatchKey;
   return op.hasKernelForDispatchKey(DispatchKey::Meta) ||
@@ -81,6 +95,7 @@ bool may_have_shape_function(const c10::OperatorHandle& op) {
 }  // namespace
 
 void infer_results(const c10::OperatorHandle& op, Stack& stack) {
+  if (infer_by_rule(op, stack)) return;
   // Those of which a part turned out to have no shape function. An exception costs milliseconds.
   static std::unordered_set<c10::OperatorName> to_try;
   static std::mutex mutex;

@@ -1,0 +1,59 @@
+#include "teson/graph/collectives.h"
+
+#include <fmt/format.h>
+#include <gtest/gtest.h>
+
+#include "teson/graph/dry_run.h"
+#include "teson/graph/test_model.h"
+
+namespace teson::graph {
+namespace {
+
+// A chain of linear layers, each a bucket. The last bucket is not used.
+Graph sharded_chain(std::size_t layers, bool transient) {
+  const Model chain = [](const at::Tensor& input, const Weights& weights) {
+    at::Tensor x = input;
+    for (std::size_t i = 0; i + 1 < weights.size(); ++i)
+      x = x.mm(weights[i]);
+    return x.sum();
+  };
+  const Trained trained(chain, std::vector(layers + 1, std::vector<std::int64_t>{128, 128}));
+  Graph graph = trained.captured(at::zeros({1, 128})).value();
+  graph.target = Target::gpu;
+  EXPECT_TRUE(run_passes(graph));
+  Sharding sharding{.cuts = {0}, .transient_weights = transient, .transient_gradients = transient};
+  while (sharding.cuts.back() < trained.flat.numel())
+    sharding.cuts.push_back(sharding.cuts.back() + 128 * 128);
+  insert_collectives(graph, sharding);
+  return graph;
+}
+
+// G and S start a gather and a scatter, g and s await them, r reshards, z zeroes, * is a GEMM.
+std::string schedule_of(const Graph& graph) {
+  std::string text;
+  for (const Node& node : graph.nodes) {
+    if (node.name() == "aten::mm") text += "* ";
+    if (const auto& step = node.collective)
+      text += fmt::format("{}{} ", "GgrzSs"[static_cast<int>(step->kind)], step->bucket);
+  }
+  return text;
+}
+
+TEST(Collectives, overlap_the_gemms_of_neighbouring_buckets) {
+  EXPECT_EQ(schedule_of(sharded_chain(3, true)),
+            "G0 g0 G1 * r0 g1 G2 * r1 g2 G1 * "
+            "* * r2 z2 S2 * g1 * r1 z1 S1 * s2 z0 S0 s1 z3 S3 s0 s3 ");
+}
+
+TEST(Collectives, gather_resident_weights_once) {
+  EXPECT_EQ(schedule_of(sharded_chain(3, false)),
+            "G0 g0 G1 * g1 G2 * g2 * * * S2 * * S1 * S0 S3 s2 s1 s0 s3 ");
+}
+
+TEST(Collectives, hold_a_few_buckets_however_deep_the_model_is) {
+  constexpr std::int64_t bucket_bytes = 128 * 128 * 4;
+  EXPECT_LT(dry_run(sharded_chain(40, true)).bytes(), 8 * bucket_bytes);
+}
+
+}  // namespace
+}  // namespace teson::graph

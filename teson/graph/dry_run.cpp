@@ -1,0 +1,34 @@
+#include "teson/graph/dry_run.h"
+
+#include <algorithm>
+#include <numeric>
+#include <vector>
+
+#include "teson/graph/internal/call_plan.h"
+#include "teson/graph/internal/index.h"
+
+namespace teson::graph {
+
+DryRun dry_run(const Graph& graph) {
+  const CallPlan plan(graph);
+  DryRun found{.arena_bytes = plan.memory.bytes};
+  for (const PlannedCall& call : plan.calls) {
+    if (call.op) found.operators.insert(c10::toString(call.op->operator_name()));
+  }
+  std::vector<std::int64_t> live(graph.nodes.size() + 2);
+  for (std::size_t i = 0; i < graph.storages.size(); ++i) {
+    const Storage& storage = graph.storages[i];
+    const Lifetime life = plan.lives[i];
+    if (storage.place == Place::constant || storage.place == Place::input)
+      found.constant_bytes += storage.bytes;
+    if (storage.place != Place::plan || plan.memory.offsets[i] >= 0 || life.last < life.first)
+      continue;
+    live[index(life.first)] += storage.bytes;
+    live[index(life.last) + 1] -= storage.bytes;
+  }
+  std::partial_sum(live.begin(), live.end(), live.begin());
+  found.allocated_bytes = std::ranges::max(live);
+  return found;
+}
+
+}  // namespace teson::graph

@@ -9,7 +9,9 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/cluster/gpu_preflight.h"
 #include "teson/cluster/pretrained.h"
+#include "teson/cluster/resume.h"
 #include "teson/plan/plan.h"
 
 namespace teson::apps {
@@ -32,10 +34,11 @@ int run(const PlanArguments& arguments) {
     fmt::print(stderr, "warning: this plans [model], not train.init_from: {}\n",
                found.error().message);
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
-  config->train.compute =
-      job::choose_compute(config->train.compute, device.name != plan::devices().front().name);
+  config->train.compute = job::choose_compute(config->train.compute, device.is_gpu());
   if (arguments.link) device.link_bits = 1e9 * *arguments.link;
-  const auto made = plan::make_plan(*config, device, arguments.nodes);
+  const bool is_resumed = cluster::resumed_config(*config, /*start_anew=*/false).has_value();
+  const auto made =
+      plan::make_plan(*config, device, arguments.nodes, cluster::dry_run_in_worker, is_resumed);
   if (!made) return report(made.error());
   fmt::print("{}", arguments.json ? plan::to_json(*made) : plan::to_text(*made));
   return ExitStatus::done;
@@ -59,7 +62,7 @@ void add_plan(CLI::App& app, int& status) {
       ->add_option("--link", arguments->link,
                    "Inter-node bandwidth per worker in Gbit/s; the default depends on --device")
       ->check(number_from(0.001, 1e6));
-  command->add_option("--nodes", arguments->nodes, "Number of nodes")
+  command->add_option("--nodes", arguments->nodes, "Number of nodes; at least one per 8 GPUs")
       ->check(number_from(1, 1'000'000))
       ->capture_default_str();
   command->add_flag("--json", arguments->json, "Print one line of JSON, with sizes in bytes");

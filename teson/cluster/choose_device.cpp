@@ -1,6 +1,7 @@
 #include "teson/cluster/choose_device.h"
 
 #include <cstddef>
+#include <cstdlib>
 #include <filesystem>
 #include <string>
 
@@ -16,7 +17,8 @@ namespace {
 // To load libtorch, which knows more, takes a second.
 bool has_driver() {
   std::error_code code;
-  return std::filesystem::exists("/dev/nvidiactl", code) ||
+  return std::getenv("TESON_DEVICE_PLUGIN") != nullptr ||
+         std::filesystem::exists("/dev/nvidiactl", code) ||
          std::filesystem::exists("/dev/kfd", code);
 }
 
@@ -25,25 +27,29 @@ bool needs_processors(const job::Config& config) {
   return in_python || config.train.engine == job::EngineKind::debug;
 }
 
-Result<void> find_device(job::Config& config, bool over_hosts) {
+Result<std::string> list_local_devices() {
+  TESON_TRY(const auto command, worker_command({"devices"}));
+  return output_of(command);
+}
+
+Result<std::string> find_device(job::Config& config, bool over_hosts) {
   using enum job::DeviceKind;
   auto& device = config.train.device;
   const bool is_wanted = device == cuda;
   if (device == cpu || needs_processors(config) || (!is_wanted && !has_driver())) {
     device = cpu;
-    return {};
+    return "";
   }
-  if (is_wanted && over_hosts) return {};
-  TESON_TRY(const auto command, worker_command({"devices"}));
-  TESON_TRY(std::string found, output_of(command));
+  if (is_wanted && over_hosts) return has_driver() ? list_local_devices().value_or("") : "";
+  TESON_TRY(std::string found, list_local_devices());
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {
     device = cuda;
     console::tell(found.substr(first_gpu) + "\n");
-    return {};
+    return found;
   }
   device = cpu;
-  if (!is_wanted) return {};
+  if (!is_wanted) return "";
   for (std::size_t end = 0; (end = found.find('\n')) != std::string::npos;)
     found.replace(end, 1, ", ");
   return fail(
@@ -55,11 +61,35 @@ Result<void> find_device(job::Config& config, bool over_hosts) {
 
 }  // namespace
 
-Result<void> choose_device(job::Config& config, bool over_hosts) {
-  TESON_TRY_VOID(find_device(config, over_hosts));
+Result<std::string> choose_device(job::Config& config, bool over_hosts) {
+  TESON_TRY(std::string gpus, find_device(config, over_hosts));
   // What was chosen, or kept from before, may not be able to do all the rest.
   TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the configuration"));
-  return {};
+  return gpus;
+}
+
+void choose_engine(job::Config& config, const std::optional<job::Config>& before) {
+  using enum job::EngineKind;
+  auto& train = config.train;
+  const bool in_cpp = !config.model.module.empty() && !needs_processors(config);
+  if (in_cpp && train.device == job::DeviceKind::automatic) return;
+  if (in_cpp && train.device == job::DeviceKind::cuda) {
+    const bool needs_graph =
+        train.recompute == job::Recompute::full ||
+        (config.cluster.shards > 1 && config.cluster.share != job::Share::update);
+    // Releases that always ran eagerly on GPUs recorded "graph" too, but no train.recompute.
+    const bool ran_eagerly =
+        before && before->train.device == job::DeviceKind::cuda && !before->train.recompute;
+    if (needs_graph) {
+      train.engine = train.engine.value_or(graph);
+    } else if (ran_eagerly || (!before && !train.engine)) {
+      train.engine = eager;
+    }
+    train.recompute = train.recompute.value_or(job::Recompute::selective);
+  }
+  // A run that records no engine is older than the graph.
+  if (!train.engine)
+    train.engine = before && before->train.engine.value_or(eager) == eager ? eager : graph;
 }
 
 }  // namespace teson::cluster

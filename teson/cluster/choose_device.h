@@ -1,5 +1,8 @@
 #pragma once
 
+#include <optional>
+#include <string>
+
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 
@@ -9,6 +12,12 @@ namespace teson::cluster {
 /// `invalid` if one is asked for and this machine has none, which says what was found; or if
 /// the rest of the configuration does not go with what was chosen.
 /// `over_hosts`: the run uses several machines, whose workers look for themselves.
-Result<void> choose_device(job::Config& config, bool over_hosts);
+/// Returns this machine's GPUs as `teson-worker devices` lists them, if the run uses GPUs.
+Result<std::string> choose_device(job::Config& config, bool over_hosts);
+
+/// Settles train.engine: the graph, unless the resumed run (`before`) was eager. A C++ model.module
+/// on a GPU is eager unless its configuration asks for the graph or needs it, so its engine stays
+/// unset as long as train.device is "auto".
+void choose_engine(job::Config& config, const std::optional<job::Config>& before);
 
 }  // namespace teson::cluster

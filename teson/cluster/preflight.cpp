@@ -119,8 +119,8 @@ void keep_timed_checkpoints_if_they_fit(job::Config& config, const job::ModelSha
 }  // namespace
 
 Result<void> fit_memory(job::Config& config, int hosts) {
-  // Nobody knows yet what another model needs, or has counted what a GPU does.
-  if (!config.model.module.empty() || config.train.device == job::DeviceKind::cuda) return {};
+  // Nobody knows yet what another model needs.
+  if (!config.model.module.empty()) return {};
   TESON_TRY(const auto shape, job::model_shape(config));
   const plan::Placement& placement = plan::placement_of(config);
   const bool near =

@@ -15,7 +15,7 @@ std::vector<std::string> preflight_warnings(const job::Config& config);
 /// Chooses train.recompute, unless it is given, so that a worker needs no more memory by its plan
 /// (teson/plan) than train.memory_budget; or, without one, so that all workers fit into this
 /// machine. `invalid`, with who needs what, if nothing helps. `hosts`: others to train on, whose
-/// memory nobody knows yet; 0: this machine alone.
+/// memory nobody knows yet; 0: this machine alone. For GPUs, see gpu_preflight.h.
 Result<void> fit_memory(job::Config& config, int hosts);
 
 }  // namespace teson::cluster

@@ -1,5 +1,6 @@
 #include "teson/cluster/session.h"
 
+#include <algorithm>
 #include <chrono>
 #include <csignal>
 #include <cstdio>
@@ -18,6 +19,7 @@
 #include "teson/cluster/choose_device.h"
 #include "teson/cluster/controller.h"
 #include "teson/cluster/event_queue.h"
+#include "teson/cluster/gpu_preflight.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/kubernetes.h"
 #include "teson/cluster/limits.h"
@@ -102,19 +104,44 @@ void presume_steps(job::Config& config, bool start_anew) {
 // in another way.
 void keep_arithmetic(job::Config& config, bool start_anew) {
   auto& train = config.train;
-  const bool engine_is_free = !train.engine;
-  if (engine_is_free) train.engine = job::EngineKind::graph;
   const auto before = resumed_config(config, start_anew);
-  if (!before) return;
-  // Before there was a choice, all were eager and on processors.
-  if (engine_is_free &&
-      before->train.engine.value_or(job::EngineKind::eager) == job::EngineKind::eager)
-    train.engine = job::EngineKind::eager;
-  if (train.device == job::DeviceKind::automatic) {
+  // Before there was a choice, all were on processors.
+  if (before && train.device == job::DeviceKind::automatic) {
     train.device = before->train.device == job::DeviceKind::cuda ? job::DeviceKind::cuda
                                                                  : job::DeviceKind::cpu;
   }
-  if (train.compute == job::Compute::automatic) train.compute = before->train.compute;
+  if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
+  choose_engine(config, before);
+}
+
+// Settles what depends on the hardware, and refuses a job that does not fit its memory.
+Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck check) {
+  const bool device_was_open = config.train.device == job::DeviceKind::automatic;
+  TESON_TRY(const std::string gpus, choose_device(config, hosts.count > 0));
+  if (device_was_open) choose_engine(config, std::nullopt);
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
+  hosts.keeps_compute = config.train.compute == job::Compute::automatic;
+  config.train.compute = job::choose_compute(config.train.compute, on_gpu);
+  if (!on_gpu) return fit_memory(config, hosts.count);
+  // Outside an allocation, other hosts may have more GPUs than this one.
+  const bool trains_here =
+      hosts.count == 0 || slurm_nodes() > 0 || std::getenv(pods_job_variable) != nullptr;
+  const int nodes = std::max(hosts.count, 1);
+  const int per_node = (config.cluster.replicas * config.cluster.shards + nodes - 1) / nodes;
+  if (!hosts.from_here) check.capacity = gpu_bytes_per_worker(gpus, trains_here ? per_node : 1);
+  TESON_TRY(const std::string notes, fit_gpu_memory(config, check));
+  console::tell(notes);
+  return {};
+}
+
+// This settles nothing, since the job checks again on the GPUs that it is given.
+Result<void> check_before_submitting(job::Config config, const GpuCheck& check,
+                                     const std::stop_token& stop) {
+  config.train.compute = job::choose_compute(config.train.compute, /*on_gpu=*/true);
+  const auto fitted = fit_gpu_memory(config, check);
+  if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
+  if (!fitted) return fail(fitted.error());
+  return {};
 }
 
 // All nodes of the SLURM job that this is a part of, where no others are named; and as many
@@ -239,6 +266,7 @@ Result<std::optional<ExitStatus>> train_by_slurm(const HostsWanted& hosts,
                                                  const job::Config& config,
                                                  const SessionOptions& options,
                                                  const job::RunFolderOptions& folder_options,
+                                                 const GpuCheck& check,
                                                  const std::stop_token& stop) {
   const job::RunPaths paths{config.run.dir};
   TESON_TRY(auto job, SlurmJob::find(paths));
@@ -249,6 +277,8 @@ Result<std::optional<ExitStatus>> train_by_slurm(const HostsWanted& hosts,
                             job->id(), job->id()));
   }
   if (!job) {
+    if (config.train.device == job::DeviceKind::cuda)
+      TESON_TRY_VOID(check_before_submitting(config, check, stop));
     // Made here, so that what is wrong with it is told here.
     bool is_finished = false;
     {
@@ -268,6 +298,19 @@ Result<std::optional<ExitStatus>> train_by_slurm(const HostsWanted& hosts,
   const bool in_time = options.time && summary.status == job::to_string(job::EndKind::stopped);
   return in_time || summary.status == job::to_string(job::EndKind::completed) ? ExitStatus::done
                                                                               : ExitStatus::failed;
+}
+
+Result<KubernetesObjects> checked_objects(const job::Config& config, const PodsWanted& pods,
+                                          const std::stop_token& stop) {
+  const bool has_gpus = std::ranges::any_of(pods.limits, [](const std::string& limit) {
+    return limit.find("/gpu=") != std::string::npos && !limit.ends_with("=0");
+  });
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda ||
+                      (config.train.device == job::DeviceKind::automatic && has_gpus);
+  // Only the pods can read the shape of a base model.
+  if (on_gpu && config.train.init_from.empty())
+    TESON_TRY_VOID(check_before_submitting(config, {}, stop));
+  return kubernetes_objects(config, pods);
 }
 
 // The run's folder is in the cluster, so that all is found out there but what the configuration
@@ -291,7 +334,7 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& config, const SessionO
                 "folder instead (--run-dir)");
   }
   if (options.print_pods) {
-    TESON_TRY(const auto objects, kubernetes_objects(config, pods));
+    TESON_TRY(const auto objects, checked_objects(config, pods, stop));
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return ExitStatus::done;
   }
@@ -299,7 +342,7 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& config, const SessionO
   if (job && options.rewind)
     console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
   if (!job) {
-    TESON_TRY(const auto objects, kubernetes_objects(config, pods));
+    TESON_TRY(const auto objects, checked_objects(config, pods, stop));
     TESON_TRY(job, KubernetesJob::submit(config.run.name, objects));
   }
   console::tell(
@@ -351,15 +394,14 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY(auto pretrained, find_pretrained(config, Needs::weights, options.start_anew, stop));
   keep_arithmetic(config, options.start_anew);
   TESON_TRY(const auto folder_options, choose_start(config, options, stop));
+  GpuCheck check{.is_resumed = resumed_config(config, options.start_anew).has_value()};
+  if (pretrained.tokenizer) check.vocabulary = pretrained.tokenizer->vocabulary_size();
   if (is_for_slurm(hosts)) {
-    TESON_TRY(const auto status, train_by_slurm(hosts, config, options, folder_options, stop));
+    TESON_TRY(const auto status,
+              train_by_slurm(hosts, config, options, folder_options, check, stop));
     if (status) return *status;
   }
-  TESON_TRY_VOID(choose_device(config, hosts.count > 0));
-  hosts.keeps_compute = config.train.compute == job::Compute::automatic;
-  config.train.compute =
-      job::choose_compute(config.train.compute, config.train.device == job::DeviceKind::cuda);
-  TESON_TRY_VOID(fit_memory(config, hosts.count));
+  TESON_TRY_VOID(fit_hardware(config, hosts, check));
   const auto before = job::load_config(job::RunPaths{config.run.dir}.config());
   TESON_TRY(auto folder, open_folder(config, folder_options, stop));
   TESON_TRY_VOID(refuse_checkpoints_of_another_run(config));

@@ -1,18 +1,41 @@
 #include "teson/plan/device.h"
 
+#include <algorithm>
 #include <array>
 
 namespace teson::plan {
+namespace {
+
+// Variants come first, since the first product name that matches counts.
+constexpr std::array known_devices = {
+    Device{"", "MIG"},
+    Device{"", "H100 PCIe", 51e12, 756e12},
+    Device{"", "H100 NVL", 60e12, 835e12},
+    Device{"", "H200 NVL", 60e12, 835e12},
+    // The core has AVX-512 and runs at 3 GHz.
+    Device{"core", "", 0.2e12, 0.2e12, 20e9, 10e9},
+    // These are SXM and OAM modules, each with a network card of its own.
+    Device{"a100", "NVIDIA A100", 19.5e12, 312e12, 2.04e12, 200e9, 300e9, 80e9},
+    Device{"h100", "H100", 67e12, 989e12, 3.35e12, 400e9, 450e9, 80e9},
+    Device{"h200", "H200", 67e12, 989e12, 4.8e12, 400e9, 450e9, 141e9},
+    Device{"b200", "NVIDIA B200", 75e12, 2250e12, 7.7e12, 400e9, 900e9, 180e9},
+    Device{"mi300x", "MI300X", 163.4e12, 1307e12, 5.3e12, 400e9, 448e9, 192e9},
+    Device{"mi325x", "MI325X", 163.4e12, 1307e12, 6e12, 400e9, 448e9, 256e9},
+    Device{"mi355x", "MI355X", 157.3e12, 2500e12, 8e12, 400e9, 538e9, 288e9},
+};
+
+}  // namespace
 
 std::span<const Device> devices() {
-  static constexpr std::array known = {
-      // With AVX-512, at 3 GHz.
-      Device{"core", 0.2e12, 0.2e12, 20e9, 10e9, true},
-      // As in NVIDIA's DGX: 80 GB, a network card for each.
-      Device{"a100", 19.5e12, 312e12, 2.04e12, 200e9},
-      Device{"h100", 67e12, 989e12, 3.35e12, 400e9},
-  };
-  return known;
+  return {std::ranges::find_if_not(known_devices, &Device::is_gpu), known_devices.end()};
+}
+
+const Device* find_product(std::string_view description) {
+  for (const Device& device : known_devices) {
+    if (device.is_gpu() && description.find(device.product) != std::string_view::npos)
+      return &device;
+  }
+  return nullptr;
 }
 
 }  // namespace teson::plan

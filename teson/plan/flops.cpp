@@ -1,29 +1,14 @@
 #include "teson/plan/flops.h"
 
-#include <array>
+#include "teson/plan/device.h"
 
 namespace teson::plan {
 namespace {
 
-struct Peak {
-  std::string_view name;
-  double fp32_tflops, bf16_tflops;
-};
-
-// From the vendors' data sheets, without sparsity. The first name that occurs counts.
-constexpr std::array peaks = {
-    Peak{"MIG", 0, 0},           Peak{"NVIDIA A100", 19.5, 312}, Peak{"H100 PCIe", 51, 756},
-    Peak{"H100 NVL", 60, 835},   Peak{"H200 NVL", 60, 835},      Peak{"H100", 67, 989},
-    Peak{"H200", 67, 989},       Peak{"NVIDIA B200", 75, 2250},  Peak{"MI300X", 163.4, 1307},
-    Peak{"MI325X", 163.4, 1307},
-};
-
-double peak_tflops(std::string_view device, job::Compute compute) {
-  for (const Peak& peak : peaks) {
-    if (device.find(peak.name) != std::string_view::npos)
-      return compute == job::Compute::bf16 ? peak.bf16_tflops : peak.fp32_tflops;
-  }
-  return 0;
+double peak_tflops(std::string_view description, job::Compute compute) {
+  const Device* device = find_product(description);
+  if (device == nullptr) return 0;
+  return (compute == job::Compute::bf16 ? device->bf16_operations : device->fp32_operations) / 1e12;
 }
 
 double flops_per_token(const job::Config& config, std::int64_t parameters) {

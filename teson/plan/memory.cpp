@@ -1,16 +1,15 @@
 #include "teson/plan/memory.h"
 
 #include <algorithm>
-#include <bit>
 #include <iterator>
 #include <vector>
 
 #include "teson/plan/buckets.h"
+#include "teson/plan/lane_sums.h"
 
 namespace teson::plan {
 namespace {
 
-constexpr std::int64_t master_bytes = 4;  // fp32: master weights, gradients, moments
 // What a sum takes from each other worker before it goes on (comm/tiled_reduce.h).
 constexpr std::int64_t staging_bytes = 4 << 20;
 // What workers of a replica see of each other's gradients (train/mapped_arrays.cpp).
@@ -25,10 +24,6 @@ constexpr std::int64_t program_bytes = 147'000'000;
 // Measured: the heap is in huge pages and not trimmed (GLIBC_TUNABLES in cluster/controller.cpp),
 // so freed memory stays resident. With glibc's defaults the peak is this much lower.
 constexpr std::int64_t heap_slack_bytes = 20'000'000;
-
-std::int64_t compute_bytes(const job::Config& config) {
-  return config.train.compute == job::Compute::bf16 ? 2 : master_bytes;
-}
 
 // For the sums within a replica, and between replicas.
 std::int64_t staged(const Mesh& mesh, std::int64_t share, bool near) {
@@ -81,6 +76,18 @@ Passing passing_of(const job::Config& config, const job::ModelShape& shape,
 
 }  // namespace
 
+std::int64_t compute_bytes(const job::Config& config) {
+  return config.train.compute == job::Compute::bf16 ? 2 : master_bytes;
+}
+
+std::int64_t rotary_bytes(const job::ModelShape& shape) {
+  return 2 * master_bytes * shape.context_length * shape.head_size();
+}
+
+std::int64_t program_resident_bytes() {
+  return program_bytes + heap_slack_bytes;
+}
+
 Buckets buckets_of(const job::ModelShape& shape, const Placement& placement) {
   const std::int64_t all = job::parameter_count(shape);
   if (!placement.gradients && !placement.weights) return {.parameters = {all}};
@@ -124,10 +131,8 @@ Memory memory_of(const job::Config& config, const job::ModelShape& shape,
   if (!near && placement.gradients && !placement.weights)
     memory.weights += (whole - share) / master_bytes * compute_bytes(config);
   memory.weights += passing.weights;
-  memory.weights += 2 * master_bytes * shape.context_length * shape.head_size();  // rotary tables
-  // Sums of 1, 2, 4, … lanes, and that of all replicas.
-  const int sums = std::bit_width(static_cast<unsigned>(mesh.waves)) + (mesh.replicas > 1 ? 1 : 0);
-  memory.gradients = sums * share;
+  memory.weights += rotary_bytes(shape);
+  memory.gradients = lane_sums(mesh) * share;
   if (mesh.shards > 1) memory.gradients += placement.gradients ? passing.gradients : whole;
   // Near each other, others see two parts of it at a time.
   if (near) memory.gradients += 2 * std::min(window_bytes, passing.largest);
@@ -138,7 +143,7 @@ Memory memory_of(const job::Config& config, const job::ModelShape& shape,
   if (config.checkpoint.interval != "off" ||
       (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps))
     memory.buffers += 3 * share;
-  memory.program = program_bytes + heap_slack_bytes;
+  memory.program = program_resident_bytes();
   return memory;
 }
 

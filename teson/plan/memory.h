@@ -9,6 +9,15 @@
 
 namespace teson::plan {
 
+/// Master weights, gradients and moments are fp32.
+inline constexpr std::int64_t master_bytes = 4;
+/// The size of an element in train.compute.
+std::int64_t compute_bytes(const job::Config& config);
+/// The size of the rotary embedding's cosine and sine tables.
+std::int64_t rotary_bytes(const job::ModelShape& shape);
+/// The host memory of a worker without a model, as measured with libtorch for CPUs.
+std::int64_t program_resident_bytes();
+
 /// What a worker has in memory at once, at most, while no replica is missing. Of what the workers
 /// of a replica have in common its part. All in bytes.
 struct Memory {
@@ -24,8 +33,8 @@ struct Memory {
   }
 };
 
-/// Of a valid configuration without model.module; `shape`: its model_shape. `near`: the workers of
-/// a replica map the same memory. Without train.recompute it is selective.
+/// On CPUs, for a valid configuration without model.module; `shape`: its model_shape. `near`: the
+/// workers of a replica map the same memory. Without train.recompute it is selective.
 Memory memory_of(const job::Config& config, const job::ModelShape& shape,
                  const Placement& placement, bool near);
 

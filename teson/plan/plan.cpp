@@ -89,8 +89,8 @@ double bytes_between(const job::ModelShape& shape, const Mesh& mesh) {
   return (nodes + 1) * to_others(share, mesh.replicas);
 }
 
-WorkerPlan plan_worker(job::Config config, const job::ModelShape& shape, const Device& device,
-                       const Placement& placement, bool near) {
+WorkerPlan plan_cpu_worker(job::Config config, const job::ModelShape& shape, const Device& device,
+                           const Placement& placement, bool near) {
   config.train.recompute = choose_recompute(
       config, shape, placement, near,
       config.train.memory_budget.value_or(std::numeric_limits<double>::infinity()));
@@ -110,30 +110,93 @@ WorkerPlan plan_worker(job::Config config, const job::ModelShape& shape, const D
               8 * sent.alone / device.link_bits + std::max(0.0, beside_s - compute.all_s)};
 }
 
+// The full size of what a replica's GPUs all-gather and reduce-scatter in a step. The first bucket
+// is gathered before compute can start, and reduced after it has ended.
+Traffic gpu_collectives(const job::Config& config, const job::ModelShape& shape,
+                        const Placement& placement, const Mesh& mesh) {
+  const Buckets buckets = buckets_of(shape, placements.back());
+  const auto all = static_cast<double>(job::parameter_count(shape));
+  const double first = config.train.engine == job::EngineKind::eager
+                           ? all
+                           : static_cast<double>(buckets.parameters.front());
+  const double gathers =
+      placement.weights ? static_cast<double>(mesh.waves) * config.batch.microbatches : 1;
+  const double gathered = gathers * static_cast<double>(compute_bytes(config));
+  const double reduced = mesh.waves * fp32_bytes;
+  const double later = placement.weights ? static_cast<double>(buckets.fetched) : all - first;
+  return {.beside_passes = gathered * later + reduced * (all - first),
+          .alone = (gathered + reduced) * first};
+}
+
+WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
+                           const Placement& placement, int machines) {
+  const GpuMemory memory = gpu_memory_of(
+      config, placement, passes, config.train.memory_budget.value_or(device.capacity_bytes));
+  config.train.recompute = memory.recompute;
+  const job::ModelShape& shape = passes.shape();
+  const Mesh mesh(config, placement);
+  const int workers = mesh.replicas * mesh.shards;
+  const int per_node = std::min(gpus_per_node, (workers + machines - 1) / machines);
+  const int local =
+      std::min(mesh.shards, static_cast<int>(std::bit_floor(static_cast<unsigned>(per_node))));
+  // A collective has a stage within the node, and one among equal local ranks of different nodes.
+  const double inside = to_others(1, local), outside = to_others(1.0 / local, mesh.shards / local);
+  const double network_bytes = device.link_bits / 8;
+  const double byte_s = inside / device.intra_node_bytes + outside / network_bytes;
+  const Traffic sizes = gpu_collectives(config, shape, placement, mesh);
+  const double size = sizes.beside_passes + sizes.alone;
+  const bool one_node = workers == per_node;
+  const double all_reduce = bytes_between(shape, mesh);
+  const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
+  const ComputeTime compute = compute_time(config, shape, device, mesh);
+  return {
+      .placement = placement,
+      .recompute = memory.recompute,
+      .memory = memory.device,
+      .gpu = memory,
+      .buckets = mesh.shards == 1 ? 1 : std::ssize(buckets_of(shape, placements.back()).parameters),
+      .sent_bytes = static_cast<std::int64_t>((inside + outside) * size + all_reduce),
+      .intra_node_bytes = static_cast<std::int64_t>(inside * size + (one_node ? all_reduce : 0)),
+      .compute_s = compute.all_s,
+      .recompute_s = compute.recompute_s,
+      .exposed_communication_s = all_reduce_s + byte_s * sizes.alone +
+                                 std::max(0.0, byte_s * sizes.beside_passes - compute.all_s)};
+}
+
 }  // namespace
 
-Result<Plan> make_plan(const job::Config& config, Device device, int machines) {
+Result<Plan> make_plan(const job::Config& config, Device device, int machines,
+                       const DryRun& dry_run, bool is_resumed) {
   if (!config.model.module.empty()) {
     return fail(ErrorKind::invalid, fmt::format("only a Llama of [model] can be planned; this job "
                                                 "trains model.module = '{}'",
                                                 config.model.module));
   }
   TESON_TRY(const auto shape, job::model_shape(config));
-  const bool is_processor = device.name == devices().front().name;
-  const bool near = is_processor && is_near(config, machines);
-  if (is_processor) {
+  if (!device.is_gpu()) {
     for (double* speed : {&device.fp32_operations, &device.bf16_operations, &device.memory_bytes})
       *speed *= config.train.threads;
   }
+  PassMemoryCache passes(shape, dry_run);
+  const auto plan_worker = [&](const Placement& placement) {
+    return device.is_gpu()
+               ? plan_gpu_worker(config, passes, device, placement, machines)
+               : plan_cpu_worker(config, shape, device, placement, is_near(config, machines));
+  };
   Plan plan{.config = config,
             .device = device,
             .parameters = job::parameter_count(shape),
-            .worker = plan_worker(config, shape, device, placement_of(config), near),
-            .others = {}};
+            .worker = plan_worker(placement_of(config))};
+  if (const auto& gpu = plan.worker.gpu) {
+    plan.estimate_reason = passes.of(config).estimate_reason;
+    if (!gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
+  }
   if (config.cluster.shards == 1) return plan;
   for (const Placement& placement : placements) {
+    if (device.is_gpu() && placement.gradients && config.train.engine == job::EngineKind::eager)
+      continue;
     if (placement.shared != plan.worker.placement.shared)
-      plan.others.push_back(plan_worker(config, shape, device, placement, near));
+      plan.others.push_back(plan_worker(placement));
   }
   return plan;
 }

@@ -1,12 +1,15 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 #include "teson/plan/device.h"
+#include "teson/plan/gpu_memory.h"
+#include "teson/plan/layout.h"
 #include "teson/plan/memory.h"
 #include "teson/plan/placement.h"
 
@@ -16,9 +19,11 @@ namespace teson::plan {
 struct WorkerPlan {
   Placement placement;
   job::Recompute recompute = job::Recompute::selective;
-  Memory memory;
+  Memory memory;  ///< on the device that computes
+  std::optional<GpuMemory> gpu;
   std::int64_t buckets = 1;
   std::int64_t sent_bytes = 0;         ///< to other workers
+  std::int64_t intra_node_bytes = 0;   ///< the part of it that NVLink or xGMI carries
   double compute_s = 0;                ///< passes and update
   double recompute_s = 0;              ///< a part of it: products that are computed again
   double exposed_communication_s = 0;  ///< meanwhile nothing is computed
@@ -32,11 +37,15 @@ struct Plan {
   std::int64_t parameters = 0;
   WorkerPlan worker;               ///< as the run is configured
   std::vector<WorkerPlan> others;  ///< with as many workers, if a replica's shared more, or less
+  std::string estimate_reason;     ///< see PassMemory
+  std::optional<Layout> layout;    ///< one that fits the GPU, if `worker` does not
 };
 
-/// For workers on so many machines. With train.memory_budget each has the train.recompute that fits
-/// into it. `invalid` for a model.module, whose shapes only its own program knows.
-Result<Plan> make_plan(const job::Config& config, Device device, int machines = 1);
+/// Plans for workers on so many machines, or on more if their GPUs do not suffice. An unset
+/// train.recompute is the least that fits train.memory_budget, or else the GPU. `invalid` for a
+/// model.module, whose shapes only its own program knows.
+Result<Plan> make_plan(const job::Config& config, Device device, int machines = 1,
+                       const DryRun& dry_run = {}, bool is_resumed = false);
 
 /// For people: a few lines and a table.
 std::string to_text(const Plan& plan);
@@ -45,5 +54,12 @@ std::string to_json(const Plan& plan);
 
 /// Who needs how much of a worker's memory, a line each.
 std::string to_text(const Memory& memory);
+/// A line that compares a worker's needs with the capacity.
+std::string to_text(const GpuMemory& memory);
+/// The result of find_layout, as `--set` options.
+std::string to_text(const std::optional<Layout>& layout);
+/// Each of these returns a line, or nothing if it does not apply.
+std::string estimate_note(const std::string& estimate_reason);
+std::string evaluation_warning(const GpuMemory& memory);
 
 }  // namespace teson::plan

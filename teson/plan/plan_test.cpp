@@ -14,13 +14,15 @@ namespace teson::plan {
 namespace {
 
 const Device& h100() {
-  return devices().back();
+  return *find_product("H100");
 }
 
+// Plans a shipped job for H100s, and any other for CPUs with one worker per node.
 Plan plan_of(const std::string& file, const std::vector<std::string>& overrides) {
   const std::filesystem::path source = TESON_SOURCE_DIR;
   const auto config = job::load_config(file.empty() ? "" : source / "configs" / file, overrides);
   EXPECT_TRUE(config) << config.error().message;
+  if (file.empty()) return make_plan(*config, devices().front(), 64).value();
   return make_plan(*config, h100()).value();
 }
 
@@ -111,12 +113,12 @@ TEST(Plan, counts_what_is_in_common_memory_once) {
 
 // A step then takes a forward pass of the blocks more: four instead of three.
 TEST(Plan, computes_blocks_again_where_the_budget_wants_it) {
-  const Plan free = plan_of("llama3_8b.toml", {});
+  const Plan free = plan_of("llama3_8b.toml", {"train.memory_budget=1e12"});
   EXPECT_EQ(free.worker.recompute, job::Recompute::selective);
   EXPECT_EQ(free.worker.recompute_s, 0);
   const auto budget = [&](double part) {
     return fmt::format("train.memory_budget={}",
-                       part * static_cast<double>(free.worker.memory.total()));
+                       5e9 + part * static_cast<double>(free.worker.gpu->recovery_peak));
   };
   EXPECT_EQ(plan_of("llama3_8b.toml", {budget(1.001)}).worker.recompute, job::Recompute::selective);
   const Plan tight = plan_of("llama3_8b.toml", {budget(0.98)});
@@ -151,7 +153,7 @@ TEST(Plan, knows_what_workers_send_each_other) {
 // Llama 3.1 405B took 30.84 million hours of H100 for 15.6 thousand billion tokens (Meta's model
 // card).
 TEST(Plan, expects_the_speed_that_was_published) {
-  const Plan plan = plan_of("llama3_405b.toml", {});
+  const Plan plan = plan_of("llama3_405b.toml", {"train.recompute=selective"});
   const double seconds_per_token =
       plan.worker.compute_s * 2048 / static_cast<double>(job::tokens_per_step(plan.config));
   EXPECT_NEAR(seconds_per_token / (30.84e6 * 3600 / 15.6e12), 1, 0.15);
@@ -166,10 +168,10 @@ TEST(Plan, is_one_line_of_json_or_a_table) {
   for (const auto& [name, bytes] : json["held_by"].items())
     held += bytes.get<std::int64_t>();
   EXPECT_EQ(json["peak_bytes_per_rank"], held);
-  EXPECT_EQ(json["others"][2]["shared"], "weights");
+  EXPECT_EQ(json["others"][2]["shared"], "gradients");
   const std::string text = to_text(plan);
   for (const char* part :
-       {"8,030,261,248 parameters", "8 replicas of 8", "gradients    weights", "On h100, only"})
+       {"8,030,261,248 parameters", "8 replicas of 8", "ZeRO-3/FSDP", "The job fits"})
     EXPECT_THAT(text, testing::HasSubstr(part));
 }
 

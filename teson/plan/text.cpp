@@ -24,6 +24,12 @@ std::string gigabytes(std::int64_t bytes) {
   return fmt::format("{:.2f}", 1e-9 * static_cast<double>(bytes));
 }
 
+std::string strategy_name(const Placement& placement) {
+  if (placement.weights) return "ZeRO-3/FSDP";
+  if (placement.gradients) return "ZeRO-2";
+  return placement.update ? "ZeRO-1" : "DDP";
+}
+
 // A row a number, a column a plan.
 Table table_of(const std::vector<WorkerPlan>& workers) {
   Table table;
@@ -33,41 +39,73 @@ Table table_of(const std::vector<WorkerPlan>& workers) {
       row.push_back(cell(worker));
     table.push_back(std::move(row));
   };
-  add("shared in a replica",
+  const bool on_gpu = workers.front().gpu.has_value();
+  add("sharding", [](const WorkerPlan& worker) { return strategy_name(worker.placement); });
+  add("cluster.share",
       [](const WorkerPlan& worker) { return std::string(worker.placement.shared); });
   for (std::size_t i = 0; i < holders({}).size(); ++i) {
+    if (on_gpu && holders({})[i].first == "program") continue;
     add(fmt::format("{}, GB", holders({})[i].first),
         [i](const WorkerPlan& worker) { return gigabytes(holders(worker.memory)[i].second); });
   }
-  add("recompute",
+  add("activation checkpointing",
       [](const WorkerPlan& worker) { return std::string(job::to_string(worker.recompute)); });
-  add("peak of a worker, GB",
+  add("peak per worker, GB",
       [](const WorkerPlan& worker) { return gigabytes(worker.memory.total()); });
+  if (on_gpu) {
+    add("peak in recovery, GB",
+        [](const WorkerPlan& worker) { return gigabytes(worker.gpu->recovery_peak); });
+    add("fits", [](const WorkerPlan& worker) { return worker.gpu->fits() ? "yes" : "no"; });
+    add("host memory, GB",
+        [](const WorkerPlan& worker) { return gigabytes(worker.gpu->host_peak()); });
+  }
   add("buckets", [](const WorkerPlan& worker) { return fmt::format("{}", worker.buckets); });
-  add("sent by a worker, GB",
-      [](const WorkerPlan& worker) { return gigabytes(worker.sent_bytes); });
+  add("sent per worker, GB", [](const WorkerPlan& worker) { return gigabytes(worker.sent_bytes); });
+  if (on_gpu) {
+    add("of that inter-node, GB", [](const WorkerPlan& worker) {
+      return gigabytes(worker.sent_bytes - worker.intra_node_bytes);
+    });
+  }
   add("exposed communication, s", [](const WorkerPlan& worker) {
     return fmt::format("{:.2f}", worker.exposed_communication_s);
   });
-  add("computing again, s",
+  add("recomputation, s",
       [](const WorkerPlan& worker) { return fmt::format("{:.2f}", worker.recompute_s); });
   add("step, s", [](const WorkerPlan& worker) { return fmt::format("{:.2f}", worker.step_s()); });
   return table;
 }
 
-nlohmann::ordered_json json_of(const WorkerPlan& worker) {
+nlohmann::ordered_json json_of(const WorkerPlan& worker, std::optional<double> budget) {
   nlohmann::ordered_json held_by;
   for (const auto& [name, bytes] : holders(worker.memory))
     held_by[std::string(name)] = bytes;
-  return {{"shared", worker.placement.shared},
-          {"peak_bytes_per_rank", worker.memory.total()},
-          {"held_by", held_by},
-          {"recompute", job::to_string(worker.recompute)},
-          {"recompute_s", worker.recompute_s},
-          {"buckets", worker.buckets},
-          {"sent_bytes_per_rank", worker.sent_bytes},
-          {"exposed_communication_s", worker.exposed_communication_s},
-          {"step_s", worker.step_s()}};
+  nlohmann::ordered_json json = {{"shared", worker.placement.shared},
+                                 {"peak_bytes_per_rank", worker.memory.total()},
+                                 {"held_by", held_by},
+                                 {"recompute", job::to_string(worker.recompute)},
+                                 {"recompute_s", worker.recompute_s},
+                                 {"buckets", worker.buckets},
+                                 {"sent_bytes_per_rank", worker.sent_bytes},
+                                 {"exposed_communication_s", worker.exposed_communication_s},
+                                 {"step_s", worker.step_s()}};
+  const auto& gpu = worker.gpu;
+  json["device_peak_bytes"] = gpu ? gpu->device.total() : 0;
+  json["host_peak_bytes"] = gpu ? gpu->host_peak() : worker.memory.total();
+  if (!gpu) {
+    json["fits"] = nullptr;
+    if (budget) json["fits"] = static_cast<double>(worker.memory.total()) <= *budget;
+    return json;
+  }
+  json["fits"] = gpu->fits();
+  json["host_held_by"] = {{"program", gpu->host_program},
+                          {"checkpoint", gpu->host_checkpoint},
+                          {"pinned", pinned_bytes_max}};
+  json["recovery_peak_bytes"] = gpu->recovery_peak;
+  json["recovery_replicas"] = gpu->survivors;
+  json["evaluation_bytes"] = gpu->evaluation;
+  json["evaluation_fits"] = gpu->evaluation_fits();
+  json["inter_node_bytes_per_rank"] = worker.sent_bytes - worker.intra_node_bytes;
+  return json;
 }
 
 }  // namespace
@@ -75,8 +113,45 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker) {
 std::string to_text(const Memory& memory) {
   Table table;
   for (const auto& [name, bytes] : holders(memory))
-    table.push_back({fmt::format("  {}", name), gigabytes(bytes) + " GB"});
+    if (bytes > 0) table.push_back({fmt::format("  {}", name), gigabytes(bytes) + " GB"});
   return console::format_table(table, 1);
+}
+
+std::string to_text(const GpuMemory& memory) {
+  std::string text =
+      fmt::format("With {} activation checkpointing a worker needs {} GB",
+                  job::to_string(memory.recompute), gigabytes(memory.device.total()));
+  if (memory.recovery_peak > memory.device.total()) {
+    text += fmt::format(" ({} GB with {} replica{} left)", gigabytes(memory.recovery_peak),
+                        memory.survivors, memory.survivors == 1 ? "" : "s");
+  }
+  return fmt::format("{} plus {:.2f} GB for the runtime, and has {:.2f} GB.\n", text,
+                     1e-9 * runtime_reserve(memory.capacity), 1e-9 * memory.capacity);
+}
+
+std::string to_text(const std::optional<Layout>& layout) {
+  if (!layout)
+    return "No layout with this batch fits: the job needs larger GPUs, shorter sequences or a "
+           "smaller model.\n";
+  return fmt::format(
+      "This layout keeps the global batch size and needs {} GB per worker on {} worker{}:\n  --set "
+      "{}\n",
+      gigabytes(layout->recovery_peak), layout->workers, layout->workers == 1 ? "" : "s",
+      fmt::join(layout->overrides, " --set "));
+}
+
+std::string estimate_note(const std::string& estimate_reason) {
+  if (estimate_reason.empty()) return "";
+  return fmt::format("Activations are a closed-form estimate, not from a dry run: {}\n",
+                     estimate_reason.substr(0, estimate_reason.find('\n')));
+}
+
+std::string evaluation_warning(const GpuMemory& memory) {
+  if (memory.evaluation_fits()) return "";
+  return fmt::format(
+      "warning: the evaluator needs {} GB and does not fit on a GPU beside a worker; shard more, "
+      "or set train.evaluate_batches = 0\n",
+      gigabytes(memory.evaluation));
 }
 
 std::string to_text(const Plan& plan) {
@@ -91,9 +166,11 @@ std::string to_text(const Plan& plan) {
       cluster.replicas * cluster.shards, plan.device.name, 1e-9 * plan.device.link_bits,
       console::format_table(table_of(workers), 1));
   if (!plan.others.empty()) text += "\nThe first column is this run.\n";
-  if (!plan.device.trains)
-    text +=
-        fmt::format("\nOn {}, only \"update\" and \"nothing\" are supported.\n", plan.device.name);
+  if (const auto& gpu = plan.worker.gpu) {
+    text += fmt::format("\nThe job {}. {}{}{}", gpu->fits() ? "fits" : "does not fit",
+                        to_text(*gpu), estimate_note(plan.estimate_reason),
+                        gpu->fits() ? evaluation_warning(*gpu) : to_text(plan.layout));
+  }
   return text;
 }
 
@@ -104,12 +181,24 @@ std::string to_json(const Plan& plan) {
       {"shards", plan.config.cluster.shards},
       {"tokens_per_step", job::tokens_per_step(plan.config)},
       {"device", plan.device.name},
-      {"device_trains", plan.device.trains},
+      {"device_trains", true},
       {"plan_hash", fmt::format("{:016x}", job::plan_hash(plan.config))}};
-  json.update(json_of(plan.worker));
+  json.update(json_of(plan.worker, plan.config.train.memory_budget));
+  if (const auto& gpu = plan.worker.gpu) {
+    json["device_capacity_bytes"] = static_cast<std::int64_t>(gpu->capacity);
+    json["runtime_reserve_bytes"] = static_cast<std::int64_t>(runtime_reserve(gpu->capacity));
+    json["activations_from"] = plan.estimate_reason.empty() ? "dry_run" : "estimate";
+    if (!plan.estimate_reason.empty()) json["estimate_reason"] = plan.estimate_reason;
+    auto& layout = json["suggested_layout"];
+    if (plan.layout) {
+      layout = {{"set", plan.layout->overrides},
+                {"workers", plan.layout->workers},
+                {"recovery_peak_bytes", plan.layout->recovery_peak}};
+    }
+  }
   auto& others = json["others"] = nlohmann::ordered_json::array();
   for (const WorkerPlan& worker : plan.others)
-    others.push_back(json_of(worker));
+    others.push_back(json_of(worker, plan.config.train.memory_budget));
   return dump_json(json) + "\n";
 }
 

@@ -78,7 +78,7 @@ def the_pages_on_running_work(case):
     follow(case, "docs/running.md")
     assert "resumed from step 75" in follow(case, "docs/checkpoints.md")
     follow(case, "docs/configuration.md")
-    assert "peak of a worker" in follow(case, "docs/memory.md")
+    assert "peak per worker" in follow(case, "docs/memory.md")
 
 
 def the_tutorial_on_own_models_works(case):

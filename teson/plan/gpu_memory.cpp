@@ -1,0 +1,61 @@
+#include "teson/plan/gpu_memory.h"
+
+#include "teson/plan/device_buffers.h"
+#include "teson/plan/lane_sums.h"
+
+namespace teson::plan {
+namespace {
+
+// Counts everything on the device except the pass.
+Memory gpu_state(const job::Config& config, std::int64_t parameters, const Placement& placement) {
+  const Mesh mesh(config, placement);
+  const bool eager = config.train.engine == job::EngineKind::eager;
+  const bool bf16 = config.train.compute == job::Compute::bf16;
+  const std::int64_t whole = master_bytes * parameters, shard = whole / mesh.shards;
+  const std::int64_t bf16_copy = bf16 ? 2 * parameters : 0;
+  Memory memory{.weights = shard, .gradients = lane_sums(mesh) * shard, .optimizer = 2 * shard};
+  if (eager) {
+    memory.weights = whole + bf16_copy;
+    memory.gradients += bf16_copy;
+  } else if (!placement.weights || mesh.shards == 1) {
+    // Unsharded fp32 weights contain the master shard.
+    memory.weights = bf16 ? shard + bf16_copy : whole;
+  }
+  if (mesh.shards > 1 && (eager || config.batch.microbatches > 1)) memory.gradients += whole;
+  const std::int64_t one_block = workspace_elements(1);
+  const int receivers = (mesh.shards > 1 ? 1 : 0) + (mesh.replicas > 1 ? 1 : 0);
+  memory.buffers = 8 * (workspace_elements(parameters) + one_block) +
+                   receivers * master_bytes * receive_elements(parameters);
+  return memory;
+}
+
+}  // namespace
+
+GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
+                        PassMemoryCache& passes, double capacity) {
+  const Mesh mesh(config, placement);
+  const PassMemory& pass = passes.of(config);
+  const std::int64_t parameters = job::parameter_count(passes.shape());
+  const std::int64_t shard = master_bytes * parameters / mesh.shards;
+  const std::int64_t taken_over = shard * (lane_sums_in_recovery(config, mesh) - lane_sums(mesh));
+  GpuMemory memory{.device = gpu_state(config, parameters, placement),
+                   .survivors = planned_survivors(config, mesh),
+                   .evaluation = config.train.evaluate_batches > 0 ? pass.evaluation : 0,
+                   .host_program = program_resident_bytes(),
+                   .host_checkpoint = 3 * shard,
+                   .capacity = capacity};
+  const auto choose = [&](job::Recompute recompute) {
+    const auto& bytes = recompute == job::Recompute::full ? pass.full : pass.selective;
+    memory.recompute = recompute;
+    memory.device.activations = mesh.shards == 1    ? bytes.local
+                                : placement.weights ? bytes.sharded
+                                                    : bytes.resident;
+    memory.recovery_peak = memory.device.total() + taken_over;
+  };
+  choose(config.train.recompute.value_or(job::Recompute::selective));
+  if (!memory.fits() && !config.train.recompute && config.train.engine != job::EngineKind::eager)
+    choose(job::Recompute::full);
+  return memory;
+}
+
+}  // namespace teson::plan

@@ -1,0 +1,108 @@
+#include "teson/plan/gpu_memory.h"
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+#include <nlohmann/json.hpp>
+
+#include "teson/plan/plan.h"
+
+namespace teson::plan {
+namespace {
+
+using testing::ElementsAre;
+
+class GpuPlan : public testing::Test {
+ protected:
+  static constexpr std::int64_t parameters = 8'030'261'248, giga = 1'000'000'000;
+  static constexpr std::int64_t workspace = 134'742'016, receive = 268'435'456;
+
+  // The job has 8 replicas of 8 shards, and 8 lanes per worker.
+  Plan with(const std::vector<std::string>& overrides, bool is_resumed = false) {
+    const auto config = job::load_config(TESON_SOURCE_DIR "/configs/llama3_8b.toml", overrides);
+    const auto dry_run = [this](const job::Config&) {
+      ++dry_runs_;
+      return output_;
+    };
+    return make_plan(config.value(), *find_product("H100"), 1, dry_run, is_resumed).value();
+  }
+
+  int dry_runs_ = 0;
+  Result<std::string> output_ = R"({
+      "selective": {"local": 28000000000, "resident": 29000000000, "sharded": 30000000000},
+      "full": {"local": 8000000000, "resident": 9000000000, "sharded": 10000000000},
+      "evaluation": 3000000000})";
+};
+
+TEST_F(GpuPlan, counts_the_bytes_of_each_sharding_mode) {
+  const auto peak = [&](std::vector<std::string> overrides) {
+    overrides.emplace_back("train.recompute=selective");
+    return with(overrides).worker.memory.total() - workspace - 2 * receive;
+  };
+  // The state and five sums take (12 + 20) / 8 bytes per parameter.
+  EXPECT_EQ(peak({}), 4 * parameters + 30 * giga);
+  EXPECT_EQ(dry_runs_, 1);
+  EXPECT_EQ(peak({"cluster.share=update"}), 6 * parameters + 29 * giga);
+  EXPECT_EQ(peak({"cluster.share=gradients"}), 6 * parameters + 29 * giga);
+  EXPECT_EQ(peak({"cluster.share=update", "train.compute=fp32"}), 15 * parameters / 2 + 29 * giga);
+  EXPECT_EQ(peak({"batch.microbatches=2"}), 8 * parameters + 30 * giga);
+  EXPECT_EQ(peak({"cluster.shards=1", "batch.lanes=8"}), 22 * parameters + 28 * giga - receive);
+  const Memory eager = with({"cluster.share=update", "train.engine=eager"}).worker.memory;
+  EXPECT_EQ(eager.weights, 6 * parameters);
+  EXPECT_EQ(eager.gradients, 17 * parameters / 2);
+}
+
+// If two replicas fail after three lanes, the one that holds lanes 32 to 34 (two sums) is dealt 3
+// and 19 (two more), and 20 to 23 (three buffers). With the total, that is eight in place of five.
+TEST_F(GpuPlan, recovery_and_the_reserve_decide_what_fits) {
+  const auto json = nlohmann::json::parse(to_json(with({})));
+  EXPECT_EQ(json["device_peak_bytes"], 62'792'657'920);
+  EXPECT_EQ(json["recovery_peak_bytes"], 74'838'049'792);
+  EXPECT_EQ(json["host_held_by"]["checkpoint"], 12 * parameters / 8);
+  EXPECT_EQ(json["activations_from"], "dry_run");
+  EXPECT_EQ(json["fits"], true);
+  EXPECT_EQ(with({"train.memory_budget=79.9e9"}).worker.recompute, job::Recompute::selective);
+  EXPECT_EQ(with({"train.memory_budget=79.8e9"}).worker.recompute, job::Recompute::full);
+  EXPECT_FALSE(with({"train.memory_budget=59.8e9"}).worker.gpu->fits());
+  EXPECT_EQ(with({"cluster.min_replicas=1"}).worker.gpu->survivors, 4);
+  for (const char* fixed : {"cluster.min_replicas=8", "train.mode=elastic"})
+    EXPECT_EQ(with({fixed}).worker.gpu->recovery_peak, 62'792'657'920);
+}
+
+TEST_F(GpuPlan, names_a_layout_with_the_same_global_batch) {
+  const std::vector<std::string> accumulating = {"cluster.share=update", "batch.lanes=64",
+                                                 "batch.microbatches=8"};
+  EXPECT_THAT(with(accumulating).layout.value().overrides,
+              ElementsAre("cluster.share=weights", "batch.lanes=512", "batch.microbatches=1"));
+  EXPECT_EQ(dry_runs_, 2);
+  EXPECT_THAT(with(accumulating, /*is_resumed=*/true).layout.value().overrides,
+              ElementsAre("cluster.share=weights", "train.recompute=full"));
+  // 70B needs 40 bytes per parameter on 8 GPUs, 32 on 32 (71 GB), and 28 on 64 (31 GB).
+  const Plan large =
+      with({"model.preset=llama3-70b", "cluster.replicas=1", "cluster.min_replicas=1"});
+  EXPECT_EQ(large.layout.value().workers, 64);
+  EXPECT_THAT(to_text(with({"train.memory_budget=8e9"})), testing::HasSubstr("No layout"));
+}
+
+TEST_F(GpuPlan, says_when_it_falls_back_to_an_estimate) {
+  for (const char* malformed : {"", "[]", R"({"selective": 1})"}) {
+    output_ = std::string(malformed);
+    EXPECT_EQ(nlohmann::json::parse(to_json(with({})))["activations_from"], "estimate");
+  }
+  output_ = fail(ErrorKind::failed, "no libtorch");
+  EXPECT_THAT(to_text(with({})), testing::HasSubstr("no libtorch"));
+}
+
+// Two reduce-scatters and one all-gather move 10 bytes per parameter: 7/8 within the node, and half
+// of an eighth to the other node. The all-reduce sends half of a shard twice.
+TEST_F(GpuPlan, sends_in_two_stages) {
+  const WorkerPlan worker = with({"cluster.share=update", "cluster.shards=16", "cluster.replicas=2",
+                                  "cluster.min_replicas=1", "batch.lanes=64"})
+                                .worker;
+  EXPECT_EQ(worker.intra_node_bytes, 10 * parameters * 7 / 8);
+  EXPECT_EQ(worker.sent_bytes - worker.intra_node_bytes, (10 + 4) * parameters / 16);
+  // The embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms.
+  EXPECT_NEAR(worker.exposed_communication_s, 0.057, 0.0005);
+}
+
+}  // namespace
+}  // namespace teson::plan

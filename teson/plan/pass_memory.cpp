@@ -1,0 +1,75 @@
+#include "teson/plan/pass_memory.h"
+
+#include <algorithm>
+
+#include <nlohmann/json.hpp>
+
+#include "teson/base/json.h"
+#include "teson/plan/memory.h"
+
+namespace teson::plan {
+namespace {
+
+constexpr std::int64_t gpu_loss_chunk_tokens = 2048;
+
+PassMemory estimate_pass(job::Config config, const job::ModelShape& shape, std::string reason) {
+  const std::int64_t width = compute_bytes(config);
+  const std::int64_t tokens = std::int64_t{config.batch.sequences} * config.batch.sequence_length;
+  const std::int64_t bucket = std::ranges::max(buckets_of(shape, placements.back()).parameters);
+  const std::int64_t logits =
+      master_bytes * std::min(tokens, gpu_loss_chunk_tokens) * shape.vocabulary;
+  const auto with = [&](job::Recompute recompute) -> PassMemory::BySharding {
+    config.train.recompute = recompute;
+    const std::int64_t kept = activation_bytes(config, shape) + rotary_bytes(shape);
+    if (config.train.engine == job::EngineKind::eager) return {kept, kept, kept};
+    const std::int64_t resident = kept + logits + master_bytes * bucket;
+    // One bucket is in use while the next is gathered.
+    return {kept + logits, resident, resident + 2 * width * bucket};
+  };
+  const std::int64_t in_block = tokens * width * (4 * shape.dimension + 3 * shape.feed_forward);
+  return {.selective = with(job::Recompute::selective),
+          .full = with(job::Recompute::full),
+          .evaluation = 2 * width * bucket + std::max(in_block, 2 * logits),
+          .estimate_reason = std::move(reason)};
+}
+
+Result<PassMemory> parse_dry_run(const std::string& output) {
+  TESON_TRY(const auto json, parse_json(output));
+  JsonFields fields(json);
+  const auto read = [&](const char* name) -> PassMemory::BySharding {
+    JsonFields inner(fields.object(name), fields, std::string(name) + ".");
+    return {inner.whole<std::int64_t>("local"), inner.whole<std::int64_t>("resident"),
+            inner.whole<std::int64_t>("sharded")};
+  };
+  PassMemory pass{.selective = read("selective"),
+                  .full = read("full"),
+                  .evaluation = fields.whole<std::int64_t>("evaluation")};
+  TESON_TRY_VOID(fields.check());
+  return pass;
+}
+
+}  // namespace
+
+const PassMemory& PassMemoryCache::of(const job::Config& config) {
+  const auto [entry, is_new] =
+      known_.try_emplace({config.batch.sequences, config.batch.microbatches > 1,
+                          config.train.engine == job::EngineKind::eager});
+  if (is_new) {
+    const auto measured = measure(config);
+    entry->second = measured ? *measured : estimate_pass(config, shape_, measured.error().message);
+  }
+  return entry->second;
+}
+
+Result<PassMemory> PassMemoryCache::measure(job::Config config) const {
+  if (config.train.engine == job::EngineKind::eager)
+    return fail(ErrorKind::invalid, "the eager engine has no graph");
+  if (!dry_run_) return fail(ErrorKind::invalid, "no dry run was requested");
+  config.model.vocabulary = shape_.vocabulary;
+  TESON_TRY(const std::string output, dry_run_(config));
+  auto pass = parse_dry_run(output);
+  if (!pass) return fail(pass.error().in("the dry run's output"));
+  return pass;
+}
+
+}  // namespace teson::plan

@@ -50,9 +50,8 @@ package: programs ## repacks the wheel as an archive that runs on other Linux ma
 check: build ## format, clang-tidy, headers alone, sanitizers: the long check before a change lands
 	@tools/check $(PRESET)
 
-check-cuda: ## links the worker with libtorch for CUDA; needs no GPU, but 2 GB of disk
-	@tools/setup --packages
-	@tools/check_cuda $(JOBS)
+check-cuda: programs ## checks our NCCL declarations and GPU operators against torch for CUDA; needs no GPU, but 5 GB of disk
+	@tools/check_cuda $(BUILD)
 
 format: ## formats all C++ in place
 	@tools/setup --check-tools

@@ -1,0 +1,41 @@
+#pragma once
+
+#include <deque>
+#include <string>
+#include <vector>
+
+#include "teson/engine/test_device/peer_link.h"
+
+namespace teson::test_device {
+
+struct RankIdentity {
+  int rank = 0;
+  int ranks = 0;
+  int device_index = 0;
+};
+
+/// Connects the ranks that share a unique id, each to all and to itself.
+class Bootstrap {
+ public:
+  Bootstrap(std::string id, RankIdentity self);
+
+  /// Returns the links by rank, or none while a rank is missing; it then appends to `waits`.
+  /// Throws if two ranks have the same device or disagree on their number.
+  std::deque<PeerLink> progress(std::vector<pollfd>& waits);
+
+ private:
+  struct Peer {
+    LocalSocket outgoing, incoming;
+    int device_index = 0;
+  };
+
+  std::string name_of(int rank) const { return id_ + '-' + std::to_string(rank); }
+
+  std::string id_;
+  RankIdentity self_;
+  LocalSocket listener_;
+  std::vector<LocalSocket> unidentified_;
+  std::vector<Peer> peers_;
+};
+
+}  // namespace teson::test_device

@@ -1,0 +1,14 @@
+#pragma once
+
+#include <cstddef>
+#include <string>
+
+namespace teson::test_device {
+
+/// These update `Counters`, and replace PID.json atomically when one of its values changes.
+void count_device_bytes(int device_index, std::ptrdiff_t change);
+void count_pinned_bytes(std::ptrdiff_t change);
+/// Returns the number of this group within its scope, from 1.
+int count_group(const std::string& scope);
+
+}  // namespace teson::test_device

@@ -1,0 +1,205 @@
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <random>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <c10/util/FunctionRef.h>
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include "teson/engine/device/nccl_api.h"
+#include "teson/engine/test_device/communicator.h"
+#include "teson/engine/test_device/counters.h"
+#include "teson/engine/test_device/faults.h"
+#include "teson/engine/test_device/process_state.h"
+#include "teson/engine/test_device/scopes.h"
+#include "teson/engine/test_device/streams.h"
+
+namespace teson::test_device {
+namespace {
+
+using engine::NcclApi;
+
+constexpr int reported_version = 22907;
+constexpr int nccl_system_error = 2;
+// Each detected misuse gets a result code of its own, from which its message can be looked up.
+constexpr int first_message_code = 100;
+constexpr std::string_view id_prefix = "teson-test-nccl-";
+
+struct Endpoint {
+  Communicator communicator;
+  int result = NcclApi::in_progress;
+
+  void apply(Fault fault) {
+    if (fault == Fault::error) result = nccl_system_error;
+    if (fault == Fault::garbage) communicator.inject_garbage();
+  }
+};
+
+struct NcclState {
+  std::map<void*, Endpoint> endpoints;
+  std::intptr_t initializations = 0;  // Handles are these numbers, so none is reused.
+  std::deque<std::string> messages;
+
+  Endpoint& find(void* handle) {
+    TORCH_CHECK(endpoints.contains(handle), "the communicator was aborted or never initialized");
+    return endpoints.at(handle);
+  }
+
+  // Exceptions must not leave a C function.
+  int result_of(c10::function_ref<int()> call) {
+    try {
+      return call();
+    } catch (const c10::Error& error) {
+      messages.push_back(error.msg());
+    } catch (const std::exception& error) {
+      messages.emplace_back(error.what());
+    }
+    fmt::print(stderr, "{}\n", messages.back());
+    return first_message_code + messages.size() - 1;
+  }
+};
+
+struct OpenGroup {
+  int depth = 0;
+  int result = NcclApi::success;
+  std::map<void*, std::vector<Transfer>> transfers;
+};
+thread_local OpenGroup open_group;
+
+int end_group(NcclState& state) {
+  TORCH_CHECK(open_group.depth > 0, "ncclGroupEnd without ncclGroupStart");
+  if (--open_group.depth > 0) return NcclApi::success;
+  OpenGroup group = std::exchange(open_group, {});
+  if (group.result != NcclApi::success || group.transfers.empty()) return group.result;
+  const std::string scope = innermost_scope();
+  const int number = count_group(scope);
+  for (auto& entry : group.transfers) {
+    Endpoint& endpoint = state.find(entry.first);
+    endpoint.result = NcclApi::in_progress;
+    const int result = state.result_of([&] {
+      if (scope != "connect")
+        endpoint.apply(inject_faults(scope, number, endpoint.communicator.rank()));
+      endpoint.communicator.start_group(std::move(entry.second));
+      return NcclApi::success;
+    });
+    if (result != NcclApi::success) return endpoint.result = result;
+  }
+  return NcclApi::in_progress;
+}
+
+// A transfer outside a group forms a group by itself.
+int add_transfer(const Access& buffer, int type, int peer, void* handle, void* stream) {
+  const Locked<NcclState> state;
+  const int result = state->result_of([&] {
+    const Endpoint& endpoint = state->find(handle);
+    const auto stream_number = reinterpret_cast<std::uintptr_t>(stream);
+    TORCH_CHECK(endpoint.result != NcclApi::in_progress, buffer.operation,
+                " on a communicator in progress; poll ncclCommGetAsyncError first");
+    TORCH_CHECK(type == NcclApi::uint8, buffer.operation, ": expected ncclUint8, found ", type);
+    TORCH_CHECK(stream_number < stream_count, buffer.operation, ": invalid stream ", stream);
+    const Transfer transfer{buffer, peer, static_cast<int>(stream_number)};
+    endpoint.communicator.validate(transfer);
+    open_group.transfers[handle].push_back(transfer);
+    return endpoint.result;
+  });
+  if (result != NcclApi::success) open_group.result = result;
+  if (open_group.depth > 0) return result;
+  ++open_group.depth;
+  return state->result_of([&] { return end_group(*state); });
+}
+
+}  // namespace
+
+extern "C" {
+
+int ncclGetVersion(int* version) {
+  *version = reported_version;
+  return NcclApi::success;
+}
+
+const char* ncclGetErrorString(int result) {
+  if (result == NcclApi::success) return "no error";
+  if (result == NcclApi::in_progress) return "NCCL operation in progress";
+  if (result == nccl_system_error) return "unhandled system error";
+  const Locked<NcclState> state;
+  const std::size_t index = result - first_message_code;
+  return index < state->messages.size() ? state->messages[index].c_str() : "unknown result code";
+}
+
+int ncclGetUniqueId(NcclApi::Id* id) {
+  std::random_device random;
+  *id = {};
+  fmt::format_to(id->bytes.data(), "{}{}-{:08x}{:08x}", id_prefix, ::getpid(), random(), random());
+  return NcclApi::success;
+}
+
+int ncclCommInitRankConfig(void** comm, int ranks, NcclApi::Id id, int rank,
+                           NcclApi::Config* config) {
+  const Locked<NcclState> state;
+  *comm = nullptr;
+  return state->result_of([&] {
+    id.bytes.back() = '\0';
+    const std::string name = id.bytes.data();
+    TORCH_CHECK(name.starts_with(id_prefix), "the id does not come from ncclGetUniqueId");
+    TORCH_CHECK(rank >= 0 && rank < ranks, "rank ", rank, " is not among ", ranks, " ranks");
+    TORCH_CHECK(
+        config != nullptr && config->magic == NcclApi::Config().magic && config->blocking == 0,
+        "expected an initialized ncclConfig_t with blocking = 0");
+    Endpoint endpoint{Communicator(name, {rank, ranks, current_device().index()})};
+    endpoint.apply(inject_faults("connect", ++state->initializations, rank));
+    *comm = reinterpret_cast<void*>(state->initializations);
+    state->endpoints.emplace(*comm, std::move(endpoint));
+    return NcclApi::in_progress;
+  });
+}
+
+int ncclCommGetAsyncError(void* comm, int* result) {
+  const Locked<NcclState> state;
+  return state->result_of([&] {
+    Endpoint& endpoint = state->find(comm);
+    if (endpoint.result == NcclApi::in_progress) {
+      endpoint.result = state->result_of([&] {
+        return endpoint.communicator.progress() ? NcclApi::success : NcclApi::in_progress;
+      });
+    }
+    *result = endpoint.result;
+    return NcclApi::success;
+  });
+}
+
+int ncclCommAbort(void* comm) {
+  if (comm == nullptr) return NcclApi::success;
+  inject_abort_hang();
+  const Locked<NcclState> state;
+  return state->result_of([&] {
+    state->find(comm).communicator.abort();
+    state->endpoints.erase(comm);
+    return NcclApi::success;
+  });
+}
+
+int ncclGroupStart() {
+  ++open_group.depth;
+  return NcclApi::success;
+}
+
+int ncclGroupEnd() {
+  const Locked<NcclState> state;
+  return state->result_of([&] { return end_group(*state); });
+}
+
+int ncclSend(const void* data, std::size_t count, int type, int peer, void* comm, void* stream) {
+  return add_transfer({data, count, false, "ncclSend"}, type, peer, comm, stream);
+}
+
+int ncclRecv(void* data, std::size_t count, int type, int peer, void* comm, void* stream) {
+  return add_transfer({data, count, true, "ncclRecv"}, type, peer, comm, stream);
+}
+
+}  // extern "C"
+
+}  // namespace teson::test_device

@@ -1,0 +1,40 @@
+#pragma once
+
+#include <cstddef>
+#include <map>
+#include <string>
+
+/// Registers "test", a PrivateUse1 backend that enforces a GPU's rules on the CPU. It is
+/// idempotent. Call it before the first backward pass, when autograd counts the devices.
+///
+/// Operators run at once with CPU kernels, but the host cannot dereference device addresses, and
+/// accesses that no event orders throw a c10::Error that starts with "race: ". A process has
+/// memory on one device index at a time. The library also exports the functions of `NcclApi`.
+///
+/// These variables have the prefix TESON_TEST_DEVICE_ and are read at each use. SCOPE is the
+/// innermost RECORD_USER_SCOPE named "teson::SCOPE".
+///
+///     COUNT=8           the number of devices
+///     ALLOW_SYNC=1      permits host synchronization inside "teson::pass"
+///     DROP_WAITS=SCOPE  makes streams ignore the events they should wait for in that scope
+///     FOLDER=PATH       keeps `Counters` in PATH/PID.json
+///     FAULTS=…          injects faults into NCCL calls (faults.h)
+extern "C" void teson_open_device();
+
+namespace teson::test_device {
+
+struct Counters {
+  int device_index = -1;       ///< of the latest allocation
+  std::size_t live_bytes = 0;  ///< with each allocation rounded up to 512
+  std::size_t peak_bytes = 0;
+  std::size_t pinned_bytes = 0;
+  std::size_t pinned_peak_bytes = 0;
+  std::map<std::string, int> groups;  ///< NCCL groups by scope, such as "all_gather"
+};
+
+Counters counters();
+
+/// Lowers both peaks to what is allocated now.
+void reset_peak();
+
+}  // namespace teson::test_device

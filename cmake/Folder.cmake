@@ -1,14 +1,21 @@
-# teson_folder(NAME DEPENDS targets… PRIVATE targets… TEST_DEPENDS targets… [TORCH])
+# teson_folder(NAME DEPENDS targets… PRIVATE targets… TEST_DEPENDS targets… PARTS folders… [TORCH])
 #   One library teson_NAME from every .cpp of the folder and its internal/ that is not a test, one program teson_NAME_test from every
 #   *_test.cpp there and in testing/, and a program fuzz_THING for each THING_fuzz.cpp: with TESON_FUZZ it is libFuzzer's, else
 #   tests/fuzz/driver.cpp runs it as a test.
+#   PARTS: subfolders whose sources and tests belong to it too.
 #   TORCH: of the half that uses libtorch; its tests carry no debug information. No precompiled header: loading one that holds
 #   ATen/ATen.h costs 5 s a source, as much as the narrow includes that replace it (ATen/core/Tensor.h and ATen/ops/NAME.h).
 function(teson_folder name)
-  cmake_parse_arguments(ARG "TORCH" "" "DEPENDS;PRIVATE;TEST_DEPENDS;EXTRA_SOURCES" ${ARGN})
+  cmake_parse_arguments(ARG "TORCH" "" "DEPENDS;PRIVATE;TEST_DEPENDS;EXTRA_SOURCES;PARTS" ${ARGN})
   set(here ${CMAKE_CURRENT_SOURCE_DIR})
   file(GLOB sources CONFIGURE_DEPENDS ${here}/*.cpp ${here}/internal/*.cpp)
   file(GLOB tests CONFIGURE_DEPENDS ${here}/*_test.cpp ${here}/internal/*_test.cpp ${here}/testing/*_test.cpp)
+  foreach(part ${ARG_PARTS})
+    file(GLOB found CONFIGURE_DEPENDS ${here}/${part}/*.cpp)
+    list(APPEND sources ${found})
+    list(FILTER found INCLUDE REGEX "_test\\.cpp$")
+    list(APPEND tests ${found})
+  endforeach()
   list(FILTER sources EXCLUDE REGEX "_(test|fuzz)\\.cpp$")
   list(APPEND sources ${ARG_EXTRA_SOURCES})
   if(sources)

@@ -6,18 +6,16 @@
 #include <string>
 #include <vector>
 
-#include <ATen/ops/zeros.h>
 #include <fmt/format.h>
 
+#include "apps/worker/captured_llama.h"
 #include "apps/worker/exit_status.h"
 #include "teson/base/error.h"
-#include "teson/engine/flat_parameters.h"
+#include "teson/engine/device/device_graph.h"
 #include "teson/engine/graph_engine.h"
-#include "teson/graph/capture.h"
-#include "teson/graph/executor.h"
+#include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/job/config.h"
-#include "teson/model/language_model.h"
 
 namespace teson::apps {
 namespace {
@@ -33,24 +31,16 @@ std::vector<std::string> split(const std::string& text) {
 Result<void> print_graph(const std::vector<std::string>& arguments) {
   const std::string& module = arguments[1];
   TESON_TRY(auto config, job::load_config(arguments[0], {arguments.begin() + 3, arguments.end()}));
-  config.train.compute = job::choose_compute(config.train.compute, /*on_gpu=*/false);
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
+  config.train.compute = job::choose_compute(config.train.compute, on_gpu);
   if (!config.model.module.empty())
     return fail(ErrorKind::invalid, fmt::format("{} trains {}: only the graph of a preset's Llama "
                                                 "can be shown",
                                                 arguments[0], config.model.module));
-  TESON_TRY(const auto shape, job::model_shape(config));
-  TESON_TRY(const auto model, model::LanguageModel::create(shape));
-  const bool bf16 = config.train.compute == job::Compute::bf16;
-  TESON_TRY(const auto parameters,
-            engine::FlatParameters::create(model->parameters(), bf16 ? at::kBFloat16 : at::kFloat));
+  TESON_TRY(auto captured,
+            capture_llama(config, on_gpu ? graph::Target::gpu : graph::Target::cpu, true));
+  graph::Graph& graph = captured.graph;
   const std::int64_t rows = config.batch.sequences, length = config.batch.sequence_length;
-  const at::Tensor input = config.data.document_masking.value_or(false)
-                               ? at::zeros({2, rows, length + 1}, at::kLong)
-                               : at::zeros({rows, length + 1}, at::kLong);
-  TESON_TRY(auto graph,
-            graph::capture(
-                parameters->captured(), input,
-                [&](const at::Tensor& tokens) { return model->loss_sum(tokens); }, true));
   const std::string before = graph::to_string(graph, module);
   if (before.empty())
     return fail(ErrorKind::invalid,
@@ -64,9 +54,12 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
     fmt::print("After the pass {} ({:.1f} ms): {} calls.\n", report.name, report.milliseconds,
                report.nodes);
   }
-  TESON_TRY(const auto executor,
-            graph::Executor::create(graph, parameters->compute_weights().data()));
-  fmt::print("Planned memory: {:.1f} MB.\n\n{}", 1e-6 * static_cast<double>(executor->bytes()),
+  const auto sharding =
+      engine::sharding_of(config.cluster.share, config.cluster.shards, config.batch.microbatches,
+                          captured.layout.buckets(config.cluster.buckets));
+  if (on_gpu && sharding) graph::insert_collectives(graph, *sharding);
+  fmt::print("Planned memory: {:.1f} MB.\n\n{}",
+             1e-6 * static_cast<double>(graph::dry_run(graph).arena_bytes),
              graph::to_string(graph, module));
   return {};
 }

@@ -5,7 +5,9 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
+#include "apps/worker/device_checks.h"
 #include "apps/worker/devices.h"
+#include "apps/worker/dry_run.h"
 #include "apps/worker/generate.h"
 #include "apps/worker/graph.h"
 #include "teson/engine/llama_engine.h"
@@ -49,6 +51,10 @@ int main(int argc, char** argv) {
   if (verb == "rank") return teson::worker::run_rank(teson::engine::llama_engine);
   if (verb == "generate") return teson::apps::run_generate(arguments);
   if (verb == "graph") return teson::apps::run_graph(arguments);
+  if (verb == "dry-run" && argc == 3) return teson::apps::run_dry_run(argv[2]);
+  if (verb == "operators") return teson::apps::run_operators();
+  if (verb == "check-gradients") return teson::apps::run_gradient_checks();
+  if (verb == "check-collectives") return teson::apps::run_collective_checks(arguments);
   if (verb == "devices") return teson::apps::run_devices();
   std::fputs("teson-worker is started by teson (try `teson --help`).\n", stderr);
   return 2;

@@ -26,8 +26,9 @@ std::size_t whole_pages(std::size_t bytes) {
 
 std::shared_ptr<std::byte[]> allocate_pages(std::size_t bytes) {
   const std::size_t size = whole_pages(std::max<std::size_t>(bytes, 1));
-  void* const pages =
-      ::mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  // A sharded rank has addresses for the whole model, which may exceed the host's memory.
+  void* const pages = ::mmap(nullptr, size, PROT_READ | PROT_WRITE,
+                             MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (pages == MAP_FAILED) throw std::bad_alloc();
   (void)::madvise(pages, size, MADV_HUGEPAGE);
   return {static_cast<std::byte*>(pages), [size](std::byte* memory) { ::munmap(memory, size); }};

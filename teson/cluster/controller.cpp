@@ -342,7 +342,9 @@ Result<void> Controller::start_workers() {
     if (!joined) return {};
     hosts = std::move(*joined);
   }
-  TESON_TRY(const WorkerProgram worker, worker_program(config_, program_folder()));
+  TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder()));
+  if (config_.train.device == job::DeviceKind::cuda)
+    worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
   actor::ProcOptions options;
   options.name = "workers";
   options.program = worker.program;
@@ -350,8 +352,9 @@ Result<void> Controller::start_workers() {
   options.log_file = [this](const actor::ProcPlace& place) {
     return folder_.paths().worker_log(static_cast<int>(place.rank));
   };
-  options.environment = [worker](const actor::ProcPlace&) {
+  options.environment = [worker](const actor::ProcPlace& place) {
     std::map<std::string, std::string> environment = worker.environment;
+    environment["TESON_WORKER_RANK"] = std::to_string(place.rank);
     if (std::getenv("GLIBC_TUNABLES") == nullptr)
       environment.emplace("GLIBC_TUNABLES", keep_memory);
     return environment;

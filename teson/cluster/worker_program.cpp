@@ -1,6 +1,7 @@
 #include "teson/cluster/worker_program.h"
 
 #include <cstdlib>
+#include <cstring>
 #include <sstream>
 #include <utility>
 
@@ -65,6 +66,22 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
         others.empty() ? package.string() : package.string() + ':' + others;
   }
   return python;
+}
+
+std::map<std::string, std::string> nccl_environment(const net::Address* controller) {
+  std::map<std::string, std::string> environment;
+  for (char** entry = environ; *entry != nullptr; ++entry) {
+    const std::string name(*entry, std::strcspn(*entry, "="));
+    if (name.starts_with("NCCL_") || name.starts_with("RCCL_") || name == "TESON_HOST_STAGING")
+      environment[name] = variable(name.c_str());
+  }
+  environment["NCCL_COMM_BLOCKING"] = "0";  // a blocking call could not be aborted
+  if (controller == nullptr) {
+    environment.emplace("NCCL_SOCKET_IFNAME", "lo");
+  } else if (controller->encrypted() || !variable("TESON_TLS_CERT").empty()) {
+    environment["TESON_HOST_STAGING"] = "1";
+  }
+  return environment;
 }
 
 }  // namespace teson::cluster

@@ -7,6 +7,7 @@
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/net/address.h"
 
 namespace teson::cluster {
 
@@ -22,5 +23,10 @@ struct WorkerProgram {
 /// it lies beside `programs`. `invalid` if there is no such program.
 Result<WorkerProgram> worker_program(const job::Config& config,
                                      const std::filesystem::path& programs);
+
+/// What workers on GPUs also get: the user's NCCL_* and RCCL_* variables, and the limits that
+/// keep NCCL, which has neither authentication nor TLS, off networks where it is not wanted.
+/// `controller`: the address that other hosts join at; null for a job on this host alone.
+std::map<std::string, std::string> nccl_environment(const net::Address* controller);
 
 }  // namespace teson::cluster

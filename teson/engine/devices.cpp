@@ -2,11 +2,13 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <cstdlib>
 #include <filesystem>
 #include <fstream>
 
 #include <ATen/Context.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 #include <dlfcn.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -16,6 +18,8 @@
 
 #include "teson/base/fd.h"
 #include "teson/base/host_name.h"
+#include "teson/base/parse_number.h"
+#include "teson/engine/device/nccl_api.h"
 
 namespace teson::engine {
 namespace {
@@ -62,6 +66,15 @@ class Driver {
     find(library, prefix + "DeviceGet", get_);
     find(library, prefix + "DeviceGetName", name_);
     find(library, prefix + (rocm ? "DeviceTotalMem" : "DeviceTotalMem_v2"), memory_);
+    find(library, prefix + "DeviceGetPCIBusId", bus_id_);
+  }
+  // Without an answer, the number itself.
+  std::string bus_id(int number) const {
+    int device = 0;
+    char id[64] = {};
+    const bool told = init_ && get_ && bus_id_ && init_(0) == 0 && get_(&device, number) == 0 &&
+                      bus_id_(id, sizeof(id) - 1, device) == 0;
+    return told ? id : std::to_string(number);
   }
   // "NVIDIA H100 80GB HBM3, 79.6 GiB"
   std::string describe(int number) const {
@@ -84,24 +97,64 @@ class Driver {
   int (*get_)(int* device, int number) = nullptr;
   int (*name_)(char* name, int bytes, int device) = nullptr;
   int (*memory_)(std::size_t* bytes, int device) = nullptr;
+  int (*bus_id_)(char* id, int bytes, int device) = nullptr;
 };
+
+struct Accelerators {
+  c10::DeviceType type;
+  int count;
+};
+
+Result<Accelerators> find_accelerators() {
+  const char* const plugin = std::getenv("TESON_DEVICE_PLUGIN");
+  if (plugin == nullptr || *plugin == '\0')
+    return Accelerators{c10::kCUDA, at::detail::getCUDAHooks().deviceCount()};
+  void* const library = ::dlopen(plugin, RTLD_NOW | RTLD_GLOBAL);
+  void* const open = library == nullptr ? nullptr : ::dlsym(library, "teson_open_device");
+  if (open == nullptr)
+    return fail(ErrorKind::invalid, fmt::format("TESON_DEVICE_PLUGIN: {}", ::dlerror()));
+  reinterpret_cast<void (*)()>(open)();
+  return Accelerators{c10::kPrivateUse1,
+                      c10::impl::VirtualGuardImpl(c10::kPrivateUse1).deviceCount()};
+}
+
+// Other processes, such as the evaluator, take no worker's place, and prefer the last GPU. Claims
+// go by bus id, since runs may number their visible GPUs differently.
+int choose_accelerator(const Accelerators& found) {
+  const char* const text = std::getenv("TESON_WORKER_RANK");
+  const auto rank = parse_number<std::uint16_t>(text != nullptr ? text : "");
+  const int first = rank ? *rank % found.count : found.count - 1;
+  const auto name_of = [&](int i) {
+    const int number = (first + i) % found.count;
+    return found.type == c10::kCUDA ? Driver().bus_id(number) : std::to_string(number);
+  };
+  return (first + take_least_used(rank ? "gpu" : "gpu-guest", found.count, name_of)) % found.count;
+}
+
+std::string describe_device(c10::DeviceType type, int number) {
+  return type == c10::kCUDA ? Driver().describe(number)
+                            : c10::get_privateuse1_backend() + " device";
+}
 
 }  // namespace
 
 std::vector<std::string> describe_devices() {
   std::vector<std::string> lines = {libtorch_text(), driver_text()};
-  const int count = at::detail::getCUDAHooks().deviceCount();
-  const Driver driver;
+  const auto found = find_accelerators();
+  if (!found) lines.push_back(found.error().message);
+  const int count = found ? found->count : 0;
+  if (const auto nccl = NcclApi::load(); nccl || count > 0)
+    lines.push_back(nccl ? nccl->name() : nccl.error().message);
   for (int number = 0; number < count; ++number)
-    lines.push_back(fmt::format("GPU {}: {}", number, driver.describe(number)));
+    lines.push_back(fmt::format("GPU {}: {}", number, describe_device(found->type, number)));
   if (count == 0) lines.emplace_back("no GPU");
   return lines;
 }
 
 Result<c10::Device> take_device(const job::TrainSection& settings) {
   if (settings.device != job::DeviceKind::cuda) return c10::Device(c10::kCPU);
-  const int count = at::detail::getCUDAHooks().deviceCount();
-  if (count == 0) {
+  TESON_TRY(const Accelerators found, find_accelerators());
+  if (found.count == 0) {
     return fail(ErrorKind::invalid, fmt::format("train.device = \"cuda\", and {} has {}",
                                                 host_name(), fmt::join(describe_devices(), ", ")));
   }
@@ -110,14 +163,19 @@ Result<c10::Device> take_device(const job::TrainSection& settings) {
   context.setDeterministicFillUninitializedMemory(false);  // only costs time: nobody reads it
   context.setAllowTF32CuBLAS(false);
   context.setAllowTF32CuDNN(false);
-  return c10::Device(c10::kCUDA, static_cast<c10::DeviceIndex>(take_least_used("gpu", count)));
+  static const int number = choose_accelerator(found);
+  const c10::Device device(found.type, static_cast<c10::DeviceIndex>(number));
+  c10::impl::VirtualGuardImpl(found.type).setDevice(device);
+  return device;
 }
 
 // A name among Linux's abstract sockets is free again as soon as its process is gone.
-int take_least_used(std::string_view kind, int count) {
+int take_least_used(std::string_view kind, int count,
+                    const std::function<std::string(int)>& name_of) {
   for (int others = 0; others < sharers_max; ++others) {
     for (int number = 0; number < count; ++number) {
-      const std::string name = fmt::format("teson-{}-{}-{}", kind, number, others);
+      const std::string name = fmt::format(
+          "teson-{}-{}-{}", kind, name_of ? name_of(number) : std::to_string(number), others);
       sockaddr_un address{.sun_family = AF_UNIX, .sun_path = {}};
       const std::size_t length = std::min(name.size(), sizeof(address.sun_path) - 1);
       std::copy_n(name.begin(), length, address.sun_path + 1);
@@ -132,8 +190,17 @@ int take_least_used(std::string_view kind, int count) {
 }
 
 std::string device_class(c10::Device device) {
-  return fmt::format("{}, {}, {}", Driver().describe(device.index()), driver_text(),
+  return fmt::format("{}, {}, {}", describe_device(device.type(), device.index()), driver_text(),
                      libtorch_text());
+}
+
+std::string device_identity(c10::Device device) {
+  return fmt::format("{} {}", host_name(),
+                     device.is_cuda() ? Driver().bus_id(device.index()) : device.str());
+}
+
+c10::Stream current_stream(c10::Device device) {
+  return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
 
 }  // namespace teson::engine

@@ -4,20 +4,22 @@
 
 #include <ATen/core/grad_mode.h>
 
+#include "teson/engine/device/device_store.h"
+
 namespace teson::engine {
 namespace {
 
 class EagerEngine final : public TorchEngine {
  public:
   EagerEngine(const job::TrainSection& settings, std::unique_ptr<FlatParameters> parameters,
-              LossSum loss_sum, const DeviceMemory& memory)
-      : TorchEngine(settings, std::move(parameters), memory), loss_sum_(std::move(loss_sum)) {}
+              LossSum loss_sum)
+      : TorchEngine(settings, std::move(parameters)), loss_sum_(std::move(loss_sum)) {}
 
   Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
     try {
       seed(batch);
-      parameters().bind_gradients(memory().place_of(gradient));
-      const at::Tensor loss = loss_sum_(input_of(batch).to(memory().device), true);
+      parameters().bind_gradients(gradient);
+      const at::Tensor loss = loss_sum_(input_of(batch).to(device()), true);
       loss.backward();
       parameters().collect_gradients();
       return loss.item<float>();
@@ -30,10 +32,15 @@ class EagerEngine final : public TorchEngine {
     try {
       seed(batch);
       const at::NoGradGuard no_gradients;
-      return loss_sum_(input_of(batch).to(memory().device), false).item<float>();
+      return loss_sum_(input_of(batch).to(device()), false).item<float>();
     } catch (const std::exception& error) {
       return from_torch("forward pass", error);
     }
+  }
+
+  Result<std::unique_ptr<train::ParameterStore>> make_store(
+      const train::StoreParts& parts) override {
+    return device().is_cpu() ? Engine::make_store(parts) : device_store(parts, *this, nullptr);
   }
 
  private:
@@ -44,9 +51,8 @@ class EagerEngine final : public TorchEngine {
 
 std::unique_ptr<train::Engine> eager_engine(const job::TrainSection& settings,
                                             std::unique_ptr<FlatParameters> parameters,
-                                            LossSum loss_sum, const DeviceMemory& memory) {
-  return std::make_unique<EagerEngine>(settings, std::move(parameters), std::move(loss_sum),
-                                       memory);
+                                            LossSum loss_sum) {
+  return std::make_unique<EagerEngine>(settings, std::move(parameters), std::move(loss_sum));
 }
 
 }  // namespace teson::engine

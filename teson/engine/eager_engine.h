@@ -7,9 +7,9 @@
 namespace teson::engine {
 
 /// A model run operator by operator with libtorch's autograd: the reference for every other engine.
-/// `memory`: where its parameters lie.
+/// It computes where its parameters lie.
 std::unique_ptr<train::Engine> eager_engine(const job::TrainSection& settings,
                                             std::unique_ptr<FlatParameters> parameters,
-                                            LossSum loss_sum, const DeviceMemory& memory = {});
+                                            LossSum loss_sum);
 
 }  // namespace teson::engine

@@ -80,7 +80,15 @@ Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
 }
 
 void FlatParameters::draw(std::int64_t begin, std::int64_t end) {
-  if (!draw_) return;
+  if (draw_) copy_initial(begin, master_.narrow(0, begin, end - begin));
+}
+
+void FlatParameters::copy_initial(std::int64_t begin, const at::Tensor& into) const {
+  const std::int64_t end = begin + into.numel();
+  if (!draw_) {
+    into.copy_(master_.slice(0, begin, end));
+    return;
+  }
   for (std::size_t i = 0; i < layout_.entries.size(); ++i) {
     const train::FlatEntry& entry = layout_.entries[i];
     const std::int64_t first = std::max(begin, entry.offset);
@@ -89,7 +97,7 @@ void FlatParameters::draw(std::int64_t begin, std::int64_t end) {
     const at::Tensor values = at::empty({count}, at::kFloat);
     draw_(i, first - entry.offset,
           {values.mutable_data_ptr<float>(), static_cast<std::size_t>(count)});
-    master_.narrow(0, first, count).copy_(values);
+    into.narrow(0, first - begin, count).copy_(values);
   }
 }
 
@@ -101,7 +109,7 @@ std::vector<graph::Parameter> FlatParameters::captured() const {
 }
 
 std::span<std::byte> FlatParameters::compute_weights() const {
-  const at::Tensor& shown = compute_copy_.defined() ? compute_copy_ : master_;
+  const at::Tensor& shown = compute_tensor();
   return {static_cast<std::byte*>(shown.mutable_data_ptr()), shown.nbytes()};
 }
 

@@ -56,11 +56,16 @@ class FlatParameters {
   /// Gives the master weights [begin, end), whole blocks, their first values, unless the model had
   /// them.
   void draw(std::int64_t begin, std::int64_t end);
+  /// Writes the first values from element `begin` on, whole blocks, to zeros on any device.
+  void copy_initial(std::int64_t begin, const at::Tensor& into) const;
 
   /// For graph::capture: the module's leaves, and where each lies.
   std::vector<graph::Parameter> captured() const;
   /// The flat array that the module's parameters are views of: weights(), or their bf16 copy.
   std::span<std::byte> compute_weights() const;
+  const at::Tensor& compute_tensor() const {
+    return compute_copy_.defined() ? compute_copy_ : master_;
+  }
 
   /// Shows the master weights [begin, end), which have changed, to the module. Nothing to do in
   /// fp32; one rounding pass in bf16.

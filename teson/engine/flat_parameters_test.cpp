@@ -11,8 +11,8 @@
 #include <gtest/gtest.h>
 
 #include "teson/model/language_model.h"
-#include "teson/train/adamw.h"
-#include "teson/train/shards.h"
+#include "teson/train/optim/adamw.h"
+#include "teson/train/state/shards.h"
 
 namespace teson::engine {
 namespace {

@@ -9,7 +9,7 @@
 #include <gtest/gtest.h>
 
 #include "teson/base/random.h"
-#include "teson/train/adamw.h"
+#include "teson/train/optim/adamw.h"
 
 namespace teson::engine {
 namespace {

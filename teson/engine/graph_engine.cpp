@@ -14,6 +14,7 @@
 #include <malloc.h>
 
 #include "teson/data/batch.h"
+#include "teson/engine/streamed_weights.h"
 #include "teson/graph/buckets.h"
 #include "teson/graph/capture.h"
 #include "teson/graph/executor.h"
@@ -24,13 +25,18 @@
 namespace teson::engine {
 namespace {
 
+Error suggest_eager(const Error& error) {
+  return {error.kind,
+          error.message + "; train.engine = \"eager\" runs models without capturing them"};
+}
+
 class GraphEngine final : public TorchEngine {
  public:
   GraphEngine(const job::TrainSection& settings, std::unique_ptr<FlatParameters> parameters,
-              LossSum loss_sum)
+              LossSum loss_sum, bool streams)
       : TorchEngine(settings, std::move(parameters)),
         debug_(settings.engine == job::EngineKind::debug),
-        left_out_(passes_left_out(settings)),
+        streams_(streams),
         loss_sum_(std::move(loss_sum)) {}
 
   std::string execution_class() const override {
@@ -50,6 +56,13 @@ class GraphEngine final : public TorchEngine {
     cuts_ = std::move(cuts);
     buckets_ = &buckets;
     return parameters().compute_weights();
+  }
+
+  Result<void> evaluate_with(const train::ReadFloats& read) override {
+    if (!streams_) return TorchEngine::evaluate_with(read);
+    streamed_.emplace(parameters(), read);
+    TESON_TRY_VOID(share(streamed_->cuts(), *streamed_));
+    return {};
   }
 
  private:
@@ -119,13 +132,7 @@ class GraphEngine final : public TorchEngine {
   Result<const Pass*> pass_for(const at::Tensor& input, bool training) {
     Pass& pass = passes_[{input.sizes().vec(), training}];
     if (pass.executor != nullptr) return &pass;
-    auto made = make_executor(input, training);
-    if (!made) {
-      return fail(
-          made.error().kind,
-          made.error().message + "; train.engine = \"eager\" runs models without capturing them");
-    }
-    pass.executor = std::move(*made);
+    TESON_TRY(pass.executor, make_executor(input, training));
     if (buckets_ != nullptr) {
       pass.events = graph::bucket_events(pass.executor->graph(), cuts_);
       for (const graph::BucketEvent& event : pass.events)
@@ -136,12 +143,7 @@ class GraphEngine final : public TorchEngine {
 
   Result<std::unique_ptr<graph::Executor>> make_executor(const at::Tensor& input, bool training) {
     TESON_TRY(auto captured,
-              graph::capture(
-                  parameters().captured(), input,
-                  [&](const at::Tensor& tokens) { return loss_sum_(tokens, training); }, training));
-    TESON_TRY_VOID(graph::run_passes(captured, left_out_));
-    // Memory in which operators were tried lies between small things that stay.
-    ::malloc_trim(0);
+              compile(settings(), parameters(), loss_sum_, input, training, graph::Target::cpu));
     graph::ExecutorOptions options;
     for (const auto& [batches, other] : passes_) {
       const graph::Executor* const executor = other.executor.get();
@@ -149,24 +151,40 @@ class GraphEngine final : public TorchEngine {
         options.shares_with = executor;
     }
     return graph::Executor::create(std::move(captured), parameters().compute_weights().data(),
-                                   options);
+                                   options)
+        .map_error(suggest_eager);
   }
 
   bool debug_;
-  std::vector<std::string> left_out_;
+  bool streams_;
   LossSum loss_sum_;
   // By input shape and whether there is a backward pass. A job has two or three of them.
   std::map<std::tuple<std::vector<std::int64_t>, bool>, Pass> passes_;
   std::vector<std::int64_t> cuts_;
   train::PassBuckets* buckets_ = nullptr;
+  std::optional<StreamedWeights> streamed_;
 };
 
 }  // namespace
 
 std::unique_ptr<train::Engine> graph_engine(const job::TrainSection& settings,
                                             std::unique_ptr<FlatParameters> parameters,
-                                            LossSum loss_sum) {
-  return std::make_unique<GraphEngine>(settings, std::move(parameters), std::move(loss_sum));
+                                            LossSum loss_sum, bool streams) {
+  return std::make_unique<GraphEngine>(settings, std::move(parameters), std::move(loss_sum),
+                                       streams);
+}
+
+Result<graph::Graph> compile(const job::TrainSection& settings, const FlatParameters& parameters,
+                             const LossSum& loss_sum, const at::Tensor& input, bool training,
+                             graph::Target target) {
+  const auto loss = [&](const at::Tensor& tokens) { return loss_sum(tokens, training); };
+  TESON_TRY(auto captured,
+            graph::capture(parameters.captured(), input, loss, training).map_error(suggest_eager));
+  captured.target = target;
+  TESON_TRY_VOID(graph::run_passes(captured, passes_left_out(settings)).map_error(suggest_eager));
+  // Memory in which operators were tried lies between small things that stay.
+  ::malloc_trim(0);
+  return captured;
 }
 
 std::vector<std::string> passes_left_out(const job::TrainSection& settings) {

@@ -15,9 +15,16 @@ namespace teson::engine {
 ///
 /// With train.engine = "debug" the bits are those of eager_engine. A pass then ends at the first
 /// operator that makes a number infinite or not a number out of finite ones, and names it.
+///
+/// `streams`: an evaluation holds one bucket of weights at a time.
 std::unique_ptr<train::Engine> graph_engine(const job::TrainSection& settings,
                                             std::unique_ptr<FlatParameters> parameters,
-                                            LossSum loss_sum);
+                                            LossSum loss_sum, bool streams = false);
+
+/// Captures a pass and runs the compiler's passes over it.
+Result<graph::Graph> compile(const job::TrainSection& settings, const FlatParameters& parameters,
+                             const LossSum& loss_sum, const at::Tensor& input, bool training,
+                             graph::Target target);
 
 /// The names of the passes over the graph (graph/passes.h) that these settings leave out.
 std::vector<std::string> passes_left_out(const job::TrainSection& settings);

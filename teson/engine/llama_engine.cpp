@@ -21,15 +21,18 @@ Result<std::unique_ptr<train::Engine>> llama_engine(const job::Config& config,
     at::set_num_threads(config.train.threads);
     TESON_TRY(const auto device, take_device(config.train));
     TESON_TRY(auto created,
-              model::LanguageModel::create(
-                  shape, {.device = device, .seed = config.train.seed, .has_values = false}));
+              model::LanguageModel::create(shape, {.device = module_device(config.train, device),
+                                                   .seed = config.train.seed,
+                                                   .has_values = false,
+                                                   .for_gpu = !device.is_cpu()}));
     const std::shared_ptr<model::LanguageModel> model = std::move(created);
     return make_engine(
         config, model->parameters(),
         [model](const at::Tensor& tokens, bool) { return model->loss_sum(tokens); },
         [model](std::size_t parameter, std::int64_t first, std::span<float> values) {
           model->draw(parameter, first, values);
-        });
+        },
+        device);
   } catch (const std::exception& error) {
     return from_torch("building the model", error);
   }

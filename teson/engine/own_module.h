@@ -25,7 +25,7 @@ struct OwnModule {
 
 /// Trains what `make` returns, which is called once, with torch's random numbers seeded. Buffers
 /// that model.averaged names are state of the run; the forward pass must not change others. The
-/// module is moved to where train.device says.
+/// module computes where train.device says.
 Result<std::unique_ptr<train::Engine>> own_module_engine(const job::Config& config,
                                                          const std::function<OwnModule()>& make);
 

@@ -9,7 +9,6 @@
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
-#include "teson/engine/testing/staged_engine.h"
 
 namespace teson::engine {
 namespace {
@@ -46,11 +45,10 @@ std::unique_ptr<train::Engine> make(job::Config config, EngineKind kind) {
 }
 
 struct Sums {
-  Sums(train::Engine& engine, const std::vector<data::Batch>& batches,
-       const DeviceMemory& memory = {})
+  Sums(train::Engine& engine, const std::vector<data::Batch>& batches)
       : gradient(static_cast<std::size_t>(engine.layout().elements)) {
     for (const data::Batch& batch : batches) {
-      const auto added = engine.add_gradient(batch, memory.address_of(gradient.data()));
+      const auto added = engine.add_gradient(batch, gradient.data());
       EXPECT_TRUE(added) << added.error().message;
       loss += added.value_or(NAN);
     }
@@ -81,7 +79,6 @@ void expect_equal_to_documents(job::Config config, job::Compute compute, std::si
   config.train.compute = compute;
   const auto eager = make(config, EngineKind::eager), debug = make(config, EngineKind::debug);
   const auto graph = make(config, EngineKind::graph);
-  const auto staged = staged_engine(config, vocabulary).value();
   config.train.recompute = job::Recompute::full;
   const auto recomputing = make(config, EngineKind::graph);
   const double tolerance = compute == job::Compute::bf16 ? 3e-2 : 1e-5;
@@ -93,9 +90,8 @@ void expect_equal_to_documents(job::Config config, job::Compute compute, std::si
     expect_near(eager->layout(), of_eager, expected, tolerance);
     expect_near(graph->layout(), of_graph, expected, tolerance);
     EXPECT_EQ(Sums(*debug, {packed.batch}), of_eager);
-    EXPECT_EQ(Sums(*staged, {packed.batch}, staged_memory), of_eager);
     EXPECT_EQ(Sums(*recomputing, {packed.batch}), of_graph);
-    for (train::Engine* engine : {eager.get(), debug.get(), graph.get(), staged.get()})
+    for (train::Engine* engine : {eager.get(), debug.get(), graph.get()})
       EXPECT_NEAR(engine->loss(packed.batch).value(), expected.loss, tolerance * expected.loss);
   }
 }

@@ -17,6 +17,8 @@
 #include "teson/base/check.h"
 #include "teson/base/processor.h"
 #include "teson/data/batch.h"
+#include "teson/engine/device/device_arrays.h"
+#include "teson/engine/device/device_engine.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/eager_engine.h"
 #include "teson/engine/graph_engine.h"
@@ -51,7 +53,7 @@ std::string TorchEngine::execution_class() const {
   return fmt::format("arithmetic {}, libtorch {}, {}{}, {} thread{}{}", arithmetic_version,
                      TORCH_VERSION, at::get_cpu_capability(), processor_class(settings_.compute),
                      settings_.threads, settings_.threads == 1 ? "" : "s",
-                     memory_.device.is_cpu() ? "" : ", " + device_class(memory_.device));
+                     device_.is_cpu() ? "" : ", " + device_class(device_));
 }
 
 void TorchEngine::seed(const data::Batch& batch) const {
@@ -68,7 +70,7 @@ Result<void> TorchEngine::draw(std::int64_t begin, std::int64_t end) {
 }
 
 std::vector<std::span<std::byte>> TorchEngine::weight_pages() {
-  if (!memory_.is_host()) return {};
+  if (!device_.is_cpu()) return {};
   const auto elements = static_cast<std::size_t>(parameters_->elements());
   const std::span<std::byte> master =
       std::as_writable_bytes(std::span(parameters_->weights(), elements));
@@ -81,7 +83,7 @@ std::vector<std::span<std::byte>> TorchEngine::weight_pages() {
 Result<void> TorchEngine::orthogonalize(float* matrix, std::int64_t rows, std::int64_t columns) {
   try {
     const at::NoGradGuard no_gradients;
-    const at::Tensor place = memory_.at_address(matrix, {rows, columns});
+    const at::Tensor place = tensor_at(device_, matrix, {rows, columns});
     at::Tensor x = rows > columns ? place.t() : place;
     x = x / x.norm().clamp_min(1e-7);
     for (int i = 0; i < 5; ++i) {
@@ -101,21 +103,26 @@ void TorchEngine::parallel_for(std::int64_t count,
 }
 
 std::unique_ptr<train::Arrays> TorchEngine::make_arrays() {
-  return memory_.is_host() ? Engine::make_arrays() : device_arrays(*this, memory_);
+  return device_.is_cpu() ? Engine::make_arrays() : device_arrays(*this, device_);
 }
 
 Result<std::unique_ptr<train::Engine>> make_engine(
     const job::Config& config, const std::vector<model::NamedParameter>& parameters,
-    LossSum loss_sum, FlatParameters::Draw draw) {
+    LossSum loss_sum, FlatParameters::Draw draw, c10::Device device) {
   const bool bf16 = config.train.compute == job::Compute::bf16;
   TESON_TRY(auto flat,
             FlatParameters::create(parameters, bf16 ? at::kBFloat16 : at::kFloat, std::move(draw)));
   // The module's own weights were freed one by one, in pieces too small for anything to come.
   ::malloc_trim(0);
-  const DeviceMemory memory{flat->device()};
-  if (config.train.engine == job::EngineKind::eager || !memory.is_host())
-    return eager_engine(config.train, std::move(flat), std::move(loss_sum), memory);
-  return graph_engine(config.train, std::move(flat), std::move(loss_sum));
+  if (config.train.engine == job::EngineKind::eager || !flat->device().is_cpu())
+    return eager_engine(config.train, std::move(flat), std::move(loss_sum));
+  if (!device.is_cpu()) return device_engine(config, std::move(flat), std::move(loss_sum), device);
+  const bool is_sharded = config.cluster.shards > 1 && config.cluster.share == job::Share::weights;
+  return graph_engine(config.train, std::move(flat), std::move(loss_sum), is_sharded);
+}
+
+c10::Device module_device(const job::TrainSection& settings, c10::Device device) {
+  return settings.engine == job::EngineKind::eager ? device : c10::kCPU;
 }
 
 at::Tensor input_of(const data::Batch& batch) {
@@ -134,8 +141,8 @@ Failure from_torch(std::string_view what, const std::exception& error) {
   const bool is_full = dynamic_cast<const c10::OutOfMemoryError*>(&error) != nullptr;
   return fail(ErrorKind::failed,
               fmt::format("{}: {}{}", what, graph::first_line(error),
-                          is_full ? ". Less is needed with fewer batch.sequences (and more "
-                                    "batch.microbatches), and with train.compute = \"bf16\""
+                          is_full ? ". Lower batch.sequences and raise batch.lanes, or use "
+                                    "bf16 or FSDP: `teson plan` finds a layout that fits"
                                   : ""));
 }
 

@@ -5,6 +5,7 @@
 #include <exception>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -14,7 +15,6 @@
 #include <ATen/core/Tensor.h>
 
 #include "teson/base/error.h"
-#include "teson/engine/device_arrays.h"
 #include "teson/engine/flat_parameters.h"
 #include "teson/job/config.h"
 #include "teson/model/language_model.h"
@@ -32,7 +32,7 @@ class TorchEngine : public train::Engine {
  public:
   std::string execution_class() const override;
   const train::FlatLayout& layout() const override { return parameters_->layout(); }
-  float* weights() override { return memory_.address_of(parameters_->weights()); }
+  float* weights() override { return parameters_->weights(); }
   void publish(std::int64_t begin, std::int64_t end) override { parameters_->publish(begin, end); }
   Result<void> draw(std::int64_t begin, std::int64_t end) override;
   std::vector<std::span<std::byte>> weight_pages() override;
@@ -48,30 +48,36 @@ class TorchEngine : public train::Engine {
     used_ = std::move(used);
   }
 
- protected:
-  /// `memory`: where the parameters lie.
-  TorchEngine(const job::TrainSection& settings, std::unique_ptr<FlatParameters> parameters,
-              const DeviceMemory& memory = {})
-      : settings_(settings), parameters_(std::move(parameters)), memory_(memory) {}
-
   FlatParameters& parameters() { return *parameters_; }
-  const DeviceMemory& memory() const { return memory_; }
+  c10::Device device() const { return device_; }
   /// Every pass begins with this: what it draws is a function of the batch's place.
   void seed(const data::Batch& batch) const;
+
+ protected:
+  /// `device`: where it computes, if not where the parameters lie.
+  TorchEngine(const job::TrainSection& settings, std::unique_ptr<FlatParameters> parameters,
+              std::optional<c10::Device> device = {})
+      : settings_(settings),
+        parameters_(std::move(parameters)),
+        device_(device.value_or(parameters_->device())) {}
+  const job::TrainSection& settings() const { return settings_; }
 
  private:
   job::TrainSection settings_;
   std::unique_ptr<FlatParameters> parameters_;
-  DeviceMemory memory_;
+  c10::Device device_;
   std::shared_ptr<const std::vector<std::uint8_t>> used_;
 };
 
-/// The engine that train.engine names, for a model of any kind; on a GPU always that of autograd.
-/// Takes over the parameters, which `loss_sum` computes with, where they are. `draw`: see
-/// FlatParameters::create.
+/// Where the modules of a model that computes on `device` belong: graphs are captured on the CPU.
+c10::Device module_device(const job::TrainSection& settings, c10::Device device);
+
+/// The engine that train.engine names, for a model of any kind. Takes over the parameters, which
+/// `loss_sum` computes with and which lie on module_device(); off the CPU they always run eagerly.
+/// `draw`: see FlatParameters::create.
 Result<std::unique_ptr<train::Engine>> make_engine(
     const job::Config& config, const std::vector<model::NamedParameter>& parameters,
-    LossSum loss_sum, FlatParameters::Draw draw = {});
+    LossSum loss_sum, FlatParameters::Draw draw = {}, c10::Device device = c10::kCPU);
 
 /// A batch as a model's input, int64 and not to be written to: a view of its tokens [rows, width],
 /// or, if it has positions, tokens and positions stacked to [2, rows, width].

@@ -285,12 +285,12 @@ std::vector<ConfigKey> train_keys() {
           "CPU threads per worker; affects rounding."),
       key("train.memory_budget", free, above(0, 1e15), FIELD(train.memory_budget),
           "Memory limit per worker in bytes, such as 12e9. A run estimated to exceed it does not "
-          "start. Not checked on GPUs or with model.module.",
-          "host memory / workers"),
+          "start. Not checked with model.module.",
+          "the GPU's memory, or host memory / workers"),
       key("train.recompute", free, any, FIELD(train.recompute),
           "Activation checkpointing; results are identical. selective: recompute element-wise "
           "operators, almost free. full: recompute whole blocks, up to a third slower; not with "
-          "GPUs, Python models or the eager engine.",
+          "Python models or the eager engine.",
           "\"selective\" if it fits in memory, else \"full\""),
       key("train.device", plan, any, FIELD(train.device),
           "cuda covers NVIDIA and AMD GPUs (docs/gpu.md); not with Python models or the debug "
@@ -301,7 +301,8 @@ std::vector<ConfigKey> train_keys() {
           "per run."),
       key("train.engine", plan, any, FIELD(train.engine),
           "How built-in and C++ models run (docs/compiler.md). graph: captured and optimized. "
-          "eager: libtorch autograd, always used on GPUs; rounds differently. debug: stops at the "
+          "eager: libtorch autograd, the default for C++ modules on GPUs; rounds differently. "
+          "debug: stops at the "
           "first NaN; CPU only.",
           "\"graph\", or \"eager\" if the run began with it"),
       key("train.evaluate_batches", free, whole(0, 1 << 20), FIELD(train.evaluate_batches),
@@ -370,7 +371,7 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
           "1 with Muon."),
       key("cluster.share", plan, any, FIELD(cluster.share),
           "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
-          "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). GPUs, Python models and "
+          "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). Python models and "
           "the eager and debug engines support only update."),
       key("cluster.buckets", plan, length(0, 256), FIELD(cluster.buckets),
           "Name patterns of modules to all-gather and reduce-scatter as one bucket, such as "

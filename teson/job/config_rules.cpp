@@ -201,7 +201,6 @@ void check_groups(const Config& config, Problems& out) {
 // What rules out that an engine of `known` runs the passes; empty if one does.
 std::string why_not_captured(const Config& config, std::initializer_list<EngineKind> known) {
   if (config.model.module.find(':') != std::string::npos) return "a model.module in Python";
-  if (config.train.device == DeviceKind::cuda) return "train.device = \"cuda\"";
   const EngineKind engine = config.train.engine.value_or(EngineKind::graph);
   if (std::find(known.begin(), known.end(), engine) != known.end()) return "";
   return fmt::format("train.engine = \"{}\"", to_string(engine));

@@ -192,8 +192,7 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
                         "\"eager\", found \"weights\""));
   EXPECT_THAT(error_of(parse(shared + "[model]\nmodule = 'my.py:Model'")),
               HasSubstr("expected \"update\" with a model.module in Python"));
-  EXPECT_THAT(error_of(parse(shared + "[train]\ndevice = 'cuda'")),
-              HasSubstr("expected \"update\" with train.device = \"cuda\", found \"weights\""));
+  EXPECT_TRUE(parse(shared + "[train]\ndevice = 'cuda'\nrecompute = 'full'"));
   EXPECT_TRUE(parse("[train]\nrecompute = 'full'\nengine = 'debug'"));
   EXPECT_THAT(error_of(parse("[train]\nrecompute = 'full'\nengine = 'eager'")),
               HasSubstr("train.recompute: expected \"selective\" with train.engine = \"eager\", "

@@ -1,4 +1,5 @@
-teson_folder(train DEPENDS teson_data teson_checkpoint teson_quorum teson_comm teson_job)
+teson_folder(train PARTS optim parallel recovery sharding state step
+  DEPENDS teson_data teson_checkpoint teson_quorum teson_comm teson_job)
 # sqrt never sets errno here; without the flag the optimizer's loop is not vectorised. Rounding is the same.
-set_source_files_properties(adamw.cpp PROPERTIES COMPILE_OPTIONS -fno-math-errno)
-teson_unity_group(second state_transfer_test.cpp adamw_test.cpp)
+set_source_files_properties(optim/adamw.cpp PROPERTIES COMPILE_OPTIONS -fno-math-errno)
+teson_unity_group(second recovery/state_transfer_test.cpp optim/adamw_test.cpp)

@@ -4,11 +4,11 @@
 
 #include "teson/base/hash.h"
 #include "teson/base/pages.h"
-#include "teson/train/adamw.h"
 #include "teson/train/engine.h"
-#include "teson/train/gradient_norm.h"
-#include "teson/train/muon.h"
-#include "teson/train/sgd.h"
+#include "teson/train/optim/adamw.h"
+#include "teson/train/optim/gradient_norm.h"
+#include "teson/train/optim/muon.h"
+#include "teson/train/optim/sgd.h"
 
 namespace teson::train {
 namespace {
@@ -22,6 +22,7 @@ class HostArrays final : public Arrays {
     return {reinterpret_cast<float*>(pages.get()), [pages](float*) {}};
   }
   void clear(float* array, std::size_t elements) override { std::fill_n(array, elements, 0.0F); }
+  void copy(std::span<const float> from, float* to) override { write(from, to); }
   void add(float* left, const float* right, std::size_t elements) override {
     for (std::size_t i = 0; i < elements; ++i)
       left[i] = left[i] + right[i];
@@ -91,6 +92,25 @@ class HostArrays final : public Arrays {
 
 std::unique_ptr<Arrays> host_arrays(Engine& engine) {
   return std::make_unique<HostArrays>(engine);
+}
+
+Result<void> fill(Arrays& arrays, std::span<float> array, const ReadFloats& read) {
+  if (array.empty()) return {};
+  if (!arrays.on_device()) return read(0, array);
+  std::vector<float> values;
+  for (const std::span<float> chunk : chunks_of(array, 64 * flat_block)) {
+    values.resize(chunk.size());
+    TESON_TRY_VOID(read(static_cast<std::size_t>(chunk.data() - array.data()), values));
+    arrays.write(values, chunk.data());
+  }
+  return {};
+}
+
+std::uint64_t digest_of(Arrays& arrays, std::span<const float> array) {
+  const auto blocks = chunks_of(array, flat_block);
+  std::vector<std::uint64_t> digests(blocks.size());
+  arrays.digest(blocks, digests);
+  return hash64(std::as_bytes(std::span(digests)));
 }
 
 }  // namespace teson::train

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <exception>
@@ -7,9 +8,15 @@
 #include <memory>
 #include <span>
 #include <type_traits>
+#include <vector>
 
 #include "teson/base/error.h"
 #include "teson/train/flat_layout.h"
+#include "teson/train/parallel/transport.h"
+
+namespace teson::comm {
+class Communicator;
+}
 
 namespace teson::train {
 
@@ -23,7 +30,7 @@ using Array = std::unique_ptr<float[], std::function<void(float*)>>;
 
 /// What is done with the large arrays of a rank: weights, gradients and the optimizer's state. They
 /// lie where the engine computes, perhaps on a device. There only these calls may look behind a
-/// `float*`; whoever sends, writes or hashes numbers takes a HostCopy.
+/// `float*`, and they are queued on the current stream.
 ///
 /// Weights, gradients and moments have the bits that ordinary memory would give them, if the device
 /// adds, multiplies, divides and takes roots as IEEE 754 says. One thread at a time. What cannot be
@@ -35,11 +42,17 @@ class Arrays {
   /// Its contents are undefined.
   virtual Array allocate(std::size_t elements) = 0;
   virtual void clear(float* array, std::size_t elements) = 0;
+  virtual void copy(std::span<const float> from, float* to) = 0;
   /// left[i] += right[i].
   virtual void add(float* left, const float* right, std::size_t elements) = 0;
 
-  /// Whether a HostCopy is a copy.
   virtual bool on_device() const = 0;
+  /// A collective: a transport for these arrays among the communicator's ranks. Null for host
+  /// memory, which the communicator can carry. `failed`, on all ranks: they are alive, and still
+  /// could not connect.
+  virtual Result<std::unique_ptr<Transport>> connect(comm::Communicator&, const TransportOptions&) {
+    return nullptr;
+  }
   /// Ordinary memory from which and to which copies are quick; null if the arrays lie in such
   /// memory themselves, and need no copies.
   virtual Array allocate_copy(std::size_t elements) = 0;
@@ -49,7 +62,7 @@ class Arrays {
   /// As block_square_sums; on a device the sums may be rounded in another way, always the same.
   virtual void square_sums(std::span<const FlatBlock> blocks, const float* gradients,
                            std::span<double> sums) = 0;
-  /// hash64 of each piece, of flat_block floats at most.
+  /// A hash of each piece, of flat_block floats at most. Hosts and devices have different ones.
   virtual void digest(std::span<const std::span<const float>> pieces,
                       std::span<std::uint64_t> digests) = 0;
 
@@ -79,28 +92,21 @@ std::invoke_result_t<Call> attempt(const Call& call) {
 /// Arrays in ordinary memory. The engine, on whose threads they are worked on, outlives them.
 std::unique_ptr<Arrays> host_arrays(Engine& engine);
 
-/// A part of an array in ordinary memory: that part itself if it lies there, else a copy.
-class HostCopy {
- public:
-  /// Numbers come with load().
-  HostCopy(Arrays& arrays, float* array, std::size_t elements)
-      : arrays_(&arrays), array_(array), size_(elements), copy_(arrays.allocate_copy(elements)) {}
+/// Cuts an array into chunks of at most `elements`.
+template <typename Float>
+std::vector<std::span<Float>> chunks_of(std::span<Float> array, std::size_t elements) {
+  std::vector<std::span<Float>> chunks;
+  for (std::size_t first = 0; first < array.size(); first += elements)
+    chunks.push_back(array.subspan(first, std::min(elements, array.size() - first)));
+  return chunks;
+}
 
-  std::span<float> floats() const { return {copy_ ? copy_.get() : array_, size_}; }
-  /// From the array.
-  void load() const {
-    if (copy_) arrays_->read(array_, floats());
-  }
-  /// To the array.
-  void store() const {
-    if (copy_) arrays_->write(floats(), array_);
-  }
+/// Writes the elements of an array from `first` on into host memory.
+using ReadFloats = std::function<Result<void>(std::size_t first, std::span<float> into)>;
+/// Fills an array with bounded host memory: on a device, in chunks of whole blocks.
+Result<void> fill(Arrays& arrays, std::span<float> array, const ReadFloats& read);
 
- private:
-  Arrays* arrays_;
-  float* array_;
-  std::size_t size_;
-  Array copy_;
-};
+/// One digest for an array of any length.
+std::uint64_t digest_of(Arrays& arrays, std::span<const float> array);
 
 }  // namespace teson::train

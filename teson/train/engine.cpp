@@ -2,7 +2,7 @@
 
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
-#include "teson/train/arrays.h"
+#include "teson/train/sharding/shared_arrays.h"
 
 namespace teson::train {
 
@@ -32,6 +32,18 @@ Result<std::span<std::byte>> Engine::share(std::vector<std::int64_t>, PassBucket
 
 std::unique_ptr<Arrays> Engine::make_arrays() {
   return host_arrays(*this);
+}
+
+Result<std::unique_ptr<ParameterStore>> Engine::make_store(const StoreParts& parts) {
+  if (parts.group.size() == 1) return std::make_unique<HostStore>(parts);
+  return SharedArrays::create(parts);
+}
+
+Result<void> Engine::evaluate_with(const ReadFloats& read) {
+  const auto elements = static_cast<std::size_t>(layout().elements);
+  TESON_TRY_VOID(fill(*make_arrays(), {weights(), elements}, read));
+  publish();
+  return {};
 }
 
 }  // namespace teson::train

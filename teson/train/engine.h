@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/train/arrays.h"
 #include "teson/train/flat_layout.h"
 
 namespace teson::data {
@@ -18,7 +19,8 @@ struct Batch;
 
 namespace teson::train {
 
-class Arrays;
+class ParameterStore;
+struct StoreParts;
 
 /// What the random numbers of a pass begin with: a function of the run's seed and the batch's
 /// place.
@@ -87,6 +89,9 @@ class Engine {
   virtual Result<float> add_gradient(const data::Batch& batch, float* gradient) = 0;
   /// Forward alone.
   virtual Result<float> loss(const data::Batch& batch) = 0;
+  /// Prepares loss() for the weights that `read` gives, which stays valid until the next call. An
+  /// engine that is used for nothing else may read each bucket only while a pass needs it.
+  virtual Result<void> evaluate_with(const ReadFloats& read);
 
   /// The number of targets that the loss of the last pass, over `batch`, is a sum of.
   virtual double targets(const data::Batch& batch) const;
@@ -105,6 +110,9 @@ class Engine {
 
   /// For arrays that lie where the weights do. Here: ordinary memory. The engine outlives it.
   virtual std::unique_ptr<Arrays> make_arrays();
+  /// A collective of the group. Here: a store over weights() and add_gradient(). An engine that
+  /// makes another one may have neither.
+  virtual Result<std::unique_ptr<ParameterStore>> make_store(const StoreParts& parts);
 };
 
 }  // namespace teson::train

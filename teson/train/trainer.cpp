@@ -8,7 +8,9 @@
 #include "teson/base/check.h"
 #include "teson/base/log.h"
 #include "teson/quorum/deal.h"
-#include "teson/train/membership.h"
+#include "teson/train/recovery/open_column.h"
+#include "teson/train/recovery/state_transfer.h"
+#include "teson/train/step/memory_peak.h"
 
 namespace teson::train {
 
@@ -27,15 +29,14 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
     : replica_(replica),
       membership_(membership),
       options_(std::move(options)),
-      gradients_(replica.arrays(), replica.buffer_elements(), replica.waves()),
-      samples_(static_cast<std::size_t>(replica.config().batch.lanes)),
-      digests_((replica.buffer_elements() + tile_elements - 1) / tile_elements) {
+      gradients_(replica.arrays(), replica.shard().buffer().elements(), replica.waves()),
+      ledger_(replica),
+      reducer_(replica, membership),
+      voter_(replica, membership, options_),
+      checkpointer_(replica, membership, options_) {
+  if (!options_.inject) options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
   TESON_CHECK(options_.connect);
   if (!group().leads()) options_.events = {};  // the leader tells for all
-}
-
-bool Trainer::inject(std::int64_t step, job::FaultPhase phase) {
-  return options_.inject && options_.inject(step, phase);
 }
 
 Result<void> Trainer::run() {
@@ -46,9 +47,12 @@ Result<void> Trainer::run() {
     // After the job's end peers may still be at work: the connections stay until the next epoch.
     if (outcome && !membership_.votes()) return {};
     if (outcome) continue;
-    if (is_own(outcome.error()) && communicator_ && speaks_for_job()) spoke_in_ = order.record;
-    communicator_.reset();
-    if (is_own(outcome.error())) return outcome;
+    if (is_own(outcome.error())) {
+      if (column_.communicator && speaks_for_job()) spoke_in_ = order.record;
+      column_.close();
+      return outcome;
+    }
+    close_column(column_, replica_, membership_);
     log_info("trainer", "left epoch {}: {}", quorum::epoch_text(order.record.epoch),
              outcome.error().message);
   }
@@ -86,40 +90,207 @@ Result<void> Trainer::enter(const quorum::StartOrder& order) {
   for (std::size_t rank = 0; rank < record.members.size(); ++rank) {
     (record.members[rank].learner ? learners : donors).push_back(static_cast<int>(rank));
   }
-  membership_.set_phase(Phase::waiting_for_peers);
-  communicator_.reset();
-  auto connected = options_.connect(record, order.rank);
-  if (connected) communicator_ = std::move(*connected);
-  TESON_TRY_VOID(group().agree(connected ? Result<void>() : fail(connected.error())));
+  TESON_TRY_VOID(open_column(column_, order, options_.connect, replica_, membership_));
   TESON_TRY_VOID(membership_.check());
   if (learners.empty()) return {};
   if (donors.empty()) return fail(ErrorKind::aborted, "nobody in this epoch has the state");
-  copied_step_ = record.base_step;
+  voter_.state_copied(record.base_step);
 
   TESON_TRY_VOID(
-      group().agree(transfer_state(*communicator_, donors, learners, replica_.arrays(),
-                                   replica_.state(), [this] { membership_.add_progress(); })));
+      group().agree(transfer_state(column_, donors, learners, replica_.arrays(), replica_.state(),
+                                   [this] { membership_.add_progress(); })));
   if (!order.learner) return {};
-  TESON_TRY_VOID(replica_.state_changed());
+  TESON_TRY_VOID(replica_.store().weights_changed());
   gradients_.clear();
   return membership_.set_level(record.epoch, replica_.state().step, replica_.state().chain);
 }
 
 // `epoch` is a copy, since its members' lanes change where one of them is slow.
 Result<void> Trainer::train_steps(Epoch epoch) {
-  balance_ = {};
+  voter_.begin_epoch();
   const auto& state = replica_.state();
   const auto& train = replica_.config().train;
   // Whether the checkpoint of the base step is still to be written must be decided alike on all
   // ranks of a group: by the record.
   const bool base_is_over = quorum::is_interrupted(epoch, epoch.base_step + 1);
   if (!ended_ && !base_is_over && state.step > 0 && state.step < train.steps)
-    TESON_TRY_VOID(after_step(epoch, false));
+    after_step(epoch, false);
   while (!ended_ && state.step < train.steps) {
     TESON_TRY_VOID(run_step(epoch));
   }
   if (!ended_) ended_ = job::EndKind::completed;
   return finish(epoch);
+}
+
+// One step as a transaction: compute, reduce, vote, commit, apply.
+Result<void> Trainer::run_step(Epoch& epoch) {
+  const std::int64_t step = replica_.state().step + 1;
+  step_began_ = now();
+  TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
+  // What is dealt, held and reduced between groups are waves: a lane for each rank of a group.
+  const auto waves = quorum::lanes_by_member(epoch, step);
+  std::size_t waves_in_sum = 0;
+  for (const auto& list : waves)
+    waves_in_sum += list.size();
+  const auto& batch = replica_.config().batch;
+  step_tokens_ = static_cast<std::int64_t>(waves_in_sum) * group().size() * batch.microbatches *
+                 batch.sequences * batch.sequence_length;
+
+  const int rank = column_.communicator->rank();
+  const bool computes = !reducer_.is_final(epoch);
+  if (computes) {
+    const Instant began = now();
+    TESON_TRY_VOID(compute_waves(epoch, waves[static_cast<std::size_t>(rank)]));
+    compute_time_ = now() - began;
+    apply_time_ = began - committed_;
+  }
+  if (computes || ledger_.line().step != step) ledger_.close(epoch, rank, gradients_);
+
+  membership_.set_phase(Phase::waiting_for_peers);
+  options_.inject(step, job::FaultPhase::reduce);
+  TESON_TRY_VOID(group().agree(reducer_.reduce(column_, epoch, gradients_)));
+
+  // Without votes the wish travels in the sum, which is the same on all ranks.
+  const bool stop = membership_.votes()
+                        ? stop_requested_.load()
+                        : replica_.shard().buffer().read_totals(reducer_.sum()).stops > 0;
+  const Ballot ballot{.sum = reducer_.sum(),
+                      .sum_digest = reducer_.digest(),
+                      .ledger = ledger_,
+                      .has_computed = computes,
+                      .stop = stop,
+                      .checkpoint = checkpoint_requested_,
+                      .compute_time = compute_time_,
+                      .apply_time = apply_time_};
+  TESON_TRY(const auto outcome, voter_.vote(*column_.communicator, epoch, ballot));
+  TESON_TRY_VOID(apply(outcome, epoch));
+  after_step(epoch, outcome.checkpoint);
+  return {};
+}
+
+Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::int32_t>& waves) {
+  membership_.set_phase(Phase::compute);
+  for (const std::int32_t wave : waves) {
+    if (gradients_.holds(wave)) continue;
+    TESON_TRY_VOID(membership_.hold_lane(epoch.epoch, wave));
+    const bool poison = options_.inject(replica_.state().step + 1, job::FaultPhase::compute);
+    float* buffer = gradients_.begin_lane();
+    // Fenced or not, the wave is this group's to finish: it stays in the deal of the next epoch.
+    auto computed = replica_.lanes().compute(wave, buffer, [this] { membership_.add_progress(); });
+    if (!computed) {
+      gradients_.drop_lane();
+      return Failure(computed.error());
+    }
+    if (!membership_.votes() && stop_requested_) computed->totals.stops = 1;
+    replica_.shard().buffer().write_totals(computed->totals, buffer);
+    if (poison) replica_.shard().buffer().poison(buffer);
+    gradients_.finish_lane(wave);
+    ledger_.add_wave(wave, computed->lanes);
+    membership_.add_progress();
+    TESON_TRY_VOID(membership_.check());
+  }
+  return {};
+}
+
+Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) {
+  committed_ = now();
+  membership_.set_phase(Phase::applying);
+  options_.inject(replica_.state().step + 1, job::FaultPhase::apply);
+  auto& state = replica_.state();
+  is_whole_ = false;
+  TESON_TRY(const auto applied,
+            replica_.optimizer().apply(reducer_.sum(), voter_.sum_of_squares(), step_tokens_));
+  state.chain = quorum::chain_next(state.chain, outcome);
+  is_whole_ = true;
+  TESON_CHECK(state.step == outcome.step, state.step, outcome.step);
+  gradients_.clear();
+
+  if (outcome.stop) ended_ = job::EndKind::stopped;
+  const int limit = replica_.config().train.nan_limit;
+  if (applied.skipped && state.skipped_in_a_row >= limit) {
+    ended_ = job::EndKind::failed;
+    end_reason_ = fmt::format(
+        "the loss or the gradient was not finite in {} steps in a row, from step {} on; they were "
+        "skipped. Go back (--rewind STEP, or --start-anew) with a lower "
+        "optimizer.learning_rate or with data.skip_batches",
+        state.skipped_in_a_row, state.step - state.skipped_in_a_row + 1);
+  }
+  if (!options_.events.committed) return {};
+  const double seconds = to_seconds(now() - step_began_);
+  job::StepReport report{.replica = options_.replica,
+                         .committed = committed_,
+                         .incarnation = epoch.incarnation,
+                         .step = {},
+                         .ledger = ledger_.line(),
+                         .memory_peaks = voter_.memory_peaks()};
+  auto& record = report.step;
+  record.step = state.step;
+  record.batch = replica_.samples().batch_of(state.step - 1) + 1;
+  record.loss = applied.loss;
+  record.tokens = state.tokens;
+  record.tokens_per_s = seconds > 0 ? static_cast<double>(applied.tokens) / seconds : 0;
+  record.learning_rate = applied.learning_rate;
+  record.gradient_norm = applied.gradient_norm;
+  record.seconds = seconds;
+  record.replicas = static_cast<int>(epoch.members.size());
+  record.epoch = static_cast<std::uint64_t>(epoch.epoch);
+  record.skipped = applied.skipped;
+  options_.events.committed(report);
+  return {};
+}
+
+// What follows a committed step on all ranks, and is done again by an epoch that finds it undone.
+void Trainer::after_step(const Epoch& epoch, bool checkpoint_wanted) {
+  const auto& config = replica_.config();
+  const std::int64_t step = replica_.state().step;
+  if (ended_ || step == config.train.steps) return;
+  const bool due = config.checkpoint.every > 0 && step % config.checkpoint.every == 0;
+  if ((due || checkpoint_wanted) && speaks_for_job()) checkpointer_.start(epoch);
+  if (checkpoint_wanted) checkpoint_requested_ = false;
+}
+
+// Nobody trains any more. The copy of the weights takes the place of gradients.
+Result<void> Trainer::write_final_checkpoint(const Epoch& epoch) {
+  gradients_.free();
+  reducer_.free();
+  return checkpointer_.write_final(epoch);
+}
+
+// The end of the job, entered again by each later epoch until the controller ends this process:
+// whoever speaks for the job then does what the one before it may have left undone.
+Result<void> Trainer::finish(const Epoch& epoch) {
+  job::RunEnd end{.kind = *ended_,
+                  .reason = end_reason_,
+                  .step = replica_.state().step,
+                  .replica = options_.replica};
+  if (*ended_ != job::EndKind::failed)
+    TESON_TRY_VOID(voter_.compare_last_states(*column_.communicator, epoch));
+  if (speaks_for_job()) {
+    if (*ended_ == job::EndKind::failed) {
+      // A checkpoint from before the trouble may still be on its way.
+      TESON_TRY_VOID(checkpointer_.wait());
+    } else {
+      if (const auto written = write_final_checkpoint(epoch); !written) {
+        // Another rank of the group has died: it is started again as a whole, and does this again.
+        if (written.error().kind == ErrorKind::disconnected) return written;
+        end.kind = job::EndKind::failed;
+        end.reason = fmt::format("the checkpoint of the last step, {}, was not written: {}",
+                                 end.step, written.error().message);
+      }
+    }
+    TESON_TRY(end.memory_peaks,
+              group().all_gather(memory_peak(replica_.store().own_common_bytes())));
+    // Where each has but a part of the weights, all take part.
+    if (options_.events.finished || replica_.store().replicated() == nullptr) {
+      TESON_TRY(end.weights_sha256,
+                replica_.shard().weights_sha256([this] { membership_.add_progress(); }));
+    }
+    if (const auto* corpus = replica_.samples().corpus())
+      end.unigram_entropy = corpus->manifest().train_entropy;
+    if (options_.events.finished) options_.events.finished(end);
+  }
+  membership_.set_phase(Phase::idle);
+  return {};
 }
 
 }  // namespace teson::train

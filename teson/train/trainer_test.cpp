@@ -34,7 +34,8 @@
 #include "teson/data/prepare.h"
 #include "teson/data/sampler.h"
 #include "teson/quorum/quorum_fixture.h"
-#include "teson/train/links.h"
+#include "teson/train/recovery/links.h"
+#include "teson/train/recovery/replica_checkpoint.h"
 
 namespace teson::train {
 namespace {
@@ -279,7 +280,7 @@ class TrainerTest : public quorum::QuorumFixture {
     };
     TESON_TRY(rank.replica, Replica::create(config, corpus, make, rank.links->group()));
     StartingPoint start{.plan_hash = 7};
-    TESON_TRY(start.chain, rank.replica->weights_hash(7));
+    TESON_TRY(start.chain, rank.replica->shard().weights_hash(7));
     rank.replica->state().chain = start.chain;
     if (lighthouse_) {
       TESON_TRY_VOID(rank.links->join_quorum(member_loop_, address(), quorum::Mode::exact,
@@ -372,7 +373,7 @@ class TrainerTest : public quorum::QuorumFixture {
       group->end();
     for (const auto& group : groups) {
       for (const auto& rank : group->ranks)
-        EXPECT_EQ(rank->replica->weights_sha256([] {}).value(), finish.weights_sha256);
+        EXPECT_EQ(rank->replica->shard().weights_sha256([] {}).value(), finish.weights_sha256);
     }
     return finish;
   }
@@ -452,7 +453,7 @@ TEST_F(TrainerTest, a_first_pass_has_the_same_digest_however_ranks_share_a_large
     is_near = near;
     finish_alone(2, [&](const Place& at) {
       if (at.phase != job::FaultPhase::compute) return false;
-      const auto trial = at.replica_state.try_engine();
+      const auto trial = at.replica_state.lanes().trial();
       const std::lock_guard lock(mutex);
       digests.insert(trial.value().digest);
       return false;
@@ -468,9 +469,9 @@ TEST_F(TrainerTest, ranks_on_one_host_have_the_weights_once) {
     diary->take_finish();
     group->end();
     Replica &first = *group->ranks.front()->replica, &second = *group->ranks.back()->replica;
-    const std::string before = second.weights_sha256([] {}).value();
+    const std::string before = second.shard().weights_sha256([] {}).value();
     first.state().arrays.front().front() += 1;
-    EXPECT_EQ(second.weights_sha256([] {}).value() != before, near);
+    EXPECT_EQ(second.shard().weights_sha256([] {}).value() != before, near);
   }
 }
 
@@ -594,8 +595,8 @@ TEST_F(TrainerTest, a_gradient_that_is_not_finite_is_skipped_by_all) {
 TEST_F(TrainerTest, a_step_that_has_nothing_to_learn_has_no_loss) {
   const Group group;
   const auto replica = Replica::create(config, corpus, make_engine, group).value();
-  const std::vector<float> nothing(replica->buffer_elements());
-  const StepOutcome outcome = replica->apply(nothing.data(), 0, 2 * 64).value();
+  const std::vector<float> nothing(replica->shard().buffer().elements());
+  const StepOutcome outcome = replica->optimizer().apply(nothing.data(), 0, 2 * 64).value();
   EXPECT_TRUE(std::isnan(outcome.loss)) << outcome.loss;
   EXPECT_EQ(outcome.gradient_norm, 0);
   EXPECT_FALSE(outcome.skipped);
@@ -615,7 +616,7 @@ TEST_F(TrainerTest, a_bit_that_changes_in_memory_is_found_soon_and_its_replica_n
       const job::StateReport found = diary->wait_difference();
       EXPECT_EQ(found.replicas, std::vector<std::int32_t>{1}) << array << ", " << shards;
       EXPECT_GT(found.step, 5);
-      EXPECT_LE(found.step, 5 + Replica::state_parts);
+      EXPECT_LE(found.step, 5 + ShardedState::digest_parts);
       EXPECT_LT(found.clean_step, 5);
       for (const auto& group : groups)
         group->end();
@@ -642,12 +643,13 @@ TEST_F(TrainerTest, with_the_optimizers_state_a_new_run_takes_the_step_that_the_
   const std::int64_t tokens = 2 * 64;
   std::vector<float> gradient;
   const auto next_gradient = [&] {
-    gradient.assign(old->buffer_elements(), 0);
-    ASSERT_TRUE(old->compute_wave(0, gradient.data(), [] {}));
+    gradient.assign(old->shard().buffer().elements(), 0);
+    const auto wave = old->lanes().compute(0, gradient.data(), [] {}).value();
+    old->shard().buffer().write_totals(wave.totals, gradient.data());
   };
   const auto step = [&](Replica& replica) {
-    const double squares = replica.sum_of_squares(gradient.data()).value();
-    ASSERT_TRUE(replica.apply(gradient.data(), squares, tokens));
+    const double squares = replica.optimizer().sum_of_squares(gradient.data()).value();
+    ASSERT_TRUE(replica.optimizer().apply(gradient.data(), squares, tokens));
   };
   for (int i = 0; i < 3; ++i) {
     next_gradient();
@@ -655,23 +657,23 @@ TEST_F(TrainerTest, with_the_optimizers_state_a_new_run_takes_the_step_that_the_
   }
   checkpoint::SystemDisk disk;
   const checkpoint::Store store(folder_ / "checkpoints", disk);
-  const auto written = store.write(old->checkpoint_meta(), old->checkpoint_state().sections);
+  const auto written = store.write(checkpoint_meta(*old), checkpoint_state(*old).sections);
   ASSERT_TRUE(written) << written.error().message;
   const auto saved = checkpoint::Reader::open(*written).value();
 
   config.train.init_optimizer = true;
   const auto fresh = Replica::create(config, corpus, make_engine, group).value();
-  const auto begun = fresh->begin_with(saved);
+  const auto begun = begin_with(*fresh, saved);
   ASSERT_TRUE(begun) << begun.error().message;
   EXPECT_EQ(fresh->state().step, 0);
   next_gradient();
   step(*old);
   step(*fresh);
-  EXPECT_EQ(fresh->weights_hash(0).value(), old->weights_hash(0).value());
+  EXPECT_EQ(fresh->shard().weights_hash(0).value(), old->shard().weights_hash(0).value());
 
   config.optimizer.groups = {"ballast method=sgd"};
   const auto other = Replica::create(config, corpus, make_engine, group).value();
-  EXPECT_THAT(other->begin_with(saved).error().message,
+  EXPECT_THAT(begin_with(*other, saved).error().message,
               testing::HasSubstr("trained with another optimizer.method"));
 }
 

@@ -148,12 +148,13 @@ Result<std::unique_ptr<ModelSource>> ModelSource::open_without_weights(const fs:
 ParametersByName::ParametersByName(const ModelSource& source) : source_(source) {
   for (std::size_t i = 0; i < source.parameters().size(); ++i)
     left_.emplace(source.parameters()[i].name, i);
+  all_ = left_;
 }
 
 Result<void> ParametersByName::read(const std::string& name, std::span<const std::int64_t> shape,
-                                    std::span<float> into) {
-  const auto found = left_.find(name);
-  if (found == left_.end())
+                                    std::span<float> into, std::uint64_t first) {
+  const auto found = all_.find(name);
+  if (found == all_.end())
     return fail(ErrorKind::invalid,
                 fmt::format("it is another model: parameter {} is missing there", name));
   const std::size_t index = found->second;
@@ -163,8 +164,8 @@ Result<void> ParametersByName::read(const std::string& name, std::span<const std
                 fmt::format("it is another model: parameter {} is of shape {} there and {} here",
                             name, theirs, shape));
   }
-  left_.erase(found);
-  return source_.read(index, 0, into);
+  left_.erase(name);
+  return into.empty() ? Result<void>() : source_.read(index, first, into);
 }
 
 Result<void> ParametersByName::finish() const {

@@ -48,20 +48,19 @@ class ModelSource {
   virtual Result<data::TokenizerConfig> tokenizer_config() const = 0;
 };
 
-/// The parameters of a source for a model that asks for them by name, each once. The source
-/// outlives it.
+/// The parameters of a source for a model that asks for them by name. The source outlives it.
 class ParametersByName {
  public:
   explicit ParametersByName(const ModelSource& source);
-  /// All numbers of one. `invalid` if there is none of this name and shape.
+  /// The numbers of one from `first` on. `invalid` if there is none of this name and shape.
   Result<void> read(const std::string& name, std::span<const std::int64_t> shape,
-                    std::span<float> into);
+                    std::span<float> into, std::uint64_t first = 0);
   /// `invalid`, naming one, if some were not asked for: the source is another model.
   Result<void> finish() const;
 
  private:
   const ModelSource& source_;
-  std::map<std::string, std::size_t> left_;
+  std::map<std::string, std::size_t> all_, left_;
 };
 
 }  // namespace teson::weights

@@ -4,7 +4,7 @@
 #include <mutex>
 #include <utility>
 
-#include "teson/train/links.h"
+#include "teson/train/recovery/links.h"
 #include "teson/train/trainer.h"
 
 namespace teson::worker {

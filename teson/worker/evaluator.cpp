@@ -13,7 +13,6 @@
 #include "teson/data/job_data.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
-#include "teson/train/arrays.h"
 
 namespace teson::worker {
 namespace {
@@ -47,18 +46,18 @@ class EvaluatorActor final : public job::Evaluator {
     TESON_TRY(corpus_, data::open_prepared(prepared_));
     TESON_TRY(batches_, data::validation_set(config_, *corpus_));
     TESON_TRY(engine_, make_engine_(config_, corpus_->tokenizer().vocabulary_size()));
-    arrays_ = engine_->make_arrays();
     return {};
   }
 
   Result<double> measure(const std::string& path) {
     if (!engine_) TESON_TRY_VOID(build());
     TESON_TRY(const auto checkpoint, checkpoint::Reader::open(path));
-    const train::HostCopy weights(*arrays_, engine_->weights(),
-                                  static_cast<std::size_t>(engine_->layout().elements));
-    TESON_TRY_VOID(checkpoint.read_floats("weights", weights.floats()));
-    weights.store();
-    engine_->publish();
+    const auto elements = static_cast<std::uint64_t>(engine_->layout().elements);
+    if (checkpoint.section_bytes("weights") != elements * sizeof(float))
+      return fail(ErrorKind::invalid, "'" + path + "' holds the weights of another model");
+    TESON_TRY_VOID(engine_->evaluate_with([&](std::size_t first, std::span<float> into) {
+      return checkpoint.read("weights", first * sizeof(float), std::as_writable_bytes(into));
+    }));
     double loss = 0;
     double targets = 0;
     for (std::uint32_t number = 0; number < batches_->batches(); ++number) {
@@ -80,7 +79,6 @@ class EvaluatorActor final : public job::Evaluator {
   std::optional<data::PreparedCorpus> corpus_;
   std::optional<data::ValidationSet> batches_;
   std::unique_ptr<train::Engine> engine_;
-  std::unique_ptr<train::Arrays> arrays_;
 };
 
 }  // namespace

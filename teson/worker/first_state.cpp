@@ -4,6 +4,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/open_checkpoint.h"
 
@@ -14,15 +15,16 @@ namespace {
 Result<void> load_weights(const std::string& model, train::Replica& replica) {
   TESON_TRY(const auto source, weights::ModelSource::open(model));
   weights::ParametersByName parameters(*source);
-  auto taken = replica.set_weights([&](const train::FlatEntry& entry, std::span<float> into) {
-    return parameters.read(entry.name, entry.shape, into);
-  });
+  auto taken = replica.shard().set_weights(
+      [&](const train::FlatEntry& entry, std::size_t first, std::span<float> into) {
+        return parameters.read(entry.name, entry.shape, into, first);
+      });
   return taken ? parameters.finish() : taken;
 }
 
 Result<void> load_weights_and_moments(const std::string& model, train::Replica& replica) {
   const auto checkpoint = weights::open_checkpoint(model);
-  if (checkpoint) return replica.begin_with(*checkpoint);
+  if (checkpoint) return train::begin_with(replica, *checkpoint);
   return fail(checkpoint.error().in("train.init_optimizer needs a run or a checkpoint"));
 }
 

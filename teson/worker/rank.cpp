@@ -29,7 +29,8 @@
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
 #include "teson/net/own_host.h"
-#include "teson/train/links.h"
+#include "teson/train/recovery/links.h"
+#include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/train/replica.h"
 #include "teson/train/trainer.h"
 #include "teson/worker/control_actor.h"
@@ -92,7 +93,7 @@ Result<void> load_newest_checkpoint(Rank& rank, const Observer& observer) {
   const auto checkpoint = checkpoint::Reader::open(newest.path);
   // It was whole a moment ago: if it is gone, there is a newer one, which the next try will find.
   if (!checkpoint) return fail(ErrorKind::failed, checkpoint.error().message);
-  TESON_TRY_VOID(rank.replica->load(*checkpoint));
+  TESON_TRY_VOID(train::load_checkpoint(*rank.replica, *checkpoint));
   rank.origin.checkpoint = newest.path;
   rank.origin.step = rank.replica->state().step;
   return {};
@@ -104,7 +105,7 @@ Result<void> begin_history(Rank& rank) {
   job::TrainSection train = rank.config.train;
   train.init_from = job::base_model_dir(rank.config);
   TESON_TRY_VOID(load_first_state(train, *rank.replica));
-  TESON_TRY(rank.replica->state().chain, rank.replica->weights_hash(rank.start.plan_hash));
+  TESON_TRY(rank.replica->state().chain, rank.replica->shard().weights_hash(rank.start.plan_hash));
   return {};
 }
 
@@ -164,7 +165,7 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
   };
   TESON_TRY(rank.replica, train::Replica::create(rank.config, rank.order.prepared, make_alike,
                                                  rank.links->group()));
-  TESON_TRY(const auto trial, rank.replica->try_engine());
+  TESON_TRY(const auto trial, rank.replica->lanes().trial());
   // Large arrays of the beginning were freed between small things that stay.
   ::malloc_trim(0);
   const auto* corpus = rank.replica->samples().corpus();
@@ -199,11 +200,10 @@ void flip_bit(train::Replica& replica, std::uint64_t key) {
   auto array = replica.state().arrays.begin();
   while (place >= array->size())
     place -= (array++)->size();
-  const train::HostCopy one(replica.arrays(), array->data() + place, 1);
-  one.load();
-  float& value = one.floats().front();
+  float value = 0;
+  replica.arrays().read(array->data() + place, {&value, 1});
   value = std::bit_cast<float>(std::bit_cast<std::uint32_t>(value) ^ 1U << random.below(32));
-  one.store();
+  replica.arrays().write({&value, 1}, array->data() + place);
 }
 
 Result<void> join(Rank& rank, net::Loop& loop) {

@@ -1,33 +1,68 @@
 # ctest: parallel
-"""Where the workers compute. No test needs a GPU: a worker can take its processor for one, whose memory only libtorch may touch."""
+"""The GPU path, on the test device. Every run there also fails on a race between streams, or if the host waits within a pass."""
 
 import pathlib
+import re
 
-import harness
-from harness import Skip, main
+from conversations_test import write_conversations
+from harness import SOURCE, TESON, TINY, Skip, main
+from on_device import SETS as ON_DEVICE
+from on_device import assert_planned_peak, environment, mesh, plan, sha_of, teson, train
 
 SETS = ["train.steps=20", "batch.lanes=4", "checkpoint.every=10"]
 
 
-def sha_of(run):
-    summary = run.summary()
-    assert summary["status"] == "completed", run.text()
-    return summary["weights_sha256"]
+def meshes_and_faults_keep_the_hash(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    killed = train(case, mesh(2, 2), faults=["kill:reduce_scatter:12:1"])
+    assert sha_of(killed, failures=1) == expected
+    # NCCL has carried everything: only batches went through pinned memory.
+    assert max(device["pinned_peak_bytes"] for device in killed.devices) < 10_000
+    assert sha_of(train(case, mesh(3, 1), faults=["garbage:all_reduce:4:2"]), failures=1) == expected
 
 
-def a_device_gives_the_bits_of_ordinary_memory(case):
-    program = harness.TESON.absolute().with_name("teson_staged_worker")
-    if not program.exists():
-        raise Skip(f"no {program}")
-    plain = sha_of(case.train("plain", sets=SETS + ["train.engine=eager", "cluster.replicas=1"]))
-    sets = SETS + [f"model.module={program}"]
-    assert sha_of(case.train("alone", sets=sets + ["cluster.replicas=1"])) == plain
-    # The new worker gets its state from the device of the other one.
-    killed = case.train("killed", sets=sets + ["cluster.replicas=2", "cluster.min_replicas=2"],
-                        inject=["kill:replica=1,step=7", "kill:replica=0,step=14,phase=reduce"])
-    assert sha_of(killed) == plain
-    assert len(killed.summary()["failures"]) == 2
-    assert sha_of(case.train("shards", sets=sets + ["cluster.replicas=2", "cluster.shards=2"])) == plain
+def workers_that_share_a_gpu_stage_through_bounded_host_memory(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    run = train(case, mesh(2, 2, "update"), controls={"count": 1, "allow_sync": 1}, inject=["kill:replica=0,step=3"])
+    assert sha_of(run, failures=1) == expected
+    assert max(device["pinned_peak_bytes"] for device in run.devices) >> 20 == 64
+
+
+def packed_microbatches_resume_on_another_mesh_and_match_the_cpu(case):
+    write_conversations(case.folder)
+    sets = ["data.corpus=chat.jsonl", "data.vocabulary=300", "batch.sequence_length=64", "batch.lanes=2", "batch.microbatches=2",
+            "train.compute=fp32", "train.recompute=full", "optimizer.decay_steps=1", "train.evaluate_batches=2"]
+    alone = train(case, sets + mesh(1, 1))
+    train(case, sets + mesh(1, 2, "gradients") + ["train.steps=3"], name="resumed")
+    assert sha_of(train(case, sets + mesh(1, 2), name="resumed")) == sha_of(alone)
+    on_cpu = train(case, sets + mesh(1, 2) + ["train.device=cpu"]).summary()
+    for key in ("loss_last", "val_loss"):
+        assert abs(alone.summary()[key] - on_cpu[key]) < 1e-4, (alone.summary(), on_cpu)
+
+
+def a_module_in_cpp_trains_eagerly_or_fully_sharded(case):
+    sets = [f"model.module={TESON.absolute().with_name('example_own_model')}", "train.compute=fp32", "batch.lanes=2"]
+    for engine, share in (([], "update"), (["train.engine=graph"], "weights")):
+        assert sha_of(train(case, sets + engine + mesh(1, 2, share))) == sha_of(train(case, sets + engine + mesh(1, 1, share)))
+
+
+def every_stream_wait_is_needed(case):
+    for wait in ("all_gather", "wait_all_gather", "reduce_scatter", "wait_reduce_scatter"):
+        run = case.start(wait, sets=ON_DEVICE + mesh(1, 2) + ["cluster.restarts_max=0"], env=environment(drop_waits=wait)).wait()
+        logs = "".join(path.read_text() for path in run.folder.glob("logs/*"))
+        assert run.status != 0 and "race: " in logs, (wait, run.text())
+
+
+def the_plan_is_the_peak_and_llama_8b_fits_one_node(case):
+    assert_planned_peak(case, mesh(2, 2))
+    found = plan(SOURCE / "configs" / "llama3_8b.toml", mesh(1, 8) + ["batch.lanes=16"])
+    # 20 bytes a parameter over 8 GPUs, and 32 layers that keep at least gate and up for 8,192 tokens.
+    assert found["fits"] and 20e9 + 32 * 8192 * 2 * 14336 * 2 < found["device_peak_bytes"] < 75e9, found
+
+
+def the_graph_shows_its_collectives(case):
+    text = teson("graph", TINY, "--module", "", sets=ON_DEVICE + mesh(1, 2))
+    assert re.search(r"= all_gather\(bucket 2\).*aten::mm.*wait_all_gather\(bucket 2.*reduce_scatter\(bucket 2", text, re.DOTALL), text
 
 
 def a_gpu_that_is_not_there_is_refused_before_anything_starts(case):
@@ -40,4 +75,7 @@ def a_gpu_that_is_not_there_is_refused_before_anything_starts(case):
     assert sha_of(case.train(sets=SETS))  # auto
 
 
-main(a_device_gives_the_bits_of_ordinary_memory, a_gpu_that_is_not_there_is_refused_before_anything_starts)
+main(meshes_and_faults_keep_the_hash, workers_that_share_a_gpu_stage_through_bounded_host_memory,
+     packed_microbatches_resume_on_another_mesh_and_match_the_cpu, a_module_in_cpp_trains_eagerly_or_fully_sharded, every_stream_wait_is_needed,
+     the_plan_is_the_peak_and_llama_8b_fits_one_node, the_graph_shows_its_collectives,
+     a_gpu_that_is_not_there_is_refused_before_anything_starts)

@@ -40,15 +40,13 @@ BUGS = {
         ("teson/quorum/lighthouse_server.cpp", "describe(*store_.record())", "describe(record)")],
     # Steps, and groups of several ranks.
     "a new rank gets no momentum": [
-        ("teson/train/state_transfer.cpp", "  for (const auto& array : state.arrays)\n    copies",
-         "  for (const auto& array : std::span(state.arrays).first(1))\n    copies")],
+        ("teson/train/recovery/state_transfer.cpp", "array : state.arrays)", "array : std::span(state.arrays).first(1))")],
     "each rank of a group resumes with the moments of the first": [
-        ("teson/train/replica_checkpoint.cpp", "checkpoint.read(array_names[i], piece.begin",
-         "checkpoint.read(array_names[i], i > 0 ? 0 : piece.begin")],
+        ("teson/train/recovery/replica_checkpoint.cpp", "checkpoint.read(array_names[i], offset", "checkpoint.read(array_names[i], i > 0 ? 0 : offset")],
     # Checkpoints.
     "a checkpoint's step is counted once more": [
-        ("teson/train/replica_checkpoint.cpp", "state_.step = static_cast<std::int64_t>(meta.step);",
-         "state_.step = static_cast<std::int64_t>(meta.step) + 1;")],
+        ("teson/train/recovery/replica_checkpoint.cpp", "replica.state().step = static_cast<std::int64_t>(meta.step);",
+         "replica.state().step = static_cast<std::int64_t>(meta.step) + 1;")],
     "a damaged checkpoint is not passed over": [
         ("teson/checkpoint/checkpoint.cpp", "      if (!is_damage(reader.error())) return", "      return")],
     # Restarts.

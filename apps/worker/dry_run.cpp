@@ -1,0 +1,82 @@
+#include "apps/worker/dry_run.h"
+
+#include <set>
+#include <tuple>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "apps/worker/captured_llama.h"
+#include "apps/worker/exit_status.h"
+#include "teson/engine/device/device_graph.h"
+#include "teson/engine/graph_engine.h"
+#include "teson/graph/dry_run.h"
+#include "teson/graph/passes.h"
+#include "teson/model/flash_attention.h"
+
+namespace teson::apps {
+namespace {
+
+std::int64_t pass_bytes(graph::Graph graph, const std::optional<graph::Sharding>& sharding) {
+  if (sharding) graph::insert_collectives(graph, *sharding);
+  return graph::dry_run(graph).bytes();
+}
+
+Result<void> print_dry_run(const std::string& config_text) {
+  TESON_TRY(auto config, job::parse_config(config_text, "the configuration"));
+  TESON_TRY(const auto training, capture_llama(config, graph::Target::gpu, /*training=*/true));
+  nlohmann::json found;
+  for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
+    config.train.recompute = recompute;
+    graph::Graph graph = training.graph;
+    TESON_TRY_VOID(graph::run_passes(graph, engine::passes_left_out(config.train)));
+    // The graph is the same for any number of shards above one.
+    for (const auto& [name, share, shards] :
+         {std::tuple("local", job::Share::update, 1), std::tuple("resident", job::Share::update, 2),
+          std::tuple("sharded", job::Share::weights, 2)}) {
+      found[std::string(job::to_string(recompute))][name] =
+          pass_bytes(graph, engine::sharding_of(share, shards, config.batch.microbatches,
+                                                training.layout.buckets(config.cluster.buckets)));
+    }
+  }
+  TESON_TRY(auto forward, capture_llama(config, graph::Target::gpu, /*training=*/false));
+  TESON_TRY_VOID(graph::run_passes(forward.graph));
+  found["evaluation"] = pass_bytes(std::move(forward.graph), engine::streaming_of(forward.layout));
+  fmt::print("{}\n", found.dump());
+  return {};
+}
+
+Result<void> print_operators() {
+  const auto of_attention = model::flash_attention_operators();
+  std::set<std::string> operators(of_attention.begin(), of_attention.end());
+  for (const char* compute : {"fp32", "bf16"}) {
+    // The two models have all options between them, and one has a chunked loss.
+    for (const bool packed : {false, true}) {
+      const std::string text = fmt::format(
+          "model = {{attention_bias = {0}, query_key_norm = {3}, tied_head = {0}, "
+          "vocabulary = 32000}}\ndata.document_masking = {0}\nbatch.sequences = {1}\n"
+          "train.compute = '{2}'",
+          packed, packed ? 64 : 1, compute, !packed);
+      TESON_TRY(const auto config, job::parse_config(text, "the configuration"));
+      TESON_TRY(auto captured, capture_llama(config, graph::Target::gpu, /*training=*/true));
+      TESON_TRY_VOID(graph::run_passes(captured.graph));
+      operators.merge(graph::dry_run(captured.graph).operators);
+    }
+  }
+  for (const std::string& name : operators) {
+    if (!name.starts_with("teson::flash_attention")) fmt::print("{}\n", name);
+  }
+  return {};
+}
+
+}  // namespace
+
+int run_dry_run(const std::string& config_text) {
+  return exit_status(print_dry_run(config_text));
+}
+
+int run_operators() {
+  return exit_status(print_operators());
+}
+
+}  // namespace teson::apps

@@ -1,0 +1,98 @@
+#include "teson/engine/device/collective_stream.h"
+
+#include <utility>
+
+#include <ATen/record_function.h>
+#include <c10/core/StreamGuard.h>
+
+#include "teson/base/check.h"
+#include "teson/base/host_name.h"
+#include "teson/base/log.h"
+#include "teson/engine/devices.h"
+#include "teson/plan/device_buffers.h"
+
+namespace teson::engine {
+
+Result<std::unique_ptr<CollectiveStream>> CollectiveStream::open(const train::StoreParts& parts,
+                                                                 c10::Device device) {
+  comm::Communicator& ranks = parts.group.ranks();
+  TESON_TRY(const auto hosts, parts.group.gather_texts(host_name()));
+  const auto mesh = train::ShardMesh::of(ranks.rank(), hosts);
+  train::TransportOptions options;
+  options.talks_to = [mesh](int peer) { return mesh.is_neighbour(peer); };
+  options.on_broken = [&ranks](const Error& error, int) { ranks.abort(error); };
+  TESON_TRY(auto transport, parts.arrays.connect(ranks, options));
+  log_info("device", "{} shards, {} per node, over {}", mesh.size, mesh.per_node,
+           transport->name());
+  return std::unique_ptr<CollectiveStream>(
+      new CollectiveStream(parts, device, std::move(transport), mesh));
+}
+
+CollectiveStream::CollectiveStream(const train::StoreParts& parts, c10::Device device,
+                                   std::unique_ptr<train::Transport> transport,
+                                   train::ShardMesh mesh)
+    : shards_(parts.shards),
+      rank_(static_cast<std::size_t>(mesh.rank)),
+      stream_(c10::impl::VirtualGuardImpl(device.type())
+                  .getStreamFromGlobalPool(device, /*isHighPriority=*/true)),
+      transport_(std::move(transport)),
+      collectives_(
+          *transport_, parts.arrays, mesh,
+          static_cast<std::size_t>(plan::receive_elements(parts.engine.layout().elements))) {}
+
+Result<void> CollectiveStream::all_gather(const at::Tensor& data, std::size_t begin,
+                                          const at::Tensor& own) {
+  RECORD_USER_SCOPE("teson::all_gather");
+  follow_compute();
+  const c10::StreamGuard on_own_stream(stream_);
+  auto cuts = shards_.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
+  if (own.defined()) own_part(data, cuts).copy_(own);
+  for (std::size_t& cut : cuts) {
+    TESON_CHECK(cut * data.itemsize() % sizeof(float) == 0, cut);
+    cut = cut * data.itemsize() / sizeof(float);
+  }
+  TESON_TRY_VOID(collectives_.all_gather(static_cast<float*>(data.mutable_data_ptr()), cuts));
+  gathers_.emplace_back(stream_.device_type()).record(stream_);
+  return {};
+}
+
+void CollectiveStream::wait_all_gather() {
+  RECORD_USER_SCOPE("teson::wait_all_gather");
+  wait_oldest(gathers_);
+}
+
+Result<void> CollectiveStream::reduce_scatter(const at::Tensor& data, std::size_t begin,
+                                              const at::Tensor& sum) {
+  RECORD_USER_SCOPE("teson::reduce_scatter");
+  follow_compute();
+  const c10::StreamGuard on_own_stream(stream_);
+  const auto cuts = shards_.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
+  TESON_TRY_VOID(collectives_.reduce_scatter(data.mutable_data_ptr<float>(), cuts));
+  if (sum.defined()) sum.copy_(own_part(data, cuts));
+  scatters_.emplace_back(stream_.device_type()).record(stream_);
+  return {};
+}
+
+void CollectiveStream::wait_reduce_scatter() {
+  RECORD_USER_SCOPE("teson::wait_reduce_scatter");
+  wait_oldest(scatters_);
+}
+
+at::Tensor CollectiveStream::own_part(const at::Tensor& data,
+                                      std::span<const std::size_t> cuts) const {
+  return data.slice(0, static_cast<std::int64_t>(cuts[rank_]),
+                    static_cast<std::int64_t>(cuts[rank_ + 1]));
+}
+
+void CollectiveStream::follow_compute() const {
+  c10::Event queued(stream_.device_type());
+  queued.record(current_stream(stream_.device()));
+  queued.block(stream_);
+}
+
+void CollectiveStream::wait_oldest(std::deque<c10::Event>& events) const {
+  events.front().block(current_stream(stream_.device()));
+  events.pop_front();
+}
+
+}  // namespace teson::engine

@@ -1,0 +1,54 @@
+#pragma once
+
+#include <cstddef>
+#include <deque>
+#include <memory>
+#include <span>
+
+#include <ATen/core/Tensor.h>
+#include <c10/core/Event.h>
+
+#include "teson/train/parallel/shard_collectives.h"
+#include "teson/train/sharding/parameter_store.h"
+
+namespace teson::engine {
+
+/// Runs a replica's collectives on a stream of their own. Each starts after all that is queued on
+/// the current stream, and its memory must be left alone until the matching wait, which holds up
+/// the current stream but not the host. Waits match starts of their kind in order.
+///
+/// `data` holds elements of the flat layout from `begin` on, within one bucket.
+class CollectiveStream {
+ public:
+  /// A collective of a group of several ranks. A later failure aborts the group.
+  static Result<std::unique_ptr<CollectiveStream>> open(const train::StoreParts& parts,
+                                                        c10::Device device);
+
+  /// `own`: this rank's part in fp32, or undefined if it is in `data` already.
+  Result<void> all_gather(const at::Tensor& data, std::size_t begin, const at::Tensor& own);
+  void wait_all_gather();
+  /// `sum` gets this rank's part, unless it is undefined.
+  Result<void> reduce_scatter(const at::Tensor& data, std::size_t begin, const at::Tensor& sum);
+  void wait_reduce_scatter();
+
+  /// See train::Transport::wait.
+  Result<void> drain() { return transport_->wait(); }
+  /// See train::ShardCollectives::scratch.
+  std::span<float> scratch() const { return collectives_.scratch(); }
+
+ private:
+  CollectiveStream(const train::StoreParts& parts, c10::Device device,
+                   std::unique_ptr<train::Transport> transport, train::ShardMesh mesh);
+  at::Tensor own_part(const at::Tensor& data, std::span<const std::size_t> cuts) const;
+  void follow_compute() const;
+  void wait_oldest(std::deque<c10::Event>& events) const;
+
+  const train::Shards& shards_;
+  std::size_t rank_;
+  c10::Stream stream_;
+  std::unique_ptr<train::Transport> transport_;
+  train::ShardCollectives collectives_;
+  std::deque<c10::Event> gathers_, scatters_;
+};
+
+}  // namespace teson::engine

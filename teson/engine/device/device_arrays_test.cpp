@@ -1,0 +1,142 @@
+// Arrays on the test device beside those in host memory.
+#include "teson/engine/device/device_arrays.h"
+
+#include <bit>
+#include <set>
+#include <utility>
+#include <vector>
+
+#include <gtest/gtest.h>
+
+#include "teson/base/random.h"
+#include "teson/data/batch.h"
+#include "teson/engine/device/test_support.h"
+#include "teson/engine/llama_engine.h"
+#include "teson/train/optim/adamw.h"
+#include "teson/train/optim/muon.h"
+#include "teson/train/optim/sgd.h"
+
+namespace teson::engine {
+namespace {
+
+constexpr std::size_t vocabulary = 300;
+
+// An engine and the arrays of a trainer.
+struct Side {
+  explicit Side(std::unique_ptr<train::Engine> made)
+      : engine(std::move(made)),
+        arrays(engine->make_arrays()),
+        elements(static_cast<std::size_t>(engine->layout().elements)) {
+    EXPECT_TRUE(engine->draw());
+    for (train::Array* array : {&gradient, &m, &v}) {
+      *array = arrays->allocate(elements);
+      arrays->clear(array->get(), elements);
+    }
+  }
+  std::vector<float> read(float* array) const {
+    std::vector<float> values(elements);
+    arrays->read(array, values);
+    return values;
+  }
+
+  std::unique_ptr<train::Engine> engine;
+  std::unique_ptr<train::Arrays> arrays;
+  std::size_t elements;
+  train::Array gradient, m, v;
+};
+
+class DeviceArraysTest : public testing::Test {
+ protected:
+  static job::Config make_config() {
+    job::Config config;
+    config.train.engine = job::EngineKind::eager;
+    config.model.hidden = 512;  // matrices of whole blocks, and of parts of them
+    return config;
+  }
+  void expect_equal(const char* what) {
+    EXPECT_EQ(device_.read(device_.engine->weights()), host_.read(host_.engine->weights())) << what;
+    EXPECT_EQ(device_.read(device_.m.get()), host_.read(host_.m.get())) << what;
+    EXPECT_EQ(device_.read(device_.v.get()), host_.read(host_.v.get())) << what;
+  }
+  void SetUp() override {
+    data::Batch batch{.rows = 2, .width = 17};
+    CounterRandom random({5});
+    for (std::size_t i = 0; i < batch.rows * batch.width; ++i)
+      batch.tokens.push_back(static_cast<std::int64_t>(random.below(vocabulary)));
+    ASSERT_TRUE(host_.engine->add_gradient(batch, host_.gradient.get()));
+    device_.arrays->write(host_.read(host_.gradient.get()), device_.gradient.get());
+  }
+
+  const job::Config config_ = make_config();
+  Side host_{llama_engine(config_, vocabulary).value()};
+  Side device_{llama_engine(on_test_device(config_), vocabulary).value()};
+  const std::vector<train::FlatBlock>& blocks_ = host_.engine->layout().blocks;
+};
+
+TEST_F(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
+  for (std::int64_t update = 1; update <= 3; ++update) {
+    for (Side* side : {&host_, &device_}) {
+      side->arrays->update(blocks_, train::adamw_step(config_.optimizer, 1e-2, update, 0.7F),
+                           side->engine->weights(), side->gradient.get(), side->m.get(),
+                           side->v.get());
+    }
+  }
+  expect_equal("adamw");
+  for (Side* side : {&host_, &device_}) {
+    side->arrays->update(blocks_, train::SgdStep{0.1F, 0.9F, 0.01F, 0.3F}, side->engine->weights(),
+                         side->gradient.get(), side->m.get());
+    side->arrays->average(blocks_, side->gradient.get(), 3, side->engine->weights());
+    side->arrays->add(side->m.get(), side->gradient.get(), side->elements);
+  }
+  expect_equal("sgd and averages");
+  for (Side* side : {&host_, &device_}) {
+    const auto& matrix = side->engine->layout().entries.front();
+    ASSERT_TRUE(side->arrays->update(
+        matrix.shape[0], matrix.shape[1], train::MuonStep{0.1F, 0.9F, 0.01F, 0.3F},
+        side->engine->weights() + matrix.offset, side->gradient.get() + matrix.offset,
+        side->m.get() + matrix.offset));
+  }
+  expect_equal("muon");
+}
+
+TEST_F(DeviceArraysTest, a_digest_depends_on_every_bit_and_place_but_not_on_other_pieces) {
+  train::Arrays& arrays = *device_.arrays;
+  float* const array = device_.engine->weights();
+  const auto alone = [&](std::span<const float> piece) {
+    std::uint64_t digest = 0;
+    arrays.digest({&piece, 1}, {&digest, 1});
+    return digest;
+  };
+  std::vector<std::span<const float>> pieces;
+  for (std::size_t i = 0; i < blocks_.size(); i += 2)
+    pieces.emplace_back(array + blocks_[i].begin, array + blocks_[i].end);
+  std::vector<std::uint64_t> together(pieces.size());
+  arrays.digest(pieces, together);
+  for (std::size_t i = 0; i < pieces.size(); ++i)
+    EXPECT_EQ(together[i], alone(pieces[i])) << i;
+
+  std::set<std::uint64_t> distinct;
+  for (unsigned bit = 0; bit < 5 * 32; ++bit) {
+    std::vector<float> values(5);
+    values[bit / 32] = std::bit_cast<float>(1U << bit % 32);
+    arrays.write(values, array);
+    distinct.insert(alone({array, values.size()}));
+  }
+  EXPECT_EQ(distinct.size(), 5 * 32);
+}
+
+TEST_F(DeviceArraysTest, square_sums_differ_by_rounding_alone_and_not_by_who_asks) {
+  std::vector<double> expected(blocks_.size()), found = expected, alone = expected;
+  host_.arrays->square_sums(blocks_, host_.gradient.get(), expected);
+  device_.arrays->square_sums(blocks_, device_.gradient.get(), found);
+  for (std::size_t i = 0; i < blocks_.size(); ++i)
+    EXPECT_NEAR(found[i], expected[i], 1e-13 * expected[i]) << i;
+  const std::size_t half = blocks_.size() / 2;
+  for (const auto& [first, count] : {std::pair(half, blocks_.size() - half), std::pair(0UL, half)})
+    device_.arrays->square_sums(std::span(blocks_).subspan(first, count), device_.gradient.get(),
+                                std::span(alone).subspan(first, count));
+  EXPECT_EQ(alone, found);
+}
+
+}  // namespace
+}  // namespace teson::engine

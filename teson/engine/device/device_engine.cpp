@@ -1,0 +1,89 @@
+#include "teson/engine/device/device_engine.h"
+
+#include <utility>
+
+#include <ATen/ops/empty.h>
+
+#include "teson/engine/device/device_store.h"
+#include "teson/engine/graph_engine.h"
+
+namespace teson::engine {
+namespace {
+
+class DeviceEngine final : public TorchEngine {
+ public:
+  DeviceEngine(const job::Config& config, std::unique_ptr<FlatParameters> parameters,
+               LossSum loss_sum, c10::Device device)
+      : TorchEngine(config.train, std::move(parameters), device),
+        microbatches_(config.batch.microbatches),
+        loss_sum_(std::move(loss_sum)),
+        forward_(device, compiler(/*training=*/false), streaming_of(layout())) {}
+
+  float* weights() override { return nullptr; }
+  Result<float> add_gradient(const data::Batch&, float*) override {
+    return fail(ErrorKind::invalid, "a graph on a GPU trains through Engine::make_store");
+  }
+
+  Result<std::unique_ptr<train::ParameterStore>> make_store(
+      const train::StoreParts& parts) override {
+    auto sharding =
+        sharding_of(parts.share, parts.group.size(), microbatches_, parts.shards.buckets());
+    return device_store(
+        parts, *this,
+        std::make_unique<DeviceGraph>(device(), compiler(/*training=*/true), std::move(sharding)));
+  }
+
+  Result<void> evaluate_with(const train::ReadFloats& read) override {
+    read_ = read;
+    return {};
+  }
+
+  Result<float> loss(const data::Batch& batch) override {
+    if (!read_) return fail(ErrorKind::invalid, "a graph on a GPU needs Engine::evaluate_with");
+    try {
+      seed(batch);
+      const auto on_collective = [this](const graph::Collective& node, const at::Tensor& slot) {
+        const bool loads = node.kind == graph::Collective::Kind::all_gather;
+        return loads ? load(node.begin, slot) : Result<void>();
+      };
+      TESON_TRY(const at::Tensor sum, forward_.enqueue(batch, nullptr, nullptr, on_collective));
+      return sum.item<float>();
+    } catch (const std::exception& error) {
+      return from_torch("forward pass", error);
+    }
+  }
+
+ private:
+  DeviceGraph::Compile compiler(bool training) {
+    return [this, training](const at::Tensor& input) {
+      return compile(settings(), parameters(), loss_sum_, input, training, graph::Target::gpu);
+    };
+  }
+
+  Result<void> load(std::int64_t begin, const at::Tensor& slot) const {
+    auto first = static_cast<std::size_t>(begin);
+    for (const at::Tensor& chunk : slot.split(64 * train::flat_block)) {
+      const auto count = static_cast<std::size_t>(chunk.numel());
+      const at::Tensor values = at::empty(chunk.sizes(), at::kFloat);
+      TESON_TRY_VOID(read_(first, {values.mutable_data_ptr<float>(), count}));
+      chunk.copy_(values);
+      first += count;
+    }
+    return {};
+  }
+
+  int microbatches_;
+  LossSum loss_sum_;
+  DeviceGraph forward_;
+  train::ReadFloats read_;
+};
+
+}  // namespace
+
+std::unique_ptr<train::Engine> device_engine(const job::Config& config,
+                                             std::unique_ptr<FlatParameters> parameters,
+                                             LossSum loss_sum, c10::Device device) {
+  return std::make_unique<DeviceEngine>(config, std::move(parameters), std::move(loss_sum), device);
+}
+
+}  // namespace teson::engine

@@ -1,0 +1,41 @@
+#include "teson/engine/device/device_graph.h"
+
+#include <utility>
+
+#include <c10/core/DeviceGuard.h>
+
+namespace teson::engine {
+
+std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int microbatches,
+                                           std::vector<std::int64_t> cuts) {
+  if (shards == 1) return std::nullopt;
+  return graph::Sharding{.cuts = std::move(cuts),
+                         .transient_weights = share == job::Share::weights,
+                         .transient_gradients = microbatches == 1};
+}
+
+graph::Sharding streaming_of(const train::FlatLayout& layout) {
+  return {.cuts = layout.buckets({}), .transient_weights = true, .prefetch = false};
+}
+
+Result<at::Tensor> DeviceGraph::enqueue(const data::Batch& batch, const void* weights,
+                                        float* gradient, const OnCollective& on_collective) {
+  const c10::DeviceGuard guard(device_);
+  const at::Tensor input = input_of(batch);
+  std::unique_ptr<graph::Executor>& executor = executors_[input.sizes().vec()];
+  if (!executor) {
+    TESON_TRY(auto compiled, compile_(input));
+    if (sharding_) graph::insert_collectives(compiled, *sharding_);
+    TESON_TRY(executor, graph::Executor::create(std::move(compiled), weights,
+                                                {.shares_with = largest_, .device = device_}));
+    if (largest_ == nullptr || executor->bytes() > largest_->bytes()) largest_ = executor.get();
+  }
+  return executor->enqueue(input.const_data_ptr(), gradient, [&](const graph::Node& node) {
+    if (!node.collective) return Result<void>();
+    const graph::ValueId slot = node.collective->slot;
+    return on_collective(*node.collective,
+                         slot == graph::no_value ? at::Tensor() : executor->tensor(slot));
+  });
+}
+
+}  // namespace teson::engine

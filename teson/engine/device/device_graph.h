@@ -1,0 +1,51 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "teson/engine/torch_engine.h"
+#include "teson/graph/collectives.h"
+#include "teson/graph/executor.h"
+
+namespace teson::engine {
+
+/// How a worker of this job shards its graph on a GPU; nothing if a replica has one worker. With
+/// several microbatches a lane's whole gradient has to stay, to keep the order of sums.
+std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int microbatches,
+                                           std::vector<std::int64_t> cuts);
+/// The same for an evaluator, which reads one bucket at a time.
+graph::Sharding streaming_of(const train::FlatLayout& layout);
+
+/// A model's pass as a graph on a device, compiled at the first batch of each shape.
+class DeviceGraph {
+ public:
+  /// Returns the graph for an input, without collectives.
+  using Compile = std::function<Result<graph::Graph>(const at::Tensor& input)>;
+  /// Carries out a node. `slot` is the bucket's memory, or undefined if it is not transient.
+  using OnCollective =
+      std::function<Result<void>(const graph::Collective& collective, const at::Tensor& slot)>;
+
+  DeviceGraph(c10::Device device, Compile compile, std::optional<graph::Sharding> sharding)
+      : device_(device), compile_(std::move(compile)), sharding_(std::move(sharding)) {}
+
+  bool has_transient_weights() const { return sharding_ && sharding_->transient_weights; }
+  bool has_transient_gradients() const { return sharding_ && sharding_->transient_gradients; }
+
+  /// Queues a pass on the current stream and returns its loss, which is not computed yet. `weights`
+  /// (always the same) and `gradient` are whole arrays, or null where buckets are transient.
+  Result<at::Tensor> enqueue(const data::Batch& batch, const void* weights, float* gradient,
+                             const OnCollective& on_collective);
+
+ private:
+  c10::Device device_;
+  Compile compile_;
+  std::optional<graph::Sharding> sharding_;
+  std::map<std::vector<std::int64_t>, std::unique_ptr<graph::Executor>> executors_;
+  const graph::Executor* largest_ = nullptr;
+};
+
+}  // namespace teson::engine

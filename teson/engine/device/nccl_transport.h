@@ -1,0 +1,23 @@
+#pragma once
+
+#include <memory>
+
+#include <c10/core/Device.h>
+
+#include "teson/base/error.h"
+#include "teson/comm/communicator.h"
+#include "teson/engine/device/nccl_api.h"
+#include "teson/train/parallel/transport.h"
+
+namespace teson::engine {
+
+/// A collective: a non-blocking NCCL communicator for the ranks of `peers`, each on a GPU of its
+/// own. Errors are those of train::Arrays::connect.
+///
+/// Only the calling thread ever calls NCCL. It polls, and aborts NCCL as soon as `peers` is
+/// aborted. If that abort hangs, the process exits.
+Result<std::unique_ptr<train::Transport>> nccl_transport(const NcclApi& api, c10::Device device,
+                                                         comm::Communicator& peers,
+                                                         const train::TransportOptions& options);
+
+}  // namespace teson::engine

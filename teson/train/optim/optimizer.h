@@ -1,0 +1,65 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/job/config.h"
+#include "teson/train/state/sharded_state.h"
+
+namespace teson::train {
+
+/// What one committed step did.
+struct StepOutcome {
+  double loss = 0;           ///< mean per target, in nats; NaN if all targets are masked
+  double gradient_norm = 0;  ///< of the mean gradient, before clipping
+  double learning_rate = 0;
+  std::int64_t tokens = 0;
+  bool skipped = false;  ///< non-finite: the step counts, the weights stay
+};
+
+/// How one parameter is updated.
+struct UpdateRule {
+  job::Method method = job::Method::adamw;
+  double rate_ratio = 1;  ///< to optimizer.learning_rate
+  double weight_decay = 0;
+  bool decays = false;  ///< whatever its shape
+
+  bool operator==(const UpdateRule&) const = default;
+};
+
+/// Applies optimizer.groups to each entry of the layout. A group that matches no parameter is
+/// `invalid`.
+Result<std::vector<UpdateRule>> update_rules(const job::OptimizerSection& optimizer,
+                                             const FlatLayout& layout);
+
+/// Clips a step's gradient and updates a rank's shard, bucket by bucket. `sum` is a GradientBuffer
+/// with the sum over all lanes. Calls that return a Result are collectives of the group.
+class Optimizer {
+ public:
+  /// The configuration and the state outlive this.
+  Optimizer(const job::Config& config, ShardedState& state, std::vector<UpdateRule> rules);
+
+  const std::vector<UpdateRule>& rules() const { return rules_; }
+  /// The squared norm of the whole gradient. Its bits do not depend on the mesh.
+  Result<double> sum_of_squares(const float* sum) const;
+  /// Updates the weights and counts the step. `tokens` includes masked ones. If the loss or the
+  /// norm is not finite, the step counts and the weights stay.
+  Result<StepOutcome> apply(const float* sum, double sum_of_squares, std::int64_t tokens);
+
+ private:
+  struct Step;
+  std::int64_t missed_updates(std::size_t entry) const;
+  bool are_alike(const Step& step, std::size_t entry, std::size_t other) const;
+  Result<void> update(const Step& step, const Shards::Piece& piece, std::size_t entry,
+                      std::span<const FlatBlock> blocks);
+
+  const job::Config& config_;
+  ShardedState& state_;
+  std::vector<UpdateRule> rules_;
+  std::vector<FlatBlock> blocks_;  ///< the state's, with the rules' choice of weight decay
+  std::vector<std::size_t> entry_of_block_;
+};
+
+}  // namespace teson::train

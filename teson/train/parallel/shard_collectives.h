@@ -1,0 +1,67 @@
+#pragma once
+
+#include <cstddef>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/train/arrays.h"
+#include "teson/train/parallel/transport.h"
+
+namespace teson::train {
+
+/// The 2^n ranks of a replica as a grid of nodes and local ranks.
+struct ShardMesh {
+  int rank = 0;
+  int size = 1;
+  int per_node = 1;  ///< ranks [k · per_node, (k + 1) · per_node) share a node
+
+  /// `hosts`: by rank. A node is the largest subtree of ranks that always lies on one host.
+  static ShardMesh of(int rank, const std::vector<std::string>& hosts);
+  /// Whether the peer has the same node or the same local rank.
+  bool is_neighbour(int peer) const {
+    return peer / per_node == rank / per_node || peer % per_node == rank % per_node;
+  }
+};
+
+/// All-gather and reduce-scatter within a replica, in place, for shards of unequal sizes: rank r
+/// owns elements [cuts[r], cuts[r + 1]). Both are only queued; see Transport.
+///
+/// Each has two stages, one within nodes and one between ranks of the same local rank, so as few
+/// bytes cross nodes as with a ring. A node's lanes are a subtree of the lane tree, so the stages
+/// do not change the sum's bits.
+class ShardCollectives {
+ public:
+  /// `receive_elements`: the size of the buffer for other ranks' gradients, equal on all ranks.
+  ShardCollectives(Transport& transport, Arrays& arrays, ShardMesh mesh,
+                   std::size_t receive_elements);
+
+  Result<void> all_gather(float* data, std::span<const std::size_t> cuts);
+  /// Leaves this rank's shard of the sum in its place in `data`. The rest becomes undefined.
+  Result<void> reduce_scatter(float* data, std::span<const std::size_t> cuts);
+
+  /// The receive buffer, which others may use while no reduce-scatter is queued.
+  std::span<float> scratch() const { return {received_.get(), receive_elements_}; }
+
+ private:
+  /// This rank meets ranks `rank ^ (k · stride)` for 0 < k < members. It answers for the shards
+  /// `rank ^ offset`, and so does each peer with its own rank.
+  struct Stage {
+    int members, stride;
+    std::vector<int> offsets;
+  };
+  using Slices = std::vector<std::span<float>>;  ///< by rank
+
+  Result<void> gather(const Stage& stage, const Slices& slices);
+  Result<void> reduce(const Stage& stage, const Slices& slices);
+
+  Transport& transport_;
+  Arrays& arrays_;
+  ShardMesh mesh_;
+  Stage within_nodes_, between_nodes_;
+  std::size_t receive_elements_;
+  Array received_;
+};
+
+}  // namespace teson::train

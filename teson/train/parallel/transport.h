@@ -1,0 +1,65 @@
+#pragma once
+
+#include <chrono>
+#include <cstddef>
+#include <functional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "teson/base/error.h"
+
+namespace teson::train {
+
+/// Point-to-point transfers of device memory that run at the same time. Between two ranks, sends
+/// and receives match in order. Two bf16 numbers travel as one float.
+struct Exchange {
+  struct Transfer {
+    std::span<float> data;
+    int peer = 0;
+  };
+
+  const char* name = "";  ///< of the collective, for errors and profilers: "teson::all_gather"
+  std::vector<Transfer> sends, receives;
+
+  void send(std::span<float> data, int to) {
+    if (!data.empty()) sends.push_back({data, to});
+  }
+  void receive(std::span<float> data, int from) {
+    if (!data.empty()) receives.push_back({data, from});
+  }
+};
+
+/// Moves device memory between the ranks of a comm::Communicator, which outlives it. It never
+/// adds, so the order of every sum is ours. One thread.
+///
+/// Aborting the communicator ends every call with `aborted`; other failures are `disconnected`.
+/// After either, the transport is unusable. Success does not prove that the data are right: a peer
+/// that aborts may deliver garbage. See confirm_delivery.
+class Transport {
+ public:
+  virtual ~Transport() = default;
+
+  /// "NCCL 2.29.7" or "host staging".
+  virtual std::string name() const = 0;
+  /// Queues the transfers on the current stream, in order with the work of Arrays.
+  virtual Result<void> run(const Exchange& exchange) = 0;
+  /// Returns when the current stream is idle, or no longer depends on a peer. Until then the host
+  /// must not block on the device in any other way, since nothing could end that wait.
+  virtual Result<void> wait() = 0;
+};
+
+/// The limit for each of the two phases of connecting. NCCL usually takes seconds, but 55 s have
+/// been reported (nccl#1646).
+inline constexpr std::chrono::seconds connect_max{180};
+
+struct TransportOptions {
+  /// Whether this rank will exchange data with another one. The relation is symmetric.
+  std::function<bool(int peer)> talks_to = [](int) { return true; };
+  /// Is called regularly while connecting.
+  std::function<void()> on_progress = [] {};
+  /// Is told of a failure that the communicator has not seen, and of a peer that may be its cause.
+  std::function<void(const Error&, int peer)> on_broken = [](const Error&, int) {};
+};
+
+}  // namespace teson::train

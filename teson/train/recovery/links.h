@@ -1,0 +1,109 @@
+#pragma once
+
+#include <cstdint>
+#include <list>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "teson/base/clock.h"
+#include "teson/base/error.h"
+#include "teson/base/thread.h"
+#include "teson/comm/communicator.h"
+#include "teson/comm/host_transport.h"
+#include "teson/job/control.h"
+#include "teson/net/loop.h"
+#include "teson/quorum/member.h"
+#include "teson/quorum/record.h"
+#include "teson/train/group.h"
+#include "teson/train/recovery/membership.h"
+
+namespace teson::train {
+
+/// Who a rank is, and where it listens: `unix:/PATH`, or `tcp:HOST:0` for a free port.
+struct LinkOptions {
+  std::string job;
+  std::string secret;  ///< of the job
+  int replica = 0;
+  int shard = 0;                ///< rank in the group
+  std::uint64_t instance = 0;   ///< of the group's present life
+  std::string data_address;     ///< for the same shard's ranks of other groups
+  std::string group_address{};  ///< for the other ranks of the group; empty: there are none
+};
+
+/// What a rank has to know before it takes part, the same on all ranks of a group.
+struct StartingPoint {
+  std::uint64_t plan_hash = 0;  ///< of all that the ranks of a job must agree on
+  std::int64_t step = 0;
+  std::uint64_t chain = 0;
+  std::uint64_t incarnation = 0;  ///< of the checkpoint that the state came from; 0: fresh
+  std::int64_t work_ns = 0;       ///< what a microbatch took when it was tried
+};
+
+/// A rank's connections: to the others of its group, to the same shard of other groups (a new
+/// communicator each epoch) and, from the group's leader, to the lighthouse. In the order of its
+/// calls; `close` from any thread.
+class Links {
+ public:
+  static Result<std::unique_ptr<Links>> listen(LinkOptions options);
+  ~Links();
+
+  /// The options' addresses, with the ports that were free.
+  std::string data_address() const;
+  std::string group_address() const;
+
+  /// Connects the ranks of the group, which must all listen: blocks until all have come.
+  Result<void> meet(job::GroupPlace group);
+
+  const Group& group() const { return *group_; }
+  /// Together, before anything else that depends on what they compute with: `invalid`, naming both
+  /// hosts, where two ranks of the group would round in different ways (Engine::execution_class).
+  Result<void> compare_engines(const std::string& execution_class) const;
+  /// The same ranks over connections of their own, for those who write checkpoints beside the step
+  /// loop.
+  const Group& writers() const { return *writers_; }
+
+  /// Takes part in the epochs of a lighthouse. `waves`: leaves of the tree over which groups
+  /// reduce. `invalid` where the ranks of the group differ in `start`. The loop outlives this.
+  Result<void> join_quorum(net::Loop& loop, const net::Address& lighthouse, quorum::Mode mode,
+                           int waves, const StartingPoint& start);
+  /// One epoch of all groups, given by replica, without a lighthouse.
+  Result<void> join_fixed(const std::vector<job::GroupPlace>& groups, int waves,
+                          const StartingPoint& start);
+  Membership& membership() { return *membership_; }
+
+  /// The communicator of an epoch, among the ranks with this shard; `rank` of record.members is
+  /// this group. Ends early, with `aborted`, when the epoch is fenced.
+  Result<std::unique_ptr<comm::Communicator>> connect(const quorum::EpochRecord& record, int rank);
+
+  /// Tells the lighthouse, which waits at most `timeout` for it, and ends every wait. `finished`:
+  /// nobody needs to go on without this rank.
+  void close(bool finished, const std::string& why, Duration timeout);
+
+ private:
+  explicit Links(LinkOptions options) : options_(std::move(options)) {}
+  Result<void> compare(const StartingPoint& start) const;
+  void abort_below(std::int64_t epoch);
+  void tell_fence(std::int64_t epoch);
+  void hear_fences();
+
+  LinkOptions options_;
+  job::GroupPlace place_;
+  std::unique_ptr<comm::HostTransport> group_transport_;
+  std::unique_ptr<Group> group_, writers_;
+  std::unique_ptr<comm::HostTransport> transport_;
+  /// From the leader to the others: the epochs below which nothing goes on.
+  std::unique_ptr<comm::Communicator> fences_;
+  struct Fence {
+    std::int64_t epoch;
+    std::optional<comm::Work> sent;
+  };
+  Mutex mutex_;
+  std::list<Fence> fences_sent_;                  ///< on their way; under the mutex
+  std::unique_ptr<quorum::MemberClient> member_;  ///< the leader's, with a lighthouse
+  std::unique_ptr<Membership> membership_;
+  Thread listener_;  ///< of the others
+};
+
+}  // namespace teson::train

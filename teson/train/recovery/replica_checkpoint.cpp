@@ -1,0 +1,199 @@
+#include "teson/train/recovery/replica_checkpoint.h"
+
+#include <algorithm>
+#include <iterator>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include <fmt/format.h>
+
+#include "teson/base/hash.h"
+#include "teson/job/config_keys.h"
+
+namespace teson::train {
+namespace {
+
+// In a checkpoint, in the order of ShardedState::places_of.
+constexpr const char* array_names[] = {"weights", "adam_m", "adam_v"};
+constexpr const char* missed_section = "missed_updates";
+
+}  // namespace
+
+checkpoint::Meta checkpoint_meta(const Replica& replica) {
+  checkpoint::Meta meta;
+  meta.step = static_cast<std::uint64_t>(replica.state().step);
+  meta.chain_hash = fmt::format("{:016x}", replica.state().chain);
+  meta.config_text = job::to_toml(replica.config());
+  meta.plan_hash = fmt::format("{:016x}", job::plan_hash(replica.config()));
+  if (const auto* corpus = replica.samples().corpus()) {
+    meta.tokenizer_hash = corpus->tokenizer().fingerprint();
+    meta.corpus_hash = corpus->fingerprint();
+  }
+  meta.seed = replica.config().train.seed;
+  meta.counters = {{"tokens", replica.state().tokens},
+                   {"updates", replica.state().updates},
+                   {"skipped_in_a_row", replica.state().skipped_in_a_row}};
+  for (const auto& entry : replica.engine().layout().entries) {
+    meta.parameters.push_back({entry.name, static_cast<std::uint64_t>(entry.offset),
+                               static_cast<std::uint64_t>(entry.elements), entry.shape});
+  }
+  return meta;
+}
+
+checkpoint::StateCopy checkpoint_state(const Replica& replica, checkpoint::StateCopy copy,
+                                       bool is_last) {
+  const ShardedState& shard = replica.shard();
+  std::vector<checkpoint::Piece> pieces;
+  for (const Shards::Piece& piece : shard.pieces()) {
+    if (piece.elements > 0)
+      pieces.push_back({piece.begin * sizeof(float), piece.elements * sizeof(float)});
+  }
+  const bool moments_stay = is_last && !shard.arrays().on_device();
+  for (std::size_t i = 0; i < std::size(array_names); ++i) {
+    if (moments_stay && i > 0) {
+      const std::span moments(shard.places_of(shard.pieces().front())[i], shard.elements());
+      copy.add({array_names[i], std::as_bytes(moments), pieces});
+      continue;
+    }
+    const auto bytes = copy.add(array_names[i], shard.elements() * sizeof(float), pieces);
+    const std::span into(reinterpret_cast<float*>(bytes.data()), shard.elements());
+    for (const Shards::Piece& piece : shard.pieces())
+      shard.arrays().read(shard.places_of(piece)[i], into.subspan(piece.place, piece.elements));
+  }
+  const auto add_once = [&](const char* section, const auto& values) {
+    auto bytes = std::as_bytes(std::span(values));
+    if (!replica.group().leads()) bytes = {};
+    std::ranges::copy(bytes, copy.add(section, bytes.size()).begin());
+  };
+  add_once("tokenizer", replica.tokenizer());
+  if (const std::string& settings = replica.samples().tokenizer_config(); !settings.empty())
+    add_once(data::tokenizer_config_section, settings);
+  if (std::ranges::any_of(replica.state().missed_updates,
+                          [](std::int64_t count) { return count > 0; }))
+    add_once(missed_section, replica.state().missed_updates);
+  return copy;
+}
+
+namespace {
+
+// A folder of checkpoints may be shared by mistake: the state of another run is never taken.
+Result<void> check_same_run(const checkpoint::Reader& checkpoint, const job::Config& config) {
+  const std::string name = fmt::format("'{}'", checkpoint.path().string());
+  TESON_TRY(const auto theirs,
+            job::parse_config(checkpoint.meta().config_text, name + ": its configuration"));
+  const auto differences = job::config_difference(theirs, config);
+  if (differences.empty()) return {};
+  const auto& first = differences.front();
+  const std::string rewind =
+      job::find_key(first.key)->amendable
+          ? fmt::format(", or, if it is from before a rewind, give --rewind {}",
+                        checkpoint.meta().step)
+          : "";
+  return fail(ErrorKind::invalid,
+              fmt::format("{} is of another run: {} is {} there and {} here; name another "
+                          "checkpoint.dir or another run folder{}",
+                          name, first.key, first.left, first.right, rewind));
+}
+
+Result<std::int64_t> counter_of(const checkpoint::Reader& checkpoint, const char* name) {
+  const auto& counters = checkpoint.meta().counters;
+  const auto found = counters.find(name);
+  if (found != counters.end()) return found->second;
+  return fail(ErrorKind::invalid,
+              fmt::format("'{}' has no counter {}", checkpoint.path().string(), name));
+}
+
+Result<std::uint64_t> chain_of(const checkpoint::Reader& checkpoint) {
+  const std::string& text = checkpoint.meta().chain_hash;
+  if (const auto chain = parse_hash(text)) return *chain;
+  return fail(ErrorKind::invalid, fmt::format("'{}' has the chain hash '{}', expected 16 digits",
+                                              checkpoint.path().string(), text));
+}
+
+Result<void> check_same_model(const Replica& replica, const checkpoint::Reader& checkpoint) {
+  const auto& meta = checkpoint.meta();
+  const auto expected = checkpoint_meta(replica);
+  for (std::size_t i = 0; i < std::max(meta.parameters.size(), expected.parameters.size()); ++i) {
+    if (i < meta.parameters.size() && i < expected.parameters.size() &&
+        meta.parameters[i] == expected.parameters[i]) {
+      continue;
+    }
+    const auto name = [i](const auto& list) {
+      return i < list.size() ? list[i].name : std::string("none");
+    };
+    return fail(
+        ErrorKind::invalid,
+        fmt::format(
+            "'{}' is of another model: parameter {} is {} there and {} here, or of another shape",
+            checkpoint.path().string(), i, name(meta.parameters), name(expected.parameters)));
+  }
+  return {};
+}
+
+Result<void> read_arrays(Replica& replica, const checkpoint::Reader& checkpoint) {
+  const ShardedState& shard = replica.shard();
+  for (const Shards::Piece& piece : shard.pieces()) {
+    for (std::size_t i = 0; i < std::size(array_names); ++i) {
+      const auto read = [&](std::size_t first, std::span<float> into) {
+        const std::size_t offset = (piece.begin + first) * sizeof(float);
+        return checkpoint.read(array_names[i], offset, std::as_writable_bytes(into));
+      };
+      TESON_TRY_VOID(fill(shard.arrays(), {shard.places_of(piece)[i], piece.elements}, read));
+    }
+  }
+  if (checkpoint.section_bytes(missed_section)) {
+    TESON_TRY_VOID(checkpoint.read(
+        missed_section, 0, std::as_writable_bytes(std::span(replica.state().missed_updates))));
+  }
+  return replica.store().weights_changed();
+}
+
+}  // namespace
+
+Result<void> load_checkpoint(Replica& replica, const checkpoint::Reader& checkpoint) {
+  const auto& meta = checkpoint.meta();
+  TESON_TRY_VOID(check_same_run(checkpoint, replica.config()));
+  TESON_TRY_VOID(check_same_model(replica, checkpoint));
+  const auto expected = checkpoint_meta(replica);
+  if (meta.tokenizer_hash != expected.tokenizer_hash) {
+    return fail(ErrorKind::invalid, fmt::format("'{}' was trained with another tokenizer; give its "
+                                                "corpus, or begin in a new run folder",
+                                                checkpoint.path().string()));
+  }
+  if (!meta.corpus_hash.empty() && meta.corpus_hash != expected.corpus_hash) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("'{}' was trained on other tokens than '{}' holds: the text has changed "
+                    "since. Bring back the text, or begin in a new run folder",
+                    checkpoint.path().string(), replica.samples().corpus()->folder().string()));
+  }
+  TESON_TRY_VOID(read_arrays(replica, checkpoint));
+  replica.state().step = static_cast<std::int64_t>(meta.step);
+  TESON_TRY(replica.state().chain, chain_of(checkpoint));
+  TESON_TRY(replica.state().tokens, counter_of(checkpoint, "tokens"));
+  TESON_TRY(replica.state().updates, counter_of(checkpoint, "updates"));
+  TESON_TRY(replica.state().skipped_in_a_row, counter_of(checkpoint, "skipped_in_a_row"));
+  return {};
+}
+
+Result<void> begin_with(Replica& replica, const checkpoint::Reader& checkpoint) {
+  TESON_TRY_VOID(check_same_model(replica, checkpoint));
+  const std::string name = fmt::format("'{}'", checkpoint.path().string());
+  TESON_TRY(const auto theirs,
+            job::parse_config(checkpoint.meta().config_text, name + ": its configuration"));
+  TESON_TRY(const auto rules, update_rules(theirs.optimizer, replica.engine().layout()));
+  for (std::size_t entry = 0; entry < rules.size(); ++entry) {
+    if (rules[entry].method == replica.optimizer().rules()[entry].method) continue;
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("train.init_optimizer: {} was trained with another optimizer.method, or "
+                    "others in optimizer.groups",
+                    name));
+  }
+  TESON_TRY_VOID(read_arrays(replica, checkpoint));
+  TESON_TRY(replica.state().updates, counter_of(checkpoint, "updates"));
+  return {};
+}
+
+}  // namespace teson::train

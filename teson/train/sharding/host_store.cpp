@@ -1,0 +1,57 @@
+#include "teson/train/sharding/host_store.h"
+
+#include <algorithm>
+
+#include "teson/base/hash.h"
+
+namespace teson::train {
+
+Result<void> HostStore::initialize() {
+  for (const Shards::Piece& piece : parts_.shards.pieces(parts_.group.rank())) {
+    TESON_TRY_VOID(parts_.engine.draw(static_cast<std::int64_t>(piece.begin),
+                                      static_cast<std::int64_t>(piece.begin + piece.elements)));
+  }
+  return {};
+}
+
+Result<void> HostStore::weights_changed() {
+  parts_.engine.publish();
+  return {};
+}
+
+Result<void> HostStore::visit(const FlatEntry& entry, const Visit& show) {
+  show({parts_.engine.weights() + entry.offset, static_cast<std::size_t>(entry.elements)});
+  return {};
+}
+
+Result<float> HostStore::add_gradient(const Microbatch& microbatch, float* shard) {
+  if (microbatch.first) parts_.arrays.clear(shard, elements());
+  return parts_.engine.add_gradient(microbatch.batch, shard);
+}
+
+Result<float> HostStore::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {
+  const Array gradient = parts_.arrays.allocate(elements());
+  TESON_TRY(const float loss, add_gradient({batch}, gradient.get()));
+  add_digests(0, {gradient.get(), elements()}, digests);
+  return loss;
+}
+
+// A large parameter comes in several parts, and has the same digest however it is cut: see
+// SharedArrays::Take.
+void HostStore::add_digests(std::size_t begin, std::span<const float> part,
+                            std::span<std::uint64_t> digests) const {
+  constexpr auto block = static_cast<std::size_t>(flat_block);
+  for (std::size_t i = 0; i < digests.size(); ++i) {
+    const FlatEntry& entry = parts_.engine.layout().entries[i];
+    const auto offset = static_cast<std::size_t>(entry.offset);
+    const std::size_t last =
+        std::clamp(offset + static_cast<std::size_t>(entry.elements), begin, begin + part.size());
+    for (std::size_t first = std::clamp(offset, begin, last); first < last;) {
+      const std::size_t count = std::min(last - first, block - (first - begin) % block);
+      digests[i] = hash64(std::as_bytes(part.subspan(first - begin, count)), digests[i]);
+      first += count;
+    }
+  }
+}
+
+}  // namespace teson::train

@@ -1,0 +1,38 @@
+#include "teson/train/state/gradient_buffer.h"
+
+#include <limits>
+
+namespace teson::train {
+namespace {
+
+// The three scalars are padded to this length, and the uses to a multiple of it.
+constexpr auto padded_scalars = static_cast<std::size_t>(flat_alignment);
+
+}  // namespace
+
+std::size_t GradientBuffer::elements() const {
+  return shard_elements_ + (1 + (uses_ + padded_scalars - 1) / padded_scalars) * padded_scalars;
+}
+
+Totals GradientBuffer::read_totals(const float* buffer) const {
+  std::vector<float> tail(padded_scalars + uses_);
+  arrays_.read(buffer + shard_elements_, tail);
+  return {tail[0], tail[1], tail[2], {tail.begin() + flat_alignment, tail.end()}};
+}
+
+void GradientBuffer::write_totals(const Totals& totals, float* buffer) const {
+  std::vector<float> tail(elements() - shard_elements_);
+  tail[0] = totals.loss;
+  tail[1] = totals.stops;
+  tail[2] = totals.targets;
+  for (std::size_t i = 0; i < uses_; ++i)
+    tail[padded_scalars + i] = totals.uses.at(i);
+  arrays_.write(tail, buffer + shard_elements_);
+}
+
+void GradientBuffer::poison(float* buffer) const {
+  const float nan = std::numeric_limits<float>::quiet_NaN();
+  if (shard_elements_ > 0) arrays_.write({&nan, 1}, buffer);
+}
+
+}  // namespace teson::train

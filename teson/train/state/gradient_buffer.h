@@ -1,0 +1,36 @@
+#pragma once
+
+#include <cstddef>
+#include <vector>
+
+#include "teson/train/arrays.h"
+
+namespace teson::train {
+
+/// The scalars of a step that are reduced together with its gradient.
+struct Totals {
+  float loss = 0;           ///< summed over targets, in nats
+  float stops = 0;          ///< positive if a replica asks to stop, in a job without votes
+  float targets = 0;        ///< those that are not masked
+  std::vector<float> uses;  ///< the counts of ParameterUse
+};
+
+/// The layout of the buffers that are summed over lanes: a rank's shard of the gradient (a sum over
+/// targets, not a mean), then the Totals. The buffers lie in the memory of Arrays.
+class GradientBuffer {
+ public:
+  GradientBuffer(Arrays& arrays, std::size_t shard_elements, std::size_t uses)
+      : arrays_(arrays), shard_elements_(shard_elements), uses_(uses) {}
+
+  std::size_t elements() const;
+  Totals read_totals(const float* buffer) const;
+  void write_totals(const Totals& totals, float* buffer) const;
+  /// Makes the gradient non-finite, unless the shard is empty.
+  void poison(float* buffer) const;
+
+ private:
+  Arrays& arrays_;
+  std::size_t shard_elements_, uses_;
+};
+
+}  // namespace teson::train

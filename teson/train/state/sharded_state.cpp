@@ -1,0 +1,106 @@
+#include "teson/train/state/sharded_state.h"
+
+#include <algorithm>
+
+#include "teson/base/hash.h"
+
+namespace teson::train {
+
+ShardedState::ShardedState(const StoreParts& parts, ParameterStore& store)
+    : parts_(parts),
+      store_(store),
+      pieces_(parts.shards.pieces(parts.group.rank())),
+      blocks_(parts.shards.blocks(parts.group.rank())) {
+  for (Array* moments : {&adam_m_, &adam_v_}) {
+    *moments = arrays().allocate(elements());
+    arrays().clear(moments->get(), elements());
+  }
+  for (const Shards::Piece& piece : pieces_) {
+    for (float* const place : places_of(piece))
+      training_.arrays.emplace_back(place, piece.elements);
+  }
+  training_.missed_updates.resize(parts.engine.used().size());
+}
+
+Shards::Piece ShardedState::piece_of(const FlatEntry& entry) const {
+  return parts_.shards.piece(group().rank(), static_cast<std::size_t>(entry.offset),
+                             static_cast<std::size_t>(entry.offset + entry.elements));
+}
+
+std::span<const FlatBlock> ShardedState::blocks_of(const Shards::Piece& piece) const {
+  const auto first_from = [&](std::size_t place) {
+    return std::ranges::lower_bound(blocks_, static_cast<std::int64_t>(place), {},
+                                    &FlatBlock::begin);
+  };
+  return {first_from(piece.place), first_from(piece.place + piece.elements)};
+}
+
+Result<void> ShardedState::set_weights(const ReadParameter& read) {
+  for (const FlatEntry& entry : layout().entries) {
+    const Shards::Piece own = piece_of(entry);
+    if (own.elements == 0) TESON_TRY_VOID(read(entry, 0, {}));
+    TESON_TRY_VOID(fill(arrays(), {store_.master(own), own.elements},
+                        [&](std::size_t first, std::span<float> into) {
+                          const auto offset = static_cast<std::size_t>(entry.offset);
+                          return read(entry, own.begin - offset + first, into);
+                        }));
+  }
+  return store_.weights_changed();
+}
+
+std::uint64_t ShardedState::digest(bool whole) const {
+  const float* const replicated = store_.replicated();
+  // A device hashes the blocks of one array fastest together.
+  std::array<std::vector<std::span<const float>>, 3> covered;
+  std::int64_t number = 0;  // of an own block
+  auto piece = pieces_.begin();
+  for (const FlatBlock& block : layout().blocks) {
+    const auto begin = static_cast<std::size_t>(block.begin);
+    const auto size = static_cast<std::size_t>(block.end - block.begin);
+    while (piece != pieces_.end() && piece->begin + piece->elements <= begin)
+      ++piece;
+    if (piece == pieces_.end() || begin < piece->begin) {
+      if (replicated != nullptr) covered[0].emplace_back(replicated + begin, size);
+    } else if (const auto turn = number++ + training_.step; whole || turn % digest_parts == 0) {
+      const std::array<float*, 3> places = places_of(*piece);
+      for (std::size_t i = 0; i < places.size(); ++i)
+        covered[i].emplace_back(places[i] + (begin - piece->begin), size);
+    }
+  }
+  std::vector<std::uint64_t> digests;
+  for (const auto& blocks : covered) {
+    digests.resize(digests.size() + blocks.size());
+    arrays().digest(blocks, std::span(digests).last(blocks.size()));
+  }
+  digests.insert(digests.end(), training_.missed_updates.begin(), training_.missed_updates.end());
+  return hash64(std::as_bytes(std::span(digests)));
+}
+
+Result<std::uint64_t> ShardedState::weights_hash(std::uint64_t seed) const {
+  std::vector<std::span<const float>> own;
+  for (const Shards::Piece& piece : pieces_) {
+    for (const FlatBlock& block : blocks_of(piece)) {
+      own.emplace_back(store_.master(piece) + (static_cast<std::size_t>(block.begin) - piece.place),
+                       static_cast<std::size_t>(block.end - block.begin));
+    }
+  }
+  std::vector<std::uint64_t> digests(own.size());
+  arrays().digest(own, digests);
+  TESON_TRY(const auto all, gather_by_block(digests));
+  return hash64(std::as_bytes(std::span(all)), seed);
+}
+
+Result<std::string> ShardedState::weights_sha256(const std::function<void()>& on_progress) const {
+  std::vector<FlatEntry> entries = layout().entries;
+  std::ranges::sort(entries, {}, &FlatEntry::name);
+  Sha256 sha;
+  for (const FlatEntry& entry : entries) {
+    TESON_TRY_VOID(store_.visit(entry, [&](std::span<const float> values) {
+      sha.update(std::as_bytes(values));
+      on_progress();
+    }));
+  }
+  return sha.finish();
+}
+
+}  // namespace teson::train

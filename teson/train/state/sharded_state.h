@@ -1,0 +1,84 @@
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/train/sharding/parameter_store.h"
+#include "teson/train/state/gradient_buffer.h"
+#include "teson/train/state/training_state.h"
+
+namespace teson::train {
+
+/// What a rank owns: its piece of every bucket, as master weights and two moments, and the run's
+/// counters. The flat layout is only the logical order of checkpoints and hashes.
+///
+/// Calls that return a Result are collectives of the group. One thread.
+class ShardedState {
+ public:
+  /// A vote compares this fraction of the state, so as many steps in a row cover all of it.
+  static constexpr std::int64_t digest_parts = 8;
+
+  /// The moments start at zero. The store outlives this.
+  ShardedState(const StoreParts& parts, ParameterStore& store);
+
+  const FlatLayout& layout() const { return parts_.engine.layout(); }
+  const Group& group() const { return parts_.group; }
+  Arrays& arrays() const { return parts_.arrays; }
+  ParameterStore& store() const { return store_; }
+  TrainingState& training() { return training_; }
+  const TrainingState& training() const { return training_; }
+  GradientBuffer buffer() const { return {arrays(), elements(), training_.missed_updates.size()}; }
+
+  /// The length of the shard's arrays, in which its pieces follow each other.
+  std::size_t elements() const { return pieces_.back().place + pieces_.back().elements; }
+  /// One for each bucket; some may be empty.
+  const std::vector<Shards::Piece>& pieces() const { return pieces_; }
+  Shards::Piece piece_of(const FlatEntry& entry) const;
+  /// Blocks are counted as the shard's arrays are.
+  std::span<const FlatBlock> blocks() const { return blocks_; }
+  std::span<const FlatBlock> blocks_of(const Shards::Piece& piece) const;
+  /// The addresses of a piece's weights, first moment and second moment.
+  std::array<float*, 3> places_of(const Shards::Piece& piece) const {
+    return {store_.master(piece), adam_m_.get() + piece.place, adam_v_.get() + piece.place};
+  }
+
+  /// Turns one value for each of this rank's blocks into one for each block of the layout.
+  template <typename T>
+  Result<std::vector<T>> gather_by_block(const std::vector<T>& own) const {
+    const std::vector<std::size_t> cuts = parts_.shards.block_cuts();
+    std::vector<T> all(cuts.back());
+    std::ranges::copy(own, all.data() + cuts[static_cast<std::size_t>(group().rank())]);
+    TESON_TRY_VOID(group().all_gather_shares(std::span(all), cuts));
+    return parts_.shards.in_order(all);
+  }
+
+  /// Reads a parameter's elements from `first` on.
+  using ReadParameter =
+      std::function<Result<void>(const FlatEntry& entry, std::size_t first, std::span<float> into)>;
+  /// Reads only this rank's pieces, but calls `read` at least once for every parameter.
+  Result<void> set_weights(const ReadParameter& read);
+
+  /// Covers every digest_parts-th block, starting with the step's number, or all blocks. Replicated
+  /// weights of other ranks are always covered, since the next update overwrites them.
+  std::uint64_t digest(bool whole) const;
+  /// Covers all weights, and does not depend on the mesh.
+  Result<std::uint64_t> weights_hash(std::uint64_t seed) const;
+  /// SHA-256 in hexadecimal of all parameters as fp32, ordered by name.
+  Result<std::string> weights_sha256(const std::function<void()>& on_progress) const;
+
+ private:
+  StoreParts parts_;
+  ParameterStore& store_;
+  std::vector<Shards::Piece> pieces_;
+  std::vector<FlatBlock> blocks_;
+  Array adam_m_, adam_v_;
+  TrainingState training_;
+};
+
+}  // namespace teson::train

@@ -1,0 +1,58 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <vector>
+
+#include "teson/base/clock.h"
+#include "teson/base/error.h"
+#include "teson/job/config.h"
+#include "teson/train/state/sharded_state.h"
+#include "teson/train/step/samples.h"
+
+namespace teson::train {
+
+/// What the samples of a lane were.
+struct LaneSamples {
+  std::int64_t samples = 0;
+  std::uint64_t hash = 0;  ///< data::sample_hash over all of them, in order
+};
+
+/// Feeds a lane's microbatches to the model. The S ranks of a replica compute S neighbouring lanes
+/// at once, a *wave*. Their sum is a node of the lane tree, of which each rank keeps its shard.
+///
+/// Calls that return a Result are collectives of the group. The arguments outlive it.
+class LaneRunner {
+ public:
+  LaneRunner(const job::BatchSection& batch, const Samples& samples, const Engine& engine,
+             const ShardedState& state)
+      : batch_(batch), samples_(samples), engine_(engine), state_(state) {}
+
+  struct Trial {
+    std::uint64_t digest = 0;  ///< of loss and gradient; tells apart ranks that round differently
+    Duration duration{};
+  };
+  /// Runs one microbatch twice, which also warms up kernels and connections. `invalid` if the model
+  /// is nondeterministic or its loss is not finite.
+  Result<Trial> trial() const;
+
+  struct Wave {
+    Totals totals;
+    std::vector<LaneSamples> lanes;
+  };
+  /// Writes this rank's shard of the gradient of a wave of the running step. It is a pure function
+  /// of weights, seed, step and wave. Calls `on_progress` after each microbatch.
+  Result<Wave> compute(int wave, float* shard, const std::function<void()>& on_progress) const;
+  /// The planned samples of a lane of any step.
+  LaneSamples planned(std::int64_t step, int lane) const;
+
+ private:
+  Result<std::vector<std::uint64_t>> digests_of(const data::Batch& batch) const;
+
+  const job::BatchSection& batch_;
+  const Samples& samples_;
+  const Engine& engine_;
+  const ShardedState& state_;
+};
+
+}  // namespace teson::train

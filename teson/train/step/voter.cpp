@@ -1,0 +1,142 @@
+#include "teson/train/step/voter.h"
+
+#include <algorithm>
+#include <optional>
+#include <utility>
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include "teson/base/hash.h"
+#include "teson/base/random.h"
+#include "teson/train/step/memory_peak.h"
+
+namespace teson::train {
+
+Result<quorum::Vote> Voter::own_vote(const Epoch& epoch, const Ballot& ballot) {
+  struct Shard {
+    std::uint64_t gradient = 0;
+    std::uint64_t state = 0;
+    std::int64_t memory_peak = 0;
+  };
+  const Shard own{ballot.sum_digest, replica_.shard().digest(follows_checkpoint()),
+                  memory_peak(replica_.store().own_common_bytes())};
+  TESON_TRY(const auto shards, replica_.group().all_gather(own));
+  quorum::Vote vote;
+  vote.epoch = epoch.epoch;
+  vote.step = replica_.state().step + 1;
+  memory_peaks_.clear();
+  for (const Shard& shard : shards) {
+    vote.digest = mix({vote.digest, shard.gradient});
+    vote.state_digest = mix({vote.state_digest, shard.state});
+    memory_peaks_.push_back(shard.memory_peak);
+  }
+  for (const auto& entry : ballot.ledger.line().lanes) {
+    if (entry.replica != options_.replica) continue;
+    vote.sample_hash += entry.sample_hash;
+    ++vote.lanes_computed;
+  }
+  vote.stop_requested = ballot.stop ? 1 : 0;
+  vote.checkpoint_requested = ballot.checkpoint ? 1 : 0;
+  vote.compute_ns = ballot.compute_time.count();
+  vote.apply_ns = ballot.apply_time.count();
+  return vote;
+}
+
+Result<quorum::Outcome> Voter::vote(comm::Communicator& column, Epoch& epoch,
+                                    const Ballot& ballot) {
+  TESON_TRY(const auto own, own_vote(epoch, ballot));
+  if (!membership_.votes()) {
+    TESON_TRY(sum_of_squares_, replica_.optimizer().sum_of_squares(ballot.sum));
+    return replica_.group().from_leader<quorum::Outcome>(
+        quorum::decide(std::span(&own, 1)).outcome);
+  }
+  TESON_TRY_VOID(membership_.prepare(own));
+  options_.inject(own.step, job::FaultPhase::vote);
+  std::vector<quorum::Vote> votes(static_cast<std::size_t>(column.size()));
+  std::optional<comm::Work> exchange;
+  if (replica_.group().leads()) {
+    exchange = column.all_gather(std::as_bytes(std::span(&own, 1)),
+                                 std::as_writable_bytes(std::span(votes)));
+  }
+  auto norm = attempt([&] { return replica_.optimizer().sum_of_squares(ballot.sum); });
+  Result<void> exchanged =
+      exchange ? exchange->wait() : Result<void>();  // `votes` is in use till then
+  TESON_TRY(sum_of_squares_, std::move(norm));
+  Result<Decided> decided;
+  if (replica_.group().leads())
+    decided =
+        exchanged ? decide(epoch, votes, ballot, column.rank() == 0) : Failure(exchanged.error());
+  TESON_TRY(const auto agreed, replica_.group().from_leader(std::move(decided)));
+  TESON_TRY_VOID(membership_.commit(epoch.epoch, agreed.outcome));
+  for (std::size_t rank = 0; rank < agreed.lanes.size(); ++rank)
+    epoch.members[rank].lanes = agreed.lanes[rank];
+  return agreed.outcome;
+}
+
+Result<Voter::Decided> Voter::decide(const Epoch& epoch, const std::vector<quorum::Vote>& votes,
+                                     const Ballot& ballot, bool speaks_for_job) {
+  const std::int64_t step = replica_.state().step + 1;
+  const auto result = quorum::decide(votes);
+  TESON_TRY_VOID(expect_equal_states(epoch, result));
+  if (!result.unanimous()) {
+    membership_.report_mismatch(epoch.epoch, step, result.mismatched);
+    return fail(ErrorKind::aborted, fmt::format("the votes on step {} differ", step));
+  }
+  const auto off_plan = ballot.has_computed ? quorum::ranks_off_plan(votes, ballot.ledger.planned())
+                                            : std::vector<int>{};
+  if (!off_plan.empty()) {
+    membership_.report_mismatch(epoch.epoch, step, off_plan);
+    return fail(ErrorKind::aborted,
+                fmt::format("ranks {} computed other samples than step {} is made of",
+                            fmt::join(off_plan, ", "), step));
+  }
+  if (follows_checkpoint()) verified_step_ = step - 1;
+  // All leaders come to the same lanes; one of them reports the stragglers.
+  auto judgement = balance_.add(votes, epoch);
+  for (const auto& slow : judgement.stragglers) {
+    if (!speaks_for_job || !options_.events.slow) break;
+    options_.events.slow({.replica = epoch.members[static_cast<std::size_t>(slow.rank)].id.replica,
+                          .ratio = slow.ratio,
+                          .phase = std::string(quorum::to_string(slow.phase))});
+  }
+  return Decided{result.outcome, std::move(judgement.lanes)};
+}
+
+// The vote after a checkpoint compares the whole state that it holds.
+bool Voter::follows_checkpoint() const {
+  const std::int64_t every = replica_.config().checkpoint.every;
+  return every > 0 && replica_.state().step % every == 0;
+}
+
+Result<void> Voter::expect_equal_states(const Epoch& epoch,
+                                        const quorum::VoteResult& result) const {
+  if (!result.states_differ) return {};
+  const std::int64_t step = replica_.state().step + 1;
+  job::StateReport difference{
+      epoch.incarnation, step, std::max(verified_step_, step - 1 - ShardedState::digest_parts), {}};
+  // Nobody can be named without a majority, nor where somebody may have copied the damage.
+  if (result.mismatched.size() < epoch.members.size() && copied_step_ <= difference.clean_step) {
+    for (const int rank : result.mismatched)
+      difference.replicas.push_back(epoch.members[static_cast<std::size_t>(rank)].id.replica);
+  }
+  if (options_.events.states_differ) options_.events.states_differ(difference);
+  return fail(ErrorKind::aborted, fmt::format("the states before step {} differ", step));
+}
+
+Result<void> Voter::compare_last_states(comm::Communicator& column, const Epoch& epoch) {
+  if (!membership_.votes()) return {};
+  TESON_TRY(const auto shards,
+            replica_.group().all_gather(replica_.shard().digest(/*whole=*/true)));
+  if (!replica_.group().leads()) return replica_.group().agree({});
+  quorum::Vote own;
+  own.state_digest = hash64(std::as_bytes(std::span(shards)));
+  std::vector<quorum::Vote> votes(static_cast<std::size_t>(column.size()));
+  const auto gathered =
+      column.all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(votes)))
+          .wait();
+  return replica_.group().agree(gathered ? expect_equal_states(epoch, quorum::decide(votes))
+                                         : Failure(gathered.error()));
+}
+
+}  // namespace teson::train

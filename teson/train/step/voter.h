@@ -1,0 +1,74 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/comm/communicator.h"
+#include "teson/quorum/lane_balance.h"
+#include "teson/quorum/vote.h"
+#include "teson/train/recovery/membership.h"
+#include "teson/train/replica.h"
+#include "teson/train/step/step_ledger.h"
+#include "teson/train/trainer_options.h"
+
+namespace teson::train {
+
+/// What a rank brings to the vote on the running step.
+struct Ballot {
+  const float* sum;          ///< the all-reduced GradientBuffer
+  std::uint64_t sum_digest;  ///< of this rank's shard
+  const StepLedger& ledger;
+  bool has_computed;  ///< in this epoch; otherwise the votes say nothing about samples
+  bool stop, checkpoint;
+  Duration compute_time, apply_time;
+};
+
+/// Commits a step if all replicas have the same sum, state and samples. A replica has one vote,
+/// which its leader casts. Calls that return a Result are collectives of the group and the column.
+/// The arguments outlive it.
+class Voter {
+ public:
+  using Epoch = quorum::EpochRecord;
+
+  Voter(const Replica& replica, Membership& membership, const TrainerOptions& options)
+      : replica_(replica), membership_(membership), options_(options) {}
+
+  void begin_epoch() { balance_ = {}; }
+  /// A learner copies the state after this step, and with it any damage.
+  void state_copied(std::int64_t step) { copied_step_ = step; }
+
+  /// Also moves lanes away from stragglers, in `epoch`.
+  Result<quorum::Outcome> vote(comm::Communicator& column, Epoch& epoch, const Ballot& ballot);
+  /// Compares the state after the last step, which no vote covers.
+  Result<void> compare_last_states(comm::Communicator& column, const Epoch& epoch);
+
+  /// Of the last ballot's sum. It is computed while the votes travel.
+  double sum_of_squares() const { return sum_of_squares_; }
+  /// In bytes, by rank of the group, as of the last vote.
+  const std::vector<std::int64_t>& memory_peaks() const { return memory_peaks_; }
+
+ private:
+  /// What the leader tells the other ranks of its group.
+  struct Decided {
+    quorum::Outcome outcome;
+    std::vector<std::int32_t> lanes;  ///< as of LaneBalance::Judgement
+  };
+  Result<quorum::Vote> own_vote(const Epoch& epoch, const Ballot& ballot);
+  Result<Decided> decide(const Epoch& epoch, const std::vector<quorum::Vote>& votes,
+                         const Ballot& ballot, bool speaks_for_job);
+  Result<void> expect_equal_states(const Epoch& epoch, const quorum::VoteResult& result) const;
+  bool follows_checkpoint() const;
+
+  const Replica& replica_;
+  Membership& membership_;
+  const TrainerOptions& options_;
+  quorum::LaneBalance balance_;
+  double sum_of_squares_ = 0;
+  std::vector<std::int64_t> memory_peaks_;
+  std::int64_t verified_step_ = -1;  ///< after which all of the state was found equal
+  std::int64_t copied_step_ = -1;
+};
+
+}  // namespace teson::train

@@ -1,0 +1,55 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+
+#include "teson/base/error.h"
+#include "teson/comm/communicator.h"
+#include "teson/job/inject.h"
+#include "teson/job/reports.h"
+#include "teson/quorum/record.h"
+
+namespace teson::checkpoint {
+class AsyncWriter;
+}  // namespace teson::checkpoint
+
+namespace teson::train {
+
+/// Builds the communicator of an epoch; ends early, with `aborted`, when the epoch is fenced.
+/// A rank found dead is reported to the membership by whoever makes this function.
+using Connect = std::function<Result<std::unique_ptr<comm::Communicator>>(
+    const quorum::EpochRecord& record, int rank)>;
+
+/// What the trainer of a group's leader tells the outside, always on the step loop's thread. All
+/// must be quick. Any may be empty.
+struct TrainerEvents {
+  /// A step that was committed and applied here.
+  std::function<void(const job::StepReport&)> committed;
+  /// This rank has the state and is about to work in this epoch.
+  std::function<void(std::int64_t epoch, bool was_learner)> entered;
+  std::function<void(std::int64_t step, const Error& error)> checkpoint_skipped;
+  /// Weights or moments of some replicas are not those of the others. The epoch ends; whoever runs
+  /// the job takes all of them back to a state from before.
+  std::function<void(const job::StateReport&)> states_differ;
+  /// The others wait for a replica; from the rank that speaks for the job, again and again.
+  std::function<void(const job::SlowReport&)> slow;
+  /// The last checkpoint is about to be written, and nothing else goes on until it is.
+  std::function<void(std::int64_t step)> saving;
+  /// Once an epoch at the most; again when a later epoch finds the job finished too.
+  std::function<void(const job::RunEnd&)> finished;
+};
+
+/// A fault to be put in at a place of the step loop. Returns whether the lane's gradient is to be
+/// poisoned; other faults do not return, or throw.
+using InjectFault = std::function<bool(std::int64_t step, job::FaultPhase phase)>;
+
+struct TrainerOptions {
+  int replica = 0;
+  Connect connect;
+  checkpoint::AsyncWriter* checkpoints = nullptr;  ///< null: none are written
+  TrainerEvents events;
+  InjectFault inject;
+};
+
+}  // namespace teson::train

@@ -1,0 +1,93 @@
+"""Every mesh, and every fault in every collective, on the test device."""
+
+import itertools
+
+from harness import SOURCE, main
+from on_device import assert_planned_peak, environment, mesh, plan, sha_of, teson, train
+
+SHARES = ("update", "gradients", "weights")
+
+
+def all_meshes_of_up_to_8_ranks_have_one_hash(case):
+    patient = ["cluster.heartbeat_ms=1000"]
+    expected = sha_of(train(case, mesh(1, 1)))
+    for replicas, shards, share in itertools.product(range(1, 9), (1, 2, 4, 8), SHARES):
+        if replicas * shards <= 8 and (shards > 1 or share == "update"):
+            sets = mesh(replicas, shards, share)
+            assert sha_of(train(case, sets + patient)) == expected, sets
+
+
+def a_fault_in_any_collective_keeps_the_hash(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    places = ["all_gather:12", "reduce_scatter:12", "all_reduce:3", "state_transfer:2", "connect:2"]
+    cases = itertools.product(("kill", "freeze", "garbage"), places)
+    for number, (action, place) in enumerate(cases):
+        transfers = place.startswith("state_transfer")
+        faults = [f"{action}:{place}:{1 if transfers else number % 2}"]
+        inject = ["kill:replica=1,step=2"] * transfers
+        run = train(case, mesh(2, 2, SHARES[number % 3]), faults=faults, inject=inject)
+        assert sha_of(run, failures=1 + transfers) == expected, faults
+
+
+def a_donor_that_sends_garbage_is_not_believed(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    faults, inject = ["garbage:state_transfer:2:0"], ["kill:replica=2,step=2"]
+    assert sha_of(train(case, mesh(3, 1), faults=faults, inject=inject), failures=2) == expected
+
+
+def errors_of_nccl_cost_an_epoch_or_a_replica(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    assert sha_of(train(case, mesh(2, 2), faults=["error:all_reduce:3:0"])) == expected
+    assert sha_of(train(case, mesh(2, 2), faults=["error:all_gather:14:1"]), 1) == expected
+    assert sha_of(train(case, mesh(2, 1), faults=["error:connect:1:0"])) == expected
+
+
+def a_slow_connection_or_abort_is_no_hang(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    # The slow rank is not the one that leads its replica. The error makes all abort and reconnect.
+    run = train(case, mesh(2, 2), faults=["slow:connect:1:1", "error:all_reduce:3:0"])
+    assert sha_of(run) == expected
+
+
+def a_rank_whose_abort_hangs_is_replaced(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    faults = ["hang_abort:all_reduce:1:0", "kill:all_reduce:3:1"]
+    assert sha_of(train(case, mesh(3, 1), faults=faults), failures=2) == expected
+
+
+def the_plan_is_the_peak_of_every_layout(case):
+    fp32 = ["train.compute=fp32", "batch.sequences=4", "batch.sequence_length=128"]
+    for sets in (
+        mesh(1, 1),
+        mesh(1, 2, "update"),
+        mesh(1, 4) + ["batch.microbatches=2"],
+        mesh(2, 1) + fp32,
+        mesh(1, 2, "gradients") + fp32,
+        mesh(1, 2) + fp32 + ["train.recompute=full", "model.tied_head=false"],
+    ):
+        assert_planned_peak(case, sets)
+
+
+def the_shipped_llama_jobs_fit_80_gb(case):
+    for name in ("8b", "70b"):
+        found = plan(SOURCE / "configs" / f"llama3_{name}.toml")
+        assert found["fits"] and found["device_peak_bytes"] < 75e9, found
+
+
+def the_self_test_passes(case):
+    text = teson("devices", "--test", env=environment(count=4))
+    print(text)
+    assert text.count(": ok\n") == 3, text
+
+
+main(
+    the_self_test_passes,
+    all_meshes_of_up_to_8_ranks_have_one_hash,
+    a_fault_in_any_collective_keeps_the_hash,
+    a_donor_that_sends_garbage_is_not_believed,
+    errors_of_nccl_cost_an_epoch_or_a_replica,
+    a_slow_connection_or_abort_is_no_hang,
+    a_rank_whose_abort_hangs_is_replaced,
+    the_plan_is_the_peak_of_every_layout,
+    the_shipped_llama_jobs_fit_80_gb,
+)

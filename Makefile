@@ -4,7 +4,8 @@ JOBS ?= $(shell nproc)
 BUILD = build/$(PRESET)
 CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
 SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
-RUN_TESTS = tools/test $(BUILD) -LE soak -j $(JOBS) --output-on-failure --no-tests=error
+# Many tests mostly wait, so one more runs than there are cores.
+RUN_TESTS = tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
 .PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp soak fuzz clean
 .DEFAULT_GOAL := help
 

@@ -104,11 +104,13 @@ class UnigramEngine final : public Engine {
     TESON_TRY_VOID(
         transfer(batch, 2, [&] { return buckets_->gather(std::span(order).last(1), {}); }));
     const FlatEntry& ballast = layout_.entries[1];
-    for (std::int64_t i = 0; i < ballast.elements; ++i) {
-      const auto token = batch.tokens[static_cast<std::size_t>(i) % batch.tokens.size()];
-      gradient[ballast.offset + i] +=
-          1e-3F / static_cast<float>(1 + std::max(token, ~token)) +
-          1e-4F * weights_[static_cast<std::size_t>(ballast.offset + i)];
+    // Tests are not optimized, so the inner loop makes no calls.
+    const float* const weights = weights_.data();
+    const std::int64_t stride = std::ssize(batch.tokens), end = ballast.offset + ballast.elements;
+    for (std::int64_t first = ballast.offset; const std::int64_t token : batch.tokens) {
+      const float term = 1e-3F / static_cast<float>(1 + std::max(token, ~token));
+      for (std::int64_t i = first++; i < end; i += stride)
+        gradient[i] += term + 1e-4F * weights[i];
     }
     if (buckets_ != nullptr) buckets_->drop(1);
     TESON_TRY_VOID(transfer(batch, 3, [&] { return buckets_->scatter(1); }));

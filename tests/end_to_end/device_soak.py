@@ -2,19 +2,56 @@
 
 import itertools
 
-from harness import SOURCE, main
+from harness import SOURCE, Skip, main
+from namespaces import Cluster
 from on_device import assert_planned_peak, environment, mesh, plan, sha_of, teson, train
 
 SHARES = ("update", "gradients", "weights")
+PATIENT = ["cluster.heartbeat_ms=1000"]
 
 
 def all_meshes_of_up_to_8_ranks_have_one_hash(case):
-    patient = ["cluster.heartbeat_ms=1000"]
     expected = sha_of(train(case, mesh(1, 1)))
     for replicas, shards, share in itertools.product(range(1, 9), (1, 2, 4, 8), SHARES):
         if replicas * shards <= 8 and (shards > 1 or share == "update"):
             sets = mesh(replicas, shards, share)
-            assert sha_of(train(case, sets + patient)) == expected, sets
+            assert sha_of(train(case, sets + PATIENT)) == expected, sets
+
+
+def nccl_scopes_on_two_hosts(case, *arguments, **controls):
+    """Checks the hash of 4 shards, and returns the scopes of each worker's NCCL groups."""
+    sets = PATIENT + ["train.steps=3"]
+    with Cluster(2, case.folder) as cluster:
+        run = train(
+            case,
+            mesh(1, 4) + sets,
+            controls=controls,
+            arguments=["--hosts", ",".join(cluster.hosts), *arguments],
+            prefix=[*cluster.on_near(), "env", f"TESON_SSH={cluster.ssh}"],
+        )
+    assert sha_of(run) == sha_of(train(case, mesh(1, 1) + sets)), run.text()
+    assert len(run.devices) == 4, run.devices
+    return [set(device["groups"]) for device in run.devices]
+
+
+def a_replica_on_two_hosts_uses_nccl(case):
+    raise Skip("the NCCL stand-in's abstract sockets do not cross network namespaces")
+    for scopes in nccl_scopes_on_two_hosts(case):
+        assert {"all_gather", "reduce_scatter"} <= scopes, scopes
+
+
+def an_encrypted_replica_on_two_hosts_uses_no_nccl(case):
+    scopes = nccl_scopes_on_two_hosts(case, "--encrypt", allow_sync=1)
+    assert not any(scopes), scopes
+
+
+def init_from_on_4_shards_has_the_hash_of_one_worker(case):
+    sets = PATIENT + ["train.steps=3"]
+    base = train(case, mesh(1, 1) + sets)
+    sets += [f"train.init_from={base.folder}"]
+    expected = sha_of(train(case, mesh(1, 1) + sets))
+    assert expected != sha_of(base), "train.init_from was ignored"
+    assert sha_of(train(case, mesh(1, 4) + sets)) == expected
 
 
 def a_fault_in_any_collective_keeps_the_hash(case):
@@ -83,6 +120,9 @@ def the_self_test_passes(case):
 main(
     the_self_test_passes,
     all_meshes_of_up_to_8_ranks_have_one_hash,
+    a_replica_on_two_hosts_uses_nccl,
+    an_encrypted_replica_on_two_hosts_uses_no_nccl,
+    init_from_on_4_shards_has_the_hash_of_one_worker,
     a_fault_in_any_collective_keeps_the_hash,
     a_donor_that_sends_garbage_is_not_believed,
     errors_of_nccl_cost_an_epoch_or_a_replica,

@@ -49,13 +49,16 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     return found;
   }
   device = cpu;
-  if (!is_wanted) return "";
   for (std::size_t end = 0; (end = found.find('\n')) != std::string::npos;)
     found.replace(end, 1, ", ");
+  if (!is_wanted) {
+    console::tell(fmt::format("training on CPUs, although there is a GPU driver: {}\n", found));
+    return "";
+  }
   return fail(
       ErrorKind::invalid,
       fmt::format("train.device = \"cuda\", and this machine has: {}. docs/gpu.md says what "
-                  "it takes; without train.device, processors compute",
+                  "it takes; --set train.device=cpu trains on CPUs",
                   found));
 }
 

@@ -22,9 +22,9 @@ PassMemory estimate_pass(job::Config config, const job::ModelShape& shape, std::
     config.train.recompute = recompute;
     const std::int64_t kept = activation_bytes(config, shape) + rotary_bytes(shape);
     if (config.train.engine == job::EngineKind::eager) return {kept, kept, kept};
-    const std::int64_t resident = kept + logits + master_bytes * bucket;
-    // One bucket is in use while the next is gathered.
-    return {kept + logits, resident, resident + 2 * width * bucket};
+    // One bucket is in use while others are in flight: see graph/collectives.h.
+    const std::int64_t resident = kept + logits + 2 * master_bytes * bucket;
+    return {kept + logits, resident, resident + 3 * width * bucket};
   };
   const std::int64_t in_block = tokens * width * (4 * shape.dimension + 3 * shape.feed_forward);
   return {.selective = with(job::Recompute::selective),

@@ -2,7 +2,7 @@
 
 import itertools
 
-from harness import SOURCE, Skip, main
+from harness import SOURCE, main
 from namespaces import Cluster
 from on_device import assert_planned_peak, environment, mesh, plan, sha_of, teson, train
 
@@ -35,7 +35,6 @@ def nccl_scopes_on_two_hosts(case, *arguments, **controls):
 
 
 def a_replica_on_two_hosts_uses_nccl(case):
-    raise Skip("the NCCL stand-in's abstract sockets do not cross network namespaces")
     for scopes in nccl_scopes_on_two_hosts(case):
         assert {"all_gather", "reduce_scatter"} <= scopes, scopes
 

@@ -27,6 +27,7 @@ namespace {
 
 using train::connect_max;
 
+constexpr std::chrono::seconds connect_usual{20};
 // ncclCommAbort can hang beside another communicator (nccl#1013).
 constexpr std::chrono::seconds abort_max{20};
 // A wait yields for so long, and then sleeps as long between polls.
@@ -162,6 +163,8 @@ class NcclTransport final : public train::Transport {
           return broken(fmt::format("rank {} has failed", *peer));
         if (now() - began > connect_max)
           return broken(fmt::format("no connection after {} s", connect_max.count()));
+        if (now() - began > connect_usual && !std::exchange(has_warned_, true))
+          log_warning("nccl", "still connecting; check NCCL_SOCKET_IFNAME, or set NCCL_DEBUG=INFO");
         options_.on_progress();
       }
       if (now() - began < poll_interval) {
@@ -207,6 +210,7 @@ class NcclTransport final : public train::Transport {
   void* comm_ = nullptr;
   const char* doing_ = "teson::connect";
   ConnectReports* connecting_ = nullptr;  // set while connecting
+  bool has_warned_ = false;
   std::optional<Error> ended_;
 };
 

@@ -9,6 +9,8 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "teson/engine/test_device/process_state.h"
+
 namespace teson::test_device {
 namespace {
 
@@ -20,9 +22,14 @@ int new_socket() {
   return descriptor;
 }
 
-sockaddr_un abstract_address(const std::string& name) {
+sockaddr_un socket_address(const std::string& name) {
   sockaddr_un address{.sun_family = AF_UNIX};
-  name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
+  const std::string folder = setting("FOLDER"), path = folder + "/" + name;
+  if (!folder.empty() && path.size() < sizeof(address.sun_path)) {
+    path.copy(address.sun_path, path.size());
+  } else {
+    name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
+  }
   return address;
 }
 
@@ -34,7 +41,7 @@ LocalSocket::~LocalSocket() {
 
 LocalSocket LocalSocket::listen(const std::string& name) {
   LocalSocket socket(new_socket());
-  const sockaddr_un address = abstract_address(name);
+  const sockaddr_un address = socket_address(name);
   TORCH_CHECK(::bind(socket.descriptor_, reinterpret_cast<const sockaddr*>(&address),
                      sizeof(address)) == 0 &&
                   ::listen(socket.descriptor_, SOMAXCONN) == 0,
@@ -44,7 +51,7 @@ LocalSocket LocalSocket::listen(const std::string& name) {
 
 LocalSocket LocalSocket::connect(const std::string& name) {
   LocalSocket socket(new_socket());
-  const sockaddr_un address = abstract_address(name);
+  const sockaddr_un address = socket_address(name);
   if (::connect(socket.descriptor_, reinterpret_cast<const sockaddr*>(&address), sizeof(address)) !=
       0)
     return {};

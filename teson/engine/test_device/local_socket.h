@@ -7,7 +7,8 @@
 
 namespace teson::test_device {
 
-/// A non-blocking Unix stream socket. Names are in the abstract namespace, which leaves no files.
+/// A non-blocking Unix stream socket. Names lie in TESON_TEST_DEVICE_FOLDER, where other network
+/// namespaces reach them, or else in the abstract namespace, which leaves no files.
 class LocalSocket {
  public:
   LocalSocket() = default;

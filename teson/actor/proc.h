@@ -100,6 +100,7 @@ class Proc final : public Hosting {
   using Hosting::stop;
 
  private:
+  friend class DynamicActors;
   friend class HostServer;
   struct State;
   explicit Proc(std::shared_ptr<State> state);

@@ -32,6 +32,9 @@ std::string ProcMesh::ticket(std::size_t rank) const {
 pid_t ProcMesh::pid(std::size_t rank) const {
   return state_->proc(rank)->pid();
 }
+std::uint64_t ProcMesh::proc(std::size_t rank) const {
+  return state_->proc(rank)->id();
+}
 std::string ProcMesh::host(std::size_t rank) const {
   return state_->proc(rank)->host();
 }

@@ -61,6 +61,8 @@ class ProcMesh : public Sliceable<ProcMesh, ProcView> {
   /// It contains the job's secret and admits one process; replace issues a new one.
   std::string ticket(std::size_t rank) const;
   pid_t pid(std::size_t rank) const;
+  /// Returns the number of the rank's present process in its System, as in ActorRef::proc.
+  std::uint64_t proc(std::size_t rank) const;
   /// Name of the machine that the rank's present process was started on.
   std::string host(std::size_t rank) const;
   std::uint64_t incarnation(std::size_t rank) const;

@@ -131,6 +131,7 @@ class System final : public Hosting {
   Result<void> serve_admin(const net::Address& address);
 
  private:
+  friend class DynamicActors;
   friend class Host;
   friend class HostMesh;
   detail::Node& node() override;

@@ -26,6 +26,8 @@ struct Handled {
   std::optional<Error> error;  ///< of the handler, or of the message
   /// Set if the endpoint answers through a port.
   std::shared_ptr<DeferredReply> deferred{};
+  /// The port has told the caller of the error, so the actor lives on.
+  bool reported = false;
 };
 
 /// What people call an actor's class and its endpoints. Views of what lives for ever.

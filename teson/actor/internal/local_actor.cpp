@@ -244,7 +244,7 @@ bool LocalActor::dispatch(const Envelope& envelope) {
   if (handled.error) note_failure(*handled.error, envelope.trace.trace);
   if (waiting && !handled.deferred) {
     hooks_.reply(envelope.from, envelope.call, std::move(reply));
-  } else if (handled.error) {
+  } else if (handled.error && !handled.reported) {
     die(*handled.error);
     if (handled.deferred) handled.deferred->fail(*handled.error);
   }

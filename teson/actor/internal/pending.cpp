@@ -62,24 +62,25 @@ bool PendingCall::fill(std::size_t index, Result<RawReply> reply) {
   slot.reply = std::move(reply);
   (unread_ == none ? unread_ : slots_[last_].completed_next) = index;
   last_ = index;
+  if (notify_) notify_();
   return --open_ == 0 || each_wakes_;
 }
 
 void PendingCall::wait() {
   std::unique_lock lock(mutex_);
   refuse_in_place();
-  if (reader_ && open_ > 0) read_channel(lock);
+  if (reader_ && open_ > 0) read_channel(lock, deadline_);
   if (!ready_.wait_until(lock, deadline_, [&] { return open_ == 0; })) expire();
 }
 
-void PendingCall::read_channel(std::unique_lock<Mutex>& lock) {
+void PendingCall::read_channel(std::unique_lock<Mutex>& lock, Instant until) {
   thread_local const Fd wake(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
   if (!wake) return;
   reading_ = std::this_thread::get_id();
   reading_fd_ = wake.get();
   lock.unlock();
   reader_.read_until(
-      deadline_,
+      until,
       [this] {
         std::lock_guard hold(mutex_);
         return open_ == 0;
@@ -101,6 +102,23 @@ std::optional<std::size_t> PendingCall::wait_next() {
   if (!ready_.wait_until(lock, deadline_, more)) expire();
   if (unread_ == none) return std::nullopt;
   return std::exchange(unread_, slots_[unread_].completed_next);
+}
+
+std::optional<std::size_t> PendingCall::poll_next(Instant until) {
+  std::unique_lock lock(mutex_);
+  each_wakes_ = true;
+  const auto more = [&] { return unread_ != none || open_ == 0; };
+  if (!more() && now() < until) {
+    if (reader_) read_channel(lock, until);
+    ready_.wait_until(lock, until, more);
+  }
+  if (unread_ == none) return std::nullopt;
+  return std::exchange(unread_, slots_[unread_].completed_next);
+}
+
+void PendingCall::notify(std::function<void()> ready) {
+  std::lock_guard lock(mutex_);
+  notify_ = std::move(ready);
 }
 
 void PendingCall::refuse_in_place() {

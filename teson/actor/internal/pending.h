@@ -59,6 +59,11 @@ class PendingCall {
   /// Blocks until one more slot is complete: which one. In the order of completion, each once;
   /// nothing after the last.
   std::optional<std::size_t> wait_next();
+  /// Works like wait_next, but returns nothing at `until` and leaves the slots open.
+  std::optional<std::size_t> poll_next(Instant until);
+  /// Has `ready` called for each slot that completes from now on. It runs under this call's lock,
+  /// on any thread, so it may only wake somebody.
+  void notify(std::function<void()> ready);
   /// Whether wait() would return at once.
   bool done() const;
   /// Moves out what is in a slot; nothing while it is open. Once.
@@ -78,7 +83,7 @@ class PendingCall {
   void refuse_in_place();
   void expire();
   /// Reads the channel itself while replies are open.
-  void read_channel(std::unique_lock<Mutex>& lock);
+  void read_channel(std::unique_lock<Mutex>& lock, Instant until);
   void wake_reader() const;
 
   const std::uint64_t id_;
@@ -91,6 +96,7 @@ class PendingCall {
   std::size_t unread_ = none;  ///< the first completed slot that wait_next has not told
   std::size_t last_ = none;    ///< the last completed one
   bool each_wakes_ = false;    ///< somebody takes them one by one
+  std::function<void()> notify_;
   net::ChannelReader reader_;
   std::thread::id reading_;  ///< the thread that reads the channel
   int reading_fd_ = -1;      ///< what wakes it

@@ -57,6 +57,7 @@ int run(int argc, char** argv) {
   int status = apps::ExitStatus::done;
   apps::add_init(app, status);
   apps::add_train(app, status);
+  apps::add_run(app, status);
   apps::add_generate(app, status);
   apps::add_export(app, status);
   apps::add_graph(app, status);

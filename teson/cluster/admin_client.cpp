@@ -21,8 +21,8 @@ constexpr std::size_t read_bytes = std::size_t{64} << 10;
 Result<void> check_run(const std::string& run) {
   const job::RunPaths paths{run};
   std::error_code code;
-  if (std::filesystem::exists(paths.config(), code) && std::filesystem::exists(paths.lock(), code))
-    return {};
+  const auto has = [&](const auto& path) { return std::filesystem::exists(path, code); };
+  if (has(paths.lock()) && (has(paths.config()) || has(paths.dir / script_file_name))) return {};
   return fail(ErrorKind::invalid,
               fmt::format("there is no run at '{}'; give the folder of one, as `teson train` names "
                           "it at its start",

@@ -8,6 +8,9 @@
 
 namespace teson::cluster {
 
+/// The folder of a Python actor program has this file where a training run has config.toml.
+inline constexpr const char* script_file_name = ".teson-script";
+
 /// One line of an admin endpoint (docs/formats/admin.md) in answer to another. `run`: the folder of
 /// a run, or the address of another program's endpoint (unix:/PATH). `wait`: how long the answer
 /// may take. Errors: `invalid`, there is no run there; `disconnected`, it has ended; else what the

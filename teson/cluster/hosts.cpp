@@ -27,6 +27,15 @@ std::string host_of(const std::string& name) {
   return name.substr(name.find('@') + 1);
 }
 
+// It must not ask for a password, and must notice that a machine is gone.
+std::vector<std::string> ssh() {
+  if (const char* other = std::getenv("TESON_SSH")) return {other};
+  return {"ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=5",
+          "-oServerAliveCountMax=3"};
+}
+
+}  // namespace
+
 // All others follow it: what is derived from an encrypted address is one, too.
 Result<net::Address> listen_address(const HostsWanted& wanted) {
   if (!wanted.listen.empty()) {
@@ -55,18 +64,10 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
               "at which address do other machines reach this one? Name it: --listen tcp:HOST:0");
 }
 
-// It must not ask for a password, and must notice that a machine is gone.
-std::vector<std::string> ssh() {
-  if (const char* other = std::getenv("TESON_SSH")) return {other};
-  return {"ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=5",
-          "-oServerAliveCountMax=3"};
-}
-
-// One for each machine that is reached by ssh, or one for all nodes of a SLURM job. Where the run
-// is, and its secret, they read in a line, which no other user sees.
 std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
-                                         const std::string& run, const std::string& owner) {
-  const std::string agent = fmt::format("{} host --join -", remote_teson());
+                                         const std::string& run, const std::string& owner,
+                                         const std::filesystem::path& programs) {
+  const std::string agent = fmt::format("{} host --join -", remote_teson(programs));
   std::vector<AgentCommand> commands;
   if (wanted.names.empty() && slurm_nodes() > 0) {
     commands.push_back(slurm_agents(agent, paths));
@@ -84,8 +85,6 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
     command.input = owner;
   return commands;
 }
-
-}  // namespace
 
 Result<void> check_hosts(const HostsWanted& wanted) {
   if (wanted.from_here && (!wanted.names.empty() || slurm_nodes() > 0 || !can_submit_to_slurm())) {
@@ -139,9 +138,9 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   TESON_TRY(hosts->address_,
             system.listen({.address = address, .secret = folder.secret(), .on_joined = joined}));
   TESON_TRY_VOID(write_file_atomic(hosts->address_file_, hosts->address_.to_string()));
-  auto commands =
-      agent_commands(wanted, folder.paths(), config.run.name,
-                     fmt::format("{} {}", hosts->address_.to_string(), folder.secret()));
+  auto commands = agent_commands(wanted, folder.paths(), config.run.name,
+                                 fmt::format("{} {}", hosts->address_.to_string(), folder.secret()),
+                                 program_folder());
   events.say(fmt::format(
       "waiting for {} machine{} at {}{}", wanted.count, wanted.count == 1 ? "" : "s",
       hosts->address_.to_string(),

@@ -47,6 +47,16 @@ struct HostsWanted {
 /// `invalid` for what can never work, in words of the command line.
 Result<void> check_hosts(const HostsWanted& wanted);
 
+/// Returns the address at which these machines can reach this one.
+Result<net::Address> listen_address(const HostsWanted& wanted);
+
+/// Returns one command for each machine that is reached by ssh, or one for all nodes of a SLURM
+/// job. The agents read `owner`, "ADDRESS SECRET", from their input, which no other user sees.
+/// `programs` is the folder of `teson` on every machine.
+std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
+                                         const std::string& run, const std::string& owner,
+                                         const std::filesystem::path& programs);
+
 /// The machines of a run as they are: lets host agents in, and has them started. The run's folder
 /// is at the same place on all, which need not share it. One thread, the controller's.
 class Hosts {

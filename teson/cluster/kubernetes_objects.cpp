@@ -29,8 +29,7 @@ metadata:
   labels: {labels}
 stringData:
   secret: "{secret}"
-  config.toml: |
-{config}
+  {file}: {contents}
 ---
 # Gives the first pod a name, by which the others find it.
 apiVersion: v1
@@ -131,7 +130,7 @@ spec:
           agent="teson host --join {scheme}:{name}-0.{name}:{port}"
           [ "$JOB_COMPLETION_INDEX" = 0 ] || exec $agent
           while :; do $agent; sleep 1; done &
-          exec teson train /teson/config.toml --listen {scheme}:{name}-0:{port} --nodes {nodes}{words}
+          exec teson {command} --listen {scheme}:{name}-0:{port} --nodes {nodes}{words}
         env:
         - name: TESON_JOB_SECRET
           valueFrom:
@@ -172,14 +171,14 @@ spec:
         secret:
           secretName: {name}
           items:
-          - key: config.toml
-            path: config.toml
+          - key: {file}
+            path: {file}
       - name: data
 {data}
 )yaml";
 
 // As the cluster's DNS takes it.
-Result<void> check_name(const std::string& name) {
+Result<void> check_name(const std::string& name, const char* setting, const char* remedy) {
   const auto is_letter = [](char c) { return c >= 'a' && c <= 'z'; };
   const auto is_allowed = [&](char c) {
     return is_letter(c) || (c >= '0' && c <= '9') || c == '-';
@@ -188,10 +187,10 @@ Result<void> check_name(const std::string& name) {
       name.back() != '-' && std::all_of(name.begin(), name.end(), is_allowed))
     return {};
   return fail(ErrorKind::invalid,
-              fmt::format("run.name: on Kubernetes expected a letter, then letters, digits and "
+              fmt::format("{}: on Kubernetes expected a letter, then letters, digits and "
                           "'-', all lower case and at most {}; found '{}': give it another one "
-                          "(--set run.name=…)",
-                          name_bytes_max, name));
+                          "({})",
+                          setting, name_bytes_max, name, remedy));
 }
 
 // YAML reads strings as JSON writes them.
@@ -230,11 +229,17 @@ std::string data_text(const std::string& claim) {
   return fmt::format("        persistentVolumeClaim:\n          claimName: {}", quoted(claim));
 }
 
-}  // namespace
+/// What the first pod runs.
+struct Workload {
+  std::string name;
+  std::string command;   ///< of `teson`
+  std::string file;      ///< that the pod finds in /teson
+  std::string contents;  ///< of that file, as a YAML scalar
+  double grace_seconds = 0;
+};
 
-Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted) {
-  const std::string& name = config.run.name;
-  TESON_TRY_VOID(check_name(name));
+Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted& wanted) {
+  const std::string& name = workload.name;
   if (wanted.nodes == 0)
     return fail(ErrorKind::invalid, "--on kubernetes: say on how many machines (--nodes)");
   if (wanted.image.empty()) {
@@ -253,19 +258,44 @@ Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const Po
   const std::string labels_text =
       fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: {}}}", name);
   const auto labels = fmt::arg("labels", labels_text);
+  const auto file = fmt::arg("file", workload.file);
   KubernetesObjects objects;
   objects.common = fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
-                               fmt::arg("config", indented(job::to_toml(config), "    ")));
+                               file, fmt::arg("contents", workload.contents));
   objects.rights = fmt::format(fmt::runtime(rights_text), named, labels);
   objects.job = fmt::format(
-      fmt::runtime(job_text), named, labels, fmt::arg("pods", wanted.nodes + wanted.spares),
-      fmt::arg("grace",
-               static_cast<int>(std::ceil(config.cluster.grace_seconds)) + grace_more_seconds),
+      fmt::runtime(job_text), named, labels, file, fmt::arg("command", workload.command),
+      fmt::arg("pods", wanted.nodes + wanted.spares),
+      fmt::arg("grace", static_cast<int>(std::ceil(workload.grace_seconds)) + grace_more_seconds),
       fmt::arg("image", quoted(wanted.image)), fmt::arg("scheme", wanted.encrypt ? "tls" : "tcp"),
       fmt::arg("port", port), fmt::arg("nodes", wanted.nodes), fmt::arg("words", words),
       fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
       fmt::arg("limits", limits), fmt::arg("data", data_text(wanted.claim)));
   return objects;
+}
+
+}  // namespace
+
+Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted) {
+  TESON_TRY_VOID(check_name(config.run.name, "run.name", "--set run.name=…"));
+  return objects_of({.name = config.run.name,
+                     .command = "train /teson/config.toml",
+                     .file = "config.toml",
+                     .contents = "|\n" + indented(job::to_toml(config), "    "),
+                     .grace_seconds = config.cluster.grace_seconds},
+                    wanted);
+}
+
+Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
+                                                    const std::string& source, PodsWanted wanted) {
+  TESON_TRY_VOID(check_name(name, "the script's name", "rename the file"));
+  if (std::ranges::any_of(wanted.words,
+                          [](const auto& word) { return word.find('\n') != word.npos; }))
+    return fail(ErrorKind::invalid, "--on kubernetes: an argument has a line break; remove it");
+  const std::string file = name + ".py";
+  wanted.words.insert(wanted.words.begin(), "/teson/" + file);
+  return objects_of({.name = name, .command = "run", .file = file, .contents = quoted(source)},
+                    wanted);
 }
 
 }  // namespace teson::cluster

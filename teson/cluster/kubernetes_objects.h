@@ -36,4 +36,8 @@ struct KubernetesObjects {
 /// cluster would take.
 Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted);
 
+/// The same for `teson run`: the Secret holds the Python script, and `words` are its arguments.
+Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
+                                                    const std::string& source, PodsWanted wanted);
+
 }  // namespace teson::cluster

@@ -28,14 +28,14 @@ std::filesystem::path program_folder() {
   return code ? std::filesystem::path(".") : self.parent_path();
 }
 
-std::string remote_teson() {
+std::string remote_teson(const std::filesystem::path& programs) {
   std::string settings;
   for (const char* name : {"TESON_TLS_CERT", "TESON_TLS_KEY", "TESON_TLS_CA"}) {
     const char* const path = std::getenv(name);
     if (path != nullptr && *path != '\0')
       settings += fmt::format("{}={} ", name, shell_word(std::filesystem::absolute(path)));
   }
-  return (settings.empty() ? "" : "env " + settings) + shell_word(program_folder() / "teson");
+  return (settings.empty() ? "" : "env " + settings) + shell_word(programs / "teson");
 }
 
 std::string shell_word(const std::string& word) {

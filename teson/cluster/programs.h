@@ -26,7 +26,7 @@ std::string shell_word(const std::string& word);
 
 /// `teson` as the start of a shell command for another host, with this process's TESON_TLS_*
 /// variables: ssh does not forward them, and SLURM may not.
-std::string remote_teson();
+std::string remote_teson(const std::filesystem::path& programs = program_folder());
 
 /// What a child gets as its standard descriptors: this process's own unless others are named.
 struct ChildFiles {

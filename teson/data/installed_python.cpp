@@ -4,6 +4,16 @@
 #include <system_error>
 
 namespace teson::data {
+namespace {
+namespace fs = std::filesystem;
+
+// The folder above that of the running program.
+fs::path installation() {
+  std::error_code code;
+  return fs::read_symlink("/proc/self/exe", code).parent_path().parent_path();
+}
+
+}  // namespace
 
 std::optional<std::string> installed_python(const std::filesystem::path& programs) {
   if (const char* set = std::getenv("TESON_PYTHON"); set != nullptr && *set != '\0') return set;
@@ -15,6 +25,23 @@ std::optional<std::string> installed_python(const std::filesystem::path& program
   // The prefix of `pip install --user` has no interpreter.
   std::error_code code;
   return std::filesystem::exists(python, code) ? python.string() : name;
+}
+
+// A build or an archive has the package in python/; pip puts the programs inside the package.
+fs::path python_package_parent() {
+  std::error_code code;
+  const fs::path root = installation();
+  return fs::exists(root / "prepare", code) ? root.parent_path() : root / "python";
+}
+
+std::string choose_python(const std::string& named) {
+  if (!named.empty() && named != "python3") return named;
+  if (const auto installed = installed_python(installation() / "bin")) return *installed;
+  std::error_code code;
+  const fs::path root = installation();
+  const bool is_build = fs::exists(root / "CMakeCache.txt", code);
+  const fs::path python = (is_build ? root.parent_path() : root) / "venv/bin/python";
+  return fs::exists(python, code) ? python.string() : "python3";
 }
 
 }  // namespace teson::data

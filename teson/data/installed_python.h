@@ -11,4 +11,10 @@ namespace teson::data {
 /// name to look up in PATH. A build folder and an archive have no such interpreter.
 std::optional<std::string> installed_python(const std::filesystem::path& programs);
 
+/// Returns the folder from which the running program's Python package can be imported.
+std::filesystem::path python_package_parent();
+
+/// Returns `named`, unless that is empty or "python3"; then the installation's own interpreter.
+std::string choose_python(const std::string& named);
+
 }  // namespace teson::data

@@ -19,7 +19,6 @@
 #include "teson/job/run_signals.h"
 
 namespace teson::data {
-namespace fs = std::filesystem;
 namespace {
 
 constexpr std::size_t header_bytes = 5;
@@ -31,29 +30,6 @@ constexpr int not_started = 127;
 constexpr const char* program =
     "import sys; sys.path = [sys.argv[1]] + [p for p in sys.path if p]; "
     "from teson.prepare.server import main; main()";
-
-// The folder above that of the running program.
-fs::path installation() {
-  std::error_code code;
-  return fs::read_symlink("/proc/self/exe", code).parent_path().parent_path();
-}
-
-// A build or an archive has the package in python/; pip puts the programs inside the package.
-fs::path package_parent() {
-  std::error_code code;
-  const fs::path root = installation();
-  return fs::exists(root / "prepare", code) ? root.parent_path() : root / "python";
-}
-
-std::string choose_python(const std::string& named) {
-  if (!named.empty() && named != "python3") return named;
-  if (const auto installed = installed_python(installation() / "bin")) return *installed;
-  std::error_code code;
-  const fs::path root = installation();
-  const bool is_build = fs::exists(root / "CMakeCache.txt", code);
-  const fs::path python = (is_build ? root.parent_path() : root) / "venv/bin/python";
-  return fs::exists(python, code) ? python.string() : "python3";
-}
 
 }  // namespace
 
@@ -71,7 +47,7 @@ Result<void> PythonHelper::start() {
     return fail_errno("make a socket for Python", errno);
   socket_.reset(ends[0]);
   const Fd theirs(ends[1]);
-  const std::string package = package_parent().string();
+  const std::string package = python_package_parent().string();
   const std::array<const char*, 5> words = {python_.c_str(), "-c", program, package.c_str()};
   const pid_t parent = ::getpid();
   pid_ = ::fork();

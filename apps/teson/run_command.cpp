@@ -1,0 +1,134 @@
+#include <algorithm>
+#include <cerrno>
+#include <cstdlib>
+#include <filesystem>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include <CLI/CLI.hpp>
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+#include <unistd.h>
+
+#include "apps/teson/commands.h"
+#include "apps/teson/number_range.h"
+#include "teson/base/file.h"
+#include "teson/base/json.h"
+#include "teson/cluster/hosts.h"
+#include "teson/cluster/kubernetes.h"
+#include "teson/console/output.h"
+#include "teson/data/installed_python.h"
+
+namespace teson::apps {
+namespace {
+
+/// A Kubernetes Secret holds no more.
+constexpr std::size_t script_bytes_max = 1'000'000;
+
+struct RunArguments {
+  std::vector<std::string> command;  ///< the script and its arguments
+  cluster::HostsWanted hosts;
+  std::string on;
+  cluster::PodsWanted pods;
+  bool print = false;
+};
+
+Result<void> submit_script(RunArguments arguments) {
+  const std::filesystem::path script = arguments.command.front();
+  std::string name = script.stem().string();
+  std::ranges::replace(name, '_', '-');
+  arguments.pods.nodes = arguments.hosts.count;
+  arguments.pods.encrypt = arguments.hosts.encrypt;
+  arguments.pods.words.assign(arguments.command.begin() + 1, arguments.command.end());
+  TESON_TRY(const auto source, read_file(script, script_bytes_max));
+  TESON_TRY(const auto objects, cluster::kubernetes_script_objects(name, source, arguments.pods));
+  if (arguments.print) {
+    fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
+    return {};
+  }
+  TESON_TRY(auto job, cluster::KubernetesJob::find(name));
+  if (!job) {
+    TESON_TRY(job, cluster::KubernetesJob::submit(name, objects));
+  }
+  console::tell(
+      fmt::format("teson: Kubernetes Job '{0}'. Ctrl-C detaches, the same command "
+                  "reattaches, and `kubectl delete job {0}` ends it\n",
+                  name));
+  return job->follow({});
+}
+
+/// Returns only on failure. python/teson/actor/controller.py reads TESON_ACTOR_HOSTS.
+Result<void> exec_script(RunArguments arguments) {
+  const cluster::HostsWanted& hosts = arguments.hosts;
+  TESON_TRY_VOID(cluster::check_hosts(hosts));
+  if (!hosts.listen.empty() && hosts.count == 0 && hosts.names.empty())
+    return fail(ErrorKind::invalid, "--listen: say how many hosts to wait for (--nodes)");
+  const std::string wanted = dump_json({{"nodes", hosts.count},
+                                        {"names", hosts.names},
+                                        {"listen", hosts.listen},
+                                        {"encrypt", hosts.encrypt}});
+  ::setenv("TESON_ACTOR_HOSTS", wanted.c_str(), 1);
+  std::string path = data::python_package_parent().string();
+  if (const char* others = std::getenv("PYTHONPATH"); others != nullptr && *others != '\0')
+    path = fmt::format("{}:{}", others, path);
+  ::setenv("PYTHONPATH", path.c_str(), 1);
+  ::setenv("PYTHONUNBUFFERED", "1", 0);
+  std::string python = data::choose_python("");
+  std::vector<char*> words{python.data()};
+  for (std::string& word : arguments.command)
+    words.push_back(word.data());
+  words.push_back(nullptr);
+  ::execvp(python.c_str(), words.data());
+  return fail_errno(fmt::format("start '{}' (TESON_PYTHON names another Python)", python), errno);
+}
+
+int run(const RunArguments& arguments) {
+  std::error_code code;
+  if (!std::filesystem::is_regular_file(arguments.command.front(), code)) {
+    return report(
+        {ErrorKind::invalid, fmt::format("expected a Python script, but there is no file '{}'",
+                                         arguments.command.front())});
+  }
+  const auto done = arguments.on.empty() ? exec_script(arguments) : submit_script(arguments);
+  return done ? ExitStatus::done : report(done.error());
+}
+
+}  // namespace
+
+void add_run(CLI::App& app, int& status) {
+  auto arguments = std::make_shared<RunArguments>();
+  auto& hosts = arguments->hosts;
+  auto& pods = arguments->pods;
+  auto* command = app.add_subcommand(
+      "run",
+      "Run a Python actor program; teson.actor.cluster_hosts() returns the hosts given here");
+  command->positionals_at_end();
+  command->add_option("script", arguments->command, "Python script and its arguments")->required();
+  command->add_option("--nodes", hosts.count, "Number of hosts, from SLURM, Kubernetes or --listen")
+      ->check(number_from(1, 100'000));
+  command
+      ->add_option("--hosts", hosts.names,
+                   "Comma-separated hosts, reached with ssh or the program in TESON_SSH")
+      ->delimiter(',')
+      ->allow_extra_args(false);
+  command->add_option(
+      "--listen", hosts.listen,
+      "tcp:HOST:PORT at which other hosts reach this one; port 0 picks a free port");
+  command->add_flag("--encrypt", hosts.encrypt, "Encrypt all messages between hosts (TLS 1.3)");
+  auto* on = command->add_option("--on", arguments->on, "kubernetes: run as a Job of --nodes pods")
+                 ->check(CLI::IsMember({"kubernetes"}))
+                 ->excludes("--hosts", "--listen");
+  command->add_option("--image", pods.image, "Container image with Tesón installed")->needs(on);
+  command->add_option("--claim", pods.claim, "PersistentVolumeClaim for the working directory")
+      ->needs(on);
+  command->add_option("--limits", pods.limits, "Resource limits per pod, such as nvidia.com/gpu=8")
+      ->delimiter(',')
+      ->allow_extra_args(false)
+      ->needs(on);
+  command->add_flag("--print", arguments->print, "Print the Kubernetes manifests and exit")
+      ->needs(on);
+  command->callback([arguments, &status] { status = run(*arguments); });
+}
+
+}  // namespace teson::apps

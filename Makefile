@@ -22,7 +22,7 @@ build: configure ## builds everything into build/release, tests and benchmarks t
 	@cmake --build $(BUILD) -j $(JOBS)
 
 programs: configure ## builds teson, teson-worker and the Python package alone
-	@cmake --build $(BUILD) -j $(JOBS) --target teson teson-worker teson_python
+	@cmake --build $(BUILD) -j $(JOBS) --target teson teson-worker teson_python teson_python_actors
 
 train: programs ## trains a small model on English text, kills one of its own workers, goes on; ARGS="…" for teson train
 	@tools/corpus build/corpus
@@ -62,7 +62,7 @@ bench: build ## runs every benchmark, with PEERS=1 beside torchft and Monarch, w
 	@tools/bench $(BUILD)/bin build/bench $(if $(PEERS),--peers) $(if $(QUICK),--quick)
 
 bench-actors: build ## runs the benchmark of the actor runtime beside Monarch
-	@tools/bench $(BUILD)/bin build/bench --peers $(if $(QUICK),--quick) bench_actor
+	@tools/bench $(BUILD)/bin build/bench --peers $(if $(QUICK),--quick) bench_actor bench_python_actors
 
 bench-training: build ## runs the benchmark of training beside PyTorch, eager and compiled
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_train

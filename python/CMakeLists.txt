@@ -8,6 +8,7 @@ foreach(source ${sources})
   file(CREATE_LINK ${source} ${package}/teson/${name} SYMBOLIC)
 endforeach()
 file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/teson/prepare ${package}/teson/prepare SYMBOLIC)
+file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/teson/actor ${package}/teson/actor SYMBOLIC)
 
 # A sanitizer would have to be loaded before Python.
 if(TESON_SANITIZE OR TESON_FUZZ)
@@ -19,14 +20,21 @@ set_target_properties(teson_python PROPERTIES PREFIX "" OUTPUT_NAME rank LIBRARY
 # Of what it links nothing may meet the same library's other version in libtorch.
 target_link_options(teson_python PRIVATE -Wl,--exclude-libs,ALL)
 
+file(GLOB sources CONFIGURE_DEPENDS actors/*.cpp)
+add_library(teson_python_actors MODULE ${sources})
+teson_unity(teson_python_actors)
+target_link_libraries(teson_python_actors PRIVATE teson_cluster nlohmann_json::nlohmann_json teson::compile)
+set_target_properties(teson_python_actors PROPERTIES PREFIX "" OUTPUT_NAME actors LIBRARY_OUTPUT_DIRECTORY ${package}/teson CXX_VISIBILITY_PRESET hidden)
+target_link_options(teson_python_actors PRIVATE -Wl,--exclude-libs,ALL)
+
 file(STRINGS teson/prepare/requirements.txt requirements)
 list(JOIN requirements "\", \"" requirements)
 configure_file(pyproject.toml.in ${package}/pyproject.toml @ONLY)
 
 # What `pip install .` adds to the Python sources. teson/cluster/installed_torch.h explains torch_version.
 if(SKBUILD)
-  set_target_properties(teson teson_python PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
-  install(TARGETS teson teson_python RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)
+  set_target_properties(teson teson_python teson_python_actors PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
+  install(TARGETS teson teson_python teson_python_actors RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)
 endif()
 if(NOT TARGET teson-worker)
   return()

@@ -39,7 +39,7 @@ def train(config, settings=None, *, run_dir=None, start_anew=False, on_step=None
         command += ["--rewind", str(rewind)]
         news.ignore_present_steps()
     # In a group of its own: an interrupt comes by way of this process alone.
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True) as run:
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, preexec_fn=_tie_to_actor_program()) as run:
         try:
             while on_step and run.poll() is None:
                 news.tell(on_step)
@@ -82,6 +82,14 @@ def load(run, module):
             part = weights[parameter["offset"]:]
             place.copy_(part[:place.numel()].view(place.shape))
     return found["step"]
+
+
+def _tie_to_actor_program():
+    """Nothing outlives a program that uses teson.actor: if the caller is killed, its run checkpoints and stops."""
+    if "teson.actor" not in sys.modules:
+        return None
+    prctl, set_parent_death_signal = ctypes.CDLL(None).prctl, 1
+    return lambda: prctl(set_parent_death_signal, ctypes.c_ulong(signal.SIGTERM))
 
 
 def _output_of(*arguments):

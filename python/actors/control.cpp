@@ -1,0 +1,149 @@
+// The C interface for starting and stopping things. Requests and answers are JSON.
+
+#include <csignal>
+#include <map>
+#include <string>
+#include <string_view>
+
+#include <nlohmann/json.hpp>
+#include <sys/prctl.h>
+
+#include "python/actors/binding.h"
+#include "python/actors/owner.h"
+#include "teson/base/json.h"
+#include "teson/base/log.h"
+
+namespace teson::python {
+namespace {
+
+using Json = nlohmann::ordered_json;
+
+/// Only the main process has one. It is never destroyed, like `actors`.
+Owner* main_owner = nullptr;
+
+/// Returns false if another program has the folder.
+Result<Json> start_owner(const Json& request) {
+  const auto failed = [](std::uint64_t proc, std::uint64_t actor, const std::string& report) {
+    call_python(callbacks.failed, proc, actor, report.c_str());
+  };
+  auto opened = Owner::open(request.at("folder").get<std::string>(), request.at("script"),
+                            request.at("secret"), failed);
+  if (!opened && opened.error().kind == ErrorKind::overloaded) return Json(false);
+  if (!opened) return Failure(std::move(opened).error());
+  main_owner = opened->release();
+  actors = new actor::DynamicActors(main_owner->system());
+  return Json(true);
+}
+
+// A proc leads a process group, which holds the subprocesses of its actors. Its parent kills that
+// group when the proc dies; when the parent dies first, the proc must.
+void kill_own_group(int) {
+  ::kill(0, SIGKILL);
+}
+
+Result<std::filesystem::path> socket_folder() {
+  static job::OwnedSocketFolder folder;
+  TESON_TRY(const auto base, job::socket_base({}));
+  job::remove_stale_socket_folders(base);
+  TESON_TRY(folder, job::make_socket_folder(base));
+  return folder.sockets();
+}
+
+Result<Json> attach(const Json& request) {
+  TESON_TRY(auto attached, actor::DynamicActors::attach({.mailbox = mailbox_limits},
+                                                        {request.at("secret"), socket_folder}));
+  actors = attached.release();
+  std::signal(SIGRTMAX, kill_own_group);
+  ::prctl(PR_SET_PDEATHSIG, SIGRTMAX);
+  return Json(actors->self());
+}
+
+/// Returns when the owner asks this proc to end.
+Result<Json> serve(const Json&) {
+  actors->proc().start();
+  if (actors->proc().wait() == actor::StopReason::parent_gone) kill_own_group(0);
+  return Json();
+}
+
+Result<Json> host_actor(const Json& request) {
+  const std::uint64_t actor = request.at("actor");
+  actors->host(actor, request.at("name"), request.at("class_name"), request.at("endpoints"),
+               python_handler(actor));
+  return Json();
+}
+
+/// Returns whether the actor has ended in time.
+Result<Json> stop_actor(const Json& request) {
+  return Json(actors->stop(request.at("actor"), to_duration(request.at("seconds"))).has_value());
+}
+
+Result<Json> launch(const Json& request) {
+  const cluster::HostsWanted wanted{.count = request.value("nodes", 0),
+                                    .names = request.value("names", std::vector<std::string>()),
+                                    .listen = request.value("listen", ""),
+                                    .encrypt = request.value("encrypt", false)};
+  TESON_TRY(const int count, main_owner->launch(wanted, request.at("programs").get<std::string>()));
+  return Json(count);
+}
+
+Result<Json> wait_for_hosts(const Json& request) {
+  TESON_TRY(const bool joined,
+            main_owner->wait_for_hosts(now() + to_duration(request.at("seconds"))));
+  return Json(joined);
+}
+
+Result<Json> spawn_procs(const Json& request) {
+  Owner::Procs wanted{.name = request.at("name"),
+                      .beside = request.at("beside"),
+                      .command = request.at("command"),
+                      .environment = request.at("environment")};
+  for (const auto& [name, size] : request.at("per_host").items())
+    wanted.per_host.dimensions.push_back({name, size});
+  if (const Json& hosts = request.at("hosts"); !hosts.is_null()) {
+    wanted.hosts = actor::RegionLayout{.offset = hosts.at(0)};
+    for (const Json& dimension : hosts.at(1))
+      wanted.hosts->dimensions.push_back({dimension.at(0), dimension.at(1), dimension.at(2)});
+  }
+  TESON_TRY(const auto procs, main_owner->spawn(wanted));
+  return Json(procs);
+}
+
+Result<Json> stop_procs(const Json& request) {
+  main_owner->stop(request.at("procs"));
+  return Json();
+}
+
+Result<Json> close_owner(const Json& request) {
+  main_owner->close(to_duration(request.at("seconds")));
+  return Json();
+}
+
+Result<Json> perform(std::string_view operation, const char* request) try {
+  static const std::map<std::string_view, Result<Json> (*)(const Json&)> operations{
+      {"start_owner", start_owner},       {"attach", attach},           {"serve", serve},
+      {"host_actor", host_actor},         {"stop_actor", stop_actor},   {"launch", launch},
+      {"wait_for_hosts", wait_for_hosts}, {"spawn_procs", spawn_procs}, {"stop_procs", stop_procs},
+      {"close_owner", close_owner}};
+  return operations.at(operation)(Json::parse(request));
+} catch (const std::exception& error) {
+  return fail(ErrorKind::failed, error.what());
+}
+
+}  // namespace
+
+TESON_EXPORT void teson_actor_init(decltype(Callbacks::handle) handle,
+                                   decltype(Callbacks::destroy) destroy,
+                                   decltype(Callbacks::failed) failed) {
+  log_start("teson", LogLevel::warning);
+  callbacks = {handle, destroy, failed};
+}
+
+/// Returns {"value": …} or {"error": …}, which is valid until this thread asks again.
+TESON_EXPORT const char* teson_actor_control(const char* operation, const char* request) {
+  thread_local std::string answer;
+  const auto result = perform(operation, request);
+  answer = dump_json(result ? Json{{"value", *result}} : Json{{"error", result.error().message}});
+  return answer.c_str();
+}
+
+}  // namespace teson::python

@@ -1,0 +1,122 @@
+"""Handles to actors, and the ways to call them."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+import sys
+from collections.abc import Iterator
+from typing import Any, Generic, TypeVar
+
+from . import codec, native, services
+from .codec import encode_call
+from .errors import ActorError, SupervisionError
+from .future import Future, Replies
+from .shape import Mesh, Region, ValueMesh
+
+if sys.version_info >= (3, 10):
+    from typing import ParamSpec
+else:
+    from typing_extensions import ParamSpec
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+# Every actor has these endpoints before its own.
+BUILT_IN = ("__init__", "__supervise__", "__fail__")
+# `choose` must not advance a generator that the user has seeded.
+_random = random.Random()
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class ActorMesh(Mesh):
+    """One actor in each of some procs. Its attributes are their endpoints."""
+
+    _name: str
+    _actor: int
+    _procs: tuple[int, ...]
+    _endpoints: tuple[str, ...]
+
+    def __getattr__(self, name: str) -> Endpoint[..., Any]:
+        if name.startswith("__") or "_endpoints" not in vars(self):
+            raise AttributeError(name)
+        if name not in self._endpoints:
+            known = ", ".join(self._endpoints) or "none"
+            raise AttributeError(f"'{self._name}' has no @endpoint {name!r}; it has {known}")
+        found: Endpoint[..., Any] = Endpoint(self, name)
+        vars(self)[name] = found
+        return found
+
+    def stop(self) -> Future[None]:
+        """Ends the actors after the messages sent so far, and then all that they have spawned."""
+        procs = [self._procs[rank] for rank in self._region.ranks()]
+        return services.agents(procs).stop_actor._call_survivors(self._actor)
+
+    def __repr__(self) -> str:
+        return f"ActorMesh({self._name!r}, {self.sizes})"
+
+
+class Endpoint(Generic[P, R]):
+    """One endpoint of a mesh. Arguments are copied before a method of this class returns."""
+
+    def __init__(self, mesh: ActorMesh, name: str) -> None:
+        self._name = f"{mesh._name}.{name}"
+        self._whole = Region.whole(mesh.sizes)
+        self._procs = [mesh._procs[rank] for rank in mesh._region.ranks()]
+        self._address = mesh._actor, len(BUILT_IN) + mesh._endpoints.index(name)
+        self._target = native.target(self._procs, *self._address)
+        self._part = codec.to_bytes(*codec.encode(tuple(mesh._region)))
+
+    def call(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[ValueMesh[R]]:
+        """Calls all ranks. It fails as soon as one does, since the others may wait for that one."""
+        size = len(self._procs)
+        return Future(self._send(self._target, size, args, kwargs), size, self._by_rank, True)
+
+    def call_one(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+        """Calls the only actor of the mesh."""
+        if len(self._procs) != 1:
+            raise ValueError(
+                f"{self._name}.call_one needs one actor, but the mesh is {self._whole.sizes()}; "
+                "use call, choose or slice"
+            )
+        return Future(self._send(self._target, 1, args, kwargs), 1)
+
+    def choose(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+        """Calls a random rank."""
+        target = native.target([_random.choice(self._procs)], *self._address)
+        return Future(self._send(target, 1, args, kwargs), 1)
+
+    def stream(self, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Future[R]]:
+        """Calls all ranks. The futures get their results, or errors, in the order of arrival."""
+        replies = self._send(self._target, len(self._procs), args, kwargs)
+        return (Future(replies, count + 1) for count in range(replies.size))
+
+    def broadcast(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Sends to all ranks without a reply. An exception in the endpoint ends its actor."""
+        if services.is_forked:
+            raise services.fork_error()
+        if error := native.cast(self._target, *encode_call(self._name, self._part, args, kwargs)):
+            raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
+
+    def _call_survivors(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[None]:
+        """Calls all ranks, and leaves the dead ones to their supervisor."""
+        size = len(self._procs)
+        return Future(self._send(self._target, size, args, kwargs), size, _raise_actor_error)
+
+    def __call__(self, *args: object, **kwargs: object) -> None:
+        raise TypeError(f"say how to send it: {self._name}.call(…), .call_one(…) or .broadcast(…)")
+
+    def _send(self, target: object, size: int, args: Any, kwargs: Any) -> Replies:
+        if services.is_forked:
+            raise services.fork_error()
+        message = encode_call(self._name, self._part, args, kwargs)
+        return Replies(native.call(target, *message), self._name, size)
+
+    def _by_rank(self, arrived: list[tuple[int, R]]) -> ValueMesh[R]:
+        return ValueMesh(self._whole, [value for _, value in sorted(arrived)])
+
+
+def _raise_actor_error(arrived: list[tuple[int, object]]) -> None:
+    for _, value in arrived:
+        if isinstance(value, ActorError):
+            raise value

@@ -1,0 +1,98 @@
+"""Tensors and NumPy arrays as raw memory. Neither library is imported before it is needed."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import math
+import mmap
+import re
+from typing import Any, NamedTuple
+
+_HUGE_PAGE_BYTES = 2 << 20
+_NUMPY_DTYPE = re.compile(r"[<>|][biufcSUmM][1-9]\d*(\[\w+\])?")
+
+# The address space. Slicing it is many times faster than asking ctypes for each message's view.
+MEMORY = memoryview((ctypes.c_char * (1 << 62)).from_address(0)).cast("B")
+
+_madvise = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)(
+    ("madvise", ctypes.CDLL(None))
+)
+
+
+class Block(NamedTuple):
+    """Memory that stays valid as long as `owner` lives."""
+
+    address: int
+    size: int
+    owner: object
+
+
+def from_bytes(data: bytes) -> Block:
+    return Block(ctypes.c_size_t.from_buffer(ctypes.c_char_p(data)).value, len(data), data)
+
+
+def from_tensor(tensor: Any) -> tuple[tuple[object, ...], Block]:
+    """Returns what `to_tensor` takes besides the elements, and the elements."""
+    import torch
+
+    if tensor.device.type != "cpu":
+        raise TypeError(f"it is on {tensor.device}; send tensor.cpu()")
+    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_nested:
+        raise TypeError("it is sparse, quantized or nested; send dense tensors")
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return (dense.dtype, tuple(dense.shape)), Block(dense.data_ptr(), dense.nbytes, dense)
+
+
+def to_tensor(data: memoryview, dtype: Any, shape: tuple[int, ...]) -> Any:
+    import torch
+
+    _check_size(data, dtype.itemsize, shape)
+    tensor = torch.empty(shape, dtype=dtype, device="cpu")
+    _fill(tensor.data_ptr(), data)
+    return tensor
+
+
+def to_torch_dtype(name: str) -> Any:
+    import torch
+
+    dtype = vars(torch).get(name)
+    if not isinstance(dtype, torch.dtype) or name.startswith("q"):
+        raise ValueError(f"expected an unquantized torch dtype, found {name!r}")
+    return dtype
+
+
+def from_array(array: Any) -> tuple[tuple[object, ...], Block]:
+    import numpy
+
+    dense = numpy.asarray(array, order="C")
+    if not _NUMPY_DTYPE.fullmatch(dense.dtype.str):
+        raise TypeError(f"its dtype is {dense.dtype}; send arrays of numbers, strings or times")
+    return (dense.dtype.str, dense.shape), Block(dense.ctypes.data, dense.nbytes, dense)
+
+
+def to_array(data: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
+    import numpy
+
+    if not _NUMPY_DTYPE.fullmatch(dtype):
+        raise ValueError(f"expected a NumPy dtype without objects, found {dtype!r}")
+    _check_size(data, numpy.dtype(dtype).itemsize, shape)
+    array = numpy.empty(shape, dtype)
+    _fill(array.ctypes.data, data)
+    return array
+
+
+def _check_size(data: memoryview, item_bytes: int, shape: tuple[int, ...]) -> None:
+    is_shape = type(shape) is tuple and all(type(size) is int for size in shape)
+    if not is_shape or math.prod(shape) * item_bytes != len(data):
+        raise ValueError(f"{len(data)} bytes do not fit the shape {shape}")
+
+
+def _fill(address: int, data: memoryview) -> None:
+    # With small pages, the page faults of fresh memory cost more than the copy.
+    if len(data) >= 2 * _HUGE_PAGE_BYTES:
+        skipped = -address % _HUGE_PAGE_BYTES
+        with contextlib.suppress(AttributeError):
+            _madvise(address + skipped, len(data) - skipped, mmap.MADV_HUGEPAGE)
+    if data:
+        MEMORY[address : address + len(data)] = data

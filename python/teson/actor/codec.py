@@ -1,0 +1,318 @@
+"""The format of messages: data, never code.
+
+A value is a tag byte and a little-endian 64-bit word, which is the value itself, the number of
+bytes that follow, or the number of values that follow. Other types are an `x` with two values: the
+name of a builder in this file, and its arguments; then come the bytes of an array. Decoding imports
+no module that a message names, and runs no constructor of the user's.
+
+A reply is one value. A call starts with three counts: the bytes of the addressed slice, which
+follow, and the positional and keyword arguments, which follow as values and as names with values.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import dataclasses
+import datetime
+import enum
+import pathlib
+import struct
+import sys
+from collections.abc import Iterable
+from typing import Any, Callable
+
+from . import arrays, names
+
+# The runtime's limit is 1 GiB, including its own header.
+MESSAGE_BYTES_MAX = (1 << 30) - 1024
+_INLINE_BYTES_MAX = 16 << 10
+
+_WORD, _REAL = struct.Struct("<cq"), struct.Struct("<cd")
+_pack, _unpack, _HEAD_BYTES = _WORD.pack, _WORD.unpack_from, _WORD.size
+_CALL = struct.Struct("<III")
+_NONE = _pack(b"n", 0)
+_TAG_OF: dict[type, bytes] = {tuple: b"t", list: b"l", set: b"e", frozenset: b"z"}
+_COLLECTION_OF = {tag: cls for cls, tag in _TAG_OF.items()}
+
+
+class _Unsendable(Exception):
+    """A part of the value is not data. `path` has the keys that lead to it."""
+
+    def __init__(self, kind: str, remedy: str) -> None:
+        self.kind, self.remedy = kind, remedy
+        self.path: list[object] = []
+
+
+def encode(value: object) -> tuple[Any, int]:
+    """Returns a reply as messages.cpp takes it. It may point into the value's tensors."""
+    pieces: list[Any] = []
+    try:
+        _write(value, pieces)
+    except (_Unsendable, RecursionError) as error:
+        raise _refusal(error, "the result") from None
+    return _join(pieces, "the result")
+
+
+def encode_call(
+    name: str, part: bytes, args: tuple[object, ...], kwargs: dict[str, Any]
+) -> tuple[Any, int]:
+    """Works like `encode`. `part` is the encoded slice, or empty for the whole mesh."""
+    pieces = [_CALL.pack(len(part), len(args), len(kwargs)), part]
+    key: int | str
+    try:
+        for key in range(len(args)):
+            _write(args[key], pieces)
+        for key in kwargs:
+            _write(key, pieces)
+            _write(kwargs[key], pieces)
+    except (_Unsendable, RecursionError) as error:
+        raise _refusal(error, f"{name}'s argument {key!r}") from None
+    return _join(pieces, name)
+
+
+def to_bytes(message: Any, size: int) -> bytes:
+    """Copies what `encode` has returned into one piece."""
+    if size >= 0:
+        return bytes(message)
+    return b"".join(ctypes.string_at(block.address, block.size) for block in message.blocks)
+
+
+def decode(data: memoryview) -> Any:
+    """Returns a value that shares no memory with `data`, or raises ValueError."""
+    try:
+        value, end = _read(data, 0)
+    except Exception as error:
+        raise ValueError(f"cannot decode a message: {error}") from error
+    if end != len(data):
+        raise _wrong_end(end, data)
+    return value
+
+
+def decode_call(data: memoryview) -> tuple[bytes, list[Any], dict[str, Any]]:
+    args, kwargs = [], {}
+    try:
+        part_bytes, positional, named = _CALL.unpack_from(data)
+        at = _CALL.size + part_bytes
+        part = bytes(data[_CALL.size : at]) if part_bytes else b""
+        for _ in range(positional):
+            value, at = _read(data, at)
+            args.append(value)
+        for _ in range(named):
+            key, at = _read(data, at)
+            kwargs[key], at = _read(data, at)
+    except Exception as error:
+        raise ValueError(f"cannot decode a message: {error}") from error
+    if at != len(data):
+        raise _wrong_end(at, data)
+    return part, args, kwargs
+
+
+def _wrong_end(end: int, data: memoryview) -> ValueError:
+    return ValueError(f"cannot decode a message: it ends after {end} of {len(data)} bytes")
+
+
+def _refusal(error: Exception, subject: str) -> TypeError:
+    if not isinstance(error, _Unsendable):
+        return TypeError(f"cannot send {subject}: it contains itself, or is nested too deeply")
+    place = "".join(f"[{key!r}]" for key in error.path)
+    return TypeError(f"cannot send {subject}{place} ({error.kind}): {error.remedy}")
+
+
+def _join(pieces: list[Any], subject: str) -> tuple[Any, int]:
+    try:
+        data = b"".join(pieces)
+    except TypeError:  # Some are Blocks.
+        return _gather_list(pieces, subject)
+    return (data, len(data)) if len(data) <= MESSAGE_BYTES_MAX else _gather_list([data], subject)
+
+
+def _gather_list(pieces: list[Any], subject: str) -> tuple[Any, int]:
+    blocks, start = [], 0
+    for index, piece in enumerate(pieces):
+        if type(piece) is arrays.Block:
+            blocks += [arrays.from_bytes(b"".join(pieces[start:index])), piece]
+            start = index + 1
+    blocks.append(arrays.from_bytes(b"".join(pieces[start:])))
+    blocks = [block for block in blocks if block.size]
+    if (size := sum(block.size for block in blocks)) > MESSAGE_BYTES_MAX:
+        raise TypeError(f"cannot send {subject}: {size:,} bytes; send parts of less than 1 GiB")
+    words: Any = (ctypes.c_uint64 * (2 * len(blocks)))(*(n for block in blocks for n in block[:2]))
+    words.blocks = blocks
+    return words, -len(blocks)
+
+
+def _write(value: Any, out: list[Any]) -> None:
+    cls = type(value)
+    if value is None:
+        out.append(_NONE)
+    elif cls is int and -(1 << 63) <= value < 1 << 63:
+        out.append(_pack(b"i", value))
+    elif cls in _TAG_OF:
+        out.append(_pack(_TAG_OF[cls], len(value)))
+        for index, item in enumerate(value):
+            try:
+                _write(item, out)
+            except _Unsendable as error:
+                error.path.insert(0, index)
+                raise
+    elif cls is dict:
+        out.append(_pack(b"d", len(value)))
+        for key, item in value.items():
+            try:
+                _write(key, out)
+                _write(item, out)
+            except _Unsendable as error:
+                error.path.insert(0, key)
+                raise
+    elif cls is str:
+        data = value.encode(errors="surrogatepass")
+        out += _pack(b"s", len(data)), data
+    elif cls is float:
+        out.append(_REAL.pack(b"f", value))
+    elif cls is bool:
+        out.append(_pack(b"?", value))
+    elif cls is bytes:
+        is_small = len(value) <= _INLINE_BYTES_MAX
+        out += _pack(b"b", len(value)), value if is_small else arrays.from_bytes(value)
+    else:
+        _write_built(value, out)
+
+
+def _write_built(value: Any, out: list[Any]) -> None:
+    try:
+        builder, arguments, block = _take_apart(value)
+    except TypeError as error:
+        raise _Unsendable(type(value).__qualname__, str(error)) from None
+    out.append(_pack(b"x", block.size if block else 0))
+    _write(builder, out)
+    try:
+        _write(tuple(arguments), out)
+    except _Unsendable as error:
+        del error.path[0]
+        raise
+    if block:
+        out.append(block)
+
+
+def _take_apart(value: Any) -> tuple[str, Iterable[object], arrays.Block | None]:
+    cls = type(value)
+    if cls in _STANDARD:
+        return cls.__name__, _STANDARD[cls][0](value), None
+    if dataclasses.is_dataclass(cls) and cls.__new__ is object.__new__:
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls)}
+        return "dataclass", (names.name_of(cls), fields), None
+    if isinstance(value, enum.Enum):
+        return "enum", (names.name_of(cls), value.value), None
+    if isinstance(value, tuple) and hasattr(cls, "_fields"):
+        return "namedtuple", (names.name_of(cls), tuple(value)), None
+    # Another thread may be halfway through importing a library, so the type is asked first.
+    library = cls.__module__.partition(".")[0]
+    module: Any = sys.modules.get(library)
+    if library == "torch" and cls in (module.Tensor, module.nn.Parameter):
+        return ("tensor", *arrays.from_tensor(value))
+    if library == "torch" and cls is module.dtype:
+        return "dtype", [str(value).removeprefix("torch.")], None
+    if library == "torch" and cls is module.Size:
+        return "shape", value, None
+    if library == "numpy" and (cls is module.ndarray or isinstance(value, module.generic)):
+        return ("array" if cls is module.ndarray else "scalar", *arrays.from_array(value))
+    raise TypeError(
+        "messages carry only data; use built-in containers, dataclasses, tensors, arrays or meshes"
+    )
+
+
+def _read(data: memoryview, at: int) -> tuple[Any, int]:
+    tag, word = _unpack(data, at)
+    at += _HEAD_BYTES
+    if tag == b"n":
+        return None, at
+    if tag == b"i":
+        return word, at
+    if tag == b"f":
+        return _REAL.unpack_from(data, at - _HEAD_BYTES)[1], at
+    if tag == b"?":
+        return bool(word), at
+    if not 0 <= word <= len(data) - at:
+        raise ValueError(f"a length of {word} at byte {at} of {len(data)}")
+    if tag in _COLLECTION_OF:
+        items = []
+        for _ in range(word):
+            item, at = _read(data, at)
+            items.append(item)
+        return _COLLECTION_OF[tag](items), at
+    if tag == b"d":
+        entries = {}
+        for _ in range(word):
+            key, at = _read(data, at)
+            entries[key], at = _read(data, at)
+        return entries, at
+    if tag == b"s":
+        return str(data[at : at + word], errors="surrogatepass"), at + word
+    if tag == b"b":
+        return bytes(data[at : at + word]), at + word
+    if tag != b"x":
+        raise ValueError(f"an unknown tag {tag!r}")
+    builder, at = _read(data, at)
+    arguments, at = _read(data, at)
+    if type(arguments) is not tuple:
+        raise ValueError("a builder without arguments")
+    if builder in _ARRAY_BUILDERS:
+        return _ARRAY_BUILDERS[builder](data[at : at + word], *arguments), at + word
+    return _BUILDERS[builder](*arguments), at
+
+
+def _dataclass(name: str, fields: dict[str, object]) -> object:
+    cls = names.find_class(name)
+    if list(fields.keys()) != [field.name for field in dataclasses.fields(cls)]:
+        raise ValueError(f"{name} has other fields here; run the same code on all hosts")
+    value: object = object.__new__(cls)
+    for field, item in fields.items():
+        object.__setattr__(value, field, item)
+    return value
+
+
+def _enum(name: str, value: object) -> object:
+    cls = names.find_class(name)
+    if not issubclass(cls, enum.Enum):
+        raise ValueError(f"{name} is not an Enum")
+    return cls(value)
+
+
+def _namedtuple(name: str, items: tuple[object, ...]) -> object:
+    cls: Any = names.find_class(name)
+    if len(items) != len(cls._fields):
+        raise ValueError(f"{name} has other fields here; run the same code on all hosts")
+    return tuple.__new__(cls, items)
+
+
+# For each type: the arguments of a value, and the function that builds it from them.
+_STANDARD: dict[type, tuple[Callable[[Any], Iterable[object]], Callable[..., object]]] = {
+    int: (lambda value: [hex(value)], lambda digits: int(digits, 16)),
+    complex: (lambda value: (value.real, value.imag), complex),
+    bytearray: (lambda value: [bytes(value)], lambda data: bytearray(memoryview(data))),
+    range: (lambda value: (value.start, value.stop, value.step), range),
+    slice: (lambda value: (value.start, value.stop, value.step), slice),
+    collections.OrderedDict: (
+        lambda value: [dict(value)],
+        lambda entries: collections.OrderedDict(entries.items()),
+    ),
+    datetime.timedelta: (
+        lambda value: (value.days, value.seconds, value.microseconds),
+        datetime.timedelta,
+    ),
+    pathlib.PosixPath: (lambda value: [str(value)], pathlib.PosixPath),
+}
+_BUILDERS: dict[str, Callable[..., object]] = {
+    **{cls.__name__: build for cls, (_, build) in _STANDARD.items()},
+    "dataclass": _dataclass,
+    "enum": _enum,
+    "namedtuple": _namedtuple,
+    "dtype": arrays.to_torch_dtype,
+    "shape": lambda *sizes: sizes,
+}
+_ARRAY_BUILDERS: dict[str, Callable[..., object]] = {
+    "tensor": arrays.to_tensor,
+    "array": arrays.to_array,
+    "scalar": lambda *arguments: arrays.to_array(*arguments)[()],
+}

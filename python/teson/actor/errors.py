@@ -1,0 +1,84 @@
+"""What callers and supervisors learn of failures."""
+
+from __future__ import annotations
+
+import builtins
+import dataclasses
+import os
+import traceback
+
+
+class ActorError(Exception):
+    """An endpoint raised an exception. The message has its traceback, and the actor lives on.
+
+    `exception` stands in for the original: it has the same text, and the nearest class that is
+    built in or SupervisionError.
+    """
+
+    exception: BaseException
+
+
+class SupervisionError(RuntimeError):
+    """The actor is dead, stopped or unreachable. The endpoint may or may not have run."""
+
+
+@dataclasses.dataclass(frozen=True)
+class MeshFailure:
+    """One rank of a mesh has failed. `mesh` equals what `spawn` or `spawn_procs` returned."""
+
+    mesh: object
+    mesh_name: str
+    rank: int
+    cause: str
+
+    def report(self) -> str:
+        return f"rank {self.rank} of '{self.mesh_name}' failed: {self.cause}"
+
+    __str__ = report
+
+
+def unhandled_fault_hook(failure: MeshFailure) -> None:
+    """Gets the failures that reach the main program, which ends with status 1 if this raises.
+
+    Assign another function to `teson.actor.unhandled_fault_hook` to handle them.
+    """
+    raise SystemExit(1)
+
+
+_KNOWN = {
+    cls.__name__: cls
+    for cls in (SupervisionError, *vars(builtins).values())
+    if isinstance(cls, type) and issubclass(cls, BaseException)
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Raised:
+    """An exception, as the reply to a call. Without a class, the actor has ended instead."""
+
+    builtin: str | None
+    text: str
+    report: str
+
+    @staticmethod
+    def of(error: BaseException, where: str) -> Raised:
+        frames = error.__traceback__
+        own = os.path.dirname(__file__)
+        while frames and os.path.dirname(frames.tb_frame.f_code.co_filename) == own:
+            frames = frames.tb_next
+        trace = traceback.TracebackException(type(error), error, frames)
+        report = f"{where} raised {type(error).__name__}: {trace}"
+        if frames:
+            report += "\n" + "".join(trace.format()).rstrip()
+        builtin = next(cls for cls in type(error).__mro__ if _KNOWN.get(cls.__name__) is cls)
+        return Raised(builtin.__name__, str(trace), report)
+
+    def error(self) -> Exception:
+        if self.builtin is None:
+            return SupervisionError(self.report)
+        error = ActorError(self.report)
+        try:
+            error.exception = _KNOWN.get(self.builtin, Exception)(self.text)
+        except TypeError:  # UnicodeDecodeError and a few others take more arguments.
+            error.exception = Exception(self.text)
+        return error

@@ -1,0 +1,171 @@
+"""Waiting for replies, by blocking or with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import math
+import threading
+import time
+import weakref
+from collections.abc import Generator
+from typing import Any, Callable, Generic, TypeVar
+
+from . import codec, native
+from .arrays import MEMORY
+from .errors import Raised, SupervisionError
+
+R = TypeVar("R")
+
+# A loop's only awaited call blocks it for this long. A fast reply is then read on this thread,
+# which saves the detour through the I/O thread and two turns of the loop.
+_BRIEF_SECONDS = 250e-6
+
+
+class Replies:
+    """What has arrived for one call: (rank, value or exception), in the order of arrival."""
+
+    __slots__ = ("name", "size", "arrived", "failure", "handle", "lock", "_last")
+
+    def __init__(self, handle: int, name: str, size: int) -> None:
+        self.handle, self.name, self.size = handle, name, size
+        self.arrived: list[tuple[int, Any]] = []
+        self.failure: Exception | None = None
+        self.lock = threading.Lock()
+        self._last = native.Arrival()
+
+    def __del__(self, drop: Any = native.drop) -> None:
+        if self.handle:
+            drop(self.handle)
+
+    def receive(self, known: int, seconds: float) -> bool:
+        """Returns whether more than `known` replies have arrived within `seconds`."""
+        with self.lock:
+            if len(self.arrived) > known:
+                return True
+            last = self._last
+            # A KeyboardInterrupt may have come between taking the last reply and adding it.
+            is_left_over = last[1] and (not known or self.arrived[-1][0] != last[0])
+            if not is_left_over and not native.next_reply(self.handle, seconds, last):
+                return False
+            rank, address, size, is_error = last[:]
+            self._add(rank, self._decode(MEMORY[address : address + size], is_error))
+            return True
+
+    def _decode(self, data: memoryview, is_error: int) -> Any:
+        if is_error:
+            return SupervisionError(f"{self.name}: {str(data, errors='replace')}")
+        try:
+            value = codec.decode(data)
+        except ValueError as error:
+            return ValueError(f"{self.name}: {error}")
+        return value.error() if type(value) is Raised else value
+
+    def _add(self, rank: int, value: Any) -> None:
+        if self.failure is None and isinstance(value, Exception):
+            self.failure = value
+        self.arrived.append((rank, value))
+        if len(self.arrived) == self.size:
+            handle, self.handle = self.handle, 0
+            native.drop(handle)
+
+
+class Future(Generic[R]):
+    """The result of a message that has been sent. Dropping it does not cancel the endpoint.
+
+    One thread at a time may wait for it, or for the futures of one `stream`.
+    """
+
+    __slots__ = ("_replies", "_count", "_combine", "_fails_fast", "__weakref__")
+
+    def __init__(
+        self,
+        replies: Replies,
+        count: int,
+        combine: Callable[[list[tuple[int, Any]]], R] | None = None,
+        fails_fast: bool = False,
+    ) -> None:
+        """It waits for `count` replies. Without `combine`, its result is the last of them."""
+        self._replies, self._count = replies, count
+        self._combine, self._fails_fast = combine, fails_fast
+
+    def get(self, timeout: float | None = None) -> R:
+        """Blocks for the result. After a TimeoutError, it can be waited for again."""
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while not self._advance(native.WAIT_SECONDS_MAX, end):
+            if time.monotonic() >= end:
+                replies = self._replies
+                silent = sorted(set(range(replies.size)) - {rank for rank, _ in replies.arrived})
+                ranks = f" from ranks {silent}" if replies.size > 1 else ""
+                raise TimeoutError(f"{replies.name}: no reply{ranks} within {timeout:g} s")
+        return self._result()
+
+    def __await__(self) -> Generator[Any, None, R]:
+        yield from self._wait(asyncio.get_running_loop())
+        return self._result()
+
+    def _wait(self, loop: asyncio.AbstractEventLoop) -> Generator[Any, None, None]:
+        waker = _wakers.get(id(loop)) or _wakers.setdefault(id(loop), _Waker(loop))
+        yield  # Other tasks get a turn, even if the reply is there.
+        if not waker.waiting and self._advance(_BRIEF_SECONDS, time.monotonic() + _BRIEF_SECONDS):
+            return
+        token = id(self._replies)
+        with self._replies.lock:
+            if self._replies.handle:
+                native.notify(self._replies.handle, waker.handle, token)
+        while not self._advance(0.0):
+            news = loop.create_future()
+            waiting = waker.waiting.setdefault(token, set())
+            waiting.add(news)
+            try:
+                yield from news
+            finally:
+                waiting.remove(news)
+                if not waiting:
+                    del waker.waiting[token]
+
+    def _advance(self, seconds: float, end: float = math.inf) -> bool:
+        """Takes replies until one is `seconds` late, and returns whether the result is known."""
+        replies = self._replies
+        while (known := len(replies.arrived)) < self._count:
+            if self._fails_fast and replies.failure:
+                break
+            if end < math.inf:
+                seconds = max(0.0, min(seconds, end - time.monotonic()))
+            if not replies.receive(known, seconds):
+                return False
+        return True
+
+    def _result(self) -> R:
+        replies = self._replies
+        if self._fails_fast and replies.failure:
+            raise replies.failure
+        if self._combine:
+            return self._combine(replies.arrived)
+        value: R = replies.arrived[self._count - 1][1]
+        if isinstance(value, Exception):
+            raise value
+        return value
+
+
+class _Waker:
+    """Wakes the tasks of one event loop through one eventfd, without a thread for each."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        fd = ctypes.c_int()
+        self.handle = native.waker(ctypes.byref(fd))
+        self.waiting: dict[int, set[asyncio.Future[None]]] = {}
+        loop.add_reader(fd.value, self._wake)
+
+    def __del__(self, drop: Any = native.drop_waker) -> None:
+        drop(self.handle)
+
+    def _wake(self) -> None:
+        while token := native.woken(self.handle):
+            for news in self.waiting.get(token, ()):
+                if not news.done():
+                    news.set_result(None)
+
+
+# By the loop's id. A loop holds its waker as a reader, so closing it frees the descriptor.
+_wakers: weakref.WeakValueDictionary[int, _Waker] = weakref.WeakValueDictionary()

@@ -1,0 +1,241 @@
+"""Runs the actors of this process. The runtime calls `handle` on each actor's own thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import inspect
+import os
+import queue
+import threading
+import traceback
+from collections.abc import Coroutine
+from typing import Any, Callable
+
+from . import codec, names, native
+from .actor import endpoints_of
+from .actor_mesh import BUILT_IN
+from .arrays import MEMORY
+from .current import ActorInstance, running
+from .errors import MeshFailure, Raised, SupervisionError
+
+_INIT, _SUPERVISE, _FAIL = range(len(BUILT_IN))
+_GIL_STATE_LOCKED = 0
+
+hosted: dict[int, HostedActor] = {}
+_thread = threading.local()
+
+
+class HostedActor:
+    """One actor. If any of its methods is async, all run on an event loop with a second thread,
+    so that its tasks go on between messages."""
+
+    def __init__(
+        self, proc: int, instance: ActorInstance, class_name: str, endpoints: tuple[str, ...]
+    ) -> None:
+        self._proc, self._instance, self._class_name = proc, instance, class_name
+        self._names = BUILT_IN + endpoints
+        self._methods: dict[int, Callable[..., Any]] = {
+            _INIT: self._construct,
+            _SUPERVISE: self._supervise,
+        }
+        self._object: Any = None
+        self._failure: str | None = None
+        self._is_stopping = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._supervising: asyncio.Lock | None = None
+
+    def start(self, arguments: bytes) -> None:
+        name, actor, _ = self._instance
+        hosted[actor] = self
+        shown = self._class_name.partition(":")[2]
+        native.control(
+            "host_actor", actor=actor, name=name, class_name=shown, endpoints=self._names
+        )
+        self._send_self(_INIT, (arguments, len(arguments)))
+
+    def report(self, failure: MeshFailure) -> None:
+        """Has `__supervise__` called: at the next await, or else between messages. Any thread."""
+        if self._loop:
+            self._start_task(self._run_async(_SUPERVISE, (b"", (failure,), {}), None, None))
+        else:
+            self._send_self(_SUPERVISE, codec.encode_call("__supervise__", b"", (failure,), {}))
+
+    def handle(self, endpoint: int, data: memoryview, port: int | None) -> str | None:
+        """Returns the report of an exception, if there was one."""
+        if self._failure:
+            self._refuse(port)
+            return self._failure
+        try:
+            if endpoint == _INIT:
+                self._load_class()
+            message = part, args, kwargs = codec.decode_call(data)
+            if self._loop:
+                return self._hand_to_loop(endpoint, message, port)
+            running.set((self._instance, part))
+            result = self._methods[endpoint](*args, **kwargs)
+            if port:
+                _answer(port, result)
+            return None
+        except BaseException as error:
+            return self._raised(endpoint, error, port)
+
+    def destroy(self) -> None:
+        try:
+            if self._loop:
+                asyncio.run_coroutine_threadsafe(self._end_tasks(), self._loop).result()
+            else:
+                self._clean_up()
+        except BaseException:
+            traceback.print_exc()
+        if self._loop:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+        self._object = None
+        self._methods.clear()
+
+    def _load_class(self) -> None:
+        cls = self._class = names.find_class(self._class_name, may_import=True)
+        if BUILT_IN + endpoints_of(cls) != self._names:
+            raise TypeError(
+                f"{cls.__name__} has other endpoints here; run the same code on all hosts, "
+                "and give each class its own name"
+            )
+        methods = (getattr(cls, name, None) for name in (*self._names, "__cleanup__"))
+        if any(map(inspect.iscoroutinefunction, methods)):
+            self._methods[_SUPERVISE] = self._supervise_async
+            self._loop = asyncio.new_event_loop()
+            name = self._instance.name
+            threading.Thread(target=_run_loop, args=(self._loop,), name=name, daemon=True).start()
+
+    def _construct(self, /, *args: object, **kwargs: object) -> None:
+        self._object = self._class(*args, **kwargs)
+        for index in range(len(BUILT_IN), len(self._names)):
+            # An instance attribute may have the name of an endpoint.
+            self._methods[index] = getattr(self._class, self._names[index]).__get__(self._object)
+
+    def _verdict(self, failure: MeshFailure) -> Any:
+        return hasattr(self._object, "__supervise__") and self._object.__supervise__(failure)
+
+    def _supervise(self, failure: MeshFailure) -> None:
+        if not self._verdict(failure):
+            raise SupervisionError(f"unhandled: {failure}")
+
+    async def _supervise_async(self, failure: MeshFailure) -> None:
+        self._supervising = self._supervising or asyncio.Lock()
+        async with self._supervising:
+            if not await _awaited(self._verdict(failure)):
+                raise SupervisionError(f"unhandled: {failure}")
+
+    def _clean_up(self) -> Any:
+        running.set((self._instance, b""))
+        error = SupervisionError(self._failure) if self._failure else None
+        return hasattr(self._object, "__cleanup__") and self._object.__cleanup__(error)
+
+    def _hand_to_loop(self, endpoint: int, message: Any, port: int | None) -> str | None:
+        if getattr(self._methods[endpoint], "is_concurrent_endpoint", False):
+            self._start_task(self._run_async(endpoint, message, port, None))
+            return None
+        outcome: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+        self._start_task(self._run_async(endpoint, message, port, outcome))
+        return outcome.get()
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        assert self._loop
+        try:
+            self._loop.call_soon_threadsafe(self._loop.create_task, coroutine)
+        except RuntimeError:  # The actor has just ended.
+            coroutine.close()
+
+    async def _run_async(
+        self,
+        endpoint: int,
+        message: Any,
+        port: int | None,
+        outcome: queue.SimpleQueue[str | None] | None,
+    ) -> None:
+        task, report = asyncio.current_task(), None
+        assert task
+        self._tasks.add(task)
+        try:
+            if self._failure:
+                raise asyncio.CancelledError
+            part, args, kwargs = message
+            running.set((self._instance, part))
+            result = await _awaited(self._methods[endpoint](*args, **kwargs))
+            if port:
+                _answer(port, result)
+        except BaseException as error:
+            if self._failure or self._is_stopping:
+                self._refuse(port)
+            else:
+                report = self._raised(endpoint, error, port)
+        self._tasks.remove(task)
+        if outcome:
+            outcome.put(report)
+        elif report and not port:
+            # The mailbox must move on to the message that ends the actor.
+            self._send_self(_FAIL, (b"", 0))
+            for other in self._tasks:
+                other.cancel()
+
+    async def _end_tasks(self) -> None:
+        self._is_stopping = True
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+        await _awaited(self._clean_up())
+
+    def _refuse(self, port: int | None) -> None:
+        if port:
+            why = self._failure or "it was stopped"
+            _answer(port, Raised(None, "", f"actor '{self._instance.name}' has ended: {why}"))
+
+    def _raised(self, endpoint: int, error: BaseException, port: int | None) -> str:
+        name, _, point = self._instance
+        raised = Raised.of(error, f"{name}.{self._names[endpoint]} (rank {point.rank})")
+        if port:
+            _answer(port, raised)
+        else:
+            self._failure = self._failure or raised.report
+        return raised.report
+
+    def _send_self(self, endpoint: int, message: tuple[Any, int]) -> None:
+        native.cast(native.target([self._proc], self._instance.actor_id, endpoint), *message)
+
+
+def _answer(port: int, result: object) -> None:
+    native.answer(port, *codec.encode(result))
+
+
+async def _awaited(result: Any) -> Any:
+    return await result if inspect.iscoroutine(result) else result
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    with contextlib.closing(loop):
+        try:
+            loop.run_forever()
+        except BaseException:
+            # A background task has called sys.exit(). Without its loop, the actor would hang.
+            traceback.print_exc()
+            os._exit(1)
+
+
+def handle(actor: int, endpoint: int, address: int, size: int, port: int | None) -> None:
+    if endpoint == _INIT:
+        # Otherwise ctypes makes a thread state for each message, which is slow and loses
+        # thread-local data.
+        ctypes.pythonapi.PyGILState_Ensure()
+        _thread.is_pinned = True
+    if report := hosted[actor].handle(endpoint, MEMORY[address : address + size], port):
+        native.fail(report.encode(errors="replace"))
+
+
+def destroy(actor: int) -> None:
+    hosted[actor].destroy()
+    del hosted[actor]
+    if hasattr(_thread, "is_pinned"):
+        ctypes.pythonapi.PyGILState_Release(_GIL_STATE_LOCKED)

@@ -1,0 +1,164 @@
+"""The start and the end of the main process, and of procs."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import faulthandler
+import itertools
+import json
+import os
+import pathlib
+import secrets
+import sys
+import threading
+import time
+import traceback
+
+import teson.actor
+
+from . import codec, hosting, names, native, services
+from .actor import Actor, endpoints_of
+from .agent import FOREVER_SECONDS, Agent
+from .controller import Controller
+from .current import ActorInstance
+from .errors import MeshFailure
+from .shape import Point
+
+# How long actors get for their last messages when the program ends, and when it fails.
+_EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
+
+_starting, _ending = threading.Lock(), threading.RLock()
+_proc: int | None = None
+_is_ending = False
+
+
+class Main(Actor):
+    """Owns what the main program spawns."""
+
+    def __supervise__(self, failure: MeshFailure) -> bool:
+        try:
+            if not _is_ending:
+                teson.actor.unhandled_fault_hook(failure)
+        except BaseException as error:
+            _abort(failure, error)
+        return True
+
+
+def start() -> int:
+    """Makes this the main process, unless it is a proc. Returns its number."""
+    global _proc
+    with _starting:
+        if _proc is None:
+            module = sys.modules["__main__"]
+            path = os.path.abspath(getattr(module, "__file__", ""))
+            main = (path, module.__package__) if os.path.isfile(path) else None
+            native.init(hosting.handle, hosting.destroy, _failed)
+            _take_folder(path if main else "python")
+            _proc = services.MAIN_PROC
+            _host(Agent, services.AGENT)
+            _host(Controller, services.CONTROLLER, main)
+            _host(Main, services.MAIN)
+            atexit.register(_exit)
+            os.register_at_fork(after_in_child=_forked)
+        return _proc
+
+
+def serve() -> None:
+    """Is the main function of a proc."""
+    global _proc
+    faulthandler.enable(all_threads=False)
+    program = json.loads(os.environ.pop("TESON_ACTOR_PROGRAM"))
+    sys.argv, sys.path = program["argv"], program["path"]
+    try:
+        os.chdir(program["cwd"])
+    except OSError as error:
+        print(f"teson: staying in {os.getcwd()}: {error}", file=sys.stderr)
+    if program["main"]:
+        names.use_main(*program["main"])
+    native.init(hosting.handle, hosting.destroy, _failed)
+    _proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
+    os.register_at_fork(after_in_child=_forked)
+    _host(Agent, services.AGENT)
+    native.control("serve")
+    _stop_own_actors(FOREVER_SECONDS)
+    _flush()
+    os._exit(0)
+
+
+def _take_folder(script: str) -> None:
+    chosen = os.environ.get("TESON_ACTOR_DIR")
+    secret = os.environ.get("TESON_JOB_SECRET") or secrets.token_hex(32)
+    remedy = "set TESON_ACTOR_DIR to a new, writable folder"
+    for number in itertools.count(1):
+        name = pathlib.Path(script).stem + (f"-{number}" if number > 1 else "")
+        folder = os.path.abspath(chosen or f"runs/{name}.actors")
+        try:
+            if native.control("start_owner", folder=folder, script=script, secret=secret):
+                return
+        except RuntimeError as error:
+            raise RuntimeError(f"the run folder: {error}; {remedy}") from None
+        if chosen:
+            raise RuntimeError(f"another program is using '{folder}'; {remedy}")
+
+
+def _host(cls: type, actor: int, *args: object) -> None:
+    assert _proc is not None
+    instance = ActorInstance(f"teson.{cls.__name__.lower()}", actor, Point(0, {}))
+    hosted = hosting.HostedActor(_proc, instance, names.name_of(cls), endpoints_of(cls))
+    hosted.start(codec.to_bytes(*codec.encode_call(cls.__name__, b"", args, {})))
+
+
+def _failed(proc: int, actor: int, report: bytes) -> None:
+    if not _is_ending:
+        services.controller().failed.broadcast((proc, actor), report.decode(errors="replace"))
+
+
+def _forked() -> None:
+    services.is_forked = True
+    atexit.unregister(_exit)
+
+
+def _stop_own_actors(seconds: float) -> None:
+    end = time.monotonic() + seconds
+    # Younger actors may still need older ones.
+    for actor in sorted(hosting.hosted, reverse=True):
+        if actor >= services.FIRST_USER_ACTOR:
+            native.control("stop_actor", actor=actor, seconds=max(0, end - time.monotonic()))
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            stream.flush()
+
+
+def _shut_down(seconds: float) -> None:
+    global _is_ending
+    with _ending:
+        if _is_ending:
+            return
+        _is_ending = True
+        _flush()
+        _stop_own_actors(seconds)
+        native.control("close_owner", seconds=seconds)
+
+
+def _exit() -> None:
+    _shut_down(_ABORT_SECONDS if hasattr(sys, "last_value") else _EXIT_SECONDS)
+
+
+def _abort(failure: MeshFailure, error: BaseException) -> None:
+    with _ending:
+        try:
+            if not isinstance(error, SystemExit):
+                traceback.print_exception(type(error), error, error.__traceback__)
+            _shut_down(_ABORT_SECONDS)
+            print(
+                f"teson: {failure}\nteson: the program ends, since neither __supervise__ nor "
+                "teson.actor.unhandled_fault_hook handled this",
+                file=sys.stderr,
+                flush=True,
+            )
+        finally:
+            os._exit(1)

@@ -131,10 +131,14 @@ Result<void> DynamicActors::stop(std::uint64_t actor, Duration deadline) {
   return node_.stop_hosted(self(), actor, deadline);
 }
 
-Result<void> DynamicActors::send(std::uint64_t proc, const net::Payload& payload, bool awaited) {
+Result<std::uint64_t> DynamicActors::route_to(std::uint64_t proc) {
+  return peers_ ? peers_->connect(proc) : proc;
+}
+
+Result<void> DynamicActors::send(std::uint64_t route, const net::Payload& payload, bool awaited) {
   const Instant until = now() + full_queue_wait_max;
   while (true) {
-    auto sent = node_.send(proc, payload, awaited);
+    auto sent = node_.send(route, payload, awaited);
     if (sent || sent.error().kind != ErrorKind::overloaded || now() >= until) return sent;
     sleep_for(full_queue_interval);
   }
@@ -145,13 +149,13 @@ DynamicCall DynamicActors::call(const DynamicTarget& target, GatherList message)
   auto pending = node_.pending().begin({procs.begin(), procs.end()}, Instant::max());
   const net::Payload payload = dynamic_payload(target, pending->id(), message);
   for (std::size_t rank = 0; rank < procs.size(); ++rank) {
-    const std::uint64_t proc = procs[rank];
-    if (auto linked = peers_ ? peers_->connect(proc) : Result<void>(); !linked) {
-      pending->complete_at(rank, Failure(std::move(linked).error()));
+    auto route = route_to(procs[rank]);
+    if (!route) {
+      pending->complete_at(rank, Failure(std::move(route).error()));
       continue;
     }
-    auto sent = send(proc, payload, true);
-    const auto way = node_.routes().to(proc);
+    auto sent = send(*route, payload, true);
+    const auto way = node_.routes().to(*route);
     if (way && procs.size() == 1) pending->read_from(way.route->channel->reader());
     // The end of a dying process is about to be known. It completes the slot, and says how it died.
     if (sent || (way && sent.error().kind == ErrorKind::disconnected)) continue;
@@ -164,8 +168,7 @@ Result<void> DynamicActors::cast(const DynamicTarget& target, GatherList message
   const net::Payload payload = dynamic_payload(target, 0, message);
   Result<void> first;
   for (const std::uint64_t proc : target.procs) {
-    auto sent = peers_ ? peers_->connect(proc) : Result<void>();
-    if (sent) sent = send(proc, payload, false);
+    auto sent = route_to(proc).and_then([&](auto route) { return send(route, payload, false); });
     if (first) first = std::move(sent);
   }
   return first;

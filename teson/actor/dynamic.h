@@ -114,7 +114,8 @@ class DynamicActors {
 
  private:
   explicit DynamicActors(std::unique_ptr<Proc> proc);
-  Result<void> send(std::uint64_t proc, const net::Payload& payload, bool awaited);
+  Result<std::uint64_t> route_to(std::uint64_t proc);
+  Result<void> send(std::uint64_t route, const net::Payload& payload, bool awaited);
 
   std::unique_ptr<Proc> proc_;
   detail::Node& node_;

@@ -11,7 +11,8 @@ namespace teson::actor::detail {
 namespace {
 
 constexpr std::uint64_t door_actor = DynamicActors::first_actor - 1;
-constexpr std::uint64_t first_made_up_proc = std::uint64_t{1} << 62;
+constexpr std::uint64_t first_opened_route = std::uint64_t{1} << 61;
+constexpr std::uint64_t first_accepted_route = std::uint64_t{1} << 62;
 /// This is longer than a proc may take to attach, so the report of its end comes first.
 constexpr Duration door_deadline = std::chrono::seconds(90);
 constexpr Duration dial_deadline = std::chrono::seconds(10);
@@ -32,7 +33,8 @@ class PeerLinks::Door {
     if (!listener) {
       TESON_TRY(const auto wanted, is_near ? unix_address() : tcp_address(owner));
       const auto accept = [this](std::unique_ptr<net::Channel> channel) {
-        links_.add(next_proc_++, std::move(channel));
+        const std::uint64_t route = next_route_++;
+        links_.add(route, route, std::move(channel));
       };
       TESON_TRY(listener,
                 net::listen_for_channels(links_.loop_, wanted, links_.channel_options(), accept));
@@ -55,7 +57,7 @@ class PeerLinks::Door {
   }
 
   PeerLinks& links_;
-  std::uint64_t next_proc_ = first_made_up_proc;  ///< loop's thread
+  std::uint64_t next_route_ = first_accepted_route;  ///< loop's thread
   std::unique_ptr<net::AuthenticatedListener> unix_, tcp_;
 };
 
@@ -78,17 +80,24 @@ net::ChannelOptions PeerLinks::channel_options() const {
   return options;
 }
 
-Result<void> PeerLinks::connect(std::uint64_t proc) {
-  const auto is_relayed = [&] { return node_.routes().to(proc).peer != owner_proc; };
-  if (!is_relayed()) return {};
+Result<std::uint64_t> PeerLinks::connect(std::uint64_t proc) {
+  if (proc == owner_proc || proc == node_.self()) return proc;
+  Routes& routes = node_.routes();
+  const std::uint64_t route = first_opened_route + proc;
+  if (!routes.to(proc)) {
+    (void)routes.remove(route, {});
+    return fail(routes.gone(proc));
+  }
+  const auto is_open = [&] { return routes.to(route).peer != route; };
+  if (is_open()) return route;
   const std::lock_guard one_at_a_time(connect_mutex_);
-  if (!is_relayed()) return {};
+  if (is_open()) return route;
   auto channel = dial(proc, host_name());
   // Containers may share a host name, but no files.
-  if (!channel && is_relayed()) channel = dial(proc, "");
+  if (!channel) channel = dial(proc, "");
   if (!channel) return Failure(std::move(channel).error());
-  add(proc, std::move(*channel));
-  return {};
+  add(route, proc, std::move(*channel));
+  return route;
 }
 
 Result<std::unique_ptr<net::Channel>> PeerLinks::dial(std::uint64_t proc, const std::string& host) {
@@ -102,30 +111,32 @@ Result<std::unique_ptr<net::Channel>> PeerLinks::dial(std::uint64_t proc, const 
                                            "); hosts must reach each other on any TCP port");
 }
 
-void PeerLinks::add(std::uint64_t proc, std::shared_ptr<net::Channel> channel) {
+void PeerLinks::add(std::uint64_t route, std::uint64_t proc,
+                    std::shared_ptr<net::Channel> channel) {
   const auto take = [this, proc](net::Message message) {
     const auto kind = static_cast<Kind>(message.kind);
     const bool fits = kind == Kind::call || kind == Kind::reply || kind == Kind::undelivered;
     if (fits && message.epoch == owner_proc) node_.receive(proc, std::move(message));
   };
-  node_.routes().add(proc, {channel, "the process at " + channel->peer().to_string()});
-  channel->start({.on_message = take,
-                  .on_early_message =
-                      [take](net::Message& message) {
-                        if (!is_reply(message)) return false;
-                        take(std::move(message));
-                        return true;
-                      },
-                  .on_closed = [this, proc](const Error& error) { closed(proc, error); }});
+  node_.routes().add(route, {channel, "the process at " + channel->peer().to_string()});
+  channel->start(
+      {.on_message = take,
+       .on_early_message =
+           [take](net::Message& message) {
+             if (!is_reply(message)) return false;
+             take(std::move(message));
+             return true;
+           },
+       .on_closed = [this, route, proc](const Error& error) { closed(route, proc, error); }});
 }
 
-void PeerLinks::closed(std::uint64_t proc, const Error& error) {
-  const Error why{ErrorKind::disconnected, "the connection to " + node_.routes().where(proc) +
+void PeerLinks::closed(std::uint64_t route, std::uint64_t proc, const Error& error) {
+  const Error why{ErrorKind::disconnected, "the connection to " + node_.routes().where(route) +
                                                " has ended: " + error.message};
-  closing_[proc] = loop_.after(death_notice_wait, [this, proc, why] {
-    (void)node_.routes().remove(proc, {});
+  closing_[route] = loop_.after(death_notice_wait, [this, route, proc, why] {
+    (void)node_.routes().remove(route, {});
     node_.pending().fail_proc(proc, why);
-    closing_.erase(proc);
+    closing_.erase(route);
   });
 }
 

@@ -17,9 +17,9 @@ namespace teson::actor::detail {
 /// Direct connections between the procs of a System: Unix sockets and shared memory within a host,
 /// else TCP, encrypted like the owner's. All are authenticated with the job's secret.
 ///
-/// A link carries the calls of the proc that opened it, and their replies. The other end routes it
-/// under a made-up proc number, so two procs may connect to each other at the same moment. The
-/// opener asks for the address through the owner, who will therefore tell it of the peer's death.
+/// A link carries the calls of the proc that opened it, and their replies. Both ends route it under
+/// a made-up proc number, so two procs may connect to each other at once, and the route through the
+/// owner stays. The opener asks for the address that way, so the owner tells it of a peer's death.
 /// A link that breaks fails its calls, and the next message opens another.
 class PeerLinks {
  public:
@@ -28,23 +28,24 @@ class PeerLinks {
   PeerLinks(Node& node, net::Loop& loop, std::string owner, PeerOptions options);
   ~PeerLinks();
 
-  /// Makes the node's route to `proc` a direct one, unless it is. Threads: any but the loop's.
-  Result<void> connect(std::uint64_t proc);
+  /// Returns the number of a direct route to `proc`, which it opens if there is none. Replies come
+  /// from `proc` itself. Threads: any but the loop's.
+  Result<std::uint64_t> connect(std::uint64_t proc);
 
  private:
   class Door;
   net::ChannelOptions channel_options() const;
   Result<std::unique_ptr<net::Channel>> dial(std::uint64_t proc, const std::string& host);
-  void add(std::uint64_t proc, std::shared_ptr<net::Channel> channel);
+  void add(std::uint64_t route, std::uint64_t proc, std::shared_ptr<net::Channel> channel);
   /// Loop's thread.
-  void closed(std::uint64_t proc, const Error& error);
+  void closed(std::uint64_t route, std::uint64_t proc, const Error& error);
 
   Node& node_;
   net::Loop& loop_;
   const std::string owner_;
   const PeerOptions options_;
   Mutex connect_mutex_;
-  std::map<std::uint64_t, net::Timer> closing_;  ///< by proc; loop's thread
+  std::map<std::uint64_t, net::Timer> closing_;  ///< by route; loop's thread
 };
 
 }  // namespace teson::actor::detail

@@ -28,6 +28,19 @@ class Box:
     item: object
 
 
+@dataclasses.dataclass
+class Derived:
+    width: int
+    hidden = 0
+
+    def __post_init__(self):
+        self.hidden = 4 * self.width
+
+    @functools.cached_property
+    def cached(self):
+        return print
+
+
 LEAVES = [None, True, -(2**63), 2**63, -(10**40), -0.0, float("nan"), 1j, "", "é\udc80", b"\0"]
 LEAVES += [bytearray(2), range(3), slice(1, None), pathlib.Path("/a"), Colour.red, {1}, frozenset()]
 LEAVES += [datetime.timedelta(-1, 2, 3)]
@@ -89,10 +102,26 @@ def tensors_and_arrays_arrive_as_writable_copies(case):
         assert repr(sent(array)) == repr(array), array
 
 
+def a_dataclass_keeps_attributes_that_are_not_fields(case):
+    value = Derived(2)
+    assert value.cached and vars(sent(value)) == {"width": 2, "hidden": 8}
+    value.hidden = print
+    raised(TypeError, lambda: sent(value), "['hidden']")
+
+
+def state_dicts_keep_their_versions_and_shapes_their_type(case):
+    _, torch = libraries()
+    state = torch.nn.BatchNorm1d(2).state_dict()
+    assert sent(state)._metadata == state._metadata
+    assert sent(torch.Size([2, 3])).numel() == 6
+
+
 def what_is_not_data_is_refused_by_name(case):
     numpy, torch = libraries()
     cycle = []
     cycle.append(cycle)
+    freed = torch.ones(4)
+    freed.untyped_storage().resize_(0)
     for value, words in [
         ([0, Box({"f": lambda: 0})], "a.b's argument 'x'[1]['item']['f'] (function)"),
         (torch.nn.ReLU(), "(ReLU)"),
@@ -101,6 +130,7 @@ def what_is_not_data_is_refused_by_name(case):
         (numpy.array([print]), "dtype is object"),
         (torch.empty(1 << 28), "1 GiB"),
         (cycle, "itself"),
+        (freed, "freed"),
     ]:
         raised(TypeError, lambda value=value: encode_call("a.b", b"", (), {"x": value}), words)
 
@@ -108,8 +138,8 @@ def what_is_not_data_is_refused_by_name(case):
 def a_message_cannot_name_code(case):
     for builder, arguments in [
         ("eval", ("1",)),
-        ("dataclass", ("this:Zen", {})),
-        ("dataclass", ("random:Random", {})),
+        ("dataclass", ("this:Zen", {}, {})),
+        ("dataclass", ("random:Random", {}, {})),
         ("enum", ("builtins:dict", ())),
         ("enum", ("builtins:print", "called")),
         ("bytearray", (1 << 40,)),
@@ -161,6 +191,8 @@ if __name__ == "__main__":
     main(
         values_arrive_with_their_types,
         tensors_and_arrays_arrive_as_writable_copies,
+        a_dataclass_keeps_attributes_that_are_not_fields,
+        state_dicts_keep_their_versions_and_shapes_their_type,
         what_is_not_data_is_refused_by_name,
         a_message_cannot_name_code,
         damaged_messages_raise_value_error,

@@ -40,6 +40,8 @@ def from_tensor(tensor: Any) -> tuple[tuple[object, ...], Block]:
         raise TypeError(f"it is on {tensor.device}; send tensor.cpu()")
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_nested:
         raise TypeError("it is sparse, quantized or nested; send dense tensors")
+    if tensor.numel() and not tensor.untyped_storage().nbytes():
+        raise TypeError("its storage has been freed, as FSDP does; send a gathered copy")
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return (dense.dtype, tuple(dense.shape)), Block(dense.data_ptr(), dense.nbytes, dense)
 
@@ -60,6 +62,12 @@ def to_torch_dtype(name: str) -> Any:
     if not isinstance(dtype, torch.dtype) or name.startswith("q"):
         raise ValueError(f"expected an unquantized torch dtype, found {name!r}")
     return dtype
+
+
+def to_torch_size(*sizes: int) -> Any:
+    import torch
+
+    return torch.Size(sizes)
 
 
 def from_array(array: Any) -> tuple[tuple[object, ...], Block]:

@@ -16,6 +16,7 @@ import ctypes
 import dataclasses
 import datetime
 import enum
+import functools
 import pathlib
 import struct
 import sys
@@ -201,7 +202,7 @@ def _take_apart(value: Any) -> tuple[str, Iterable[object], arrays.Block | None]
         return cls.__name__, _STANDARD[cls][0](value), None
     if dataclasses.is_dataclass(cls) and cls.__new__ is object.__new__:
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls)}
-        return "dataclass", (names.name_of(cls), fields), None
+        return "dataclass", (names.name_of(cls), fields, _other_attributes(value, fields)), None
     if isinstance(value, enum.Enum):
         return "enum", (names.name_of(cls), value.value), None
     if isinstance(value, tuple) and hasattr(cls, "_fields"):
@@ -220,6 +221,20 @@ def _take_apart(value: Any) -> tuple[str, Iterable[object], arrays.Block | None]
     raise TypeError(
         "messages carry only data; use built-in containers, dataclasses, tensors, arrays or meshes"
     )
+
+
+def _other_attributes(value: object, fields: dict[str, object]) -> dict[str, object]:
+    """Returns what `__post_init__` or later code has added to a dataclass, except for caches."""
+    cls = type(value)
+    if cls.__module__.startswith("teson.actor."):  # A mesh caches its endpoints.
+        return {}
+    return {
+        name: item
+        for name, item in getattr(value, "__dict__", {}).items()
+        if name not in fields
+        and name != "__orig_class__"
+        and not isinstance(getattr(cls, name, None), functools.cached_property)
+    }
 
 
 def _read(data: memoryview, at: int) -> tuple[Any, int]:
@@ -262,13 +277,23 @@ def _read(data: memoryview, at: int) -> tuple[Any, int]:
     return _BUILDERS[builder](*arguments), at
 
 
-def _dataclass(name: str, fields: dict[str, object]) -> object:
+def _dataclass(name: str, fields: dict[str, object], others: dict[str, object]) -> object:
     cls = names.find_class(name)
     if list(fields.keys()) != [field.name for field in dataclasses.fields(cls)]:
         raise ValueError(f"{name} has other fields here; run the same code on all hosts")
     value: object = object.__new__(cls)
     for field, item in fields.items():
         object.__setattr__(value, field, item)
+    if others:
+        vars(value).update(others.items())
+    return value
+
+
+def _ordered_dict(entries: dict[object, object], metadata: object) -> object:
+    value = collections.OrderedDict(entries.items())
+    # Without these versions, load_state_dict takes a state_dict for an old one and converts it.
+    if metadata is not None:
+        vars(value)["_metadata"] = metadata
     return value
 
 
@@ -294,8 +319,8 @@ _STANDARD: dict[type, tuple[Callable[[Any], Iterable[object]], Callable[..., obj
     range: (lambda value: (value.start, value.stop, value.step), range),
     slice: (lambda value: (value.start, value.stop, value.step), slice),
     collections.OrderedDict: (
-        lambda value: [dict(value)],
-        lambda entries: collections.OrderedDict(entries.items()),
+        lambda value: (dict(value), getattr(value, "_metadata", None)),
+        _ordered_dict,
     ),
     datetime.timedelta: (
         lambda value: (value.days, value.seconds, value.microseconds),
@@ -309,7 +334,7 @@ _BUILDERS: dict[str, Callable[..., object]] = {
     "enum": _enum,
     "namedtuple": _namedtuple,
     "dtype": arrays.to_torch_dtype,
-    "shape": lambda *sizes: sizes,
+    "shape": arrays.to_torch_size,
 }
 _ARRAY_BUILDERS: dict[str, Callable[..., object]] = {
     "tensor": arrays.to_tensor,

@@ -155,6 +155,11 @@ def an_interrupt_does_not_lose_the_reply(case):
     assert future.get(LONG) == 7
 
 
+def a_procs_environment_keeps_no_ticket(case):
+    names = spawn(1)[0].variables.call_one().get(LONG)
+    assert "TESON_ACTOR_DIR" in names and not names & {"TESON_PROC", "TESON_ACTOR_SECRET"}
+
+
 def mistakes_name_their_remedy(case):
     class Local(Probe):
         pass
@@ -184,5 +189,6 @@ if __name__ == "__main__":
             messages_keep_their_order_and_replies_find_their_callers,
             procs_call_each_other_in_both_directions,
             an_interrupt_does_not_lose_the_reply,
+            a_procs_environment_keeps_no_ticket,
             mistakes_name_their_remedy,
         )

@@ -27,6 +27,10 @@ class Probe(Actor):
         return os.getpid()
 
     @endpoint
+    def variables(self):
+        return set(os.environ)
+
+    @endpoint
     def note(self, value):
         self.notes.append(value)
 

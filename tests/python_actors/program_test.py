@@ -1,6 +1,7 @@
 """Whole programs under `teson run`: their output, their hosts, and how they end."""
 
 import json
+import re
 import signal
 import subprocess
 
@@ -21,7 +22,8 @@ def teson(*words):
 
 def the_api_behaves_like_monarchs(case):
     text = finish(case, start(case, HERE / "conformance.py"))
-    assert text == (HERE / "conformance.txt").read_text(), text
+    printed = re.sub(r"\[procs \d\] teson: child.fail .* on purpose\n", "", text)
+    assert printed == (HERE / "conformance.txt").read_text(), text
 
 
 def the_manuals_program_prints_what_it_says(case):
@@ -52,6 +54,17 @@ def nothing_outlives_a_killed_program(case):
 def last_messages_are_handled_at_exit(case):
     body = 'this_host().spawn_procs().spawn("probe", Probe).note.broadcast(1)'
     assert finish(case, start(case, script(case, body))) == "[procs 0] cleaned up 1 notes\n"
+
+
+def work_that_is_lost_at_exit_is_named(case):
+    body = """
+        import teson.actor
+        teson.actor.unhandled_fault_hook = lambda failure: None
+        this_proc().spawn("slow", Probe).misbehave.broadcast("hang")
+        this_proc().spawn("wrong", Probe).misbehave.broadcast("raise")
+    """
+    text = finish(case, start(case, script(case, body)))
+    assert "'slow' is about to be killed" in text and "raised ZeroDivisionError" in text, text
 
 
 def a_missing_main_guard_is_explained_and_ends_the_program(case):
@@ -109,6 +122,7 @@ if __name__ == "__main__":
         the_tools_show_python_names_and_ctrl_c_ends_everything,
         nothing_outlives_a_killed_program,
         last_messages_are_handled_at_exit,
+        work_that_is_lost_at_exit_is_named,
         a_missing_main_guard_is_explained_and_ends_the_program,
         a_folder_with_other_files_is_left_alone,
         messages_between_procs_bypass_the_owner,

@@ -8,6 +8,7 @@ import ctypes
 import inspect
 import os
 import queue
+import sys
 import threading
 import traceback
 from collections.abc import Coroutine
@@ -46,6 +47,10 @@ class HostedActor:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._supervising: asyncio.Lock | None = None
+
+    @property
+    def name(self) -> str:
+        return self._instance.name
 
     def start(self, arguments: bytes) -> None:
         name, actor, _ = self._instance
@@ -198,12 +203,19 @@ class HostedActor:
         raised = Raised.of(error, f"{name}.{self._names[endpoint]} (rank {point.rank})")
         if port:
             _answer(port, raised)
-        else:
-            self._failure = self._failure or raised.report
+        elif not self._failure:
+            self._failure = raised.report
+            # An owner that is stopping this actor, or is ending, is no longer told.
+            warn(raised.report.partition("\n")[0])
         return raised.report
 
     def _send_self(self, endpoint: int, message: tuple[Any, int]) -> None:
         native.cast(native.target([self._proc], self._instance.actor_id, endpoint), *message)
+
+
+def warn(line: str) -> None:
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        sys.stderr.write(f"teson: {line}\n")
 
 
 def _answer(port: int, result: object) -> None:

@@ -27,6 +27,8 @@ from .shape import Point
 
 # How long actors get for their last messages when the program ends, and when it fails.
 _EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
+# An actor that takes longer to stop is named, since its work is about to be lost.
+_QUIET_SECONDS = 4.0
 
 _starting, _ending = threading.Lock(), threading.RLock()
 _proc: int | None = None
@@ -78,6 +80,8 @@ def serve() -> None:
         names.use_main(*program["main"])
     native.init(hosting.handle, hosting.destroy, _failed)
     _proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
+    # The runtime has unset its ticket, which may hold the secret, but Python keeps a copy.
+    os.environ.pop("TESON_PROC", None)
     os.register_at_fork(after_in_child=_forked)
     _host(Agent, services.AGENT)
     native.control("serve")
@@ -120,11 +124,19 @@ def _forked() -> None:
 
 
 def _stop_own_actors(seconds: float) -> None:
-    end = time.monotonic() + seconds
+    began = time.monotonic()
+
+    def stop(actor: int, within: float) -> object:
+        left = max(0, began + within - time.monotonic())
+        return native.control("stop_actor", actor=actor, seconds=left)
+
     # Younger actors may still need older ones.
-    for actor in sorted(hosting.hosted, reverse=True):
-        if actor >= services.FIRST_USER_ACTOR:
-            native.control("stop_actor", actor=actor, seconds=max(0, end - time.monotonic()))
+    for actor, hosted in sorted(hosting.hosted.copy().items(), reverse=True):
+        if actor < services.FIRST_USER_ACTOR or stop(actor, min(seconds, _QUIET_SECONDS)):
+            continue
+        if time.monotonic() - began >= _QUIET_SECONDS:
+            hosting.warn(f"'{hosted.name}' is about to be killed; wait for its calls before a stop")
+            stop(actor, seconds)
 
 
 def _flush() -> None:

@@ -146,6 +146,12 @@ void run_record_stream(const c10::OperatorHandle& op, Stack* stack) {
   torch::jit::drop(*stack, arguments.size());
 }
 
+// Module::to relies on set_data, which accepts CPU and CUDA tensors for each other.
+void allow_set_data(const c10::OperatorHandle&, Stack* stack) {
+  torch::jit::drop(*stack, 2);
+  stack->emplace_back(true);
+}
+
 std::optional<c10::KernelFunction> kernel_for(const c10::OperatorHandle& op) {
   using c10::KernelFunction;
   const c10::FunctionSchema& schema = op.schema();
@@ -154,6 +160,8 @@ std::optional<c10::KernelFunction> kernel_for(const c10::OperatorHandle& op) {
       name.find("mkldnn") != std::string::npos)
     return std::nullopt;
   if (name == "aten::copy_") return KernelFunction::makeFromBoxedFunction<run_copy>();
+  if (name == "aten::_has_compatible_shallow_copy_type")
+    return KernelFunction::makeFromBoxedFunction<allow_set_data>();
   if (name == "aten::record_stream")
     return KernelFunction::makeFromBoxedFunction<run_record_stream>();
   // The composite kernels of convolution know only the built-in backends.

@@ -28,6 +28,8 @@ NOT_FOR_TESTS = (
     "-bugprone-unchecked-string-to-number-conversion",  # what they read they have written
     "-cppcoreguidelines-virtual-class-destructor",  # of fixtures, which GoogleTest makes and ends
 )
+# `make lint` follows fewer paths through a function than `make check`, which has the analyzer's default of 225,000 nodes.
+SHORT_ANALYSIS = [f"--extra-arg={word}" for word in ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=10000")]
 INCLUDE = re.compile(r'^\s*#include "([^"]+)"', re.M)
 
 
@@ -45,7 +47,7 @@ def plain_command(entry, state):
             skip = True
         elif word not in ("-Winvalid-pch", "-Wno-tsan", "-Wno-subobject-linkage") and not word.startswith("-fvect-cost"):
             kept.append(word)
-    return shlex.join([*kept, "-Wno-deprecated-declarations"])
+    return shlex.join([*kept, "-Wno-deprecated-declarations", "-Wno-c2y-extensions"])
 
 
 def plain_header(header, state):
@@ -83,6 +85,27 @@ def header_filter(path, wanted):
     return f"--header-filter=^({'|'.join(names)})$"
 
 
+def join_units(build, state, wanted, entries):
+    """Returns the files that check all wanted ones, and adds their commands to `entries`. Most time goes into libraries' headers, so
+    sources of one unity build are checked together, and a header only through a source that includes it."""
+    sources = {path for path in wanted if path.suffix == ".cpp"}
+    files = sources | wanted.difference(*(contents_hash(path) for path in sources))
+    by_file = {entry["file"]: entry for entry in entries}
+    for unit in json.loads((build / "compile_commands.json").read_text()):
+        if "/Unity/" not in unit["file"]:
+            continue
+        members = sorted(files & {pathlib.Path(name) for name in INCLUDE.findall(pathlib.Path(unit["file"]).read_text())})
+        if len(members) < 2:
+            continue
+        # By this name, clang's analyzer knows to look into the included sources.
+        joined = state / f"UnifiedSource-{members[-1].relative_to(ROOT).as_posix().replace('/', '-')}"
+        joined.write_text("".join(f'#include "{path}"  // NOLINT(bugprone-suspicious-include)\n' for path in members))
+        entry = by_file[str(members[-1])]
+        entries.append({**entry, "file": str(joined), "command": entry["command"].replace(entry["file"], str(joined))})
+        files = files.difference(members) | {joined}
+    return files
+
+
 def run_one(tidy, database, path, options):
     command = [tidy, "-p", str(database), "--quiet", "--warnings-as-errors=*", *options, str(path)]
     if path.stem.endswith(TESTS) or path.parent.name == "testing":
@@ -110,14 +133,15 @@ def main():
                and not pathlib.Path(e["file"]).is_relative_to(ROOT / "build")]
     for entry in entries:
         entry["command"] = plain_command(entry, state)
+    wanted = {path.resolve() for path in arguments.files}
+    files = join_units(arguments.build, state, wanted, entries) if arguments.only_named else wanted
     (state / "compile_commands.json").write_text(json.dumps(entries))
 
-    wanted = {path.resolve() for path in arguments.files}
     rules = (ROOT / ".clang-tidy").read_bytes()
     work = []
-    for path in sorted(wanted or {pathlib.Path(e["file"]) for e in entries}):
+    for path in sorted(files or {pathlib.Path(e["file"]) for e in entries}):
         stamp = state / (hashlib.sha256(str(path).encode()).hexdigest()[:16] + ".passed")
-        options = [header_filter(path, wanted)] if arguments.only_named else []
+        options = [header_filter(path, wanted), *SHORT_ANALYSIS] if arguments.only_named else []
         value = stamp_of(path, rules + "".join(options).encode())
         if not (stamp.exists() and stamp.read_text() == value):
             work.append((path, options, stamp, value))

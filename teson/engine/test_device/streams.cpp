@@ -127,7 +127,8 @@ struct GuardImpl final : c10::impl::DeviceGuardImplInterface {
 }  // namespace
 
 void register_streams() {
-  c10::impl::registerDeviceGuard(c10::kPrivateUse1, new GuardImpl);
+  static const auto* const guard = new GuardImpl;
+  c10::impl::registerDeviceGuard(c10::kPrivateUse1, guard);
 }
 
 c10::DeviceIndex device_count() {

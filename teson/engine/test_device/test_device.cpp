@@ -38,7 +38,8 @@ struct Hooks final : at::PrivateUse1HooksInterface {
 
 void register_backend() {
   c10::register_privateuse1_backend("test");
-  at::RegisterPrivateUse1HooksInterface(new Hooks);
+  static auto* const hooks = new Hooks;
+  at::RegisterPrivateUse1HooksInterface(hooks);
   c10::SetAllocator(c10::kPrivateUse1, &device_allocator());
   register_streams();
   register_operators();

@@ -110,7 +110,7 @@ Result<TimeColumn> parse_time_column(std::vector<TimeCell> cells, TimeFormat for
   std::set<std::string> zones;
   for (const auto& [line, text] : cells) {
     const auto number = parse_numeric_time(text);
-    times.push_back(number ? from_number(*number, unit) : *parse_date(text, order));
+    times.push_back(number ? from_number(*number, unit) : parse_date(text, order).value());
     if (const std::string& zone = times.back().zone; !zone.empty())
       zones.insert(zone_offset(zone) ? std::to_string(*zone_offset(zone)) : zone);
   }

@@ -16,7 +16,7 @@ sys.path.insert(0, str(ROOT / "tools"))
 from compile_commands import compile_commands  # noqa: E402
 
 PROGRAM = "teson_simulated_jobs"
-SEEDS_MAX = 500
+SEEDS_MAX = 2000
 
 # Name: changes, each of a source, what stands there once, and what is put in its place.
 BUGS = {

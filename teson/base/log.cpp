@@ -15,10 +15,10 @@ namespace {
 
 std::atomic<LogLevel> current_level{LogLevel::warning};
 
+// It is never destroyed, since other threads may still log while the process exits.
 spdlog::logger& logger() {
-  static const auto instance = [] {
-    auto made = std::make_shared<spdlog::logger>("teson",
-                                                 std::make_shared<spdlog::sinks::stderr_sink_mt>());
+  static auto* const instance = [] {
+    auto* made = new spdlog::logger("teson", std::make_shared<spdlog::sinks::stderr_sink_mt>());
     made->set_pattern("%H:%M:%S.%e %L %v");
     made->set_level(spdlog::level::trace);
     return made;

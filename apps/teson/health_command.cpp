@@ -7,7 +7,7 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "teson/base/host_name.h"
-#include "teson/cluster/nvidia_smi.h"
+#include "teson/cluster/hosts/nvidia_smi.h"
 #include "teson/reliability/health.h"
 #include "teson/reliability/network_counters.h"
 

@@ -16,7 +16,7 @@
 #include "apps/teson/number_range.h"
 #include "teson/base/parse_number.h"
 #include "teson/cluster/admin_client.h"
-#include "teson/cluster/log_files.h"
+#include "teson/cluster/telemetry/log_files.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::apps {

@@ -10,7 +10,7 @@
 
 #include "apps/teson/commands.h"
 #include "teson/cluster/admin_client.h"
-#include "teson/cluster/ps_text.h"
+#include "teson/cluster/telemetry/ps_text.h"
 #include "teson/console/output.h"
 
 namespace teson::apps {

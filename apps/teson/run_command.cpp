@@ -15,8 +15,8 @@
 #include "apps/teson/number_range.h"
 #include "teson/base/file.h"
 #include "teson/base/json.h"
-#include "teson/cluster/hosts.h"
-#include "teson/cluster/kubernetes.h"
+#include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/launchers/kubernetes.h"
 #include "teson/console/output.h"
 #include "teson/data/installed_python.h"
 

@@ -13,8 +13,8 @@
 #include "teson/base/file.h"
 #include "teson/base/random.h"
 #include "teson/cluster/admin_client.h"
+#include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/programs.h"
-#include "teson/cluster/slurm.h"
 #include "teson/console/output.h"
 
 namespace teson::python {

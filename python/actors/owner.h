@@ -11,7 +11,7 @@
 
 #include "python/actors/output_relay.h"
 #include "teson/actor/system.h"
-#include "teson/cluster/hosts.h"
+#include "teson/cluster/hosts/hosts.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::python {

@@ -6,7 +6,7 @@
 #include <string>
 
 #include "teson/base/error.h"
-#include "teson/cluster/run_journal.h"
+#include "teson/cluster/telemetry/run_journal.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {

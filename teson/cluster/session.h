@@ -6,8 +6,8 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
-#include "teson/cluster/hosts.h"
-#include "teson/cluster/kubernetes_objects.h"
+#include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/rewind.h"
 #include "teson/job/config.h"

@@ -51,9 +51,9 @@ BUGS = {
         ("teson/checkpoint/checkpoint.cpp", "      if (!is_damage(reader.error())) return", "      return")],
     # Restarts.
     "nobody says that the workers of a dead controller are dead": [
-        ("teson/cluster/controller_failures.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
+        ("teson/cluster/control/controller_failures.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
     "a worker that hangs is not ended": [
-        ("teson/cluster/controller_failures.cpp", "group.killed = signal_group(replica, SIGKILL);", "group.killed = true;")],
+        ("teson/cluster/control/controller_failures.cpp", "group.killed = signal_group(replica, SIGKILL);", "group.killed = true;")],
 }
 
 

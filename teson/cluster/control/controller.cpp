@@ -1,0 +1,446 @@
+#include "teson/cluster/control/controller.h"
+
+#include <algorithm>
+#include <chrono>
+#include <cstdlib>
+#include <ctime>
+#include <utility>
+
+#include <fmt/chrono.h>
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include "teson/base/host_name.h"
+#include "teson/base/log.h"
+#include "teson/base/random.h"
+#include "teson/cluster/programs.h"
+#include "teson/cluster/resume.h"
+#include "teson/cluster/worker_program.h"
+#include "teson/net/address.h"
+
+namespace teson::cluster {
+namespace {
+
+using namespace std::chrono_literals;
+
+// How often the live line is drawn when nothing happens.
+constexpr Duration tick = 200ms;
+// The same when nothing is left but to wait for the last validation loss.
+constexpr Duration last_tick = 10ms;
+constexpr std::size_t lighthouse_restarts_max = 20;
+constexpr std::size_t lighthouse_crashes_at_start_max = 5;
+// What a step frees the next one takes again: glibc keeps it, in huge pages, where it would give it
+// back to the kernel and have it zeroed anew.
+constexpr const char* keep_memory =
+    "glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=1099511627776";
+
+}  // namespace
+
+// Workers' reports arrive on an actor's thread; the controller's own thread deals with them.
+class Controller::Observer final : public job::RunObserver {
+ public:
+  explicit Observer(Controller& controller) : controller_(controller) {}
+
+  void step_committed(const job::StepReport& report) override {
+    // The clock of another host may show any time.
+    job::StepReport told = report;
+    told.committed = now();
+    post([told = std::move(told)](Controller& controller) {
+      controller.journal_.committed(told);
+      if (!controller.first_commit_) controller.first_commit();
+      if (controller.checkpoint_timer_.committed(told.step.step, told.step.seconds, told.committed))
+        (void)controller.control_->cast<&job::WorkerControl::checkpoint_now>();
+    });
+  }
+  void checkpoint_ended(const job::CheckpointReport& report) override {
+    post([report](Controller& controller) {
+      controller.journal_.checkpoint(report);
+      controller.checkpoint_timer_.ended(report.step, report.written, now());
+      if (!report.written) return;
+      if (controller.hosts_) controller.hosts_->checkpoint_written(report.text);
+      if (controller.evaluation_) controller.evaluation_->add(report.step, report.text);
+    });
+  }
+  void saving(std::int64_t step) override {
+    post([step](Controller& controller) { controller.journal_.saving(step); });
+  }
+  void states_differ(const job::StateReport& report) override {
+    post([report](Controller& controller) { controller.on_states_differ(report); });
+  }
+  void slow(const job::SlowReport& report) override {
+    post([report](Controller& controller) { controller.on_slow(report); });
+  }
+  void checkpoint_damaged(const job::DamagedCheckpoint& report) override {
+    post([report](Controller& controller) {
+      pass_over(controller.config_, controller.journal_, report.path, report.reason);
+    });
+  }
+  void starting(const job::StartReport& report) override {
+    post([report](Controller& controller) { controller.on_starting(report); });
+  }
+  void listening(const job::ListeningReport& report) override {
+    post([report](Controller& controller) { controller.on_listening(report); });
+  }
+  void entered(const job::EnteredReport& report) override {
+    post([report](Controller& controller) { controller.on_entered(report); });
+  }
+  void finished(const job::RunEnd& end) override {
+    post([end](Controller& controller) {
+      job::RunEnd told = end;
+      if (end.kind == job::EndKind::failed && controller.journal_.last_step_skipped())
+        told.reason += way_back(controller.config_);
+      controller.end(std::move(told));
+    });
+  }
+  void failed(std::int32_t replica, const Error& error) override {
+    post([replica, error](Controller& controller) {
+      auto& group = controller.groups_[static_cast<std::size_t>(replica)];
+      group.last_words = error.message;
+      group.hopeless = error.kind == ErrorKind::invalid && !group.expelled;
+    });
+  }
+
+ private:
+  void post(std::function<void(Controller&)> function) {
+    controller_.queue_.post([this, function = std::move(function)] { function(controller_); });
+  }
+  Controller& controller_;
+};
+
+Controller::Controller(const job::Config& config, job::RunFolder& folder,
+                       const std::filesystem::path& prepared, const job::FaultPlan& faults,
+                       const HostsWanted& hosts, RunJournal& journal, EventQueue& queue)
+    : config_(config),
+      folder_(folder),
+      prepared_(prepared),
+      faults_(faults),
+      hosts_wanted_(hosts),
+      journal_(journal),
+      queue_(queue),
+      groups_(static_cast<std::size_t>(config.cluster.replicas)),
+      restarts_(config, hosts.count) {}
+
+Controller::~Controller() {
+  // Workers first: the lighthouse must not take their end for a failure.
+  ending_ = true;
+  if (mesh_) mesh_->stop();
+  for (auto& [replica, starting] : starting_)
+    starting.thread.join();
+  mesh_.reset();
+  death_reporter_.reset();
+  lighthouse_.reset();
+}
+
+job::RunEnd Controller::run() {
+  if (auto started = start(); !started)
+    return {.kind = job::EndKind::failed, .reason = started.error().message};
+  while (!end_) {
+    queue_.run_until(next_deadline());
+    if (end_) break;
+    const Instant now = teson::now();
+    if (!mesh_) {
+      // Hosts may still be joining.
+      if (const auto started = start_workers(); !started) end({.reason = started.error().message});
+    }
+    report_orphans();
+    watch_starts();
+    kill_expelled_groups();
+    restart_due_groups();
+    leave_sick_hosts();
+    hand_over();
+    inject_due_faults();
+    look_at_time_limit();
+    if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
+    journal_.tick();
+    if (!folder_.is_in_place()) {
+      end({.kind = job::EndKind::failed,
+           .reason = fmt::format(
+               "'{}' was moved or removed while the run went on: start it again with the "
+               "folder's new place (--run-dir)",
+               folder_.paths().dir.string())});
+      kill_all_groups();
+      break;
+    }
+    if (grace_is_over(now)) {
+      kill_all_groups();
+      end({.kind = job::EndKind::stopped,
+           .reason = fmt::format(
+               "{} within {:g} s (cluster.grace_seconds); the newest checkpoint is older",
+               journal_.saving_step() ? fmt::format("the checkpoint of step {} was not written",
+                                                    *journal_.saving_step())
+                                      : "no step boundary came",
+               config_.cluster.grace_seconds)});
+    }
+  }
+  ending_ = true;
+  if (mesh_) mesh_->stop();
+  if (hosts_) {
+    hosts_->wait_for_copies();
+    queue_.run_until(now());  // what is to be said of them
+  }
+  if (end_->kind == job::EndKind::completed) measure_last_weights();
+  return *end_;
+}
+
+// The workers have ended, so it has the processors.
+void Controller::measure_last_weights() {
+  console::RetryNotice notice;
+  while (evaluation_ && evaluation_->tick(/*training_goes_on=*/false)) {
+    if (notice.failed("", now()))
+      journal_.warning("measuring the last validation loss; Ctrl-C ends without it");
+    queue_.run_until(now() + last_tick);
+  }
+}
+
+Result<void> Controller::start() {
+  actor::SystemOptions options;
+  options.on_actor_failure = [this](const actor::ActorFailure& failure) {
+    queue_.post([this, failure] { on_actor_failure(failure); });
+  };
+  options.on_host_lost = [this](const std::string& why) {
+    queue_.post([this, why] { on_host_lost(why); });
+  };
+  options.launcher = launcher_;
+  system_ = std::make_unique<actor::System>(std::move(options));
+  serve_admin();
+  if (hosts_wanted_.count > 0) {
+    remember_sick_hosts();
+    Hosts::Events events;
+    events.say = [this](const std::string& line) {
+      queue_.post([this, line] { journal_.warning(line); });
+    };
+    events.sick = [this](const std::string& host, const std::string& reason, bool is_order) {
+      queue_.post([=, this] { on_sick_host(host, reason, is_order); });
+    };
+    events.cancelled = [this] {
+      queue_.post([this] {
+        end({.kind = job::EndKind::stopped,
+             .reason = "the job of its machines was cancelled; the newest checkpoint counts"});
+      });
+    };
+    TESON_TRY(hosts_, Hosts::open(*system_, hosts_wanted_, folder_, config_, std::move(events)));
+  }
+  observer_ = system_->host<job::RunObserver>("observer", std::make_unique<Observer>(*this));
+  // Batches of a function are all for training.
+  if (config_.train.evaluate_batches > 0 && config_.data.function.empty())
+    evaluation_.emplace(config_, folder_.paths(), prepared_, *system_, journal_);
+  if (config_.cluster.fault_tolerance) {
+    lighthouse_address_ = config_.cluster.lighthouse;
+    if (lighthouse_address_.empty()) TESON_TRY_VOID(start_lighthouse());
+    TESON_TRY_VOID(start_death_reporter());
+  }
+  return {};
+}
+
+// Without it the run goes on all the same.
+void Controller::serve_admin() {
+  const auto served =
+      net::Address::unix_path(folder_.admin_socket().string())
+          .and_then([this](const net::Address& address) { return system_->serve_admin(address); });
+  if (!served) {
+    journal_.warning(
+        fmt::format("teson ps and teson trace will not find this run: {}", served.error().message));
+  }
+}
+
+Result<void> Controller::start_death_reporter() {
+  quorum::DeathReporterOptions agent;
+  TESON_TRY(agent.lighthouse, net::Address::parse(lighthouse_address_));
+  agent.job = config_.run.name;
+  agent.secret = folder_.secret();
+  agent.run = fmt::format("the run in '{}' (pid {} on host '{}', since {:%F %H:%M} UTC)",
+                          folder_.paths().dir.string(), ::getpid(), host_name(),
+                          fmt::gmtime(std::time(nullptr)));
+  agent.on_event = [this](const quorum::Event& event) {
+    queue_.post([this, event] { on_quorum_event(event); });
+  };
+  agent.on_record = [this](const quorum::RecordNews& news) {
+    queue_.post([this, news] { on_record(news); });
+  };
+  agent.on_link = [this](bool up) {
+    if (up) queue_.post([this] { on_lighthouse_reached(); });
+  };
+  agent.on_unreachable = [this](const Error& error) {
+    queue_.post([this, error] { on_lighthouse_unreachable(error); });
+  };
+  agent.on_refused = [this](const Error& error) {
+    queue_.post([this, error] { on_lighthouse_refused(error); });
+  };
+  death_reporter_ = std::make_unique<quorum::DeathReporter>(system_->loop(), std::move(agent));
+  return {};
+}
+
+Result<void> Controller::start_lighthouse() {
+  lighthouse_address_ = fmt::format("unix:{}/lighthouse", folder_.socket_folder().string());
+  if (hosts_) {
+    TESON_TRY(const auto address, hosts_->free_port());
+    lighthouse_address_ = address.to_string();
+  }
+  actor::ProcOptions options;
+  options.name = "lighthouse";
+  options.program = program_folder() / "teson";
+  options.arguments = [this](const actor::ProcPlace&) {
+    return std::vector<std::string>{
+        "--verbose",      "lighthouse",
+        "--job-bind",     lighthouse_address_,
+        "--job",          config_.run.name,
+        "--replicas",     fmt::format("{}", config_.cluster.replicas),
+        "--min-replicas", fmt::format("{}", config_.cluster.min_replicas),
+        "--record",       folder_.paths().lighthouse_record().string(),
+        "--heartbeat-ms", fmt::format("{}", config_.cluster.heartbeat_ms)};
+  };
+  options.environment = [this](const actor::ProcPlace&) {
+    return std::map<std::string, std::string>{{secret_variable, folder_.secret()}};
+  };
+  options.log_file = [this](const actor::ProcPlace&) { return folder_.paths().lighthouse_log(); };
+  TESON_TRY(lighthouse_,
+            actor::this_host(*system_).spawn_procs({{"lighthouse", 1}}, std::move(options)));
+  lighthouse_budget_.emplace(crash_policy(lighthouse_crashes_at_start_max));
+  lighthouse_->on_failure([this](const actor::ProcExit& exit) {
+    queue_.post([this, exit] { on_lighthouse_exit(exit); });
+  });
+  return {};
+}
+
+void Controller::first_commit() {
+  first_commit_ = now();
+  lighthouse_budget_.emplace(crash_policy(lighthouse_restarts_max));
+  std::map<std::string, std::set<int>> replicas;
+  for (std::size_t rank = 0; rank < groups_.size() * shards(); ++rank)
+    replicas[mesh_->host(rank)].insert(static_cast<int>(rank / shards()));
+  for (const auto& [host, placed] : replicas)
+    journal_.placed(host, placed);
+}
+
+void Controller::on_lighthouse_exit(const actor::ProcExit& exit) {
+  if (ending_ || end_ || failure_) return;
+  // Ending itself before it was of use, or for what only the user can mend, it would do so again.
+  if (exit.exit_code == ExitStatus::user_error || (exit.exit_code > 0 && !first_commit_)) {
+    std::string_view words;
+    if (!exit.last_lines.empty()) words = exit.last_lines.back();
+    if (words.starts_with("teson: ")) words.remove_prefix(words.find(' ') + 1);
+    return give_up(words.empty() ? exit.describe("lighthouse") : std::string(words),
+                   exit.exit_code == ExitStatus::user_error);
+  }
+  const auto delay = lighthouse_budget_->next(0);
+  if (!delay) return give_up("the lighthouse ends again and again: " + exit.describe("lighthouse"));
+  actor::ProcExit brief = exit;
+  brief.last_lines.clear();  // they say how training goes
+  journal_.warning(
+      fmt::format("{}; training goes on, it is started again", brief.describe("lighthouse")));
+  lighthouse_restart_at_ = now() + *delay;
+}
+
+Result<void> Controller::start_workers() {
+  std::optional<actor::HostMesh> hosts;
+  if (hosts_) {
+    auto joined = hosts_->joined();
+    if (!joined && hosts_notice_.failed("", now())) {
+      journal_.warning(joined.error().message +
+                       "; or begin with fewer (--nodes), the others may come later");
+    }
+    if (!joined) return {};
+    hosts = std::move(*joined);
+  }
+  TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder()));
+  if (config_.train.device == job::DeviceKind::cuda)
+    worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
+  actor::ProcOptions options;
+  options.name = "workers";
+  options.program = worker.program;
+  options.arguments = [worker](const actor::ProcPlace&) { return worker.arguments; };
+  options.log_file = [this](const actor::ProcPlace& place) {
+    return folder_.paths().worker_log(static_cast<int>(place.rank));
+  };
+  options.environment = [worker](const actor::ProcPlace& place) {
+    std::map<std::string, std::string> environment = worker.environment;
+    environment["TESON_WORKER_RANK"] = std::to_string(place.rank);
+    if (std::getenv("GLIBC_TUNABLES") == nullptr)
+      environment.emplace("GLIBC_TUNABLES", keep_memory);
+    return environment;
+  };
+  const Instant spawned = now();
+  for (auto& group : groups_)
+    group.instance = entropy64();
+  const actor::Shape shape{{"replica", groups_.size()}, {"shard", shards()}};
+  auto started = hosts ? hosts->spread_procs(shape, std::move(options))
+                       : actor::this_host(*system_).spawn_procs(shape, std::move(options));
+  if (!started && hosts && started.error().kind == ErrorKind::disconnected) {
+    // A host is lost again: on with the next that joins.
+    journal_.warning(started.error().message);
+    return {};
+  }
+  TESON_TRY(mesh_, std::move(started));
+  control_ = mesh_->spawn<job::WorkerControl>("control");
+  for (int replica = 0; replica < config_.cluster.replicas; ++replica) {
+    journal_.spawned(replica, spawned);
+    give_order(replica);
+  }
+  mesh_->on_failure(
+      [this](const actor::ProcExit& exit) { queue_.post([this, exit] { on_worker_exit(exit); }); });
+  return {};
+}
+
+void Controller::give_order(int replica) {
+  job::WorkerOrder order;
+  order.run_dir = folder_.paths().dir.string();
+  order.prepared = prepared_.string();
+  order.replica = replica;
+  order.instance = groups_[static_cast<std::size_t>(replica)].instance;
+  if (hosts_) {
+    order.controller = hosts_->address().to_string();
+  } else {
+    order.socket_folder = folder_.socket_folder().string();
+  }
+  order.lighthouse = lighthouse_address_;
+  order.faults = job::to_texts(faults_);
+  order.observer = observer_;
+  for (std::size_t shard = 0; shard < shards(); ++shard) {
+    order.shard = static_cast<std::int32_t>(shard);
+    // If it has ended already, its exit says why and what follows.
+    (void)control_->at(static_cast<std::size_t>(replica) * shards() + shard)
+        .cast<&job::WorkerControl::start>(order);
+  }
+}
+
+Instant Controller::next_deadline() const {
+  Instant deadline = now() + tick;
+  for (const auto& group : groups_) {
+    if (group.restart_at) deadline = std::min(deadline, *group.restart_at);
+    if (group.kill_at) deadline = std::min(deadline, *group.kill_at);
+  }
+  if (const auto next = journal_.next_tick()) deadline = std::min(deadline, *next);
+  if (lighthouse_restart_at_) deadline = std::min(deadline, *lighthouse_restart_at_);
+  if (kill_deadline_) deadline = std::min(deadline, *kill_deadline_);
+  if (time_limit_) deadline = std::min(deadline, *time_limit_);
+  if (first_commit_) {
+    for (std::size_t i = 0; i < faults_.random.size(); ++i) {
+      const auto done = random_faults_done_.find(i);
+      deadline = std::min(
+          deadline, *first_commit_ + faults_.random[i].time_of(
+                                         done == random_faults_done_.end() ? 0 : done->second));
+    }
+  }
+  return deadline;
+}
+
+// A slow disk is no reason to lose the last checkpoint, unless whoever sent a signal counts the
+// seconds.
+bool Controller::grace_is_over(Instant now) const {
+  const bool comes_to_no_boundary = boundary_deadline_ && !journal_.saving_step();
+  return (kill_deadline_ && now >= *kill_deadline_) ||
+         (comes_to_no_boundary && now >= *boundary_deadline_);
+}
+
+void Controller::end(job::RunEnd end) {
+  if (end_) return;
+  end_ = std::move(end);
+  if (time_is_over_ && end_->kind == job::EndKind::stopped && end_->reason.empty())
+    end_->reason = "the time that --time gave is over";
+  if (!failure_ || end_->kind == job::EndKind::failed) return;
+  end_->kind = job::EndKind::failed;
+  end_->reason = failure_->reason;
+  end_->users_mistake = failure_->users_mistake;
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,230 @@
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "teson/actor/proc_mesh.h"
+#include "teson/actor/restart_budget.h"
+#include "teson/actor/system.h"
+#include "teson/base/clock.h"
+#include "teson/base/error.h"
+#include "teson/base/thread.h"
+#include "teson/cluster/control/checkpoint_timer.h"
+#include "teson/cluster/control/evaluation.h"
+#include "teson/cluster/control/group_restarts.h"
+#include "teson/cluster/event_queue.h"
+#include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/telemetry/run_journal.h"
+#include "teson/console/retry_notice.h"
+#include "teson/job/config.h"
+#include "teson/job/control.h"
+#include "teson/job/inject.h"
+#include "teson/job/run_folder.h"
+#include "teson/quorum/death_reporter.h"
+#include "teson/reliability/policy.h"
+
+namespace teson::cluster {
+
+/// Owns the processes of one run: a lighthouse on this host (unless an address is given) and the
+/// workers, cluster.shards for each replica, here or on the hosts that are wanted. Starts them,
+/// replaces those that die, tells the lighthouse who is dead, puts in random faults, and brings all
+/// to an end. It is never on the path of a step. One thread runs it; other threads post to its
+/// queue.
+class Controller {
+ public:
+  /// All outlive it.
+  Controller(const job::Config& config, job::RunFolder& folder,
+             const std::filesystem::path& prepared, const job::FaultPlan& faults,
+             const HostsWanted& hosts, RunJournal& journal, EventQueue& queue);
+  ~Controller();
+
+  /// Runs the job to its end. Whatever happens, no process is left when the destructor returns.
+  job::RunEnd run();
+
+  /// What starts processes on this machine; none: the operating system. Before run().
+  void start_by(std::shared_ptr<actor::detail::Launcher> launcher) {
+    launcher_ = std::move(launcher);
+  }
+
+  /// The run ends at the first step boundary after this instant, with a checkpoint. Before run().
+  void end_after(Instant at) { time_limit_ = at; }
+  /// Whether it was ended for that.
+  bool time_is_over() const { return time_is_over_; }
+
+  /// From the queue: one of job::run_signals has come.
+  void on_signal(int signal);
+
+ private:
+  class Observer;
+  /// A replica group: one process, or cluster.shards of them, which live and die together.
+  struct Group {
+    std::uint64_t instance = 0;
+    std::map<std::int32_t, job::ListeningReport> listening;  ///< by shard
+    std::optional<actor::ProcExit> exit;                     ///< of the first of them that ended
+    int ended = 0;                                           ///< how many have
+    std::int64_t entered_epoch = 0;         ///< the first one of its present life; 0: none yet
+    std::optional<quorum::Cause> expelled;  ///< the lighthouse has put it out, for this
+    bool killed = false;  ///< by us, for that; otherwise its own exit tells the cause
+    std::optional<Instant> kill_at;
+    std::string hang;              ///< how it was seen
+    std::set<std::int32_t> begun;  ///< its shards that have begun to start
+    bool has_joined = false;       ///< the others, or the lighthouse
+    Duration idle{};               ///< until then: since any of them has done something
+    std::string last_words;
+    bool hopeless = false;  ///< it said itself that starting it again would not help
+    std::optional<Instant> restart_at;
+    reliability::Action next_action{};  ///< what its next start is
+    bool waits_for_host = false;        ///< none has room for it
+    std::string_view stays_for;         ///< on a sick machine, as people were told
+    Instant stays_until{};              ///< there, since it could not be started elsewhere
+    bool injected = false;              ///< a random fault has hit it
+    bool is_slow = false;               ///< people were told
+  };
+
+  /// A group whose processes are being started again.
+  struct Starting {
+    Thread thread;
+    std::vector<actor::ProcExit> exits;  ///< of those meanwhile
+  };
+
+  /// The earlier life of a group that moves: it trains on while the new one gets ready.
+  struct Left {
+    std::uint64_t instance = 0;
+    std::uint64_t incarnation = 0;  ///< of its processes
+    int ended = 0;                  ///< so many of them
+    bool may_end = false;           ///< the new one only waits for its place
+    bool is_killed = false;         ///< for that
+  };
+
+  /// A group's life that nobody has seen end.
+  struct Orphan {
+    std::uint64_t instance = 0;
+    std::string cause;
+    Instant ended{};  ///< then it surely has
+  };
+
+  void measure_last_weights();
+  Result<void> start();
+  void serve_admin();
+  Result<void> start_lighthouse();
+  Result<void> start_death_reporter();
+  Result<void> start_workers();
+  void give_order(int replica);
+  void on_lighthouse_exit(const actor::ProcExit& exit);
+  void on_worker_exit(const actor::ProcExit& exit);
+  void on_group_end(int replica);
+  void report_end(std::uint64_t instance, const std::string& cause, const actor::ProcExit& exit);
+  /// Sends a signal to all processes of a replica. Whether any was there to get it.
+  bool signal_group(std::size_t replica, int signal);
+  std::size_t shards() const { return static_cast<std::size_t>(config_.cluster.shards); }
+  void on_actor_failure(const actor::ActorFailure& failure);
+  void on_quorum_event(const quorum::Event& event);
+  void on_record(const quorum::RecordNews& news);
+  void report_orphans();
+  void on_host_lost(const std::string& why);
+  void on_starting(const job::StartReport& report);
+  void on_listening(const job::ListeningReport& report);
+  void on_entered(const job::EnteredReport& report);
+  void on_states_differ(const job::StateReport& report);
+  void on_slow(const job::SlowReport& report);
+  void on_lighthouse_unreachable(const Error& error);
+  void on_lighthouse_reached();
+  void on_lighthouse_refused(const Error& error);
+  Result<void> restore_sockets();
+  bool is_training(const Group& group) const;
+  /// Whether any group has the state, besides this one.
+  bool any_trains(std::optional<std::size_t> besides = std::nullopt) const;
+  reliability::Others others_that_train(std::optional<std::size_t> besides = std::nullopt) const;
+  void remember_sick_hosts();
+  void on_sick_host(const std::string& host, const std::string& reason, bool is_order);
+  void leave_sick_hosts();
+  std::string sick_host_of(std::size_t replica) const;
+  void on_move_failed(std::size_t replica, const Error& error);
+  void hand_over();
+  void on_left_exit(std::size_t replica, const actor::ProcExit& exit);
+  /// Whether the event was about a group that moves.
+  bool on_event_of_left(const quorum::Event& event);
+  void restart_due_groups();
+  void watch_starts();
+  void end_hanging_group(std::size_t replica, const std::string& hang);
+  void kill_expelled_groups();
+  void kill_all_groups();
+  void inject_due_faults();
+  void look_at_time_limit();
+  void first_commit();
+  /// The others save what they have at the next step boundary, if they come to one in the grace
+  /// time; then the run has failed.
+  void give_up(std::string reason, bool users_mistake = false);
+  void ask_groups_to_stop();
+  void end_if_nobody_lives();
+  Instant grace_end() const;
+  bool grace_is_over(Instant now) const;
+  void end(job::RunEnd end);
+  Instant next_deadline() const;
+  /// Starts the processes of a group in the place of those that have ended, on a thread: a machine
+  /// that does not answer holds up nothing else.
+  void start_again(std::size_t replica, reliability::Action action);
+  void on_started_again(std::size_t replica, reliability::Action action, Instant spawned,
+                        const Result<void>& started);
+  void begin_life(std::size_t replica, reliability::Action action, Instant spawned);
+  void on_not_started(std::size_t replica, const Error& error);
+  std::string cause_of(const Group& group, const actor::ProcExit& exit) const;
+
+  const job::Config& config_;
+  job::RunFolder& folder_;
+  const std::filesystem::path prepared_;
+  const job::FaultPlan& faults_;
+  const HostsWanted& hosts_wanted_;
+  RunJournal& journal_;
+  EventQueue& queue_;
+
+  std::shared_ptr<actor::detail::Launcher> launcher_;
+  const Instant began_ = now();
+  std::vector<Orphan> orphans_;
+  std::string lighthouse_address_;
+  console::RetryNotice lighthouse_notice_;
+  console::RetryNotice hosts_notice_;
+  std::vector<Group> groups_;
+  std::map<std::size_t, Starting> starting_;  ///< by replica
+  std::map<std::size_t, Left> left_;          ///< by replica
+  std::map<std::string, bool> sick_;          ///< machines, and whether an order says so
+  Instant look_at_sick_{};                    ///< next, for groups to move
+  Instant looked_at_idle_{};                  ///< the last time
+  std::map<std::size_t, std::int64_t> random_faults_done_;  ///< by index in the plan
+  std::optional<Instant> first_commit_;
+  std::int64_t resumed_step_ = 0;             ///< where the present history goes on from
+  std::uint64_t incarnation_given_up_ = 0;    ///< the last history whose state was damaged
+  std::optional<std::int64_t> clean_step_;    ///< to go back to, once all workers are dead
+  std::int64_t resumed_epoch_ = 0;            ///< the last one that began from a checkpoint
+  std::optional<Instant> kill_deadline_;      ///< of a stop that has a grace time
+  std::optional<Instant> boundary_deadline_;  ///< for those that are left to come to a boundary
+  bool stop_requested_ = false;
+  std::optional<Instant> time_limit_;
+  bool time_is_over_ = false;
+  std::optional<job::RunEnd> failure_;  ///< the run is being stopped for it
+  bool ending_ = false;
+  std::optional<job::RunEnd> end_;
+  GroupRestarts restarts_;
+  std::optional<actor::RestartBudget> lighthouse_budget_;
+  std::optional<Instant> lighthouse_restart_at_;
+
+  // In the order of their making.
+  std::unique_ptr<actor::System> system_;
+  std::unique_ptr<Hosts> hosts_;  ///< none: this host alone
+  actor::ActorRef<job::RunObserver> observer_;
+  std::optional<actor::ProcMesh> lighthouse_;
+  std::unique_ptr<quorum::DeathReporter> death_reporter_;
+  std::optional<actor::ProcMesh> mesh_;
+  std::optional<actor::ActorMesh<job::WorkerControl>> control_;
+  CheckpointTimer checkpoint_timer_{config_};
+  std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
+};
+
+}  // namespace teson::cluster

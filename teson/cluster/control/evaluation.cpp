@@ -1,0 +1,78 @@
+#include "teson/cluster/control/evaluation.h"
+
+#include <chrono>
+#include <csignal>
+#include <system_error>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/cluster/programs.h"
+#include "teson/cluster/worker_program.h"
+
+namespace teson::cluster {
+namespace {
+
+// One that takes longer hangs.
+constexpr Duration evaluation_max = std::chrono::hours(1);
+
+}  // namespace
+
+Evaluation::Evaluation(const job::Config& config, const job::RunPaths& paths,
+                       const std::filesystem::path& prepared, actor::System& system,
+                       RunJournal& journal)
+    : config_(config), paths_(paths), prepared_(prepared), system_(system), journal_(journal) {}
+
+void Evaluation::add(std::int64_t step, std::filesystem::path checkpoint) {
+  next_ = Checkpoint{step, std::move(checkpoint)};
+}
+
+bool Evaluation::tick(bool training_goes_on) {
+  if (call_ && call_->done()) take(std::exchange(call_, std::nullopt)->wait());
+  std::error_code code;
+  if (call_) return true;
+  if (!next_ || !std::filesystem::exists(next_->path, code)) return false;
+  measured_ = *std::exchange(next_, std::nullopt);
+  if (const auto started = start(); !started) {
+    take(Failure(started.error()));
+    return next_.has_value();
+  }
+  call_ = evaluator_->within(evaluation_max)
+              .call_one<&job::Evaluator::evaluate>(measured_.path.string(), training_goes_on);
+  return true;
+}
+
+// The process, unless it lives.
+Result<void> Evaluation::start() {
+  const bool has_ended = measured_.tries > 0 || (procs_ && procs_->exit_of(0));
+  if (procs_) return has_ended ? procs_->replace(0) : Result<void>();
+  TESON_TRY(const WorkerProgram worker, worker_program(config_, program_folder()));
+  actor::ProcOptions options;
+  options.name = "evaluation";
+  options.program = worker.program;
+  options.arguments = [worker](const actor::ProcPlace&) { return worker.arguments; };
+  options.environment = [worker](const actor::ProcPlace&) { return worker.environment; };
+  options.log_file = [this](const actor::ProcPlace&) { return paths_.logs() / "evaluation.log"; };
+  // There is nothing that it would have to save.
+  options.stop_grace = options.term_grace = Duration::zero();
+  TESON_TRY(procs_, actor::this_host(system_).spawn_procs({{"evaluation", 1}}, std::move(options)));
+  procs_->on_failure([](const actor::ProcExit&) {});  // the call tells of it
+  evaluator_ = procs_->spawn<job::Evaluator>("evaluator", paths_.dir.string(), prepared_.string());
+  return {};
+}
+
+void Evaluation::take(Result<double> loss) {
+  if (loss) return journal_.evaluated(measured_.step, *loss);
+  const ErrorKind kind = loss.error().kind;
+  if (kind == ErrorKind::timed_out) (void)procs_->kill(0, SIGKILL);
+  std::error_code code;
+  if (next_ && !std::filesystem::exists(measured_.path, code)) return;  // it was slower than they
+  const bool again = kind == ErrorKind::disconnected && !next_ && ++measured_.tries < tries_max;
+  if (again) next_ = measured_;
+  journal_.warning(fmt::format(
+      "{} step {}: {}",
+      again ? "measuring the validation loss again of" : "there is no validation loss of",
+      measured_.step, loss.error().message));
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,287 @@
+#include "teson/cluster/hosts/folder_copies.h"
+
+#include <algorithm>
+#include <system_error>
+#include <utility>
+
+#include <fcntl.h>
+#include <fmt/format.h>
+
+#include "teson/base/file.h"
+#include "teson/base/random.h"
+#include "teson/data/tokenizer_config.h"
+
+namespace teson::cluster {
+namespace fs = std::filesystem;
+namespace {
+
+/// How often logs are looked at, and machines that are not ready.
+constexpr Duration look_interval = std::chrono::seconds(1);
+constexpr Duration again_after = std::chrono::seconds(10);
+/// One that is gone is noticed before.
+constexpr Duration copy_max = std::chrono::hours(12);
+constexpr std::uint64_t small_file_bytes = 1 << 20;
+
+}  // namespace
+
+FolderCopies::FolderCopies(const job::RunPaths& paths, const job::Config& config, bool adopts,
+                           bool keeps_compute, int machines, Say say)
+    : paths_(paths),
+      config_(config),
+      adopts_(adopts),
+      keeps_compute_(keeps_compute),
+      machines_wanted_(machines),
+      say_(std::move(say)),
+      thread_("teson-copies", [this] {
+        while (!ending_) {
+          queue_.run_until(now() + look_interval);
+          look_around();
+        }
+      }) {}
+
+FolderCopies::~FolderCopies() {
+  queue_.post([this] { ending_ = true; });
+  thread_.join();
+}
+
+void FolderCopies::add(const actor::Host& host) {
+  queue_.post([this, host] {
+    machines_.push_back(
+        {.host = host,
+         .files = std::make_unique<FarFiles>(host.spawn<HostFiles>("files").within(copy_max))});
+  });
+}
+
+void FolderCopies::begin() {
+  queue_.post([this] { has_begun_ = true; });
+}
+
+void FolderCopies::wait() {
+  Latch done;
+  queue_.post([&] {
+    for (Machine& machine : machines_)
+      (void)bring_logs(machine);
+    done.set();
+  });
+  done.wait();
+}
+
+void FolderCopies::look_around() {
+  machines_.remove_if([](const Machine& machine) { return machine.host.is_gone(); });
+  for (Machine& machine : machines_) {
+    if (machine.is_ready) {
+      (void)bring_logs(machine);
+      continue;
+    }
+    if (now() < machine.try_at) continue;
+    const auto ready = make_ready(machine);
+    machine.is_ready = ready.has_value();
+    machine.try_at = now() + again_after;
+    if (ready) {
+      machine.host.use();
+    } else if (!machine.host.is_gone() && machine.problem != ready.error().message) {
+      machine.problem = ready.error().message;
+      say_(fmt::format("host '{}' is not used: {}", machine.host.name(), machine.problem));
+    }
+  }
+}
+
+Result<void> FolderCopies::make_ready(Machine& machine) {
+  TESON_TRY(const bool shares, shares_folder(machine));
+  if (shares) {
+    machine.files.reset();
+    return {};
+  }
+  if (config_.cluster.shards > 1 && machines_wanted_ > config_.cluster.replicas) {
+    return fail(ErrorKind::invalid,
+                fmt::format("'{}' is not shared with it, so that each group must have a machine of "
+                            "its own: give at least as many replicas as machines",
+                            paths_.dir.string()));
+  }
+  say_(fmt::format("host '{}' does not share '{}': copying what it needs", machine.host.name(),
+                   paths_.dir.string()));
+  if (!has_begun_) TESON_TRY_VOID(find_newest(machine));
+  TESON_TRY_VOID(send(machine));
+  // What earlier sessions have written is here, or lost.
+  TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
+  for (const FileEntry& log : logs)
+    machine.logs_seen[log.path] = log.bytes;
+  return {};
+}
+
+Result<bool> FolderCopies::shares_folder(Machine& machine) const {
+  // A new name each time, so that no file system answers for it from memory.
+  const fs::path mark = paths_.dir / fmt::format(".shared-{:016x}", entropy64());
+  TESON_TRY_VOID(write_file_atomic(mark, ""));
+  const auto found = machine.files->list(mark);
+  std::error_code code;
+  fs::remove(mark, code);
+  TESON_TRY(const auto there, found);
+  return !there.empty();
+}
+
+Result<bool> FolderCopies::has_same_run(Machine& machine) const {
+  TESON_TRY(const std::string secret, job::read_secret(paths_.secret()));
+  if (machine.files->read(paths_.secret(), 0, secret.size()).value_or("") == secret) return true;
+  if (!adopts_) return false;
+  const auto config = machine.files->read(paths_.config(), 0, small_file_bytes)
+                          .and_then([](const std::string& text) {
+                            return job::parse_config(text, "the configuration there");
+                          });
+  if (!config) return false;
+  job::Config own = config_;
+  if (keeps_compute_) own.train.compute = config->train.compute;
+  if (job::config_difference(*config, own).empty()) return true;
+  // What was taken from the base model may have come out differently, without the user's doing.
+  own.train.init_revision = config->train.init_revision;
+  own.model = config->model;
+  if (own.train.init_from.empty() || !job::config_difference(*config, own).empty()) return false;
+  return fail(ErrorKind::invalid,
+              fmt::format("it holds this run from another revision of the base model; to resume "
+                          "that, copy '{}' from there, or else give --start-anew",
+                          paths_.dir.string()));
+}
+
+// It may have begun on another kind of processor.
+Result<void> FolderCopies::keep_compute(const fs::path& checkpoint) const {
+  if (!keeps_compute_) return {};
+  const auto before =
+      checkpoint::Reader::open(checkpoint).and_then([](const checkpoint::Reader& reader) {
+        return job::parse_config(reader.meta().config_text, "the checkpoint's configuration");
+      });
+  // Who reads it next says what is wrong with it.
+  if (!before) return {};
+  TESON_TRY(job::Config config, job::load_config(paths_.config()));
+  if (before->train.compute == config.train.compute) return {};
+  config.train.compute = before->train.compute;
+  say_(fmt::format("train.compute = \"{}\", as the run began", to_string(config.train.compute)));
+  return write_file_atomic(paths_.config(), job::to_toml(config));
+}
+
+Result<std::vector<checkpoint::Entry>> FolderCopies::checkpoints_of(HostFiles& files) const {
+  const fs::path root = job::checkpoint_dir(config_);
+  TESON_TRY(const auto entries, files.list(root));
+  std::vector<checkpoint::Entry> found;
+  for (const FileEntry& entry : entries) {
+    const fs::path path = entry.path;
+    const auto id = checkpoint::parse_folder_name(path.filename().string());
+    if (entry.is_folder && id && path.parent_path() == root) found.push_back({*id, path});
+  }
+  std::sort(found.begin(), found.end(), [](const auto& a, const auto& b) { return a.id > b.id; });
+  return found;
+}
+
+Result<void> FolderCopies::find_newest(Machine& machine) {
+  TESON_TRY(const bool is_ours, has_same_run(machine));
+  if (!is_ours) return {};
+  TESON_TRY(const auto there, checkpoints_of(*machine.files));
+  TESON_TRY(const auto here, checkpoints_of(own_));
+  if (there.empty() || (!here.empty() && there.front().id <= here.front().id)) return {};
+  say_(fmt::format("the newest checkpoint lies on host '{}': copying '{}'", machine.host.name(),
+                   there.front().path.string()));
+  TESON_TRY_VOID(copy(*machine.files, own_, there.front().path));
+  TESON_TRY_VOID(keep_compute(there.front().path));
+  for (Machine& other : machines_)
+    if (other.is_ready && other.files) TESON_TRY_VOID(send(other));
+  return {};
+}
+
+Result<void> FolderCopies::send(Machine& machine) {
+  HostFiles& far = *machine.files;
+  const fs::path checkpoints = job::checkpoint_dir(config_);
+  for (const fs::path& folder : {paths_.logs(), paths_.faults(), checkpoints})
+    TESON_TRY_VOID(far.make_folder(folder));
+  for (const fs::path& path : {paths_.config(), paths_.secret(), job::prepared_dir(config_)})
+    TESON_TRY_VOID(copy(own_, far, path));
+  const fs::path settings = paths_.dir / data::tokenizer_config_file;
+  std::error_code code;
+  TESON_TRY_VOID(fs::exists(settings, code) ? copy(own_, far, settings) : far.remove(settings));
+  TESON_TRY(const auto here, checkpoints_of(own_));
+  if (!here.empty()) {
+    TESON_TRY_VOID(copy(own_, far, here.front().path));
+  } else if (!config_.train.init_from.empty()) {
+    TESON_TRY_VOID(copy(own_, far, job::base_model_dir(config_)));
+  }
+  // Those that are there alone are of an earlier run, or were set aside here.
+  TESON_TRY(const auto there, checkpoints_of(far));
+  for (const auto& entry : there) {
+    const bool is_here = std::any_of(here.begin(), here.end(),
+                                     [&](const auto& kept) { return kept.id == entry.id; });
+    if (!is_here) TESON_TRY_VOID(far.remove(entry.path));
+  }
+  return {};
+}
+
+void FolderCopies::set_right() {
+  Latch done;
+  queue_.post([&] {
+    for (Machine& machine : machines_) {
+      if (!machine.is_ready || !machine.files) continue;
+      if (const auto sent = send(machine); !sent)
+        say_(fmt::format("host '{}': {}", machine.host.name(), sent.error().message));
+    }
+    done.set();
+  });
+  done.wait();
+}
+
+void FolderCopies::keep_twice(const fs::path& checkpoint) {
+  queue_.post([this, checkpoint] {
+    std::error_code code;
+    const auto kept = fs::exists(checkpoint, code) ? give_away(checkpoint) : bring(checkpoint);
+    if (!kept) {
+      say_(fmt::format("'{}' lies on one machine alone: {}", checkpoint.string(),
+                       kept.error().message));
+    }
+  });
+}
+
+Result<void> FolderCopies::bring(const fs::path& checkpoint) {
+  Result<void> brought = fail(ErrorKind::failed, "no machine that answers has it");
+  for (Machine& machine : machines_) {
+    if (!machine.files) continue;
+    const auto found = machine.files->list(checkpoint);
+    if (!found || found->empty()) continue;
+    brought = copy(*machine.files, own_, checkpoint);
+    if (!brought) continue;
+    checkpoint::SystemDisk disk;
+    return checkpoint::Store(checkpoint.parent_path(), disk)
+        .remove_old(static_cast<std::size_t>(config_.checkpoint.keep))
+        .map([](const auto&) {});
+  }
+  return brought;
+}
+
+// One of this machine's workers has written it.
+Result<void> FolderCopies::give_away(const fs::path& checkpoint) {
+  Result<void> given;
+  for (Machine& machine : machines_) {
+    if (!machine.files || !machine.is_ready) continue;
+    given = copy(own_, *machine.files, checkpoint);
+    if (!given) continue;
+    TESON_TRY(const auto there, checkpoints_of(*machine.files));
+    for (auto i = static_cast<std::size_t>(config_.checkpoint.keep); i < there.size(); ++i)
+      TESON_TRY_VOID(machine.files->remove(there[i].path));
+    return {};
+  }
+  return given;
+}
+
+Result<void> FolderCopies::bring_logs(Machine& machine) {
+  if (!machine.files || !machine.is_ready) return {};
+  TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
+  for (const FileEntry& log : logs) {
+    std::uint64_t& seen = machine.logs_seen[log.path];
+    if (log.is_folder || log.bytes <= seen) continue;
+    TESON_TRY(const Fd file, open_file(log.path, O_WRONLY | O_CREAT | O_APPEND));
+    while (seen < log.bytes) {
+      TESON_TRY(const std::string more, machine.files->read(log.path, seen, log.bytes - seen));
+      if (more.empty()) break;
+      TESON_TRY_VOID(write_all(file.get(), more, log.path));
+      seen += more.size();
+    }
+  }
+  return {};
+}
+
+}  // namespace teson::cluster

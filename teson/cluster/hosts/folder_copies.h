@@ -1,0 +1,97 @@
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <functional>
+#include <list>
+#include <map>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "teson/actor/system.h"
+#include "teson/base/clock.h"
+#include "teson/base/error.h"
+#include "teson/base/thread.h"
+#include "teson/checkpoint/checkpoint.h"
+#include "teson/cluster/event_queue.h"
+#include "teson/cluster/hosts/host_files.h"
+#include "teson/job/config.h"
+#include "teson/job/run_folder.h"
+
+namespace teson::cluster {
+
+/// The run's folder on machines that do not share it, through their agents. What workers read is
+/// sent there before any is started; checkpoints and logs that they write are brought here, so that
+/// each checkpoint lies on two machines. A run that goes on finds the newest, wherever it lies.
+/// Paths are the same everywhere. Threads: any.
+class FolderCopies {
+ public:
+  using Say = std::function<void(const std::string& line)>;
+
+  /// `adopts`: there is nothing here to go on from, so that what machines have of a run like this
+  /// is taken for it. `keeps_compute`: such a run keeps its own train.compute, and workers find it
+  /// in the folder's configuration. `machines`: how many will train. `say`: a line for people; on a
+  /// thread of this object. The configuration outlives it.
+  FolderCopies(const job::RunPaths& paths, const job::Config& config, bool adopts,
+               bool keeps_compute, int machines, Say say);
+  /// Waits until what was to be brought is here.
+  ~FolderCopies();
+  FolderCopies(const FolderCopies&) = delete;
+  FolderCopies& operator=(const FolderCopies&) = delete;
+
+  /// A machine has joined: it is used (Host::use) once it has all that workers read.
+  void add(const actor::Host& host);
+  /// Workers are about to start. From here on nobody goes on from a checkpoint that lies on
+  /// another machine alone.
+  void begin();
+  /// No worker lives, and checkpoints here were set aside: those of the other machines go, too,
+  /// before this returns.
+  void set_right();
+  /// A worker has written a checkpoint at this path, on its machine: soon it lies on two, one of
+  /// which is this.
+  void keep_twice(const std::filesystem::path& checkpoint);
+  /// Until all of those are here, or it was told why not, and the logs as they are now.
+  void wait();
+
+ private:
+  /// One that has joined. Without `files`: it shares the folder.
+  struct Machine {
+    actor::Host host;
+    std::unique_ptr<HostFiles> files;
+    bool is_ready = false;
+    Instant try_at{};     ///< until it is ready
+    std::string problem;  ///< that was told
+    std::map<std::string, std::uint64_t> logs_seen;
+  };
+
+  // All on the thread.
+  void look_around();
+  Result<void> make_ready(Machine& machine);
+  Result<bool> shares_folder(Machine& machine) const;
+  /// Takes the newest checkpoint of the run if it lies there, and not here.
+  Result<void> find_newest(Machine& machine);
+  Result<bool> has_same_run(Machine& machine) const;
+  Result<void> keep_compute(const std::filesystem::path& checkpoint) const;
+  /// Newest first.
+  Result<std::vector<checkpoint::Entry>> checkpoints_of(HostFiles& files) const;
+  Result<void> send(Machine& machine);
+  Result<void> bring(const std::filesystem::path& checkpoint);
+  Result<void> give_away(const std::filesystem::path& checkpoint);
+  Result<void> bring_logs(Machine& machine);
+
+  const job::RunPaths paths_;
+  const job::Config& config_;
+  const bool adopts_;
+  const bool keeps_compute_;
+  const int machines_wanted_;
+  const Say say_;
+  OwnFiles own_;
+  std::list<Machine> machines_;
+  bool has_begun_ = false;
+  bool ending_ = false;
+  EventQueue queue_;
+  Thread thread_;
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,86 @@
+#include "teson/cluster/hosts/health_watch.h"
+
+#include <chrono>
+#include <cstdint>
+#include <mutex>
+#include <set>
+#include <utility>
+#include <vector>
+
+#include "teson/base/clock.h"
+#include "teson/cluster/launchers/slurm.h"
+
+namespace teson::cluster {
+namespace {
+
+constexpr Duration slurm_interval = std::chrono::seconds(3);
+
+}  // namespace
+
+/// The machines, by the numbers that they were given.
+struct HealthWatch::Known {
+  Mutex mutex;
+  Events events;
+  std::vector<actor::Host> hosts;
+  std::set<std::uint64_t> examined;
+};
+
+class HealthWatch::Observer final : public HealthObserver {
+ public:
+  explicit Observer(std::shared_ptr<Known> known) : known_(std::move(known)) {}
+
+  void examined(std::uint64_t number, const std::vector<std::string>& reasons) override {
+    const std::lock_guard lock(known_->mutex);
+    if (number >= known_->hosts.size()) return;  // the watch is over
+    const actor::Host& host = known_->hosts[number];
+    for (const std::string& reason : reasons)
+      known_->events.sick(host.name(), reason, reason == leaves_text);
+    if (known_->examined.insert(number).second) known_->events.examined(host);
+  }
+
+ private:
+  const std::shared_ptr<Known> known_;
+};
+
+HealthWatch::HealthWatch(actor::System& system, std::string folder, bool asks_slurm, Events events)
+    : folder_(std::move(folder)),
+      known_(std::make_shared<Known>()),
+      observer_(system.host<HealthObserver>("health", std::make_unique<Observer>(known_))) {
+  known_->events = std::move(events);
+  if (asks_slurm) slurm_ = Thread("teson-slurm", [this] { ask_slurm(); });
+}
+
+HealthWatch::~HealthWatch() {
+  queue_.post([this] { ending_ = true; });
+  if (slurm_.joinable()) slurm_.join();
+  const std::lock_guard lock(known_->mutex);
+  known_->hosts.clear();
+}
+
+void HealthWatch::add(const actor::Host& host) {
+  const std::lock_guard lock(known_->mutex);
+  const std::uint64_t number = known_->hosts.size();
+  known_->hosts.push_back(host);
+  // An agent that is gone joins again.
+  (void)host.spawn<MachineHealth>("health").cast<&MachineHealth::watch>(observer_, number, folder_);
+}
+
+void HealthWatch::ask_slurm() {
+  std::set<std::pair<std::string, std::string>> told;
+  while (!ending_) {
+    std::set<std::string> names;
+    {
+      const std::lock_guard lock(known_->mutex);
+      for (const actor::Host& host : known_->hosts)
+        if (!host.is_gone()) names.insert(host.name());
+    }
+    for (const DrainedNode& node : slurm_drained_nodes(names)) {
+      if (!told.emplace(node.name, node.reason).second) continue;
+      const std::lock_guard lock(known_->mutex);
+      known_->events.sick(node.name, "SLURM drains it: " + node.reason, true);
+    }
+    queue_.run_until(now() + slurm_interval);
+  }
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,53 @@
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <string>
+
+#include "teson/actor/system.h"
+#include "teson/base/thread.h"
+#include "teson/cluster/event_queue.h"
+#include "teson/cluster/hosts/machine_health.h"
+
+namespace teson::cluster {
+
+/// Watches the machines of a run: their agents look at them before they are used, and every few
+/// seconds from then on. What SLURM says of its nodes counts, too.
+class HealthWatch {
+ public:
+  /// Nothing should train on the machine of this name any more, and why. Once for each reason.
+  /// `is_order`: people or a scheduler said so, and no check, which may be wrong.
+  using Sick =
+      std::function<void(const std::string& host, const std::string& reason, bool is_order)>;
+  /// Called on threads of this object or of the system, one at a time, and not once it is gone.
+  struct Events {
+    /// The machine has been looked at for the first time.
+    std::function<void(const actor::Host& host)> examined;
+    Sick sick;
+  };
+
+  /// `folder`: whose disk must have room, on each machine. `asks_slurm`: they are nodes of SLURM's.
+  /// The system outlives it.
+  HealthWatch(actor::System& system, std::string folder, bool asks_slurm, Events events);
+  ~HealthWatch();
+  HealthWatch(const HealthWatch&) = delete;
+  HealthWatch& operator=(const HealthWatch&) = delete;
+
+  /// A machine has joined. Threads: any.
+  void add(const actor::Host& host);
+
+ private:
+  struct Known;
+  class Observer;
+  void ask_slurm();
+
+  const std::string folder_;
+  /// Shared with the observer, which lives as long as the system.
+  const std::shared_ptr<Known> known_;
+  const actor::ActorRef<HealthObserver> observer_;
+  EventQueue queue_;
+  bool ending_ = false;  ///< the thread's
+  Thread slurm_;
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,185 @@
+#include "teson/cluster/hosts/hosts.h"
+
+#include <algorithm>
+#include <cstdlib>
+#include <filesystem>
+#include <optional>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/base/clock.h"
+#include "teson/base/file.h"
+#include "teson/cluster/launchers/kubernetes_objects.h"
+#include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/programs.h"
+#include "teson/net/own_host.h"
+#include "teson/net/socket.h"
+
+namespace teson::cluster {
+namespace {
+
+// Kept for documentation (RFC 5737), so nobody has it: the way there is the way out.
+constexpr const char* elsewhere = "192.0.2.1";
+
+// "user@node7" is node7.
+std::string host_of(const std::string& name) {
+  return name.substr(name.find('@') + 1);
+}
+
+// It must not ask for a password, and must notice that a machine is gone.
+std::vector<std::string> ssh() {
+  if (const char* other = std::getenv("TESON_SSH")) return {other};
+  return {"ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=5",
+          "-oServerAliveCountMax=3"};
+}
+
+}  // namespace
+
+// All others follow it: what is derived from an encrypted address is one, too.
+Result<net::Address> listen_address(const HostsWanted& wanted) {
+  if (!wanted.listen.empty()) {
+    TESON_TRY(const auto named, net::Address::parse(wanted.listen));
+    return net::Address::tcp(named.host(), named.port(), named.encrypted() || wanted.encrypt);
+  }
+  std::vector<std::string> others = wanted.names;
+  if (others.empty()) {
+    if (auto node = slurm_last_node(); !node.empty()) others.push_back(std::move(node));
+  }
+  others.insert(others.begin(), elsewhere);
+  std::optional<net::Address> loopback;  // where this machine is one of them
+  for (; !others.empty(); others.pop_back()) {
+    const auto own = net::Address::tcp(host_of(others.back()), 1)
+                         .and_then(net::own_host_towards)
+                         .and_then([&](const std::string& host) {
+                           return net::Address::tcp(host, 0, wanted.encrypt);
+                         });
+    if (own && !own->is_loopback()) return own;
+    if (own) loopback = *own;
+    // Names of ssh alone, or no name server, which takes seconds to miss: one is enough.
+    if (!own) others.resize(std::min<std::size_t>(others.size(), 2));
+  }
+  if (loopback) return *loopback;
+  return fail(ErrorKind::invalid,
+              "at which address do other machines reach this one? Name it: --listen tcp:HOST:0");
+}
+
+std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
+                                         const std::string& run, const std::string& owner,
+                                         const std::filesystem::path& programs) {
+  const std::string agent = fmt::format("{} host --join -", remote_teson(programs));
+  std::vector<AgentCommand> commands;
+  if (wanted.names.empty() && slurm_nodes() > 0) {
+    commands.push_back(slurm_agents(agent, paths));
+  } else if (wanted.from_here) {
+    commands.push_back(slurm_agents_alone(agent, paths, run, wanted.count, wanted.spares));
+  }
+  for (const std::string& name : wanted.names) {
+    std::vector<std::string> words = ssh();
+    words.insert(words.end(), {name, "exec " + agent});
+    commands.push_back({.where = fmt::format("host '{}'", name),
+                        .words = std::move(words),
+                        .log_file = paths.logs() / fmt::format("host-{}.log", host_of(name))});
+  }
+  for (AgentCommand& command : commands)
+    command.input = owner;
+  return commands;
+}
+
+Result<void> check_hosts(const HostsWanted& wanted) {
+  if (wanted.from_here && (!wanted.names.empty() || slurm_nodes() > 0 || !can_submit_to_slurm())) {
+    return fail(ErrorKind::invalid,
+                "--from-here has SLURM start agents for --nodes, on a machine that can submit jobs "
+                "and is in none");
+  }
+  if (!wanted.names.empty() && wanted.count > static_cast<int>(wanted.names.size())) {
+    return fail(ErrorKind::invalid,
+                fmt::format("--nodes {} are more than the machines of --hosts", wanted.count));
+  }
+  for (const std::string& name : wanted.names) {
+    // Neither an option of ssh nor a path of a log.
+    if (!name.empty() && name.front() != '-' && name.find('/') == std::string::npos) continue;
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("--hosts: expected names of machines, separated by commas; found '{}'", name));
+  }
+  if (wanted.listen.empty()) return {};
+  const auto address = net::Address::parse(wanted.listen);
+  if (!address) return fail(address.error().in("--listen"));
+  const bool anywhere = address->host() == "0.0.0.0" || address->host() == "::";
+  if (address->family() == net::Address::Family::tcp && !anywhere) return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("--listen: other machines cannot reach '{}'; expected tcp:HOST:PORT",
+                          wanted.listen));
+}
+
+Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWanted& wanted,
+                                           const job::RunFolder& folder, const job::Config& config,
+                                           Events events) {
+  std::unique_ptr<Hosts> hosts(new Hosts(system, wanted, folder.paths().controller()));
+  TESON_TRY(const auto address, listen_address(wanted));
+  const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
+  hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts,
+                                                  wanted.keeps_compute, wanted.count, events.say);
+  // Each machine is used once it was looked at, and has what workers read.
+  const auto examined = [copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
+    if (const auto living = copies.lock()) living->add(host);
+  };
+  if (wanted.health != HealthMode::ignore) {
+    hosts->watch_ = std::make_shared<HealthWatch>(
+        system, folder.paths().dir.string(), wanted.from_here || slurm_nodes() > 0,
+        HealthWatch::Events{.examined = examined, .sick = std::move(events.sick)});
+  }
+  const auto joined = [examined, is_watched = hosts->watch_ != nullptr,
+                       watch = std::weak_ptr(hosts->watch_)](const actor::Host& host) {
+    if (!is_watched) return examined(host);
+    if (const auto living = watch.lock()) living->add(host);
+  };
+  TESON_TRY(hosts->address_,
+            system.listen({.address = address, .secret = folder.secret(), .on_joined = joined}));
+  TESON_TRY_VOID(write_file_atomic(hosts->address_file_, hosts->address_.to_string()));
+  auto commands = agent_commands(wanted, folder.paths(), config.run.name,
+                                 fmt::format("{} {}", hosts->address_.to_string(), folder.secret()),
+                                 program_folder());
+  events.say(fmt::format(
+      "waiting for {} machine{} at {}{}", wanted.count, wanted.count == 1 ? "" : "s",
+      hosts->address_.to_string(),
+      commands.empty() && std::getenv(pods_job_variable) == nullptr
+          ? fmt::format(". Start on each: {} host --join {}", (program_folder() / "teson").string(),
+                        folder.paths().dir.string())
+          : ""));
+  hosts->agents_ = std::make_unique<Agents>(std::move(commands), std::move(events.say),
+                                            std::move(events.cancelled));
+  return hosts;
+}
+
+Hosts::~Hosts() {
+  std::error_code code;
+  std::filesystem::remove(address_file_, code);
+}
+
+Result<net::Address> Hosts::free_port() const {
+  TESON_TRY(const auto wanted, net::Address::tcp(address_.host(), 0, address_.encrypted()));
+  TESON_TRY(const auto listener, net::Listener::listen(wanted, {.has_secret = true}));
+  return listener.address();
+}
+
+void Hosts::checkpoint_written(const std::filesystem::path& path) {
+  copies_->keep_twice(path);
+}
+
+void Hosts::wait_for_copies() {
+  copies_->wait();
+}
+
+void Hosts::set_right() {
+  copies_->set_right();
+}
+
+Result<actor::HostMesh> Hosts::joined() {
+  auto machines = system_.wait_hosts(static_cast<std::size_t>(wanted_.count), now());
+  if (machines) copies_->begin();
+  return machines;
+}
+
+}  // namespace teson::cluster

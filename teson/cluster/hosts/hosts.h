@@ -1,0 +1,104 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "teson/actor/system.h"
+#include "teson/base/error.h"
+#include "teson/cluster/hosts/folder_copies.h"
+#include "teson/cluster/hosts/health_watch.h"
+#include "teson/cluster/launchers/agents.h"
+#include "teson/job/config.h"
+#include "teson/job/run_folder.h"
+#include "teson/net/address.h"
+
+namespace teson::cluster {
+
+/// What is done about machines that seem to be sick.
+enum class HealthMode : std::uint8_t {
+  ignore,   ///< nobody looks
+  observe,  ///< what is found, and what would be done, is written down
+  act,      ///< others are used before them, and who trains there moves to one that stands by
+};
+
+/// The machines of a run, as its command line names them.
+struct HostsWanted {
+  int count = 0;   ///< to train on; 0: this machine alone. Others that join stand by
+  int spares = 0;  ///< such others that SLURM is asked for
+  /// Reached by ssh. None: SLURM starts the agents, or somebody does (`teson host --join FOLDER`).
+  std::vector<std::string> names;
+  /// Where agents and workers reach this machine: `tcp:HOST:PORT`, port 0 for a free one. Empty: at
+  /// its address in the network of the first name, or of the way out.
+  std::string listen;
+  /// SLURM starts agents alone, in a job of theirs: its nodes need not share a folder with this
+  /// machine, from which the run is watched.
+  bool from_here = false;
+  bool encrypt = false;  ///< all that machines say to each other
+  HealthMode health = HealthMode::act;
+  /// What machines have of the run's folder is of earlier runs.
+  bool start_anew = false;
+  /// train.compute was "auto": what machines have of the run keeps what that stood for.
+  bool keeps_compute = true;
+};
+
+/// `invalid` for what can never work, in words of the command line.
+Result<void> check_hosts(const HostsWanted& wanted);
+
+/// Returns the address at which these machines can reach this one.
+Result<net::Address> listen_address(const HostsWanted& wanted);
+
+/// Returns one command for each machine that is reached by ssh, or one for all nodes of a SLURM
+/// job. The agents read `owner`, "ADDRESS SECRET", from their input, which no other user sees.
+/// `programs` is the folder of `teson` on every machine.
+std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
+                                         const std::string& run, const std::string& owner,
+                                         const std::filesystem::path& programs);
+
+/// The machines of a run as they are: lets host agents in, and has them started. The run's folder
+/// is at the same place on all, which need not share it. One thread, the controller's.
+class Hosts {
+ public:
+  /// On any thread.
+  struct Events {
+    std::function<void(const std::string& line)> say;  ///< for people
+    HealthWatch::Sick sick;
+    std::function<void()> cancelled;  ///< somebody has ended the job that the machines were of
+  };
+
+  /// The system, the folder and the configuration outlive it.
+  static Result<std::unique_ptr<Hosts>> open(actor::System& system, const HostsWanted& wanted,
+                                             const job::RunFolder& folder,
+                                             const job::Config& config, Events events);
+  /// Ends the agents that were started for the run.
+  ~Hosts();
+
+  /// Where this machine is reached from the others.
+  const net::Address& address() const { return address_; }
+  /// A free port at that address, for another process of this machine.
+  Result<net::Address> free_port() const;
+  /// Those to train on, once so many are there; until then `timed_out`, with how many have.
+  Result<actor::HostMesh> joined();
+  /// A worker has written one; soon it lies on two machines.
+  void checkpoint_written(const std::filesystem::path& path);
+  /// Until all that were written do.
+  void wait_for_copies();
+  /// No worker lives, and checkpoints of this machine were set aside: those of the others go, too.
+  void set_right();
+
+ private:
+  Hosts(actor::System& system, HostsWanted wanted, std::filesystem::path address_file)
+      : system_(system), wanted_(std::move(wanted)), address_file_(std::move(address_file)) {}
+
+  actor::System& system_;
+  const HostsWanted wanted_;
+  const std::filesystem::path address_file_;
+  net::Address address_;
+  std::shared_ptr<FolderCopies> copies_;
+  std::shared_ptr<HealthWatch> watch_;  ///< none: HealthMode::ignore
+  std::unique_ptr<Agents> agents_;
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,69 @@
+#include "teson/cluster/hosts/machine_health.h"
+
+#include <chrono>
+#include <filesystem>
+#include <optional>
+#include <set>
+#include <system_error>
+
+#include "teson/base/clock.h"
+#include "teson/cluster/hosts/nvidia_smi.h"
+#include "teson/reliability/network_counters.h"
+
+namespace teson::cluster {
+namespace {
+
+constexpr Duration look_interval = std::chrono::seconds(2);
+/// What takes longer than a look at files.
+constexpr Duration gpus_interval = std::chrono::minutes(1);
+/// What the kernel has said in this time before the first look counts.
+constexpr Duration log_age = std::chrono::hours(24);
+
+// On a machine that does not share the run's folder, that is yet to be made.
+std::filesystem::path nearest_folder(std::filesystem::path folder) {
+  std::error_code code;
+  while (!std::filesystem::exists(folder, code) && folder.has_relative_path())
+    folder = folder.parent_path();
+  return folder;
+}
+
+}  // namespace
+
+OwnHealth::~OwnHealth() {
+  queue_.post([this] { ending_ = true; });
+  if (thread_.joinable()) thread_.join();
+}
+
+void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
+                      const std::string& folder) {
+  thread_ = Thread("teson-health", [this, run = proc_.actor(observer), number, folder] {
+    std::optional<reliability::Examination> examination;
+    if (!look_) examination.emplace(nearest_folder(folder), log_age);
+    // The cable that damaged frames before may have been changed.
+    reliability::NetworkCounters network;
+    network.begin_anew();
+    std::set<std::string> told;
+    Instant look_at_gpus = now();
+    for (bool is_first = true; !ending_; is_first = false) {
+      std::vector<std::string> reasons;
+      const auto tell = [&](const std::vector<reliability::Finding>& findings) {
+        for (const auto& finding : findings) {
+          if (finding.is_sick && told.insert(finding.text).second) reasons.push_back(finding.text);
+        }
+      };
+      tell(examination ? examination->look() : look_());
+      if (examination) tell(network.look());
+      if (examination && now() >= look_at_gpus) {
+        const std::size_t before = reasons.size();
+        tell(examine_nvidia_gpus());
+        // Once there is something to tell, nobody asks again: a driver that hangs keeps who does.
+        look_at_gpus = reasons.size() > before ? Instant::max() : now() + gpus_interval;
+      }
+      if (leaves_ && told.insert(leaves_text).second) reasons.emplace_back(leaves_text);
+      if (is_first || !reasons.empty()) (void)run.cast<&HealthObserver::examined>(number, reasons);
+      queue_.run_until(now() + look_interval);
+    }
+  });
+}
+
+}  // namespace teson::cluster

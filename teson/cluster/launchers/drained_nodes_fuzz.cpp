@@ -1,0 +1,13 @@
+#include <cstddef>
+#include <cstdint>
+#include <cstdlib>
+
+#include "teson/cluster/launchers/slurm.h"
+
+extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
+  for (const auto& node :
+       teson::cluster::parse_drained_nodes({reinterpret_cast<const char*>(data), size})) {
+    if (node.reason.empty() || node.reason.find('\n') != std::string::npos) std::abort();
+  }
+  return 0;
+}

@@ -1,0 +1,219 @@
+#include "teson/cluster/launchers/kubernetes.h"
+
+#include <chrono>
+#include <csignal>
+#include <cstdio>
+#include <cstdlib>
+#include <ctime>
+#include <thread>
+
+#include <fcntl.h>
+#include <fmt/chrono.h>
+#include <fmt/format.h>
+
+#include "teson/base/fd.h"
+#include "teson/base/lines.h"
+#include "teson/base/pidfd.h"
+#include "teson/cluster/programs.h"
+#include "teson/console/output.h"
+
+namespace teson::cluster {
+namespace {
+
+constexpr Duration stop_interval = std::chrono::milliseconds(200);
+constexpr Duration state_interval = std::chrono::seconds(2);
+constexpr Duration lost_interval = std::chrono::seconds(20);
+/// After this without a run an agent looks whether the first pod is lost.
+constexpr Duration run_gone = std::chrono::seconds(20);
+/// For clocks that differ.
+constexpr int late_seconds = 30;
+
+Result<std::string> kubectl(std::vector<std::string> words, const std::string& input = "") {
+  words.insert(words.begin(), {"kubectl", "--request-timeout=10s"});
+  return output_of(words, input);
+}
+
+/// From a pod, in its own cluster, which kubectl does not find with --request-timeout.
+Result<std::string> own_kubectl(std::vector<std::string> words) {
+  words.insert(words.begin(), "kubectl");
+  return output_of(words, "", now() + std::chrono::seconds(10));
+}
+
+/// All objects of a run have these labels.
+std::string labels_of(const std::string& run) {
+  return "--selector=app.kubernetes.io/name=teson,app.kubernetes.io/instance=" + run;
+}
+
+/// The Job's name and what is true of it ("big Complete"); empty: there is none.
+Result<std::string> state_of(const std::string& run) {
+  return kubectl(
+      {"get", "jobs", labels_of(run),
+       R"(--output=jsonpath={range .items[*]}{.metadata.name} {.status.conditions[?(@.status=="True")].type}{end})"});
+}
+
+bool has_ended(std::string_view state) {
+  return state.empty() || state.find("Complete") != state.npos ||
+         state.find("Failed") != state.npos;
+}
+
+/// The first pod in its newest life: "NAME PHASE", and what it waits for. Empty: there is none yet.
+Result<std::string> first_pod(const std::string& job) {
+  TESON_TRY(const std::string lives,
+            kubectl({"get", "pods", "--sort-by=.metadata.creationTimestamp",
+                     fmt::format("--selector=batch.kubernetes.io/job-name={},"
+                                 "batch.kubernetes.io/job-completion-index=0",
+                                 job),
+                     R"(--output=jsonpath={range .items[*]}{"\t"}{.metadata.name} {.status.phase} )"
+                     R"({.status.conditions[?(@.type=="PodScheduled")].message})"
+                     R"({.status.containerStatuses[*].state.waiting.message}{end})"}));
+  // What it waits for may have several lines.
+  const std::string newest = lives.substr(lives.rfind('\t') + 1);
+  return newest.substr(0, newest.find_last_not_of(' ') + 1);
+}
+
+/// Until the pod has ended, the line to it is cut, or `stop` is requested.
+Result<void> show_log(const std::string& pod, const std::string& from,
+                      const std::stop_token& stop) {
+  // It would tell again and again that a machine does not answer.
+  const Fd nowhere(::open("/dev/null", O_WRONLY | O_CLOEXEC));
+  TESON_TRY(const pid_t pid,
+            start_child({"kubectl", "logs", "--follow", from, pod}, {.errors = nowhere.get()}));
+  TESON_TRY(const Fd pidfd, open_pidfd(pid));
+  const std::stop_callback end(stop, [&pidfd] { signal_pidfd(pidfd, SIGTERM); });
+  return wait_child(pid, "kubectl logs");
+}
+
+/// Makes the objects in the place of those that an earlier Job of the run has left.
+Result<void> make(const std::string& run, const std::string& kinds, const std::string& objects) {
+  TESON_TRY_VOID(output_of({"kubectl", "delete", kinds, labels_of(run), "--timeout=1m"}));
+  TESON_TRY_VOID(kubectl({"create", "--filename=-"}, objects));
+  return {};
+}
+
+/// They go with it.
+Result<void> give_to_job(const std::string& run, const std::string& kinds) {
+  TESON_TRY(const std::string uid,
+            kubectl({"get", "job", run, "--output=jsonpath={.metadata.uid}"}));
+  const std::string owner = fmt::format(
+      R"({{"metadata":{{"ownerReferences":[{{"apiVersion":"batch/v1","kind":"Job","name":"{}","uid":"{}"}}]}}}})",
+      run, uid);
+  TESON_TRY_VOID(kubectl({"patch", kinds, run, "--type=merge", "--patch=" + owner}));
+  return {};
+}
+
+}  // namespace
+
+Result<std::optional<KubernetesJob>> KubernetesJob::find(const std::string& name) {
+  TESON_TRY(const std::string state, state_of(name));
+  if (has_ended(state)) return std::nullopt;
+  return KubernetesJob(name);
+}
+
+Result<KubernetesJob> KubernetesJob::submit(const std::string& name,
+                                            const KubernetesObjects& objects) {
+  constexpr const char* common = "secret,service,serviceaccount";
+  constexpr const char* rights = "role,rolebinding";
+  TESON_TRY_VOID(make(name, common, objects.common));
+  const auto has_rights = make(name, rights, objects.rights);
+  if (!has_rights) {
+    console::tell(
+        fmt::format("teson: pods on machines that do not answer will not be replaced until those "
+                    "are back or removed from the cluster: {}\n",
+                    has_rights.error().message));
+  }
+  if (auto made = make(name, "job", objects.job); !made) {
+    (void)kubectl({"delete", common, labels_of(name)});
+    if (has_rights) (void)kubectl({"delete", rights, labels_of(name)});
+    return Failure(std::move(made.error()));
+  }
+  TESON_TRY_VOID(give_to_job(name, common));
+  if (has_rights) TESON_TRY_VOID(give_to_job(name, rights));
+  return KubernetesJob(name);
+}
+
+Result<void> KubernetesJob::follow(const std::stop_token& stop) const {
+  std::string told;
+  const auto tell = [&told](const std::string& news) {
+    if (news != told) console::tell(fmt::format("Kubernetes: {}\n", news));
+    told = news;
+  };
+  std::string shown;  // the pod whose log was
+  for (Instant look = now(); !stop.stop_requested(); std::this_thread::sleep_for(stop_interval)) {
+    if (now() < look) continue;
+    look = now() + state_interval;
+    const auto state = state_of(name_);
+    const auto pod = first_pod(name_);
+    if (!state || !pod) {
+      // The cluster may be out of reach for a while.
+      tell((!state ? state : pod).error().message);
+      continue;
+    }
+    const std::string name = pod->substr(0, pod->find(' '));
+    const bool is_new = !name.empty() && name != shown && pod->find(" Pending") == pod->npos;
+    if (is_new || pod->find(" Running") != pod->npos) {
+      if (show_log(name, is_new ? "--tail=20" : "--since=1s", stop)) {
+        shown = name;
+        continue;
+      }
+      if (stop.stop_requested()) break;
+      tell(fmt::format("no log of pod '{}' for now", name));
+      if (!has_ended(*state)) continue;
+    }
+    if (!has_ended(*state)) {
+      tell(pod->empty() ? fmt::format("Job {}, no pod yet", *state) : "pod " + *pod);
+    } else if (state->find("Complete") != state->npos) {
+      return {};
+    } else {
+      return fail(ErrorKind::failed,
+                  state->empty()
+                      ? fmt::format("Job '{}' was deleted", name_)
+                      : fmt::format("Job '{}' has failed; its log above says why", name_));
+    }
+  }
+  return fail(ErrorKind::aborted, "asked to stop");
+}
+
+std::vector<std::string> pods_gone_before(std::string_view lines, std::string_view time) {
+  std::vector<std::string> names;
+  while (!lines.empty()) {
+    const std::string_view line = take_line(lines);
+    // Such times stand in the order of their letters.
+    if (line.size() > time.size() + 1 && line[time.size()] == ' ' &&
+        line.substr(0, time.size()) < time)
+      names.emplace_back(line.substr(time.size() + 1));
+  }
+  return names;
+}
+
+void LostPods::look(bool has_run) {
+  const char* job = std::getenv(pods_job_variable);
+  const char* number = std::getenv("JOB_COMPLETION_INDEX");
+  if (has_run) run_seen_ = now();
+  if (job == nullptr || number == nullptr || now() < next_) return;
+  if (std::string_view(number) != "0" && now() < run_seen_ + run_gone) return;
+  next_ = now() + lost_interval;
+  const auto tell = [this](const std::string& news) {
+    if (news != told_) fmt::print("teson host: {}\n", news);
+    std::fflush(stdout);
+    told_ = news;
+  };
+  const auto pods =
+      own_kubectl({"get", "pods", fmt::format("--selector=batch.kubernetes.io/job-name={}", job),
+                   "--field-selector=status.phase!=Failed,status.phase!=Succeeded",
+                   "--output=jsonpath={range .items[?(@.metadata.deletionTimestamp)]}"
+                   R"({.metadata.deletionTimestamp} {.metadata.name}{"\n"}{end})"});
+  if (!pods) return tell("pods on lost machines are not replaced: " + pods.error().message);
+  const std::string before =
+      fmt::format("{:%FT%TZ}", fmt::gmtime(std::time(nullptr) - late_seconds));
+  const char* own = std::getenv("POD");
+  for (const std::string& pod : pods_gone_before(*pods, before)) {
+    // Its machine is out of reach for the cluster, but not lost.
+    if (own != nullptr && pod == own) continue;
+    const auto said = own_kubectl(
+        {"patch", "pod", pod, "--subresource=status", R"(--patch={"status":{"phase":"Failed"}})"});
+    tell(fmt::format("pod '{}' should have been gone for {} s: {}", pod, late_seconds,
+                     said ? "it is replaced" : said.error().message));
+  }
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,55 @@
+#pragma once
+
+#include <optional>
+#include <stop_token>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "teson/base/clock.h"
+#include "teson/base/error.h"
+#include "teson/cluster/launchers/kubernetes_objects.h"
+
+namespace teson::cluster {
+
+/// A run as a Kubernetes Job, seen from a machine whose kubectl reaches the cluster. The Job starts
+/// again what is lost, the controller too, which resumes.
+class KubernetesJob {
+ public:
+  /// That of this name, if it waits or runs.
+  static Result<std::optional<KubernetesJob>> find(const std::string& name);
+  /// Makes the objects. What an earlier Job of the name has left goes; its volume stays.
+  static Result<KubernetesJob> submit(const std::string& name, const KubernetesObjects& objects);
+
+  const std::string& name() const { return name_; }
+  /// Shows what the first pod prints from now on, until the Job has ended: `failed` unless it is
+  /// complete; or until `stop` is requested: `aborted`.
+  Result<void> follow(const std::stop_token& stop) const;
+
+ private:
+  explicit KubernetesJob(std::string name) : name_(std::move(name)) {}
+  std::string name_;
+};
+
+/// A pod whose machine does not answer is only replaced once somebody says that it has failed. The
+/// agents of the other pods do: that of the first one, and all while they have no run to serve,
+/// since then the first one may be lost. One thread.
+class LostPods {
+ public:
+  /// From time to time. Outside of a run's pods it does nothing; else it may wait for the cluster
+  /// for some seconds.
+  void look(bool has_run);
+
+ private:
+  Instant next_{};
+  Instant run_seen_ = now();
+  std::string told_;
+};
+
+/// Of lines "TIME NAME", each a pod and when it should have been gone, the names of those that
+/// should have been gone before `time`. All times as Kubernetes writes them:
+/// "2026-12-23T12:29:03Z".
+std::vector<std::string> pods_gone_before(std::string_view lines, std::string_view time);
+
+}  // namespace teson::cluster

@@ -1,0 +1,301 @@
+#include "teson/cluster/launchers/kubernetes_objects.h"
+
+#include <algorithm>
+#include <cmath>
+#include <string_view>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "teson/base/json.h"
+#include "teson/base/lines.h"
+#include "teson/base/random.h"
+#include "teson/cluster/programs.h"
+
+namespace teson::cluster {
+namespace {
+
+// The first pod listens there.
+constexpr int port = 4000;
+// A host name has 63 letters at most; the pod's number is a part of it.
+constexpr std::size_t name_bytes_max = 50;
+// Beside cluster.grace_seconds, for what comes before and after.
+constexpr int grace_more_seconds = 20;
+
+constexpr const char* common_text = R"yaml(apiVersion: v1
+kind: Secret
+metadata:
+  name: {name}
+  labels: {labels}
+stringData:
+  secret: "{secret}"
+  {file}: {contents}
+---
+# Gives the first pod a name, by which the others find it.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {name}
+  labels: {labels}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    batch.kubernetes.io/job-name: {name}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {name}
+  labels: {labels}
+)yaml";
+
+constexpr const char* rights_text =
+    R"yaml(# A pod on a machine that does not answer is replaced once somebody says that it has failed.
+# The run's other pods do, after Kubernetes has given it up.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {name}
+  labels: {labels}
+rules:
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get, list]
+- apiGroups: [""]
+  resources: [pods/status]
+  verbs: [get, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {name}
+  labels: {labels}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {name}
+subjects:
+- kind: ServiceAccount
+  name: {name}
+)yaml";
+
+constexpr const char* job_text = R"yaml(apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {name}
+  labels: {labels}
+spec:
+  completionMode: Indexed
+  completions: {pods}
+  parallelism: {pods}
+  # The run is over when its controller is, in the first pod.
+  successPolicy:
+    rules:
+    - succeededIndexes: "0"
+  # A pod that was evicted, preempted or lost is replaced. So is one that crashes, 100 times.
+  # A run that ends by itself with 1 (failed) or 2 (a mistake in what was asked for) would do so again.
+  backoffLimitPerIndex: 100
+  maxFailedIndexes: 0
+  podFailurePolicy:
+    rules:
+    - action: Ignore
+      onPodConditions:
+      - type: DisruptionTarget
+    - action: FailJob
+      onExitCodes:
+        operator: In
+        values: [1, 2]
+  template:
+    spec:
+      restartPolicy: Never
+      serviceAccountName: {name}
+      subdomain: {name}
+      terminationGracePeriodSeconds: {grace}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+      - name: teson
+        image: {image}
+        workingDir: /data
+        command:
+        - sh
+        - -c
+        - |
+          agent="teson host --join {scheme}:{name}-0.{name}:{port}"
+          [ "$JOB_COMPLETION_INDEX" = 0 ] || exec $agent
+          while :; do $agent; sleep 1; done &
+          exec teson {command} --listen {scheme}:{name}-0:{port} --nodes {nodes}{words}
+        env:
+        - name: TESON_JOB_SECRET
+          valueFrom:
+            secretKeyRef:
+              name: {name}
+              key: secret
+        - name: HF_HOME
+          value: /data/huggingface
+        - name: NODE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
+        - name: POD
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        - name: {pod_variable}
+          value: $(NODE)/$(POD)
+        - name: {pods_job_variable}
+          value: {name}
+        envFrom:
+        - secretRef:
+            name: teson-huggingface
+            optional: true
+        resources:
+          limits:{limits}
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop: [ALL]
+        volumeMounts:
+        - name: config
+          mountPath: /teson
+        - name: data
+          mountPath: /data
+      volumes:
+      - name: config
+        secret:
+          secretName: {name}
+          items:
+          - key: {file}
+            path: {file}
+      - name: data
+{data}
+)yaml";
+
+// As the cluster's DNS takes it.
+Result<void> check_name(const std::string& name, const char* setting, const char* remedy) {
+  const auto is_letter = [](char c) { return c >= 'a' && c <= 'z'; };
+  const auto is_allowed = [&](char c) {
+    return is_letter(c) || (c >= '0' && c <= '9') || c == '-';
+  };
+  if (!name.empty() && name.size() <= name_bytes_max && is_letter(name.front()) &&
+      name.back() != '-' && std::all_of(name.begin(), name.end(), is_allowed))
+    return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("{}: on Kubernetes expected a letter, then letters, digits and "
+                          "'-', all lower case and at most {}; found '{}': give it another one "
+                          "({})",
+                          setting, name_bytes_max, name, remedy));
+}
+
+// YAML reads strings as JSON writes them.
+std::string quoted(const std::string& text) {
+  return dump_json(text);
+}
+
+std::string indented(std::string_view text, std::string_view by) {
+  std::string result;
+  while (!text.empty()) {
+    const std::string_view line = take_line(text);
+    result += fmt::format("{}{}{}", result.empty() ? "" : "\n", line.empty() ? "" : by, line);
+  }
+  return result;
+}
+
+Result<std::string> limits_text(const std::vector<std::string>& limits) {
+  if (limits.empty()) return " {}";
+  std::string text;
+  for (const std::string& limit : limits) {
+    const std::size_t middle = limit.find('=');
+    if (middle == limit.npos || middle == 0) {
+      return fail(
+          ErrorKind::invalid,
+          fmt::format("--limits: expected NAME=AMOUNT, such as nvidia.com/gpu=8; found '{}'",
+                      limit));
+    }
+    text += fmt::format("\n            {}: {}", quoted(limit.substr(0, middle)),
+                        quoted(limit.substr(middle + 1)));
+  }
+  return text;
+}
+
+std::string data_text(const std::string& claim) {
+  if (claim.empty()) return "        emptyDir: {}";
+  return fmt::format("        persistentVolumeClaim:\n          claimName: {}", quoted(claim));
+}
+
+/// What the first pod runs.
+struct Workload {
+  std::string name;
+  std::string command;   ///< of `teson`
+  std::string file;      ///< that the pod finds in /teson
+  std::string contents;  ///< of that file, as a YAML scalar
+  double grace_seconds = 0;
+};
+
+Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted& wanted) {
+  const std::string& name = workload.name;
+  if (wanted.nodes == 0)
+    return fail(ErrorKind::invalid, "--on kubernetes: say on how many machines (--nodes)");
+  if (wanted.image.empty()) {
+    return fail(ErrorKind::invalid,
+                "--on kubernetes: say which image the cluster runs (--image); docs/install.md "
+                "says how to make one");
+  }
+  TESON_TRY(const std::string limits, limits_text(wanted.limits));
+  std::string words;
+  for (const std::string& word : wanted.words)
+    words += " " + shell_word(word);
+  std::string secret;
+  for (int i = 0; i < 4; ++i)
+    secret += fmt::format("{:016x}", entropy64());
+  const auto named = fmt::arg("name", name);
+  const std::string labels_text =
+      fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: {}}}", name);
+  const auto labels = fmt::arg("labels", labels_text);
+  const auto file = fmt::arg("file", workload.file);
+  KubernetesObjects objects;
+  objects.common = fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
+                               file, fmt::arg("contents", workload.contents));
+  objects.rights = fmt::format(fmt::runtime(rights_text), named, labels);
+  objects.job = fmt::format(
+      fmt::runtime(job_text), named, labels, file, fmt::arg("command", workload.command),
+      fmt::arg("pods", wanted.nodes + wanted.spares),
+      fmt::arg("grace", static_cast<int>(std::ceil(workload.grace_seconds)) + grace_more_seconds),
+      fmt::arg("image", quoted(wanted.image)), fmt::arg("scheme", wanted.encrypt ? "tls" : "tcp"),
+      fmt::arg("port", port), fmt::arg("nodes", wanted.nodes), fmt::arg("words", words),
+      fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
+      fmt::arg("limits", limits), fmt::arg("data", data_text(wanted.claim)));
+  return objects;
+}
+
+}  // namespace
+
+Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted) {
+  TESON_TRY_VOID(check_name(config.run.name, "run.name", "--set run.name=…"));
+  return objects_of({.name = config.run.name,
+                     .command = "train /teson/config.toml",
+                     .file = "config.toml",
+                     .contents = "|\n" + indented(job::to_toml(config), "    "),
+                     .grace_seconds = config.cluster.grace_seconds},
+                    wanted);
+}
+
+Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
+                                                    const std::string& source, PodsWanted wanted) {
+  TESON_TRY_VOID(check_name(name, "the script's name", "rename the file"));
+  if (std::ranges::any_of(wanted.words,
+                          [](const auto& word) { return word.find('\n') != word.npos; }))
+    return fail(ErrorKind::invalid, "--on kubernetes: an argument has a line break; remove it");
+  const std::string file = name + ".py";
+  wanted.words.insert(wanted.words.begin(), "/teson/" + file);
+  return objects_of({.name = name, .command = "run", .file = file, .contents = quoted(source)},
+                    wanted);
+}
+
+}  // namespace teson::cluster

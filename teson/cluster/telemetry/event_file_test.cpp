@@ -1,0 +1,28 @@
+#include "teson/cluster/telemetry/event_file.h"
+
+#include <fmt/format.h>
+#include <gtest/gtest.h>
+
+namespace teson::cluster {
+namespace {
+
+std::string hex(const std::string& bytes) {
+  std::string text;
+  for (const char byte : bytes)
+    text += fmt::format("{:02x}", static_cast<unsigned char>(byte));
+  return text;
+}
+
+// What tensorboard's own RecordWriter writes of the same events.
+TEST(EventFile, records_are_those_of_tensorboard) {
+  EXPECT_EQ(hex(first_record(1'500'000'000)),
+            "1800000000000000a37f4b2209000000000000f83f1a0d627261696e2e4576656e743a322a28646c");
+  EXPECT_EQ(
+      hex(scalar_record(1'766'000'000'250'000'000, 300,
+                        {{"loss", 3.25}, {"learning_rate", 0.001}})),
+      "31000000000000009d8383e90900001060c150da4110ac022a230a0b0a046c6f737315000050400a140a0d6c65"
+      "61726e696e675f72617465156f12833a78cd6391");
+}
+
+}  // namespace
+}  // namespace teson::cluster

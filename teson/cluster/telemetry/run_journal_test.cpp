@@ -1,0 +1,188 @@
+#include "teson/cluster/telemetry/run_journal.h"
+
+#include <sstream>
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include "teson/base/test_clock.h"
+#include "teson/base/test_folder.h"
+
+namespace teson::cluster {
+namespace {
+
+using namespace std::chrono_literals;
+using testing::ElementsAre;
+using testing::HasSubstr;
+using testing::Not;
+
+// Two replicas, two lanes of one sample each; what people are told is in `told()`.
+class Journal : public testing::Test {
+ protected:
+  Journal() {
+    config.train.steps = 10;
+    config.batch = {.lanes = 2, .microbatches = 1, .sequences = 1, .sequence_length = 5};
+    clock.advance(1h);
+    open();
+  }
+
+  void open() {
+    testing::internal::CaptureStderr();
+    auto opened = RunJournal::open(paths, config, faults);
+    ASSERT_TRUE(opened) << opened.error().message;
+    journal = std::move(*opened);
+    journal->epoch_started(1, {0, 1}, 0, now());
+  }
+  /// Since the last time, without the lines of progress.
+  std::string told() {
+    std::istringstream lines(testing::internal::GetCapturedStderr());
+    testing::internal::CaptureStderr();
+    std::string text;
+    for (std::string line; std::getline(lines, line);) {
+      if (!line.starts_with("step ")) text += line + "\n";
+    }
+    return text;
+  }
+  /// Both replicas tell of a step, as they do; a tenth of a second after the one before.
+  void commit(std::int64_t step, std::uint64_t incarnation = 1) {
+    clock.advance(100ms);
+    for (int replica = 0; replica < 2; ++replica) {
+      job::StepReport report;
+      report.replica = replica;
+      report.committed = now();
+      report.incarnation = incarnation;
+      report.step = {.step = step, .loss = 10.0 / static_cast<double>(step), .tokens = 10 * step};
+      report.ledger = {.step = step, .epoch = 1, .lanes = {{0, 0, 1, 0}, {1, 1, 1, 0}}};
+      journal->committed(report);
+    }
+  }
+  job::Summary finish() {
+    job::Summary summary;
+    const auto written = journal->finish({.kind = job::EndKind::stopped}, summary);
+    EXPECT_TRUE(written);
+    return summary;
+  }
+  ~Journal() override { (void)testing::internal::GetCapturedStderr(); }
+
+  const TestFolder folder;
+  const job::RunPaths paths{folder.path()};
+  job::Config config;
+  job::FaultPlan faults;
+  TestClock clock;
+  std::unique_ptr<RunJournal> journal;
+};
+
+TEST_F(Journal, a_death_is_told_of_once_and_with_its_cause) {
+  commit(1);
+  journal->lost(1, now());  // the lighthouse is the first to know
+  clock.advance(5ms);
+  journal->tick();
+  EXPECT_EQ(told(), "");
+  journal->died(1, "SIGKILL", now());
+  journal->died(1, "link_lost", now());
+  EXPECT_EQ(told(), "replica 1 failed after step 1: SIGKILL\n");
+}
+
+TEST_F(Journal, a_lost_connection_is_told_of_soon_where_no_exit_follows) {
+  commit(1);
+  journal->lost(1, now());
+  ASSERT_TRUE(journal->next_tick());
+  clock.advance(*journal->next_tick() - now());
+  journal->tick();
+  EXPECT_EQ(told(), "replica 1 failed after step 1: its connection ended\n");
+}
+
+TEST_F(Journal, a_replacement_is_back_with_its_first_step) {
+  journal->spawned(1, now());
+  commit(1);
+  EXPECT_THAT(told(), Not(HasSubstr("is back"))) << "the first process replaces nobody";
+  journal->died(1, "SIGSEGV", now());
+  journal->spawned(1, now());
+  commit(2);
+  EXPECT_THAT(told(), HasSubstr("replica 1 is back at step 2\n"));
+}
+
+TEST_F(Journal, throughput_counts_all_attempts_at_a_step_in_which_a_replica_joins) {
+  // A step of 10 tokens is reported every 500 ms. Replicas join during the first and the third.
+  const job::StepRecord reported[] = {
+      {.step = 1, .tokens = 10, .tokens_per_s = 100, .seconds = 0.1, .epoch = 2},
+      {.step = 2, .tokens = 20, .tokens_per_s = 25, .seconds = 0.4, .epoch = 2},
+      {.step = 3, .tokens = 30, .tokens_per_s = 200, .seconds = 0.05, .epoch = 3}};
+  for (const auto& step : reported) {
+    clock.advance(500ms);
+    journal->committed({.committed = now(), .incarnation = 1, .step = step});
+  }
+  const auto steps = job::read_step_records(paths.metrics()).value();
+  ASSERT_EQ(steps.size(), 3U);
+  EXPECT_DOUBLE_EQ(steps[0].tokens_per_s, 20);
+  EXPECT_DOUBLE_EQ(steps[1].tokens_per_s, 25) << "an undisturbed step keeps the worker's timing";
+  EXPECT_DOUBLE_EQ(steps[2].tokens_per_s, 20);
+  EXPECT_DOUBLE_EQ(steps[2].seconds, 0.5);
+}
+
+TEST_F(Journal, a_checkpoint_that_was_asked_for_is_told_of_and_no_other) {
+  commit(3);
+  journal->checkpoint({.step = 3, .written = true, .text = "a"});
+  journal->checkpoint_wanted();
+  journal->checkpoint({.step = 3, .written = true, .text = "b"});
+  journal->checkpoint({.step = 4, .written = true, .text = "c"});
+  journal->checkpoint({.step = 5, .written = true, .text = "d"});
+  EXPECT_EQ(told(), "checkpoint of step 4: c\n");
+}
+
+TEST_F(Journal, sums_up_the_history_that_counts) {
+  for (std::int64_t step = 1; step <= 5; ++step)
+    commit(step);
+  journal->evaluated(5, 2.5);
+  // All died; the newest checkpoint was of step 2.
+  journal->died(0, "SIGKILL", now());
+  for (std::int64_t step = 3; step <= 4; ++step)
+    commit(step, 2);
+  const auto summary = finish();
+  EXPECT_EQ(summary.steps, 4);
+  EXPECT_EQ(summary.steps_planned, 10);
+  EXPECT_EQ(summary.steps_lost, 3);
+  EXPECT_EQ(summary.tokens, 40);
+  EXPECT_EQ(summary.loss_first, 10.0);
+  EXPECT_EQ(summary.loss_last, 2.5);
+  EXPECT_EQ(summary.val_loss, std::nullopt) << "that of step 5 is of the lost history";
+  EXPECT_EQ(summary.samples_planned, 8);
+  EXPECT_EQ(summary.samples_used, 8);
+  EXPECT_EQ(summary.failures_total, 1);
+  EXPECT_EQ(job::read_summary(paths.summary())->steps, 4);
+}
+
+TEST_F(Journal, a_later_session_knows_which_machines_were_sick_within_the_hour) {
+  journal->evidence("node1", std::nullopt, "a reason");
+  clock.advance(50min);
+  journal->evidence("node2", std::nullopt, "a reason");
+  journal->evidence("node3", 1, "a reason");
+  journal->evidence("node4", std::nullopt, "another");
+  journal.reset();
+  (void)testing::internal::GetCapturedStderr();
+  open();
+  EXPECT_THAT(journal->hosts_lately("a reason"), ElementsAre("node1", "node2"));
+  clock.advance(11min);
+  EXPECT_THAT(journal->hosts_lately("a reason"), ElementsAre("node2"));
+}
+
+TEST_F(Journal, a_later_session_counts_the_failures_and_losses_of_the_run) {
+  for (std::int64_t step = 1; step <= 3; ++step)
+    commit(step);
+  journal->died(0, "SIGKILL", now());
+  finish();
+  (void)told();
+  journal.reset();
+  (void)testing::internal::GetCapturedStderr();
+  open();
+  EXPECT_EQ(journal->committed_before(), 3);
+  commit(2, 2);
+  const auto summary = finish();
+  EXPECT_EQ(summary.steps, 2);
+  EXPECT_EQ(summary.steps_lost, 2) << "steps 2 and 3 of the session before";
+  EXPECT_EQ(summary.failures_total, 1);
+  EXPECT_TRUE(summary.failures.empty()) << "none in this session";
+}
+
+}  // namespace
+}  // namespace teson::cluster

@@ -70,14 +70,8 @@ class PythonEngine final : public train::Engine {
  public:
   static Result<std::unique_ptr<train::Engine>> create(const job::Config& config,
                                                        const TesonModule& module) {
-    const nlohmann::json settings = {{"module", config.model.module},
-                                     {"loss", config.model.loss},
-                                     {"averaged", config.model.averaged},
-                                     {"data", config.data.function},
-                                     {"seed", config.train.seed},
-                                     {"threads", config.train.threads},
-                                     {"bf16", config.train.compute == job::Compute::bf16}};
-    if (!module.build(settings.dump().c_str())) return fail(ErrorKind::invalid, answer);
+    if (!module.build(job::python_settings(config).c_str()))
+      return fail(ErrorKind::invalid, answer);
     auto engine = std::unique_ptr<PythonEngine>(new PythonEngine(config, module));
     std::vector<std::int64_t> offsets;
     for (const auto& entry : nlohmann::json::parse(answer)) {

@@ -45,7 +45,7 @@ Result<void> show_samples(const job::Config& config, const data::PreparedCorpus&
 
 Result<void> run(const PrepareArguments& arguments) {
   TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
-  if (!config.data.function.empty()) {
+  if (!job::has_corpus(config)) {
     if (arguments.show > 0)
       return fail(ErrorKind::invalid,
                   "--show needs a corpus; call data.function yourself to see its batches");

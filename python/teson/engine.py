@@ -9,7 +9,7 @@ import sys
 
 import torch
 
-from teson.loss import count_targets, sum_and_count
+from teson.loss import count_targets, count_value, sum_and_count
 
 
 def load(name):
@@ -57,21 +57,21 @@ def enter_train_mode(module: torch.nn.Module, path: str = "") -> None:
 
 class Engine:
     def __init__(self, settings):
-        torch.set_num_threads(settings["threads"])
+        torch.set_num_threads(settings["train.threads"])
         torch.use_deterministic_algorithms(True)
         torch.utils.deterministic.fill_uninitialized_memory = False
-        self.threads = settings["threads"]
-        self.bf16 = settings["bf16"]
-        seed_all(settings["seed"] % 2**32)
-        self.module = load(settings["module"])()
+        self.threads = settings["train.threads"]
+        self.bf16 = settings["train.compute"] == "bf16"
+        seed_all(settings["train.seed"] % 2**32)
+        self.module = load(settings["model.module"])()
         if not isinstance(self.module, torch.nn.Module):
-            raise TypeError(f"{settings['module']}() must return a torch.nn.Module, found {type(self.module).__name__}")
+            raise TypeError(f"{settings['model.module']}() must return a torch.nn.Module, found {type(self.module).__name__}")
         enter_train_mode(self.module)
-        self.loss = load(settings["loss"]) if settings["loss"] else None
-        self.data = load(settings["data"]) if settings["data"] else None
+        self.loss = load(settings["model.loss"]) if settings["model.loss"] else None
+        self.data = load(settings["data.function"]) if settings["data.function"] else None
         self.parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
         buffers = list(buffers_of(self.module))
-        self.averages = [buffer for buffer in buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["averaged"])]
+        self.averages = [buffer for buffer in buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
         self.constants = [buffer for buffer in buffers if buffer not in self.averages]
         for name, tensor in self.parameters.items():
             if tensor.dtype != torch.float32 or tensor.device.type != "cpu":
@@ -139,7 +139,8 @@ class Engine:
     def forward(self, inputs, targets, tokens):
         with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
             loss = self.module(inputs, targets) if self.loss is None else self.loss(self.module(inputs), targets)
-        return sum_and_count(loss, count_targets(targets, tokens), "model.loss" if self.loss else "without model.loss, the module")
+        total, count = sum_and_count(loss, count_targets(targets, tokens), "model.loss" if self.loss else "without model.loss, the module")
+        return total, count_value(count)
 
     def backward(self, loss: torch.Tensor, count: float) -> None:
         if count:

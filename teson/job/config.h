@@ -60,6 +60,19 @@ struct DataSection {
   /// The rules that turn files into tokens. Unset: those that the run began with, else the newest.
   std::optional<int> version;
   std::vector<std::string> skip_batches;  ///< for SkippedBatches
+  /// Each is "FILE.py:NAME" in Python: what returns a map-style data set, its collate function, and
+  /// the validation counterparts of `dataset` and `function`.
+  std::string dataset, collate, validation_dataset, validation_function;
+  std::optional<std::int64_t> dataset_size;  ///< training samples of `dataset`; a run records it
+};
+
+/// Low-rank adaptation (Hu et al., 2021) of a Python model, through peft.
+struct LoraSection {
+  int rank = 0;                 ///< 0: all weights are trained
+  std::optional<double> alpha;  ///< unset: twice the rank
+  double dropout = 0;
+  std::vector<std::string> target_modules;  ///< empty: all linear layers but the head
+  std::vector<std::string> modules_to_save;
 };
 
 /// The global batch of a step is lanes × microbatches × sequences × sequence_length tokens.
@@ -77,6 +90,8 @@ enum class EngineKind : std::uint8_t { eager, graph, debug };
 /// What the backward pass computes again instead of keeping it: element-wise work, or all of a
 /// block.
 enum class Recompute : std::uint8_t { selective, full };
+/// How a Python model runs: exported to our graph, or eagerly with hooks on its modules.
+enum class Route : std::uint8_t { automatic, compiler, hooks };
 enum class ScheduleKind : std::uint8_t { cosine, wsd };
 enum class Method : std::uint8_t { adamw, sgd, muon };
 /// What each rank of a group has but a part of: this, and what stands before it.
@@ -109,6 +124,8 @@ struct TrainSection {
   std::string init_revision;
   std::optional<double> flops_per_token;  ///< forward and backward; unset: counted for the Llama
   std::optional<double> peak_tflops;      ///< of one worker's device; unset: by the GPU's name
+  /// Settled before workers start. Unset: hooks, and every worker builds the whole module.
+  std::optional<Route> route;
 };
 
 /// AdamW (Loshchilov and Hutter, 2019), gradient descent with momentum or, for matrices, Muon
@@ -164,13 +181,26 @@ struct Config {
   OptimizerSection optimizer;
   ClusterSection cluster;
   CheckpointSection checkpoint;
+  LoraSection lora;
 };
+
+/// The model.module of a job whose train.init_from is built by transformers.
+inline constexpr std::string_view transformers_module = "teson.hf:causal_lm";
+
+inline bool is_python_model(const Config& config) {
+  return config.model.module.find(':') != std::string::npos;
+}
+/// Whether batches are tokens of a corpus. Otherwise Python makes them.
+inline bool has_corpus(const Config& config) {
+  return config.data.function.empty() && config.data.dataset.empty();
+}
 
 std::string_view to_string(Mode mode);            ///< "exact"
 std::string_view to_string(Compute compute);      ///< "fp32"
 std::string_view to_string(DeviceKind kind);      ///< "auto"
 std::string_view to_string(EngineKind kind);      ///< "eager"
 std::string_view to_string(Recompute recompute);  ///< "full"
+std::string_view to_string(Route route);          ///< "hooks"
 std::string_view to_string(ScheduleKind kind);    ///< "wsd"
 std::string_view to_string(Method method);        ///< "adamw"
 std::string_view to_string(Share share);          ///< "weights"
@@ -195,6 +225,9 @@ std::string configuration_page();
 /// Canonical form: every set key, in the order of the table. parse_config(to_toml(c)) gives c
 /// again, to the bit.
 std::string to_toml(const Config& config);
+/// For Python: one JSON object with every dotted key, null where it is unset, and with the folders
+/// "run_dir", "model_dir" and "base_model_dir".
+std::string python_settings(const Config& config);
 
 /// A key whose value differs, with both values as TOML.
 struct ConfigDifference {
@@ -237,6 +270,8 @@ std::filesystem::path checkpoint_dir(const Config& config);
 std::filesystem::path prepared_dir(const Config& config);
 /// Where workers find train.init_from: for a Hub model, a link in the run's folder to the cache.
 std::filesystem::path base_model_dir(const Config& config);
+/// Where a run keeps its exported Python model: docs/formats/model.md.
+std::filesystem::path model_dir(const Config& config);
 
 /// Tokens that one committed step has trained on.
 inline std::int64_t tokens_per_step(const Config& config) {

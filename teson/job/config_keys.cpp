@@ -242,6 +242,44 @@ std::vector<ConfigKey> data_keys() {
   };
 }
 
+std::vector<ConfigKey> dataset_keys() {
+  using enum KeyScope;
+  return {
+      key("data.dataset", identity, length(0, 1024), FIELD(data.dataset),
+          "Training data of a Python model: FILE.py:NAME, where NAME() returns a map-style "
+          "Dataset. Tesón shuffles it and resumes in the right place.",
+          "the corpus"),
+      key("data.collate", identity, length(0, 1024), FIELD(data.collate),
+          "Collate function of data.dataset: FILE.py:NAME, called with a list of samples.",
+          "torch's default_collate"),
+      key("data.dataset_size", identity, whole(1, steps_max), FIELD(data.dataset_size),
+          "Training samples of data.dataset. The run records it, to notice a changed data set.",
+          "counted"),
+      key("data.validation_dataset", identity, length(0, 1024), FIELD(data.validation_dataset),
+          "Validation data, like data.dataset.", "data.validation_fraction of data.dataset"),
+      key("data.validation_function", free, length(0, 1024), FIELD(data.validation_function),
+          "Validation batches beside data.function: FILE.py:NAME, where NAME(index) returns one.",
+          "no validation loss"),
+  };
+}
+
+std::vector<ConfigKey> lora_keys() {
+  using enum KeyScope;
+  return {
+      key("lora.rank", identity, whole(0, 1 << 16), FIELD(lora.rank),
+          "Rank of the adapters; 0 trains all weights."),
+      key("lora.alpha", identity, above(0, 1e6), FIELD(lora.alpha),
+          "An adapter's output is scaled by alpha / rank.", "twice lora.rank"),
+      key("lora.dropout", identity, below(0, 1), FIELD(lora.dropout),
+          "Dropout on the adapters' inputs."),
+      key("lora.target_modules", identity, length(0, 256), FIELD(lora.target_modules),
+          "Modules that get an adapter, named as in peft: [\"q_proj\", \"v_proj\"].",
+          "all linear layers but the head"),
+      key("lora.modules_to_save", identity, length(0, 256), FIELD(lora.modules_to_save),
+          "Modules that are trained in full beside the adapters, named as in peft."),
+  };
+}
+
 std::vector<ConfigKey> batch_keys() {
   using enum KeyScope;
   return {
@@ -305,6 +343,11 @@ std::vector<ConfigKey> train_keys() {
           "debug: stops at the "
           "first NaN; CPU only.",
           "\"graph\", or \"eager\" if the run began with it"),
+      key("train.route", plan, any, FIELD(train.route),
+          "How a Python model runs (docs/own_model.md). compiler: exported to a graph. hooks: "
+          "eagerly, sharded by module hooks. auto: the compiler where it can serve; pinned per "
+          "run.",
+          "\"auto\", but hooks for a model.module in a TOML file"),
       key("train.evaluate_batches", free, whole(0, 1 << 20), FIELD(train.evaluate_batches),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),
@@ -415,8 +458,9 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
 const std::vector<ConfigKey>& config_keys() {
   static const std::vector<ConfigKey> keys = [] {
     std::vector<ConfigKey> all;
-    for (auto part : {run_and_model_keys(), data_keys(), batch_keys(), train_keys(),
-                      throughput_keys(), optimizer_keys(), cluster_and_checkpoint_keys()}) {
+    for (auto part :
+         {run_and_model_keys(), lora_keys(), data_keys(), dataset_keys(), batch_keys(),
+          train_keys(), throughput_keys(), optimizer_keys(), cluster_and_checkpoint_keys()}) {
       for (ConfigKey& made : part)
         all.push_back(std::move(made));
     }
@@ -433,6 +477,7 @@ const std::vector<ConfigTable>& config_tables() {
   static const std::vector<ConfigTable> tables = {
       {"run", "Run name and directory."},
       {"model", "The built-in Llama (also Mistral and Qwen), or your own PyTorch module."},
+      {"lora", "Low-rank adaptation through peft: docs/fine_tuning.md."},
       {"data", "Corpus and tokenizer."},
       {"batch", "The global batch: lanes × microbatches × sequences × sequence_length tokens."},
       {"train", "Duration, initialization, device, precision and evaluation."},

@@ -134,7 +134,7 @@ void check_module(const Config& config, Problems& out) {
 
 void check_device(const Config& config, Problems& out) {
   if (config.train.device != DeviceKind::cuda) return;
-  if (config.model.module.find(':') != std::string::npos)
+  if (is_python_model(config))
     out.push_back({{"train.device", "model.module"},
                    "expected cpu or auto with a model in Python, which processors compute"});
   if (config.train.engine == EngineKind::debug)
@@ -200,7 +200,7 @@ void check_groups(const Config& config, Problems& out) {
 
 // What rules out that an engine of `known` runs the passes; empty if one does.
 std::string why_not_captured(const Config& config, std::initializer_list<EngineKind> known) {
-  if (config.model.module.find(':') != std::string::npos) return "a model.module in Python";
+  if (is_python_model(config)) return "a model.module in Python";
   const EngineKind engine = config.train.engine.value_or(EngineKind::graph);
   if (std::find(known.begin(), known.end(), engine) != known.end()) return "";
   return fmt::format("train.engine = \"{}\"", to_string(engine));
@@ -390,6 +390,10 @@ std::filesystem::path prepared_dir(const Config& config) {
 std::filesystem::path base_model_dir(const Config& config) {
   if (config.train.init_revision.empty()) return config.train.init_from;
   return run_dir(config) / "base_model";
+}
+
+std::filesystem::path model_dir(const Config& config) {
+  return run_dir(config) / "model";
 }
 
 }  // namespace teson::job

@@ -1,4 +1,5 @@
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "teson/base/enum_name.h"
 #include "teson/base/hash.h"
@@ -73,6 +74,9 @@ std::string_view to_string(EngineKind kind) {
 std::string_view to_string(Recompute recompute) {
   return enum_name(recompute);
 }
+std::string_view to_string(Route route) {
+  return route == Route::automatic ? "auto" : enum_name(route);
+}
 std::string_view to_string(ScheduleKind kind) {
   return enum_name(kind);
 }
@@ -136,6 +140,21 @@ std::string to_toml(const Config& config) {
     }
   }
   return text;
+}
+
+std::string python_settings(const Config& config) {
+  nlohmann::json settings = {{"run_dir", run_dir(config).string()},
+                             {"model_dir", model_dir(config).string()},
+                             {"base_model_dir", base_model_dir(config).string()}};
+  for (const ConfigKey& key : config_keys()) {
+    nlohmann::json& setting = settings[key.name];
+    std::visit(
+        [&]<typename Value>(const Value& value) {
+          if constexpr (!std::is_same_v<Value, std::monostate>) setting = value;
+        },
+        key.read(config));
+  }
+  return settings.dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
 }
 
 std::vector<ConfigDifference> config_difference(const Config& a, const Config& b) {

@@ -15,7 +15,7 @@ std::uint32_t number(int value) {
 Result<Samples> Samples::open(const job::Config& config, const std::filesystem::path& prepared) {
   Samples samples(config.batch);
   TESON_TRY(samples.skipped_, job::SkippedBatches::parse(config.data.skip_batches));
-  if (!config.data.function.empty()) return samples;
+  if (!job::has_corpus(config)) return samples;
   TESON_TRY(samples.corpus_, data::open_prepared(prepared));
   const data::PreparedCorpus& corpus = *samples.corpus_;
   TESON_TRY(samples.sampler_,

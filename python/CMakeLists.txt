@@ -2,13 +2,12 @@
 set(package ${CMAKE_BINARY_DIR}/python)
 file(MAKE_DIRECTORY ${package}/teson)
 file(CREATE_LINK ${CMAKE_RUNTIME_OUTPUT_DIRECTORY} ${package}/teson/bin SYMBOLIC)
-file(GLOB sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/teson/*.py)
+file(GLOB sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/teson/*)
+list(FILTER sources EXCLUDE REGEX "__pycache__$")
 foreach(source ${sources})
   get_filename_component(name ${source} NAME)
   file(CREATE_LINK ${source} ${package}/teson/${name} SYMBOLIC)
 endforeach()
-file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/teson/prepare ${package}/teson/prepare SYMBOLIC)
-file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/teson/actor ${package}/teson/actor SYMBOLIC)
 
 # A sanitizer would have to be loaded before Python.
 if(TESON_SANITIZE OR TESON_FUZZ)

@@ -11,33 +11,45 @@ import torch
 IGNORE_INDEX = -100
 
 
-def count_targets(targets: object, default: int) -> int:
+def count_targets(targets: object, default: int) -> torch.Tensor:
     """The number of targets that a mean loss is taken to be over."""
     if isinstance(targets, Mapping):
         targets = targets.get("labels")
     if not isinstance(targets, torch.Tensor) or targets.numel() == 0:
-        return default
+        return torch.full((), default)
     if not targets.is_signed() or targets.is_floating_point():
-        return int(targets.numel())
-    return int((targets != IGNORE_INDEX).sum())
+        return torch.full((), targets.numel())
+    return (targets != IGNORE_INDEX).sum()
 
 
-def sum_and_count(loss: object, targets: int, source: str) -> tuple[torch.Tensor, float]:
-    """`loss` is a mean over `targets` targets, or a pair of sum and count. `source` returned it."""
+def sum_and_count(
+    loss: object, targets: torch.Tensor, source: str
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """`loss` is a mean over `targets` targets, or a pair of sum and count. `source` returned it.
+
+    This reads no tensor's value, so torch.export can trace it.
+    """
     if isinstance(loss, torch.Tensor) and loss.numel() == 1:
         return loss.float() * targets, targets
     if isinstance(loss, tuple) and len(loss) == 2:
         total, count = loss
-        if isinstance(count, torch.Tensor) and count.numel() == 1 and not count.requires_grad:
-            count = count.item()
-        if isinstance(total, torch.Tensor) and total.numel() == 1 and isinstance(count, Real):
-            if not 0 <= float(count) < math.inf:
-                raise ValueError(f"{source} returned the count {count}; expected 0 or more")
-            return total.float(), float(count)
+        if isinstance(count, Real):
+            count = torch.full((), float(count), dtype=torch.float64)
+        is_count = isinstance(count, torch.Tensor) and count.numel() == 1
+        if isinstance(total, torch.Tensor) and total.numel() == 1 and is_count:
+            if not count.requires_grad:
+                return total.float(), count
     raise TypeError(
         f"{source} must return the mean loss as a tensor of one number, found {describe(loss)}; "
         "a pair of the summed loss and a count that needs no gradient is accepted too"
     )
+
+
+def count_value(count: torch.Tensor) -> float:
+    value = float(count)
+    if not 0 <= value < math.inf:
+        raise ValueError(f"the loss returned the count {count.item()}; expected 0 or more")
+    return value
 
 
 def describe(value: object) -> str:

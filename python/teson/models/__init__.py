@@ -1,0 +1,10 @@
+"""A user's PyTorch module on its two routes: exported to our graph, or run eagerly with hooks.
+
+Nothing in this package is a public interface.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+# A job's dotted keys and its folders: job::python_settings.
+Settings = Mapping[str, Any]

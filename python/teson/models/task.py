@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Callable
 
 import torch
@@ -9,7 +10,7 @@ import torch
 from teson.engine import enter_train_mode, load, seed_all
 from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
-from . import Settings
+from . import Settings, calling
 
 TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
 
@@ -38,29 +39,139 @@ def split_tokens(batch: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch
 
 
 class Task(torch.nn.Module):
-    """Both routes and the debugger call this, so `forward` must be traceable by torch.export."""
+    """Both routes and the debugger call this, so `forward` must be traceable by torch.export.
+
+    docs/python.md lists the forms of a batch, and how each reaches the module and the loss.
+    """
 
     def __init__(self, module: torch.nn.Module, settings: Settings) -> None:
         super().__init__()
         self.module = module
         self._from_corpus = has_corpus(settings)
-        self._loss: Callable[..., Any] | None = None
-        if settings["model.loss"]:
-            self._loss = load(settings["model.loss"])
+        self._from_function = bool(settings["data.function"])
+        self._must_mask_documents = settings["data.document_masking"] is True
         self._default_count = settings["batch.sequences"] * settings["batch.sequence_length"]
+        # In a closure, since a loss that is a Module would become a part of this one.
+        loss = load(settings["model.loss"]) if settings["model.loss"] else None
+        self._loss: Callable[[Any, Any], Any] | None = None
+        if loss is not None:
+            self._loss = lambda output, targets: loss(output, targets)
+
+        self._forward = calling.Forward(module)
+        self._models = calling.transformers_models(module)
+        # A cache changes the rounding, so jobs from before train.route keep theirs.
+        if settings["train.route"] is not None:
+            calling.disable_cache(self._models)
+        # Whether the module is called like a transformers model, and what kind that is.
+        self._is_transformers = bool(self._models) and not calling.takes_targets(
+            self._forward, self._models[0]
+        )
+        self._is_causal_lm = bool(self._models) and calling.is_causal_lm(self._models[0])
+        self._takes_positions = self._find_takes_positions()
+
+    @property
+    def takes_positions(self) -> bool:
+        """Whether passing `position_ids` stops attention and state at document boundaries."""
+        return self._takes_positions
 
     def forward(self, batch: Any) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the fp32 sum of the loss over the batch's targets, and how many there are."""
-        options = {}
         if self._from_corpus:
-            inputs, targets, positions = split_tokens(batch)
-            if positions is not None:
-                options["position_ids"] = positions
+            loss, targets = self._on_tokens(batch)
+        elif isinstance(batch, Mapping):
+            loss, targets = self._on_keywords(batch)
+        elif isinstance(batch, torch.Tensor) and not (self._from_function and len(batch) == 2):
+            loss, targets = self._on_arguments((batch,))
         else:
-            inputs, targets = batch
-        if self._loss is None:
-            loss = self.module(inputs, targets, **options)
-        else:
-            loss = self._loss(self.module(inputs, **options), targets)
+            loss, targets = self._on_arguments(tuple(batch))
+        if isinstance(loss, Mapping):
+            if loss.get("loss") is None:
+                raise TypeError(
+                    f"the output has no loss, only {', '.join(loss)}; put 'labels' into the "
+                    "batch, or name a loss function in model.loss"
+                )
+            loss = loss["loss"]
         source = "model.loss" if self._loss else "without model.loss, the module"
         return sum_and_count(loss, count_targets(targets, self._default_count), source)
+
+    def _find_takes_positions(self) -> bool:
+        named = "position_ids" in self._forward.names
+        if not self._models:
+            return named
+        passed_on = named or (self._is_transformers and self._forward.takes_any_keyword)
+        return passed_on and calling.isolates_documents(self.module, self._models[0])
+
+    def _on_tokens(self, batch: torch.Tensor) -> tuple[Any, Any]:
+        inputs, targets, positions = split_tokens(batch)
+        options = {}
+        if positions is not None and self._takes_positions:
+            calling.disable_cache(self._models)  # or packed rows would go undetected
+            options["position_ids"] = positions
+        elif self._must_mask_documents and not self._takes_positions:
+            raise ValueError(
+                f"data.document_masking is true, but {type(self.module).__name__} cannot keep "
+                "documents apart by position_ids; leave the key out"
+            )
+        if self._loss is not None:
+            return self._loss(self.module(inputs, **options), targets), targets
+        if not self._is_transformers:
+            return self.module(inputs, targets, **options), targets
+        if not self._is_causal_lm:
+            raise TypeError(
+                f"{type(self._models[0]).__name__} is not a causal language model, so it cannot "
+                "learn a corpus by itself; name a loss function in model.loss, or use data.dataset"
+            )
+        return self._next_token_loss(self.module(inputs, **options), targets), targets
+
+    def _next_token_loss(self, output: Any, targets: torch.Tensor) -> tuple[Any, Any]:
+        logits = output["logits"] if isinstance(output, Mapping) else output
+        if isinstance(logits, tuple):
+            logits = logits[0]
+        if logits.shape[1] != targets.shape[1]:  # prompt tuning prepends virtual tokens
+            logits = logits[:, -targets.shape[1] :]
+        total = torch.nn.functional.cross_entropy(
+            logits.float().flatten(0, 1), targets.flatten(), reduction="sum"
+        )
+        count = count_targets(targets, self._default_count)
+        auxiliary = output.get("aux_loss") if isinstance(output, Mapping) else None
+        if isinstance(auxiliary, torch.Tensor):
+            total = total + calling.router_loss_weight(self._models[0]) * auxiliary.float() * count
+        return total, count
+
+    def _on_keywords(self, batch: Mapping[str, Any]) -> tuple[Any, Any]:
+        labels = batch.get("labels")
+        if self._loss is None:
+            if self._is_causal_lm and labels is not None:
+                labels = batch.get("shift_labels", labels[..., 1:])
+            return self.module(**batch), labels
+        if labels is None:
+            takes_all = self._forward.takes_any_keyword
+            inputs = {key: batch[key] for key in batch if takes_all or key in self._forward.names}
+            return self._loss(self.module(**inputs), batch), None
+        inputs = dict(batch)
+        # An encoder-decoder model makes its decoder's inputs from the labels.
+        if not (self._is_transformers and self._models[0].config.is_encoder_decoder):
+            del inputs["labels"]
+        return self._loss(self.module(**inputs), labels), labels
+
+    def _on_arguments(self, batch: tuple[Any, ...]) -> tuple[Any, Any]:
+        if len(batch) < 2:
+            if self._loss is not None or not batch:
+                raise TypeError("the batch has no targets; expected (inputs, targets) or a dict")
+            return self.module(*batch), None
+        *inputs, targets = batch
+        keywords: Mapping[str, Any] = {}
+        if self._is_transformers and len(inputs) == 1 and isinstance(inputs[0], Mapping):
+            # A wrapper of the user's may want the dict whole.
+            if len(self._forward.positional) > 1:
+                inputs, keywords = [], inputs[0]
+        if self._loss is not None:
+            return self._loss(self.module(*inputs, **keywords), targets), targets
+        if not self._is_transformers:
+            return self.module(*inputs, targets), targets
+        if self._is_causal_lm:
+            raise TypeError(
+                "a tuple does not say whether the targets of a causal language model are shifted; "
+                "make the batch a dict with unshifted 'labels', or name a loss in model.loss"
+            )
+        return self.module(*inputs, **keywords, labels=targets), targets

@@ -27,7 +27,8 @@
 
 /// One pass, as ctypes sees it.
 struct TesonPass {
-  const std::int64_t* tokens;  ///< [rows, width]; null: data.function has them
+  const std::int64_t* tokens;     ///< [rows, width]; null: Python makes the batch
+  const std::int64_t* positions;  ///< [rows, width], or null
   std::int64_t rows, width;
   std::int64_t step;
   std::int32_t lane, microbatch;
@@ -145,6 +146,7 @@ class PythonEngine final : public train::Engine {
 
   Result<float> run(const data::Batch& batch, float* gradient) {
     TesonPass pass{.tokens = batch.tokens.empty() ? nullptr : batch.tokens.data(),
+                   .positions = batch.positions.empty() ? nullptr : batch.positions.data(),
                    .rows = static_cast<std::int64_t>(batch.rows),
                    .width = static_cast<std::int64_t>(batch.width),
                    .step = static_cast<std::int64_t>(batch.step),

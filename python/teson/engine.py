@@ -2,57 +2,17 @@
 
 import ctypes
 import fnmatch
-import importlib
-import os
-import random
-import sys
 
 import torch
 
-from teson.loss import count_targets, count_value, sum_and_count
-
-
-def load(name):
-    """What "FILE.py:NAME" or "PACKAGE.MODULE:NAME" stands for."""
-    place, _, attribute = name.rpartition(":")
-    if place.endswith(".py"):
-        path = os.path.abspath(place)
-        if not os.path.exists(path):
-            raise FileNotFoundError(f"'{path}' is not there: files are named relative to the folder in which `teson train` is called")
-        sys.path.insert(0, os.path.dirname(path))
-        module = importlib.import_module(os.path.basename(place)[:-3])
-        if os.path.abspath(module.__file__) != path:
-            raise ImportError(f"'{path}' has the name of another module, '{module.__file__}': rename the file")
-    else:
-        module = importlib.import_module(place)
-    found = module
-    for part in attribute.split("."):
-        found = getattr(found, part)
-    return found
-
-
-def seed_all(seed):
-    torch.default_generator.manual_seed(seed)
-    random.seed(seed)
-    if "numpy" in sys.modules:
-        sys.modules["numpy"].random.seed(seed)
+from teson.loss import count_value
+from teson.models.batches import open_batches
+from teson.models.task import Task, build_module
+from teson.models.user_code import seed_all
 
 
 def floats_at(address, elements):
     return torch.frombuffer((ctypes.c_float * elements).from_address(address), dtype=torch.float32)
-
-
-def enter_train_mode(module: torch.nn.Module, path: str = "") -> None:
-    """`from_pretrained` returns a model in eval mode, which may be wrapped in another. Within a module that is in train mode, a frozen part or
-    a single layer was put in eval mode on purpose."""
-    parts = dict(module.named_children())
-    if module.training:
-        for name, part in parts.items():
-            enter_train_mode(part, f"{path}.{name}")
-    elif not path or (parts and any(parameter.requires_grad for parameter in module.parameters())):
-        module.train()
-    else:
-        print(f"teson: module{path} stays in eval mode", flush=True)
 
 
 class Engine:
@@ -62,13 +22,9 @@ class Engine:
         torch.utils.deterministic.fill_uninitialized_memory = False
         self.threads = settings["train.threads"]
         self.bf16 = settings["train.compute"] == "bf16"
-        seed_all(settings["train.seed"] % 2**32)
-        self.module = load(settings["model.module"])()
-        if not isinstance(self.module, torch.nn.Module):
-            raise TypeError(f"{settings['model.module']}() must return a torch.nn.Module, found {type(self.module).__name__}")
-        enter_train_mode(self.module)
-        self.loss = load(settings["model.loss"]) if settings["model.loss"] else None
-        self.data = load(settings["data.function"]) if settings["data.function"] else None
+        self.module = build_module(settings)
+        self.task = Task(self.module, settings)
+        self.batches = open_batches(settings)
         self.parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
         buffers = list(buffers_of(self.module))
         self.averages = [buffer for buffer in buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
@@ -108,38 +64,38 @@ class Engine:
         return [flat[offset:offset + shape.numel()].view(shape) for offset, shape in self.places]
 
     def batch_of(self, call):
-        if self.data:
-            return self.data(call.step, call.lane, call.microbatch)
-        count = call.rows * call.width
+        if not call.tokens:
+            return self.batches.training(call.step, call.lane, call.microbatch) if call.gradient else self.batches.validation(call.step)
+        parts = [torch.frombuffer((ctypes.c_int64 * (call.rows * call.width)).from_address(address), dtype=torch.int64).view(call.rows, call.width)
+                 for address in (call.tokens, call.positions) if address]
         # A copy: the module may keep it.
-        tokens = torch.frombuffer((ctypes.c_int64 * count).from_address(call.tokens), dtype=torch.int64).clone()
-        tokens = tokens.view(call.rows, call.width)
-        return tokens[:, :-1], tokens[:, 1:]
+        return torch.stack(parts) if call.positions else parts[0].clone()
 
     def run(self, call):
         """One pass: TesonPass of rank.cpp."""
+        if not call.tokens and not call.gradient and call.step >= self.batches.validation_batches:
+            call.loss = call.targets = 0
+            return
         seed_all(call.seed)
-        inputs, targets = self.batch_of(call)
+        batch = self.batch_of(call)
         with torch.no_grad():
             for buffer, kept in zip(self.averages, self.kept):
                 buffer.set(kept)
-        tokens = call.rows * (call.width - 1)
         if call.gradient:
             self.bind(call.gradient)
             self.used.clear()
-            loss, count = self.forward(inputs, targets, tokens)
+            loss, count = self.forward(batch)
             self.backward(loss, count)
             self.collect()
             for index in range(len(self.parameters)):
                 call.used[index] = index in self.used
         else:
-            loss, count = self.evaluate(inputs, targets, tokens)
+            loss, count = self.evaluate(batch)
         call.loss, call.targets = loss.item() if count else 0, count
 
-    def forward(self, inputs, targets, tokens):
+    def forward(self, batch):
         with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
-            loss = self.module(inputs, targets) if self.loss is None else self.loss(self.module(inputs), targets)
-        total, count = sum_and_count(loss, count_targets(targets, tokens), "model.loss" if self.loss else "without model.loss, the module")
+            total, count = self.task(batch)
         return total, count_value(count)
 
     def backward(self, loss: torch.Tensor, count: float) -> None:
@@ -151,12 +107,12 @@ class Engine:
             loss.backward()
             self.module.zero_grad()
 
-    def evaluate(self, inputs, targets, tokens):
+    def evaluate(self, batch):
         modes = [(module, module.training) for module in self.module.modules()]
         self.module.eval()
         try:
             with torch.no_grad():
-                return self.forward(inputs, targets, tokens)
+                return self.forward(batch)
         finally:
             for module, training in modes:
                 module.training = training

@@ -20,7 +20,7 @@ TEXT = ctypes.c_char_p
 class Pass(ctypes.Structure):
     """TesonPass of rank.cpp."""
 
-    _fields_ = [("tokens", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
+    _fields_ = [("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("gradient", ctypes.c_void_p),
                 ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8))]
 

@@ -22,9 +22,10 @@ bool has_driver() {
          std::filesystem::exists("/dev/kfd", code);
 }
 
-bool needs_processors(const job::Config& config) {
-  const bool in_python = config.model.module.find(':') != std::string::npos;
-  return in_python || config.train.engine == job::EngineKind::debug;
+// Such jobs may have been written for releases that ran all Python models on CPUs.
+bool defaults_to_cpus(const job::Config& config) {
+  return job::is_python_model(config) && !config.train.route &&
+         config.model.module != job::transformers_module;
 }
 
 Result<std::string> list_local_devices() {
@@ -36,7 +37,15 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
   using enum job::DeviceKind;
   auto& device = config.train.device;
   const bool is_wanted = device == cuda;
-  if (device == cpu || needs_processors(config) || (!is_wanted && !has_driver())) {
+  const bool debugs = config.train.engine == job::EngineKind::debug;
+  if (device == cpu || debugs || (!is_wanted && !has_driver())) {
+    device = cpu;
+    return "";
+  }
+  if (!is_wanted && defaults_to_cpus(config)) {
+    console::tell(
+        "training on CPUs, although there is a GPU driver: a Python model.module uses GPUs once "
+        "train.route or train.device is set\n");
     device = cpu;
     return "";
   }
@@ -74,7 +83,8 @@ Result<std::string> choose_device(job::Config& config, bool over_hosts) {
 void choose_engine(job::Config& config, const std::optional<job::Config>& before) {
   using enum job::EngineKind;
   auto& train = config.train;
-  const bool in_cpp = !config.model.module.empty() && !needs_processors(config);
+  const bool in_cpp =
+      !config.model.module.empty() && !job::is_python_model(config) && train.engine != debug;
   if (in_cpp && train.device == job::DeviceKind::automatic) return;
   if (in_cpp && train.device == job::DeviceKind::cuda) {
     const bool needs_graph =

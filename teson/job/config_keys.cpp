@@ -328,11 +328,12 @@ std::vector<ConfigKey> train_keys() {
       key("train.recompute", free, any, FIELD(train.recompute),
           "Activation checkpointing; results are identical. selective: recompute element-wise "
           "operators, almost free. full: recompute whole blocks, up to a third slower; not with "
-          "Python models or the eager engine.",
+          "the eager engine.",
           "\"selective\" if it fits in memory, else \"full\""),
       key("train.device", plan, any, FIELD(train.device),
-          "cuda covers NVIDIA and AMD GPUs (docs/gpu.md); not with Python models or the debug "
-          "engine. auto: cuda if the launching host has a GPU; pinned per run."),
+          "cuda covers NVIDIA and AMD GPUs (docs/gpu.md); not with the debug engine. auto: cuda if "
+          "the launching host has a GPU, but cpu for a Python model.module without train.route; "
+          "pinned per run."),
       key("train.compute", identity, any, FIELD(train.compute),
           "Forward and backward dtype. bf16 is mixed precision: master weights, gradient reduction "
           "and optimizer stay fp32. auto: bf16 on GPUs or if the launching host has AMX; pinned "
@@ -414,8 +415,8 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
           "1 with Muon."),
       key("cluster.share", plan, any, FIELD(cluster.share),
           "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
-          "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). Python models and "
-          "the eager and debug engines support only update."),
+          "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). The "
+          "eager and debug engines support only update."),
       key("cluster.buckets", plan, length(0, 256), FIELD(cluster.buckets),
           "Name patterns of modules to all-gather and reduce-scatter as one bucket, such as "
           "\"*.mlp\".",

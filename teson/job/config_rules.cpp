@@ -134,9 +134,6 @@ void check_module(const Config& config, Problems& out) {
 
 void check_device(const Config& config, Problems& out) {
   if (config.train.device != DeviceKind::cuda) return;
-  if (is_python_model(config))
-    out.push_back({{"train.device", "model.module"},
-                   "expected cpu or auto with a model in Python, which processors compute"});
   if (config.train.engine == EngineKind::debug)
     out.push_back({{"train.device", "train.engine"},
                    "expected cpu with train.engine = \"debug\", which looks at each number"});
@@ -200,7 +197,7 @@ void check_groups(const Config& config, Problems& out) {
 
 // What rules out that an engine of `known` runs the passes; empty if one does.
 std::string why_not_captured(const Config& config, std::initializer_list<EngineKind> known) {
-  if (is_python_model(config)) return "a model.module in Python";
+  if (is_python_model(config)) return "";  // both of its routes can
   const EngineKind engine = config.train.engine.value_or(EngineKind::graph);
   if (std::find(known.begin(), known.end(), engine) != known.end()) return "";
   return fmt::format("train.engine = \"{}\"", to_string(engine));

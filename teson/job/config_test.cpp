@@ -190,8 +190,8 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
   EXPECT_THAT(error_of(parse(shared + "[train]\nengine = 'eager'")),
               HasSubstr("job.toml:3:9: cluster.share: expected \"update\" with train.engine = "
                         "\"eager\", found \"weights\""));
-  EXPECT_THAT(error_of(parse(shared + "[model]\nmodule = 'my.py:Model'")),
-              HasSubstr("expected \"update\" with a model.module in Python"));
+  EXPECT_TRUE(parse(shared + "[model]\nmodule = 'my.py:Model'\n[train]\ndevice = 'cuda'\n" +
+                    "recompute = 'full'\nengine = 'eager'"));
   EXPECT_TRUE(parse(shared + "[train]\ndevice = 'cuda'\nrecompute = 'full'"));
   EXPECT_TRUE(parse("[train]\nrecompute = 'full'\nengine = 'debug'"));
   EXPECT_THAT(error_of(parse("[train]\nrecompute = 'full'\nengine = 'eager'")),

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from teson.engine import load
-
 from . import Settings
+from .user_code import load
 
 
 class Batches(Protocol):

@@ -7,10 +7,10 @@ from typing import Any, Callable
 
 import torch
 
-from teson.engine import enter_train_mode, load, seed_all
 from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
 from . import Settings, calling
+from .user_code import enter_train_mode, load, seed_all
 
 TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
 

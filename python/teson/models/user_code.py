@@ -1,0 +1,56 @@
+"""Finds the user's code by name, and sets the state in which it runs."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import random
+import sys
+from typing import Any
+
+import torch
+
+
+def load(name: str) -> Any:
+    """What "FILE.py:NAME" or "PACKAGE.MODULE:NAME" stands for."""
+    place, _, attribute = name.rpartition(":")
+    if place.endswith(".py"):
+        path = os.path.abspath(place)
+        if not os.path.exists(path):
+            raise FileNotFoundError(
+                f"'{path}' is not there: files are named relative to the folder in which "
+                "`teson train` is called"
+            )
+        sys.path.insert(0, os.path.dirname(path))
+        module = importlib.import_module(os.path.basename(place)[:-3])
+        if os.path.abspath(module.__file__ or "") != path:
+            raise ImportError(
+                f"'{path}' has the name of another module, '{module.__file__}': rename the file"
+            )
+    else:
+        module = importlib.import_module(place)
+    found: Any = module
+    for part in attribute.split("."):
+        found = getattr(found, part)
+    return found
+
+
+def seed_all(seed: int) -> None:
+    """Seeds the host's generators. A device's generator is seeded by whoever computes on it."""
+    torch.default_generator.manual_seed(seed)
+    random.seed(seed)
+    if "numpy" in sys.modules:
+        sys.modules["numpy"].random.seed(seed)
+
+
+def enter_train_mode(module: torch.nn.Module, path: str = "") -> None:
+    """`from_pretrained` returns a model in eval mode, which may be wrapped in another. Within a
+    module that is in train mode, a frozen part or a single layer is in eval mode on purpose."""
+    parts = dict(module.named_children())
+    if module.training:
+        for name, part in parts.items():
+            enter_train_mode(part, f"{path}.{name}")
+    elif not path or (parts and any(parameter.requires_grad for parameter in module.parameters())):
+        module.train()
+    else:
+        print(f"teson: module{path} stays in eval mode", flush=True)

@@ -22,7 +22,7 @@ build: configure ## builds everything into build/release, tests and benchmarks t
 	@cmake --build $(BUILD) -j $(JOBS)
 
 programs: configure ## builds teson, teson-worker and the Python package alone
-	@cmake --build $(BUILD) -j $(JOBS) --target teson teson-worker teson_python teson_python_actors
+	@cmake --build $(BUILD) -j $(JOBS) --target teson teson-worker teson_python teson_python_torch teson_python_actors
 
 train: programs ## trains a small model on English text, kills one of its own workers, goes on; ARGS="…" for teson train
 	@tools/corpus build/corpus

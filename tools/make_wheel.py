@@ -126,6 +126,7 @@ def make_wheel(build: Path, scratch: Path) -> Path:
         run("strip", "--strip-debug", "-o", package / name, built / name)
         use_older_condition_wait(package / name)
     run("patchelf", "--set-rpath", "$ORIGIN/../../torch/lib", package / "bin/teson-worker")
+    run("patchelf", "--set-rpath", "$ORIGIN/../torch/lib", package / "rank_torch.so")
 
     libraries = libraries_to_bundle([built / name for name in names])
     patched = scratch / "libraries"

@@ -12,13 +12,13 @@ import signal
 import sys
 import traceback
 
-import teson
+from teson.models.library import open_library
 
 TEXT = ctypes.c_char_p
 
 
 class Pass(ctypes.Structure):
-    """TesonPass of rank.cpp."""
+    """TesonPass of engines/python_module.h."""
 
     _fields_ = [("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("gradient", ctypes.c_void_p),
@@ -32,17 +32,20 @@ ORTHOGONALIZE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_int64,
 
 
 class Module(ctypes.Structure):
-    """TesonModule of rank.cpp."""
+    """TesonModule of engines/python_module.h."""
 
     _fields_ = [("build", BUILD), ("place", PLACE), ("run", RUN), ("orthogonalize", ORTHOGONALIZE)]
 
 
 def main():
-    library = ctypes.CDLL(str(teson.LIBRARY))
+    library, refusal = open_library(with_libtorch="--libtorch" in sys.argv[1:])
+    del sys.argv[1:]  # the user's module may parse them
     library.teson_answer.argtypes = [TEXT]
     engine = None
 
     def build(settings):
+        if refusal:
+            raise refusal
         # Not before: this process must belong to its parent by now, and torch takes a second to import.
         from teson.engine import Engine
         nonlocal engine

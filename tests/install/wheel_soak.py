@@ -18,7 +18,7 @@ def site_packages(environment: Path) -> Path:
 
 def is_self_contained(site: Path) -> None:
     worker = site / "teson/bin/teson-worker"
-    loaded = run("ldd", worker, site / "teson/bin/teson", site / "teson/rank.so")
+    loaded = run("ldd", worker, site / "teson/bin/teson", *site.glob("teson/rank*.so"))
     for name, path in re.findall(r"lib(\S+?)\.so\S* => (.*)", loaded):
         is_system = name in ("c", "m", "z", "dl", "rt", "pthread", "resolv", "stdc++", "gcc_s")
         assert is_system or path.startswith(str(site)), (name, path)

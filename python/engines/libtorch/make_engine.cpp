@@ -1,0 +1,14 @@
+#include "python/engines/make_engine.h"
+
+#include "python/engines/host_engine.h"
+#include "teson/engine/devices.h"
+
+namespace teson::python {
+
+Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config, std::size_t,
+                                                   const TesonModule& module) {
+  TESON_TRY_VOID(engine::take_device(config.train));
+  return host_engine(config, module);
+}
+
+}  // namespace teson::python

@@ -1,0 +1,18 @@
+#pragma once
+
+#include <cstddef>
+#include <memory>
+
+#include "python/engines/python_module.h"
+#include "teson/job/config.h"
+#include "teson/train/engine.h"
+
+namespace teson::python {
+
+/// The engine of a Python worker. rank.so and rank_torch.so differ only in this function, and
+/// cluster::worker_program says which of them a job needs.
+Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
+                                                   std::size_t vocabulary,
+                                                   const TesonModule& module);
+
+}  // namespace teson::python

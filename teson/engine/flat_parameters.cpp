@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <exception>
+#include <iterator>
 #include <utility>
 
 #include <ATen/core/grad_mode.h>
@@ -21,15 +22,14 @@ at::Tensor view_of(const at::Tensor& flat, const train::FlatEntry& entry) {
   return flat.narrow(0, entry.offset, entry.elements).view(entry.shape);
 }
 
-// Zeros; on a CPU in pages of their own, which others may take the place of.
+}  // namespace
+
 at::Tensor flat_array(std::int64_t elements, const at::TensorOptions& options) {
   if (!options.device().is_cpu()) return at::zeros({elements}, options);
   const auto pages =
       allocate_pages(static_cast<std::size_t>(elements) * options.dtype().itemsize());
   return at::from_blob(pages.get(), {elements}, [pages](void*) {}, options);
 }
-
-}  // namespace
 
 Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
     const std::vector<model::NamedParameter>& parameters, at::ScalarType compute, Draw draw) {
@@ -41,7 +41,8 @@ Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
   flat->compute_ = compute;
   flat->draw_ = std::move(draw);
   const at::Device device = parameters.empty() ? at::kCPU : parameters.front().tensor.device();
-  for (const model::NamedParameter& parameter : parameters) {
+  for (std::size_t number = 0; number < parameters.size(); ++number) {
+    const model::NamedParameter& parameter = parameters[number];
     if (device.is_meta() || parameter.tensor.device() != device ||
         parameter.tensor.scalar_type() != at::kFloat)
       return fail(ErrorKind::invalid,
@@ -49,6 +50,9 @@ Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
                               "create the model so",
                               parameter.name, c10::toString(parameter.tensor.scalar_type()),
                               parameter.tensor.device().str()));
+    TESON_CHECK(!parameter.frozen || flat->draw_, parameter.name);
+    if (parameter.frozen) continue;
+    flat->numbers_.push_back(number);
     const std::vector<std::int64_t> shape = parameter.tensor.sizes().vec();
     if (parameter.averaged) {
       flat->layout_.add_averaged(parameter.name, shape);
@@ -70,6 +74,8 @@ Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
       flat->parameters_[i].mutable_grad().reset();
       flat->parameters_[i].set_data(view_of(shown, flat->layout_.entries[i]));
     }
+    if (flat->parameters_.size() < parameters.size())
+      flat->frozen_ = std::make_unique<FrozenParameters>(parameters, compute, flat->draw_);
   } catch (const std::exception& error) {
     return fail(ErrorKind::failed, fmt::format("moving {} parameters into flat storage: {}",
                                                flat->layout_.elements, error.what()));
@@ -95,7 +101,7 @@ void FlatParameters::copy_initial(std::int64_t begin, const at::Tensor& into) co
     const std::int64_t count = std::min(end, entry.offset + entry.elements) - first;
     if (count <= 0) continue;
     const at::Tensor values = at::empty({count}, at::kFloat);
-    draw_(i, first - entry.offset,
+    draw_(numbers_[i], first - entry.offset,
           {values.mutable_data_ptr<float>(), static_cast<std::size_t>(count)});
     into.narrow(0, first - begin, count).copy_(values);
   }
@@ -105,6 +111,7 @@ std::vector<graph::Parameter> FlatParameters::captured() const {
   std::vector<graph::Parameter> leaves;
   for (std::size_t i = 0; i < parameters_.size(); ++i)
     leaves.push_back({layout_.entries[i].name, parameters_[i], layout_.entries[i].offset});
+  if (frozen_) std::ranges::move(frozen_->captured(elements()), std::back_inserter(leaves));
   return leaves;
 }
 

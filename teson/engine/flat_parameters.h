@@ -2,7 +2,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <memory>
 #include <span>
 #include <vector>
@@ -10,14 +9,14 @@
 #include <ATen/core/Tensor.h>
 
 #include "teson/base/error.h"
+#include "teson/engine/frozen_parameters.h"
 #include "teson/graph/capture.h"
 #include "teson/train/flat_layout.h"
 
-namespace teson::model {
-struct NamedParameter;
-}
-
 namespace teson::engine {
+
+/// Zeros; on a CPU in pages of their own, which others may take the place of.
+at::Tensor flat_array(std::int64_t elements, const at::TensorOptions& options);
 
 /// A model's parameters moved into one flat fp32 storage (the master weights), and their gradients
 /// into flat fp32 buffers of the same layout, so that reduction, optimizer, checkpoint and healing
@@ -36,19 +35,23 @@ namespace teson::engine {
 /// gradients lie, too.
 class FlatParameters {
  public:
-  /// Fills in what a parameter begins with: its elements from `first` on, which begins a block.
-  using Draw =
-      std::function<void(std::size_t parameter, std::int64_t first, std::span<float> values)>;
+  using Draw = DrawValues;
 
   /// Takes over the parameters of a model created in kFloat; its values become the master weights.
   /// `compute`: kFloat or kBFloat16. `draw`: for a model that was created without values, and so
-  /// without memory; they come with draw().
+  /// without memory; they come with draw(). Frozen parameters need it, and go to frozen().
   static Result<std::unique_ptr<FlatParameters>> create(
       const std::vector<model::NamedParameter>& parameters, at::ScalarType compute = at::kFloat,
       Draw draw = {});
 
   const train::FlatLayout& layout() const { return layout_; }
   std::int64_t elements() const { return layout_.elements; }
+  /// Null if there are none.
+  const FrozenParameters* frozen() const { return frozen_.get(); }
+  /// Empty if there are none.
+  train::FlatLayout frozen_layout() const {
+    return frozen_ ? frozen_->layout() : train::FlatLayout();
+  }
   at::Device device() const { return master_.device(); }
   /// The master weights, elements() floats, 64-byte aligned. After changing them call publish().
   float* weights() { return weights_; }
@@ -59,7 +62,7 @@ class FlatParameters {
   /// Writes the first values from element `begin` on, whole blocks, to zeros on any device.
   void copy_initial(std::int64_t begin, const at::Tensor& into) const;
 
-  /// For graph::capture: the module's leaves, and where each lies.
+  /// For graph::capture: the module's leaves, and where each lies. Frozen ones follow elements().
   std::vector<graph::Parameter> captured() const;
   /// The flat array that the module's parameters are views of: weights(), or their bf16 copy.
   std::span<std::byte> compute_weights() const;
@@ -83,6 +86,8 @@ class FlatParameters {
   train::FlatLayout layout_;
   at::ScalarType compute_ = at::kFloat;
   Draw draw_;
+  std::vector<std::size_t> numbers_;  // of each entry of the layout, for draw_
+  std::unique_ptr<FrozenParameters> frozen_;
   at::Tensor master_;                   // fp32, flat
   at::Tensor compute_copy_;             // bf16, flat; undefined in fp32
   std::vector<at::Tensor> parameters_;  // the module's leaves, in the order of layout_.entries

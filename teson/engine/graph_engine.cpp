@@ -145,6 +145,10 @@ class GraphEngine final : public TorchEngine {
     TESON_TRY(auto captured,
               compile(settings(), parameters(), loss_sum_, input, training, graph::Target::cpu));
     graph::ExecutorOptions options;
+    if (frozen() != nullptr) {
+      options.frozen = frozen()->pages;
+      options.frozen_position = std::ssize(parameters().compute_weights());
+    }
     for (const auto& [batches, other] : passes_) {
       const graph::Executor* const executor = other.executor.get();
       if (executor && (!options.shares_with || executor->bytes() > options.shares_with->bytes()))

@@ -8,12 +8,15 @@
 
 namespace teson::engine {
 
+/// The buckets in which an evaluator reads all weights, trained and frozen.
+std::vector<std::int64_t> streamed_buckets(const train::FlatLayout& trained,
+                                           const train::FlatLayout& frozen);
+
 /// Gives forward passes on the CPU each bucket of weights only while they read it, so that one
 /// process can evaluate a model that it cannot hold. The parameters outlive it.
 class StreamedWeights final : public train::PassBuckets {
  public:
-  StreamedWeights(FlatParameters& parameters, train::ReadFloats read)
-      : parameters_(parameters), read_(std::move(read)), cuts_(parameters.layout().buckets({})) {}
+  StreamedWeights(FlatParameters& parameters, train::ReadFloats read);
 
   const std::vector<std::int64_t>& cuts() const { return cuts_; }
   Result<void> gather(std::span<const std::size_t> buckets,
@@ -25,6 +28,8 @@ class StreamedWeights final : public train::PassBuckets {
   std::span<float> master(std::size_t bucket) const {
     return {parameters_.weights() + cuts_[bucket], parameters_.weights() + cuts_[bucket + 1]};
   }
+
+  bool is_frozen(std::size_t bucket) const { return cuts_[bucket] >= parameters_.elements(); }
 
   FlatParameters& parameters_;
   train::ReadFloats read_;

@@ -36,6 +36,9 @@ class TorchEngine : public train::Engine {
   void publish(std::int64_t begin, std::int64_t end) override { parameters_->publish(begin, end); }
   Result<void> draw(std::int64_t begin, std::int64_t end) override;
   std::vector<std::span<std::byte>> weight_pages() override;
+  const train::FrozenWeights* frozen() const override {
+    return parameters_->frozen() ? parameters_->frozen()->weights() : nullptr;
+  }
   Result<void> orthogonalize(float* matrix, std::int64_t rows, std::int64_t columns) override;
   void parallel_for(std::int64_t count,
                     const std::function<void(std::int64_t, std::int64_t)>& work) override;

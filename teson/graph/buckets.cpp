@@ -44,6 +44,12 @@ class Uses {
   const std::vector<BucketUses>& buckets() const { return buckets_; }
 
  private:
+  bool is_bucketed_parameter(ValueId value) const {
+    const Storage& storage = graph_.storage_of(value);
+    const auto width = static_cast<std::int64_t>(c10::elementSize(graph_.at(value).dtype));
+    return storage.place == Place::parameter && storage.position / width < cuts_.back();
+  }
+
   BucketUses& bucket_of(ValueId value) {
     const Storage& storage = graph_.storage_of(value);
     const auto width = storage.place == Place::gradient
@@ -57,7 +63,7 @@ class Uses {
   void note(const Node& node, std::int32_t here, std::int32_t before) {
     for (const Argument& argument : node.arguments) {
       for (const ValueId value : argument.values) {
-        if (value == no_value || graph_.storage_of(value).place != Place::parameter) continue;
+        if (value == no_value || !is_bucketed_parameter(value)) continue;
         BucketUses& bucket = bucket_of(value);
         const bool is_first = bucket.read[0].first < 0 && bucket.read[1].first < 0;
         bucket.lookup = is_first && is_lookup(node, value) ? here : -1;

@@ -27,7 +27,7 @@ struct BucketEvent {
 /// What a run of the graph says, in its order. Bucket i covers elements [cuts[i], cuts[i + 1]) of
 /// the flat arrays; no parameter lies in two. A bucket is held from the first to the last node of
 /// the forward pass that reads it, and again in the backward pass; in between too, if no other one
-/// is gathered there.
+/// is gathered there. Parameters beyond the last cut are in no bucket.
 std::vector<BucketEvent> bucket_events(const Graph& graph, std::span<const std::int64_t> cuts);
 
 }  // namespace teson::graph

@@ -38,7 +38,7 @@ class StandIns {
                                                      .name = parameter.name},
                                                     parameter.tensor);
       at::Tensor gradient;
-      if (gradients)
+      if (gradients && !parameter.frozen)
         gradient = recorder.gradient(
             parameter.name, parameter.position * std::int64_t{sizeof(float)}, parameter.tensor);
       parameter.tensor.mutable_grad().reset();

@@ -14,11 +14,12 @@
 
 namespace teson::graph {
 
-/// A parameter that is trained.
+/// A parameter of the model.
 struct Parameter {
   std::string name;           ///< "model.layers.0.mlp.up_proj.weight"
   at::Tensor tensor;          ///< the module's own leaf
   std::int64_t position = 0;  ///< in the flat arrays of weights and gradients, in elements
+  bool frozen = false;        ///< has no gradient
 };
 
 /// What a model's code meets in a capture where it changes a tensor that was made before the pass.

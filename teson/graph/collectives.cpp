@@ -49,7 +49,8 @@ class CollectiveSchedule {
     }
     handle_events_before(nodes.size());
     // The shards of unused parameters get zeros.
-    for (std::size_t bucket = 0; has_gradients_ && bucket < buckets_.size(); ++bucket) {
+    const std::size_t trained = buckets_.size() - sharding_.frozen_buckets;
+    for (std::size_t bucket = 0; has_gradients_ && bucket < trained; ++bucket) {
       if (open_gradient(bucket)) scatter(bucket);
     }
     while (!scattering_.empty())

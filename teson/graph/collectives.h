@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <vector>
 
@@ -17,6 +18,8 @@ struct Sharding {
   /// A bucket's gradient exists only until it is reduced. Otherwise there is a whole array.
   bool transient_gradients = false;
   bool prefetch = true;
+  /// So many buckets at the end have no gradient.
+  std::size_t frozen_buckets = 0;
 };
 
 /// Adds Collective nodes, as the last pass: their order is a schedule that sort_nodes would not

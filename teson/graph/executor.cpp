@@ -141,12 +141,21 @@ class Executor::Impl {
       } else if (storage.place == Place::input) {
         place_input(i);
       } else if (storage.place == Place::parameter && weights != nullptr) {
-        // NOLINTNEXTLINE(*-const-cast): libtorch has no tensors that are read-only
-        point(i, static_cast<std::byte*>(const_cast<void*>(weights)) + storage.position);
-        weight_bytes_ = std::max(weight_bytes_, storage.position + storage.bytes);
+        place_parameter(i);
       }
     }
     kept_.resize(storages_.size());
+  }
+
+  void place_parameter(std::size_t i) {
+    const Storage& storage = graph_.storages[i];
+    const bool is_apart = !options_.frozen.empty() && storage.position >= options_.frozen_position;
+    const std::byte* const memory =
+        is_apart ? options_.frozen.data() + (storage.position - options_.frozen_position)
+                 : weights_ + storage.position;
+    // NOLINTNEXTLINE(*-const-cast): libtorch has no tensors that are read-only
+    point(i, const_cast<std::byte*>(memory));
+    if (!is_apart) weight_bytes_ = std::max(weight_bytes_, storage.position + storage.bytes);
   }
 
   void place_input(std::size_t storage) {
@@ -265,8 +274,10 @@ class Executor::Impl {
                                              to_string(geometry_of(tensor)), to_string(value)));
       // It may have given back an argument, whose memory is another's soon.
       const auto* const data = static_cast<const std::byte*>(tensor.storage().data());
+      const auto frozen = options_.frozen;
       const bool ours = (data >= memory_.get() && data < memory_.get() + plan_.bytes) ||
-                        (data >= weights_ && data < weights_ + weight_bytes_);
+                        (data >= weights_ && data < weights_ + weight_bytes_) ||
+                        (data >= frozen.data() && data < frozen.data() + frozen.size());
       if (ours || !has_layout(tensor, value)) {
         at::Tensor copy = at::empty_strided(value.sizes, value.strides, tensor.options());
         copy.copy_(tensor);

@@ -1,8 +1,10 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <memory>
+#include <span>
 
 #include <ATen/core/Tensor.h>
 
@@ -21,6 +23,9 @@ struct ExecutorOptions {
   /// Where weights and gradient lie. The input is always in host memory, and an operator gets it
   /// from there for an argument whose name starts with "host_".
   c10::Device device = c10::kCPU;
+  /// If not empty, the parameters from byte `frozen_position` on lie in this array of their own.
+  std::span<const std::byte> frozen;
+  std::int64_t frozen_position = 0;
 };
 
 /// Runs a graph again and again, in memory that is planned once: almost no call allocates. Views

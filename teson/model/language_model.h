@@ -28,6 +28,7 @@ struct NamedParameter {
   at::Tensor tensor;
   bool decay = false;     ///< weight decay applies: matrices yes, norms no
   bool averaged = false;  ///< no parameter: its gradient is by how much a pass has changed it
+  bool frozen = false;    ///< is only read: see train::FrozenWeights
 };
 
 struct ModelOptions {

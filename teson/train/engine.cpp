@@ -18,6 +18,13 @@ Result<void> Engine::draw(std::int64_t, std::int64_t) {
 Result<void> Engine::draw() {
   TESON_TRY_VOID(draw(0, layout().elements));
   publish();
+  return load_frozen();
+}
+
+Result<void> Engine::load_frozen() {
+  if (frozen() == nullptr || has_loaded_frozen_) return {};
+  TESON_TRY_VOID(frozen()->load(0, frozen()->layout.elements));
+  has_loaded_frozen_ = true;
   return {};
 }
 
@@ -43,7 +50,7 @@ Result<void> Engine::evaluate_with(const ReadFloats& read) {
   const auto elements = static_cast<std::size_t>(layout().elements);
   TESON_TRY_VOID(fill(*make_arrays(), {weights(), elements}, read));
   publish();
-  return {};
+  return load_frozen();
 }
 
 }  // namespace teson::train

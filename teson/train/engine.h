@@ -12,6 +12,7 @@
 #include "teson/base/error.h"
 #include "teson/train/arrays.h"
 #include "teson/train/flat_layout.h"
+#include "teson/train/frozen_weights.h"
 
 namespace teson::data {
 struct Batch;
@@ -72,15 +73,22 @@ class Engine {
   /// Gives the weights [begin, end), whole blocks, the values that the model begins with. Until
   /// then they are zero and take no memory, or have these values already.
   virtual Result<void> draw(std::int64_t begin, std::int64_t end);
-  /// Draws and publishes all of them.
+  /// Draws and publishes all of them, and loads the frozen weights.
   Result<void> draw();
   /// The arrays that weights lie in, if each has pages of its own (base/pages.h), so that other
   /// memory can take their place: that of weights(), and what passes read if it is another.
   virtual std::vector<std::span<std::byte>> weight_pages() { return {}; }
+  /// Null if the model has none to be loaded. They are not part of layout().
+  virtual const FrozenWeights* frozen() const { return nullptr; }
+  /// Loads all frozen weights, unless this has been done.
+  Result<void> load_frozen();
 
   /// From now on each pass tells `buckets`, which outlives this, of bucket i: elements
   /// [cuts[i], cuts[i + 1]). Returns the weights as passes read them, numbers of fp32 or bf16 in
   /// the order of the layout. `invalid`: this engine does not know when it needs which weights.
+  ///
+  /// Buckets from layout().elements on are frozen ones (see join_buckets), which are never
+  /// scattered. If the cuts end there, frozen weights are always present.
   virtual Result<std::span<std::byte>> share(std::vector<std::int64_t> cuts, PassBuckets& buckets);
 
   /// Forward and backward: adds the gradient of the batch's loss to `gradient` (layout().elements
@@ -113,6 +121,9 @@ class Engine {
   /// A collective of the group. Here: a store over weights() and add_gradient(). An engine that
   /// makes another one may have neither.
   virtual Result<std::unique_ptr<ParameterStore>> make_store(const StoreParts& parts);
+
+ private:
+  bool has_loaded_frozen_ = false;
 };
 
 }  // namespace teson::train

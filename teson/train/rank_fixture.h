@@ -5,6 +5,8 @@
 #include <utility>
 #include <vector>
 
+#include <sys/resource.h>
+
 #include "teson/base/pages.h"
 #include "teson/comm/group_fixture.h"
 #include "teson/data/batch.h"
@@ -50,13 +52,30 @@ class CountingEngine final : public Engine {
   std::shared_ptr<std::byte[]> pages_;
 };
 
-/// Runs `body` for each rank of a replica of that model, on a thread of its own.
-inline void on_each_rank(job::Config config, int shards,
-                         const std::function<void(Replica&)>& body) {
+inline Result<std::unique_ptr<Engine>> counting_engine(const job::Config&, std::size_t) {
+  return std::make_unique<CountingEngine>();
+}
+
+/// While this lives, ranks do not map each other's memory: see may_refuse_common_memory.
+class WithoutSharedMemory {
+ public:
+  WithoutSharedMemory() {
+    ::getrlimit(RLIMIT_FSIZE, &before_);
+    const rlimit finite{std::min(before_.rlim_cur, rlim_t{1} << 40), before_.rlim_max};
+    ::setrlimit(RLIMIT_FSIZE, &finite);
+  }
+  ~WithoutSharedMemory() { ::setrlimit(RLIMIT_FSIZE, &before_); }
+  WithoutSharedMemory(const WithoutSharedMemory&) = delete;
+  WithoutSharedMemory& operator=(const WithoutSharedMemory&) = delete;
+
+ private:
+  rlimit before_{};
+};
+
+/// Runs `body` for each rank of a replica, on a thread of its own.
+inline void on_each_rank(job::Config config, int shards, const std::function<void(Replica&)>& body,
+                         const MakeEngine& make = counting_engine) {
   config.data.function = "none:needed";
-  const MakeEngine make = [](const job::Config&, std::size_t) -> Result<std::unique_ptr<Engine>> {
-    return std::make_unique<CountingEngine>();
-  };
   comm::test::TestGroup sockets(shards);
   std::vector<Group> groups;
   for (auto& communicator : sockets.connect(1))

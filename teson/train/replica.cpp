@@ -25,11 +25,13 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
   TESON_TRY(auto rules, update_rules(config.optimizer, engine->layout()));
   std::unique_ptr<Replica> replica(
       new Replica(config, std::move(samples), std::move(engine), group));
+  const std::optional<Shards>& frozen_shards = replica->frozen_shards_;
   const StoreParts parts{.share = config.cluster.share,
                          .group = group,
                          .engine = *replica->engine_,
                          .arrays = *replica->arrays_,
-                         .shards = replica->shards_};
+                         .shards = replica->shards_,
+                         .frozen_shards = frozen_shards ? &*frozen_shards : nullptr};
   TESON_TRY(replica->store_, replica->engine_->make_store(parts));
   replica->shard_ = std::make_unique<ShardedState>(parts, *replica->store_);
   replica->optimizer_ =
@@ -47,6 +49,11 @@ Replica::Replica(const job::Config& config, Samples samples, std::unique_ptr<Eng
       engine_(std::move(engine)),
       arrays_(engine_->make_arrays()),
       shards_(engine_->layout(), shared_buckets(config.cluster, group, *arrays_, engine_->layout()),
-              group.size()) {}
+              group.size()) {
+  const FrozenWeights* const frozen = engine_->frozen();
+  if (frozen != nullptr && group.size() > 1 && config.cluster.share == job::Share::weights)
+    frozen_shards_.emplace(frozen->layout, frozen->layout.buckets(config.cluster.buckets),
+                           group.size());
+}
 
 }  // namespace teson::train

@@ -4,6 +4,7 @@
 #include <filesystem>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "teson/base/error.h"
@@ -52,6 +53,7 @@ class Replica {
   std::unique_ptr<Engine> engine_;
   std::unique_ptr<Arrays> arrays_;
   Shards shards_;
+  std::optional<Shards> frozen_shards_;
   std::unique_ptr<ParameterStore> store_;
   std::unique_ptr<ShardedState> shard_;
   std::unique_ptr<Optimizer> optimizer_;

@@ -17,7 +17,8 @@ class DeviceEngine final : public TorchEngine {
       : TorchEngine(config.train, std::move(parameters), device),
         microbatches_(config.batch.microbatches),
         loss_sum_(std::move(loss_sum)),
-        forward_(device, compiler(/*training=*/false), streaming_of(layout())) {}
+        forward_(device, compiler(/*training=*/false),
+                 streaming_of(layout(), this->parameters().frozen_layout())) {}
 
   float* weights() override { return nullptr; }
   Result<float> add_gradient(const data::Batch&, float*) override {
@@ -26,8 +27,10 @@ class DeviceEngine final : public TorchEngine {
 
   Result<std::unique_ptr<train::ParameterStore>> make_store(
       const train::StoreParts& parts) override {
-    auto sharding =
-        sharding_of(parts.share, parts.group.size(), microbatches_, parts.shards.buckets());
+    std::span<const std::int64_t> frozen_cuts;
+    if (parts.frozen_shards != nullptr) frozen_cuts = parts.frozen_shards->buckets();
+    auto sharding = sharding_of(parts.share, parts.group.size(), microbatches_,
+                                parts.shards.buckets(), frozen_cuts);
     return device_store(
         parts, *this,
         std::make_unique<DeviceGraph>(device(), compiler(/*training=*/true), std::move(sharding)));
@@ -60,7 +63,11 @@ class DeviceEngine final : public TorchEngine {
     };
   }
 
-  Result<void> load(std::int64_t begin, const at::Tensor& slot) const {
+  Result<void> load(std::int64_t begin, const at::Tensor& slot) {
+    if (begin >= layout().elements) {
+      parameters().frozen()->copy_values(begin - layout().elements, slot);
+      return {};
+    }
     auto first = static_cast<std::size_t>(begin);
     for (const at::Tensor& chunk : slot.split(64 * train::flat_block)) {
       const auto count = static_cast<std::size_t>(chunk.numel());

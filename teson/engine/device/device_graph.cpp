@@ -4,18 +4,25 @@
 
 #include <c10/core/DeviceGuard.h>
 
+#include "teson/engine/streamed_weights.h"
+
 namespace teson::engine {
 
 std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int microbatches,
-                                           std::vector<std::int64_t> cuts) {
+                                           std::vector<std::int64_t> cuts,
+                                           std::span<const std::int64_t> frozen_cuts) {
   if (shards == 1) return std::nullopt;
-  return graph::Sharding{.cuts = std::move(cuts),
-                         .transient_weights = share == job::Share::weights,
-                         .transient_gradients = microbatches == 1};
+  const std::size_t trained = cuts.size();
+  graph::Sharding sharding{.cuts = std::move(cuts),
+                           .transient_weights = share == job::Share::weights,
+                           .transient_gradients = microbatches == 1};
+  if (sharding.transient_weights) sharding.cuts = train::join_buckets(sharding.cuts, frozen_cuts);
+  sharding.frozen_buckets = sharding.cuts.size() - trained;
+  return sharding;
 }
 
-graph::Sharding streaming_of(const train::FlatLayout& layout) {
-  return {.cuts = layout.buckets({}), .transient_weights = true, .prefetch = false};
+graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatLayout& frozen) {
+  return {.cuts = streamed_buckets(layout, frozen), .transient_weights = true, .prefetch = false};
 }
 
 Result<at::Tensor> DeviceGraph::enqueue(const data::Batch& batch, const void* weights,

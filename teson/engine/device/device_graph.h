@@ -5,6 +5,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <span>
 #include <vector>
 
 #include "teson/engine/torch_engine.h"
@@ -15,10 +16,12 @@ namespace teson::engine {
 
 /// How a worker of this job shards its graph on a GPU; nothing if a replica has one worker. With
 /// several microbatches a lane's whole gradient has to stay, to keep the order of sums.
+/// `frozen_cuts`: the buckets of the frozen weights, if there are any.
 std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int microbatches,
-                                           std::vector<std::int64_t> cuts);
+                                           std::vector<std::int64_t> cuts,
+                                           std::span<const std::int64_t> frozen_cuts = {});
 /// The same for an evaluator, which reads one bucket at a time.
-graph::Sharding streaming_of(const train::FlatLayout& layout);
+graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatLayout& frozen = {});
 
 /// A model's pass as a graph on a device, compiled at the first batch of each shape.
 class DeviceGraph {

@@ -43,6 +43,7 @@ class DeviceStore final : public train::ParameterStore {
   Result<float> run_graph(const Pass& pass, float* gradient);
   Result<float> run_eagerly(const Pass& pass, float* gradient);
   Result<void> carry_out(const Pass& pass, Kind kind, std::size_t bucket, const at::Tensor& slot);
+  Result<void> gather_frozen(std::size_t bucket, const at::Tensor& slot);
   void digest(std::size_t bucket, const float* gradient, std::span<std::uint64_t> digests) const;
 
   std::int64_t elements() const { return engine_.layout().elements; }
@@ -51,6 +52,10 @@ class DeviceStore final : public train::ParameterStore {
     return tensor_at(engine_.device(), data, {static_cast<std::int64_t>(count)});
   }
   at::Tensor master_of(const Piece& piece) const { return view(master(piece), piece.elements); }
+  at::Tensor frozen_of(const Piece& piece) const {
+    return frozen_.narrow(0, static_cast<std::int64_t>(piece.place),
+                          static_cast<std::int64_t>(piece.elements));
+  }
 
   train::StoreParts parts_;
   TorchEngine& engine_;
@@ -59,8 +64,11 @@ class DeviceStore final : public train::ParameterStore {
   std::vector<Piece> pieces_;                 // by bucket
   at::Tensor master_;                         // fp32: the shard, or a whole array that contains it
   at::Tensor weights_;                        // whole, as passes read them; or undefined
-  train::Array gradient_;                     // whole, of the running lane; or null
-  bool is_stale_ = true;                      // other ranks' parts of weights_
+  std::vector<Piece> frozen_pieces_;          // by frozen bucket; none unless they are transient
+  at::Tensor
+      frozen_;  // the shard of the frozen weights, or the end of weights_ if that has them all
+  train::Array gradient_;  // whole, of the running lane; or null
+  bool is_stale_ = true;   // other ranks' parts of weights_
 };
 
 DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
@@ -80,17 +88,34 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
     return;
   }
   const at::TensorOptions options = modules.options().device(engine.device());
-  if (!graph_->has_transient_weights()) weights_ = at::zeros({elements()}, options);
+  const std::int64_t frozen = engine.frozen() ? engine.frozen()->layout.elements : 0;
+  if (!graph_->has_transient_weights()) {
+    weights_ = at::zeros({elements() + frozen}, options);
+    frozen_ = weights_.narrow(0, elements(), frozen);
+  } else if (frozen > 0) {
+    frozen_pieces_ = parts.frozen_shards->pieces(parts.group.rank());
+    const Piece& last = frozen_pieces_.back();
+    frozen_ = at::zeros({static_cast<std::int64_t>(last.place + last.elements)}, options);
+  }
   const auto shard = static_cast<std::int64_t>(pieces_.back().place + pieces_.back().elements);
   master_ = weights_.defined() && weights_.scalar_type() == at::kFloat
-                ? weights_
+                ? weights_.narrow(0, 0, elements())
                 : at::zeros({shard}, options.dtype(at::kFloat));
 }
 
 Result<void> DeviceStore::initialize() {
   for (const Piece& piece : pieces_)
     engine_.parameters().copy_initial(static_cast<std::int64_t>(piece.begin), master_of(piece));
-  return {};
+  if (engine_.frozen() == nullptr) return {};
+  try {
+    const FrozenParameters& frozen = *engine_.parameters().frozen();
+    if (frozen_pieces_.empty()) frozen.copy_values(0, frozen_);
+    for (const Piece& piece : frozen_pieces_)
+      frozen.copy_values(static_cast<std::int64_t>(piece.begin), frozen_of(piece));
+    return {};
+  } catch (const std::exception& error) {
+    return from_torch("loading the frozen weights", error);
+  }
 }
 
 Result<void> DeviceStore::weights_changed() {
@@ -186,6 +211,10 @@ Result<float> DeviceStore::run_eagerly(const Pass& pass, float* gradient) {
 
 Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t bucket,
                                     const at::Tensor& slot) {
+  if (bucket >= pieces_.size()) {
+    if (kind == Kind::wait_all_gather) stream_->wait_all_gather();
+    return kind == Kind::all_gather ? gather_frozen(bucket - pieces_.size(), slot) : Result<void>();
+  }
   const std::int64_t first = parts_.shards.buckets()[bucket];
   const std::int64_t count = parts_.shards.buckets()[bucket + 1] - first;
   const auto begin = static_cast<std::size_t>(first);
@@ -207,6 +236,14 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
   if (kind == Kind::wait_all_gather && gathers) stream_->wait_all_gather();
   if (kind == Kind::wait_reduce_scatter && scatters) stream_->wait_reduce_scatter();
   return {};
+}
+
+Result<void> DeviceStore::gather_frozen(std::size_t bucket, const at::Tensor& slot) {
+  const train::Shards& shards = *parts_.frozen_shards;
+  const auto begin = static_cast<std::size_t>(shards.buckets()[bucket]);
+  return stream_->all_gather(slot,
+                             shards.cuts(begin, begin + static_cast<std::size_t>(slot.numel())),
+                             frozen_of(frozen_pieces_[bucket]));
 }
 
 void DeviceStore::digest(std::size_t bucket, const float* gradient,

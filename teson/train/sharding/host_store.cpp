@@ -11,7 +11,7 @@ Result<void> HostStore::initialize() {
     TESON_TRY_VOID(parts_.engine.draw(static_cast<std::int64_t>(piece.begin),
                                       static_cast<std::int64_t>(piece.begin + piece.elements)));
   }
-  return {};
+  return parts_.frozen_shards ? Result<void>() : parts_.engine.load_frozen();
 }
 
 Result<void> HostStore::weights_changed() {

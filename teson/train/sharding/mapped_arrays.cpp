@@ -40,7 +40,9 @@ class MappedArrays final : public SharedArrays {
     };
   }
 
-  std::size_t own_common_bytes() const override { return own_common_bytes_; }
+  std::size_t own_common_bytes() const override {
+    return own_common_bytes_ + SharedArrays::own_common_bytes();
+  }
 
  private:
   Result<void> gather(std::span<const std::size_t>, const std::optional<Lookup>&) override {

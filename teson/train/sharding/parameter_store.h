@@ -22,6 +22,7 @@ struct StoreParts {
   Engine& engine;
   Arrays& arrays;  ///< the engine's
   const Shards& shards;
+  const Shards* frozen_shards = nullptr;  ///< null: every rank holds all frozen weights
 };
 
 /// A batch and its place in a lane.
@@ -45,7 +46,7 @@ class ParameterStore {
   /// All master weights, if every rank has them in host memory; else null.
   virtual const float* replicated() const { return nullptr; }
 
-  /// Gives this rank's master weights the model's initial values.
+  /// Gives this rank's master weights the model's initial values, and loads the frozen ones.
   virtual Result<void> initialize() = 0;
   /// Must follow every change of master weights.
   virtual Result<void> weights_changed() = 0;

@@ -9,7 +9,11 @@ namespace teson::train {
 Result<std::unique_ptr<SharedArrays>> SharedArrays::create(const Parts& parts) {
   TESON_TRY(auto shared, mapped_arrays(parts));
   if (!shared) shared = gathered_arrays(parts);
-  if (shared->in_buckets()) {
+  if (parts.frozen_shards != nullptr) {
+    TESON_TRY(shared->frozen_, FrozenShard::load(parts, *shared));
+    auto cuts = join_buckets(parts.shards.buckets(), parts.frozen_shards->buckets());
+    TESON_TRY(shared->pass_weights_, parts.engine.share(std::move(cuts), *shared->frozen_));
+  } else if (shared->in_buckets()) {
     TESON_TRY(shared->pass_weights_, parts.engine.share(parts.shards.buckets(), *shared));
   }
   shared->forget(0, shared->elements());

@@ -10,6 +10,7 @@
 
 #include "teson/base/error.h"
 #include "teson/comm/communicator.h"
+#include "teson/train/sharding/frozen_shard.h"
 #include "teson/train/sharding/host_store.h"
 
 namespace teson::train {
@@ -48,6 +49,9 @@ class SharedArrays : public HostStore, public PassBuckets {
   Result<void> visit(const FlatEntry& entry, const Visit& show) final;
   Result<float> add_gradient(const Microbatch& microbatch, float* shard) final;
   Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) final;
+  std::size_t own_common_bytes() const override {
+    return frozen_ ? frozen_->own_common_bytes() : 0;
+  }
 
   /// Brings the weights [begin, end), of one bucket, here until forget() is called for them.
   virtual Result<void> fetch(std::size_t begin, std::size_t end) = 0;
@@ -94,8 +98,9 @@ class SharedArrays : public HostStore, public PassBuckets {
 
   std::vector<Shards::Piece> pieces_;
   std::span<std::byte> pass_weights_;
-  const Take* take_ = nullptr;  ///< of the running pass, if it is a lane's last
-  std::vector<bool> taken_;     ///< by bucket
+  std::unique_ptr<FrozenShard> frozen_;  ///< null unless frozen weights are sharded
+  const Take* take_ = nullptr;           ///< of the running pass, if it is a lane's last
+  std::vector<bool> taken_;              ///< by bucket
 };
 
 }  // namespace teson::train

@@ -20,11 +20,12 @@ constexpr Duration dry_run_max = std::chrono::minutes(5);
 
 // Whether the job would fit even if a pass took twice its estimate. The estimate ignores
 // cluster.buckets, with which the weights can be there twice and the gradient whole.
-bool fits_by_far(job::Config config, const job::ModelShape& shape, double capacity) {
+bool fits_by_far(job::Config config, const plan::Model& model, double capacity) {
+  if (model.block_width == 0) return false;
   const std::int64_t buckets =
-      config.cluster.buckets.empty() ? 0 : 12 * job::parameter_count(shape);
+      config.cluster.buckets.empty() ? 0 : 12 * (model.trained + model.frozen);
   config.train.recompute = config.train.recompute.value_or(job::Recompute::selective);
-  plan::PassMemoryCache estimates(shape, {});
+  plan::PassMemoryCache estimates(model, {});
   const auto memory = plan::gpu_memory_of(config, plan::placement_of(config), estimates, capacity);
   return memory.has_room_for(memory.recovery_peak + memory.device.activations +
                              2 * memory.evaluation + buckets);
@@ -58,15 +59,20 @@ std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers
 Result<std::string> fit_gpu_memory(job::Config& config, const GpuCheck& check) {
   if (!config.model.module.empty()) return "";
   TESON_TRY(const auto shape, job::model_shape(config, check.vocabulary));
+  return fit_gpu_memory(config, plan::describe_llama(config, shape), check);
+}
+
+Result<std::string> fit_gpu_memory(job::Config& config, const plan::Model& model,
+                                   const GpuCheck& check) {
   const auto known = config.train.memory_budget ? config.train.memory_budget : check.capacity;
   const auto gpus =
       std::ranges::minmax(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);
   const double least = known.value_or(gpus.min.capacity_bytes);
-  const bool is_clear = fits_by_far(config, shape, least);
-  plan::PassMemoryCache passes(shape, is_clear ? plan::DryRun() : check.dry_run);
+  const bool is_clear = fits_by_far(config, model, least);
+  plan::PassMemoryCache passes(model, is_clear ? plan::DryRun() : check.dry_run);
   auto memory = plan::gpu_memory_of(config, plan::placement_of(config), passes, least);
   memory.capacity = known.value_or(gpus.max.capacity_bytes);
-  std::string notes = is_clear ? "" : plan::estimate_note(passes.of(config).estimate_reason);
+  std::string notes = is_clear ? "" : plan::estimate_note(passes.of(config).source);
   if (!memory.fits()) {
     auto layout = plan::find_layout(config, passes, least, check.is_resumed);
     if (!layout && !known)

@@ -25,10 +25,13 @@ struct GpuCheck {
   plan::DryRun dry_run = dry_run_in_worker;
 };
 
-/// Checks the built-in model against train.memory_budget, else against `capacity`, else against the
+/// Checks a model against train.memory_budget, else against `capacity`, else against the
 /// largest known GPU. It fails with `invalid` and names a layout that fits. Otherwise it settles
 /// train.recompute, for unknown GPUs as if they were the smallest known, and returns lines for the
 /// user. train.compute must be settled.
+Result<std::string> fit_gpu_memory(job::Config& config, const plan::Model& model,
+                                   const GpuCheck& check);
+/// The same for the built-in model. It does nothing for a model.module.
 Result<std::string> fit_gpu_memory(job::Config& config, const GpuCheck& check);
 
 }  // namespace teson::cluster

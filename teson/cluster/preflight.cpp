@@ -1,6 +1,7 @@
 #include "teson/cluster/preflight.h"
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
 #include <limits>
 
@@ -90,7 +91,7 @@ std::string schedule_warning(const job::Config& config) {
 }
 
 // A default must not be the reason why a job is refused.
-void keep_timed_checkpoints_if_they_fit(job::Config& config, const job::ModelShape& shape,
+void keep_timed_checkpoints_if_they_fit(job::Config& config, plan::PassMemoryCache& passes,
                                         bool near, double bytes) {
   if (config.checkpoint.interval != "auto") return;
   const auto fits = [&](const char* interval, std::optional<job::Recompute> recompute) {
@@ -98,8 +99,8 @@ void keep_timed_checkpoints_if_they_fit(job::Config& config, const job::ModelSha
     job::Config tried = config;
     tried.checkpoint.interval = interval;
     tried.train.recompute =
-        recompute.value_or(plan::choose_recompute(tried, shape, placement, near, bytes));
-    return static_cast<double>(plan::memory_of(tried, shape, placement, near).total()) <= bytes;
+        recompute.value_or(plan::choose_recompute(tried, placement, passes, near, bytes));
+    return static_cast<double>(plan::memory_of(tried, placement, passes, near).total()) <= bytes;
   };
   if (fits("auto", {})) {
     const auto wanted = config.train.recompute.value_or(job::Recompute::selective);
@@ -116,12 +117,25 @@ void keep_timed_checkpoints_if_they_fit(job::Config& config, const job::ModelSha
       "copy of its state; raise cluster.shards or train.memory_budget\n");
 }
 
+// Whether a dry run is not worth its time: the job fits even if a pass takes thrice its estimate.
+bool fits_by_far(const job::Config& config, const plan::Model& model, bool near, double bytes) {
+  plan::PassMemoryCache estimates(model, {});
+  const auto memory = plan::memory_of(config, plan::placement_of(config), estimates, near);
+  return std::isinf(bytes) ||
+         (memory.activations > 0 &&
+          static_cast<double>(memory.total() + 2 * memory.activations) <= bytes);
+}
+
 }  // namespace
 
 Result<void> fit_memory(job::Config& config, int hosts) {
-  // Nobody knows yet what another model needs.
   if (!config.model.module.empty()) return {};
   TESON_TRY(const auto shape, job::model_shape(config));
+  return fit_memory(config, hosts, plan::describe_llama(config, shape), {});
+}
+
+Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model,
+                        const plan::DryRun& dry_run) {
   const plan::Placement& placement = plan::placement_of(config);
   const bool near =
       plan::is_near(config, std::max(hosts, 1)) && (hosts > 0 || !may_refuse_common_memory());
@@ -134,25 +148,28 @@ Result<void> fit_memory(job::Config& config, int hosts) {
     limit = fmt::format("train.memory_budget gives it {:.2f} GB", 1e-9 * most);
   } else if (hosts == 0) {
     // The program is in memory once.
-    most = static_cast<double>(memory / workers +
-                               plan::memory_of(config, shape, placement, near).program);
+    const std::int64_t share = memory / workers;
+    most = static_cast<double>(share + plan::program_resident_bytes(model));
     limit = fmt::format("this machine has {:.2f} GB for {} of them",
                         1e-9 * static_cast<double>(memory), workers);
   }
-  keep_timed_checkpoints_if_they_fit(config, shape, near, most);
+  plan::PassMemoryCache passes(model,
+                               fits_by_far(config, model, near, most) ? plan::DryRun() : dry_run);
+  keep_timed_checkpoints_if_they_fit(config, passes, near, most);
   const bool is_free = !config.train.recompute;
-  config.train.recompute = plan::choose_recompute(config, shape, placement, near, most);
-  const plan::Memory needed = plan::memory_of(config, shape, placement, near);
+  config.train.recompute = plan::choose_recompute(config, placement, passes, near, most);
+  const plan::Memory needed = plan::memory_of(config, placement, passes, near);
   if (static_cast<double>(needed.total()) > most) {
     return fail(ErrorKind::invalid,
-                fmt::format("a worker needs {:.2f} GB of memory{}, and {}:\n{}"
+                fmt::format("a worker needs {:.2f} GB of memory{}, and {}:\n{}{}"
                             "With a smaller batch.sequences it needs less. To begin all the same, "
                             "set train.memory_budget to more",
                             1e-9 * static_cast<double>(needed.total()),
                             config.train.recompute == job::Recompute::full
                                 ? " with train.recompute = \"full\""
                                 : "",
-                            limit, plan::to_text(needed)));
+                            limit, plan::to_text(needed),
+                            model.llama ? "" : plan::estimate_note(passes.of(config).source)));
   }
   if (is_free && config.train.recompute == job::Recompute::full) {
     console::tell(fmt::format("train.recompute = \"full\", so that a worker needs {:.2f} GB: {}\n",

@@ -3,7 +3,12 @@
 #include <algorithm>
 #include <cstdint>
 #include <iterator>
+#include <string>
+#include <string_view>
 #include <vector>
+
+#include "teson/base/module_name.h"
+#include "teson/job/parameter_groups.h"
 
 namespace teson::plan {
 
@@ -33,6 +38,48 @@ inline std::vector<std::int64_t> cut_buckets(const std::vector<std::int64_t>& mo
   }
   cut(modules.back());
   return cuts;
+}
+
+/// Cuts `elements` where neighbouring entries, which have a `name` and an `offset`, belong to
+/// different modules. `module_of` is given the module that holds the parameter itself.
+template <typename Entries, typename ModuleOf>
+std::vector<std::int64_t> cut_between(const Entries& entries, std::int64_t elements,
+                                      const ModuleOf& module_of) {
+  std::vector<std::int64_t> cuts;
+  std::string_view last;
+  for (const auto& entry : entries) {
+    const std::string_view name = entry.name;
+    const std::string_view module = module_of(name.substr(0, name.rfind('.')));
+    if (cuts.empty() || module != last) cuts.push_back(entry.offset);
+    last = module;
+  }
+  cuts.push_back(elements);
+  return cuts;
+}
+
+/// The buckets of such entries for cluster.buckets: see train::FlatLayout::buckets.
+template <typename Entries>
+std::vector<std::int64_t> cut_by_name(const Entries& entries, std::int64_t elements,
+                                      const std::vector<std::string>& patterns) {
+  const auto block = [](std::string_view own) {
+    return block_of(own).empty() ? own : block_of(own);
+  };
+  // The attention of a block, for instance.
+  const auto part_of_block = [](std::string_view own) {
+    return block_of(own).empty() ? own : own.substr(0, own.find('.', block_of(own).size() + 1));
+  };
+  if (patterns.empty()) {
+    return cut_buckets(cut_between(entries, elements, block),
+                       cut_between(entries, elements, part_of_block));
+  }
+  return cut_between(entries, elements, [&](std::string_view own) {
+    for (std::size_t end = 0; (end = own.find('.', end)) != std::string_view::npos; ++end) {
+      const std::string outer(own.substr(0, end));
+      if (std::ranges::any_of(patterns, [&](const auto& each) { return job::fits(each, outer); }))
+        return own.substr(0, end);
+    }
+    return own;
+  });
 }
 
 }  // namespace teson::plan

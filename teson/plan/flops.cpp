@@ -17,8 +17,7 @@ double flops_per_token(const job::Config& config, std::int64_t parameters) {
   // The tokenizer decides the size of the vocabulary, which shows in the number of parameters.
   const std::int64_t per_word = shape->dimension * (shape->tied_head ? 1 : 2);
   shape->vocabulary += (parameters - job::parameter_count(*shape)) / per_word;
-  const Operations forward = operations_per_token(config, *shape);
-  return 3 * (forward.blocks + forward.head);
+  return operations_per_token(config, *shape).total();
 }
 
 }  // namespace
@@ -29,7 +28,9 @@ Operations operations_per_token(const job::Config& config, const job::ModelShape
   const auto width = shape.layers * shape.heads * shape.head_size();
   // Queries with keys, and their weights with values; causal, so half of all pairs.
   const auto pairs = width * config.batch.sequence_length;
-  return {2.0 * static_cast<double>(in_blocks + pairs), 2.0 * static_cast<double>(table)};
+  const double blocks = 2.0 * static_cast<double>(in_blocks + pairs);
+  const double head = 2.0 * static_cast<double>(table);
+  return {blocks, head, 2 * (blocks + head)};
 }
 
 Utilization::Utilization(const job::Config& config, std::int64_t parameters,

@@ -5,14 +5,11 @@
 
 #include "teson/job/config.h"
 #include "teson/job/model_shape.h"
+#include "teson/plan/model.h"
 
 namespace teson::plan {
 
-/// The FLOPs of one token in a forward pass: a multiplication and an addition for each weight that
-/// it meets, and for each pair of positions under the causal mask. Backward takes twice as many.
-struct Operations {
-  double blocks, head;
-};
+/// Of the built-in model.
 Operations operations_per_token(const job::Config& config, const job::ModelShape& shape);
 
 /// Turns throughput into model FLOPs utilization (Chowdhery et al., 2022, appendix B). Recomputed

@@ -7,9 +7,10 @@ namespace teson::plan {
 namespace {
 
 // Counts everything on the device except the pass.
-Memory gpu_state(const job::Config& config, std::int64_t parameters, const Placement& placement) {
+Memory gpu_state(const job::Config& config, const Model& model, const Placement& placement) {
+  const std::int64_t parameters = model.trained;
   const Mesh mesh(config, placement);
-  const bool eager = config.train.engine == job::EngineKind::eager;
+  const bool eager = !model.has_hooks && config.train.engine == job::EngineKind::eager;
   const bool bf16 = config.train.compute == job::Compute::bf16;
   const std::int64_t whole = master_bytes * parameters, shard = whole / mesh.shards;
   const std::int64_t bf16_copy = bf16 ? 2 * parameters : 0;
@@ -21,6 +22,7 @@ Memory gpu_state(const job::Config& config, std::int64_t parameters, const Place
     // Unsharded fp32 weights contain the master shard.
     memory.weights = bf16 ? shard + bf16_copy : whole;
   }
+  memory.weights += frozen_bytes(config, model, placement);
   if (mesh.shards > 1 && (eager || config.batch.microbatches > 1)) memory.gradients += whole;
   const std::int64_t one_block = workspace_elements(1);
   const int receivers = (mesh.shards > 1 ? 1 : 0) + (mesh.replicas > 1 ? 1 : 0);
@@ -35,17 +37,17 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
                         PassMemoryCache& passes, double capacity) {
   const Mesh mesh(config, placement);
   const PassMemory& pass = passes.of(config);
-  const std::int64_t parameters = job::parameter_count(passes.shape());
-  const std::int64_t shard = master_bytes * parameters / mesh.shards;
+  const Model& model = passes.model();
+  const std::int64_t shard = master_bytes * model.trained / mesh.shards;
   const std::int64_t taken_over = shard * (lane_sums_in_recovery(config, mesh) - lane_sums(mesh));
-  GpuMemory memory{.device = gpu_state(config, parameters, placement),
+  GpuMemory memory{.device = gpu_state(config, model, placement),
                    .survivors = planned_survivors(config, mesh),
                    .evaluation = config.train.evaluate_batches > 0 ? pass.evaluation : 0,
-                   .host_program = program_resident_bytes(),
+                   .host_program = program_resident_bytes(model),
                    .host_checkpoint = 3 * shard,
                    .capacity = capacity};
   const auto choose = [&](job::Recompute recompute) {
-    const auto& bytes = recompute == job::Recompute::full ? pass.full : pass.selective;
+    const auto& bytes = pass.with(recompute);
     memory.recompute = recompute;
     memory.device.activations = mesh.shards == 1    ? bytes.local
                                 : placement.weights ? bytes.sharded
@@ -53,7 +55,7 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
     memory.recovery_peak = memory.device.total() + taken_over;
   };
   choose(config.train.recompute.value_or(job::Recompute::selective));
-  if (!memory.fits() && !config.train.recompute && config.train.engine != job::EngineKind::eager)
+  if (!memory.fits() && !config.train.recompute && model.can_recompute(config))
     choose(job::Recompute::full);
   return memory;
 }

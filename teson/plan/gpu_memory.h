@@ -37,7 +37,7 @@ struct GpuMemory {
   }
 };
 
-/// For a valid configuration without model.module. An unset train.recompute becomes "full" if
+/// For a valid configuration. An unset train.recompute becomes "full" if
 /// "selective" does not fit `capacity`.
 GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
                         PassMemoryCache& passes, double capacity);

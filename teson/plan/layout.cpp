@@ -73,7 +73,9 @@ std::vector<job::Config> layouts_on(job::Config config, int replicas, int shards
 
 std::optional<Layout> find_layout(const job::Config& config, PassMemoryCache& passes,
                                   double capacity, bool is_resumed) {
-  const auto batches = is_resumed ? std::vector{config.batch} : equal_batches(config);
+  // A data.function decides its batches by itself.
+  const bool keeps_batch = is_resumed || !config.data.function.empty();
+  const auto batches = keeps_batch ? std::vector{config.batch} : equal_batches(config);
   const std::string text = job::to_toml(config);
   const int given = config.cluster.replicas * config.cluster.shards;
   // Replicas are rounded down, so a limit above the number of lanes can still give a valid mesh.

@@ -1,10 +1,8 @@
 #include "teson/plan/memory.h"
 
 #include <algorithm>
-#include <iterator>
 #include <vector>
 
-#include "teson/plan/buckets.h"
 #include "teson/plan/lane_sums.h"
 
 namespace teson::plan {
@@ -24,6 +22,8 @@ constexpr std::int64_t program_bytes = 147'000'000;
 // Measured: the heap is in huge pages and not trimmed (GLIBC_TUNABLES in cluster/controller.cpp),
 // so freed memory stays resident. With glibc's defaults the peak is this much lower.
 constexpr std::int64_t heap_slack_bytes = 20'000'000;
+// Measured: what Python, torch and transformers add.
+constexpr std::int64_t python_bytes = 300'000'000;
 
 // For the sums within a replica, and between replicas.
 std::int64_t staged(const Mesh& mesh, std::int64_t share, bool near) {
@@ -39,123 +39,60 @@ struct Passing {
   std::int64_t total() const { return weights + gradients; }
 };
 
+// What is prefetched while the backward pass reads bucket `used`, down to bucket `first`.
+std::int64_t prefetched(const std::vector<std::int64_t>& buckets, std::size_t used,
+                        std::size_t first) {
+  const std::int64_t largest = std::ranges::max(buckets);
+  std::int64_t coming = 0;
+  for (std::size_t i = used; i > first && coming <= largest; --i)
+    coming += buckets[i - 1];
+  return coming;
+}
+
+// The most that a worker has of other workers' frozen weights, between machines.
+std::int64_t passing_frozen(const job::Config& config, const Model& model, const Mesh& mesh) {
+  const std::vector<std::int64_t>& buckets = model.frozen_buckets.parameters;
+  std::int64_t most = 0;
+  for (std::size_t used = 0; used < buckets.size(); ++used)
+    most = std::max(most, buckets[used] + prefetched(buckets, used, 0));
+  return compute_bytes(config) * most * (mesh.shards - 1) / mesh.shards;
+}
+
 // When there are most: in the backward pass of some bucket. Between machines weights of those
 // before it are on their way meanwhile, and the gradient of the one after it: see
 // train/gathered_arrays.cpp.
-Passing passing_of(const job::Config& config, const job::ModelShape& shape,
-                   const Placement& placement, const Mesh& mesh, bool near) {
+Passing passing_of(const job::Config& config, const Model& model, const Placement& placement,
+                   const Mesh& mesh, bool near) {
   if (!placement.gradients || mesh.shards == 1) return {};
-  std::vector<std::int64_t> buckets = buckets_of(shape, placement).parameters;
+  std::vector<std::int64_t> buckets = model.buckets.parameters;
   // Norms weigh nothing.
-  std::erase_if(buckets, [&](std::int64_t size) { return size <= 2 * shape.dimension; });
+  if (model.llama)
+    std::erase_if(buckets, [&](std::int64_t size) { return size <= 2 * model.dimension; });
   const std::int64_t largest = std::ranges::max(buckets);
   // A table that is the head, too, gets gradients from the beginning to the end. So long its
   // weights are read if there is a block beside it.
-  const std::int64_t table = shape.tied_head ? shape.vocabulary * shape.dimension : 0;
-  const std::int64_t read_again = shape.tied_head && buckets.front() > table ? buckets.front() : 0;
+  const bool is_tied = model.tied_head && model.frozen == 0;
+  const std::int64_t table = is_tied ? model.vocabulary * model.dimension : 0;
+  const std::int64_t read_again = is_tied && buckets.front() > table ? buckets.front() : 0;
   Passing most;
   for (std::size_t used = 0; used < buckets.size(); ++used) {
     const bool is_first = used == 0;
     const std::int64_t leaving = near || used + 1 == buckets.size() ? 0 : buckets[used + 1];
     Passing now{.gradients = master_bytes * ((is_first ? 0 : table) + buckets[used] + leaving)};
     if (placement.weights && !near) {
-      std::int64_t read = (is_first ? 0 : read_again) + buckets[used];
-      std::int64_t coming = 0;
-      for (std::size_t i = used; i > (read_again > 0 ? 1 : 0) && coming <= largest; --i)
-        coming += buckets[i - 1];
-      read += coming;
+      const std::int64_t read = (is_first ? 0 : read_again) + buckets[used] +
+                                prefetched(buckets, used, read_again > 0 ? 1 : 0);
       now.weights = compute_bytes(config) * read * (mesh.shards - 1) / mesh.shards;
     }
     if (now.total() > most.total()) most = now;
   }
   most.largest = master_bytes * largest;
   // A lane's is whole only after its last microbatch, and is kept until then.
-  if (config.batch.microbatches > 1) most.gradients = master_bytes * job::parameter_count(shape);
+  if (config.batch.microbatches > 1) most.gradients = master_bytes * model.trained;
   return most;
 }
 
-}  // namespace
-
-std::int64_t compute_bytes(const job::Config& config) {
-  return config.train.compute == job::Compute::bf16 ? 2 : master_bytes;
-}
-
-std::int64_t rotary_bytes(const job::ModelShape& shape) {
-  return 2 * master_bytes * shape.context_length * shape.head_size();
-}
-
-std::int64_t program_resident_bytes() {
-  return program_bytes + heap_slack_bytes;
-}
-
-Buckets buckets_of(const job::ModelShape& shape, const Placement& placement) {
-  const std::int64_t all = job::parameter_count(shape);
-  if (!placement.gradients && !placement.weights) return {.parameters = {all}};
-  const std::int64_t table = shape.vocabulary * shape.dimension;
-  const std::int64_t head = shape.tied_head ? 0 : table;
-  const std::int64_t block = (all - table - head - shape.dimension) / shape.layers;
-  const std::int64_t feed_forward = 3 * shape.dimension * shape.feed_forward;
-  const std::int64_t norms = 2 * shape.dimension;
-  std::vector<std::int64_t> modules{0, table}, parts;
-  for (std::int64_t layer = 0; layer < shape.layers; ++layer) {
-    modules.push_back(modules.back() + block);
-    parts.insert(parts.end(), {modules.back() - norms - feed_forward, modules.back() - norms});
-  }
-  modules.push_back(all - head);
-  if (head > 0) modules.push_back(all);
-  const std::vector<std::int64_t> cuts = cut_buckets(modules, parts);
-  Buckets buckets;
-  for (auto cut = cuts.begin() + 1; cut < cuts.end(); ++cut)
-    buckets.parameters.push_back(*cut - *std::prev(cut));
-  if (buckets.parameters.size() == 1) return buckets;
-  // All come forward and backward, but the last one stays in between, and so does the first if the
-  // head is there. Backward a table is not looked up.
-  const std::int64_t first = buckets.parameters.front(), last = buckets.parameters.back();
-  const bool again = !shape.tied_head && first > table;
-  buckets.fetched = 2 * (all - first) - last + (again ? first : 0);
-  return buckets;
-}
-
-Memory memory_of(const job::Config& config, const job::ModelShape& shape,
-                 const Placement& placement, bool near) {
-  const Mesh mesh(config, placement);
-  const std::int64_t whole = master_bytes * job::parameter_count(shape);
-  const std::int64_t share = whole / mesh.shards;
-  const Passing passing = passing_of(config, shape, placement, mesh, near);
-  Memory memory;
-  // Near each other, workers have all of them once. In train.compute others' stay if passes share
-  // gradients alone.
-  memory.weights = near || placement.gradients ? share : whole;
-  if (compute_bytes(config) < master_bytes)
-    memory.weights += memory.weights / master_bytes * compute_bytes(config);
-  if (!near && placement.gradients && !placement.weights)
-    memory.weights += (whole - share) / master_bytes * compute_bytes(config);
-  memory.weights += passing.weights;
-  memory.weights += rotary_bytes(shape);
-  memory.gradients = lane_sums(mesh) * share;
-  if (mesh.shards > 1) memory.gradients += placement.gradients ? passing.gradients : whole;
-  // Near each other, others see two parts of it at a time.
-  if (near) memory.gradients += 2 * std::min(window_bytes, passing.largest);
-  memory.optimizer = 2 * share;
-  memory.activations = activation_bytes(config, shape);
-  memory.buffers = staged(mesh, share, near);
-  // Checkpoints are written from a copy, but for the last one.
-  if (config.checkpoint.interval != "off" ||
-      (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps))
-    memory.buffers += 3 * share;
-  memory.program = program_resident_bytes();
-  return memory;
-}
-
-job::Recompute choose_recompute(const job::Config& config, const job::ModelShape& shape,
-                                const Placement& placement, bool near, double bytes) {
-  if (config.train.recompute) return *config.train.recompute;
-  if (config.train.engine == job::EngineKind::eager) return job::Recompute::selective;
-  const auto needed = static_cast<double>(memory_of(config, shape, placement, near).total());
-  return needed <= bytes ? job::Recompute::selective : job::Recompute::full;
-}
-
-std::int64_t activation_bytes(const job::Config& config, const job::ModelShape& shape) {
+std::int64_t llama_activations(const job::Config& config, const job::ModelShape& shape) {
   const bool eager = config.train.engine == job::EngineKind::eager;
   const bool at_once = eager || config.train.engine == job::EngineKind::debug;  // all logits are
   const std::int64_t narrow = compute_bytes(config), wide = master_bytes;
@@ -195,6 +132,78 @@ std::int64_t activation_bytes(const job::Config& config, const job::ModelShape& 
                           2 * narrow * shape.feed_forward);
   const std::int64_t all = tokens * kept + std::max(at_loss, in_block);
   return eager ? all : (all + huge_page) / huge_page * huge_page;
+}
+
+// Autograd keeps about the inputs and outputs of every matmul, and has the logits three times.
+std::int64_t estimated_activations(const job::Config& config, const Model& model) {
+  const std::int64_t tokens = std::int64_t{config.batch.sequences} * config.batch.sequence_length;
+  const std::int64_t kept = config.train.recompute == job::Recompute::full
+                                ? model.blocks * model.dimension + model.block_width
+                                : model.all_widths;
+  return tokens *
+         (compute_bytes(config) * (kept + model.block_width) + 3 * master_bytes * model.vocabulary);
+}
+
+}  // namespace
+
+std::int64_t compute_bytes(const job::Config& config) {
+  return config.train.compute == job::Compute::bf16 ? 2 : master_bytes;
+}
+
+std::int64_t program_resident_bytes(const Model& model) {
+  return program_bytes + heap_slack_bytes + (model.has_hooks ? python_bytes : 0);
+}
+
+std::int64_t frozen_bytes(const job::Config& config, const Model& model,
+                          const Placement& placement) {
+  return compute_bytes(config) * model.frozen / (placement.weights ? config.cluster.shards : 1);
+}
+
+Memory memory_of(const job::Config& config, const Placement& placement, PassMemoryCache& passes,
+                 bool near) {
+  const Model& model = passes.model();
+  const Mesh mesh(config, placement);
+  const std::int64_t whole = master_bytes * model.trained;
+  const std::int64_t share = whole / mesh.shards;
+  const Passing passing = passing_of(config, model, placement, mesh, near);
+  Memory memory;
+  // Near each other, workers have all of them once. In train.compute others' stay if passes share
+  // gradients alone.
+  memory.weights = near || placement.gradients ? share : whole;
+  if (compute_bytes(config) < master_bytes)
+    memory.weights += memory.weights / master_bytes * compute_bytes(config);
+  if (!near && placement.gradients && !placement.weights)
+    memory.weights += (whole - share) / master_bytes * compute_bytes(config);
+  memory.weights += passing.weights;
+  memory.weights += model.constant_bytes + frozen_bytes(config, model, placement);
+  if (placement.weights && !near) memory.weights += passing_frozen(config, model, mesh);
+  memory.gradients = lane_sums(mesh) * share;
+  if (mesh.shards > 1) memory.gradients += placement.gradients ? passing.gradients : whole;
+  // Near each other, others see two parts of it at a time.
+  if (near) memory.gradients += 2 * std::min(window_bytes, passing.largest);
+  memory.optimizer = 2 * share;
+  memory.activations = model.llama ? activation_bytes(config, model)
+                                   : passes.of(config).with(config.train.recompute).local;
+  memory.buffers = staged(mesh, share, near);
+  // Checkpoints are written from a copy, but for the last one.
+  if (config.checkpoint.interval != "off" ||
+      (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps))
+    memory.buffers += 3 * share;
+  memory.program = program_resident_bytes(model);
+  return memory;
+}
+
+job::Recompute choose_recompute(const job::Config& config, const Placement& placement,
+                                PassMemoryCache& passes, bool near, double bytes) {
+  if (config.train.recompute) return *config.train.recompute;
+  if (!passes.model().can_recompute(config)) return job::Recompute::selective;
+  const auto needed = static_cast<double>(memory_of(config, placement, passes, near).total());
+  return needed <= bytes ? job::Recompute::selective : job::Recompute::full;
+}
+
+std::int64_t activation_bytes(const job::Config& config, const Model& model) {
+  return model.llama ? llama_activations(config, *model.llama)
+                     : estimated_activations(config, model);
 }
 
 }  // namespace teson::plan

@@ -1,10 +1,10 @@
 #pragma once
 
 #include <cstdint>
-#include <vector>
 
 #include "teson/job/config.h"
-#include "teson/job/model_shape.h"
+#include "teson/plan/model.h"
+#include "teson/plan/pass_memory.h"
 #include "teson/plan/placement.h"
 
 namespace teson::plan {
@@ -13,15 +13,16 @@ namespace teson::plan {
 inline constexpr std::int64_t master_bytes = 4;
 /// The size of an element in train.compute.
 std::int64_t compute_bytes(const job::Config& config);
-/// The size of the rotary embedding's cosine and sine tables.
-std::int64_t rotary_bytes(const job::ModelShape& shape);
-/// The host memory of a worker without a model, as measured with libtorch for CPUs.
-std::int64_t program_resident_bytes();
+/// The host memory of a worker without its tensors, as measured with libtorch for CPUs.
+std::int64_t program_resident_bytes(const Model& model);
+/// The size of the frozen weights that a worker holds between passes.
+std::int64_t frozen_bytes(const job::Config& config, const Model& model,
+                          const Placement& placement);
 
 /// What a worker has in memory at once, at most, while no replica is missing. Of what the workers
 /// of a replica have in common its part. All in bytes.
 struct Memory {
-  std::int64_t weights = 0;      ///< and the copy in train.compute that passes read
+  std::int64_t weights = 0;      ///< with their copy in train.compute, and the frozen ones
   std::int64_t gradients = 0;    ///< of the running lane, of lanes that are summed, the step's sum
   std::int64_t optimizer = 0;    ///< both moments
   std::int64_t activations = 0;  ///< see activation_bytes
@@ -33,27 +34,18 @@ struct Memory {
   }
 };
 
-/// On CPUs, for a valid configuration without model.module; `shape`: its model_shape. `near`: the
-/// workers of a replica map the same memory. Without train.recompute it is selective.
-Memory memory_of(const job::Config& config, const job::ModelShape& shape,
-                 const Placement& placement, bool near);
+/// On CPUs, for a valid configuration. `near`: the workers of a replica map the same memory. Without
+/// train.recompute it is selective.
+Memory memory_of(const job::Config& config, const Placement& placement, PassMemoryCache& passes,
+                 bool near);
 
 /// train.recompute, or else the least with which a worker needs at most `bytes`: full where
 /// selective needs more.
-job::Recompute choose_recompute(const job::Config& config, const job::ModelShape& shape,
-                                const Placement& placement, bool near, double bytes);
+job::Recompute choose_recompute(const job::Config& config, const Placement& placement,
+                                PassMemoryCache& passes, bool near, double bytes);
 
-/// What a forward and backward pass of one microbatch needs at once, at most.
-std::int64_t activation_bytes(const job::Config& config, const job::ModelShape& shape);
-
-/// Parts of a model that the workers of a replica share one after the other. With cluster.buckets
-/// there are others.
-struct Buckets {
-  std::vector<std::int64_t> parameters;  ///< of each
-  std::int64_t fetched = 0;  ///< by a pass after the first one, where weights are shared
-};
-/// All at once as long as each worker has all; else embedding, parts of blocks, norm and head,
-/// small ones joined.
-Buckets buckets_of(const job::ModelShape& shape, const Placement& placement);
+/// What a forward and backward pass of one microbatch needs at once, at most, in closed form. For a
+/// Python model that is a rough estimate, or 0 if nothing is known.
+std::int64_t activation_bytes(const job::Config& config, const Model& model);
 
 }  // namespace teson::plan

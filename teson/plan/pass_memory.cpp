@@ -12,25 +12,28 @@ namespace {
 
 constexpr std::int64_t gpu_loss_chunk_tokens = 2048;
 
-PassMemory estimate_pass(job::Config config, const job::ModelShape& shape, std::string reason) {
+PassMemory estimate_pass(job::Config config, const Model& model, std::string reason) {
   const std::int64_t width = compute_bytes(config);
   const std::int64_t tokens = std::int64_t{config.batch.sequences} * config.batch.sequence_length;
-  const std::int64_t bucket = std::ranges::max(buckets_of(shape, placements.back()).parameters);
+  const std::int64_t bucket = model.buckets.largest();
+  const std::int64_t gathered = std::max(bucket, model.frozen_buckets.largest());
   const std::int64_t logits =
-      master_bytes * std::min(tokens, gpu_loss_chunk_tokens) * shape.vocabulary;
+      master_bytes * std::min(tokens, gpu_loss_chunk_tokens) * model.vocabulary;
   const auto with = [&](job::Recompute recompute) -> PassMemory::BySharding {
     config.train.recompute = recompute;
-    const std::int64_t kept = activation_bytes(config, shape) + rotary_bytes(shape);
+    const std::int64_t kept = activation_bytes(config, model) + model.constant_bytes;
     if (config.train.engine == job::EngineKind::eager) return {kept, kept, kept};
     // One bucket is in use while others are in flight: see graph/collectives.h.
-    const std::int64_t resident = kept + logits + 2 * master_bytes * bucket;
-    return {kept + logits, resident, resident + 3 * width * bucket};
+    const std::int64_t local = kept + (model.llama ? logits : 0);
+    const std::int64_t resident = local + 2 * master_bytes * bucket;
+    return {local, resident, resident + 3 * width * gathered};
   };
-  const std::int64_t in_block = tokens * width * (4 * shape.dimension + 3 * shape.feed_forward);
+  const std::int64_t in_block = tokens * width * model.block_width;
   return {.selective = with(job::Recompute::selective),
           .full = with(job::Recompute::full),
-          .evaluation = 2 * width * bucket + std::max(in_block, 2 * logits),
-          .estimate_reason = std::move(reason)};
+          .evaluation = 2 * width * gathered + std::max(in_block, 2 * logits),
+          .source = {model.block_width > 0 ? PassSource::Kind::estimate : PassSource::Kind::unknown,
+                     std::move(reason)}};
 }
 
 Result<PassMemory> parse_dry_run(const std::string& output) {
@@ -56,16 +59,18 @@ const PassMemory& PassMemoryCache::of(const job::Config& config) {
                           config.train.engine == job::EngineKind::eager});
   if (is_new) {
     const auto measured = measure(config);
-    entry->second = measured ? *measured : estimate_pass(config, shape_, measured.error().message);
+    entry->second = measured ? *measured : estimate_pass(config, model_, measured.error().message);
   }
   return entry->second;
 }
 
 Result<PassMemory> PassMemoryCache::measure(job::Config config) const {
+  if (model_.has_hooks)
+    return fail(ErrorKind::invalid, "the model runs eagerly, with module hooks");
   if (config.train.engine == job::EngineKind::eager)
     return fail(ErrorKind::invalid, "the eager engine has no graph");
   if (!dry_run_) return fail(ErrorKind::invalid, "no dry run was requested");
-  config.model.vocabulary = shape_.vocabulary;
+  if (model_.llama) config.model.vocabulary = model_.vocabulary;
   TESON_TRY(const std::string output, dry_run_(config));
   auto pass = parse_dry_run(output);
   if (!pass) return fail(pass.error().in("the dry run's output"));

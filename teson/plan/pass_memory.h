@@ -3,17 +3,27 @@
 #include <cstdint>
 #include <functional>
 #include <map>
+#include <optional>
 #include <string>
 #include <tuple>
 #include <utility>
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/plan/model.h"
 
 namespace teson::plan {
 
-/// The peak bytes of a forward and backward pass on a GPU: activations, gathered buckets, bucket
-/// gradients and constants. They do not depend on the mesh.
+/// Where the figures of a pass come from.
+struct PassSource {
+  /// Unknown activations count as 0.
+  enum class Kind : std::uint8_t { dry_run, estimate, unknown };
+  Kind kind = Kind::dry_run;
+  std::string reason;  ///< why there was no dry run
+};
+
+/// The peak bytes of a forward and backward pass: activations, constants, and on a GPU gathered
+/// buckets and bucket gradients. They do not depend on the mesh.
 struct PassMemory {
   struct BySharding {
     std::int64_t local = 0;     ///< with one shard
@@ -22,28 +32,31 @@ struct PassMemory {
   };
   BySharding selective, full;
   std::int64_t evaluation = 0;  ///< all that the evaluator process allocates
-  /// Why these figures are a closed-form estimate; empty if they come from a dry run.
-  std::string estimate_reason;
+  PassSource source;
+
+  const BySharding& with(std::optional<job::Recompute> recompute) const {
+    return recompute == job::Recompute::full ? full : selective;
+  }
 };
 
 /// Returns what `teson-worker dry-run` prints for a configuration.
 using DryRun = std::function<Result<std::string>(const job::Config&)>;
 
 /// The pass memory of one job under different layouts. Each shape of microbatch gets one dry run.
-/// Without `dry_run`, if it fails, or for the eager engine, a closed form takes its place.
+/// Without `dry_run`, if it fails, or without a graph, a closed form takes its place.
 class PassMemoryCache {
  public:
-  PassMemoryCache(const job::ModelShape& shape, DryRun dry_run)
-      : shape_(shape), dry_run_(std::move(dry_run)) {}
+  PassMemoryCache(Model model, DryRun dry_run)
+      : model_(std::move(model)), dry_run_(std::move(dry_run)) {}
 
-  const job::ModelShape& shape() const { return shape_; }
+  const Model& model() const { return model_; }
   /// train.compute must be settled. The result lives as long as this.
   const PassMemory& of(const job::Config& config);
 
  private:
   Result<PassMemory> measure(job::Config config) const;
 
-  job::ModelShape shape_;
+  Model model_;
   DryRun dry_run_;
   std::map<std::tuple<int, bool, bool>, PassMemory> known_;
 };

@@ -3,10 +3,9 @@
 #include <algorithm>
 #include <bit>
 #include <limits>
+#include <utility>
 
 #include <fmt/format.h>
-
-#include "teson/plan/flops.h"
 
 namespace teson::plan {
 namespace {
@@ -19,18 +18,18 @@ struct ComputeTime {
   double all_s, recompute_s;
 };
 
-ComputeTime compute_time(const job::Config& config, const job::ModelShape& shape,
-                         const Device& device, const Mesh& mesh) {
+ComputeTime compute_time(const job::Config& config, const Model& model, const Device& device,
+                         const Mesh& mesh) {
   const auto& batch = config.batch;
   const double tokens = static_cast<double>(mesh.waves) * batch.microbatches * batch.sequences *
                         batch.sequence_length;
   const double speed =
       config.train.compute == job::Compute::bf16 ? device.bf16_operations : device.fp32_operations;
   const double token_s = 1 / (reached_operations * speed);
-  const Operations forward = operations_per_token(config, shape);
-  const double again = config.train.recompute == job::Recompute::full ? forward.blocks : 0;
-  const double updated = static_cast<double>(job::parameter_count(shape)) / mesh.shards;
-  return {tokens * token_s * (3 * (forward.blocks + forward.head) + again) +
+  const Operations& operations = model.operations;
+  const double again = config.train.recompute == job::Recompute::full ? operations.blocks : 0;
+  const double updated = static_cast<double>(model.trained) / mesh.shards;
+  return {tokens * token_s * (operations.total() + again) +
               update_bytes * updated / device.memory_bytes,
           tokens * token_s * again};
 }
@@ -46,11 +45,31 @@ struct Traffic {
   double alone = 0;  ///< while nothing is computed
 };
 
+// The bytes of frozen weights that a step all-gathers.
+Traffic frozen_gathers(const job::Config& config, const Model& model, const Placement& placement,
+                       const Mesh& mesh) {
+  if (!placement.weights) return {};
+  const auto bytes =
+      static_cast<double>(compute_bytes(config) * mesh.waves * config.batch.microbatches);
+  return {.beside_passes = bytes * static_cast<double>(model.frozen_buckets.fetched),
+          .alone = bytes * static_cast<double>(model.frozen_buckets.first())};
+}
+
+// On CPUs, the model is one bucket below ZeRO-2.
+Buckets cpu_buckets(const Model& model, const Placement& placement) {
+  return placement.gradients ? model.buckets : Buckets{.parameters = {model.trained}};
+}
+
+std::int64_t bucket_count(const Buckets& trained, const Model& model, const Placement& placement) {
+  return std::ssize(trained.parameters) +
+         (placement.weights ? std::ssize(model.frozen_buckets.parameters) : 0);
+}
+
 // Within a replica whose workers have no memory in common.
-Traffic traffic_within(const job::Config& config, const job::ModelShape& shape,
-                       const Placement& placement, const Mesh& mesh) {
-  const double whole = fp32_bytes * static_cast<double>(job::parameter_count(shape));
-  const Buckets buckets = buckets_of(shape, placement);
+Traffic traffic_within(const job::Config& config, const Model& model, const Placement& placement,
+                       const Mesh& mesh) {
+  const double whole = fp32_bytes * static_cast<double>(model.trained);
+  const Buckets buckets = cpu_buckets(model, placement);
   const std::int64_t first_bucket = buckets.parameters.front();
   const double first = fp32_bytes * static_cast<double>(first_bucket);
   const auto& batch = config.batch;
@@ -58,9 +77,9 @@ Traffic traffic_within(const job::Config& config, const job::ModelShape& shape,
   const auto sent_of_first = [&](int passes) {
     const std::int64_t rows =
         std::int64_t{mesh.shards} * passes * batch.sequences * batch.sequence_length;
-    const bool alone = !shape.tied_head && first_bucket == shape.vocabulary * shape.dimension;
-    return alone && 2 * rows <= shape.vocabulary
-               ? fp32_bytes * static_cast<double>(rows * shape.dimension)
+    const bool alone = !model.tied_head && first_bucket == model.vocabulary * model.dimension;
+    return alone && 2 * rows <= model.vocabulary
+               ? fp32_bytes * static_cast<double>(rows * model.dimension)
                : first;
   };
   Traffic sent;
@@ -79,30 +98,34 @@ Traffic traffic_within(const job::Config& config, const job::ModelShape& shape,
       placement.weights ? fp32_bytes * static_cast<double>(buckets.fetched) : whole - first;
   sent.alone += (again ? passes : 1) * to_others(width * sent_of_first(1), mesh.shards);
   sent.beside_passes += (placement.weights ? passes : 1) * to_others(width * later, mesh.shards);
+  const Traffic frozen = frozen_gathers(config, model, placement, mesh);
+  sent.alone += to_others(frozen.alone, mesh.shards);
+  sent.beside_passes += to_others(frozen.beside_passes, mesh.shards);
   return sent;
 }
 
 // Between replicas, the same part at each: a sum for every node of the lane tree, then the total.
-double bytes_between(const job::ModelShape& shape, const Mesh& mesh) {
-  const double share = fp32_bytes * static_cast<double>(job::parameter_count(shape)) / mesh.shards;
+double bytes_between(const Model& model, const Mesh& mesh) {
+  const double share = fp32_bytes * static_cast<double>(model.trained) / mesh.shards;
   const int nodes = std::popcount(static_cast<unsigned>(mesh.waves));
   return (nodes + 1) * to_others(share, mesh.replicas);
 }
 
-WorkerPlan plan_cpu_worker(job::Config config, const job::ModelShape& shape, const Device& device,
+WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
                            const Placement& placement, bool near) {
   config.train.recompute = choose_recompute(
-      config, shape, placement, near,
+      config, placement, passes, near,
       config.train.memory_budget.value_or(std::numeric_limits<double>::infinity()));
+  const Model& model = passes.model();
   const Mesh mesh(config, placement);
-  Traffic sent = near ? Traffic() : traffic_within(config, shape, placement, mesh);
-  sent.alone += bytes_between(shape, mesh);
-  const ComputeTime compute = compute_time(config, shape, device, mesh);
+  Traffic sent = near ? Traffic() : traffic_within(config, model, placement, mesh);
+  sent.alone += bytes_between(model, mesh);
+  const ComputeTime compute = compute_time(config, model, device, mesh);
   const double beside_s = 8 * sent.beside_passes / device.link_bits;
   return {.placement = placement,
           .recompute = *config.train.recompute,
-          .memory = memory_of(config, shape, placement, near),
-          .buckets = static_cast<std::int64_t>(buckets_of(shape, placement).parameters.size()),
+          .memory = memory_of(config, placement, passes, near),
+          .buckets = bucket_count(cpu_buckets(model, placement), model, placement),
           .sent_bytes = static_cast<std::int64_t>(sent.beside_passes + sent.alone),
           .compute_s = compute.all_s,
           .recompute_s = compute.recompute_s,
@@ -112,10 +135,10 @@ WorkerPlan plan_cpu_worker(job::Config config, const job::ModelShape& shape, con
 
 // The full size of what a replica's GPUs all-gather and reduce-scatter in a step. The first bucket
 // is gathered before compute can start, and reduced after it has ended.
-Traffic gpu_collectives(const job::Config& config, const job::ModelShape& shape,
-                        const Placement& placement, const Mesh& mesh) {
-  const Buckets buckets = buckets_of(shape, placements.back());
-  const auto all = static_cast<double>(job::parameter_count(shape));
+Traffic gpu_collectives(const job::Config& config, const Model& model, const Placement& placement,
+                        const Mesh& mesh) {
+  const Buckets& buckets = model.buckets;
+  const auto all = static_cast<double>(model.trained);
   const double first = config.train.engine == job::EngineKind::eager
                            ? all
                            : static_cast<double>(buckets.parameters.front());
@@ -124,8 +147,9 @@ Traffic gpu_collectives(const job::Config& config, const job::ModelShape& shape,
   const double gathered = gathers * static_cast<double>(compute_bytes(config));
   const double reduced = mesh.waves * fp32_bytes;
   const double later = placement.weights ? static_cast<double>(buckets.fetched) : all - first;
-  return {.beside_passes = gathered * later + reduced * (all - first),
-          .alone = (gathered + reduced) * first};
+  const Traffic frozen = frozen_gathers(config, model, placement, mesh);
+  return {.beside_passes = gathered * later + reduced * (all - first) + frozen.beside_passes,
+          .alone = (gathered + reduced) * first + frozen.alone};
 }
 
 WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
@@ -133,7 +157,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const GpuMemory memory = gpu_memory_of(
       config, placement, passes, config.train.memory_budget.value_or(device.capacity_bytes));
   config.train.recompute = memory.recompute;
-  const job::ModelShape& shape = passes.shape();
+  const Model& model = passes.model();
   const Mesh mesh(config, placement);
   const int workers = mesh.replicas * mesh.shards;
   const int per_node = std::min(gpus_per_node, (workers + machines - 1) / machines);
@@ -143,18 +167,18 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const double inside = to_others(1, local), outside = to_others(1.0 / local, mesh.shards / local);
   const double network_bytes = device.link_bits / 8;
   const double byte_s = inside / device.intra_node_bytes + outside / network_bytes;
-  const Traffic sizes = gpu_collectives(config, shape, placement, mesh);
+  const Traffic sizes = gpu_collectives(config, model, placement, mesh);
   const double size = sizes.beside_passes + sizes.alone;
   const bool one_node = workers == per_node;
-  const double all_reduce = bytes_between(shape, mesh);
+  const double all_reduce = bytes_between(model, mesh);
   const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
-  const ComputeTime compute = compute_time(config, shape, device, mesh);
+  const ComputeTime compute = compute_time(config, model, device, mesh);
   return {
       .placement = placement,
       .recompute = memory.recompute,
       .memory = memory.device,
       .gpu = memory,
-      .buckets = mesh.shards == 1 ? 1 : std::ssize(buckets_of(shape, placements.back()).parameters),
+      .buckets = mesh.shards == 1 ? 1 : bucket_count(model.buckets, model, placement),
       .sent_bytes = static_cast<std::int64_t>((inside + outside) * size + all_reduce),
       .intra_node_bytes = static_cast<std::int64_t>(inside * size + (one_node ? all_reduce : 0)),
       .compute_s = compute.all_s,
@@ -168,29 +192,34 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
 Result<Plan> make_plan(const job::Config& config, Device device, int machines,
                        const DryRun& dry_run, bool is_resumed) {
   if (!config.model.module.empty()) {
-    return fail(ErrorKind::invalid, fmt::format("only a Llama of [model] can be planned; this job "
-                                                "trains model.module = '{}'",
-                                                config.model.module));
+    return fail(ErrorKind::invalid,
+                fmt::format("a model in C++ cannot be planned; this job trains model.module = '{}'",
+                            config.model.module));
   }
   TESON_TRY(const auto shape, job::model_shape(config));
+  return make_plan(config, {describe_llama(config, shape), dry_run}, device, machines, is_resumed);
+}
+
+Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device, int machines,
+               bool is_resumed) {
+  const Model& model = passes.model();
   if (!device.is_gpu()) {
     for (double* speed : {&device.fp32_operations, &device.bf16_operations, &device.memory_bytes})
       *speed *= config.train.threads;
   }
-  PassMemoryCache passes(shape, dry_run);
   const auto plan_worker = [&](const Placement& placement) {
     return device.is_gpu()
                ? plan_gpu_worker(config, passes, device, placement, machines)
-               : plan_cpu_worker(config, shape, device, placement, is_near(config, machines));
+               : plan_cpu_worker(config, passes, device, placement, is_near(config, machines));
   };
   Plan plan{.config = config,
             .device = device,
-            .parameters = job::parameter_count(shape),
+            .parameters = model.trained + model.frozen,
+            .frozen = model.frozen,
             .worker = plan_worker(placement_of(config))};
-  if (const auto& gpu = plan.worker.gpu) {
-    plan.estimate_reason = passes.of(config).estimate_reason;
-    if (!gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
-  }
+  const auto& gpu = plan.worker.gpu;
+  if (gpu || !model.llama) plan.source = passes.of(config).source;
+  if (gpu && !gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
   if (config.cluster.shards == 1) return plan;
   for (const Placement& placement : placements) {
     if (device.is_gpu() && placement.gradients && config.train.engine == job::EngineKind::eager)

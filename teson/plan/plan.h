@@ -33,17 +33,20 @@ struct WorkerPlan {
 /// A job before it has begun, worked out from its configuration alone.
 struct Plan {
   job::Config config;
-  Device device;  ///< all that a worker has of it
-  std::int64_t parameters = 0;
-  WorkerPlan worker;               ///< as the run is configured
-  std::vector<WorkerPlan> others;  ///< with as many workers, if a replica's shared more, or less
-  std::string estimate_reason;     ///< see PassMemory
-  std::optional<Layout> layout;    ///< one that fits the GPU, if `worker` does not
+  Device device;                ///< all that a worker has of it
+  std::int64_t parameters = 0;  ///< trained and frozen
+  std::int64_t frozen = 0;
+  WorkerPlan worker;                 ///< as the run is configured
+  std::vector<WorkerPlan> others;    ///< with as many workers, if a replica's shared more, or less
+  std::optional<PassSource> source;  ///< unset for the built-in model on CPUs
+  std::optional<Layout> layout;      ///< one that fits the GPU, if `worker` does not
 };
 
 /// Plans for workers on so many machines, or on more if their GPUs do not suffice. An unset
-/// train.recompute is the least that fits train.memory_budget, or else the GPU. `invalid` for a
-/// model.module, whose shapes only its own program knows.
+/// train.recompute is the least that fits train.memory_budget, or else the GPU.
+Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device, int machines,
+               bool is_resumed);
+/// The same for the built-in model. `invalid` for a model.module.
 Result<Plan> make_plan(const job::Config& config, Device device, int machines = 1,
                        const DryRun& dry_run = {}, bool is_resumed = false);
 
@@ -59,7 +62,7 @@ std::string to_text(const GpuMemory& memory);
 /// The result of find_layout, as `--set` options.
 std::string to_text(const std::optional<Layout>& layout);
 /// Each of these returns a line, or nothing if it does not apply.
-std::string estimate_note(const std::string& estimate_reason);
+std::string estimate_note(const PassSource& source);
 std::string evaluation_warning(const GpuMemory& memory);
 
 }  // namespace teson::plan

@@ -1,3 +1,4 @@
+#include <array>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -140,10 +141,13 @@ std::string to_text(const std::optional<Layout>& layout) {
       fmt::join(layout->overrides, " --set "));
 }
 
-std::string estimate_note(const std::string& estimate_reason) {
-  if (estimate_reason.empty()) return "";
-  return fmt::format("Activations are a closed-form estimate, not from a dry run: {}\n",
-                     estimate_reason.substr(0, estimate_reason.find('\n')));
+std::string estimate_note(const PassSource& source) {
+  if (source.kind == PassSource::Kind::dry_run) return "";
+  return fmt::format("Activations are {}: {}\n",
+                     source.kind == PassSource::Kind::estimate
+                         ? "a closed-form estimate, not from a dry run"
+                         : "unknown and not counted",
+                     source.reason.substr(0, source.reason.find('\n')));
 }
 
 std::string evaluation_warning(const GpuMemory& memory) {
@@ -158,18 +162,25 @@ std::string to_text(const Plan& plan) {
   const auto& cluster = plan.config.cluster;
   std::vector<WorkerPlan> workers{plan.worker};
   workers.insert(workers.end(), plan.others.begin(), plan.others.end());
+  const std::string trained =
+      plan.frozen == 0
+          ? ""
+          : fmt::format(" ({} trained)", fmt::group_digits(plan.parameters - plan.frozen));
   std::string text = fmt::format(
-      "{} parameters, {} tokens a step\n{} replica{} of {}: {} workers on {}, {:g} Gbit/s "
+      "{} parameters{}, {} tokens a step\n{} replica{} of {}: {} workers on {}, {:g} Gbit/s "
       "each\n\n{}",
-      fmt::group_digits(plan.parameters), fmt::group_digits(job::tokens_per_step(plan.config)),
-      cluster.replicas, cluster.replicas == 1 ? "" : "s", cluster.shards,
-      cluster.replicas * cluster.shards, plan.device.name, 1e-9 * plan.device.link_bits,
-      console::format_table(table_of(workers), 1));
+      fmt::group_digits(plan.parameters), trained,
+      fmt::group_digits(job::tokens_per_step(plan.config)), cluster.replicas,
+      cluster.replicas == 1 ? "" : "s", cluster.shards, cluster.replicas * cluster.shards,
+      plan.device.name, 1e-9 * plan.device.link_bits, console::format_table(table_of(workers), 1));
   if (!plan.others.empty()) text += "\nThe first column is this run.\n";
+  const std::string note = plan.source ? estimate_note(*plan.source) : "";
   if (const auto& gpu = plan.worker.gpu) {
-    text += fmt::format("\nThe job {}. {}{}{}", gpu->fits() ? "fits" : "does not fit",
-                        to_text(*gpu), estimate_note(plan.estimate_reason),
-                        gpu->fits() ? evaluation_warning(*gpu) : to_text(plan.layout));
+    text +=
+        fmt::format("\nThe job {}. {}{}{}", gpu->fits() ? "fits" : "does not fit", to_text(*gpu),
+                    note, gpu->fits() ? evaluation_warning(*gpu) : to_text(plan.layout));
+  } else if (!note.empty()) {
+    text += "\n" + note;
   }
   return text;
 }
@@ -177,6 +188,7 @@ std::string to_text(const Plan& plan) {
 std::string to_json(const Plan& plan) {
   nlohmann::ordered_json json = {
       {"parameters", plan.parameters},
+      {"frozen_parameters", plan.frozen},
       {"replicas", plan.config.cluster.replicas},
       {"shards", plan.config.cluster.shards},
       {"tokens_per_step", job::tokens_per_step(plan.config)},
@@ -184,11 +196,14 @@ std::string to_json(const Plan& plan) {
       {"device_trains", true},
       {"plan_hash", fmt::format("{:016x}", job::plan_hash(plan.config))}};
   json.update(json_of(plan.worker, plan.config.train.memory_budget));
+  if (const auto& source = plan.source) {
+    constexpr std::array names = {"dry_run", "estimate", "unknown"};
+    json["activations_from"] = names[static_cast<std::size_t>(source->kind)];
+    if (!source->reason.empty()) json["estimate_reason"] = source->reason;
+  }
   if (const auto& gpu = plan.worker.gpu) {
     json["device_capacity_bytes"] = static_cast<std::int64_t>(gpu->capacity);
     json["runtime_reserve_bytes"] = static_cast<std::int64_t>(runtime_reserve(gpu->capacity));
-    json["activations_from"] = plan.estimate_reason.empty() ? "dry_run" : "estimate";
-    if (!plan.estimate_reason.empty()) json["estimate_reason"] = plan.estimate_reason;
     auto& layout = json["suggested_layout"];
     if (plan.layout) {
       layout = {{"set", plan.layout->overrides},

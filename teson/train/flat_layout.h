@@ -2,7 +2,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <string>
 #include <vector>
 
@@ -61,8 +60,6 @@ struct FlatLayout {
 
  private:
   void append(FlatEntry entry);
-  std::vector<std::int64_t> cuts_between(
-      const std::function<std::string(const std::string& parameter)>& module_of) const;
 };
 
 }  // namespace teson::train

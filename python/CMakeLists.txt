@@ -39,6 +39,8 @@ target_link_options(teson_python_actors PRIVATE -Wl,--exclude-libs,ALL)
 
 file(STRINGS teson/prepare/requirements.txt requirements)
 list(JOIN requirements "\", \"" requirements)
+file(STRINGS teson/hf/requirements.txt hf_requirements)
+list(JOIN hf_requirements "\", \"" hf_requirements)
 configure_file(pyproject.toml.in ${package}/pyproject.toml @ONLY)
 
 # What `pip install .` adds to the Python sources. teson/cluster/installed_torch.h explains torch_version.

@@ -58,6 +58,14 @@ TESON_EXPORT const char* teson_read_weights(float* weights, std::size_t elements
   return read ? nullptr : (teson::python::answer() = read.error().message).c_str();
 }
 
+/// The same for the weights from element `first` on.
+TESON_EXPORT const char* teson_read_weight_range(float* weights, std::size_t first,
+                                                 std::size_t elements) {
+  const auto read = teson::python::checkpoint->read(
+      "weights", first * sizeof(float), std::as_writable_bytes(std::span(weights, elements)));
+  return read ? nullptr : (teson::python::answer() = read.error().message).c_str();
+}
+
 /// Runs this process as one rank; returns its exit status.
 TESON_EXPORT int teson_run_rank(const TesonModule* module) {
   return teson::worker::run_rank([module](const teson::job::Config& config, std::size_t tokens) {

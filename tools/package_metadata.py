@@ -24,7 +24,12 @@ def dynamic_metadata(_settings: object, _project: object) -> dict[str, object]:
     cmake = (ROOT / "CMakeLists.txt").read_text(encoding="utf-8")
     (version,) = re.findall(r"project\(teson VERSION ([\d.]+)", cmake)
     others = (ROOT / "python/teson/prepare/requirements.txt").read_text().splitlines()
-    return {"version": version, "dependencies": [torch_requirement(), *others]}
+    hf = (ROOT / "python/teson/hf/requirements.txt").read_text().splitlines()
+    return {
+        "version": version,
+        "dependencies": [torch_requirement(), *others],
+        "optional-dependencies": {"hf": hf},
+    }
 
 
 def dynamic_wheel(_settings: object) -> dict[str, bool]:

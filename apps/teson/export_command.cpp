@@ -18,11 +18,12 @@ struct ExportArguments {
   std::string model;
   std::string folder;
   std::string type = "fp32";
+  bool merge = false;
 };
 
 // For a Qwen 2, AutoTokenizer splits text by Qwen's pattern, whatever tokenizer.json says.
 void warn_of_foreign_tokenizer(const weights::ModelSource& source) {
-  if (!source.shape()->attention_bias) return;
+  if (!source.shape() || !source.shape()->attention_bias) return;
   const std::string tokenizer = source.tokenizer().value_or("");
   if (tokenizer.empty() || tokenizer.find(R"(\\p{L}+|\\p{N}| ?)") != std::string::npos) return;
   fmt::print(
@@ -35,9 +36,13 @@ Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) 
   TESON_TRY(const auto source, weights::ModelSource::open(arguments.model, arguments.data));
   weights::ExportOptions options;
   options.type = enum_value<weights::NumberType>(arguments.type).value();
+  options.merge = arguments.merge;
   TESON_TRY_VOID(weights::export_model(*source, arguments.folder, options, stop));
   warn_of_foreign_tokenizer(*source);
-  fmt::print("'{}' is written: AutoModelForCausalLM.from_pretrained loads it\n", arguments.folder);
+  fmt::print("'{}' is written: {}\n", arguments.folder,
+             weights::exports_adapter(*source, options)
+                 ? "an adapter that PeftModel.from_pretrained loads; --merge gives a whole model"
+                 : "AutoModelForCausalLM.from_pretrained loads it");
   return {};
 }
 
@@ -59,6 +64,9 @@ void add_export(CLI::App& app, int& status) {
                    : fmt::format("expected fp32, fp16 or bf16, found {}", name);
       })
       ->capture_default_str();
+  command->add_flag(
+      "--merge", arguments->merge,
+      "Merge a LoRA run's adapters into its base model, instead of writing them alone");
   add_prepared_folder(*command, arguments->data);
   command->callback([arguments, &status] {
     std::stop_source interrupted;

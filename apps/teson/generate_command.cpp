@@ -9,6 +9,7 @@
 #include "apps/teson/number_range.h"
 #include "teson/cluster/hub.h"
 #include "teson/weights/model_source.h"
+#include "teson/weights/transformers_model.h"
 
 namespace teson::apps {
 namespace {
@@ -27,7 +28,13 @@ struct GenerateArguments {
 
 Result<std::filesystem::path> download_model(const std::string& name) {
   TESON_TRY(const auto folder, cluster::download({.name = name}, {}));
-  TESON_TRY_VOID(weights::ModelSource::open_without_weights(folder));
+  TESON_TRY(const auto source, weights::ModelSource::open_without_weights(folder));
+  if (!source->shape()) {
+    job::Config config;
+    config.train.init_from = name;
+    config.batch.sequence_length = 1;
+    TESON_TRY_VOID(weights::check_causal_lm(config, folder, {}));
+  }
   return cluster::download({.name = name, .revision = folder.filename(), .weights = true}, {});
 }
 

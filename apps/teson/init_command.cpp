@@ -68,7 +68,7 @@ sequences = 1           # microbatch size
 sequence_length = 512   # `teson prepare` counts the conversations that do not fit
 
 [train]
-# A name on the Hugging Face Hub, a model folder, or a run.
+# Any causal language model on the Hugging Face Hub or in a folder, or a run.
 init_from = {}
 epochs = 1
 compute = "auto"        # bf16 mixed precision where the hardware has it, else fp32
@@ -77,6 +77,9 @@ compute = "auto"        # bf16 mixed precision where the hardware has it, else f
 learning_rate = 2e-5
 warmup_steps = 5
 weight_decay = 0
+
+[lora]
+# rank = 16             # train low-rank adapters instead of all weights; raise learning_rate to 2e-4
 )";
 
 struct InitArguments {

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <cstdio>
+#include <functional>
 #include <iterator>
 #include <memory>
 #include <string>
@@ -22,7 +23,9 @@
 #include "teson/data/python_helper.h"
 #include "teson/model/generation.h"
 #include "teson/model/language_model.h"
+#include "teson/weights/base_model.h"
 #include "teson/weights/model_source.h"
+#include "teson/weights/transformers_model.h"
 
 namespace teson::apps {
 namespace {
@@ -37,6 +40,43 @@ Result<std::unique_ptr<model::LanguageModel>> load_model(const weights::ModelSou
   }
   TESON_TRY_VOID(stored.finish());
   return model;
+}
+
+Result<void> continue_prompt(const weights::ModelSource& source,
+                             const std::vector<std::int64_t>& prompt,
+                             const model::GenerationOptions& options,
+                             const std::function<bool(std::int64_t)>& on_token) {
+  if (!source.shape()) {
+    const nlohmann::json request = {{"prompt", prompt},
+                                    {"tokens", options.tokens_max},
+                                    {"temperature", options.sampling.temperature},
+                                    {"top_p", options.sampling.top_p},
+                                    {"top_k", options.sampling.top_k},
+                                    {"seed", options.seed}};
+    return weights::generate_in_python(source, request, on_token);
+  }
+  TESON_TRY(const auto model, load_model(source));
+  if (std::ssize(prompt) > model->shape().context_length) {
+    fmt::print(stderr,
+               "teson: the prompt has {} tokens, and the model sees at most {} at once: only the "
+               "end of it counts\n",
+               prompt.size(), model->shape().context_length);
+  }
+  TESON_TRY_VOID(model::generate(*model, prompt, options, on_token));
+  return {};
+}
+
+// A run without a corpus has the tokenizer of its base model, if any.
+Result<std::unique_ptr<weights::ModelSource>> open_base_tokenizer(
+    const weights::ModelSource& source) {
+  const job::Config* writer = source.writer();
+  if (writer == nullptr || job::has_corpus(*writer)) return nullptr;
+  if (const auto record = weights::BaseRecord::find(*writer, source.folder()))
+    return weights::ModelSource::open_without_weights(record->folder());
+  return fail(ErrorKind::invalid,
+              fmt::format("'{}' holds a module of your own without a tokenizer; load its weights "
+                          "in Python (teson.load)",
+                          source.folder().string()));
 }
 
 using Tokens = std::vector<data::TokenId>;
@@ -112,26 +152,15 @@ class Output {
 Result<void> generate(const std::vector<std::string>& arguments) {
   const std::string& name = arguments[0];
   TESON_TRY(const auto source, weights::ModelSource::open(name, arguments[8]));
-  if (!source->shape()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}' holds the weights of a module of your own: only Python can run "
-                            "it (teson.load)",
-                            name));
-  }
-  TESON_TRY(std::string json, source->tokenizer());
+  TESON_TRY(const auto base, open_base_tokenizer(*source));
+  const weights::ModelSource& with_tokenizer = base ? *base : *source;
+  TESON_TRY(std::string json, with_tokenizer.tokenizer());
   if (json.empty()) return fail(ErrorKind::invalid, fmt::format("'{}' has no tokenizer", name));
-  TESON_TRY(const auto config, source->tokenizer_config());
+  TESON_TRY(const auto config, with_tokenizer.tokenizer_config());
   TESON_TRY(const auto tokenizer, config.tokenizer(std::move(json), name));
   const bool is_chat = arguments[7] == "chat";
   TESON_TRY(const Tokens ids, (is_chat ? question : beginning)(tokenizer, config, arguments[1]));
   const std::vector<std::int64_t> prompt(ids.begin(), ids.end());
-  TESON_TRY(const auto model, load_model(*source));
-  if (std::ssize(prompt) > model->shape().context_length) {
-    fmt::print(stderr,
-               "teson: the prompt has {} tokens, and the model sees at most {} at once: only the "
-               "end of it counts\n",
-               prompt.size(), model->shape().context_length);
-  }
   model::GenerationOptions options;
   options.tokens_max = std::stoll(arguments[2]);
   options.sampling.temperature = std::stod(arguments[3]);
@@ -142,8 +171,10 @@ Result<void> generate(const std::vector<std::string>& arguments) {
   stops.push_back(tokenizer.end_of_text());
   // ChatML's end of an answer is recognised by its text, since it need not be one token.
   Output output(is_chat && !config.has_chat_template() ? data::turn_names[1] : "");
-  if (!is_chat) output.add(arguments[1]);
-  TESON_TRY_VOID(model::generate(*model, prompt, options, [&](std::int64_t token) {
+  // The prompt is shown with the first token, so that a model that fails to load prints nothing.
+  std::string_view unshown = is_chat ? std::string_view() : arguments[1];
+  TESON_TRY_VOID(continue_prompt(*source, prompt, options, [&](std::int64_t token) {
+    output.add(std::exchange(unshown, {}));
     const auto id = static_cast<data::TokenId>(token);
     if (std::ranges::find(stops, id) != stops.end()) return false;
     // The embedding may have more rows than the tokenizer has tokens.

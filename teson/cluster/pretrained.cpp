@@ -8,6 +8,7 @@
 #include "teson/base/file.h"
 #include "teson/base/utf8.h"
 #include "teson/cluster/hub.h"
+#include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
@@ -15,7 +16,11 @@
 #include "teson/data/prepared_files.h"
 #include "teson/data/text_reader.h"
 #include "teson/job/run_folder.h"
+#include "teson/weights/base_model.h"
+#include "teson/weights/hugging_face.h"
 #include "teson/weights/model_source.h"
+#include "teson/weights/tensor_files.h"
+#include "teson/weights/transformers_model.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
@@ -27,6 +32,10 @@ constexpr std::size_t tokenizer_bytes_max = 256 << 20;
 bool is_there(const fs::path& path) {
   std::error_code code;
   return fs::exists(path, code);
+}
+
+bool has_weights(const fs::path& model) {
+  return is_there(model / weights::tensors_file) || is_there(model / weights::index_file);
 }
 
 // A second copy, from which a damaged corpus can be prepared again.
@@ -79,6 +88,22 @@ Result<void> check_same_tokens(const job::Config& config, const data::Tokenizer&
   return {};
 }
 
+// Which key of the job needs a Python model; null if none does.
+const char* key_that_needs_python(const job::Config& config) {
+  if (config.lora.rank > 0) return "lora.rank";
+  if (config.train.route) return "train.route";
+  if (!config.model.loss.empty()) return "model.loss";
+  if (job::has_corpus(config)) return nullptr;
+  return config.data.dataset.empty() ? "data.function" : "data.dataset";
+}
+
+// Empty if the built-in model can run this job on the Hugging Face model in `folder`.
+std::string why_not_built_in(const job::Config& config, const fs::path& folder) {
+  if (const char* key = key_that_needs_python(config)) return fmt::format("{} is set", key);
+  const auto shape = read_file(folder / "config.json").and_then(weights::parse_config_json);
+  return shape ? "" : "the built-in model does not fit (" + shape.error().message + ")";
+}
+
 class Finder {
  public:
   Finder(job::Config& config, bool start_anew, std::stop_token stop)
@@ -92,9 +117,10 @@ class Finder {
     TESON_TRY_VOID(
         job::parse_config(job::to_toml(config_), "the configuration with absolute paths"));
     TESON_TRY_VOID(follow_record());
+    TESON_TRY_VOID(choose_builder());
     if (needs == Needs::weights) TESON_TRY_VOID(take_weights());
     TESON_TRY_VOID(take_shape());
-    if (needs >= Needs::tokenizer && config_.data.function.empty()) {
+    if (needs >= Needs::tokenizer && job::has_corpus(config_)) {
       TESON_TRY_VOID(take_tokenizer());
       TESON_TRY_VOID(take_chat_template());
     }
@@ -141,6 +167,44 @@ class Finder {
     return {};
   }
 
+  bool uses_transformers() const { return config_.model.module == job::transformers_module; }
+
+  // Decides between the built-in model and transformers, unless the job or the run has.
+  Result<void> choose_builder() {
+    if (model_.name.empty() || (!config_.model.module.empty() && !uses_transformers())) return {};
+    if (!before_) {
+      TESON_TRY_VOID(open_model());
+      if (source_->writer() != nullptr) return check_run_as_base();
+      if (!uses_transformers()) {
+        const std::string reason = why_not_built_in(config_, found_.model);
+        if (reason.empty()) return {};
+        console::tell(fmt::format("model:  built by transformers, since {}\n", reason));
+      }
+    } else if (before_->model.module != job::transformers_module && !uses_transformers() &&
+               key_that_needs_python(config_) == nullptr) {
+      return {};
+    }
+    config_.model.module = job::transformers_module;
+    if (!config_.train.route && before_) config_.train.route = before_->train.route;
+    if (!config_.train.route) config_.train.route = job::Route::automatic;
+    TESON_TRY_VOID(job::parse_config(job::to_toml(config_), "the job with transformers' model"));
+    return {};
+  }
+
+  // transformers reads no checkpoints.
+  Result<void> check_run_as_base() const {
+    const job::Config& writer = *source_->writer();
+    if (writer.model.module != job::transformers_module && !uses_transformers() &&
+        key_that_needs_python(config_) == nullptr)
+      return {};
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("train.init_from: '{}' is a run, but this job's model is built by "
+                    "transformers. Export it first (teson export {} FOLDER{}), and name "
+                    "that folder",
+                    model_.name, shell_word(model_.name), writer.lora.rank > 0 ? " --merge" : ""));
+  }
+
   Result<void> take_shape() {
     if (model_.name.empty() || !config_.model.module.empty()) return {};
     if (before_) {
@@ -174,13 +238,22 @@ class Finder {
     if (model_.name.empty()) return {};
     TESON_TRY_VOID(open_model());
     std::string json = source_->tokenizer().value_or("");
+    const bool converts = uses_transformers() && !found_.tokenizer_config.tokenizer(json, "");
+    if (converts) {
+      TESON_TRY(json, weights::convert_tokenizer(config_, found_.model, stop_));
+    }
     if (json.empty()) {
       return fail(ErrorKind::invalid,
                   fmt::format("train.init_from: '{}' has no tokenizer that can be read; name the "
                               "one that the model was made with: data.tokenizer",
                               model_.name));
     }
-    TESON_TRY(found_.tokenizer, found_.tokenizer_config.tokenizer(std::move(json), model_.name));
+    auto tokenizer = found_.tokenizer_config.tokenizer(std::move(json), model_.name);
+    if (!tokenizer && converts) {
+      tokenizer.error().message +=
+          ". To train this model, tokenize in Python, and pass the samples as data.dataset";
+    }
+    TESON_TRY(found_.tokenizer, std::move(tokenizer));
     return {};
   }
 
@@ -228,15 +301,21 @@ class Finder {
   }
 
   Result<void> take_weights() {
-    if (model_.name.empty() || (before_ && has_checkpoint(config_))) return {};
+    const bool stays = weights::builds_on_base_model(config_);
+    if (model_.name.empty() || (!stays && before_ && has_checkpoint(config_))) return {};
     if (!model_.revision.empty()) {
       TESON_TRY_VOID(open_model());
       console::tell(fmt::format("model:  {} at revision {}\n", model_.name, model_.revision));
+      // What transformers would refuse is not worth its download.
+      if (uses_transformers() && !before_ && !has_weights(found_.model))
+        TESON_TRY_VOID(weights::check_causal_lm(config_, found_.model, stop_));
       TESON_TRY_VOID(locate(model_, /*weights=*/true));
+    } else {
+      found_.model = model_.name;
     }
+    if (stays && before_) return weights::BaseRecord(config_).check(found_.model);
     // Only the weights tell whether a head is really tied.
-    if (before_ || !config_.model.module.empty()) return {};
-    if (model_.revision.empty()) found_.model = model_.name;
+    if (before_ || (!stays && !config_.model.module.empty())) return {};
     TESON_TRY(source_, weights::ModelSource::open(found_.model));
     return {};
   }
@@ -270,6 +349,8 @@ Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretra
   if (const auto& tokenizer = pretrained.tokenizer;
       tokenizer && may_vanish && read_file(kept_tokenizer(config)) != tokenizer->json())
     TESON_TRY_VOID(write_file_atomic(kept_tokenizer(config), tokenizer->json()));
+  if (weights::builds_on_base_model(config))
+    TESON_TRY_VOID(weights::BaseRecord(config).write(pretrained.model));
   if (config.train.init_revision.empty() || pretrained.model.empty()) return {};
   const fs::path link = job::base_model_dir(config);
   fs::remove_all(link, code);

@@ -26,7 +26,8 @@ enum class Needs : std::uint8_t { shape, tokenizer, weights };
 
 /// Downloads what is needed and not in the cache. Writes into `config` what the run records:
 /// absolute paths, the commits of Hub names, the numbers of [model], and for a run that has begun
-/// its data.version.
+/// its data.version. Where the built-in model cannot serve, model.module becomes
+/// job::transformers_module.
 Result<Pretrained> find_pretrained(job::Config& config, Needs needs, bool start_anew = false,
                                    const std::stop_token& stop = {});
 

@@ -305,8 +305,9 @@ std::vector<ConfigKey> train_keys() {
           "with data.function.",
           "train.steps counts"),
       key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
-          "Base model for fine-tuning: a run, checkpoint, Hugging Face directory or Hub name. It "
-          "sets the architecture, so omit those [model] keys.",
+          "Base model for fine-tuning: a run, a checkpoint, or the Hugging Face directory or Hub "
+          "name of any causal language model. It sets the architecture, so omit those [model] "
+          "keys.",
           "random initialization"),
       key("train.init_revision", identity, length(0, 256), FIELD(train.init_revision),
           "Branch, tag or commit of train.init_from; Hub names only. The run pins the commit.",
@@ -356,7 +357,7 @@ std::vector<ConfigKey> train_keys() {
       key("train.generate_prompt", free, length(0, 4096), FIELD(train.generate_prompt),
           "Prompt for the sample generated after training."),
       key("train.generate_tokens", free, whole(0, 1 << 16), FIELD(train.generate_tokens),
-          "Tokens to generate after training. Must be 0 with model.module."),
+          "Tokens to generate after training. A model.module must return a transformers model."),
   };
 }
 

@@ -70,6 +70,36 @@ std::vector<std::string> keys_of(const Config& config, const std::string& messag
 void check_first_state(const Config& config, Problems& out) {
   if (config.train.init_optimizer && config.train.init_from.empty())
     out.push_back({{"train.init_optimizer"}, "needs train.init_from, a run or a checkpoint"});
+  const bool from_transformers = config.model.module == transformers_module;
+  if (config.train.init_optimizer && (from_transformers || config.lora.rank > 0))
+    out.push_back({{"train.init_optimizer"},
+                   "is not supported with LoRA or a model that transformers builds; leave it out, "
+                   "or give the earlier run more steps"});
+  if (from_transformers && config.train.init_from.empty())
+    out.push_back({{"model.module"}, "needs train.init_from, a Hugging Face folder or Hub name"});
+}
+
+// With train.init_from alone, transformers builds the model where a job needs Python.
+bool can_be_python_model(const Config& config) {
+  return is_python_model(config) ||
+         (config.model.module.empty() && !config.train.init_from.empty());
+}
+
+void check_lora(const Config& config, Problems& out) {
+  const LoraSection& lora = config.lora;
+  if (lora.rank > 0) {
+    if (!can_be_python_model(config))
+      out.push_back({{"lora.rank"},
+                     "needs a model to adapt: set train.init_from, or a model.module in Python"});
+    return;
+  }
+  for (const auto& [key, is_set] :
+       {std::pair("lora.alpha", lora.alpha.has_value()),
+        std::pair("lora.dropout", lora.dropout > 0),
+        std::pair("lora.target_modules", !lora.target_modules.empty()),
+        std::pair("lora.modules_to_save", !lora.modules_to_save.empty())}) {
+    if (is_set) out.push_back({{key}, "needs lora.rank above 0; set that, or leave this key out"});
+  }
 }
 
 void check_revisions(const Config& config, Problems& out) {
@@ -111,7 +141,7 @@ void check_data(const Config& config, Problems& out) {
 // What is named in Python, and what only Llama has.
 void check_module(const Config& config, Problems& out) {
   const std::string& module = config.model.module;
-  const bool in_python = module.find(':') != std::string::npos;
+  const bool in_python = can_be_python_model(config);
   for (const auto& [key, name] : {std::pair("model.loss", &config.model.loss),
                                   std::pair("data.function", &config.data.function)}) {
     if (name->empty()) continue;
@@ -127,9 +157,9 @@ void check_module(const Config& config, Problems& out) {
     if (is_given && key.table() == "model")
       out.push_back({{key.name}, "is a number of Llama, not of model.module: leave it out"});
   }
-  if (config.train.generate_tokens > 0)
+  if (config.train.generate_tokens > 0 && !in_python)
     out.push_back({{"train.generate_tokens"},
-                   "expected 0 with a model.module, which only its own program can run"});
+                   "expected 0 with a model.module in C++, which only its own program can run"});
 }
 
 void check_device(const Config& config, Problems& out) {
@@ -264,6 +294,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_names(config, problems);
   check_corpus(config, problems);
   check_first_state(config, problems);
+  check_lora(config, problems);
   check_revisions(config, problems);
   check_data(config, problems);
   check_module(config, problems);

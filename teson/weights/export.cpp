@@ -8,6 +8,7 @@
 #include <nlohmann/json.hpp>
 #include <unistd.h>
 
+#include "teson/base/enum_name.h"
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/data/bpe.h"
@@ -15,6 +16,7 @@
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/safetensors.h"
 #include "teson/weights/tensor_files.h"
+#include "teson/weights/transformers_model.h"
 
 namespace teson::weights {
 namespace fs = std::filesystem;
@@ -117,8 +119,26 @@ Result<nlohmann::json> write_tokenizer(const ModelSource& source, const fs::path
   return config.token_ids(tokenizer);
 }
 
+// Python adds the base model's tokenizer files where a run had no corpus, and syncs what it writes.
+Result<void> write_python_model(const ModelSource& source, const fs::path& folder,
+                                const ExportOptions& options, const std::stop_token& stop) {
+  nlohmann::json request = {{"dtype", std::string(enum_name(options.type))},
+                            {"merge", options.merge},
+                            {"file_bytes_max", options.file_bytes_max}};
+  request["token_ids"] = nlohmann::json::object();
+  if (source.writer() != nullptr) {
+    TESON_TRY(request["token_ids"], write_tokenizer(source, folder));
+  }
+  return export_in_python(source, request, folder, stop);
+}
+
+bool has_lora(const ModelSource& source) {
+  return source.writer() != nullptr && source.writer()->lora.rank > 0;
+}
+
 Result<void> write_model(const ModelSource& source, const fs::path& folder,
                          const ExportOptions& options, const std::stop_token& stop) {
+  if (!source.shape()) return write_python_model(source, folder, options, stop);
   TESON_TRY_VOID(write_weights(source, folder, options, stop));
   TESON_TRY(const auto ids, write_tokenizer(source, folder));
   auto config = nlohmann::ordered_json::parse(config_json(*source.shape(), {.type = options.type}));
@@ -128,12 +148,14 @@ Result<void> write_model(const ModelSource& source, const fs::path& folder,
 
 }  // namespace
 
+bool exports_adapter(const ModelSource& source, const ExportOptions& options) {
+  return has_lora(source) && !options.merge;
+}
+
 Result<void> export_model(const ModelSource& source, const fs::path& folder,
                           const ExportOptions& options, const std::stop_token& stop) {
-  if (!source.shape())
-    return fail(ErrorKind::invalid,
-                "it is a module of your own, which transformers does not know: take its weights "
-                "with teson.load in Python");
+  if (options.merge && !has_lora(source))
+    return fail(ErrorKind::invalid, "--merge is for a run with lora.rank above 0; leave it out");
   std::error_code code;
   if (fs::exists(folder, code) && !fs::is_empty(folder, code))
     return fail(ErrorKind::invalid,

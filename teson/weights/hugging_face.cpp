@@ -47,32 +47,27 @@ bool has_entries(JsonFields& fields, const char* name) {
 }
 
 void refuse(JsonFields& fields, const char* name, std::string_view expected,
-            std::string_view feature,
-            std::string_view remedy = "train the model as a PyTorch module (model.module)") {
-  fields.wrong(name, fmt::format("{}: {} is not supported; {}", expected, feature, remedy));
+            std::string_view feature) {
+  fields.wrong(name, fmt::format("{}, found {}", expected, feature));
 }
 
 void refuse_unsupported(JsonFields& fields, const Architecture& architecture) {
   if (fields.is_set("architectures")) {
     for (const std::string& name : fields.texts("architectures")) {
       if (name.ends_with("ForCausalLM")) continue;
-      refuse(fields, "architectures", architecture.class_name, console::printable(name),
-             "start from a causal language model");
+      refuse(fields, "architectures", architecture.class_name, console::printable(name));
     }
   }
   if (has_entries(fields, "quantization_config"))
-    refuse(fields, "quantization_config", "none", "quantization",
-           "start from the unquantized model");
+    refuse(fields, "quantization_config", "none", "quantization");
   if (fields.is_set("auto_map") && fields.object("auto_map").contains("AutoModelForCausalLM"))
-    refuse(fields, "auto_map", "none", "custom model code",
-           "remove the field from a copy of the model to use the standard architecture");
+    refuse(fields, "auto_map", "none", "custom model code");
   if (fields.optional_real("attention_dropout").value_or(0) != 0)
-    refuse(fields, "attention_dropout", "0", "dropout", "set it to 0 in a copy of the model");
+    refuse(fields, "attention_dropout", "0", "dropout");
   if (fields.is_set("transformers_weights")) {
     const std::string file = fields.text("transformers_weights");
     if (file != tensors_file && file != index_file)
-      refuse(fields, "transformers_weights", tensors_file, "another file name",
-             "rename the file and remove the field");
+      refuse(fields, "transformers_weights", tensors_file, "another file name");
   }
   const std::string activation = fields.is_set("hidden_act") ? fields.text("hidden_act") : "silu";
   if (activation != "silu" && activation != "swish")

@@ -5,8 +5,10 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <nlohmann/json.hpp>
 
 #include "teson/base/file.h"
+#include "teson/base/json.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/data/bpe.h"
 #include "teson/job/config.h"
@@ -21,20 +23,31 @@ namespace {
 constexpr std::size_t config_bytes_max = 1U << 20;
 constexpr std::size_t tokenizer_bytes_max = 512U << 20;
 
+// Older files of GPT-2 and its relatives hold the causal mask.
+bool is_attention_mask(const std::string& name, const StoredTensor& tensor) {
+  return name.ends_with(".masked_bias") || (name.ends_with(".bias") && tensor.shape.size() == 4);
+}
+
 class HuggingFaceModel final : public ModelSource {
  public:
   static Result<std::unique_ptr<ModelSource>> open(const fs::path& folder, bool with_weights) {
     const fs::path config = folder / "config.json";
     TESON_TRY(const std::string text, read_file(config, config_bytes_max));
-    auto shape = parse_config_json(text);
-    if (!shape) return fail(shape.error().in(fmt::format("'{}'", config.string())));
-    if (!with_weights)
-      return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, {}));
-    TESON_TRY(auto files, TensorFiles::open(folder));
-    TESON_TRY_VOID(untie_distinct_head(files, *shape));
-    return std::unique_ptr<ModelSource>(new HuggingFaceModel(folder, *shape, std::move(files)));
+    const auto json = parse_json(text);
+    if (!json || !json->is_object()) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("'{}': expected a JSON object; fix the file or download it again",
+                              config.string()));
+    }
+    std::unique_ptr<HuggingFaceModel> model(new HuggingFaceModel(folder));
+    if (const auto shape = parse_config_json(text)) model->shape_ = *shape;
+    const auto tied = json->find("tie_word_embeddings");
+    if (with_weights) TESON_TRY_VOID(model->open_weights(tied == json->end() || *tied == true));
+    return model;
   }
 
+  const fs::path& folder() const override { return folder_; }
+  const job::Config* writer() const override { return nullptr; }
   const std::optional<job::ModelShape>& shape() const override { return shape_; }
   const std::vector<SourceParameter>& parameters() const override { return parameters_; }
   Result<void> read(std::size_t index, std::uint64_t first, std::span<float> into) const override {
@@ -50,15 +63,22 @@ class HuggingFaceModel final : public ModelSource {
   }
 
  private:
-  HuggingFaceModel(fs::path folder, const job::ModelShape& shape, TensorFiles files)
-      : folder_(std::move(folder)), shape_(shape), files_(std::move(files)) {
+  explicit HuggingFaceModel(fs::path folder) : folder_(std::move(folder)) {}
+
+  Result<void> open_weights(bool may_be_tied) {
+    TESON_TRY(files_, TensorFiles::open(folder_));
+    if (shape_) TESON_TRY_VOID(untie_distinct_head(files_, *shape_));
     for (const auto& [name, tensor] : files_.tensors()) {
       // Some files hold what follows from the configuration, or the embedding twice.
-      if (name.ends_with("rotary_emb.inv_freq") || (shape.tied_head && name == "lm_head.weight"))
+      const bool is_head = name == "lm_head.weight";
+      if (name.ends_with("rotary_emb.inv_freq") || (is_head && shape_ && shape_->tied_head))
         continue;
-      parameters_.push_back({name, tensor.shape, tensor.elements()});
+      const bool is_derived = (is_head && may_be_tied) || is_attention_mask(name, tensor);
+      parameters_.push_back({name, tensor.shape, tensor.elements(), !shape_ && is_derived});
     }
+    return {};
   }
+
   fs::path folder_;
   std::optional<job::ModelShape> shape_;
   TensorFiles files_;
@@ -85,9 +105,12 @@ class CheckpointModel final : public ModelSource {
     if (!prepared.empty()) folders = {prepared};
     std::unique_ptr<CheckpointModel> model(new CheckpointModel(std::move(checkpoint), shape));
     model->prepared_ = std::move(folders);
+    model->writer_ = config;
     return model;
   }
 
+  const fs::path& folder() const override { return checkpoint_.path(); }
+  const job::Config* writer() const override { return &writer_; }
   const std::optional<job::ModelShape>& shape() const override { return shape_; }
   const std::vector<SourceParameter>& parameters() const override { return parameters_; }
   Result<void> read(std::size_t index, std::uint64_t first, std::span<float> into) const override {
@@ -126,6 +149,7 @@ class CheckpointModel final : public ModelSource {
       parameters_.push_back({parameter.name, parameter.shape, parameter.elements});
   }
   checkpoint::Reader checkpoint_;
+  job::Config writer_;
   std::vector<fs::path> prepared_;  // where the first release may have left the tokenizer
   std::optional<job::ModelShape> shape_;
   std::vector<SourceParameter> parameters_;
@@ -136,8 +160,12 @@ class CheckpointModel final : public ModelSource {
 Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path,
                                                        const fs::path& prepared) {
   std::error_code code;
-  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, true)
-                                                : CheckpointModel::open(path, prepared);
+  if (fs::exists(path / "config.json", code)) return HuggingFaceModel::open(path, true);
+  if (!fs::exists(path / "adapter_config.json", code)) return CheckpointModel::open(path, prepared);
+  return fail(ErrorKind::invalid,
+              fmt::format("'{}' is an adapter, not a whole model; merge it into its base model "
+                          "first, with `teson export --merge` or peft's merge_and_unload",
+                          path.string()));
 }
 
 Result<std::unique_ptr<ModelSource>> ModelSource::open_without_weights(const fs::path& path) {
@@ -149,6 +177,7 @@ ParametersByName::ParametersByName(const ModelSource& source) : source_(source) 
   for (std::size_t i = 0; i < source.parameters().size(); ++i)
     left_.emplace(source.parameters()[i].name, i);
   all_ = left_;
+  std::erase_if(left_, [&](const auto& one) { return source.parameters()[one.second].is_derived; });
 }
 
 Result<void> ParametersByName::read(const std::string& name, std::span<const std::int64_t> shape,

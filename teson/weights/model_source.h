@@ -11,6 +11,7 @@
 
 #include "teson/base/error.h"
 #include "teson/data/tokenizer_config.h"
+#include "teson/job/config.h"
 #include "teson/job/model_shape.h"
 
 namespace teson::weights {
@@ -20,6 +21,7 @@ struct SourceParameter {
   std::string name;
   std::vector<std::int64_t> shape;
   std::uint64_t elements = 0;
+  bool is_derived = false;  ///< it follows from the rest, so a model need not have it
 };
 
 /// A trained model on disk, whoever wrote it: the newest checkpoint of a run, a checkpoint, or a
@@ -36,7 +38,11 @@ class ModelSource {
       const std::filesystem::path& path);
   virtual ~ModelSource() = default;
 
-  /// None: a module of one's own.
+  /// That of the checkpoint or of the Hugging Face model.
+  virtual const std::filesystem::path& folder() const = 0;
+  /// The configuration of the run that wrote it; null for a Hugging Face folder.
+  virtual const job::Config* writer() const = 0;
+  /// None: the built-in model cannot run it.
   virtual const std::optional<job::ModelShape>& shape() const = 0;
   /// In the order of the model where it is known, else by name.
   virtual const std::vector<SourceParameter>& parameters() const = 0;

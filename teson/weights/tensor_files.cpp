@@ -45,7 +45,7 @@ Result<TensorFiles> TensorFiles::open(const fs::path& folder) {
     if (!fs::exists(folder / index_file, code))
       return fail(ErrorKind::invalid,
                   fmt::format("'{}' has neither {} nor {}: weights in other formats must be "
-                              "converted first",
+                              "converted first, and random ones saved with save_pretrained",
                               folder.string(), tensors_file, index_file));
     TESON_TRY(const std::string text, read_file(folder / index_file, header_bytes_max));
     auto named = parse_index_json(text);

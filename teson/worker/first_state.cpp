@@ -5,6 +5,7 @@
 #include <fmt/format.h>
 
 #include "teson/train/recovery/replica_checkpoint.h"
+#include "teson/weights/base_model.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/open_checkpoint.h"
 
@@ -30,10 +31,10 @@ Result<void> load_weights_and_moments(const std::string& model, train::Replica& 
 
 }  // namespace
 
-Result<void> load_first_state(const job::TrainSection& train, train::Replica& replica) {
-  const std::string& model = train.init_from;
-  if (model.empty()) return {};
-  return (train.init_optimizer ? load_weights_and_moments : load_weights)(model, replica)
+Result<void> load_first_state(const job::Config& config, train::Replica& replica) {
+  const std::string model = job::base_model_dir(config);
+  if (model.empty() || weights::builds_on_base_model(config)) return {};
+  return (config.train.init_optimizer ? load_weights_and_moments : load_weights)(model, replica)
       .map_error([&](const Error& error) {
         return error.in(fmt::format("train.init_from: '{}'", model));
       });

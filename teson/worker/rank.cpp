@@ -102,9 +102,7 @@ Result<void> load_newest_checkpoint(Rank& rank, const Observer& observer) {
 // H_0 says which weights the history began with: two ranks that have other ones never train
 // together.
 Result<void> begin_history(Rank& rank) {
-  job::TrainSection train = rank.config.train;
-  train.init_from = job::base_model_dir(rank.config);
-  TESON_TRY_VOID(load_first_state(train, *rank.replica));
+  TESON_TRY_VOID(load_first_state(rank.config, *rank.replica));
   TESON_TRY(rank.replica->state().chain, rank.replica->shard().weights_hash(rank.start.plan_hash));
   return {};
 }

@@ -157,14 +157,16 @@ def a_slurm_job_fine_tunes_from_the_cache(case):
 
 def what_cannot_be_downloaded_is_explained(case):
     hub, env = start_hub(case)
-    hub.files["config.json"] = hub.files["config.json"].replace(b'"silu"', b'"gelu"')
+    hub.files["config.json"] = json.dumps(
+        {**json.loads(hub.files["config.json"]), "quantization_config": {"bits": 4}}
+    ).encode()
     for settings, variables, *parts in [
         ({}, {"HF_HUB_OFFLINE": "1"}, "not in the cache", "HF_HUB_OFFLINE"),
         ({}, {"HF_TOKEN": ""}, "gated", "HF_TOKEN"),
         ({"train.init_from": "acme/other"}, {}, "'acme/other'", "no such model"),
         ({"train.init_revision": "v9"}, {}, "no revision 'v9'"),
         ({"train.init_from": "first/typo"}, {}, "there is no", "first/typo"),
-        ({}, {}, "hidden_act"),
+        ({}, {}, "quantization_config"),
     ]:
         path = job(case, {**SHORT, "train.init_from": "acme/tiny", **settings})
         says(teson(case, "train", path, env={**env, **variables}, status=2).stderr, *parts)

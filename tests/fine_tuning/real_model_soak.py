@@ -22,12 +22,7 @@ def tokenizer_file(name):
 def smol_documents(records, kind=reference.transformers.AutoTokenizer):
     tokenizer_file(SMOL)
     tokenizer = kind.from_pretrained(SMOL)
-    turn = "message['content'] + '<|im_end|>'"
-    marked = tokenizer.chat_template.replace(
-        f" + {turn} + ",
-        "}}{% if message.role == 'assistant' %}{% generation %}{{" + turn + "}}{% endgeneration %}"
-        "{% else %}{{" + turn + "}}{% endif %}{{",
-    )
+    marked = reference.marked_smol_template(tokenizer)
     return [reference.tokenize(tokenizer, record, marked) for record in records], tokenizer
 
 

@@ -37,6 +37,15 @@ def marked_template(family):
     return (pathlib.Path(__file__).parent / "templates" / f"{family}.jinja").read_text()
 
 
+def marked_smol_template(tokenizer):
+    turn = "message['content'] + '<|im_end|>'"
+    return tokenizer.chat_template.replace(
+        f" + {turn} + ",
+        "}}{% if message.role == 'assistant' %}{% generation %}{{" + turn + "}}{% endgeneration %}"
+        "{% else %}{{" + turn + "}}{% endif %}{{",
+    )
+
+
 def unmarked(template):
     return re.sub(r" *\{%- (end)?generation %\}\n", "", template)
 

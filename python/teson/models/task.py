@@ -26,6 +26,10 @@ def build_module(settings: Settings) -> torch.nn.Module:
     module = load(name)(settings) if name == TRANSFORMERS_MODULE else load(name)()
     if not isinstance(module, torch.nn.Module):
         raise TypeError(f"{name}() must return a torch.nn.Module, found {type(module).__name__}")
+    if settings["lora.rank"]:
+        from teson.hf.lora import adapt
+
+        adapt(module, settings)
     enter_train_mode(module)
     return module
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pathlib
+
 from huggingface_hub import constants, errors, snapshot_download
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
@@ -16,6 +18,8 @@ METADATA = [
     "chat_template.jinja",
     "additional_chat_templates/tool_use.jinja",
 ]
+# What transformers converts where there is no tokenizer.json.
+VOCABULARY = ["vocab.json", "merges.txt", "added_tokens.json", "tokenizer.model"]
 WEIGHTS = ["model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors"]
 
 
@@ -25,7 +29,11 @@ def download(name: str, revision: str, *, weights: bool) -> str:
         disable_progress_bars()
     patterns = WEIGHTS if weights else METADATA
     try:
-        return str(snapshot_download(name, revision=revision or None, allow_patterns=patterns))
+        found = snapshot_download(name, revision=revision or None, allow_patterns=patterns)
+        folder = pathlib.Path(str(found))
+        if not weights and not (folder / "tokenizer.json").exists():
+            snapshot_download(name, revision=folder.name, allow_patterns=VOCABULARY)
+        return str(folder)
     except errors.GatedRepoError:
         problem = "it is gated: request access on its page, and set HF_TOKEN to your token"
     except errors.RevisionNotFoundError:

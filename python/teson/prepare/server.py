@@ -57,6 +57,10 @@ class Server:
 
             folder = download(argument.decode(), request["revision"], weights=request["weights"])
             self._emit(os.fsencode(folder))
+        elif command == "transformers":
+            from teson.hf.requests import answer
+
+            answer(request, pathlib.Path(os.fsdecode(argument)), self._emit_at_once)
         else:
             from .chat import ChatFormat
 
@@ -66,6 +70,10 @@ class Server:
 
     def _emit(self, data: bytes) -> None:
         self._send(b"d", data)
+
+    def _emit_at_once(self, data: bytes) -> None:
+        self._emit(data)
+        self._replies.flush()
 
     def _send(self, kind: bytes, data: bytes) -> None:
         self._replies.write(_HEADER.pack(kind, len(data)))

@@ -1,0 +1,145 @@
+"""Loads a Hugging Face folder through transformers, without running any code or pickle from it."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+from teson.models import Settings
+from teson.prepare.problems import InputError
+
+from . import checks, need
+
+transformers = need("transformers")
+transformers.logging.disable_progress_bar()
+
+_DTYPES = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
+_VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "tokenizer.model")
+
+
+def some(names: Iterable[str]) -> str:
+    first, *others = sorted(names)
+    return f"{first} and {len(others)} more" if others else first
+
+
+def first_line(error: Exception) -> str:
+    return " ".join(str(error).strip().split("\n\n")[0].split())[:400]
+
+
+def weight_files(folder: pathlib.Path) -> list[pathlib.Path]:
+    whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
+    if whole.exists() or not index.exists():
+        return [whole]
+    return [
+        folder / name for name in sorted({*json.loads(index.read_bytes())["weight_map"].values()})
+    ]
+
+
+def base_folder(settings: Settings, *, weights: bool) -> pathlib.Path:
+    """Where train.init_from is. A Hub model that has left the cache is downloaded again."""
+    folder = pathlib.Path(settings["base_model_dir"])
+    files = [folder / "config.json", *(weight_files(folder) if weights else [])]
+    name, revision = settings["train.init_from"], settings["train.init_revision"]
+    if not revision or all(file.exists() for file in files):
+        return folder
+    from teson.prepare.hub import download
+
+    try:
+        if weights:
+            download(name, revision, weights=True)
+        return pathlib.Path(download(name, revision, weights=False))
+    except InputError as error:
+        raise InputError(f"the run needs its base model at revision {revision}: {error}") from None
+
+
+def read_config(folder: pathlib.Path, name: str) -> Any:
+    """Refuses all but a causal language model. `name` is what the user calls the model."""
+    if not (folder / "config.json").exists():
+        raise InputError(f"'{name}' has no config.json; name a model in the format of transformers")
+    fields = json.loads((folder / "config.json").read_bytes())
+    checks.check_fields(fields, name)
+    try:
+        config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    except Exception as error:  # each model validates in its own way
+        raise InputError(f"'{name}': fix its config.json: {first_line(error)}") from None
+    checks.check_causal(config, name)
+    if "AutoModelForCausalLM" in (fields.get("auto_map") or {}):
+        print(
+            f"warning: '{name}' has code of its own, which is not run; "
+            f"this is the {config.model_type} of transformers",
+            file=sys.stderr,
+        )
+    vars(config).pop("auto_map", None)
+    return config
+
+
+def from_config(config: Any, **options: Any) -> Any:
+    return transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False, **options)
+
+
+def load(folder: pathlib.Path, config: Any, name: str) -> Any:
+    if (folder / "adapter_config.json").exists():
+        raise InputError(f"'{name}' holds an adapter too; merge it, or move its files away")
+    verbosity = transformers.logging.get_verbosity()
+    transformers.logging.set_verbosity_error()  # its report would repeat the errors below
+    try:
+        model, report = transformers.AutoModelForCausalLM.from_pretrained(
+            folder,
+            config=config,
+            dtype=_stored_dtype(folder, name),
+            use_safetensors=True,
+            trust_remote_code=False,
+            ignore_mismatched_sizes=True,
+            output_loading_info=True,
+        )
+    finally:
+        transformers.logging.set_verbosity(verbosity)
+    remedy = "download it again, or restore the config.json that belongs to its weights"
+    if report["mismatched_keys"]:
+        key, stored, expected = min(report["mismatched_keys"])
+        raise InputError(
+            f"'{name}' has {key} of shape {list(stored)}, but its config.json needs "
+            f"{list(expected)}; {remedy}"
+        )
+    if report["missing_keys"]:
+        raise InputError(f"'{name}' lacks the weights {some(report['missing_keys'])}; {remedy}")
+    if unused := [key for key in report["unexpected_keys"] if not is_derived(key)]:
+        print(f"warning: the model does not use {some(unused)} of '{name}'", file=sys.stderr)
+    return model
+
+
+def is_derived(name: str) -> bool:
+    """Older files hold causal masks and rotary frequencies."""
+    return name.endswith((".attn.bias", ".attention.bias", ".masked_bias", ".inv_freq"))
+
+
+def _stored_dtype(folder: pathlib.Path, name: str) -> str:
+    """config.json may name a narrower one. Mixed files are loaded in fp32, which loses nothing."""
+    from safetensors import safe_open
+
+    found = set()
+    for path in weight_files(folder):
+        if not path.exists():
+            raise InputError(f"'{name}' has no {path.name}; save its weights as safetensors")
+        with safe_open(path, "pt") as file:
+            keys = file.keys()
+            found |= {file.get_slice(key).get_dtype() for key in keys if not is_derived(key)}
+    floats = found & _DTYPES.keys()
+    return _DTYPES[floats.pop()] if len(floats) == 1 else "float32"
+
+
+def tokenizer_json(folder: pathlib.Path, name: str) -> str:
+    """Empty if there is no vocabulary, where transformers would make up a tokenizer."""
+    if not any((folder / file).exists() for file in _VOCABULARY_FILES):
+        return ""
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        return str(tokenizer.backend_tokenizer.to_str())
+    except Exception as error:  # the tokenizers library raises plain Exceptions
+        raise InputError(
+            f"transformers cannot convert the tokenizer of '{name}' ({first_line(error)}); "
+            "name its tokenizer.json as data.tokenizer"
+        ) from None

@@ -1,0 +1,102 @@
+#include "teson/weights/base_model.h"
+
+#include <algorithm>
+#include <span>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include "teson/base/file.h"
+#include "teson/base/hash.h"
+#include "teson/job/run_folder.h"
+#include "teson/weights/model_source.h"
+
+namespace teson::weights {
+namespace fs = std::filesystem;
+namespace {
+
+constexpr const char* fingerprint_file = "fingerprint";
+constexpr std::uint64_t sample_elements = 256;
+constexpr std::size_t kept_bytes_max = 512U << 20;
+
+Result<std::string> fingerprint_of(const fs::path& model) {
+  TESON_TRY(const auto source, ModelSource::open(model));
+  Sha256 hash;
+  hash.update(read_file(model / "config.json", kept_bytes_max).value_or(""));
+  for (std::size_t i = 0; i < source->parameters().size(); ++i) {
+    const SourceParameter& tensor = source->parameters()[i];
+    hash.update(fmt::format("{} {}\n", tensor.name, tensor.shape));
+    std::vector<float> sample(std::min(tensor.elements, sample_elements));
+    if (sample.empty()) continue;
+    const std::uint64_t last = tensor.elements - sample.size();
+    for (const std::uint64_t first : {std::uint64_t{0}, last / 2, last}) {
+      TESON_TRY_VOID(source->read(i, first, sample));
+      hash.update(std::as_bytes(std::span(sample)));
+    }
+  }
+  return hash.finish();
+}
+
+}  // namespace
+
+bool builds_on_base_model(const job::Config& config) {
+  return !config.train.init_from.empty() &&
+         (config.model.module == job::transformers_module || config.lora.rank > 0);
+}
+
+BaseRecord::BaseRecord(job::Config config) : config_(std::move(config)) {}
+
+std::optional<BaseRecord> BaseRecord::find(const job::Config& writer, const fs::path& checkpoint) {
+  for (const fs::path& folder : {checkpoint / "../..", job::run_dir(writer)}) {
+    auto run = job::load_config(job::RunPaths{folder}.config());
+    if (!run || !job::config_difference(*run, writer).empty()) continue;
+    run->run.dir = folder.string();
+    BaseRecord record(std::move(*run));
+    if (std::error_code code; fs::exists(record.folder() / fingerprint_file, code)) return record;
+  }
+  return std::nullopt;
+}
+
+fs::path BaseRecord::folder() const {
+  return job::run_dir(config_) / "base_config";
+}
+
+Result<void> BaseRecord::write(const fs::path& model) const {
+  TESON_TRY(const std::string fingerprint, fingerprint_of(model));
+  if (read_file(folder() / fingerprint_file) == fingerprint) return {};
+  std::error_code code;
+  fs::remove_all(folder(), code);
+  TESON_TRY_VOID(make_folders(folder()));
+  std::vector<const char*> names = {"config.json"};
+  if (!job::has_corpus(config_)) {
+    names.insert(names.end(), {"generation_config.json", "tokenizer.json", "tokenizer_config.json",
+                               "special_tokens_map.json", "chat_template.jinja", "vocab.json",
+                               "merges.txt", "added_tokens.json", "tokenizer.model"});
+  }
+  for (const char* name : names) {
+    if (!fs::exists(model / name, code)) continue;
+    TESON_TRY(const std::string bytes, read_file(model / name, kept_bytes_max));
+    TESON_TRY_VOID(write_file_atomic(folder() / name, bytes));
+  }
+  // Last, so that a record with a fingerprint is whole.
+  return write_file_atomic(folder() / fingerprint_file, fingerprint);
+}
+
+Result<void> BaseRecord::check(const fs::path& model) const {
+  const auto refuse = [&](const std::string& problem) {
+    return fail(ErrorKind::invalid,
+                fmt::format("the run needs its base model, since checkpoints hold only trained "
+                            "weights, but {}. Put the original back at '{}'; a link will do",
+                            problem, model.string()));
+  };
+  if (std::error_code code; !fs::exists(model, code)) return refuse("it is gone");
+  const auto found = fingerprint_of(model);
+  if (!found) return refuse("it cannot be read: " + found.error().message);
+  if (read_file(folder() / fingerprint_file).value_or(*found) == *found) return {};
+  return refuse("its config.json or weights have changed since the run began");
+}
+
+}  // namespace teson::weights

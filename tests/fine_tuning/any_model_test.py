@@ -1,0 +1,114 @@
+"""Models that transformers builds, and LoRA, at a tiny size."""
+
+import json
+import shutil
+import sys
+
+import exports
+from exports import torch, transformers
+from support import SOURCE, job, main, need, says, teson
+
+need("peft")
+sys.path.insert(0, str(SOURCE / "python"))
+hf = need("teson.hf")
+
+
+def gpt2_fine_tunes_from_its_folder(case):
+    base = case.folder / "base"
+    tokenizer = exports.save_tiny(base, "gpt2")
+    data, samples = exports.text_data(case, tokenizer)
+    before = exports.mean_loss(exports.load(base), samples)
+    done = exports.train(case, {**data, "train.init_from": "base"})
+    says(done.stderr, "built by transformers", "gpt2")
+
+    shutil.rmtree(base)
+    model, folder = exports.assert_export_has_our_loss(case, samples, before)
+    assert model.lm_head.weight is model.transformer.wte.weight and model.config.use_cache
+    exports.assert_same_greedy_text(case, model, folder, chat=False)
+    says(teson(case, "export", "run", "out", "--merge", status=2).stderr, "lora.rank")
+    done = exports.train(case, {**data, "train.init_from": "run"}, name="next", status=2)
+    says(done.stderr, f"teson export '{case.folder}/run' FOLDER")
+
+
+def lora_gives_an_adapter_and_a_merged_model(case):
+    base = case.folder / "base"
+    tokenizer = exports.save_tiny(base, "llama", torch.bfloat16, intermediate_size=48)
+    data, samples = exports.chat_data(case, tokenizer)
+    before = exports.mean_loss(exports.load(base), samples)
+    settings = {**data, "train.init_from": "base", "lora.rank": 4, "lora.alpha": 12}
+    exports.train(case, settings)
+    (manifest,) = (case.folder / "run/checkpoints").glob("inc-*3/manifest.json")
+    stored = json.loads(manifest.read_text())["checkpoint"]["meta"]["parameters"]
+    assert len(stored) == 2 * 7 * 2 and all(".lora_" in entry["name"] for entry in stored)
+
+    _, folder = exports.assert_export_has_our_loss(case, samples, before)
+    adapter = json.loads((folder / "adapter_config.json").read_text())
+    assert (adapter["base_model_name_or_path"], adapter["lora_alpha"]) == (str(base), 12)
+    exports.assert_export_has_our_loss(case, samples, before, "--merge")
+
+    exports.save_tiny(base, "llama", torch.bfloat16, intermediate_size=48, initializer_range=0.1)
+    says(exports.train(case, settings, "--steps", 4, status=2).stderr, "base model", "changed")
+    shutil.rmtree(base)
+    says(teson(case, "export", "run", "out", "--merge", status=2).stderr, "is gone", str(base))
+    assert not list(case.folder.glob("out*"))
+
+
+def unsuitable_models_are_refused(case):
+    base = case.folder / "base"
+    exports.save_tiny(base, "gpt2")
+    original = json.loads((base / "config.json").read_text())
+    settings = {
+        "base_model_dir": str(base),
+        "run_dir": str(case.folder),
+        "train.init_from": "base",
+        "train.init_revision": "",
+        "batch.sequence_length": 32,
+        "data.prepared": "",
+        "data.parse_special_tokens": False,
+    }
+
+    def refusal(**fields):
+        (base / "config.json").write_text(json.dumps({**original, **fields}))
+        try:
+            hf.causal_lm(settings)
+        except hf.InputError as error:
+            return str(error)
+        return "accepted"
+
+    says(refusal(), "accepted")
+    says(refusal(n_layer=3), "lacks the weights transformer.h.2.")
+    says(refusal(n_inner=8), "mlp.c_fc.bias of shape [128]", "needs [8]")
+    says(refusal(n_positions=16), "batch.sequence_length is 32", "at most 16")
+    says(refusal(quantization_config={"bits": 4}), "quantized")
+    says(refusal(model_type="bert"), "encoder-only")
+    says(refusal(model_type="bart"), "encoder-decoder")
+    says(refusal(architectures=["GPT2ForTokenClassification"]), "causal language model")
+    says(refusal(model_type="new", auto_map={"AutoConfig": "a.B"}), "never run")
+
+    (case.folder / "data").mkdir()
+    rows = original["vocab_size"]
+    (case.folder / "data/corpus.json").write_text(json.dumps({"vocabulary": rows + 1}))
+    for special, outcome in ((True, "accepted"), (False, f"only {rows} rows")):
+        added = [{"id": rows, "content": "<image>", "special": special}]
+        (case.folder / "data/tokenizer.json").write_text(json.dumps({"added_tokens": added}))
+        says(refusal(), outcome)
+
+    (base / "model.safetensors").unlink()
+    described = hf.causal_lm({**settings, "describe": True})
+    assert isinstance(described, transformers.GPT2LMHeadModel)
+    says(
+        teson(case, "train", job(case, {"train.init_from": "base"}), status=2).stderr, "safetensors"
+    )
+    for keys, expected in [
+        ({"lora.rank": 4}, "set train.init_from"),
+        ({"lora.alpha": 4, "train.init_from": "base"}, "needs lora.rank"),
+        ({"model.module": "teson.hf:causal_lm"}, "needs train.init_from"),
+    ]:
+        says(teson(case, "config", job(case, keys), status=2).stderr, expected)
+
+
+main(
+    gpt2_fine_tunes_from_its_folder,
+    lora_gives_an_adapter_and_a_merged_model,
+    unsuitable_models_are_refused,
+)

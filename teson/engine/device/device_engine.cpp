@@ -2,8 +2,7 @@
 
 #include <utility>
 
-#include <ATen/ops/empty.h>
-
+#include "teson/engine/device/device_graph.h"
 #include "teson/engine/device/device_store.h"
 #include "teson/engine/graph_engine.h"
 
@@ -47,7 +46,7 @@ class DeviceEngine final : public TorchEngine {
       seed(batch);
       const auto on_collective = [this](const graph::Collective& node, const at::Tensor& slot) {
         const bool loads = node.kind == graph::Collective::Kind::all_gather;
-        return loads ? load(node.begin, slot) : Result<void>();
+        return loads ? load_bucket(parameters(), read_, node.begin, slot) : Result<void>();
       };
       TESON_TRY(const at::Tensor sum, forward_.enqueue(batch, nullptr, nullptr, on_collective));
       return sum.item<float>();
@@ -61,22 +60,6 @@ class DeviceEngine final : public TorchEngine {
     return [this, training](const at::Tensor& input) {
       return compile(settings(), parameters(), loss_sum_, input, training, graph::Target::gpu);
     };
-  }
-
-  Result<void> load(std::int64_t begin, const at::Tensor& slot) {
-    if (begin >= layout().elements) {
-      parameters().frozen()->copy_values(begin - layout().elements, slot);
-      return {};
-    }
-    auto first = static_cast<std::size_t>(begin);
-    for (const at::Tensor& chunk : slot.split(64 * train::flat_block)) {
-      const auto count = static_cast<std::size_t>(chunk.numel());
-      const at::Tensor values = at::empty(chunk.sizes(), at::kFloat);
-      TESON_TRY_VOID(read_(first, {values.mutable_data_ptr<float>(), count}));
-      chunk.copy_(values);
-      first += count;
-    }
-    return {};
   }
 
   int microbatches_;

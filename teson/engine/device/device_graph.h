@@ -8,6 +8,7 @@
 #include <span>
 #include <vector>
 
+#include "teson/engine/device/device_pass.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/graph/collectives.h"
 #include "teson/graph/executor.h"
@@ -24,24 +25,21 @@ std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int mic
 graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatLayout& frozen = {});
 
 /// A model's pass as a graph on a device, compiled at the first batch of each shape.
-class DeviceGraph {
+class DeviceGraph final : public DevicePass {
  public:
   /// Returns the graph for an input, without collectives.
   using Compile = std::function<Result<graph::Graph>(const at::Tensor& input)>;
-  /// Carries out a node. `slot` is the bucket's memory, or undefined if it is not transient.
-  using OnCollective =
-      std::function<Result<void>(const graph::Collective& collective, const at::Tensor& slot)>;
 
   DeviceGraph(c10::Device device, Compile compile, std::optional<graph::Sharding> sharding)
       : device_(device), compile_(std::move(compile)), sharding_(std::move(sharding)) {}
 
-  bool has_transient_weights() const { return sharding_ && sharding_->transient_weights; }
-  bool has_transient_gradients() const { return sharding_ && sharding_->transient_gradients; }
+  bool has_transient_weights() const override { return sharding_ && sharding_->transient_weights; }
+  bool has_transient_gradients() const override {
+    return sharding_ && sharding_->transient_gradients;
+  }
 
-  /// Queues a pass on the current stream and returns its loss, which is not computed yet. `weights`
-  /// (always the same) and `gradient` are whole arrays, or null where buckets are transient.
   Result<at::Tensor> enqueue(const data::Batch& batch, const void* weights, float* gradient,
-                             const OnCollective& on_collective);
+                             const OnCollective& on_collective) override;
 
  private:
   c10::Device device_;

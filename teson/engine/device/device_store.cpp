@@ -18,7 +18,7 @@ class DeviceStore final : public train::ParameterStore {
   using Piece = train::Shards::Piece;
 
   DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
-              std::unique_ptr<DeviceGraph> graph, std::unique_ptr<CollectiveStream> stream);
+              std::unique_ptr<DevicePass> graph, std::unique_ptr<CollectiveStream> stream);
 
   float* master(const Piece& piece) const override {
     return master_.mutable_data_ptr<float>() + (is_master_whole() ? piece.begin : piece.place);
@@ -59,7 +59,7 @@ class DeviceStore final : public train::ParameterStore {
 
   train::StoreParts parts_;
   TorchEngine& engine_;
-  std::unique_ptr<DeviceGraph> graph_;
+  std::unique_ptr<DevicePass> graph_;
   std::unique_ptr<CollectiveStream> stream_;  // null in a group of one rank
   std::vector<Piece> pieces_;                 // by bucket
   at::Tensor master_;                         // fp32: the shard, or a whole array that contains it
@@ -72,7 +72,7 @@ class DeviceStore final : public train::ParameterStore {
 };
 
 DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
-                         std::unique_ptr<DeviceGraph> graph,
+                         std::unique_ptr<DevicePass> graph,
                          std::unique_ptr<CollectiveStream> stream)
     : parts_(parts),
       engine_(engine),
@@ -95,7 +95,8 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
   } else if (frozen > 0) {
     frozen_pieces_ = parts.frozen_shards->pieces(parts.group.rank());
     const Piece& last = frozen_pieces_.back();
-    frozen_ = at::zeros({static_cast<std::int64_t>(last.place + last.elements)}, options);
+    frozen_ = at::zeros({static_cast<std::int64_t>(last.place + last.elements)},
+                        options.dtype(graph_->frozen_type().value_or(modules.scalar_type())));
   }
   const auto shard = static_cast<std::int64_t>(pieces_.back().place + pieces_.back().elements);
   master_ = weights_.defined() && weights_.scalar_type() == at::kFloat
@@ -104,17 +105,17 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
 }
 
 Result<void> DeviceStore::initialize() {
-  for (const Piece& piece : pieces_)
-    engine_.parameters().copy_initial(static_cast<std::int64_t>(piece.begin), master_of(piece));
-  if (engine_.frozen() == nullptr) return {};
   try {
+    for (const Piece& piece : pieces_)
+      engine_.parameters().copy_initial(static_cast<std::int64_t>(piece.begin), master_of(piece));
+    if (engine_.frozen() == nullptr) return {};
     const FrozenParameters& frozen = *engine_.parameters().frozen();
     if (frozen_pieces_.empty()) frozen.copy_values(0, frozen_);
     for (const Piece& piece : frozen_pieces_)
       frozen.copy_values(static_cast<std::int64_t>(piece.begin), frozen_of(piece));
     return {};
   } catch (const std::exception& error) {
-    return from_torch("loading the frozen weights", error);
+    return from_torch("loading the initial weights", error);
   }
 }
 
@@ -182,7 +183,8 @@ Result<float> DeviceStore::run_graph(const Pass& pass, float* gradient) {
   engine_.seed(pass.microbatch.batch);
   const auto enqueue = [&] {
     // Over NCCL, the host never waits for the device within teson::pass.
-    RECORD_USER_SCOPE(pass.digests.empty() ? "teson::pass" : "teson::trial");
+    const char* const scope = graph_->synchronizes() ? "teson::eager_pass" : "teson::pass";
+    RECORD_USER_SCOPE(pass.digests.empty() ? scope : "teson::trial");
     return graph_->enqueue(pass.microbatch.batch,
                            weights_.defined() ? weights_.const_data_ptr() : nullptr, gradient,
                            [&](const graph::Collective& node, const at::Tensor& slot) {
@@ -261,7 +263,7 @@ void DeviceStore::digest(std::size_t bucket, const float* gradient,
 
 Result<std::unique_ptr<train::ParameterStore>> device_store(const train::StoreParts& parts,
                                                             TorchEngine& engine,
-                                                            std::unique_ptr<DeviceGraph> graph) {
+                                                            std::unique_ptr<DevicePass> graph) {
   try {
     std::unique_ptr<CollectiveStream> stream;
     if (parts.group.size() > 1) {

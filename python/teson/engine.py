@@ -4,108 +4,125 @@ import ctypes
 import fnmatch
 
 import torch
+from torch.utils._pytree import tree_map
 
 from teson.loss import count_value
 from teson.models.batches import open_batches
+from teson.models.deferred import build_deferred
+from teson.models.hooks import Sharding
+from teson.models.hooks_buckets import Buckets
+from teson.models.hooks_gradients import Gradients
+from teson.models.hooks_recompute import recompute_blocks
+from teson.models.hooks_weights import Weights, tensor_at
 from teson.models.task import Task, build_module
-from teson.models.user_code import seed_all
+from teson.models.user_code import load, seed_all
 
-
-def floats_at(address, elements):
-    return torch.frombuffer((ctypes.c_float * elements).from_address(address), dtype=torch.float32)
+CPU = torch.device("cpu")
 
 
 class Engine:
-    def __init__(self, settings):
+    def __init__(self, settings, library):
         torch.set_num_threads(settings["train.threads"])
         torch.use_deterministic_algorithms(True)
         torch.utils.deterministic.fill_uninitialized_memory = False
-        self.threads = settings["train.threads"]
+        self.settings, self.library = settings, library
         self.bf16 = settings["train.compute"] == "bf16"
-        self.module = build_module(settings)
+        # Jobs without train.route keep the initial weights and the rounding that they always had.
+        self.has_route = settings["train.route"] is not None
+        self.module, initial = build_deferred(lambda: build_module(settings)) if self.has_route else (build_module(settings), None)
         self.task = Task(self.module, settings)
         self.batches = open_batches(settings)
-        self.parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
         buffers = list(buffers_of(self.module))
         self.averages = [buffer for buffer in buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
         self.constants = [buffer for buffer in buffers if buffer not in self.averages]
-        for name, tensor in self.parameters.items():
-            if tensor.dtype != torch.float32 or tensor.device.type != "cpu":
-                raise TypeError(f"parameter {name} is {tensor.dtype} on {tensor.device}, expected torch.float32 on cpu")
-        self.bound = None
-        self.used = set()  # indices of the parameters that got a gradient in this pass
-        for index, parameter in enumerate(self.parameters.values()):
-            parameter.register_post_accumulate_grad_hook(lambda _, index=index: self.used.add(index))
+        self.weights = Weights(self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings)
+        if settings["train.recompute"] == "full":
+            recompute_blocks(self.module, (buffer.tensor for buffer in self.averages))
+        self.sharding = None
 
     def layout(self):
-        # Parameters first: a damaged gradient is looked for in them.
-        return ([{"name": name, "shape": list(p.shape), "decay": p.dim() > 1, "averaged": False} for name, p in self.parameters.items()] +
-                [{"name": b.name, "shape": list(b.tensor.shape), "decay": False, "averaged": True} for b in self.averages])
+        return self.weights.layout()
 
-    def place(self, address, offsets, elements):
-        """Moves parameters and running averages into the array at `address`."""
-        self.elements = elements
-        tensors = [*self.parameters.values(), *(buffer.tensor for buffer in self.averages)]
-        self.places = [(offsets[i], tensor.shape) for i, tensor in enumerate(tensors)]
-        views = self.views_of(floats_at(address, elements))
-        with torch.no_grad():
-            for parameter, view in zip(self.parameters.values(), views):
-                old = parameter.data
-                view.copy_(old)
-                parameter.data = view
-                # Should the module still look at the old place, its loss says so.
-                old.fill_(float("nan"))
-            self.kept = views[len(self.parameters):]
-            for buffer, view in zip(self.averages, self.kept):
-                view.copy_(buffer.tensor)
-        return f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}, {self.threads} threads"
+    def place(self, place):
+        self.device = torch.device(place.device.decode())
+        self.weights.place(place, self.device)
+        self.gradients = Gradients(self.weights.trained + self.weights.averaged, self.device)
+        if self.settings["model.loss"] and isinstance(loss := load(self.settings["model.loss"]), torch.nn.Module):
+            loss.to(self.device)
+        return f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}, {self.settings['train.threads']} threads"
 
-    def views_of(self, flat):
-        return [flat[offset:offset + shape.numel()].view(shape) for offset, shape in self.places]
+    def draw(self, index, first, count, address, width):
+        # An evaluator draws frozen weights in the middle of a pass.
+        with torch.autocast("cpu", enabled=False):
+            self.weights.draw(index, first, tensor_at(address, count, torch.float32 if width == 4 else torch.bfloat16, CPU))
 
     def batch_of(self, call):
         if not call.tokens:
-            return self.batches.training(call.step, call.lane, call.microbatch) if call.gradient else self.batches.validation(call.step)
+            return self.batches.training(call.step, call.lane, call.microbatch) if call.training else self.batches.validation(call.step)
         parts = [torch.frombuffer((ctypes.c_int64 * (call.rows * call.width)).from_address(address), dtype=torch.int64).view(call.rows, call.width)
                  for address in (call.tokens, call.positions) if address]
         # A copy: the module may keep it.
         return torch.stack(parts) if call.positions else parts[0].clone()
 
     def run(self, call):
-        """One pass: TesonPass of rank.cpp."""
-        if not call.tokens and not call.gradient and call.step >= self.batches.validation_batches:
+        """TesonPass of engines/python_module.h."""
+        if not call.tokens and not call.training and call.step >= self.batches.validation_batches:
             call.loss = call.targets = 0
             return
-        seed_all(call.seed)
-        batch = self.batch_of(call)
-        with torch.no_grad():
-            for buffer, kept in zip(self.averages, self.kept):
-                buffer.set(kept)
-        if call.gradient:
-            self.bind(call.gradient)
-            self.used.clear()
-            loss, count = self.forward(batch)
-            self.backward(loss, count)
-            self.collect()
-            for index in range(len(self.parameters)):
-                call.used[index] = index in self.used
+        self.weights.forget_initial(keep_frozen=not call.training)
+        if not call.buckets:
+            self.gradients.begin(call.gradient)
+            loss, count = self.one_pass(call)
+            if call.training:
+                self.gradients.collect(range(len(self.weights.trained) + len(self.averages)))
         else:
-            loss, count = self.evaluate(batch)
+            if self.sharding is None:
+                buckets = Buckets(self.library, call, self.weights.entries, self.gradients)
+                self.sharding = Sharding(self.module, self.weights, self.gradients, buckets, self.settings)
+            loss, count = (self.sharding.train if call.training else self.sharding.evaluate)(call, lambda: self.one_pass(call))
+        if call.training:
+            self.check_unchanged(has_plain_memory=not call.buckets and self.device == CPU)
+            for index in range(len(self.weights.trained)):
+                call.used[index] = index in self.gradients.used
         call.loss, call.targets = loss.item() if count else 0, count
 
+    def one_pass(self, call):
+        seed_all(call.seed)
+        if self.device != CPU:
+            torch.manual_seed(call.seed)
+        batch = self.batch_of(call)
+        if self.device != CPU:
+            batch = tree_map(lambda part: part.to(self.device) if hasattr(part, "to") else part, batch)
+        with torch.no_grad():
+            before = [entry.tensor.clone() for entry in self.weights.averaged]
+            for buffer, value in zip(self.averages, before):
+                buffer.set(value)
+        if not call.training:
+            return self.evaluate(batch)
+        loss, count = self.forward(batch)
+        self.backward(loss, count)
+        # In the gradient stands by how much the pass has changed a running average.
+        for buffer, entry, value in zip(self.averages, self.weights.averaged, before):
+            entry.tensor.grad = (buffer.now().detach() - value).float()
+        return loss, count
+
     def forward(self, batch):
-        with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
+        # The cache would hold a copy of every weight until the forward pass ends.
+        with torch.autocast(self.device.type, torch.bfloat16, enabled=self.bf16, cache_enabled=not self.has_route):
             total, count = self.task(batch)
         return total, count_value(count)
 
     def backward(self, loss: torch.Tensor, count: float) -> None:
-        if count:
+        if not count:
+            # The gradient of a mean over nothing may be NaN.
+            self.gradients.discard()
+            if not loss.requires_grad:
+                return
+        # On one thread autograd's order is fixed, also on a device.
+        with torch.autograd.set_multithreading_enabled(False):
+            if self.sharding:
+                self.sharding.begin_backward(loss)
             loss.backward()
-        elif loss.requires_grad:
-            # The gradient of a mean over nothing may be NaN. All that counts is which parameters it reaches.
-            self.module.zero_grad()
-            loss.backward()
-            self.module.zero_grad()
 
     def evaluate(self, batch):
         modes = [(module, module.training) for module in self.module.modules()]
@@ -120,7 +137,7 @@ class Engine:
     @torch.no_grad()
     def orthogonalize(self, address, rows, columns):
         """Newton and Schulz' iteration, with the coefficients of Jordan et al. (2024)."""
-        place = floats_at(address, rows * columns).view(rows, columns)
+        place = tensor_at(address, rows * columns, torch.float32, CPU).view(rows, columns)
         x = place.T if rows > columns else place
         x = x / x.norm().clamp(min=1e-7)
         for _ in range(5):
@@ -128,24 +145,9 @@ class Engine:
             x = 3.4445 * x + (-4.7750 * square + 2.0315 * square @ square) @ x
         place.copy_(x.T if rows > columns else x)
 
-    def bind(self, address):
-        """From now on backward adds to the buffer at `address`."""
-        if address != self.bound:
-            views = self.views_of(floats_at(address, self.elements))
-            self.gradients, self.growth = views[:len(self.parameters)], views[len(self.parameters):]
-            self.bound = address
-        for parameter, view in zip(self.parameters.values(), self.gradients):
-            parameter.grad = view
-
-    def collect(self):
-        """Brings to the buffer what the pass has put elsewhere."""
-        with torch.no_grad():
-            for index, (parameter, view) in enumerate(zip(self.parameters.values(), self.gradients)):
-                if parameter.grad is not view and parameter.grad is not None:
-                    self.used.add(index)
-                    view.add_(parameter.grad)
-            for buffer, kept, grown in zip(self.averages, self.kept, self.growth):
-                grown.add_(buffer.now() - kept)
+    def check_unchanged(self, has_plain_memory):
+        if self.has_route or not has_plain_memory:
+            self.weights.check_in_place()
         for buffer in self.constants:
             if buffer.has_changed():
                 raise RuntimeError(f"the forward pass has changed the buffer {buffer.name}: replicas would come to differ, unless "

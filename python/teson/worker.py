@@ -21,12 +21,21 @@ class Pass(ctypes.Structure):
     """TesonPass of engines/python_module.h."""
 
     _fields_ = [("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
-                ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("gradient", ctypes.c_void_p),
+                ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("training", ctypes.c_bool),
+                ("gradient", ctypes.c_void_p), ("buckets", ctypes.c_void_p), ("cuts", ctypes.POINTER(ctypes.c_int64)), ("bucket_count", ctypes.c_int64),
                 ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8))]
 
 
+class Place(ctypes.Structure):
+    """TesonPlace of engines/python_module.h."""
+
+    _fields_ = [("device", TEXT), ("offsets", ctypes.POINTER(ctypes.c_int64)), ("addresses", ctypes.POINTER(ctypes.c_size_t)),
+                ("storages", ctypes.POINTER(ctypes.c_size_t))]
+
+
 BUILD = ctypes.CFUNCTYPE(ctypes.c_bool, TEXT)
-PLACE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.POINTER(ctypes.c_int64), ctypes.c_int64)
+PLACE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.POINTER(Place))
+DRAW = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_int64, ctypes.c_int64, ctypes.c_int64, ctypes.c_void_p, ctypes.c_int64)
 RUN = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.POINTER(Pass))
 ORTHOGONALIZE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_int64, ctypes.c_int64)
 
@@ -34,7 +43,7 @@ ORTHOGONALIZE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_int64,
 class Module(ctypes.Structure):
     """TesonModule of engines/python_module.h."""
 
-    _fields_ = [("build", BUILD), ("place", PLACE), ("run", RUN), ("orthogonalize", ORTHOGONALIZE)]
+    _fields_ = [("build", BUILD), ("place", PLACE), ("draw", DRAW), ("run", RUN), ("orthogonalize", ORTHOGONALIZE)]
 
 
 def main():
@@ -44,16 +53,20 @@ def main():
     engine = None
 
     def build(settings):
-        if refusal:
+        settings = json.loads(settings)
+        if refusal and (settings["train.device"] == "cuda" or settings["train.route"] == "compiler"):
             raise refusal
         # Not before: this process must belong to its parent by now, and torch takes a second to import.
         from teson.engine import Engine
         nonlocal engine
-        engine = Engine(json.loads(settings))
+        engine = Engine(settings, library)
         return json.dumps(engine.layout())
 
-    def place(weights, offsets, elements):
-        return engine.place(weights, offsets, elements)
+    def place(where):
+        return engine.place(where.contents)
+
+    def draw(*arguments):
+        engine.draw(*arguments)
 
     def run(call):
         engine.run(call.contents)
@@ -77,7 +90,7 @@ def main():
 
     # Asked for where it hangs, it tells the lines of Python.
     faulthandler.register(signal.SIGQUIT, all_threads=False)
-    module = Module(BUILD(told(build)), PLACE(told(place)), RUN(told(run)), ORTHOGONALIZE(told(orthogonalize)))
+    module = Module(BUILD(told(build)), PLACE(told(place)), DRAW(told(draw)), RUN(told(run)), ORTHOGONALIZE(told(orthogonalize)))
     status = library.teson_run_rank(ctypes.byref(module))
     sys.stdout.flush()
     sys.stderr.flush()

@@ -56,7 +56,9 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
     return WorkerProgram{std::move(program), {}, std::move(environment)};
   }
   WorkerProgram python{{}, {"-m", "teson.worker"}, std::move(environment)};
-  if (config.train.device == job::DeviceKind::cuda) python.arguments.emplace_back("--libtorch");
+  const bool has_hooks = config.cluster.shards > 1 && config.cluster.share != job::Share::update;
+  if (has_hooks || config.train.device == job::DeviceKind::cuda)
+    python.arguments.emplace_back("--libtorch");
   python.environment["PYTHONUNBUFFERED"] = "1";
   std::string name = config.model.python;
   if (name == "python3") name = data::installed_python(programs).value_or(name);

@@ -1,0 +1,155 @@
+"""The tensors of an eager module that lie in the worker's flat arrays, and their initial values."""
+
+from __future__ import annotations
+
+import ctypes
+import weakref
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from . import Settings
+from .deferred import InitialValues
+
+_HALF_TYPES = (torch.bfloat16, torch.float16)
+
+
+def tensor_at(
+    address: int, elements: int, dtype: torch.dtype, device: torch.device
+) -> torch.Tensor:
+    """A tensor with a storage of its own over memory that it does not own."""
+    size = elements * dtype.itemsize
+    if device.type == "cpu":
+        return torch.frombuffer((ctypes.c_ubyte * size).from_address(address), dtype=dtype)
+    storage: Any = torch._C._construct_storage_from_data_pointer(address, device, size)
+    return torch.empty(0, dtype=dtype, device=device).set_(storage, 0, (elements,), (1,))
+
+
+@dataclass
+class Entry:
+    name: str
+    kind: str  # "trained", "averaged" or "frozen"
+    tensor: torch.Tensor  # the module's parameter, or the fp32 value of an averaged buffer
+    offset: int = 0  # frozen elements are counted on from the end of the others
+
+
+class Weights:
+    """`entries` are in the order of the layout: trained, averaged, frozen.
+
+    Without `initial` the module was built whole, and it keeps its frozen parameters to itself.
+    """
+
+    def __init__(
+        self,
+        module: torch.nn.Module,
+        averaged: dict[str, torch.Tensor],
+        initial: InitialValues | None,
+        settings: Settings,
+    ) -> None:
+        self._module, self._initial = module, initial
+        self._frozen_type = torch.bfloat16 if settings["train.compute"] == "bf16" else torch.float32
+        named = [(name, tensor) for name, tensor in module.named_parameters() if tensor.numel()]
+        self.entries = [Entry(name, "trained", p) for name, p in named if p.requires_grad]
+        self.trained = self.entries.copy()
+        self.averaged = [
+            Entry(name, "averaged", b.detach().float().clone()) for name, b in averaged.items()
+        ]
+        self.entries += self.averaged
+        self.entries += [Entry(name, "frozen", p) for name, p in named if self._shards_frozen(p)]
+        for entry in self.trained:
+            self._check_trained(entry)
+        self._sources = {index: entry.tensor.data for index, entry in enumerate(self.entries)}
+        self._computed: dict[int, torch.Tensor] = {}
+        self._storages: list[torch.UntypedStorage] = []
+
+    def layout(self) -> list[dict[str, Any]]:
+        return [
+            {"name": entry.name, "kind": entry.kind, "shape": list(entry.tensor.shape)}
+            for entry in self.entries
+        ]
+
+    def place(self, place: Any, device: torch.device) -> None:
+        """Points each entry at its address in a TesonPlace, and moves all else to the device."""
+        for index, entry in enumerate(self.entries):
+            entry.offset = place.offsets[index]
+            dtype = self._frozen_type if entry.kind == "frozen" else torch.float32
+            flat = tensor_at(place.addresses[index], entry.tensor.numel(), dtype, device)
+            entry.tensor.data = flat.view(entry.tensor.shape)
+            self._storages.append(entry.tensor.untyped_storage())
+            place.storages[index] = self._storages[-1]._cdata
+        if self._initial is None and device.type == "cpu":
+            return
+        placed = {id(entry.tensor) for entry in self.entries}
+        for tensor in (*self._module.parameters(), *self._module.buffers()):
+            if id(tensor) in placed:
+                continue
+            values = tensor.data
+            if self._initial is not None:
+                values = self._initial.values(values)
+                values = values.float() if values.dtype in _HALF_TYPES else values
+            tensor.data = values.to(device)
+
+    def draw(self, index: int, first: int, into: torch.Tensor) -> None:
+        """Writes the initial values of an entry, from its element `first` on."""
+        source = self._sources[index]
+        stored = self._initial.file_range(source) if self._initial else None
+        if stored is not None:
+            place, dtype = stored
+            data = place.after(first * dtype.itemsize).read(len(into) * dtype.itemsize)
+            into.copy_(data.view(dtype))
+            return
+        # A large tensor is drawn in chunks, but computed only once.
+        values = self._computed.pop(index, None)
+        self._computed.clear()
+        if values is None:
+            values = (self._initial.values(source) if self._initial else source).flatten()
+        into.copy_(values[first : first + len(into)])
+        if first + len(into) < len(values):
+            self._computed[index] = values
+
+    def check_in_place(self) -> None:
+        for entry, storage in zip(self.entries, self._storages):
+            if entry.tensor.untyped_storage()._cdata != storage._cdata:
+                raise RuntimeError(
+                    f"the forward pass has replaced the memory of {entry.name}, so updates would "
+                    "not reach it; do not assign to its .data or call flatten_parameters()"
+                )
+
+    def forget_initial(self, keep_frozen: bool) -> None:
+        """If the module still reads a parameter's old memory, its loss is NaN from now on."""
+        gone = [i for i in self._sources if not keep_frozen or self.entries[i].kind != "frozen"]
+        places = [
+            (weakref.ref(t.untyped_storage()), t.dtype, (t.storage_offset(), t.shape, t.stride()))
+            for t in map(self._sources.pop, gone)
+        ]
+        self._computed.clear()
+        for reference, dtype, geometry in places:
+            storage: Any = reference()
+            if storage is not None:
+                old = torch.empty(0, dtype=dtype, device=storage.device)
+                old.set_(storage, *geometry).fill_(float("nan"))
+
+    def _shards_frozen(self, tensor: torch.Tensor) -> bool:
+        """Norm weights and biases stay whole in fp32, which some kernels need under autocast."""
+        return (
+            self._initial is not None
+            and not tensor.requires_grad
+            and type(tensor.data) is torch.Tensor
+            and tensor.layout == torch.strided
+            and tensor.dtype in (torch.float32, *_HALF_TYPES)
+            and tensor.dim() > 1
+        )
+
+    def _check_trained(self, entry: Entry) -> None:
+        tensor = entry.tensor
+        if self._initial is None:
+            is_accepted = tensor.dtype == torch.float32 and tensor.device.type == "cpu"
+            expected = 'torch.float32 on cpu; train.route = "hooks" takes bf16 and fp16 too'
+        else:
+            is_accepted = tensor.dtype in (torch.float32, *_HALF_TYPES) and not tensor.is_meta
+            expected = "fp32, bf16 or fp16 values; build the module on the CPU"
+        if not is_accepted:
+            raise TypeError(
+                f"parameter {entry.name} is {tensor.dtype} on {tensor.device}, expected {expected}"
+            )

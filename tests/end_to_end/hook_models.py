@@ -1,0 +1,218 @@
+"""Models and batches for the hooks route, and their gradients in plain PyTorch.
+
+`python hook_models.py NAME CHECKPOINTS` prints how far one step of SGD is from PyTorch's.
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import sys
+import types
+
+import torch
+import torch.nn.functional as F
+from checkpoint_file import newest
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+WORDS, WIDTH = 96, 32
+SEED, LANES, MICROBATCHES, RATE = 7, 4, 2, 8.0
+
+
+def batch(step, lane, microbatch):
+    """Shapes vary, and one microbatch of each step has no target."""
+    generator = torch.Generator().manual_seed(1000 * step + 10 * lane + microbatch)
+    tokens = torch.randint(WORDS, (2, 4 + (step + lane + microbatch) % 5), generator=generator)
+    targets = (tokens + 1) % WORDS
+    return tokens, targets.fill_(-100) if (lane, microbatch) == (1, 1) else targets
+
+
+def loss(output, targets):
+    logits = getattr(output, "logits", output)
+    return F.cross_entropy(logits.float().flatten(0, 1), targets.flatten())
+
+
+class Block(nn.Module):
+    def __init__(self, between=F.gelu):
+        super().__init__()
+        self.norm, self.between = nn.LayerNorm(WIDTH), between
+        self.up, self.down = nn.Linear(WIDTH, 2 * WIDTH), nn.Linear(2 * WIDTH, WIDTH)
+
+    def forward(self, x):
+        return x + self.down(self.between(self.up(self.norm(x))))
+
+
+class Stack(nn.Module):
+    def __init__(self, between=F.gelu):
+        super().__init__()
+        self.embed = nn.Embedding(WORDS, WIDTH)
+        self.layers = nn.ModuleList(Block(between) for _ in range(4))
+        self.head = nn.Linear(WIDTH, WORDS, bias=False)
+
+    def forward(self, tokens):
+        x = self.embed(tokens)
+        for layer in self.layers:
+            x = layer(x)
+        return self.head(x)
+
+
+class Halves(torch.autograd.Function):
+    """Its backward is not the derivative of its forward."""
+
+    @staticmethod
+    def forward(ctx, x):
+        return x.tanh()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient / 2
+
+
+def doubled_gradient(x):
+    if x.requires_grad:
+        x.register_hook(lambda gradient: 2 * gradient)
+    return x.tanh()
+
+
+def custom_backward():
+    return Stack(Halves.apply)
+
+
+def gradient_hook():
+    return Stack(doubled_gradient)
+
+
+def in_bf16():
+    return Stack().to(torch.bfloat16)
+
+
+def compiled_blocks():
+    model = Stack()
+    for layer in model.layers:
+        layer.compile(backend="aot_eager", dynamic=True)
+    return model
+
+
+def mixtral():
+    import transformers
+
+    config = transformers.MixtralConfig(
+        vocab_size=WORDS,
+        hidden_size=WIDTH,
+        intermediate_size=48,
+        num_hidden_layers=3,
+        num_attention_heads=4,
+        num_key_value_heads=2,
+        num_local_experts=16,
+    )
+    return transformers.AutoModelForCausalLM.from_config(config, experts_implementation="eager")
+
+
+def checkpointed_mixtral():
+    model = mixtral()
+    model.gradient_checkpointing_enable()
+    return model
+
+
+class Experts(nn.Module):
+    """The length of the rows decides which expert runs."""
+
+    def __init__(self):
+        super().__init__()
+        self.experts = nn.ModuleList(Block() for _ in range(5))
+        self.norm = nn.BatchNorm1d(WIDTH)
+
+    def forward(self, x):
+        x = F.gelu(self.experts[x.shape[1] % 5](x))
+        return self.norm(x.transpose(1, 2)).transpose(1, 2)
+
+
+class Tangled(Stack):
+    """All that makes the order of parameters differ from the order of their use."""
+
+    def __init__(self):
+        super().__init__(lambda x: doubled_gradient(Halves.apply(x)))
+        self.layers.extend([Experts(), Block(), Block(), Block()])
+        self.head.weight = self.embed.weight
+        self.layers[7].requires_grad_(False)
+        self.layers[2].up.weight.register_hook(lambda gradient: 3 * gradient)
+        self.unused = nn.Linear(3, 3)
+
+    def forward(self, tokens):
+        self.zero_grad()  # later gradients are not written in place
+        layers = self.layers
+        x = layers[0](layers[3](self.embed(tokens) / 4))
+        x = layers[3](layers[7](x)) + F.linear(x, layers[1].down.weight[:, :WIDTH])
+        x = checkpoint(layers[1], layers[4](x), use_reentrant=True)
+        if x.shape[1] > 4:  # not in the first microbatch
+            x = layers[5](x)
+        if x.shape[1] < 6:  # in the first microbatch, but not in all
+            x = layers[0](x)
+        x = checkpoint(lambda x: layers[6](layers[2](x)), x, use_reentrant=False)
+        return self.head(x) / 8
+
+
+class Peeks(Stack):
+    """Reads a block's weight long after that block, but not in the first microbatch."""
+
+    def forward(self, tokens):
+        view = self.layers[0].down.weight[:, :WIDTH]
+        x = self.embed(tokens)
+        for layer in self.layers:
+            x = layer(x)
+        return self.head(x if tokens.shape[1] < 7 else x @ view)
+
+
+def register_test_device():
+    """The Python half of the test device, which a real backend brings along."""
+    backend = types.ModuleType("torch.test")
+    backend.get_amp_supported_dtype = lambda: [torch.bfloat16]
+    backend.is_available = lambda: True
+    backend.device = lambda _: contextlib.nullcontext()
+    # It draws from the CPU's generator.
+    backend._is_in_bad_fork = lambda: False
+    backend.manual_seed_all = backend.set_rng_state = lambda _: None
+    backend.get_rng_state = torch.get_rng_state
+    torch._register_device_module("test", backend)
+
+
+if os.environ.get("TESON_DEVICE_PLUGIN"):
+    register_test_device()
+
+
+def gradient_errors(name, checkpoints):
+    """Relative errors of the first step's gradient, for each tensor and for all together."""
+    torch.manual_seed(SEED)
+    model = globals()[name]().float().train()
+    sums = {key: torch.zeros_like(p) for key, p in model.named_parameters() if p.requires_grad}
+    count = 0
+    for lane in range(LANES):
+        for microbatch in range(MICROBATCHES):
+            tokens, targets = batch(0, lane, microbatch)
+            if targets.max() < 0:
+                continue
+            model.zero_grad()
+            (loss(model(tokens), targets) * targets.numel()).backward()
+            count += targets.numel()
+            for key, parameter in model.named_parameters():
+                if parameter.grad is not None:
+                    sums[key] += parameter.grad
+    meta, stored = newest(checkpoints)
+    assert meta["step"] == 1, meta
+    weights = torch.frombuffer(bytearray(stored), dtype=torch.float32)
+    offsets = {entry["name"]: entry["offset"] for entry in meta["parameters"]}
+    pairs = {}
+    for key, total in sums.items():
+        before = model.get_parameter(key).detach().flatten().double()
+        after = weights[offsets[key] : offsets[key] + len(before)]
+        pairs[key] = (before - after) / RATE, total.flatten().double() / count
+    pairs["all"] = tuple(torch.cat(side) for side in zip(*pairs.values()))
+    return {
+        key: float((ours - theirs).norm() / theirs.norm().clamp(min=1e-4))
+        for key, (ours, theirs) in pairs.items()
+    }
+
+
+if __name__ == "__main__":
+    print(json.dumps(gradient_errors(sys.argv[1], pathlib.Path(sys.argv[2]))))

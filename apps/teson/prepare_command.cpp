@@ -13,6 +13,7 @@
 #include "teson/data/job_data.h"
 #include "teson/data/sample_text.h"
 #include "teson/job/config.h"
+#include "teson/job/python_batches.h"
 
 namespace teson::apps {
 namespace {
@@ -48,8 +49,8 @@ Result<void> run(const PrepareArguments& arguments) {
   if (!job::has_corpus(config)) {
     if (arguments.show > 0)
       return fail(ErrorKind::invalid,
-                  "--show needs a corpus; call data.function yourself to see its batches");
-    fmt::print("batches: from {}\n", config.data.function);
+                  "--show needs a corpus; to see batches from Python, use teson train --debug");
+    fmt::print("batches: from {}\n", job::batch_source(config));
     return {};
   }
   TESON_TRY(const auto pretrained, cluster::find_pretrained(config, cluster::Needs::tokenizer));

@@ -58,13 +58,14 @@ class StageLine {
   data::PrepareStage stage_{};
 };
 
-// Which tokens are learned is known to our own model alone.
+// A C++ module is not told which tokens are learned.
 Result<void> check_masks(const job::Config& config, const data::PreparedCorpus& prepared) {
-  if (config.model.module.empty() || !prepared.train().masked()) return {};
+  if (config.model.module.empty() || job::is_python_model(config) || !prepared.train().masked())
+    return {};
   return fail(ErrorKind::invalid,
               fmt::format("data.corpus holds conversations, of which only the answers are learned; "
                           "{} (model.module) would learn all of it. Train a model of [model], or "
-                          "make the batches yourself (data.function)",
+                          "one in Python",
                           config.model.module));
 }
 

@@ -15,7 +15,7 @@ struct ReadyCorpus {
   std::string report;           ///< a few lines about it for people
 };
 
-/// Prepares the corpus of a `config` without data.function, or finds it prepared, with progress on
+/// Prepares the corpus of a `config` that has one, or finds it prepared, with progress on
 /// standard error. `verify`: one that is found is read in full, for its checksums.
 Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& pretrained,
                                    bool verify, std::stop_token stop);

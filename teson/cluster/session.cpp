@@ -32,6 +32,7 @@
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/job/inject.h"
+#include "teson/job/python_batches.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 #include "teson/net/address.h"
@@ -79,14 +80,14 @@ Result<void> make_absolute(job::Config& config) {
 // Prepares the corpus in the open folder, and records there what follows from it.
 Result<void> prepare_data(job::Config& config, const Pretrained& pretrained,
                           const job::RunPaths& paths, const std::stop_token& stop) {
-  if (config.data.function.empty()) {
+  if (job::has_corpus(config)) {
     TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
     console::tell(ready.report);
     TESON_TRY(const auto fitted, fit_job_to_corpus(config, ready.corpus));
     console::tell(fitted);
     TESON_TRY_VOID(write_file_atomic(paths.config(), job::to_toml(config)));
   } else {
-    console::tell(fmt::format("batches: from {}\n", config.data.function));
+    console::tell(fmt::format("batches: from {}\n", job::batch_source(config)));
   }
   return keep_pretrained(config, pretrained);
 }

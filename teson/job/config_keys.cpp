@@ -190,7 +190,7 @@ std::vector<ConfigKey> data_keys() {
   return {
       key("data.function", identity, length(0, 1024), FIELD(data.function),
           "Batch function of a Python model.module: FILE.py:NAME, where NAME(step, lane, "
-          "microbatch) returns inputs and targets. The other data keys are then ignored.",
+          "microbatch) returns a batch (docs/python.md). The corpus keys are then ignored.",
           "the corpus"),
       key("data.corpus", identity, length(1, 4096), FIELD(data.corpus),
           "Training data: files, directories or globs, relative to the working directory "
@@ -208,7 +208,8 @@ std::vector<ConfigKey> data_keys() {
       key("data.keep_duplicates", identity, any, FIELD(data.keep_duplicates),
           "Disable exact deduplication of documents."),
       key("data.document_masking", identity, any, FIELD(data.document_masking),
-          "Reset attention and positions at document boundaries. Not with model.module.",
+          "Reset attention and positions at document boundaries. Not with C++ modules; for Python "
+          "models see docs/python.md.",
           "for conversations, not for text"),
       key("data.tokenizer", free, length(0, 1024), FIELD(data.tokenizer),
           "BPE tokenizer: a tokenizer.json, its directory, or a Hugging Face Hub name.",
@@ -226,7 +227,8 @@ std::vector<ConfigKey> data_keys() {
           "Maximum vocabulary when training a BPE tokenizer: at least 257, or 0 for the preset's.",
           "the preset's"),
       key("data.validation_fraction", identity, real(0, 0.5), FIELD(data.validation_fraction),
-          "Fraction of documents held out for validation, chosen by hash. 0 requires "
+          "Fraction of documents, or of data.dataset, held out for validation. With a corpus, 0 "
+          "requires "
           "data.validation or train.evaluate_batches = 0."),
       key("data.prepared", free, length(0, 1024), FIELD(data.prepared),
           "Directory for tokenized data. Runs can share it only if corpus and [data] match.",
@@ -246,8 +248,8 @@ std::vector<ConfigKey> dataset_keys() {
   using enum KeyScope;
   return {
       key("data.dataset", identity, length(0, 1024), FIELD(data.dataset),
-          "Training data of a Python model: FILE.py:NAME, where NAME() returns a map-style "
-          "Dataset. Tesón shuffles it and resumes in the right place.",
+          "Training data of a Python model: FILE.py:NAME, where NAME is a map-style "
+          "Dataset or returns one. Tesón shuffles it and resumes in the right place.",
           "the corpus"),
       key("data.collate", identity, length(0, 1024), FIELD(data.collate),
           "Collate function of data.dataset: FILE.py:NAME, called with a list of samples.",

@@ -120,10 +120,11 @@ void check_data(const Config& config, Problems& out) {
   const DataSection& data = config.data;
   if (config.train.epochs && !data.function.empty())
     out.push_back(
-        {{"train.epochs"}, "needs a corpus, since data.function has no end; give train.steps"});
-  if (data.document_masking == true && !config.model.module.empty())
+        {{"train.epochs"},
+         "needs a corpus or data.dataset, since data.function has no end; give train.steps"});
+  if (data.document_masking == true && !config.model.module.empty() && !is_python_model(config))
     out.push_back({{"data.document_masking"},
-                   "is not supported with model.module, which gets no positions; leave it out"});
+                   "is not supported with a C++ module, which gets no positions; leave it out"});
   if (const auto skipped = SkippedBatches::parse(data.skip_batches); !skipped)
     out.push_back({{"data.skip_batches"}, skipped.error().message});
   if (data.version != 1) return;
@@ -138,12 +139,34 @@ void check_data(const Config& config, Problems& out) {
   }
 }
 
+void check_python_batches(const Config& config, Problems& out) {
+  const DataSection& data = config.data;
+  if (!data.dataset.empty() && !data.function.empty())
+    out.push_back({{"data.dataset", "data.function"}, "excludes data.function; leave one out"});
+  if (!data.validation_function.empty() && data.function.empty())
+    out.push_back({{"data.validation_function"}, "needs data.function"});
+  if (!data.dataset.empty() && !data.validation.empty())
+    out.push_back({{"data.validation", "data.dataset"},
+                   "is for a corpus; name data.validation_dataset instead"});
+  for (const auto& [key, is_set] :
+       {std::pair("data.collate", !data.collate.empty()),
+        std::pair("data.dataset_size", data.dataset_size.has_value()),
+        std::pair("data.validation_dataset", !data.validation_dataset.empty())}) {
+    if (is_set && data.dataset.empty()) out.push_back({{key}, "needs data.dataset"});
+  }
+}
+
 // What is named in Python, and what only Llama has.
 void check_module(const Config& config, Problems& out) {
   const std::string& module = config.model.module;
   const bool in_python = can_be_python_model(config);
-  for (const auto& [key, name] : {std::pair("model.loss", &config.model.loss),
-                                  std::pair("data.function", &config.data.function)}) {
+  for (const auto& [key, name] :
+       {std::pair("model.loss", &config.model.loss),
+        std::pair("data.function", &config.data.function),
+        std::pair("data.validation_function", &config.data.validation_function),
+        std::pair("data.dataset", &config.data.dataset),
+        std::pair("data.validation_dataset", &config.data.validation_dataset),
+        std::pair("data.collate", &config.data.collate)}) {
     if (name->empty()) continue;
     if (!in_python) {
       out.push_back({{key}, "is for a model.module in Python, and there is none"});
@@ -194,8 +217,8 @@ void check_sizes(const Config& config, Problems& out) {
                      "counted; lower train.steps or [batch]",
                      step_tokens * static_cast<double>(config.train.steps), tokens_max)});
   }
-  if (config.data.validation_fraction == 0 && config.data.validation.empty() &&
-      config.train.evaluate_batches > 0) {
+  if (has_corpus(config) && config.data.validation_fraction == 0 &&
+      config.data.validation.empty() && config.train.evaluate_batches > 0) {
     out.push_back({{"data.validation_fraction", "train.evaluate_batches"},
                    "is 0, so there is nothing to evaluate on; raise it, or set "
                    "train.evaluate_batches = 0"});
@@ -297,6 +320,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_lora(config, problems);
   check_revisions(config, problems);
   check_data(config, problems);
+  check_python_batches(config, problems);
   check_module(config, problems);
   check_device(config, problems);
   check_model(config, problems);

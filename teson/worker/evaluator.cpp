@@ -43,10 +43,22 @@ class EvaluatorActor final : public job::Evaluator {
  private:
   Result<void> build() {
     TESON_TRY(config_, job::load_config(paths_.config()));
-    TESON_TRY(corpus_, data::open_prepared(prepared_));
-    TESON_TRY(batches_, data::validation_set(config_, *corpus_));
-    TESON_TRY(engine_, make_engine_(config_, corpus_->tokenizer().vocabulary_size()));
+    if (job::has_corpus(config_)) {
+      TESON_TRY(corpus_, data::open_prepared(prepared_));
+      TESON_TRY(batches_, data::validation_set(config_, *corpus_));
+    }
+    TESON_TRY(engine_, make_engine_(config_, corpus_ ? corpus_->tokenizer().vocabulary_size() : 0));
     return {};
+  }
+
+  // Without tokens, `step` is the index of a batch that Python makes. Those past its last count 0.
+  Result<data::Batch> read(std::uint32_t number) const {
+    if (batches_) return batches_->read(number);
+    data::Batch batch;
+    batch.rows = static_cast<std::size_t>(config_.batch.sequences);
+    batch.width = static_cast<std::size_t>(config_.batch.sequence_length) + 1;
+    batch.step = number;
+    return batch;
   }
 
   Result<double> measure(const std::string& path) {
@@ -60,15 +72,17 @@ class EvaluatorActor final : public job::Evaluator {
     }));
     double loss = 0;
     double targets = 0;
-    for (std::uint32_t number = 0; number < batches_->batches(); ++number) {
-      TESON_TRY(const data::Batch batch, batches_->read(number));
+    const std::uint32_t batches =
+        batches_ ? batches_->batches() : static_cast<std::uint32_t>(config_.train.evaluate_batches);
+    for (std::uint32_t number = 0; number < batches; ++number) {
+      TESON_TRY(const data::Batch batch, read(number));
       TESON_TRY(const float sum, engine_->loss(batch));
       loss += sum;
       targets += engine_->targets(batch);
     }
     if (targets > 0) return loss / targets;
     return fail(ErrorKind::invalid,
-                "the validation text that is measured has nothing to learn, such as an answer; "
+                "the validation data that is measured has nothing to learn, such as an answer; "
                 "raise train.evaluate_batches or data.validation_fraction");
   }
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Protocol
 
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
 from . import Settings
-from .user_code import load
+from .permutation import Permutation
+from .user_code import load, seed_all
 
 
 class Batches(Protocol):
@@ -29,16 +33,127 @@ class FunctionBatches:
 
     def __init__(self, settings: Settings) -> None:
         self._training = load(settings["data.function"])
-        self._validation_name = settings["data.validation_function"]
-        self.validation_batches = settings["train.evaluate_batches"] if self._validation_name else 0
+        self.validation_batches = 0
+        if settings["data.validation_function"]:
+            self._validation = load(settings["data.validation_function"])
+            self.validation_batches = settings["train.evaluate_batches"]
 
     def training(self, step: int, lane: int, microbatch: int) -> Any:
-        return self._training(step, lane, microbatch)
+        return _plain(self._training(step, lane, microbatch))
 
     def validation(self, index: int) -> Any:
-        return load(self._validation_name)(index)
+        return _plain(self._validation(index))
+
+
+class DatasetBatches:
+    """Shuffles a map-style data set as data::Sampler shuffles a corpus.
+
+    Which samples are held out depends on the data set's length alone, so runs with different seeds
+    have the same validation set.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._rows: int = settings["batch.sequences"]
+        self._dataset = _open_dataset(settings, "data.dataset")
+        collate = settings["data.collate"]
+        self._collate = load(collate) if collate else default_collate
+        length = len(self._dataset)
+        self.size = length
+        self._split: Permutation | None = None
+        if settings["data.validation_dataset"]:
+            self._validation_set = _open_dataset(settings, "data.validation_dataset")
+            self._validation_size = len(self._validation_set)
+        else:
+            fraction = settings["data.validation_fraction"]
+            self._validation_set = self._dataset
+            self._validation_size = max(1, round(length * fraction)) if fraction else 0
+            self.size -= self._validation_size
+            self._split = Permutation(length, 0, 0) if fraction else None
+        self._check_size()
+        full_batches = max(self._validation_size // self._rows, min(self._validation_size, 1))
+        self.validation_batches: int = min(full_batches, settings["train.evaluate_batches"])
+
+    def training(self, step: int, lane: int, microbatch: int) -> Any:
+        lanes, microbatches = self._settings["batch.lanes"], self._settings["batch.microbatches"]
+        first = ((step * lanes + lane) * microbatches + microbatch) * self._rows
+        orders: dict[int, Permutation] = {}
+        indices = []
+        for draw in range(first, first + self._rows):
+            epoch, position = divmod(draw, self.size)
+            if epoch not in orders:
+                orders[epoch] = Permutation(self.size, self._settings["train.seed"], epoch)
+            indices.append(orders[epoch](position))
+        return self._fetch(self._dataset, indices)
+
+    def validation(self, index: int) -> Any:
+        """Spreads the samples evenly over the set. One smaller than a batch repeats samples."""
+        wanted = self.validation_batches * self._rows
+        places = range(index * self._rows, (index + 1) * self._rows)
+        first = self.size if self._split else 0
+        indices = [first + place * self._validation_size // wanted for place in places]
+        return self._fetch(self._validation_set, indices)
+
+    def _fetch(self, dataset: Any, indices: list[int]) -> Any:
+        if self._split:
+            indices = [self._split(index) for index in indices]
+        fetch_many = getattr(dataset, "__getitems__", None)
+        samples = fetch_many(indices) if fetch_many else [dataset[index] for index in indices]
+        return _plain(self._collate(samples))
+
+    def _check_size(self) -> None:
+        if self.size == 0:
+            raise ValueError(
+                "data.dataset has one sample, which is held out; set data.validation_fraction = 0"
+            )
+        recorded = self._settings["data.dataset_size"]
+        if recorded not in (None, self.size):
+            raise ValueError(
+                f"data.dataset has {self.size} training samples, but data.dataset_size is "
+                f"{recorded}; restore the data set, or begin a new run (--start-anew)"
+            )
+
+
+def check_dataset(dataset: object, what: str) -> None:
+    """Raises unless `dataset`, which the message calls `what`, is map-style and has samples."""
+    kind = type(dataset).__name__
+    if isinstance(dataset, DataLoader):
+        raise TypeError(f"{what} is a DataLoader; give its dataset and its collate function")
+    if isinstance(dataset, Mapping):
+        raise TypeError(f"{what} is a {kind} with the keys {list(dataset)[:8]}; give one split")
+    if isinstance(dataset, IterableDataset) or not is_map_style(dataset):
+        raise TypeError(
+            f"{what} must be a map-style Dataset, with __len__ and __getitem__, found {kind}. An "
+            "IterableDataset cannot repeat a batch after a failure: store its samples, or make "
+            "batches in a function of (step, lane, microbatch), as data.function"
+        )
+    if len(dataset) == 0:  # type: ignore[arg-type]
+        raise ValueError(f"{what} is empty")
+
+
+def is_map_style(thing: object) -> bool:
+    return hasattr(type(thing), "__len__") and hasattr(type(thing), "__getitem__")
+
+
+def _open_dataset(settings: Settings, key: str) -> Any:
+    # Every process must get the same samples, even if they are drawn or split at random.
+    seed = settings["train.seed"] % 2**32
+    seed_all(seed)
+    dataset = load(settings[key])
+    if callable(dataset) and not is_map_style(dataset):
+        seed_all(seed)
+        dataset = dataset()
+    check_dataset(dataset, f"{key} ({settings[key]})")
+    return dataset
+
+
+def _plain(batch: Any) -> Any:
+    """torch.export can flatten a dict, but not a BatchEncoding."""
+    return dict(batch) if isinstance(batch, Mapping) else batch
 
 
 def open_batches(settings: Settings) -> Batches | None:
     """Returns None for a job that trains on a corpus."""
+    if settings["data.dataset"]:
+        return DatasetBatches(settings)
     return FunctionBatches(settings) if settings["data.function"] else None

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "teson/job/duration.h"
+#include "teson/job/python_batches.h"
 
 namespace teson::cluster {
 namespace {
@@ -14,7 +15,7 @@ constexpr double presumed_parameters_per_second = 50e6;
 constexpr std::size_t timed_commits_max = 64;
 
 double validation_steps(const job::Config& config) {
-  if (!config.data.function.empty()) return 0;
+  if (!job::has_validation(config)) return 0;
   // A forward pass is a third of a microbatch's work.
   return config.train.evaluate_batches / (3.0 * config.batch.lanes * config.batch.microbatches);
 }

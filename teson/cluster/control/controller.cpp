@@ -16,6 +16,7 @@
 #include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
+#include "teson/job/python_batches.h"
 #include "teson/net/address.h"
 
 namespace teson::cluster {
@@ -221,8 +222,7 @@ Result<void> Controller::start() {
     TESON_TRY(hosts_, Hosts::open(*system_, hosts_wanted_, folder_, config_, std::move(events)));
   }
   observer_ = system_->host<job::RunObserver>("observer", std::make_unique<Observer>(*this));
-  // Batches of a function are all for training.
-  if (config_.train.evaluate_batches > 0 && config_.data.function.empty())
+  if (job::has_validation(config_))
     evaluation_.emplace(config_, folder_.paths(), prepared_, *system_, journal_);
   if (config_.cluster.fault_tolerance) {
     lighthouse_address_ = config_.cluster.lighthouse;

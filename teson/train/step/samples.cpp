@@ -15,6 +15,8 @@ std::uint32_t number(int value) {
 Result<Samples> Samples::open(const job::Config& config, const std::filesystem::path& prepared) {
   Samples samples(config.batch);
   TESON_TRY(samples.skipped_, job::SkippedBatches::parse(config.data.skip_batches));
+  samples.seed_ = config.train.seed;
+  samples.dataset_size_ = static_cast<std::uint64_t>(config.data.dataset_size.value_or(0));
   if (!job::has_corpus(config)) return samples;
   TESON_TRY(samples.corpus_, data::open_prepared(prepared));
   const data::PreparedCorpus& corpus = *samples.corpus_;
@@ -58,12 +60,21 @@ Result<data::Batch> Samples::trial() const {
 std::vector<data::SampleId> Samples::ids(std::int64_t step, int lane, int microbatch) const {
   const auto count = static_cast<std::uint64_t>(batch_of(step));
   if (sampler_) return sampler_->samples_of(count, number(lane), number(microbatch));
-  // Whatever the function gives is new each time: there is no second epoch.
   const auto pass = (count * number(batch_.lanes) + number(lane)) * number(batch_.microbatches) +
                     number(microbatch);
   std::vector<data::SampleId> ids;
-  for (std::uint32_t row = 0; row < number(batch_.sequences); ++row)
-    ids.push_back({.epoch = 0, .index = pass * number(batch_.sequences) + row});
+  for (std::uint32_t row = 0; row < number(batch_.sequences); ++row) {
+    const std::uint64_t draw = pass * number(batch_.sequences) + row;
+    if (dataset_size_ == 0) {
+      // Whatever a function gives is new each time: there is no second epoch.
+      ids.push_back({.epoch = 0, .index = draw});
+      continue;
+    }
+    // python/teson/models/batches.py draws the same samples.
+    const std::uint64_t epoch = draw / dataset_size_;
+    const data::Permutation order(dataset_size_, seed_, epoch);
+    ids.push_back({.epoch = epoch, .index = order(draw % dataset_size_)});
+  }
   return ids;
 }
 

@@ -16,10 +16,10 @@
 namespace teson::train {
 
 /// What a run trains on: a prepared corpus; or batches that the engine makes itself
-/// (data.function), of which only their places in the run are known here. Threads: any.
+/// (data.function, data.dataset), of which only the sample ids are known here. Threads: any.
 class Samples {
  public:
-  /// `prepared`: the folder of the corpus; not looked at where there is a function.
+  /// `prepared`: the folder of the corpus; not looked at where there is none.
   static Result<Samples> open(const job::Config& config, const std::filesystem::path& prepared);
 
   /// A microbatch. Its tokens are empty where the engine makes it.
@@ -33,7 +33,7 @@ class Samples {
   /// The global batch of a step, both counted from 0: see data.skip_batches.
   std::int64_t batch_of(std::int64_t step) const { return skipped_.batch_of(step + 1) - 1; }
 
-  /// The corpus; null where there is a function.
+  /// The corpus; null where the engine makes the batches.
   const data::PreparedCorpus* corpus() const { return corpus_ ? &*corpus_ : nullptr; }
   /// The data::TokenizerConfig of a model that is trained on these samples, as JSON; may be empty.
   const std::string& tokenizer_config() const { return tokenizer_config_; }
@@ -44,6 +44,8 @@ class Samples {
 
   job::BatchSection batch_;
   job::SkippedBatches skipped_;
+  std::uint64_t seed_ = 0;
+  std::uint64_t dataset_size_ = 0;  ///< 0: the samples have no end
   std::optional<data::PreparedCorpus> corpus_;
   std::optional<data::Sampler> sampler_;
   std::string tokenizer_config_;

@@ -52,13 +52,7 @@ TESON_EXPORT const char* teson_open_checkpoint(const char* folder) {
   return (python::answer() = found.dump()).c_str();
 }
 
-/// Reads all weights of the checkpoint that was opened last. Returns an error's words, or null.
-TESON_EXPORT const char* teson_read_weights(float* weights, std::size_t elements) {
-  const auto read = teson::python::checkpoint->read_floats("weights", {weights, elements});
-  return read ? nullptr : (teson::python::answer() = read.error().message).c_str();
-}
-
-/// The same for the weights from element `first` on.
+/// Reads weights of the checkpoint that was opened last. Returns an error's words, or null.
 TESON_EXPORT const char* teson_read_weight_range(float* weights, std::size_t first,
                                                  std::size_t elements) {
   const auto read = teson::python::checkpoint->read(

@@ -39,7 +39,7 @@ class Evaluator(Actor):
 
     @endpoint
     def accuracy(self, checkpoint: pathlib.Path) -> float:
-        teson.load(checkpoint, self.model)  # type: ignore[no-untyped-call]
+        teson.load(checkpoint, self.model)
         right = [(self.model(x).argmax(1) == y).float().mean() for x, y in self.batches]
         return float(sum(right) / len(right))
 
@@ -77,7 +77,7 @@ class Evaluation:
 if __name__ == "__main__":
     teson.actor.unhandled_fault_hook = lambda failure: print(f"restarting: {failure}")
     evaluation = Evaluation()
-    teson.train(  # type: ignore[no-untyped-call]
+    teson.train(
         HERE / "digits.toml", SETTINGS, run_dir=RUN, start_anew=True, on_step=evaluation.catch_up
     )
     evaluation.catch_up()

@@ -1,4 +1,6 @@
-"""Training that survives failures, for PyTorch modules: docs/own_model.md of Tesón's sources."""
+"""Training that survives failures, for PyTorch modules: docs/python.md of Tesón's sources."""
+
+from __future__ import annotations
 
 import ctypes
 import json
@@ -8,38 +10,145 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Union
+
+if TYPE_CHECKING:
+    import torch
+
+    _Path = Union[str, os.PathLike[str]]
+    _Data = Union[_Path, Sequence[Any], torch.utils.data.Dataset[Any], Callable[..., Any]]
 
 __all__ = ["load", "train"]
 PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 LIBRARY = pathlib.Path(__file__).with_name("rank.so")
+_LOAD_ELEMENTS = 1 << 22  # that `load` holds at a time
 
 
-def train(config, settings=None, *, run_dir=None, start_anew=False, on_step=None, rewind=None):
-    """Trains as the TOML file `config` says, and returns the run's summary: summary.json as a dictionary.
+def train(
+    config: _Path | Callable[[], torch.nn.Module] | None = None,
+    settings: Mapping[str, Any] | None = None,
+    *,
+    model: Callable[[], torch.nn.Module] | str | None = None,
+    init_from: _Path | None = None,
+    lora: int | Mapping[str, Any] | None = None,
+    loss: Callable[[Any, Any], Any] | str | None = None,
+    data: _Data | None = None,
+    collate: Callable[[list[Any]], Any] | str | None = None,
+    validation: _Data | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
+    batch_size: int | None = None,
+    sequence_length: int | None = None,
+    learning_rate: float | None = None,
+    shards: int | None = None,
+    replicas: int | None = None,
+    nodes: int | None = None,
+    hosts: Sequence[str] | None = None,
+    run_dir: _Path | None = None,
+    start_anew: bool = False,
+    on_step: Callable[[dict[str, Any]], object] | None = None,
+    rewind: int | str | None = None,
+    debug: bool = False,
+) -> dict[str, Any]:
+    """Trains a model in worker processes, and returns the run's summary.json as a dictionary.
 
-    settings    values that replace the file's: {"train.steps": 500}
-    run_dir     the run's folder; an earlier run in it is resumed, or with `start_anew` moved aside
-    on_step     called with each committed step as it comes: {"step": 1, "loss": 6.2, …}, a line of metrics.jsonl
-    rewind      a checkpoint's step, or "latest": as `teson train --rewind`
+        teson.train(make_model, loss=loss, data=dataset, shards=8)
+        teson.train(init_from="HuggingFaceTB/SmolLM2-135M-Instruct", data="chats.jsonl", lora=8)
+        teson.train("job.toml", {"train.steps": 500})
 
-    The model runs in processes of their own: it is named in the configuration, and nothing of this process reaches it. An interrupt
-    ends the run at the next step, with a checkpoint; the same call resumes.
+    Workers import functions and data sets by their module-level names, so a script needs an
+    `if __name__ == "__main__":` guard. Ctrl-C checkpoints and stops; the same call resumes.
+
+    Args:
+        config: A function or class that builds the model, or a TOML file.
+        settings: Any configuration keys, such as {"optimizer.warmup_steps": 100}.
+        model: What builds the model, if `config` is a file.
+        init_from: Initial weights: a Hugging Face Hub name or folder, a run or a checkpoint.
+        lora: The rank of LoRA adapters, or the keys of [lora] as a dictionary.
+        loss: Takes the module's output and the targets; returns a mean, or a sum and a count.
+        data: Corpus files; a map-style Dataset, or a function that returns one; or a function of
+            (step, lane, microbatch) that returns a batch.
+        collate: Makes a batch from a list of a Dataset's samples.
+        validation: Like `data`; a batch function takes an index. Default: 5% of a corpus or Dataset.
+        steps, epochs: The length of the run; give one of them.
+        batch_size: Samples per step, on all workers together.
+        sequence_length: Tokens per sample.
+        learning_rate: The schedule's peak.
+        shards: Workers over which parameters, gradients and optimizer state are sharded (FSDP).
+        replicas: Data-parallel copies of these; a failed one recovers from the others.
+        nodes, hosts: As `teson train --nodes` and `--hosts`.
+        run_dir: The run's folder. An earlier run in it is resumed, or with `start_anew` moved aside.
+        on_step: Called with each line of metrics.jsonl as it comes: {"step": 1, "loss": 6.2, …}.
+        rewind: A checkpoint's step, or "latest": as `teson train --rewind`.
+        debug: Runs the job eagerly in this process, for `breakpoint()`, and saves nothing.
+
+    Raises:
+        TypeError, ValueError: The arguments are wrong, and nothing has started.
+        RuntimeError: The run has failed.
     """
-    settings = {"model.python": sys.executable, **(settings or {})}
+    from teson import keywords, naming
+
+    naming.refuse_recursion()
+    file, model = keywords.split_first_argument(config, model, init_from, settings)
+    if steps is not None and epochs is not None:
+        raise ValueError("give steps or epochs, not both")
+    given = {
+        **keywords.model_keys(model, loss, lora),
+        **keywords.data_keys(data, collate, validation),
+        "train.init_from": init_from,
+        "train.steps": steps,
+        "train.epochs": epochs,
+        "batch.sequence_length": sequence_length,
+        "optimizer.learning_rate": learning_rate,
+        "cluster.shards": shards,
+        "cluster.replicas": replicas,
+    }
+    keys = {"model.python": sys.executable, **keywords.merge(given, settings or {})}
     if run_dir is not None:
-        settings["run.dir"] = str(run_dir)
-    sets = [part for key, value in settings.items() for part in ("--set", f"{key}={json.dumps(value, ensure_ascii=False)}")]
-    folder = _folder_of(_output_of("config", str(config), *sets))
+        keys["run.dir"] = str(run_dir)
+    hosts = hosts.split(",") if isinstance(hosts, str) else hosts
+    if file is None:
+        keys = {**keywords.defaults_without_file(keys, nodes or len(hosts or ())), **keys}
+        keys.setdefault("batch.lanes", keywords.choose_lanes(keys, batch_size, start_anew))
+    if batch_size is not None:
+        keys.update(keywords.batch_keys(batch_size, _check(file, keys), keys))
+    checked = _check(file, keys)
+
+    flags = ["--start-anew"] * start_anew
+    for flag, value in (("--rewind", rewind), ("--nodes", nodes), ("--hosts", hosts and ",".join(hosts))):
+        flags += [] if value is None else [flag, str(value)]
+    environment = dict(os.environ)
+    if any(thing is not None for thing in (model, loss, data, collate, validation)):
+        environment["PYTHONPATH"] = naming.import_path()
+    with tempfile.NamedTemporaryFile(suffix=".toml") as empty:
+        command = [str(PROGRAM), "train", file or empty.name, *_sets_of(keys), *flags]
+        if debug:
+            from teson.debug import debug_here
+
+            return debug_here(command, on_step)
+        return _run(command, environment, _folder_of(checked), on_step, rewinds=rewind is not None)
+
+
+def _sets_of(keys: Mapping[str, Any]) -> list[str]:
+    return [part for key, value in keys.items() for part in ("--set", f"{key}={json.dumps(value, ensure_ascii=False, default=os.fspath)}")]
+
+
+def _check(file: str | None, keys: Mapping[str, Any]) -> str:
+    """Returns the whole configuration as TOML."""
+    return _output_of("config", *([file] if file else []), *_sets_of(keys))
+
+
+def _run(command, environment, folder, on_step, rewinds):
     end = folder / "summary.json"
     before = _status_of(end)
     news = _News(folder / "metrics.jsonl")
-    command = [PROGRAM, "train", str(config), *sets] + ["--start-anew"] * start_anew
-    if rewind is not None:
-        command += ["--rewind", str(rewind)]
+    if rewinds:
         news.ignore_present_steps()
     # In a group of its own: an interrupt comes by way of this process alone.
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, preexec_fn=_tie_to_actor_program()) as run:
+    with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True, preexec_fn=_tie_to_actor_program()) as run:
         try:
             while on_step and run.poll() is None:
                 news.tell(on_step)
@@ -58,29 +167,36 @@ def train(config, settings=None, *, run_dir=None, start_anew=False, on_step=None
     raise RuntimeError(reason or f"`teson train` has ended with status {run.returncode}; it has said why on standard error")
 
 
-def load(run, module):
+def load(run: _Path, module: torch.nn.Module) -> int:
     """Copies the weights of a run's newest checkpoint into `module`, by their names; returns the step they are of.
 
     `run` is a run's folder or a checkpoint's. Parameters that the run has not trained stay as they are.
+    The others keep their dtype and device.
     """
     import torch
     library = ctypes.CDLL(str(LIBRARY))
-    library.teson_open_checkpoint.restype = library.teson_read_weights.restype = ctypes.c_char_p
+    library.teson_open_checkpoint.restype = library.teson_read_weight_range.restype = ctypes.c_char_p
     found = json.loads(library.teson_open_checkpoint(os.fsencode(run)))
     if "error" in found:
         raise ValueError(found["error"])
-    weights = torch.empty(found["elements"])
-    error = library.teson_read_weights(ctypes.c_void_p(weights.data_ptr()), ctypes.c_size_t(found["elements"]))
-    if error:
-        raise ValueError(error.decode())
     places = {**dict(module.named_parameters()), **dict(module.named_buffers())}
-    with torch.no_grad():
-        for parameter in found["parameters"]:
-            place = places.get(parameter["name"])
-            if place is None or list(place.shape) != parameter["shape"]:
-                raise ValueError(f"'{run}' holds {parameter['name']} of shape {parameter['shape']}, which the module does not have")
-            part = weights[parameter["offset"]:]
-            place.copy_(part[:place.numel()].view(place.shape))
+    for parameter in found["parameters"]:
+        place = places.get(parameter["name"])
+        if place is None or list(place.shape) != parameter["shape"]:
+            raise ValueError(f"'{run}' holds {parameter['name']} of shape {parameter['shape']}, which the module does not have")
+        if place.is_meta:
+            raise ValueError(f"{parameter['name']} is on the meta device, which cannot hold weights; call module.to_empty() first")
+    buffer = torch.empty(_LOAD_ELEMENTS, dtype=torch.float32, device="cpu")
+    for parameter in found["parameters"]:
+        place = places[parameter["name"]].detach()
+        dense = place.contiguous()
+        for index, part in enumerate(dense.view(-1).split(_LOAD_ELEMENTS)):
+            first = parameter["offset"] + index * _LOAD_ELEMENTS
+            error = library.teson_read_weight_range(ctypes.c_void_p(buffer.data_ptr()), ctypes.c_size_t(first), ctypes.c_size_t(part.numel()))
+            if error:
+                raise ValueError(error.decode())
+            part.copy_(buffer[:part.numel()])
+        place.copy_(dense)
     return found["step"]
 
 

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from . import Settings
 from .permutation import Permutation
-from .user_code import load, seed_all
+from .user_code import import_all, load
 
 
 class Batches(Protocol):
@@ -32,6 +32,7 @@ class FunctionBatches:
     size = None
 
     def __init__(self, settings: Settings) -> None:
+        import_all(settings)
         self._training = load(settings["data.function"])
         self.validation_batches = 0
         if settings["data.validation_function"]:
@@ -136,12 +137,9 @@ def is_map_style(thing: object) -> bool:
 
 
 def _open_dataset(settings: Settings, key: str) -> Any:
-    # Every process must get the same samples, even if they are drawn or split at random.
-    seed = settings["train.seed"] % 2**32
-    seed_all(seed)
+    import_all(settings)  # both sets start from one seed, so a random split is the same for both
     dataset = load(settings[key])
     if callable(dataset) and not is_map_style(dataset):
-        seed_all(seed)
         dataset = dataset()
     check_dataset(dataset, f"{key} ({settings[key]})")
     return dataset

@@ -10,7 +10,7 @@ import torch
 from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
 from . import Settings, calling
-from .user_code import enter_train_mode, load, seed_all
+from .user_code import enter_train_mode, import_all, load, seed_all
 
 TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
 
@@ -22,6 +22,9 @@ def has_corpus(settings: Settings) -> bool:
 def build_module(settings: Settings) -> torch.nn.Module:
     """Calls model.module with the run's seed, and returns the result in train mode."""
     seed_all(settings["train.seed"] % 2**32)
+    # In jobs from before train.route, what the import draws shifts the initial weights.
+    if settings["train.route"] is not None or settings["data.dataset"]:
+        import_all(settings)
     name = settings["model.module"]
     module = load(name)(settings) if name == TRANSFORMERS_MODULE else load(name)()
     if not isinstance(module, torch.nn.Module):

@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import ast
+import functools
 import importlib
 import os
 import random
+import re
 import sys
 from typing import Any
 
 import torch
 
+from . import Settings
+
+_NAMES = ("model.module", "model.loss", "data.function", "data.dataset", "data.validation_dataset")
+
 
 def load(name: str) -> Any:
-    """What "FILE.py:NAME" or "PACKAGE.MODULE:NAME" stands for."""
+    """What "FILE.py:NAME" or "PACKAGE.MODULE:NAME" stands for.
+
+    NAME may be followed by literal arguments, "NAME(2, width=64)": these make a functools.partial.
+    """
+    if bound := re.fullmatch(r"(.*?:[\w.]+)(\(.*\))", name):
+        call = ast.parse(f"f{bound[2]}", mode="eval").body
+        if not isinstance(call, ast.Call):
+            raise ValueError(f"expected NAME or NAME(ARGUMENTS), found '{name}'")
+        keywords = {str(each.arg): ast.literal_eval(each.value) for each in call.keywords}
+        return functools.partial(load(bound[1]), *map(ast.literal_eval, call.args), **keywords)
     place, _, attribute = name.rpartition(":")
     if place.endswith(".py"):
         path = os.path.abspath(place)
@@ -33,6 +49,19 @@ def load(name: str) -> Any:
     for part in attribute.split("."):
         found = getattr(found, part)
     return found
+
+
+def import_all(settings: Settings) -> None:
+    """Imports the job's files in one order and from one seed, then seeds again.
+
+    So whatever they draw, and whatever is built next, is the same in every process.
+    """
+    seed = settings["train.seed"] % 2**32
+    seed_all(seed)
+    for key in _NAMES:
+        if settings[key]:
+            load(settings[key])
+    seed_all(seed)
 
 
 def seed_all(seed: int) -> None:

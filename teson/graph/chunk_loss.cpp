@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <iterator>
+#include <set>
 #include <string>
 #include <unordered_map>
 #include <unordered_set>
@@ -125,10 +126,43 @@ class Head {
     row_wise_.insert(reader.results[0]);
     if (name == "aten::_log_softmax") return is_over_columns(1);
     if (name == "aten::_log_softmax_backward_data") return is_over_columns(2);
-    // Only a gradient of 1 is known before the loss.
-    if (name == "aten::nll_loss_backward")
-      return name_of_maker(reader.arguments[0].values[0]) == "aten::ones_like";
+    if (name == "aten::nll_loss_backward") return find_scale(reader.arguments[0].values[0]);
     return name == "aten::_to_copy" && read.contiguous();
+  }
+
+  // The loss's gradient must be known before the loss: 1, times or over numbers such as a count.
+  bool find_scale(ValueId gradient) {
+    while (graph_.at(gradient).sizes.empty()) {
+      const std::int32_t maker = makers_[index(viewed(graph_, makers_, gradient))];
+      if (maker < 0) return false;
+      const Node& factor = node(index(maker));
+      scale_.insert(scale_.begin(), index(maker));
+      const std::string name = factor.name();
+      if (name == "aten::ones_like") return true;
+      if ((name != "aten::mul.Tensor" && name != "aten::div.Tensor") ||
+          factor.arguments[0].is_constant() ||
+          !std::ranges::all_of(factor.arguments[1].values,
+                               [&](ValueId other) { return is_known_before(other); }))
+        return false;
+      gradient = factor.arguments[0].values[0];
+    }
+    return false;
+  }
+
+  // Whether a value can be computed without the logits. Notes the nodes that must move up for it.
+  bool is_known_before(ValueId value) {
+    std::unordered_set<ValueId> seen;
+    for (std::vector<ValueId> open{value}; !open.empty();) {
+      const ValueId next = open.back();
+      open.pop_back();
+      const std::int32_t maker = next == no_value ? -1 : makers_[index(next)];
+      if (maker < 0 || index(maker) < members_.front() || !seen.insert(next).second) continue;
+      if (index(maker) == members_.front() || node(index(maker)).random) return false;
+      if (index(maker) > loss_) moved_up_.insert(index(maker));
+      for (const Argument& argument : node(index(maker)).arguments)
+        open.insert(open.end(), argument.values.begin(), argument.values.end());
+    }
+    return true;
   }
 
   ValueId add_value(Value value) {
@@ -188,7 +222,7 @@ class Head {
     parts_[hidden_] = cut(hidden_);
     parts_[targets_] = cut(targets_);
     for (const std::size_t place : members_) {
-      if (node(place).name() == "aten::nll_loss_backward") add_one(node(place));
+      if (node(place).name() == "aten::nll_loss_backward") add_scale(node(place));
       Node part = node(place);
       part.phase = Phase::forward;
       for (Argument& argument : part.arguments)
@@ -210,15 +244,19 @@ class Head {
   }
 
   // The gradient of the loss, which all chunks share.
-  void add_one(const Node& backward) {
-    const ValueId one = viewed(graph_, makers_, backward.arguments[0].values[0]);
-    if (parts_.contains(one)) return;
-    Node node = graph_.nodes[index(makers_[index(one)])];
-    node.phase = Phase::forward;
-    node.arguments[0] = Argument::of(losses_.front());
-    node.results = {graph_.add_value(graph_.at(one).sizes, graph_.at(one).dtype)};
-    parts_[one] = node.results[0];
-    made_.push_back(std::move(node));
+  void add_scale(const Node& backward) {
+    const ValueId gradient = viewed(graph_, makers_, backward.arguments[0].values[0]);
+    if (parts_.contains(gradient)) return;
+    ValueId last = losses_.front();
+    for (const std::size_t place : scale_) {
+      Node factor = node(place);
+      factor.phase = Phase::forward;
+      factor.arguments[0] = Argument::of(last);
+      last = graph_.add_value({}, graph_.at(factor.results[0]).dtype);
+      factor.results = {last};
+      made_.push_back(std::move(factor));
+    }
+    parts_[gradient] = last;
   }
 
   // The chunks' losses are added, and the gradients of their hidden states lie beside each other.
@@ -242,8 +280,12 @@ class Head {
   void put() {
     std::vector<Node> nodes;
     for (std::size_t place = 0; place < graph_.nodes.size(); ++place) {
-      if (place == loss_) std::ranges::move(made_, std::back_inserter(nodes));
-      if (!std::ranges::binary_search(members_, place))
+      if (place == loss_) {
+        for (const std::size_t early : moved_up_)
+          nodes.push_back(std::move(graph_.nodes[early]));
+        std::ranges::move(made_, std::back_inserter(nodes));
+      }
+      if (!std::ranges::binary_search(members_, place) && !moved_up_.contains(place))
         nodes.push_back(std::move(graph_.nodes[place]));
     }
     graph_.nodes = std::move(nodes);
@@ -254,6 +296,8 @@ class Head {
   std::vector<std::int32_t> makers_;
   std::size_t loss_;
   std::vector<std::size_t> members_;      // places, ascending
+  std::vector<std::size_t> scale_;        // places of what makes the loss's gradient, in order
+  std::set<std::size_t> moved_up_;        // places of what its factors need
   std::unordered_set<ValueId> row_wise_;  // logits, and what is made of them
   ValueId hidden_ = no_value, targets_ = no_value;
   // What the work results in besides the loss; none in a graph without backward pass.

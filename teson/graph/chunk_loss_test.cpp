@@ -60,5 +60,23 @@ TEST(ChunkLoss, gives_the_same_without_the_logits_of_all_tokens) {
   }
 }
 
+TEST(ChunkLoss, takes_any_scale_that_is_known_before_the_loss) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
+  at::manual_seed(1);
+  const at::Tensor tokens = some_tokens();
+  for (const bool is_known : {true, false}) {
+    const Trained trained(
+        [is_known](const at::Tensor& x, const Weights& w) {
+          const at::Tensor sum = loss(x, w);
+          const at::Tensor mean = sum / (x.narrow(1, 1, length) >= 0).sum();
+          return mean * (is_known ? (x > 5).sum() : mean.detach());
+        },
+        {{vocabulary, width}, {width, width}, {vocabulary, width}});
+    const auto executor =
+        Executor::create(expect_right(trained, tokens), trained.flat.const_data_ptr()).value();
+    EXPECT_EQ(executor->bytes() < logit_bytes, is_known);
+  }
+}
+
 }  // namespace
 }  // namespace teson::graph

@@ -52,6 +52,10 @@ class Server:
                 self._reader = DocumentReader(request["options"])
             path = os.fsdecode(argument)
             return self._reader.read(path, request["kind"], request["first_line"], self._emit)
+        if command == "model":
+            from teson.models.prepare import prepare
+
+            return prepare(request)
         if command == "download":
             from .hub import download
 

@@ -1,0 +1,90 @@
+"""`python -m teson.models.compiled_worker`: a rank that runs an exported model on Python's batches.
+
+The model's module is not built here. python/engines/libtorch/compiled_rank.cpp is the other half.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import json
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable
+from typing import Any
+
+from teson.worker import words_of
+
+from .library import open_library
+
+_OPEN = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_char_p)
+_PLACE = (ctypes.c_bool, ctypes.c_int64, ctypes.c_int32, ctypes.c_int32, ctypes.c_uint32)
+_PACK = ctypes.CFUNCTYPE(ctypes.c_bool, *_PLACE, ctypes.c_char_p, ctypes.c_void_p)
+
+
+class _Callbacks(ctypes.Structure):
+    _fields_ = [("open", _OPEN), ("pack", _PACK)]
+
+
+class _Packer:
+    """It imports torch only once the process belongs to its parent, since that takes seconds."""
+
+    def open(self, settings: bytes) -> None:
+        from .batches import open_batches
+        from .user_code import seed_all
+
+        parsed = json.loads(settings)
+        seed_all(parsed["train.seed"] % 2**32)
+        self._batches = open_batches(parsed)
+
+    def pack(
+        self,
+        training: bool,
+        step: int,
+        lane: int,
+        microbatch: int,
+        seed: int,
+        signature: bytes,
+        address: int,
+    ) -> None:
+        from .batch_layout import pack
+        from .user_code import seed_all
+
+        batches = self._batches
+        assert batches is not None
+        seed_all(seed)
+        batch = batches.training(step, lane, microbatch) if training else batches.validation(step)
+        pack(batch, signature.decode(), address)
+
+
+def main() -> None:
+    library, refusal = open_library(with_libtorch=True)
+    if refusal:
+        raise refusal
+
+    def reporting(function: Callable[..., None]) -> Callable[..., bool]:
+        def call(*arguments: Any) -> bool:
+            try:
+                function(*arguments)
+            except BaseException as error:
+                traceback.print_exc()
+                words: str = words_of(error)  # type: ignore[no-untyped-call]
+                library.teson_answer(words.encode(errors="replace"))
+                return False
+            return True
+
+        return call
+
+    faulthandler.register(signal.SIGQUIT, all_threads=False)
+    packer = _Packer()
+    callbacks = _Callbacks(_OPEN(reporting(packer.open)), _PACK(reporting(packer.pack)))
+    status = library.teson_run_compiled_rank(ctypes.byref(callbacks))
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(status)  # threads of the user's may still run
+
+
+if __name__ == "__main__":
+    main()

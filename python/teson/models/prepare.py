@@ -1,0 +1,194 @@
+"""Looks at a Python model once before workers start, and exports it if the compiler can serve.
+
+The caller is cluster::prepare_python_model. docs/formats/model.md describes the files.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pathlib
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import zip_longest
+from typing import Any, BinaryIO
+
+import torch
+
+from teson.prepare.problems import InputError
+
+from . import Settings
+from .batch_layout import offsets_of, signature, tensors_of
+from .batches import Batches, open_batches
+from .deferred import build_deferred
+from .flops import count_flops
+from .library import open_library
+from .program import Unsupported, encode
+from .state import WEIGHTS_FILE, State
+from .task import Task, build_module
+from .trace import trace
+from .user_code import seed_all
+
+FORMAT = 1
+MODEL_FILE = "model.json"
+SAMPLED_BATCHES = 16
+
+
+@contextmanager
+def _replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
+    unfinished = path.with_name(f"{path.name}.unfinished")
+    try:
+        with unfinished.open("wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        unfinished.replace(path)
+    finally:
+        unfinished.unlink(missing_ok=True)
+
+
+def _one_shape(batches: Iterator[Any], kind: str) -> Any:
+    first = next(batches)
+    for batch in batches:
+        if signature(batch) != signature(first):
+            raise Unsupported(f"{kind} vary in shape: {signature(first)}, {signature(batch)}")
+    return first
+
+
+class _Exporter:
+    def __init__(self, request: dict[str, Any]) -> None:
+        self._request = request
+        self._settings: Settings = request["settings"]
+        self._folder = pathlib.Path(request["folder"])
+        seed_all(self._settings["train.seed"] % 2**32)
+        self._batches: Batches | None = open_batches(self._settings)
+        module, initial = build_deferred(lambda: build_module(self._settings))
+        self._task = Task(module, self._settings)
+        self._state = State(module, initial, self._settings)
+        self._packed = request["packed"] and self._task.takes_positions
+
+    def run(self) -> dict[str, Any]:
+        self._folder.mkdir(exist_ok=True)
+        if not any(entry.kind == "trained" for entry in self._state.entries):
+            raise InputError(f"{self._settings['model.module']} has no parameter to train")
+        path = self._folder / MODEL_FILE
+        before = json.loads(path.read_bytes()) if self._request["resumes"] and path.exists() else {}
+        model = {
+            "format": FORMAT,
+            "route": "hooks",
+            "reason": before.get("reason") or 'train.route = "hooks"',
+            "parameters": [entry.describe() for entry in self._state.entries],
+        }
+        if self._settings["train.route"] in ("auto", "compiler"):
+            try:
+                model |= self._export(before)
+            except Unsupported as problem:
+                model["reason"] = str(problem)
+        # A resumed run that has to keep the compiler is refused, and must find its files again.
+        if model["route"] == "compiler" or self._settings["train.route"] != "compiler":
+            with _replacing(path) as file:
+                file.write(json.dumps(model).encode())
+        batches = self._batches
+        return {
+            "route": model["route"],
+            "reason": model["reason"],
+            "packed": self._packed,
+            "dataset_size": batches and batches.size,
+            "validation_batches": batches and batches.validation_batches,
+        }
+
+    def _export(self, before: dict[str, Any]) -> dict[str, Any]:
+        if self._request["obstacle"]:
+            if not before:
+                (self._folder / WEIGHTS_FILE).unlink(missing_ok=True)
+            raise Unsupported(self._request["obstacle"])
+        if self._batches is not None and (refusal := open_library(with_libtorch=True)[1]):
+            raise Unsupported(str(refusal))
+        training, validation = self._sample_batches()
+        self._state.cast()
+        found = self._write_program("training", training)
+        self._task.eval()
+        for name, batch in zip_longest(("evaluation", "evaluation_short"), validation):
+            (self._folder / f"{name}.json").unlink(missing_ok=True)
+            if batch is not None:
+                self._write_program(name, batch)
+        base = self._settings["base_model_dir"] if self._request["keeps_base"] else ""
+        table = self._state.locate(base)
+        if before.get("route") == "compiler" and (self._folder / WEIGHTS_FILE).exists():
+            table = _unchanged(before["parameters"], table)
+        elif not self._settings["describe"]:
+            with _replacing(self._folder / WEIGHTS_FILE) as file:
+                self._state.write(table, file)
+        return {"route": "compiler", "reason": "", "parameters": table, **found}
+
+    def _sample_batches(self) -> tuple[Any, list[Any]]:
+        """Returns a training batch, and a validation batch of each shape."""
+        settings, batches = self._settings, self._batches
+        if batches is None:
+            shape = (settings["batch.sequences"], settings["batch.sequence_length"] + 1)
+            tokens = torch.zeros((2, *shape) if self._packed else shape, dtype=torch.int64)
+            last = tokens[..., : self._request["last_rows"] or None, :]
+            validation = [tokens] if last.shape == tokens.shape else [tokens, last]
+            return tokens, validation if settings["train.evaluate_batches"] else []
+        lanes, steps = settings["batch.lanes"], settings["train.steps"]
+        count = min(SAMPLED_BATCHES, steps * lanes)
+        # Each step has other lanes, so this also finds shapes that change from step to step.
+        places = [(i % steps, i % lanes, i % settings["batch.microbatches"]) for i in range(count)]
+        training = _one_shape((batches.training(*place) for place in places), "batches")
+        if not batches.validation_batches:
+            return training, []
+        indices = range(batches.validation_batches)
+        return training, [_one_shape(map(batches.validation, indices), "validation batches")]
+
+    def _write_program(self, name: str, batch: Any) -> dict[str, Any]:
+        traced = trace(self._task, self._state, batch, from_corpus=self._batches is None)
+        calls = traced.program.live(traced.loss)
+        with _replacing(self._folder / f"{name}.bin") as constants:
+            program = {
+                "format": FORMAT,
+                "batch": signature(batch),
+                "batch_bytes": offsets_of(tensors_of(batch))[-1],
+                "loss": encode(calls, constants),
+                "count": encode(traced.program.needed_for([traced.count]), constants),
+            }
+        with _replacing(self._folder / f"{name}.json") as file:
+            file.write(json.dumps(program).encode())
+        forward, backward = count_flops(calls)
+        return {
+            "packed": self._packed,
+            "recomputes": traced.recomputes,
+            "forward_flops": forward,
+            "backward_flops": backward,
+        }
+
+
+def _unchanged(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """A resumed run reads its frozen weights where it first found them."""
+    for old, new in zip([*before, {}], [*now, {}]):
+        name = new.get("name") or old.get("name")
+        if any(old.get(key) != new.get(key) for key in ("name", "kind", "shape")):
+            raise InputError(
+                f"the model's parameters have changed since the run began, first {name}; "
+                "restore its code, or start another run (--run-dir)"
+            )
+        if old.get("kind") == "frozen" and "base" in old and old != new:
+            raise InputError(
+                f"train.init_from has changed since the run began, first {name}. Checkpoints do "
+                "not hold frozen weights, so restore the base model, or start another run"
+            )
+    return before
+
+
+def prepare(request: dict[str, Any]) -> dict[str, Any]:
+    """Errors of the user's code become InputError."""
+    from teson.worker import words_of
+
+    sys.path.insert(1, os.getcwd())  # as in a worker
+    os.environ["PYTHONBREAKPOINT"] = "0"  # standard input is the controller's socket
+    try:
+        return _Exporter(request).run()
+    except (InputError, MemoryError):
+        raise
+    except (Exception, SystemExit) as error:
+        raise InputError(words_of(error)) from error  # type: ignore[no-untyped-call]

@@ -5,11 +5,13 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
+#include "apps/worker/check_exported.h"
 #include "apps/worker/device_checks.h"
 #include "apps/worker/devices.h"
 #include "apps/worker/dry_run.h"
 #include "apps/worker/generate.h"
 #include "apps/worker/graph.h"
+#include "teson/engine/exported/exported_engine.h"
 #include "teson/engine/llama_engine.h"
 #include "teson/job/run_signals.h"
 #include "teson/worker/rank.h"
@@ -40,6 +42,12 @@ void follow_parent(int, char**, char** environment) {
 [[gnu::section(".preinit_array"), gnu::used]] void (*const kFollowParent)(int, char**,
                                                                           char**) = follow_parent;
 
+teson::Result<std::unique_ptr<teson::train::Engine>> make_engine(const teson::job::Config& config,
+                                                                 std::size_t vocabulary) {
+  if (teson::job::is_python_model(config)) return teson::engine::exported_engine(config);
+  return teson::engine::llama_engine(config, vocabulary);
+}
+
 }  // namespace
 
 int main(int argc, char** argv) {
@@ -48,7 +56,9 @@ int main(int argc, char** argv) {
   std::signal(SIGCHLD, SIG_DFL);  // whoever started us may have ignored it
   const std::string_view verb = argc > 1 ? argv[1] : "";
   const auto arguments = std::vector<std::string>(argv + std::min(argc, 2), argv + argc);
-  if (verb == "rank") return teson::worker::run_rank(teson::engine::llama_engine);
+  if (verb == "rank") return teson::worker::run_rank(make_engine);
+  if (verb == "check-exported" && argc == 4)
+    return teson::apps::run_check_exported(argv[2], argv[3]);
   if (verb == "generate") return teson::apps::run_generate(arguments);
   if (verb == "graph") return teson::apps::run_graph(arguments);
   if (verb == "dry-run" && argc == 3) return teson::apps::run_dry_run(argv[2]);

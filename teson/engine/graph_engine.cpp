@@ -75,12 +75,7 @@ class GraphEngine final : public TorchEngine {
 
   // Without a gradient: the forward pass alone.
   Result<float> run(const data::Batch& batch, float* gradient) {
-    at::Tensor input;
-    try {
-      input = input_of(batch);
-    } catch (const std::exception& error) {
-      return from_torch("reading a batch", error);
-    }
+    TESON_TRY(const at::Tensor input, TorchEngine::input(batch, gradient != nullptr));
     TESON_TRY(const Pass* const pass, pass_for(input, gradient != nullptr));
     seed(batch);
     if (debug_) return graph::run_checked(*pass->executor, input.const_data_ptr(), gradient);

@@ -110,25 +110,6 @@ std::vector<model::NamedParameter> trained_parameters(const torch::nn::Module& m
   return parameters;
 }
 
-// A graph runs no hooks: what they saw during its capture holds for all its passes.
-Result<std::unique_ptr<train::Engine>> engine_that_reports_use(
-    const job::Config& config, const std::vector<model::NamedParameter>& parameters,
-    const Passes& passes, c10::Device device) {
-  const auto used = std::make_shared<std::vector<std::uint8_t>>(parameters.size());
-  const auto loss_sum = [used, passes](const at::Tensor& input, bool training) {
-    if (training) std::ranges::fill(*used, 0);
-    return passes(input, training);
-  };
-  TESON_TRY(auto engine, make_engine(config, parameters, loss_sum, {}, device));
-  for (std::size_t i = 0; i < parameters.size(); ++i) {
-    parameters[i].tensor.register_hook([used, i](const at::Tensor& gradient) {
-      if (gradient.defined()) (*used)[i] = 1;
-    });
-  }
-  dynamic_cast<TorchEngine&>(*engine).report_use(used);
-  return engine;
-}
-
 }  // namespace
 
 Result<std::unique_ptr<train::Engine>> own_module_engine(const job::Config& config,
@@ -152,8 +133,8 @@ Result<std::unique_ptr<train::Engine>> own_module_engine(const job::Config& conf
       averages.push_back({tensor, tensor.to(at::kFloat, false, true).set_requires_grad(true)});
       parameters.push_back({.name = name, .tensor = averages.back().kept, .averaged = true});
     }
-    return engine_that_reports_use(
-        config, parameters, Passes(std::move(own), std::move(constants), std::move(averages)),
+    return make_engine_that_reports_use(
+        config, parameters, Passes(std::move(own), std::move(constants), std::move(averages)), {},
         device);
   } catch (const std::exception& error) {
     return fail(ErrorKind::invalid, fmt::format("building the module: {}", error.what()));

@@ -1,7 +1,9 @@
 #include "teson/engine/torch_engine.h"
 
+#include <algorithm>
 #include <utility>
 
+#include <ATen/CPUGeneratorImpl.h>
 #include <ATen/Context.h>
 #include <ATen/Parallel.h>
 #include <ATen/TensorOperators.h>
@@ -58,6 +60,22 @@ std::string TorchEngine::execution_class() const {
 
 void TorchEngine::seed(const data::Batch& batch) const {
   at::manual_seed(train::random_seed(batch, settings_.seed));
+  if (random_state_.defined())
+    at::Generator(at::detail::getDefaultCPUGenerator()).set_state(random_state_);
+}
+
+Result<at::Tensor> TorchEngine::input(const data::Batch& batch, bool training) {
+  try {
+    if (!make_input_) return input_of(batch);
+    random_state_.reset();
+    seed(batch);
+    TESON_TRY(Input made, make_input_(batch, training));
+    random_state_ = at::detail::getDefaultCPUGenerator().get_state();
+    targets_ = made.targets;
+    return std::move(made.tensor);
+  } catch (const std::exception& error) {
+    return from_torch("reading a batch", error);
+  }
 }
 
 Result<void> TorchEngine::draw(std::int64_t begin, std::int64_t end) {
@@ -119,6 +137,27 @@ Result<std::unique_ptr<train::Engine>> make_engine(
   if (!device.is_cpu()) return device_engine(config, std::move(flat), std::move(loss_sum), device);
   const bool is_sharded = config.cluster.shards > 1 && config.cluster.share == job::Share::weights;
   return graph_engine(config.train, std::move(flat), std::move(loss_sum), is_sharded);
+}
+
+// A graph runs no hooks: what they saw during its capture holds for all its passes.
+Result<std::unique_ptr<train::Engine>> make_engine_that_reports_use(
+    const job::Config& config, const std::vector<model::NamedParameter>& parameters,
+    LossSum loss_sum, FlatParameters::Draw draw, c10::Device device) {
+  const auto used = std::make_shared<std::vector<std::uint8_t>>();
+  const auto watched = [used, loss = std::move(loss_sum)](const at::Tensor& input, bool training) {
+    if (training) std::ranges::fill(*used, 0);
+    return loss(input, training);
+  };
+  TESON_TRY(auto engine, make_engine(config, parameters, watched, std::move(draw), device));
+  for (const model::NamedParameter& parameter : parameters) {
+    if (parameter.frozen) continue;
+    parameter.tensor.register_hook([used, i = used->size()](const at::Tensor& gradient) {
+      if (gradient.defined()) (*used)[i] = 1;
+    });
+    used->push_back(0);
+  }
+  dynamic_cast<TorchEngine&>(*engine).report_use(used);
+  return engine;
 }
 
 c10::Device module_device(const job::TrainSection& settings, c10::Device device) {

@@ -51,6 +51,20 @@ class TorchEngine : public train::Engine {
     used_ = std::move(used);
   }
 
+  /// A model's input for a batch, int64 on the host, and how many targets its loss is a sum of.
+  struct Input {
+    at::Tensor tensor;
+    double targets = 0;
+  };
+  using MakeInput = std::function<Result<Input>(const data::Batch& batch, bool training)>;
+  /// Takes the place of input_of and Batch::targets in engines that run a graph.
+  void make_inputs_with(MakeInput make) { make_input_ = std::move(make); }
+  /// Comes before seed(), which continues the random numbers that making the input has drawn.
+  Result<at::Tensor> input(const data::Batch& batch, bool training);
+  double targets(const data::Batch& batch) const override {
+    return make_input_ ? targets_ : Engine::targets(batch);
+  }
+
   FlatParameters& parameters() { return *parameters_; }
   c10::Device device() const { return device_; }
   /// Every pass begins with this: what it draws is a function of the batch's place.
@@ -70,6 +84,9 @@ class TorchEngine : public train::Engine {
   std::unique_ptr<FlatParameters> parameters_;
   c10::Device device_;
   std::shared_ptr<const std::vector<std::uint8_t>> used_;
+  MakeInput make_input_;
+  double targets_ = 0;       // of the last input
+  at::Tensor random_state_;  // of the CPU's generator after it
 };
 
 /// Where the modules of a model that computes on `device` belong: graphs are captured on the CPU.
@@ -81,6 +98,11 @@ c10::Device module_device(const job::TrainSection& settings, c10::Device device)
 Result<std::unique_ptr<train::Engine>> make_engine(
     const job::Config& config, const std::vector<model::NamedParameter>& parameters,
     LossSum loss_sum, FlatParameters::Draw draw = {}, c10::Device device = c10::kCPU);
+
+/// The same for a model that may leave parameters without a gradient: see Engine::used.
+Result<std::unique_ptr<train::Engine>> make_engine_that_reports_use(
+    const job::Config& config, const std::vector<model::NamedParameter>& parameters,
+    LossSum loss_sum, FlatParameters::Draw draw, c10::Device device);
 
 /// A batch as a model's input, int64 and not to be written to: a view of its tokens [rows, width],
 /// or, if it has positions, tokens and positions stacked to [2, rows, width].

@@ -16,7 +16,7 @@ class DeviceEngine final : public TorchEngine {
       : TorchEngine(config.train, std::move(parameters), device),
         microbatches_(config.batch.microbatches),
         loss_sum_(std::move(loss_sum)),
-        forward_(device, compiler(/*training=*/false),
+        forward_(*this, /*training=*/false, compiler(/*training=*/false),
                  streaming_of(layout(), this->parameters().frozen_layout())) {}
 
   float* weights() override { return nullptr; }
@@ -32,7 +32,8 @@ class DeviceEngine final : public TorchEngine {
                                 parts.shards.buckets(), frozen_cuts);
     return device_store(
         parts, *this,
-        std::make_unique<DeviceGraph>(device(), compiler(/*training=*/true), std::move(sharding)));
+        std::make_unique<DeviceGraph>(*this, /*training=*/true, compiler(/*training=*/true),
+                                      std::move(sharding)));
   }
 
   Result<void> evaluate_with(const train::ReadFloats& read) override {
@@ -43,7 +44,6 @@ class DeviceEngine final : public TorchEngine {
   Result<float> loss(const data::Batch& batch) override {
     if (!read_) return fail(ErrorKind::invalid, "a graph on a GPU needs Engine::evaluate_with");
     try {
-      seed(batch);
       const auto on_collective = [this](const graph::Collective& node, const at::Tensor& slot) {
         const bool loads = node.kind == graph::Collective::Kind::all_gather;
         return loads ? load_bucket(parameters(), read_, node.begin, slot) : Result<void>();

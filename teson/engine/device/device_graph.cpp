@@ -27,16 +27,18 @@ graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatL
 
 Result<at::Tensor> DeviceGraph::enqueue(const data::Batch& batch, const void* weights,
                                         float* gradient, const OnCollective& on_collective) {
-  const c10::DeviceGuard guard(device_);
-  const at::Tensor input = input_of(batch);
+  const c10::DeviceGuard guard(engine_.device());
+  TESON_TRY(const at::Tensor input, engine_.input(batch, training_));
   std::unique_ptr<graph::Executor>& executor = executors_[input.sizes().vec()];
   if (!executor) {
     TESON_TRY(auto compiled, compile_(input));
     if (sharding_) graph::insert_collectives(compiled, *sharding_);
-    TESON_TRY(executor, graph::Executor::create(std::move(compiled), weights,
-                                                {.shares_with = largest_, .device = device_}));
+    TESON_TRY(executor,
+              graph::Executor::create(std::move(compiled), weights,
+                                      {.shares_with = largest_, .device = engine_.device()}));
     if (largest_ == nullptr || executor->bytes() > largest_->bytes()) largest_ = executor.get();
   }
+  engine_.seed(batch);  // not before: a capture may draw random numbers
   return executor->enqueue(input.const_data_ptr(), gradient, [&](const graph::Node& node) {
     if (!node.collective) return Result<void>();
     const graph::ValueId slot = node.collective->slot;

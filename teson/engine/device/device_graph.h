@@ -30,8 +30,13 @@ class DeviceGraph final : public DevicePass {
   /// Returns the graph for an input, without collectives.
   using Compile = std::function<Result<graph::Graph>(const at::Tensor& input)>;
 
-  DeviceGraph(c10::Device device, Compile compile, std::optional<graph::Sharding> sharding)
-      : device_(device), compile_(std::move(compile)), sharding_(std::move(sharding)) {}
+  /// `engine` gives the device, inputs and seeds, and outlives this.
+  DeviceGraph(TorchEngine& engine, bool training, Compile compile,
+              std::optional<graph::Sharding> sharding)
+      : engine_(engine),
+        training_(training),
+        compile_(std::move(compile)),
+        sharding_(std::move(sharding)) {}
 
   bool has_transient_weights() const override { return sharding_ && sharding_->transient_weights; }
   bool has_transient_gradients() const override {
@@ -42,7 +47,8 @@ class DeviceGraph final : public DevicePass {
                              const OnCollective& on_collective) override;
 
  private:
-  c10::Device device_;
+  TorchEngine& engine_;
+  bool training_;
   Compile compile_;
   std::optional<graph::Sharding> sharding_;
   std::map<std::vector<std::int64_t>, std::unique_ptr<graph::Executor>> executors_;

@@ -180,7 +180,6 @@ Result<float> DeviceStore::run(const Pass& pass) {
 }
 
 Result<float> DeviceStore::run_graph(const Pass& pass, float* gradient) {
-  engine_.seed(pass.microbatch.batch);
   const auto enqueue = [&] {
     // Over NCCL, the host never waits for the device within teson::pass.
     const char* const scope = graph_->synchronizes() ? "teson::eager_pass" : "teson::pass";

@@ -1,0 +1,144 @@
+#include "teson/engine/exported/exported_engine.h"
+
+#include <cmath>
+#include <exception>
+#include <optional>
+#include <utility>
+
+#include <ATen/Parallel.h>
+#include <fmt/format.h>
+
+#include "teson/engine/devices.h"
+#include "teson/engine/exported/exported_module.h"
+#include "teson/engine/graph_engine.h"
+#include "teson/engine/torch_engine.h"
+#include "teson/graph/dry_run.h"
+#include "teson/graph/passes.h"
+#include "teson/weights/tensor_files.h"
+
+namespace teson::engine {
+namespace {
+
+// The initial values of an exported model. Each rank reads only the ranges that it asks for.
+class InitialValues {
+ public:
+  static Result<std::shared_ptr<const InitialValues>> open(const job::Config& config,
+                                                           const weights::ExportedModel& model) {
+    auto values = std::make_shared<InitialValues>();
+    values->parameters_ = model.parameters;
+    TESON_TRY(values->own_, weights::TensorFiles::open(job::model_dir(config)));
+    for (const weights::ExportedParameter& parameter : model.parameters) {
+      if (!parameter.base.empty() && values->base_.tensors().empty()) {
+        TESON_TRY(values->base_, weights::TensorFiles::open(job::base_model_dir(config)));
+      }
+      const auto& stored = values->files_of(parameter).tensors();
+      const auto found = stored.find(name_of(parameter));
+      if (found != stored.end() && std::cmp_equal(found->second.elements(), parameter.elements))
+        continue;
+      return fail(
+          ErrorKind::invalid,
+          fmt::format(
+              "'{}' no longer holds the weights of {}; restore it",
+              (parameter.base.empty() ? job::model_dir : job::base_model_dir)(config).string(),
+              parameter.name));
+    }
+    return values;
+  }
+
+  void read(std::size_t index, std::int64_t first, std::span<float> into) const {
+    const weights::ExportedParameter& parameter = parameters_.at(index);
+    const auto done =
+        files_of(parameter).read(name_of(parameter), static_cast<std::uint64_t>(first), into);
+    if (!done) throw std::runtime_error(done.error().message);
+  }
+
+ private:
+  static const std::string& name_of(const weights::ExportedParameter& parameter) {
+    return parameter.base.empty() ? parameter.name : parameter.base;
+  }
+  const weights::TensorFiles& files_of(const weights::ExportedParameter& parameter) const {
+    return parameter.base.empty() ? own_ : base_;
+  }
+
+  std::vector<weights::ExportedParameter> parameters_;
+  weights::TensorFiles own_, base_;
+};
+
+TorchEngine::MakeInput inputs_for(const job::Config& config,
+                                  std::shared_ptr<const ExportedModule> module, PackBatch pack) {
+  return [config, module = std::move(module), pack = std::move(pack)](
+             const data::Batch& batch, bool training) -> Result<TorchEngine::Input> {
+    const at::Tensor input = pack ? module->empty_input(config, training) : input_of(batch);
+    if (pack) {
+      TESON_TRY_VOID(pack(batch, training, module->batch_signature(training),
+                          {static_cast<std::byte*>(input.mutable_data_ptr()), input.nbytes()}));
+    }
+    const double targets = module->targets(input, training);
+    if (targets >= 0 && std::isfinite(targets)) return TorchEngine::Input{input, targets};
+    return fail(ErrorKind::failed,
+                fmt::format("the loss returned the count {}; expected 0 or more", targets));
+  };
+}
+
+graph::Target target_of(const job::Config& config) {
+  return config.train.device == job::DeviceKind::cuda ? graph::Target::gpu : graph::Target::cpu;
+}
+
+LossSum loss_sum_of(std::shared_ptr<const ExportedModule> module) {
+  return [module = std::move(module)](const at::Tensor& input, bool training) {
+    return module->loss_sum(input, training);
+  };
+}
+
+}  // namespace
+
+Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config, PackBatch pack) {
+  try {
+    at::set_num_threads(config.train.threads);
+    TESON_TRY(const auto device, take_device(config.train));
+    TESON_TRY(const auto module, ExportedModule::open(job::model_dir(config), target_of(config)));
+    TESON_TRY(const auto values, InitialValues::open(config, module->model()));
+    const auto draw = [values](std::size_t index, std::int64_t first, std::span<float> into) {
+      values->read(index, first, into);
+    };
+    TESON_TRY(auto engine, make_engine_that_reports_use(config, module->parameters(),
+                                                        loss_sum_of(module), draw, device));
+    dynamic_cast<TorchEngine&>(*engine).make_inputs_with(
+        inputs_for(config, module, std::move(pack)));
+    return engine;
+  } catch (const std::exception& error) {
+    return from_torch("loading the exported model", error);
+  }
+}
+
+Result<CapturedModel> capture_exported(const job::Config& config,
+                                       const std::filesystem::path& folder, graph::Target target,
+                                       bool training) {
+  TESON_TRY(const auto module, ExportedModule::open(folder, target));
+  const bool bf16 = config.train.compute == job::Compute::bf16;
+  TESON_TRY(auto parameters,
+            FlatParameters::create(module->parameters(), bf16 ? at::kBFloat16 : at::kFloat,
+                                   /*draw=*/[](auto...) {}));
+  if (!training && !module->evaluates())
+    return fail(ErrorKind::invalid, "the model was not exported for evaluation");
+  const auto loss = [&](const at::Tensor& input) { return module->loss_sum(input, training); };
+  TESON_TRY(auto graph, graph::capture(parameters->captured(),
+                                       module->empty_input(config, training), loss, training));
+  graph.target = target;
+  return CapturedModel{.graph = std::move(graph), .parameters = std::move(parameters)};
+}
+
+Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder) {
+  const graph::Target target = target_of(config);
+  TESON_TRY(auto captured, capture_exported(config, folder, target, /*training=*/true));
+  TESON_TRY_VOID(graph::run_passes(captured.graph, passes_left_out(config.train)));
+  for (const std::string& name : graph::dry_run(captured.graph).operators) {
+    const bool is_for_cpus =
+        name.find("mkldnn") != std::string::npos || name.find("_for_cpu") != std::string::npos;
+    if (is_for_cpus && target == graph::Target::gpu)
+      return fail(ErrorKind::invalid, fmt::format("its graph has {}, which GPUs lack", name));
+  }
+  return {};
+}
+
+}  // namespace teson::engine

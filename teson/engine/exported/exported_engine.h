@@ -1,0 +1,42 @@
+#pragma once
+
+#include <cstddef>
+#include <filesystem>
+#include <functional>
+#include <memory>
+#include <span>
+#include <string>
+
+#include "teson/base/error.h"
+#include "teson/engine/flat_parameters.h"
+#include "teson/graph/graph.h"
+#include "teson/job/config.h"
+#include "teson/train/engine.h"
+
+namespace teson::engine {
+
+/// Makes the training or validation batch of a place in the run, and packs its tensors into
+/// `buffer`. It fails if the batch does not have the exported `signature`.
+using PackBatch =
+    std::function<Result<void>(const data::Batch& place, bool training,
+                               const std::string& signature, std::span<std::byte> buffer)>;
+
+/// The engine of a Python model on the compiler's route, from job::model_dir. It runs no Python
+/// itself. `pack` is needed unless the job has a corpus.
+Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config,
+                                                       PackBatch pack = {});
+
+/// A pass before the compiler's passes, and the parameters that it reads, which have no values.
+struct CapturedModel {
+  graph::Graph graph;
+  std::unique_ptr<FlatParameters> parameters;
+};
+Result<CapturedModel> capture_exported(const job::Config& config,
+                                       const std::filesystem::path& folder, graph::Target target,
+                                       bool training);
+
+/// Compiles the training pass of the model in `folder` for the job's device, without running it.
+/// The error says why the compiler cannot serve the model.
+Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder);
+
+}  // namespace teson::engine

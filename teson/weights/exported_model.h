@@ -1,0 +1,66 @@
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/job/config.h"
+
+namespace teson::weights {
+
+struct ExportedParameter {
+  enum class Kind : std::uint8_t { trained, frozen, averaged };
+  std::string name;
+  Kind kind = Kind::trained;
+  std::vector<std::int64_t> shape;
+  std::int64_t elements = 1;
+  /// The tensor of train.init_from that holds its values. Empty: they are beside model.json.
+  std::string base;
+};
+
+/// What the export of a Python model has found: model.json of docs/formats/model.md.
+struct ExportedModel {
+  job::Route route = job::Route::hooks;
+  std::string reason;  ///< why it takes hooks
+  std::vector<ExportedParameter> parameters;
+  // The rest is known on the compiler's route only.
+  bool packed = false;                           ///< batches of the corpus have positions
+  bool recomputes = false;                       ///< the model asks for activation checkpointing
+  double forward_flops = 0, backward_flops = 0;  ///< of one microbatch
+};
+
+/// An argument of an ExportedCall, as JSON has it. The operator's schema decides its type.
+struct ExportedArgument {
+  enum class Kind : std::uint8_t { none, boolean, whole, real, text, value, list };
+  Kind kind = Kind::none;
+  std::string name;
+  std::int64_t whole = 0;  ///< also a boolean, or the number of an earlier call
+  double real = 0;
+  std::string text;
+  std::vector<ExportedArgument> list;
+};
+
+struct ExportedCall {
+  std::string op;  ///< "aten::add.Tensor"
+  std::vector<ExportedArgument> arguments;
+  bool no_grad = false;
+};
+
+/// One forward pass for batches of one shape. The last call of each list gives its result.
+struct ExportedProgram {
+  std::string batch;  ///< the shape, as Python describes it
+  std::int64_t batch_bytes = 0;
+  std::vector<ExportedCall> loss, count;
+};
+
+/// Both survive any text, and return `invalid` for what is not their format.
+Result<ExportedModel> parse_exported_model(std::string_view text);
+Result<ExportedProgram> parse_exported_program(std::string_view text);
+
+/// Reads model.json in `folder`.
+Result<ExportedModel> read_exported_model(const std::filesystem::path& folder);
+
+}  // namespace teson::weights

@@ -129,18 +129,24 @@ Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedC
     text += describe_too_long(validation.packing(), "validation");
   }
   config.data.version = manifest.version;
-  if (!config.train.epochs) return text;
+  TESON_TRY(const auto length,
+            fit_steps_to_epochs(config, static_cast<std::int64_t>(sampler.samples())));
+  return text + length;
+}
+
+Result<std::string> fit_steps_to_epochs(job::Config& config, std::int64_t samples_per_epoch) {
+  if (!config.train.epochs) return "";
   const double epochs = *config.train.epochs;
-  const double samples = std::max(1.0, std::round(epochs * static_cast<double>(sampler.samples())));
+  const double samples = std::max(1.0, std::round(epochs * static_cast<double>(samples_per_epoch)));
   config.train.steps = static_cast<std::int64_t>(
-      std::ceil(samples / static_cast<double>(sampler.samples_per_step())));
+      std::ceil(samples / static_cast<double>(job::samples_per_step(config))));
   job::Config counted = config;
   counted.train.epochs.reset();
   const std::string length =
       fmt::format("train.epochs = {} is {} steps", epochs, config.train.steps);
   if (const auto problems = job::check_rules(counted); !problems.empty())
     return fail(ErrorKind::invalid, fmt::format("{}; {}", length, problems.front().text()));
-  return text + fmt::format("length: {}\n", length);
+  return fmt::format("length: {}\n", length);
 }
 
 }  // namespace teson::cluster

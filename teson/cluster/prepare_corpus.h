@@ -24,4 +24,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
 /// Sets data.version, and train.steps from train.epochs. Returns more lines for people.
 Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus);
 
+/// Sets train.steps from train.epochs, if that is given. Returns a line for people, or nothing.
+Result<std::string> fit_steps_to_epochs(job::Config& config, std::int64_t samples_per_epoch);
+
 }  // namespace teson::cluster

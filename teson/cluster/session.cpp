@@ -26,6 +26,7 @@
 #include "teson/cluster/limits.h"
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/prepare_corpus.h"
+#include "teson/cluster/python_model.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/signals.h"
 #include "teson/cluster/telemetry/run_journal.h"
@@ -77,19 +78,26 @@ Result<void> make_absolute(job::Config& config) {
   return {};
 }
 
-// Prepares the corpus in the open folder, and records there what follows from it.
+// Prepares the corpus and a Python model in the open folder, and records there what follows.
 Result<void> prepare_data(job::Config& config, const Pretrained& pretrained,
                           const job::RunPaths& paths, const std::stop_token& stop) {
+  std::optional<data::PreparedCorpus> corpus;
   if (job::has_corpus(config)) {
-    TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
+    TESON_TRY(auto ready, prepare_corpus(config, pretrained, false, stop));
     console::tell(ready.report);
-    TESON_TRY(const auto fitted, fit_job_to_corpus(config, ready.corpus));
+    corpus = std::move(ready.corpus);
+    TESON_TRY(const auto fitted, fit_job_to_corpus(config, *corpus));
     console::tell(fitted);
-    TESON_TRY_VOID(write_file_atomic(paths.config(), job::to_toml(config)));
   } else {
     console::tell(fmt::format("batches: from {}\n", job::batch_source(config)));
   }
-  return keep_pretrained(config, pretrained);
+  TESON_TRY_VOID(keep_pretrained(config, pretrained));
+  TESON_TRY_VOID(prepare_python_model(config, corpus ? &*corpus : nullptr, stop));
+  if (!corpus && config.data.dataset_size) {
+    TESON_TRY(const auto length, fit_steps_to_epochs(config, *config.data.dataset_size));
+    console::tell(length);
+  }
+  return write_file_atomic(paths.config(), job::to_toml(config));
 }
 
 // How many steps train.epochs is follows from the corpus. Until that is prepared, the run counts as
@@ -112,6 +120,7 @@ void keep_arithmetic(job::Config& config, bool start_anew) {
                                                                  : job::DeviceKind::cpu;
   }
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
+  keep_python_choices(config, before);
   choose_engine(config, before);
 }
 

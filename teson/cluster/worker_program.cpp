@@ -38,6 +38,13 @@ Result<fs::path> find_program(const std::string& name, const char* key) {
 
 }  // namespace
 
+Result<fs::path> model_python(const job::Config& config, const fs::path& programs) {
+  std::string name = config.model.python;
+  if (config.model.module == job::transformers_module) name = data::choose_python(name);
+  if (name == "python3") name = data::installed_python(programs).value_or(name);
+  return find_program(name, "model.python");
+}
+
 Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& programs) {
   // The kernels' threads are a setting of the job, not of the shell it was started from.
   std::map<std::string, std::string> environment{
@@ -46,7 +53,9 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
   if (config.train.device == job::DeviceKind::cuda)
     environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8";
   if (log_level() <= LogLevel::info) environment["TESON_VERBOSE"] = "1";
-  if (config.model.module.empty()) {
+  const bool is_compiled =
+      job::is_python_model(config) && config.train.route == job::Route::compiler;
+  if (config.model.module.empty() || (is_compiled && job::has_corpus(config))) {
     TESON_TRY(const std::string libraries, torch_library_path(programs));
     if (!libraries.empty()) environment["LD_LIBRARY_PATH"] = libraries;
     return WorkerProgram{programs / "teson-worker", {"rank"}, std::move(environment)};
@@ -60,9 +69,8 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
   if (has_hooks || config.train.device == job::DeviceKind::cuda)
     python.arguments.emplace_back("--libtorch");
   python.environment["PYTHONUNBUFFERED"] = "1";
-  std::string name = config.model.python;
-  if (name == "python3") name = data::installed_python(programs).value_or(name);
-  TESON_TRY(python.program, find_program(name, "model.python"));
+  if (is_compiled) python.arguments = {"-m", "teson.models.compiled_worker"};
+  TESON_TRY(python.program, model_python(config, programs));
   if (const fs::path package = programs.parent_path() / "python"; fs::exists(package)) {
     const std::string others = variable("PYTHONPATH");
     python.environment["PYTHONPATH"] =

@@ -18,6 +18,10 @@ struct WorkerProgram {
   std::map<std::string, std::string> environment;  ///< added to the inherited one
 };
 
+/// The interpreter of a Python model.
+Result<std::filesystem::path> model_python(const job::Config& config,
+                                           const std::filesystem::path& programs);
+
 /// `teson-worker`, which lies in `programs`; or the program that model.module names; or, for a
 /// model in Python, the configuration's Python with the package `teson`: that of the same build, if
 /// it lies beside `programs`. `invalid` if there is no such program.

@@ -1,0 +1,166 @@
+#include "teson/cluster/python_model.h"
+
+#include <string>
+#include <utility>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "teson/base/file.h"
+#include "teson/base/json.h"
+#include "teson/cluster/installed_torch.h"
+#include "teson/cluster/programs.h"
+#include "teson/cluster/worker_program.h"
+#include "teson/console/output.h"
+#include "teson/console/terminal_text.h"
+#include "teson/data/job_data.h"
+#include "teson/data/python_helper.h"
+#include "teson/job/run_folder.h"
+#include "teson/weights/base_model.h"
+
+namespace teson::cluster {
+namespace {
+
+// What python/teson/models/prepare.py is asked.
+struct ExportRequest {
+  std::filesystem::path folder;
+  bool describes = false;  // no weights are read or written
+  bool resumes = false;
+  bool packed = false;        // batches get positions, if the model takes them
+  std::size_t last_rows = 0;  // of the last validation batch of a corpus
+  std::string obstacle;       // why the compiler cannot serve, if that is known
+};
+
+Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest& request,
+                                  const std::stop_token& stop) {
+  TESON_TRY(nlohmann::json settings, parse_json(job::python_settings(config)));
+  settings["describe"] = request.describes;
+  TESON_TRY(const auto interpreter, model_python(config, program_folder()));
+  data::PythonHelper python(interpreter.string(), stop);
+  return python.call({{"command", "model"},
+                      {"settings", settings},
+                      {"folder", request.folder.string()},
+                      {"resumes", request.resumes},
+                      {"keeps_base", weights::builds_on_base_model(config)},
+                      {"packed", request.packed},
+                      {"last_rows", request.last_rows},
+                      {"obstacle", request.obstacle}},
+                     "", [](std::string_view) { return Result<void>(); });
+}
+
+std::string obstacle_to_compiler(const job::Config& config) {
+  if (config.train.engine == job::EngineKind::eager) return "train.engine = \"eager\"";
+  if (std::error_code code; !std::filesystem::exists(program_folder() / "teson-worker", code))
+    return "this build of Tesón has no teson-worker";
+  const auto torch = torch_library_path(program_folder());
+  return torch ? "" : torch.error().message;
+}
+
+// Returns why the exported program does not compile, or nothing.
+Result<std::string> compile_problem(const job::Config& config,
+                                    const std::filesystem::path& folder) {
+  TESON_TRY(const auto command,
+            worker_command({"check-exported", job::to_toml(config), folder.string()}));
+  return output_of(command);
+}
+
+// The answer's "route" is that of the files in the folder.
+Result<nlohmann::json> export_model(const job::Config& config, ExportRequest request,
+                                    const std::stop_token& stop) {
+  const bool tries = config.train.route && config.train.route != job::Route::hooks;
+  if (tries) request.obstacle = obstacle_to_compiler(config);
+  TESON_TRY(nlohmann::json found, run_export(config, request, stop));
+  // With train.route = "compiler" there is no choice, and the workers report what fails.
+  if (found.at("route") == "compiler" && config.train.route == job::Route::automatic) {
+    auto problem = compile_problem(config, request.folder);
+    if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
+    request.obstacle = problem ? *problem : problem.error().message;
+    if (!request.obstacle.empty()) {
+      TESON_TRY(found, run_export(config, request, stop));
+    }
+  }
+  if (found.at("route") == "compiler" || config.train.route != job::Route::compiler) return found;
+  return fail(ErrorKind::invalid,
+              fmt::format("train.route is \"compiler\", but {}. Change that, or set train.route = "
+                          "\"hooks\", which rounds differently",
+                          found.at("reason").get<std::string>()));
+}
+
+Result<void> take_data_findings(job::Config& config, const nlohmann::json& found, bool packed) {
+  if (packed && found.at("packed") == false) {
+    if (config.data.document_masking == true) {
+      return fail(ErrorKind::invalid,
+                  "data.document_masking is true, but this model cannot keep documents apart by "
+                  "position_ids; leave the key out");
+    }
+    config.data.document_masking = false;
+    console::tell(
+        "teson: this model cannot keep documents apart by position_ids, so conversations that "
+        "share a row see each other\n");
+  }
+  if (const auto& batches = found.at("validation_batches"); batches.is_number())
+    config.train.evaluate_batches = batches.get<int>();
+  const auto& size = found.at("dataset_size");
+  if (!size.is_number()) return {};
+  const auto before = std::exchange(config.data.dataset_size, size.get<std::int64_t>());
+  if (!before || before == config.data.dataset_size) return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("data.dataset has {} training samples, but data.dataset_size is {}. A "
+                          "run's order depends on it: restore the data set, or start another run",
+                          *config.data.dataset_size, *before));
+}
+
+Result<void> take_route(job::Config& config) {
+  TESON_TRY(const auto model, weights::read_exported_model(job::model_dir(config)));
+  config.train.route = model.route;
+  if (model.route == job::Route::hooks) {
+    console::tell(fmt::format("route:  hooks, because {}\n", console::printable(model.reason)));
+    return {};
+  }
+  if (model.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;
+  const double flops = (model.forward_flops + model.backward_flops) /
+                       (static_cast<double>(config.batch.sequences) * config.batch.sequence_length);
+  if (flops > 0 && !config.train.flops_per_token) config.train.flops_per_token = flops;
+  console::tell("route:  compiler, because torch.export captures the whole forward pass\n");
+  return {};
+}
+
+}  // namespace
+
+void keep_python_choices(job::Config& config, const std::optional<job::Config>& before) {
+  if (!before || !job::is_python_model(config)) return;
+  if (config.train.route.value_or(job::Route::automatic) == job::Route::automatic)
+    config.train.route = before->train.route;
+  if (!config.data.dataset_size && config.data.dataset == before->data.dataset)
+    config.data.dataset_size = before->data.dataset_size;
+  if (!config.data.document_masking && before->data.document_masking == false)
+    config.data.document_masking = false;
+}
+
+Result<void> prepare_python_model(job::Config& config, const data::PreparedCorpus* corpus,
+                                  const std::stop_token& stop) {
+  if (!job::is_python_model(config)) return {};
+  ExportRequest request{.folder = job::model_dir(config),
+                        .resumes = job::has_begun(job::RunPaths{job::run_dir(config)})};
+  if (corpus != nullptr) request.packed = data::sampler_options(config, *corpus).layout.positions;
+  if (!config.train.route && !request.packed && config.data.dataset.empty()) return {};
+  if (corpus != nullptr && config.train.evaluate_batches > 0) {
+    TESON_TRY(const auto validation, data::validation_set(config, *corpus));
+    TESON_TRY(const auto last, validation.read(validation.batches() - 1));
+    request.last_rows = last.rows;
+  }
+  TESON_TRY(const nlohmann::json found, export_model(config, request, stop));
+  TESON_TRY_VOID(take_data_findings(config, found, request.packed));
+  return config.train.route ? take_route(config) : Result<void>();
+}
+
+Result<weights::ExportedModel> describe_python_model(const job::Config& config,
+                                                     const std::filesystem::path& folder,
+                                                     const std::stop_token& stop) {
+  const ExportRequest request{
+      .folder = folder, .describes = true, .packed = config.data.document_masking.value_or(false)};
+  TESON_TRY_VOID(export_model(config, request, stop));
+  return weights::read_exported_model(folder);
+}
+
+}  // namespace teson::cluster

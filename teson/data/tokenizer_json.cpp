@@ -137,8 +137,15 @@ class TokenizerReader {
 
   void read_split(JsonFields& fields) {
     const Json& pattern = fields.object("pattern");
-    if (fields.text("behavior") != "Isolated") fields.wrong("behavior", "'Isolated'");
     JsonFields inner(pattern, fields, "pre_tokenizer.pattern.");
+    const std::string behavior = fields.text("behavior");
+    // Gemma splits at spaces, of which its normalizer has left none.
+    if (marks_early_ && behavior == "MergedWithPrevious" && inner.optional_text("String") == " ")
+      return;
+    // This pattern matches all of any text, so keeping only its matches removes nothing.
+    const bool keeps_all = behavior == "Removed" && fields.flag("invert") &&
+                           inner.optional_text("Regex") == split_pattern;
+    if (behavior != "Isolated" && !keeps_all) fields.wrong("behavior", "'Isolated'");
     tables_.patterns.push_back(inner.text("Regex"));
   }
 
@@ -174,7 +181,10 @@ class TokenizerReader {
       const std::string bytes(1, static_cast<char>(byte));
       const std::string text =
           tables_.marks_spaces ? fmt::format("<0x{:02X}>", byte) : spell_bytes(bytes);
-      const auto found = by_text_.find(text);
+      auto found = by_text_.find(text);
+      // An ASCII character with a token of its own needs no fallback, as Gemma's tab.
+      if (found == by_text_.end() && tables_.marks_spaces && byte < 0x80)
+        found = by_text_.find(bytes);
       // `tokenizers` gives the unknown token for such a byte, or leaves it out if there is none.
       if (found == by_text_.end() && byte_level_ && !fields.flag("fuse_unk") &&
           !fields.flag("byte_fallback")) {

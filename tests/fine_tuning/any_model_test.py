@@ -1,12 +1,14 @@
 """Models that transformers builds, and LoRA, at a tiny size."""
 
 import json
+import random
 import shutil
 import sys
 
 import exports
+import reference
 from exports import torch, transformers
-from support import SOURCE, job, main, need, says, teson
+from support import SOURCE, documents, job, main, need, prepare, says, teson, write_lines
 
 need("peft")
 sys.path.insert(0, str(SOURCE / "python"))
@@ -107,8 +109,30 @@ def unsuitable_models_are_refused(case):
         says(teson(case, "config", job(case, keys), status=2).stderr, expected)
 
 
+def tokenizers_in_the_forms_of_gemma_and_phi_4_give_their_ids(case):
+    def case_file(name):
+        return json.loads((SOURCE / f"tests/tokenizers/cases/{name}.json").read_text())
+
+    gemma, phi = case_file("mistral7b"), case_file("llama3")
+    gemma["normalizer"] = {"type": "Replace", "pattern": {"String": " "}, "content": "▁"}
+    split = {"pattern": {"String": " "}, "behavior": "MergedWithPrevious", "invert": False}
+    gemma["pre_tokenizer"] = {"type": "Split", **split}
+    gemma["model"]["vocab"]["\t"] = gemma["model"]["vocab"].pop("<0x09>")
+    phi["pre_tokenizer"]["pretokenizers"][0].update(behavior="Removed", invert=True)
+    draw = random.Random(0)
+    texts = ["a" + "".join(draw.choices([*reference.WORDS, *"   \t\n"], k=30)) for _ in range(50)]
+    corpus = write_lines(case.folder / "a.jsonl", [{"prompt": "", "completion": t} for t in texts])
+    for name, spec in (("gemma.json", gemma), ("phi.json", phi)):
+        (case.folder / name).write_text(json.dumps({**spec, "post_processor": None}))
+        theirs = reference.tokenizers.Tokenizer.from_file(str(case.folder / name))
+        rows, _ = prepare(case, corpus, {"data.tokenizer": name})
+        ours = sorted(ids[:-1] for ids, _ in documents(rows))
+        assert ours == sorted(theirs.encode(text).ids for text in texts), name
+
+
 main(
     gpt2_fine_tunes_from_its_folder,
     lora_gives_an_adapter_and_a_merged_model,
     unsuitable_models_are_refused,
+    tokenizers_in_the_forms_of_gemma_and_phi_4_give_their_ids,
 )

@@ -27,6 +27,12 @@ void describe_base_model(const ModelSource& source, nlohmann::json& request) {
   if (!config.train.init_revision.empty()) return;
   const auto checked = record.value_or(BaseRecord(config)).check(config.train.init_from);
   if (!checked) request["base_problem"] = checked.error().message;
+  if (checked && !record) {
+    fmt::print(stderr,
+               "warning: without the run's folder, nothing shows that '{}' is still the model that "
+               "this checkpoint was trained from\n",
+               config.train.init_from);
+  }
 }
 
 Result<void> ask_about_model(const ModelSource& source, const char* action,

@@ -123,7 +123,7 @@ def lora_resumes_on_another_mesh_with_the_same_bits(case):
 def a_merge_unties_a_trained_head(case):
     lora = {"lora.rank": 4, "lora.target_modules": ["c_attn"], "lora.modules_to_save": ["lm_head"]}
     samples, before, done = tiny_run(case, "gpt2", {**lora, "train.generate_tokens": 300})
-    assert "teson:" not in done.stderr, done.stderr
+    assert "ended with" not in done.stderr and "the model continues" in done.stdout, done
     exports.assert_export_has_our_loss(case, samples, before)
     model, _ = exports.assert_export_has_our_loss(case, samples, before, "--merge")
     assert not model.config.tie_word_embeddings
@@ -144,7 +144,7 @@ def an_own_module_takes_weights_by_name(case):
         settings = {"model.module": "own.py:gpt2", "model.python": sys.executable, **more}
         samples, before, _ = tiny_run(case, "gpt2", settings, "--start-anew")
         exports.assert_export_has_our_loss(case, samples, before, *["--merge"] * len(more))
-    exports.assert_export_has_our_loss(case, samples, before)
+    exports.assert_export_has_our_loss(case, samples, before, "--type=fp32")
 
 
 def a_plain_module_exports_only_its_adapter(case):
@@ -163,14 +163,13 @@ def a_tokenizer_is_converted_from_its_vocabulary(case):
     exports.save_tiny(base, "gpt2")
     for name in ("tokenizer.json", "tokenizer_config.json", "chat_template.jinja"):
         (base / name).unlink()
-    says(refusal(case, "builtin:tiny", {"train.init_from": "base"}), "data.tokenizer")
+    settings = {"train.init_from": "base", "batch.sequence_length": 32}
+    says(refusal(case, "builtin:tiny", settings), "data.tokenizer")
     learner = reference.tokenizers.ByteLevelBPETokenizer()
     learner.train_from_iterator(reference.WORDS * 3, 280, special_tokens=["<|endoftext|>"])
     learner.save_model(str(base))
     data, _ = exports.text_data(case, transformers.AutoTokenizer.from_pretrained(base))
-    rows, _ = prepare(
-        case, data["data.validation"], {"train.init_from": "base", "batch.sequence_length": 32}
-    )
+    rows, _ = prepare(case, data["data.validation"], settings)
     ids = learner.encode(json.loads((case.folder / "valid.jsonl").read_text())["text"]).ids
     assert ids[:33] in [row["input_ids"] for row in rows]
 

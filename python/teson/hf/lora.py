@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pathlib
+import warnings
 from typing import Any, Callable
 
 import torch
@@ -56,7 +57,9 @@ def _add_adapters(module: torch.nn.Module, settings: Settings) -> Any:
 
     check_names("lora.modules_to_save", settings["lora.modules_to_save"])
     try:
-        wrapper = peft.get_peft_model(module, config)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*tie_word_embeddings")  # a merge unties them
+            wrapper = peft.get_peft_model(module, config)
     except ValueError as error:
         raise refuse("lora.target_modules", pretrained.first_line(error)) from None
     # peft is content if one name matches. It has replaced those that mean fused experts.

@@ -12,6 +12,7 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "teson/base/enum_value.h"
+#include "teson/cluster/debugging.h"
 #include "teson/cluster/session.h"
 #include "teson/job/duration.h"
 
@@ -24,12 +25,24 @@ struct TrainArguments {
   std::optional<std::int64_t> steps;
   std::string time;
   std::string run_dir;
+  bool debug = false;
+  bool debug_folder = false;  ///< for teson.train(debug=True), which then takes the steps itself
   bool debug_graph = false;
   std::string health = "act";
   std::string on;
   cluster::PodsWanted pods;
   cluster::SessionOptions session;
 };
+
+int debug_job(job::Config config, const TrainArguments& arguments) {
+  const auto folder = cluster::prepare_debugging(std::move(config), arguments.session.start_anew,
+                                                 arguments.session.rewind);
+  if (!folder && folder.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
+  if (!folder) return report(folder.error());
+  if (!arguments.debug_folder) return report(cluster::exec_debugging(*folder));
+  fmt::print("{}\n", folder->string());
+  return ExitStatus::done;
+}
 
 int run(TrainArguments& arguments) {
   if (arguments.steps)
@@ -41,6 +54,7 @@ int run(TrainArguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
   if (!arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
+  if (arguments.debug || arguments.debug_folder) return debug_job(std::move(*config), arguments);
   if (arguments.debug_graph) config->train.engine = job::EngineKind::debug;
   const auto status = cluster::run_session(std::move(*config), arguments.session);
   if (!status) return report(status.error());
@@ -123,6 +137,18 @@ void add_kubernetes(CLI::App& command, TrainArguments& arguments) {
       ->needs(on);
 }
 
+void add_debugging(CLI::App& command, TrainArguments& arguments) {
+  command.add_flag("--debug-graph", arguments.debug_graph,
+                   "Stop at the first operator that produces a NaN or infinity; slow, CPU only");
+  command
+      .add_flag(
+          "--debug", arguments.debug,
+          "Run a Python model eagerly in this one process, so that breakpoint() works. Starts "
+          "at step 0 or at --rewind, and saves nothing")
+      ->excludes("--debug-graph", "--inject", "--time", "--on");
+  command.add_flag("--debug-folder", arguments.debug_folder)->group("");
+}
+
 }  // namespace
 
 void add_train(CLI::App& app, int& status) {
@@ -157,8 +183,6 @@ void add_train(CLI::App& app, int& status) {
   command->add_flag("--start-anew", arguments->session.start_anew,
                     "Restart from step 0, moving the earlier run to previous-N/");
   add_rewind(*command, arguments->session);
-  command->add_flag("--debug-graph", arguments->debug_graph,
-                    "Stop at the first operator that produces a NaN or infinity; slow, CPU only");
   command
       ->add_option(
           "--inject", arguments->session.faults,
@@ -167,6 +191,7 @@ void add_train(CLI::App& app, int& status) {
           "bitflip. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
+  add_debugging(*command, *arguments);
   command->callback([arguments, &status] { status = run(*arguments); });
 }
 

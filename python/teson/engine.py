@@ -15,7 +15,7 @@ from teson.models.hooks_gradients import Gradients
 from teson.models.hooks_recompute import recompute_blocks
 from teson.models.hooks_weights import Weights, tensor_at
 from teson.models.task import Task, build_module
-from teson.models.user_code import load, seed_all
+from teson.models.user_code import import_all, load, seed_all
 
 CPU = torch.device("cpu")
 
@@ -29,6 +29,8 @@ class Engine:
         self.bf16 = settings["train.compute"] == "bf16"
         # Jobs without train.route keep the initial weights and the rounding that they always had.
         self.has_route = settings["train.route"] is not None
+        if self.has_route:
+            import_all(settings)  # what the user's files draw must not be deferred
         self.module, initial = build_deferred(lambda: build_module(settings)) if self.has_route else (build_module(settings), None)
         self.task = Task(self.module, settings)
         self.batches = open_batches(settings)

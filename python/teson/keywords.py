@@ -54,8 +54,8 @@ def model_keys(model: object, loss: object, lora: int | Mapping[str, Any] | None
         torch = sys.modules.get("torch")
         if torch and isinstance(model, torch.nn.Module):
             raise TypeError(
-                f"expected a function or class that builds the model, found a {type(model).__name__}"
-                " instance; every worker builds its own, so pass make_model, not make_model()"
+                f"expected a function or class that builds the model, found a "
+                f"{type(model).__name__} instance; pass make_model, not make_model()"
             )
         _check_arguments(model, "model", 0, "no arguments; bind them with functools.partial")
         keys["model.module"] = name_of(model, "model")

@@ -55,7 +55,9 @@ def _bindings(thing: object) -> Iterator[tuple[types.ModuleType, str]]:
     path = getattr(thing, "__qualname__", None)
     defined = []
     if home is not None and isinstance(path, str):
-        found = functools.reduce(lambda at, part: getattr(at, part, None), path.split("."), home)
+        found: object = home
+        for part in path.split("."):
+            found = getattr(found, part, None)
         if found is thing or (inspect.ismethod(thing) and found == thing):
             defined.append((home, path))
     # A package beside the script can be imported only through the script, on other hosts.

@@ -46,9 +46,8 @@ class Module(ctypes.Structure):
     _fields_ = [("build", BUILD), ("place", PLACE), ("draw", DRAW), ("run", RUN), ("orthogonalize", ORTHOGONALIZE)]
 
 
-def main():
-    library, refusal = open_library(with_libtorch="--libtorch" in sys.argv[1:])
-    del sys.argv[1:]  # the user's module may parse them
+def callbacks(library, refusal, told):
+    """`told` wraps each of them, and hands its answer or exception to the library."""
     library.teson_answer.argtypes = [TEXT]
     engine = None
 
@@ -74,6 +73,13 @@ def main():
     def orthogonalize(matrix, rows, columns):
         engine.orthogonalize(matrix, rows, columns)
 
+    return Module(BUILD(told(build)), PLACE(told(place)), DRAW(told(draw)), RUN(told(run)), ORTHOGONALIZE(told(orthogonalize)))
+
+
+def main():
+    library, refusal = open_library(with_libtorch="--libtorch" in sys.argv[1:])
+    del sys.argv[1:]  # the user's module may parse them
+
     def told(function):
         """What `function` returns or raises, as the library takes it."""
         def call(*arguments):
@@ -90,7 +96,7 @@ def main():
 
     # Asked for where it hangs, it tells the lines of Python.
     faulthandler.register(signal.SIGQUIT, all_threads=False)
-    module = Module(BUILD(told(build)), PLACE(told(place)), DRAW(told(draw)), RUN(told(run)), ORTHOGONALIZE(told(orthogonalize)))
+    module = callbacks(library, refusal, told)
     status = library.teson_run_rank(ctypes.byref(module))
     sys.stdout.flush()
     sys.stderr.flush()

@@ -45,20 +45,9 @@ class EvaluatorActor final : public job::Evaluator {
     TESON_TRY(config_, job::load_config(paths_.config()));
     if (job::has_corpus(config_)) {
       TESON_TRY(corpus_, data::open_prepared(prepared_));
-      TESON_TRY(batches_, data::validation_set(config_, *corpus_));
     }
     TESON_TRY(engine_, make_engine_(config_, corpus_ ? corpus_->tokenizer().vocabulary_size() : 0));
     return {};
-  }
-
-  // Without tokens, `step` is the index of a batch that Python makes. Those past its last count 0.
-  Result<data::Batch> read(std::uint32_t number) const {
-    if (batches_) return batches_->read(number);
-    data::Batch batch;
-    batch.rows = static_cast<std::size_t>(config_.batch.sequences);
-    batch.width = static_cast<std::size_t>(config_.batch.sequence_length) + 1;
-    batch.step = number;
-    return batch;
   }
 
   Result<double> measure(const std::string& path) {
@@ -70,20 +59,7 @@ class EvaluatorActor final : public job::Evaluator {
     TESON_TRY_VOID(engine_->evaluate_with([&](std::size_t first, std::span<float> into) {
       return checkpoint.read("weights", first * sizeof(float), std::as_writable_bytes(into));
     }));
-    double loss = 0;
-    double targets = 0;
-    const std::uint32_t batches =
-        batches_ ? batches_->batches() : static_cast<std::uint32_t>(config_.train.evaluate_batches);
-    for (std::uint32_t number = 0; number < batches; ++number) {
-      TESON_TRY(const data::Batch batch, read(number));
-      TESON_TRY(const float sum, engine_->loss(batch));
-      loss += sum;
-      targets += engine_->targets(batch);
-    }
-    if (targets > 0) return loss / targets;
-    return fail(ErrorKind::invalid,
-                "the validation data that is measured has nothing to learn, such as an answer; "
-                "raise train.evaluate_batches or data.validation_fraction");
+    return validation_loss(config_, corpus_ ? &*corpus_ : nullptr, *engine_);
   }
 
   const job::RunPaths paths_;
@@ -91,11 +67,44 @@ class EvaluatorActor final : public job::Evaluator {
   const train::MakeEngine make_engine_;
   job::Config config_;
   std::optional<data::PreparedCorpus> corpus_;
-  std::optional<data::ValidationSet> batches_;
   std::unique_ptr<train::Engine> engine_;
 };
 
+// Without tokens, `step` is the index of a batch that Python makes. Those past its last count 0.
+data::Batch python_validation_batch(const job::BatchSection& shape, std::uint32_t index) {
+  data::Batch batch;
+  batch.rows = static_cast<std::size_t>(shape.sequences);
+  batch.width = static_cast<std::size_t>(shape.sequence_length) + 1;
+  batch.step = index;
+  return batch;
+}
+
 }  // namespace
+
+Result<double> validation_loss(const job::Config& config, const data::PreparedCorpus* corpus,
+                               train::Engine& engine) {
+  std::optional<data::ValidationSet> set;
+  if (corpus != nullptr) {
+    TESON_TRY(set, data::validation_set(config, *corpus));
+  }
+  const std::uint32_t batches =
+      set ? set->batches() : static_cast<std::uint32_t>(config.train.evaluate_batches);
+  double loss = 0;
+  double targets = 0;
+  for (std::uint32_t index = 0; index < batches; ++index) {
+    data::Batch batch = python_validation_batch(config.batch, index);
+    if (set) {
+      TESON_TRY(batch, set->read(index));
+    }
+    TESON_TRY(const float sum, engine.loss(batch));
+    loss += sum;
+    targets += engine.targets(batch);
+  }
+  if (targets > 0) return loss / targets;
+  return fail(ErrorKind::invalid,
+              "the validation data that is measured has nothing to learn, such as an answer; "
+              "raise train.evaluate_batches or data.validation_fraction");
+}
 
 std::unique_ptr<job::Evaluator> evaluator(std::string run_dir, std::string prepared,
                                           train::MakeEngine make_engine) {

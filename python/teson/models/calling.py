@@ -54,11 +54,11 @@ def takes_targets(forward: Forward, model: Any) -> bool:
     if len(forward.positional) < 2:
         return forward.takes_any_positional and not forward.takes_any_keyword
     stock = next(
-        each
+        vars(each)["forward"]
         for each in type(model).__mro__
         if "forward" in vars(each) and each.__module__.startswith(("transformers", "torch"))
     )
-    inputs = {*inspect.signature(stock.forward).parameters, "attention_mask", "position_ids"}
+    inputs = {*inspect.signature(stock).parameters, "attention_mask", "position_ids"}
     return forward.positional[1] not in inputs - {"labels"}
 
 

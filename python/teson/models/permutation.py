@@ -1,4 +1,4 @@
-"""data::Permutation in Python, value for value, so that the sample ledger names the same samples."""
+"""data::Permutation in Python, value for value, so the sample ledger names the same samples."""
 
 from __future__ import annotations
 

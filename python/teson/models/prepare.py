@@ -28,7 +28,7 @@ from .program import Unsupported, encode
 from .state import WEIGHTS_FILE, State
 from .task import Task, build_module
 from .trace import trace
-from .user_code import seed_all
+from .user_code import import_all
 
 FORMAT = 1
 MODEL_FILE = "model.json"
@@ -61,7 +61,7 @@ class _Exporter:
         self._request = request
         self._settings: Settings = request["settings"]
         self._folder = pathlib.Path(request["folder"])
-        seed_all(self._settings["train.seed"] % 2**32)
+        import_all(self._settings)  # what the user's files draw must not be deferred
         self._batches: Batches | None = open_batches(self._settings)
         module, initial = build_deferred(lambda: build_module(self._settings))
         self._task = Task(module, self._settings)

@@ -158,6 +158,9 @@ TEST(Corpus, long_documents_are_cut_at_line_ends_wherever_reads_fall) {
 }
 
 TEST(Corpus, a_huge_line_is_read_in_bounded_memory) {
+#if defined(__SANITIZE_THREAD__) || defined(__SANITIZE_ADDRESS__)
+  GTEST_SKIP() << "a sanitizer's shadow memory counts as resident";
+#endif
   TestFolder folder;
   const std::string path = folder.write("a.txt", std::string(96 << 20, 'x'));
   const pid_t child = ::fork();

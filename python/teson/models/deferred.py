@@ -102,7 +102,7 @@ class InitialValues:
     """The contents of the parameters of a module from `build_deferred`."""
 
     def __init__(self) -> None:
-        self._histories: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._histories: Any = WeakIdKeyDictionary()
 
     def values(self, tensor: torch.Tensor) -> torch.Tensor:
         """Computes a deferred tensor anew at each call. Ask before `tensor.data` is replaced."""
@@ -146,8 +146,8 @@ class InitialValues:
         """Gives a storage its contents for good."""
         history = self._histories.get(storage)
         if history is not None and (history.calls or history.file is None):
-            with _disable_current_modes(), torch.no_grad():  # type: ignore[no-untyped-call]
-                storage.copy_(history.replay())  # type: ignore[no-untyped-call]
+            with _disable_current_modes(), torch.no_grad():
+                storage.copy_(history.replay())
         self._histories[storage] = None
 
 
@@ -165,7 +165,7 @@ class _Recorder(TorchDispatchMode):
             tensor
             for place, argument in enumerate(func._schema.arguments)
             if argument.alias_info is not None and argument.alias_info.is_write
-            for tensor in tree_leaves(args[place] if place < len(args) else kwargs[argument.name])
+            for tensor in tree_leaves(args[place : place + 1] or kwargs.get(argument.name, ()))
         ]
         deferred = [tensor for tensor in written if self._initial._history(tensor)]
         can_wait = kwargs.get("generator") is None and len(func._schema.returns) == 1

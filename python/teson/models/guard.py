@@ -130,6 +130,8 @@ def _python_state(module: torch.nn.Module) -> dict[str, object]:
 def _fingerprint(value: object) -> object:
     if isinstance(value, (bool, int, float, str)):
         return repr(value)
+    if isinstance(value, torch.Tensor):
+        return id(value)
     if isinstance(value, random.Random):
         return value.getstate()
     if type(value).__module__.startswith("numpy.random"):

@@ -172,11 +172,6 @@ def _unchanged(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> list[
                 f"the model's parameters have changed since the run began, first {name}; "
                 "restore its code, or start another run (--run-dir)"
             )
-        if old.get("kind") == "frozen" and "base" in old and old != new:
-            raise InputError(
-                f"train.init_from has changed since the run began, first {name}. Checkpoints do "
-                "not hold frozen weights, so restore the base model, or start another run"
-            )
     return before
 
 

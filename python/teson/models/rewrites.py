@@ -23,7 +23,7 @@ def mean_square(program: Program, call: Value) -> Value | None:
     """RMSNorm's `x.pow(2).mean(-1, keepdim=True)`, with a backward pass that fuses."""
     if not call.is_a(aten.mean.dim) or not call.args.get("keepdim") or call.args.get("dtype"):
         return None
-    square, dimensions = call.args["self"], call.args["dim"] or ()
+    square, dimensions = call.args["self"], list(call.args["dim"] or ())
     if not square.is_a(aten.pow.Tensor_Scalar) or square.args["exponent"] != 2:
         return None
     x = square.args["self"]

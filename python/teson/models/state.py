@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fnmatch
-import hashlib
 import json
 import os
 import pathlib
@@ -20,7 +19,6 @@ from .program import Unsupported
 
 WEIGHTS_FILE = "model.safetensors"
 _STORED_TYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
-_SAMPLE_BYTES = 4096
 
 
 @dataclass(frozen=True)
@@ -86,8 +84,7 @@ class State:
             place = self._initial.file_range(entry.initial)
             name, size = names.get(place[0], ("", 0)) if place else ("", 0)
             if place and size == entry.initial.numel() * place[1].itemsize:
-                sample = place[0].after(size // 2).read(min(_SAMPLE_BYTES, size // 2))
-                row |= {"base": name, "sample": hashlib.sha256(bytes_of(sample)).hexdigest()[:16]}
+                row["base"] = name
             table.append(row)
         return table
 

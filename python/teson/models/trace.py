@@ -213,7 +213,10 @@ def trace(task: Task, state: State, batch: Any, *, from_corpus: bool) -> Trace:
         value.like = node.meta.get("val")
         inputs.append(value)
     packed = inputs[-1] if from_corpus and tensors[0].dim() == 3 else None
-    *mutated, loss, count = _Converter(program, packed).run(exported.graph_module, inputs)
+    try:
+        *mutated, loss, count = _Converter(program, packed).run(exported.graph_module, inputs)
+    except (AttributeError, LookupError, RuntimeError, TypeError) as error:
+        raise Unsupported(f"its exported graph cannot be converted: {error!r}") from error
     if mutated:
         raise Unsupported("forward replaces a buffer")
     # The trailing calls make each the last of its list, after all writes.

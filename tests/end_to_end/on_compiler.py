@@ -27,13 +27,13 @@ ONE_STEP_OF_SGD = [
 
 def needs_transformers():
     needs_python()
-    search = "import importlib.util as u; exit(not (u.find_spec('transformers') and u.find_spec('peft')))"
+    search = "import importlib.util as u; exit(None in map(u.find_spec, ['transformers', 'peft']))"
     if subprocess.run([PYTHON, "-c", search], check=False).returncode != 0:
         raise Skip("no transformers or no peft; `tools/setup --test-tools` installs them")
 
 
 def job(name, replicas=1, shards=1, share="weights"):
-    (needs_python if name in ("nanogpt", "Convolutional") else needs_transformers)()
+    (needs_python if name in ("nanogpt", "Changeable", "Convolutional") else needs_transformers)()
     return [
         f"model.module={ZOO}:{name}",
         f"model.python={PYTHON}",
@@ -52,9 +52,9 @@ def route_of(run):
     return json.loads((run.folder / "model" / "model.json").read_text())["route"]
 
 
-def one_step(case, name, sets=(), **mesh):
+def one_step(case, name, sets=(), shards=1, **arguments):
     batches = f"data.function={ZOO}:{'pair' if name in TAKE_TARGETS else 'keywords'}"
-    return train(case, [*job(name, **mesh), batches, *ONE_STEP_OF_SGD, *sets])
+    return train(case, [*job(name, shards=shards), batches, *ONE_STEP_OF_SGD, *sets], **arguments)
 
 
 def errors_against_pytorch(runs):
@@ -73,10 +73,10 @@ def assert_gradients_of_pytorch(runs):
         assert all(error < 1e-6 for error in errors["buffers"]), (name, errors)
 
 
-def assert_one_hash(case, name, apart=False, **arguments):
+def assert_one_hash(case, name, apart=False):
     alone = train(case, job(name))
     assert "route:  compiler" in alone.text(), alone.text()
     sets = job(name, replicas=2, shards=2)
-    killed = train(case, sets, apart=apart, inject=KILL, **arguments)
+    killed = train(case, sets, apart=apart, inject=KILL)
     assert sha_of(alone) == sha_of(killed, failures=1), name
     print(f"    {name}: {sha_of(alone)[:16]}", flush=True)

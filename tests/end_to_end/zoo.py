@@ -5,6 +5,7 @@ causal language model of transformers.
 """
 
 import functools
+import os
 
 import torch
 import torch.nn.functional as F
@@ -72,6 +73,12 @@ class NanoGpt(nn.Module):
 
     def forward(self, inputs, targets):
         return F.cross_entropy(self.logits(inputs).flatten(0, 1), targets.flatten())
+
+
+class Changeable(NanoGpt):
+    def logits(self, inputs):
+        logits = super().logits(inputs)
+        return -logits if "ZOO_BRANCHES" in os.environ and logits.sum() > 0 else logits
 
 
 class Labelled(nn.Module):
@@ -147,6 +154,14 @@ def pair(step, lane, microbatch):
     return tokens[:, :-1], targets
 
 
+def small_pair(step, lane, microbatch):
+    return tuple(tokens.remainder(96) for tokens in pair(step, lane, microbatch))
+
+
+def shrinks(step, lane, microbatch):
+    return tuple(tokens[:, : 16 if step == 20 else 32] for tokens in pair(step, lane, microbatch))
+
+
 def keywords(step, lane, microbatch):
     inputs, labels = pair(step, lane, microbatch)
     return {"input_ids": inputs, "labels": labels}
@@ -154,6 +169,15 @@ def keywords(step, lane, microbatch):
 
 nanogpt = NanoGpt
 llama = functools.partial(causal, "llama", **DECODER)
+large_llama = functools.partial(
+    causal,
+    "llama",
+    vocab_size=VOCABULARY,
+    hidden_size=1024,
+    intermediate_size=2816,
+    num_hidden_layers=16,
+    num_attention_heads=16,
+)
 qwen3 = functools.partial(causal, "qwen3", **DECODER)
 gpt2 = functools.partial(causal, "gpt2", vocab_size=VOCABULARY, n_embd=96, n_layer=2, n_head=4)
 gemma3 = functools.partial(

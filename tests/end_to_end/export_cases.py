@@ -1,0 +1,190 @@
+"""`python export_cases.py`: what the export refuses, rewrites and defers, without a run."""
+
+import collections
+import json
+import pathlib
+import random
+import resource
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from teson.models.deferred import build_deferred
+from teson.models.prepare import prepare
+
+LENGTH = 8
+SETTINGS = {
+    "model.module": "__main__:Case",
+    "model.averaged": [],
+    "train.route": "auto",
+    "train.seed": 1,
+    "batch.sequences": 8,
+    "batch.sequence_length": LENGTH,
+}
+calls = 0
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed, self.head = nn.Embedding(32, 8), nn.Linear(8, 32)
+        self.passes = 0
+        self.set_up()
+
+    def set_up(self):
+        pass
+
+    def forward(self, inputs, targets, position_ids=None):
+        x = self.middle(self.embed(inputs), inputs, position_ids)
+        return F.cross_entropy(self.head(x).flatten(0, 1), targets.flatten())
+
+    def middle(self, x, inputs, positions):
+        return x
+
+
+def export(packed=False, **methods):
+    globals()["Case"] = type("Case", (Net,), methods)
+    settings = collections.defaultdict(lambda: None, SETTINGS)
+    request = dict.fromkeys(["resumes", "keeps_base", "last_rows", "obstacle"])
+    return prepare({**request, "settings": settings, "folder": "model", "packed": packed})
+
+
+def stored(name):
+    return json.loads(pathlib.Path("model", name).read_text())
+
+
+class Rounds(torch.autograd.Function):
+    forward = staticmethod(lambda context, x: x.round())
+    backward = staticmethod(lambda context, gradient: gradient)
+
+
+def count_in_attribute(self, x, *_):
+    self.passes += 1
+    return x * min(self.passes, 1)
+
+
+def count_in_global(self, x, *_):
+    global calls
+    calls += 1
+    return x
+
+
+def compress_saved(self, x, *_):
+    with torch.autograd.graph.saved_tensors_hooks(lambda t: t.half(), lambda t: t.float()):
+        return x * x
+
+
+def autocast_inside(self, x, *_):
+    with torch.autocast("cpu"):
+        return (x @ self.head.weight[:8]).float()
+
+
+def what_a_graph_would_lose_takes_hooks():
+    middles = {
+        "the autograd.Function Rounds": lambda s, x, *_: Rounds.apply(x),
+        "registers a gradient hook": lambda s, x, *_: (x.register_hook(torch.neg), x)[1],
+        "grad_fn": lambda s, x, *_: (x.grad_fn.register_prehook(tuple), x)[1],
+        "a backward pass of its own": lambda s, x, *_: torch.autograd.grad(x.sum(), x)[0],
+        "hooks on saved tensors": compress_saved,
+        "forward changes passes": count_in_attribute,
+        "forward changes __main__.calls": count_in_global,
+        "Python's random": lambda s, x, *_: x * random.random(),
+        "the values in a tensor (": lambda s, x, *_: x if x.sum() > 0 else -x,
+        "the values in a tensor": lambda s, x, *_: x + x[x > 0].sum(),
+        "enables autocast": autocast_inside,
+    }
+    set_ups = {
+        "head.weight has a gradient hook": lambda s: s.head.weight.register_hook(torch.neg),
+        "head has a backward hook": lambda s: s.head.register_full_backward_hook(print),
+        "torch.float64": lambda s: s.double(),
+    }
+    for name, cases in (("middle", middles), ("set_up", set_ups)):
+        for reason, method in cases.items():
+            found = export(**{name: method})
+            assert found["route"] == "hooks" and reason in found["reason"], (reason, found)
+    found = export(
+        set_up=lambda s: setattr(s, "last", torch.ones(())),
+        middle=lambda s, x, *_: (x * s.last, setattr(s, "last", x.detach().mean()))[0],
+    )
+    assert "forward changes last" in found["reason"], found
+    found = export(
+        set_up=lambda s: setattr(s, "view", s.head.weight.detach()[0]),
+        middle=lambda s, x, *_: x * s.view,
+    )
+    assert "view is made of a parameter" in found["reason"], found
+
+
+def activation_checkpointing_becomes_recomputation():
+    for reentrant in (False, True):
+        export(middle=lambda s, x, *_, r=reentrant: checkpoint(F.gelu, x, use_reentrant=r))
+        assert stored("model.json")["recomputes"] is True
+    export()
+    assert stored("model.json")["recomputes"] is False
+    # Only the head multiplies: 8 sequences, 8 by 32 weights, and two products in backward.
+    assert stored("model.json")["forward_flops"] == 2 * 8 * LENGTH * 8 * 32
+    assert stored("model.json")["backward_flops"] == 4 * 8 * LENGTH * 8 * 32
+
+
+def only_causal_masks_are_replaced():
+    def attention(make_mask):
+        def middle(self, x, inputs, positions):
+            i = torch.arange(LENGTH)
+            mask = make_mask(i[:, None] - i, inputs, positions[:, None, :, None])
+            heads = x[:, None]
+            return F.scaled_dot_product_attention(heads, heads, heads, mask)[:, 0]
+
+        assert export(packed=True, middle=middle)["route"] == "compiler"
+        ours = [c["args"] for c in stored("training.json")["loss"] if c["op"] == "teson::attention"]
+        return [(args["packed"], args["window"]) for args in ours]
+
+    assert attention(lambda back, t, p: back >= 0) == [(False, 0)]
+    assert attention(lambda back, t, p: (back >= 0) & (back < 3)) == [(False, 3)]
+    assert attention(lambda back, t, p: (back >= 0) & (back <= p)) == [(True, 0)]
+    assert attention(lambda back, t, p: torch.where(back >= 0, 0, -torch.inf)) == [(False, 0)]
+    assert not attention(lambda back, t, p: (back >= 0) & (t[:, None, None] != 31))
+    assert not attention(lambda back, t, p: (back >= 0) & (back <= p + 1))
+    assert not attention(lambda back, t, p: (back >= 0) & (back % 2 == 0))
+    assert not attention(lambda back, t, p: torch.where(back >= 0, -back, -torch.inf))
+    assert not attention(lambda back, t, p: back > -2)
+
+
+class Large(nn.Module):
+    """2 GiB of weights, initialized in many ways."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(2048, 2048) for _ in range(128))
+        *_, self.a, self.b, self.c, self.d = self.layers
+        with torch.no_grad():
+            self.a.weight.fill_(2)[5] = 3
+            self.b.weight.copy_(self.a.weight.T).mul_(self.b.weight)
+            self.a.weight.zero_()
+        self.c.weight = nn.Parameter(torch.ones(2048, 2048).tril() * 0.5)
+        assert len(self.d.weight.tolist()) == 2048
+        self.d.weight.data[0] = 7
+        self.register_buffer("sums", self.c.weight.detach().cumsum(0))
+
+
+def deferred_tensors_have_their_values_and_take_no_memory():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    module, initial = build_deferred(Large)
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 1 << 20  # KiB
+    expected = torch.full((2048, 2048), 4.0)
+    expected[:, 5] = 9
+    assert not initial.values(module.a.weight).any()
+    assert torch.equal(initial.values(module.b.weight), expected)
+    assert torch.equal(module.sums[:, 0], torch.arange(1, 2049) / 2)
+    written = initial.values(module.d.weight)
+    assert (written[0] == 7).all() and 0 < written[1].abs().max() <= 2048**-0.5
+    first, second = (initial.values(module.layers[i].weight) for i in (100, 101))
+    assert torch.equal(first, initial.values(module.layers[100].weight))
+    assert not torch.equal(first, second) and abs(first.std() * (3 * 2048) ** 0.5 - 1) < 0.01
+
+
+if __name__ == "__main__":
+    what_a_graph_would_lose_takes_hooks()
+    activation_checkpointing_becomes_recomputation()
+    only_causal_masks_are_replaced()
+    deferred_tensors_have_their_values_and_take_no_memory()

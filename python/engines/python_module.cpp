@@ -1,7 +1,5 @@
 #include "python/engines/python_module.h"
 
-#include <utility>
-
 #include <nlohmann/json.hpp>
 
 #include "teson/data/batch.h"
@@ -12,8 +10,12 @@ namespace {
 // No exception may reach ctypes, and no collective may follow one that has failed.
 int attempt_in(TesonBuckets& buckets, const std::function<Result<void>()>& call) {
   if (buckets.error) return 0;
-  if (auto done = train::attempt(call); !done) buckets.error = std::move(done.error());
-  return buckets.error ? 0 : 1;
+  const Result<void> done = train::attempt(call);
+  if (done) return 1;
+  // libtorch appends a stack trace.
+  const std::string& message = done.error().message;
+  buckets.error = Error{done.error().kind, message.substr(0, message.find('\n'))};
+  return 0;
 }
 
 }  // namespace

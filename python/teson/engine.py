@@ -2,6 +2,9 @@
 
 import ctypes
 import fnmatch
+import os
+import pathlib
+import runpy
 
 import torch
 from torch.utils._pytree import tree_map
@@ -18,6 +21,14 @@ from teson.models.task import Task, build_module
 from teson.models.user_code import import_all, load, seed_all
 
 CPU = torch.device("cpu")
+
+
+def open_device(name):
+    device = torch.device(name)
+    if device.type not in ("cpu", "cuda") and not hasattr(torch, device.type):
+        # The Python half of the backend lies beside its library.
+        runpy.run_path(str(pathlib.Path(os.environ["TESON_DEVICE_PLUGIN"]).with_suffix(".py")), run_name="__main__")
+    return device
 
 
 class Engine:
@@ -46,7 +57,7 @@ class Engine:
         return self.weights.layout()
 
     def place(self, place):
-        self.device = torch.device(place.device.decode())
+        self.device = open_device(place.device.decode())
         self.weights.place(place, self.device)
         self.gradients = Gradients(self.weights.trained + self.weights.averaged, self.device)
         if self.settings["model.loss"] and isinstance(loss := load(self.settings["model.loss"]), torch.nn.Module):

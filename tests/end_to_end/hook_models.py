@@ -3,12 +3,10 @@
 `python hook_models.py NAME CHECKPOINTS` prints how far one step of SGD is from PyTorch's.
 """
 
-import contextlib
 import json
-import os
 import pathlib
+import random
 import sys
-import types
 
 import torch
 import torch.nn.functional as F
@@ -16,7 +14,7 @@ from checkpoint_file import newest
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-WORDS, WIDTH = 96, 32
+WORDS, WIDTH = 512, 32
 SEED, LANES, MICROBATCHES, RATE = 7, 4, 2, 8.0
 
 
@@ -34,21 +32,21 @@ def loss(output, targets):
 
 
 class Block(nn.Module):
-    def __init__(self, between=F.gelu):
+    def __init__(self, between=F.gelu, width=WIDTH):
         super().__init__()
-        self.norm, self.between = nn.LayerNorm(WIDTH), between
-        self.up, self.down = nn.Linear(WIDTH, 2 * WIDTH), nn.Linear(2 * WIDTH, WIDTH)
+        self.norm, self.between = nn.LayerNorm(width), between
+        self.up, self.down = nn.Linear(width, 2 * width), nn.Linear(2 * width, width)
 
     def forward(self, x):
         return x + self.down(self.between(self.up(self.norm(x))))
 
 
 class Stack(nn.Module):
-    def __init__(self, between=F.gelu):
+    def __init__(self, between=F.gelu, width=WIDTH, layers=4):
         super().__init__()
-        self.embed = nn.Embedding(WORDS, WIDTH)
-        self.layers = nn.ModuleList(Block(between) for _ in range(4))
-        self.head = nn.Linear(WIDTH, WORDS, bias=False)
+        self.embed = nn.Embedding(WORDS, width)
+        self.layers = nn.ModuleList(Block(between, width) for _ in range(layers))
+        self.head = nn.Linear(width, WORDS, bias=False)
 
     def forward(self, tokens):
         x = self.embed(tokens)
@@ -81,6 +79,35 @@ def custom_backward():
 
 def gradient_hook():
     return Stack(doubled_gradient)
+
+
+def wide():
+    return Stack(width=256, layers=32)
+
+
+def large():
+    return Stack(width=1024, layers=56)
+
+
+def save_llama(folder):
+    import transformers
+
+    shape = {"hidden_size": 256, "intermediate_size": 768, "num_attention_heads": 4}
+    config = transformers.LlamaConfig(vocab_size=WORDS, num_hidden_layers=3, **shape)
+    transformers.LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
+
+
+def pretrained():
+    """What save_llama has left in the working folder, with one block frozen."""
+    import transformers
+
+    model = transformers.LlamaForCausalLM.from_pretrained("llama")
+    model.model.layers[1].requires_grad_(False)
+    return model
+
+
+def with_dropout():
+    return Stack(lambda x: F.dropout(x, 0.1 + random.random() / 2))
 
 
 def in_bf16():
@@ -162,23 +189,6 @@ class Peeks(Stack):
         for layer in self.layers:
             x = layer(x)
         return self.head(x if tokens.shape[1] < 7 else x @ view)
-
-
-def register_test_device():
-    """The Python half of the test device, which a real backend brings along."""
-    backend = types.ModuleType("torch.test")
-    backend.get_amp_supported_dtype = lambda: [torch.bfloat16]
-    backend.is_available = lambda: True
-    backend.device = lambda _: contextlib.nullcontext()
-    # It draws from the CPU's generator.
-    backend._is_in_bad_fork = lambda: False
-    backend.manual_seed_all = backend.set_rng_state = lambda _: None
-    backend.get_rng_state = torch.get_rng_state
-    torch._register_device_module("test", backend)
-
-
-if os.environ.get("TESON_DEVICE_PLUGIN"):
-    register_test_device()
 
 
 def gradient_errors(name, checkpoints):

@@ -35,7 +35,7 @@ def job(name, replicas=1, shards=1, share="weights"):
         "optimizer.warmup_steps=2",
         "batch.lanes=4",
         "batch.microbatches=2",
-        'cluster.buckets=["layers.?", "model.layers.?"]',
+        'cluster.buckets=["layers.?", "layers.??", "model.layers.?"]',
         *on_device.mesh(replicas, shards, share),
     ]
 
@@ -53,7 +53,8 @@ def sha_of(run, failures=0):
 
 def assert_gradient_of_pytorch(name, run):
     command = [PYTHON, MODELS, name, run.folder / "checkpoints"]
-    errors = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    done = subprocess.run(command, stdout=subprocess.PIPE, cwd=run.folder.parent, check=True)
+    errors = json.loads(done.stdout)
     worst = max(errors, key=errors.get)
     print(f"{name}: gradient error {errors['all']:.1e}, at most {errors[worst]:.1e} in {worst}")
     assert errors["all"] < 1e-5 and errors[worst] < 1e-4, errors

@@ -12,9 +12,9 @@
 namespace teson::python {
 namespace {
 
-// Python's dispatch modes are for the model's operators, not for ours.
+// Python's dispatch modes and autocast are for the model's operators, not for ours.
 struct BelowPython {
-  c10::impl::ExcludeDispatchKeyGuard guard{c10::python_ks};
+  c10::impl::ExcludeDispatchKeyGuard guard{c10::python_ks | c10::autocast_dispatch_keyset};
 };
 
 }  // namespace

@@ -1,0 +1,175 @@
+"""The hooks route with more models, meshes and devices than hooks_test.py."""
+
+import os
+import shutil
+import subprocess
+
+import harness
+import on_device
+from harness import main
+from on_hooks import KILL, MODELS, ONE_STEP_OF_SGD, assert_gradient_of_pytorch, job, sha_of, train
+from python_test import PACKAGE, PYTHON
+
+BF16 = ["train.compute=bf16"]
+
+
+def follows_pytorch_and_has_one_hash(case, name):
+    stepped = train(case, job(name, shards=2) + ONE_STEP_OF_SGD, apart=True)
+    assert_gradient_of_pytorch(name, stepped)
+    expected = sha_of(train(case, job(name)))
+    for apart in (False, True):
+        killed = train(case, job(name, replicas=2, shards=2), apart=apart, inject=KILL)
+        assert sha_of(killed, failures=1) == expected, apart
+
+
+def mixtral_with_a_loop_over_experts(case):
+    follows_pytorch_and_has_one_hash(case, "mixtral")
+
+
+def a_custom_backward_function(case):
+    follows_pytorch_and_has_one_hash(case, "custom_backward")
+
+
+def a_gradient_hook(case):
+    follows_pytorch_and_has_one_hash(case, "gradient_hook")
+
+
+def activation_checkpointing_changes_no_bit(case):
+    expected = sha_of(train(case, job("mixtral")))
+    assert sha_of(train(case, job("checkpointed_mixtral", shards=2), apart=True)) == expected
+    full = job("mixtral", shards=2) + ["train.recompute=full"]
+    assert sha_of(train(case, full, apart=True)) == expected
+
+
+def every_way_to_shard_a_tangled_model_has_the_same_bits_in_bf16(case):
+    expected = sha_of(train(case, job("Tangled") + BF16))
+    for sets in (
+        job("Tangled", shards=2, share="gradients"),
+        job("Tangled", shards=4) + ['cluster.buckets=["layers.?", "*.down"]'],
+        job("Tangled", shards=2) + ['cluster.buckets=["*.experts.?"]', "train.recompute=full"],
+    ):
+        assert sha_of(train(case, sets + BF16, apart=True)) == expected, sets
+
+
+def parameters_in_bf16_get_fp32_master_weights(case):
+    assert_gradient_of_pytorch("in_bf16", train(case, job("in_bf16", shards=2) + ONE_STEP_OF_SGD))
+
+
+def ranks_read_their_ranges_of_pretrained_weights(case):
+    sets = job("pretrained", shards=2) + ONE_STEP_OF_SGD
+    save = [PYTHON, "-c", "import hook_models; hook_models.save_llama('llama')"]
+    environment = os.environ | {"PYTHONPATH": str(MODELS.parent)}
+    subprocess.run(save, cwd=case.folder, env=environment, check=True)
+    assert_gradient_of_pytorch("pretrained", train(case, sets, apart=True))
+
+
+def the_training_state_is_over_twice_the_peak_of_any_worker(case):
+    sets = ["train.steps=1", "optimizer.warmup_steps=0", "batch.microbatches=1"]
+    run = train(case, job("large", shards=4) + sets, apart=True)
+    # Weights, gradients and two moments in fp32.
+    state, peaks = 16 * 56 * 2 * 1024 * 2048, run.summary()["memory_peaks"]
+    print(f"peaks {peaks} with {state} bytes of state")
+    assert state > 2 * max(peaks), (state, peaks)
+
+
+def recomputation_repeats_random_numbers_without_a_route_too(case):
+    def unrouted(**mesh):
+        return [each for each in job("with_dropout", **mesh) if each != "train.route=hooks"] + BF16
+
+    full = unrouted(shards=2) + ["train.recompute=full"]
+    assert sha_of(train(case, full, apart=True)) == sha_of(train(case, unrouted()))
+    on_devices = [on_device.train(case, sets, seconds=180) for sets in (full, unrouted())]
+    assert sha_of(on_devices[0]) == sha_of(on_devices[1])
+
+
+def compiled_blocks_are_sharded(case):
+    run = train(case, job("compiled_blocks", shards=2) + ONE_STEP_OF_SGD, apart=True)
+    assert_gradient_of_pytorch("compiled_blocks", run)
+
+
+def assert_refuses_to_peek(run):
+    reason = run.summary()["reason"]
+    assert "layers.0.down.weight is read while it is not gathered" in reason, run.text()
+    assert 'cluster.share = "update"' in reason and run.summary()["steps"] == 0, run.text()
+
+
+def reading_a_released_weight_after_the_warm_up_ends_the_run(case):
+    assert_refuses_to_peek(train(case, job("Peeks", shards=2), apart=True, status=1))
+    sha_of(train(case, job("Peeks", shards=2) + ['cluster.buckets=["layers"]'], apart=True))
+
+
+def without_the_libtorch_library_cpus_still_shard(case):
+    expected = sha_of(train(case, job("Tangled") + BF16))
+    programs = case.folder / "build/bin"
+    programs.mkdir(parents=True)
+    shutil.copy(harness.TESON, programs)
+    left_out = shutil.ignore_patterns("bin", "actors.so", "rank_torch.so")
+    shutil.copytree(PACKAGE / "teson", case.folder / "build/python/teson", ignore=left_out)
+    arguments = {"program": programs / "teson", "apart": True}
+    assert sha_of(train(case, job("Tangled", shards=2) + BF16, **arguments)) == expected
+    assert_refuses_to_peek(train(case, job("Peeks", shards=2), status=1, **arguments))
+
+
+def validation_loss_of(run):
+    sha_of(run)
+    return run.summary()["val_loss"]
+
+
+def an_evaluator_that_streams_weights_finds_the_same_loss(case):
+    def on_corpus(sets):
+        sets = [each for each in sets if not each.startswith("data.function")]
+        return [*sets, "train.evaluate_batches=2", "batch.sequence_length=8", "batch.sequences=2"]
+
+    expected = validation_loss_of(train(case, on_corpus(job("Tangled"))))
+    sets = on_corpus(job("Tangled", shards=2))
+    for run in (train(case, sets), on_device.train(case, sets, seconds=180)):
+        assert abs(validation_loss_of(run) - expected) < 1e-4, (expected, run.summary())
+
+
+def the_test_device_has_the_gradient_of_pytorch(case):
+    run = on_device.train(case, job("Tangled", shards=2) + ONE_STEP_OF_SGD, seconds=180)
+    assert_gradient_of_pytorch("Tangled", run)
+
+
+def the_test_device_has_one_hash_for_every_mesh(case):
+    def sha_on_device(failures=0, inject=(), **mesh):
+        sets = job("Tangled", **mesh) + BF16 + ["batch.microbatches=1"]
+        return sha_of(on_device.train(case, sets, seconds=180, inject=inject), failures)
+
+    expected = sha_on_device()
+    assert sha_on_device(replicas=2, shards=2, inject=KILL, failures=1) == expected
+    for share in ("gradients", "update"):
+        assert sha_on_device(shards=2, share=share) == expected, share
+
+
+def no_rank_holds_a_whole_model_on_the_test_device(case):
+    sets = job("wide", shards=4) + BF16 + ONE_STEP_OF_SGD + ["batch.microbatches=1"]
+    peaks = {}
+    for share in ("weights", "update"):
+        run = on_device.train(case, [*sets, f"cluster.share={share}"], seconds=300)
+        peaks[share] = max(device["peak_bytes"] for device in run.devices)
+    # ZeRO-1 has whole weights and a whole gradient, where ZeRO-3 has a quarter of the weights.
+    model_bytes = 4 * 32 * 2 * 256 * 512
+    print(f"peaks {peaks} with {model_bytes} bytes of weights")
+    assert peaks["update"] - peaks["weights"] > 1.4 * model_bytes, peaks
+
+
+if __name__ == "__main__":
+    main(
+        mixtral_with_a_loop_over_experts,
+        a_custom_backward_function,
+        a_gradient_hook,
+        activation_checkpointing_changes_no_bit,
+        every_way_to_shard_a_tangled_model_has_the_same_bits_in_bf16,
+        parameters_in_bf16_get_fp32_master_weights,
+        ranks_read_their_ranges_of_pretrained_weights,
+        the_training_state_is_over_twice_the_peak_of_any_worker,
+        recomputation_repeats_random_numbers_without_a_route_too,
+        compiled_blocks_are_sharded,
+        reading_a_released_weight_after_the_warm_up_ends_the_run,
+        without_the_libtorch_library_cpus_still_shard,
+        an_evaluator_that_streams_weights_finds_the_same_loss,
+        the_test_device_has_the_gradient_of_pytorch,
+        the_test_device_has_one_hash_for_every_mesh,
+        no_rank_holds_a_whole_model_on_the_test_device,
+    )

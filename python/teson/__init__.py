@@ -12,14 +12,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Union
 
 if TYPE_CHECKING:
     import torch
 
     _Path = Union[str, os.PathLike[str]]
-    _Data = Union[_Path, Sequence[Any], torch.utils.data.Dataset[Any], Callable[..., Any]]
+    _Data = Union[_Path, Sized, torch.utils.data.Dataset[Any], Callable[..., Any]]
 
 __all__ = ["load", "train"]
 PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"

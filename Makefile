@@ -67,7 +67,8 @@ bench-actors: build ## runs the benchmark of the actor runtime beside Monarch
 bench-training: build ## runs the benchmark of training beside PyTorch, eager and compiled
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_train
 
-bench-fsdp: build ## runs the benchmark of workers that share weights beside PyTorch's ways to
+bench-fsdp: build ## trains a Hugging Face Llama sharded, beside DDP, FSDP2 and SimpleFSDP
+	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_fsdp
 
 soak: build ## runs the long tests: many injected failures

@@ -1,12 +1,12 @@
-"""A rank that trains the model of bench_fsdp.py in PyTorch, with one thread. It stays alive while others run.
+"""A rank that trains the model of bench_fsdp.py in PyTorch, with one thread.
 
-    run.py WAY SIZE   with the Python that bench/peers/setup fsdp prints, and RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT and GLOO_SOCKET_IFNAME
+    run.py WAY SIZE SEQUENCES LENGTH WARM_STEPS STEPS
 
-WAY: ddp, fsdp2 (one block fetched ahead), simple_fsdp (whole model compiled, a bucket a block) or graph_trainer (torchtitan's traced step).
-SIZE: of the model, S or M.
+It needs the Python that `bench/peers/setup fsdp` prints, and RANK, WORLD_SIZE, MASTER_ADDR,
+MASTER_PORT and GLOO_SOCKET_IFNAME. WAY is a key of WAYS, and SIZE a function of llama.py.
 
-Rank 0 reads `time STEPS`, one a line, and answers with a line of JSON: the median time of a step in seconds, of the slower rank, and the most
-memory that a rank had meanwhile, in bytes, as the kernel counts it.
+Rank 0 prints a line of JSON with the maximum over ranks of: the Unix time at which the first step
+ended, the median seconds of the steps after the warm-up, and the peak RSS during those steps.
 """
 
 import json
@@ -16,56 +16,68 @@ import statistics
 import sys
 import time
 
-WAY, SIZE, RANK, RANKS = sys.argv[1], sys.argv[2], int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-os.environ["OMP_NUM_THREADS"] = "1"
-
+import llama
 import torch
 import torch.distributed as dist
 
-sys.path += [str(pathlib.Path(__file__).parent), str(pathlib.Path(__file__).parent.parent / "torchft")]
-import model as work
-
-work.VOCABULARY, work.WIDTH, work.LAYERS, work.HEADS, work.KV_HEADS, work.FEED_FORWARD, work.SEQUENCES = {
-    "S": (8192, 512, 8, 8, 4, 1376, 4),
-    "M": (16384, 1024, 12, 16, 8, 2752, 1),
-}[SIZE]
-work.LENGTH, work.HEAD, work.TIED = 256, 64, False
+RANK, RANKS = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 
 
 def blocks_as_buckets(model):
-    return ["embedding", *(f"blocks.{i}" for i in range(len(model.blocks))), ["norm", "head"]]
+    blocks = (f"model.layers.{i}" for i in range(len(model.model.layers)))
+    return ["model.embed_tokens", *blocks, ["model.norm", "lm_head"]]
+
+
+def loss_of(model):
+    return lambda tokens: model(input_ids=tokens, labels=tokens).loss
 
 
 def ddp(model, _):
-    return model, torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, forward_sync_buffers=False)
+    options = {"gradient_as_bucket_view": True, "forward_sync_buffers": False}
+    return model, loss_of(torch.nn.parallel.DistributedDataParallel(model, **options))
 
 
 def fsdp2(model, mesh):
+    """Shards each block, and prefetches one ahead."""
     from torch.distributed.fsdp import fully_shard
 
-    for block in model.blocks:
+    blocks = list(model.model.layers)
+    for block in blocks:
         fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
     model._set_unshard_async_op(True)
-    for block, after in zip(model.blocks, model.blocks[1:]):
+    for block, after in zip(blocks, blocks[1:]):
         block.set_modules_to_forward_prefetch([after])
         after.set_modules_to_backward_prefetch([block])
-    return model, model
+    return model, loss_of(model)
+
+
+def fsdp2_compiled(model, mesh):
+    """Compiles each block before sharding it, as torchtitan does."""
+    for block in model.model.layers:
+        block.compile()
+    return fsdp2(model, mesh)
 
 
 def simple_fsdp(model, mesh):
+    """Compiles the whole model, with a bucket per block."""
     import titan
 
     model = titan.shard(model, mesh)
     titan.compile_in_buckets(model, blocks_as_buckets(model))
-    return model, lambda *batch: model(*batch) / RANKS  # it adds gradients, where others take their mean
+    # It sums gradients, where the others take their mean.
+    return model, lambda tokens: loss_of(model)(tokens) / RANKS
 
 
 def graph_trainer(model, mesh):
+    """torchtitan's traced step."""
     import titan
 
     model = titan.shard(model, mesh)
-    return model, titan.TracedStep(model, blocks_as_buckets(model), RANKS)
+    return model, titan.TracedStep(model, loss_of(model), blocks_as_buckets(model), RANKS)
+
+
+WAYS = {way.__name__: way for way in (ddp, fsdp2, fsdp2_compiled, simple_fsdp, graph_trainer)}
 
 
 def peak_memory():
@@ -73,48 +85,38 @@ def peak_memory():
     return next(1024 * int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
 
 
-class Training:
-    def __init__(self):
-        torch.manual_seed(7)
-        mesh = dist.device_mesh.init_device_mesh("cpu", (RANKS,))
-        self.model, self.loss = {"ddp": ddp, "fsdp2": fsdp2, "simple_fsdp": simple_fsdp, "graph_trainer": graph_trainer}[WAY](work.Model(), mesh)
-        self.adam = torch.optim.AdamW(self.model.parameters(), lr=3e-4, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1, fused=True)
-
-    def step(self):
-        tokens = torch.randint(work.VOCABULARY, (work.SEQUENCES, work.LENGTH + 1))
-        self.loss(tokens[:, :-1].contiguous(), tokens[:, 1:].contiguous()).backward()
-        self.adam.step()
-        self.adam.zero_grad()
-
-    def time(self, steps):
-        pathlib.Path("/proc/self/clear_refs").write_text("5")  # the most from here on: compiling takes more
-        dist.barrier()
-        seconds = []
-        for _ in range(steps):
-            began = time.monotonic()
-            self.step()
-            seconds.append(time.monotonic() - began)
-        own = statistics.median(seconds), peak_memory()
-        found = [None] * RANKS
-        dist.all_gather_object(found, own)
-        return {"seconds": max(each[0] for each in found), "peak_bytes": max(each[1] for each in found)}
-
-
 def main():
+    way, size = sys.argv[1:3]
+    sequences, length, warm_steps, steps = map(int, sys.argv[3:])
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    training = Training()
-    while True:
-        steps = [0]
-        if RANK == 0:
-            line = sys.stdin.readline()
-            steps = [int(line.split()[1]) if line else 0]
-        dist.broadcast_object_list(steps, src=0)
-        if steps == [0]:
-            break
-        answer = training.time(*steps)
-        if RANK == 0:
-            print(json.dumps(answer), flush=True)
+    torch.manual_seed(7)
+    mesh = dist.device_mesh.init_device_mesh("cpu", (RANKS,))
+    model, loss = WAYS[way](getattr(llama, size)(), mesh)
+    adam = torch.optim.AdamW(
+        model.parameters(), lr=3e-4, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1, fused=True
+    )
+
+    def step():
+        began = time.monotonic()
+        loss(torch.randint(model.config.vocab_size, (sequences, length))).backward()
+        adam.step()
+        adam.zero_grad()
+        return time.monotonic() - began
+
+    step()
+    first_step_at = time.time()
+    for _ in range(warm_steps - 1):
+        step()
+    # Building and compiling the model take more memory, which is not held against a peer.
+    pathlib.Path("/proc/self/clear_refs").write_text("5")
+    dist.barrier()
+    seconds = statistics.median([step() for _ in range(steps)])
+    own = {"first_step_at": first_step_at, "seconds": seconds, "peak_bytes": peak_memory()}
+    found = [None] * RANKS
+    dist.all_gather_object(found, own)
+    if RANK == 0:
+        print(json.dumps({key: max(each[key] for each in found) for key in own}), flush=True)
     dist.destroy_process_group()
 
 

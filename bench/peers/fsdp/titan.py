@@ -37,7 +37,8 @@ def compile_in_buckets(model, buckets):
 class TracedStep:
     """Forward and backward pass as one graph, with torchtitan's own list of passes. Gives what has a `backward`, as a loss does."""
 
-    def __init__(self, model, buckets, ranks):
+    def __init__(self, model, loss, buckets, ranks):
+        self.loss = loss
         self.model, self.buckets, self.ranks, self.traced = model, buckets, ranks, None
 
     def trace(self, *batch):
@@ -46,8 +47,8 @@ class TracedStep:
         from torchtitan.experiments.graph_trainer.remove_noop_passes import canonicalize_graph_pass, eliminate_dead_code_pass
         from torchtitan.experiments.graph_trainer.selective_activation_remat import selective_activation_remat_pass
 
-        def forward_backward(tokens, targets):
-            loss = self.model(tokens, targets) / self.ranks
+        def forward_backward(tokens):
+            loss = self.loss(tokens) / self.ranks
             return [loss, *torch.autograd.grad(loss, list(self.model.parameters()))]
 
         common_utils.annotate_module_fqns(self.model)

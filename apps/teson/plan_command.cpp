@@ -11,6 +11,8 @@
 #include "apps/teson/number_range.h"
 #include "teson/cluster/gpu_preflight.h"
 #include "teson/cluster/pretrained.h"
+#include "teson/cluster/python_model.h"
+#include "teson/cluster/python_plan.h"
 #include "teson/cluster/resume.h"
 #include "teson/plan/plan.h"
 
@@ -26,6 +28,17 @@ struct PlanArguments {
   bool json = false;
 };
 
+Result<plan::Plan> plan_job(job::Config config, const plan::Device& device, int nodes) {
+  const auto before = cluster::resumed_config(config, /*start_anew=*/false);
+  if (!job::is_python_model(config))
+    return plan::make_plan(config, device, nodes, cluster::dry_run_in_worker, before.has_value());
+  cluster::keep_python_choices(config, before);
+  config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
+  TESON_TRY(const auto python, cluster::plan_python_model(config));
+  if (python.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;
+  return plan::make_plan(config, {python.model, python.dry_run}, device, nodes, before.has_value());
+}
+
 int run(const PlanArguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
@@ -36,9 +49,7 @@ int run(const PlanArguments& arguments) {
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
   config->train.compute = job::choose_compute(config->train.compute, device.is_gpu());
   if (arguments.link) device.link_bits = 1e9 * *arguments.link;
-  const bool is_resumed = cluster::resumed_config(*config, /*start_anew=*/false).has_value();
-  const auto made =
-      plan::make_plan(*config, device, arguments.nodes, cluster::dry_run_in_worker, is_resumed);
+  const auto made = plan_job(*config, device, arguments.nodes);
   if (!made) return report(made.error());
   fmt::print("{}", arguments.json ? plan::to_json(*made) : plan::to_text(*made));
   return ExitStatus::done;

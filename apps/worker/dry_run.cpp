@@ -1,7 +1,9 @@
 #include "apps/worker/dry_run.h"
 
+#include <filesystem>
 #include <set>
 #include <tuple>
+#include <utility>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
@@ -9,6 +11,7 @@
 #include "apps/worker/captured_llama.h"
 #include "apps/worker/exit_status.h"
 #include "teson/engine/device/device_graph.h"
+#include "teson/engine/exported/exported_engine.h"
 #include "teson/engine/graph_engine.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
@@ -22,9 +25,39 @@ std::int64_t pass_bytes(graph::Graph graph, const std::optional<graph::Sharding>
   return graph::dry_run(graph).bytes();
 }
 
-Result<void> print_dry_run(const std::string& config_text) {
+struct DryRunPass {
+  graph::Graph graph;
+  train::FlatLayout layout, frozen;
+};
+
+Result<DryRunPass> capture_pass(const job::Config& config, const std::string& folder,
+                                bool training) {
+  if (folder.empty()) {
+    TESON_TRY(auto llama, capture_llama(config, graph::Target::gpu, training));
+    return DryRunPass{std::move(llama.graph), std::move(llama.layout), {}};
+  }
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
+  TESON_TRY(auto exported,
+            engine::capture_exported(config, folder,
+                                     on_gpu ? graph::Target::gpu : graph::Target::cpu, training));
+  return DryRunPass{std::move(exported.graph), exported.parameters->layout(),
+                    exported.parameters->frozen_layout()};
+}
+
+// Only a GPU's evaluator is planned. A Python model may have nothing to evaluate.
+Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::string& folder) {
+  std::error_code code;
+  if (!folder.empty() && (config.train.device != job::DeviceKind::cuda ||
+                          !std::filesystem::exists(folder + "/evaluation.json", code)))
+    return 0;
+  TESON_TRY(auto forward, capture_pass(config, folder, /*training=*/false));
+  TESON_TRY_VOID(graph::run_passes(forward.graph));
+  return pass_bytes(std::move(forward.graph), engine::streaming_of(forward.layout, forward.frozen));
+}
+
+Result<void> print_dry_run(const std::string& config_text, const std::string& folder) {
   TESON_TRY(auto config, job::parse_config(config_text, "the configuration"));
-  TESON_TRY(const auto training, capture_llama(config, graph::Target::gpu, /*training=*/true));
+  TESON_TRY(const auto training, capture_pass(config, folder, /*training=*/true));
   nlohmann::json found;
   for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
     config.train.recompute = recompute;
@@ -36,12 +69,11 @@ Result<void> print_dry_run(const std::string& config_text) {
           std::tuple("sharded", job::Share::weights, 2)}) {
       found[std::string(job::to_string(recompute))][name] =
           pass_bytes(graph, engine::sharding_of(share, shards, config.batch.microbatches,
-                                                training.layout.buckets(config.cluster.buckets)));
+                                                training.layout.buckets(config.cluster.buckets),
+                                                training.frozen.buckets(config.cluster.buckets)));
     }
   }
-  TESON_TRY(auto forward, capture_llama(config, graph::Target::gpu, /*training=*/false));
-  TESON_TRY_VOID(graph::run_passes(forward.graph));
-  found["evaluation"] = pass_bytes(std::move(forward.graph), engine::streaming_of(forward.layout));
+  TESON_TRY(found["evaluation"], evaluation_bytes(config, folder));
   fmt::print("{}\n", found.dump());
   return {};
 }
@@ -71,8 +103,8 @@ Result<void> print_operators() {
 
 }  // namespace
 
-int run_dry_run(const std::string& config_text) {
-  return exit_status(print_dry_run(config_text));
+int run_dry_run(const std::string& config_text, const std::string& folder) {
+  return exit_status(print_dry_run(config_text, folder));
 }
 
 int run_operators() {

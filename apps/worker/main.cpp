@@ -61,7 +61,8 @@ int main(int argc, char** argv) {
     return teson::apps::run_check_exported(argv[2], argv[3]);
   if (verb == "generate") return teson::apps::run_generate(arguments);
   if (verb == "graph") return teson::apps::run_graph(arguments);
-  if (verb == "dry-run" && argc == 3) return teson::apps::run_dry_run(argv[2]);
+  if (verb == "dry-run" && (argc == 3 || argc == 4))
+    return teson::apps::run_dry_run(argv[2], argc == 4 ? argv[3] : "");
   if (verb == "operators") return teson::apps::run_operators();
   if (verb == "check-gradients") return teson::apps::run_gradient_checks();
   if (verb == "check-collectives") return teson::apps::run_collective_checks(arguments);

@@ -38,6 +38,12 @@ Result<std::string> dry_run_in_worker(const job::Config& config) {
   return output_of(command, "", now() + dry_run_max);
 }
 
+Result<std::string> dry_run_exported(const job::Config& config,
+                                     const std::filesystem::path& folder) {
+  TESON_TRY(const auto command, worker_command({"dry-run", job::to_toml(config), folder.string()}));
+  return output_of(command, "", now() + dry_run_max);
+}
+
 std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers) {
   std::vector<double> sizes;
   std::istringstream lines{std::string(devices)};

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <filesystem>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -13,6 +14,9 @@ namespace teson::cluster {
 
 /// The plan::DryRun that starts `teson-worker`. It needs no GPU and takes seconds.
 Result<std::string> dry_run_in_worker(const job::Config& config);
+/// The same for the Python model exported in `folder`, on the job's train.device.
+Result<std::string> dry_run_exported(const job::Config& config,
+                                     const std::filesystem::path& folder);
 
 /// The bytes for each of a node's `workers`, given the output of `teson-worker devices`. It is
 /// unset if that lists no GPU, or one without a size.

@@ -27,6 +27,7 @@
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/prepare_corpus.h"
 #include "teson/cluster/python_model.h"
+#include "teson/cluster/python_plan.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/signals.h"
 #include "teson/cluster/telemetry/run_journal.h"
@@ -124,8 +125,9 @@ void keep_arithmetic(job::Config& config, bool start_anew) {
   choose_engine(config, before);
 }
 
-// Settles what depends on the hardware, and refuses a job that does not fit its memory.
-Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck check) {
+// Settles what depends on the hardware, and refuses a job that does not fit its memory. A Python
+// model is checked later, against the capacity that this leaves in `check`.
+Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck& check) {
   const bool device_was_open = config.train.device == job::DeviceKind::automatic;
   TESON_TRY(const std::string gpus, choose_device(config, hosts.count > 0));
   if (device_was_open) choose_engine(config, std::nullopt);
@@ -148,7 +150,8 @@ Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck chec
 Result<void> check_before_submitting(job::Config config, const GpuCheck& check,
                                      const std::stop_token& stop) {
   config.train.compute = job::choose_compute(config.train.compute, /*on_gpu=*/true);
-  const auto fitted = fit_gpu_memory(config, check);
+  const auto fitted = job::is_python_model(config) ? check_python_submission(config, check, stop)
+                                                   : fit_gpu_memory(config, check);
   if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
   if (!fitted) return fail(fitted.error());
   return {};
@@ -418,6 +421,8 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
 
   const std::filesystem::path prepared = job::prepared_dir(config);
   TESON_TRY_VOID(prepare_data(config, std::exchange(pretrained, {}), folder.paths(), stop));
+  TESON_TRY_VOID(fit_python_model(config, hosts.count, check, stop));
+  TESON_TRY_VOID(write_file_atomic(folder.paths().config(), job::to_toml(config)));
   TESON_TRY_VOID(job::check_faults(faults, config));
   console::tell(fmt::format("run:    '{}', {} replica{}\n", config.run.dir, config.cluster.replicas,
                             config.cluster.replicas == 1 ? "" : "s"));

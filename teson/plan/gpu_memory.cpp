@@ -11,7 +11,7 @@ Memory gpu_state(const job::Config& config, const Model& model, const Placement&
   const std::int64_t parameters = model.trained;
   const Mesh mesh(config, placement);
   const bool eager = !model.has_hooks && config.train.engine == job::EngineKind::eager;
-  const bool bf16 = config.train.compute == job::Compute::bf16;
+  const bool bf16 = weight_bytes(config, model) < master_bytes;
   const std::int64_t whole = master_bytes * parameters, shard = whole / mesh.shards;
   const std::int64_t bf16_copy = bf16 ? 2 * parameters : 0;
   Memory memory{.weights = shard, .gradients = lane_sums(mesh) * shard, .optimizer = 2 * shard};

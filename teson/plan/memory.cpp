@@ -82,7 +82,7 @@ Passing passing_of(const job::Config& config, const Model& model, const Placemen
     if (placement.weights && !near) {
       const std::int64_t read = (is_first ? 0 : read_again) + buckets[used] +
                                 prefetched(buckets, used, read_again > 0 ? 1 : 0);
-      now.weights = compute_bytes(config) * read * (mesh.shards - 1) / mesh.shards;
+      now.weights = weight_bytes(config, model) * read * (mesh.shards - 1) / mesh.shards;
     }
     if (now.total() > most.total()) most = now;
   }
@@ -150,6 +150,10 @@ std::int64_t compute_bytes(const job::Config& config) {
   return config.train.compute == job::Compute::bf16 ? 2 : master_bytes;
 }
 
+std::int64_t weight_bytes(const job::Config& config, const Model& model) {
+  return model.has_hooks ? master_bytes : compute_bytes(config);
+}
+
 std::int64_t program_resident_bytes(const Model& model) {
   return program_bytes + heap_slack_bytes + (model.has_hooks ? python_bytes : 0);
 }
@@ -170,10 +174,10 @@ Memory memory_of(const job::Config& config, const Placement& placement, PassMemo
   // Near each other, workers have all of them once. In train.compute others' stay if passes share
   // gradients alone.
   memory.weights = near || placement.gradients ? share : whole;
-  if (compute_bytes(config) < master_bytes)
-    memory.weights += memory.weights / master_bytes * compute_bytes(config);
+  const std::int64_t width = weight_bytes(config, model);
+  if (width < master_bytes) memory.weights += memory.weights / master_bytes * width;
   if (!near && placement.gradients && !placement.weights)
-    memory.weights += (whole - share) / master_bytes * compute_bytes(config);
+    memory.weights += (whole - share) / master_bytes * width;
   memory.weights += passing.weights;
   memory.weights += model.constant_bytes + frozen_bytes(config, model, placement);
   if (placement.weights && !near) memory.weights += passing_frozen(config, model, mesh);

@@ -13,6 +13,8 @@ namespace teson::plan {
 inline constexpr std::int64_t master_bytes = 4;
 /// The size of an element in train.compute.
 std::int64_t compute_bytes(const job::Config& config);
+/// The size of a trained weight as passes read it. Hooks use autocast over fp32 weights.
+std::int64_t weight_bytes(const job::Config& config, const Model& model);
 /// The host memory of a worker without its tensors, as measured with libtorch for CPUs.
 std::int64_t program_resident_bytes(const Model& model);
 /// The size of the frozen weights that a worker holds between passes.
@@ -34,8 +36,8 @@ struct Memory {
   }
 };
 
-/// On CPUs, for a valid configuration. `near`: the workers of a replica map the same memory. Without
-/// train.recompute it is selective.
+/// On CPUs, for a valid configuration. `near`: the workers of a replica map the same memory.
+/// Without train.recompute it is selective.
 Memory memory_of(const job::Config& config, const Placement& placement, PassMemoryCache& passes,
                  bool near);
 

@@ -16,7 +16,8 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
   const std::int64_t width = compute_bytes(config);
   const std::int64_t tokens = std::int64_t{config.batch.sequences} * config.batch.sequence_length;
   const std::int64_t bucket = model.buckets.largest();
-  const std::int64_t gathered = std::max(bucket, model.frozen_buckets.largest());
+  const std::int64_t gathered_bytes =
+      std::max(weight_bytes(config, model) * bucket, width * model.frozen_buckets.largest());
   const std::int64_t logits =
       master_bytes * std::min(tokens, gpu_loss_chunk_tokens) * model.vocabulary;
   const auto with = [&](job::Recompute recompute) -> PassMemory::BySharding {
@@ -26,12 +27,12 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
     // One bucket is in use while others are in flight: see graph/collectives.h.
     const std::int64_t local = kept + (model.llama ? logits : 0);
     const std::int64_t resident = local + 2 * master_bytes * bucket;
-    return {local, resident, resident + 3 * width * gathered};
+    return {local, resident, resident + 3 * gathered_bytes};
   };
   const std::int64_t in_block = tokens * width * model.block_width;
   return {.selective = with(job::Recompute::selective),
           .full = with(job::Recompute::full),
-          .evaluation = 2 * width * gathered + std::max(in_block, 2 * logits),
+          .evaluation = 2 * gathered_bytes + std::max(in_block, 2 * logits),
           .source = {model.block_width > 0 ? PassSource::Kind::estimate : PassSource::Kind::unknown,
                      std::move(reason)}};
 }

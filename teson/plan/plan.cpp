@@ -93,7 +93,7 @@ Traffic traffic_within(const job::Config& config, const Model& model, const Plac
   // Weights: for each pass, or once after an update.
   const bool again = placement.weights || sent_of_first(1) < first;
   const double passes = static_cast<double>(mesh.waves) * batch.microbatches;
-  const double width = config.train.compute == job::Compute::bf16 ? 0.5 : 1;
+  const double width = static_cast<double>(weight_bytes(config, model)) / fp32_bytes;
   const double later =
       placement.weights ? fp32_bytes * static_cast<double>(buckets.fetched) : whole - first;
   sent.alone += (again ? passes : 1) * to_others(width * sent_of_first(1), mesh.shards);
@@ -144,7 +144,7 @@ Traffic gpu_collectives(const job::Config& config, const Model& model, const Pla
                            : static_cast<double>(buckets.parameters.front());
   const double gathers =
       placement.weights ? static_cast<double>(mesh.waves) * config.batch.microbatches : 1;
-  const double gathered = gathers * static_cast<double>(compute_bytes(config));
+  const double gathered = gathers * static_cast<double>(weight_bytes(config, model));
   const double reduced = mesh.waves * fp32_bytes;
   const double later = placement.weights ? static_cast<double>(buckets.fetched) : all - first;
   const Traffic frozen = frozen_gathers(config, model, placement, mesh);

@@ -77,7 +77,7 @@ job::Config frozen_config(job::Share share) {
   return config;
 }
 
-// After a pass on four ranks, each has loaded, and can read, so many quarters of the frozen weights.
+// After a pass on four ranks, each has loaded and can read so many quarters of the frozen weights.
 void expect_quarters(job::Share share, std::int64_t loaded, std::int64_t held) {
   const MakeEngine make = [](const job::Config&, std::size_t) -> Result<std::unique_ptr<Engine>> {
     return std::make_unique<FrozenLayersEngine>(/*fails=*/false);

@@ -48,9 +48,35 @@ std::string in_quotes(std::string_view text) {
   return result + '"';
 }
 
+/// The values of the label `cause`. All are there from the start, since `increase()` misses a
+/// series that first appears at 1.
+constexpr const char* failure_causes[] = {"SIGKILL",
+                                          "SIGTERM",
+                                          "SIGSEGV",
+                                          "SIGABRT",
+                                          "SIGBUS",
+                                          "silent",
+                                          "hang",
+                                          "no_status",
+                                          "no_state",
+                                          "unreachable",
+                                          "mismatch",
+                                          "exit code",
+                                          "the machine's memory ran out",
+                                          "its connection ended",
+                                          "other"};
+
+std::string cause_label(const std::string& cause) {
+  for (const char* const known : failure_causes) {
+    if (cause.starts_with(known)) return known;
+  }
+  return "other";
+}
+
 class Text {
  public:
-  explicit Text(const std::string& run) : run_(in_quotes(run)) {}
+  Text(const std::string& run, const fs::path& folder)
+      : run_(fmt::format("{},folder={}", in_quotes(run), in_quotes(folder.string()))) {}
 
   void describe(std::string_view name, std::string_view type, std::string_view help) {
     text_ += fmt::format("# HELP teson_{} {}\n# TYPE teson_{} {}\n", name, help, name, type);
@@ -79,14 +105,17 @@ Result<std::string> prometheus_text(const fs::path& run) {
   TESON_TRY(const job::Config config, job::load_config(paths.config()));
   TESON_TRY(const auto events, job::read_event_records(paths.events()));
   std::map<std::string, int> failures;
+  for (const char* const cause : failure_causes)
+    failures[cause] = 0;
   std::set<std::string> sick;
   for (const auto& event : events) {
     if (event.kind == job::EventKind::started) sick.clear();
-    if (event.kind == job::EventKind::failure) ++failures[event.cause];
+    if (event.kind == job::EventKind::failure) ++failures[cause_label(event.cause)];
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);
   }
 
-  Text text(config.run.name);
+  std::error_code code;
+  Text text(config.run.name, fs::canonical(run, code));
   text.gauge("steps_planned", "Steps in all.", static_cast<double>(config.train.steps));
   text.gauge("replicas_planned", "Replicas that shall train.", config.cluster.replicas);
   if (const auto step = newest_step(paths.metrics())) {

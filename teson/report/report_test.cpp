@@ -245,13 +245,21 @@ TEST(Prometheus, reads_the_newest_step_and_counts_failures_by_cause) {
   job::EventRecord sick = event(4626, EventKind::evidence, "the GPU is gone");
   sick.host = "node\"7";
   std::ofstream(run.path / "events.jsonl", std::ios::app) << job::to_json(sick) << "\n";
+  for (const char* cause : {"exception: lane 3 at step 7", "exception: lane 1 at step 9"}) {
+    std::ofstream(run.path / "events.jsonl", std::ios::app)
+        << job::to_json(event(4627, EventKind::failure, cause)) << "\n";
+  }
   const auto text = prometheus_text(run.path);
   ASSERT_TRUE(text) << text.error().message;
-  EXPECT_THAT(*text, HasSubstr("# TYPE teson_step gauge\nteson_step{run=\"one\"} 1000\n"));
-  EXPECT_THAT(*text, HasSubstr("\nteson_loss{run=\"one\"} 0.005\n"));
-  EXPECT_THAT(*text, HasSubstr("\nteson_failures_total{run=\"one\",cause=\"its connection "
-                               "ended\"} 1\n"));
-  EXPECT_THAT(*text, HasSubstr("\nteson_sick_machine{run=\"one\",host=\"node\\\"7\"} 1\n"));
+  const std::string labels =
+      "{run=\"one\",folder=\"" + std::filesystem::canonical(run.path).string() + "\"";
+  EXPECT_THAT(*text, HasSubstr("# TYPE teson_step gauge\nteson_step" + labels + "} 1000\n"));
+  EXPECT_THAT(*text, HasSubstr("\nteson_loss" + labels + "} 0.005\n"));
+  const std::string failures = "\nteson_failures_total" + labels;
+  EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"its connection ended\"} 1\n"));
+  EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"other\"} 2\n"));
+  EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"SIGBUS\"} 0\n"));
+  EXPECT_THAT(*text, HasSubstr("\nteson_sick_machine" + labels + ",host=\"node\\\"7\"} 1\n"));
 }
 
 TEST(Page, a_folder_that_is_no_runs_is_refused) {

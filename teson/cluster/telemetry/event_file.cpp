@@ -79,6 +79,17 @@ std::string first_record(std::int64_t wall_ns) {
   return record(event);
 }
 
+std::string start_record(std::int64_t wall_ns, std::int64_t step) {
+  std::string session_log;
+  put_key(session_log, 1, varint);
+  put_varint(session_log, 1);  // SessionLog.START
+  std::string event = event_at(wall_ns);
+  put_key(event, 2, varint);
+  put_varint(event, static_cast<std::uint64_t>(step));
+  put_bytes(event, 7, session_log);
+  return record(event);
+}
+
 std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
                           const std::vector<Scalar>& scalars) {
   std::string summary;
@@ -104,6 +115,10 @@ Result<EventFile> EventFile::create(const std::filesystem::path& folder, std::in
   TESON_TRY(Fd fd, open_file(path, O_WRONLY | O_CREAT | O_APPEND));
   TESON_TRY_VOID(write_all(fd.get(), first_record(wall_ns), path));
   return EventFile(std::move(fd), path);
+}
+
+Result<void> EventFile::start_at(std::int64_t wall_ns, std::int64_t step) {
+  return write_all(fd_.get(), start_record(wall_ns, step), path_);
 }
 
 Result<void> EventFile::write(std::int64_t wall_ns, std::int64_t step,

@@ -24,6 +24,8 @@ class EventFile {
   /// Makes a new one in the folder.
   static Result<EventFile> create(const std::filesystem::path& folder, std::int64_t wall_ns);
   Result<void> write(std::int64_t wall_ns, std::int64_t step, const std::vector<Scalar>& scalars);
+  /// Makes TensorBoard drop what was written of this step and later ones, in any file.
+  Result<void> start_at(std::int64_t wall_ns, std::int64_t step);
 
  private:
   EventFile(Fd fd, std::filesystem::path path) : fd_(std::move(fd)), path_(std::move(path)) {}
@@ -31,8 +33,9 @@ class EventFile {
   std::filesystem::path path_;
 };
 
-/// The bytes of one record: the file's first, or scalars of a step.
+/// The bytes of one record: the file's first, a session's start, or scalars of a step.
 std::string first_record(std::int64_t wall_ns);
+std::string start_record(std::int64_t wall_ns, std::int64_t step);
 std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
                           const std::vector<Scalar>& scalars);
 

@@ -17,6 +17,8 @@ std::string hex(const std::string& bytes) {
 TEST(EventFile, records_are_those_of_tensorboard) {
   EXPECT_EQ(hex(first_record(1'500'000'000)),
             "1800000000000000a37f4b2209000000000000f83f1a0d627261696e2e4576656e743a322a28646c");
+  EXPECT_EQ(hex(start_record(1'500'000'000, 300)),
+            "100000000000000095fbfe1809000000000000f83f10ac023a020801713b788a");
   EXPECT_EQ(
       hex(scalar_record(1'766'000'000'250'000'000, 300,
                         {{"loss", 3.25}, {"learning_rate", 0.001}})),

@@ -119,6 +119,7 @@ void RunJournal::tell_expected_time(Instant at) {
 void RunJournal::show_in_tensorboard(std::int64_t step, const std::vector<Scalar>& scalars) {
   if (!std::exchange(event_file_tried_, true)) {
     if (auto made = EventFile::create(paths_.dir, wall_ns())) event_file_ = std::move(*made);
+    if (event_file_) (void)event_file_->start_at(wall_ns(), step);
   }
   if (event_file_ && !event_file_->write(wall_ns(), step, scalars)) event_file_.reset();
 }
@@ -255,6 +256,7 @@ void RunJournal::committed(const job::StepReport& report) {
   if (first_step_ && report.incarnation > incarnation_) {
     steps_lost_ += std::max<std::int64_t>(0, step_ - (step.step - 1));
     step_ = step.step - 1;
+    if (event_file_) (void)event_file_->start_at(wall_ns(), step.step);
     evaluated_ = std::min(evaluated_, step_);
     tokens_ = step.tokens - job::tokens_per_step(config_);
   }

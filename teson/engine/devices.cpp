@@ -52,6 +52,20 @@ std::string driver_text() {
   return "no driver of NVIDIA or AMD";
 }
 
+// With an older driver libtorch counts no GPU (NVIDIA's "CUDA Compatibility", table 1).
+std::string driver_requirement() {
+  const auto& hooks = at::detail::getCUDAHooks();
+  if (hooks.hasROCM() || !hooks.hasCUDART()) return "";
+  const long major = hooks.versionCUDART() / 1000;
+  int installed = 0;
+  std::ifstream("/sys/module/nvidia/version") >> installed;
+  const int needed = major >= 13 ? 580 : 525;
+  if (installed == 0 || installed >= needed) return "";
+  return fmt::format(
+      " (CUDA {} needs driver {} or newer: upgrade it, or install torch for an older CUDA)", major,
+      needed);
+}
+
 // The driver's functions that tell of a device, named alike by CUDA and HIP. libtorch has none in
 // the headers that every build of it carries.
 class Driver {
@@ -147,7 +161,7 @@ std::vector<std::string> describe_devices() {
     lines.push_back(nccl ? nccl->name() : nccl.error().message);
   for (int number = 0; number < count; ++number)
     lines.push_back(fmt::format("GPU {}: {}", number, describe_device(found->type, number)));
-  if (count == 0) lines.emplace_back("no GPU");
+  if (count == 0) lines.push_back("no GPU" + driver_requirement());
   return lines;
 }
 
@@ -158,6 +172,8 @@ Result<c10::Device> take_device(const job::TrainSection& settings) {
     return fail(ErrorKind::invalid, fmt::format("train.device = \"cuda\", and {} has {}",
                                                 host_name(), fmt::join(describe_devices(), ", ")));
   }
+  // On ROCm this setting is not needed for determinism, and only shrinks the workspace.
+  if (at::detail::getCUDAHooks().hasROCM()) ::unsetenv("CUBLAS_WORKSPACE_CONFIG");
   auto& context = at::globalContext();
   context.setDeterministicAlgorithms(true, /*warn_only=*/false);
   context.setDeterministicFillUninitializedMemory(false);  // only costs time: nobody reads it
@@ -190,8 +206,11 @@ int take_least_used(std::string_view kind, int count,
 }
 
 std::string device_class(c10::Device device) {
-  return fmt::format("{}, {}, {}", describe_device(device.type(), device.index()), driver_text(),
-                     libtorch_text());
+  // A node that returns with a patched driver may rejoin. The digest of the trial pass still
+  // refuses one that rounds differently.
+  const std::string driver = driver_text();
+  return fmt::format("{}, {}, {}", describe_device(device.type(), device.index()),
+                     driver.substr(0, driver.find('.')), libtorch_text());
 }
 
 std::string device_identity(c10::Device device) {

@@ -33,7 +33,7 @@ Result<c10::Device> take_device(const job::TrainSection& settings);
 int take_least_used(std::string_view kind, int count,
                     const std::function<std::string(int)>& name_of = {});
 
-/// What the bits of a GPU's results depend on: its model, its driver and libtorch's build.
+/// What the bits of a GPU's results depend on: its model, its driver branch and libtorch's build.
 std::string device_class(c10::Device device);
 
 /// Is equal in two processes if they have the same physical GPU.

@@ -52,10 +52,11 @@ std::string processor_class(job::Compute compute) {
 }  // namespace
 
 std::string TorchEngine::execution_class() const {
-  return fmt::format("arithmetic {}, libtorch {}, {}{}, {} thread{}{}", arithmetic_version,
+  if (!device_.is_cpu())
+    return fmt::format("arithmetic {}, {}", arithmetic_version, device_class(device_));
+  return fmt::format("arithmetic {}, libtorch {}, {}{}, {} thread{}", arithmetic_version,
                      TORCH_VERSION, at::get_cpu_capability(), processor_class(settings_.compute),
-                     settings_.threads, settings_.threads == 1 ? "" : "s",
-                     device_.is_cpu() ? "" : ", " + device_class(device_));
+                     settings_.threads, settings_.threads == 1 ? "" : "s");
 }
 
 void TorchEngine::seed(const data::Batch& batch) const {

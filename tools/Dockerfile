@@ -10,5 +10,6 @@ COPY . /opt/teson
 # For torch's CPU or ROCm build, or another CUDA version: --build-arg TESON_TORCH_INDEX=URL
 ARG TESON_TORCH_INDEX
 RUN PIP_NO_CACHE_DIR=1 /opt/teson/get-torch
-ENV PATH=/opt/teson/bin:$PATH
+# GKE mounts the NVIDIA driver under /usr/local/nvidia.
+ENV PATH=/opt/teson/bin:/usr/local/nvidia/bin:$PATH LD_LIBRARY_PATH=/usr/local/nvidia/lib64
 USER 1000

@@ -7,7 +7,7 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "teson/base/host_name.h"
-#include "teson/cluster/hosts/nvidia_smi.h"
+#include "teson/cluster/hosts/gpu_health.h"
 #include "teson/reliability/health.h"
 #include "teson/reliability/network_counters.h"
 
@@ -17,14 +17,21 @@ namespace {
 struct HealthArguments {
   std::string folder = ".";
   int hours = 24;
+  int gpus = 0;
+  bool test = false;
 };
 
 int run(const HealthArguments& arguments) {
   bool is_sick = false;
   reliability::Examination examination(arguments.folder, std::chrono::hours(arguments.hours));
   auto findings = examination.look();
-  for (const auto& more : {reliability::NetworkCounters().look(), cluster::examine_nvidia_gpus()})
+  for (const auto& more :
+       {reliability::NetworkCounters().look(), cluster::examine_gpus(arguments.gpus)})
     findings.insert(findings.end(), more.begin(), more.end());
+  if (arguments.test) {
+    if (const auto admitted = cluster::admit_gpus(std::max(arguments.gpus, 1)); !admitted)
+      findings.push_back({true, admitted.error().message});
+  }
   for (const auto& finding : findings) {
     fmt::print("{}: {}\n", finding.is_sick ? "sick" : "note", finding.text);
     is_sick |= finding.is_sick;
@@ -45,6 +52,10 @@ void add_health(CLI::App& app, int& status) {
   command->add_option("--hours", arguments->hours, "Hours of kernel log to scan")
       ->check(number_from(1, 10'000))
       ->capture_default_str();
+  command->add_option("--gpus", arguments->gpus, "Number of GPUs that this host should have")
+      ->check(number_from(1, 1024));
+  command->add_flag("--test", arguments->test,
+                    "Also run the admission check: a matmul and a bandwidth test on each GPU");
   command->callback([arguments, &status] { status = run(*arguments); });
 }
 

@@ -21,8 +21,10 @@
 #include "teson/actor/proc.h"
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
+#include "teson/base/world.h"
 #include "teson/cluster/hosts/host_files.h"
 #include "teson/cluster/hosts/machine_health.h"
+#include "teson/cluster/launchers/agents.h"
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
@@ -54,15 +56,13 @@ constexpr const char* by_input = "-";
 constexpr std::size_t line_bytes_max = 1024;
 
 Result<Owner> read_owner() {
-  std::string line;
-  for (char byte = 0; line.size() < line_bytes_max && ::read(STDIN_FILENO, &byte, 1) == 1;) {
-    if (byte == '\n') {
-      const std::size_t space = line.find(' ');
-      if (space == std::string::npos) break;
-      return Owner{line.substr(0, space), line.substr(space + 1)};
-    }
+  const auto given = take_variable(cluster::owner_variable);
+  std::string line = given ? *given + '\n' : "";
+  for (char byte = 0; !line.ends_with('\n') && line.size() < line_bytes_max &&
+                      ::read(STDIN_FILENO, &byte, 1) == 1;)
     line += byte;
-  }
+  if (const std::size_t space = line.find(' '); line.ends_with('\n') && space != line.npos)
+    return Owner{line.substr(0, space), line.substr(space + 1, line.size() - space - 2)};
   return fail(ErrorKind::invalid, "expected ADDRESS SECRET in the first line of the input");
 }
 

@@ -13,6 +13,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "apps/teson/pod_options.h"
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/cluster/hosts/hosts.h"
@@ -36,8 +37,7 @@ struct RunArguments {
 
 Result<void> submit_script(RunArguments arguments) {
   const std::filesystem::path script = arguments.command.front();
-  std::string name = script.stem().string();
-  std::ranges::replace(name, '_', '-');
+  const std::string name = cluster::kubernetes_name(script.stem().string());
   arguments.pods.nodes = arguments.hosts.count;
   arguments.pods.encrypt = arguments.hosts.encrypt;
   arguments.pods.words.assign(arguments.command.begin() + 1, arguments.command.end());
@@ -126,6 +126,10 @@ void add_run(CLI::App& app, int& status) {
       ->delimiter(',')
       ->allow_extra_args(false)
       ->needs(on);
+  command->add_option("--gpus-per-node", pods.gpus_per_node, "GPUs to request for each pod")
+      ->check(number_from(1, 1024))
+      ->needs(on);
+  add_pod_options(*command, on, pods);
   command->add_flag("--print", arguments->print, "Print the Kubernetes manifests and exit")
       ->needs(on);
   command->callback([arguments, &status] { status = run(*arguments); });

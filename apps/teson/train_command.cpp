@@ -1,3 +1,4 @@
+#include <algorithm>
 #include <charconv>
 #include <cstdint>
 #include <memory>
@@ -11,6 +12,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "apps/teson/pod_options.h"
 #include "teson/base/enum_value.h"
 #include "teson/cluster/debugging.h"
 #include "teson/cluster/session.h"
@@ -50,6 +52,8 @@ int run(TrainArguments& arguments) {
   if (!arguments.time.empty()) arguments.session.time = job::parse_duration(arguments.time);
   arguments.session.hosts.health = *enum_value<cluster::HealthMode>(arguments.health);
   if (!arguments.on.empty()) arguments.session.pods = arguments.pods;
+  arguments.session.keeps_replicas = std::ranges::any_of(
+      arguments.overrides, [](const auto& text) { return text.starts_with("cluster.replicas"); });
   // Before signals are taken: it may come from a pipe, and Ctrl-C must end the wait for that.
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
@@ -89,6 +93,19 @@ void add_machines(CLI::App& command, TrainArguments& arguments) {
                   "RUN-DIR` runs. Extra hosts become spares")
       ->check(number_from(1, 100'000));
   command
+      .add_option("--gpus-per-node", hosts.gpus_per_node,
+                  "GPUs to request and use on each node, with one worker on each unless you --set "
+                  "cluster.replicas")
+      ->check(number_from(1, 1024));
+  command.add_option("--interface", hosts.interface,
+                     "Network interface for the run's traffic and NCCL's sockets, such as ib0");
+  command
+      .add_option("--sbatch", hosts.slurm_options,
+                  "Pass an option to SLURM, as in --sbatch=--partition=gpu. Repeatable")
+      ->allow_extra_args(false);
+  command.add_flag("--dry-run", arguments.session.dry_run,
+                   "Check the job, print what would be submitted or started, and exit");
+  command
       .add_option("--spares", hosts.spares,
                   "Spare nodes in addition to --nodes, under SLURM or Kubernetes")
       ->check(number_from(0, 100'000));
@@ -118,7 +135,7 @@ void add_kubernetes(CLI::App& command, TrainArguments& arguments) {
                              "kubernetes: run as a Job of --nodes pods in kubectl's current "
                              "cluster. Rerun the command to reattach")
                  ->check(CLI::IsMember({"kubernetes"}))
-                 ->excludes("--hosts", "--listen", "--from-here");
+                 ->excludes("--hosts", "--listen", "--from-here", "--sbatch");
   command.add_option("--image", arguments.pods.image, "Container image with Tesón installed")
       ->needs(on);
   command
@@ -128,11 +145,12 @@ void add_kubernetes(CLI::App& command, TrainArguments& arguments) {
       ->needs(on);
   command
       .add_option("--limits", arguments.pods.limits,
-                  "Resource limits per pod, such as nvidia.com/gpu=8,memory=64Gi")
+                  "Resource limits per pod, such as memory=400Gi,rdma/hca=8")
       ->delimiter(',')
       ->needs(on);
+  add_pod_options(command, on, arguments.pods);
   command
-      .add_flag("--print", arguments.session.print_pods,
+      .add_flag("--print", arguments.session.dry_run,
                 "Print the Kubernetes manifests as YAML and exit")
       ->needs(on);
 }
@@ -145,7 +163,7 @@ void add_debugging(CLI::App& command, TrainArguments& arguments) {
           "--debug", arguments.debug,
           "Run a Python model eagerly in this one process, so that breakpoint() works. Starts "
           "at step 0 or at --rewind, and saves nothing")
-      ->excludes("--debug-graph", "--inject", "--time", "--on");
+      ->excludes("--debug-graph", "--inject", "--time", "--on", "--dry-run");
   command.add_flag("--debug-folder", arguments.debug_folder)->group("");
 }
 

@@ -5,6 +5,7 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
+#include "apps/worker/admission.h"
 #include "apps/worker/check_exported.h"
 #include "apps/worker/device_checks.h"
 #include "apps/worker/devices.h"
@@ -66,6 +67,7 @@ int main(int argc, char** argv) {
   if (verb == "operators") return teson::apps::run_operators();
   if (verb == "check-gradients") return teson::apps::run_gradient_checks();
   if (verb == "check-collectives") return teson::apps::run_collective_checks(arguments);
+  if (verb == "admission" && argc == 3) return teson::apps::run_admission(argv[2]);
   if (verb == "devices") return teson::apps::run_devices();
   std::fputs("teson-worker is started by teson (try `teson --help`).\n", stderr);
   return 2;

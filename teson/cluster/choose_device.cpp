@@ -12,10 +12,9 @@
 #include "teson/console/output.h"
 
 namespace teson::cluster {
-namespace {
 
 // To load libtorch, which knows more, takes a second.
-bool has_driver() {
+bool has_gpu_driver() {
   std::error_code code;
   return std::getenv("TESON_DEVICE_PLUGIN") != nullptr ||
          std::filesystem::exists("/dev/nvidiactl", code) ||
@@ -28,6 +27,8 @@ bool defaults_to_cpus(const job::Config& config) {
          config.model.module != job::transformers_module;
 }
 
+namespace {
+
 Result<std::string> list_local_devices() {
   TESON_TRY(const auto command, worker_command({"devices"}));
   return output_of(command);
@@ -38,7 +39,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
   auto& device = config.train.device;
   const bool is_wanted = device == cuda;
   const bool debugs = config.train.engine == job::EngineKind::debug;
-  if (device == cpu || debugs || (!is_wanted && !has_driver())) {
+  if (device == cpu || debugs || (!is_wanted && !has_gpu_driver())) {
     device = cpu;
     return "";
   }
@@ -49,7 +50,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     device = cpu;
     return "";
   }
-  if (is_wanted && over_hosts) return has_driver() ? list_local_devices().value_or("") : "";
+  if (is_wanted && over_hosts) return has_gpu_driver() ? list_local_devices().value_or("") : "";
   TESON_TRY(std::string found, list_local_devices());
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {

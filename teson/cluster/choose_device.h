@@ -8,6 +8,10 @@
 
 namespace teson::cluster {
 
+bool has_gpu_driver();
+/// Whether train.device = "auto" means CPUs for this job, even where there are GPUs.
+bool defaults_to_cpus(const job::Config& config);
+
 /// Settles train.device before anything starts, and says which GPUs there are if they are taken.
 /// `invalid` if one is asked for and this machine has none, which says what was found; or if
 /// the rest of the configuration does not go with what was chosen.

@@ -1,5 +1,7 @@
 #include "teson/cluster/programs.h"
 
+#include <algorithm>
+#include <cctype>
 #include <cerrno>
 #include <chrono>
 #include <csignal>
@@ -43,6 +45,18 @@ std::string shell_word(const std::string& word) {
   for (const char c : word)
     text += c == '\'' ? std::string("'\\''") : std::string(1, c);
   return text + "'";
+}
+
+std::string shell_command(const std::vector<std::string>& words) {
+  std::string text;
+  for (const std::string& word : words) {
+    const bool is_plain = !word.empty() && std::ranges::all_of(word, [](unsigned char c) {
+      return std::isalnum(c) != 0 ||
+             std::string_view("-_=:@/.,").find(static_cast<char>(c)) != std::string_view::npos;
+    });
+    text += (text.empty() ? "" : " ") + (is_plain ? word : shell_word(word));
+  }
+  return text;
 }
 
 Result<pid_t> start_child(const std::vector<std::string>& words, const ChildFiles& files) {

@@ -24,6 +24,9 @@ std::filesystem::path program_folder();
 /// A word as a POSIX shell reads it.
 std::string shell_word(const std::string& word);
 
+/// The same for a command, with quotes only where they are needed.
+std::string shell_command(const std::vector<std::string>& words);
+
 /// `teson` as the start of a shell command for another host, with this process's TESON_TLS_*
 /// variables: ssh does not forward them, and SLURM may not.
 std::string remote_teson(const std::filesystem::path& programs = program_folder());

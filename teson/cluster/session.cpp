@@ -12,16 +12,21 @@
 #include <utility>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include "teson/base/clock.h"
 #include "teson/base/enum_name.h"
 #include "teson/base/file.h"
+#include "teson/cluster/assign_gpus.h"
 #include "teson/cluster/choose_device.h"
+#include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/controller.h"
+#include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/gpu_preflight.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes.h"
+#include "teson/cluster/launchers/scheduler.h"
 #include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/limits.h"
 #include "teson/cluster/preflight.h"
@@ -134,12 +139,21 @@ Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck& che
   const bool on_gpu = config.train.device == job::DeviceKind::cuda;
   hosts.keeps_compute = config.train.compute == job::Compute::automatic;
   config.train.compute = job::choose_compute(config.train.compute, on_gpu);
+  if (!on_gpu && device_was_open && !has_gpu_driver() && (!hosts.names.empty() || hosts.from_here))
+    console::tell(
+        "training on CPUs, since this host has no GPU; --gpus-per-node uses the nodes'\n");
   if (!on_gpu) return fit_memory(config, hosts.count);
   // Outside an allocation, other hosts may have more GPUs than this one.
   const bool trains_here =
       hosts.count == 0 || slurm_nodes() > 0 || std::getenv(pods_job_variable) != nullptr;
   const int nodes = std::max(hosts.count, 1);
   const int per_node = (config.cluster.replicas * config.cluster.shards + nodes - 1) / nodes;
+  if (hosts.count == 0 && hosts.gpus_per_node > 0 &&
+      gpus.find(fmt::format("GPU {}: ", hosts.gpus_per_node - 1)) == std::string::npos) {
+    return fail(ErrorKind::invalid,
+                fmt::format("expected {} GPUs (--gpus-per-node), but found fewer:\n{}",
+                            hosts.gpus_per_node, gpus));
+  }
   if (!hosts.from_here) check.capacity = gpu_bytes_per_worker(gpus, trains_here ? per_node : 1);
   TESON_TRY(const std::string notes, fit_gpu_memory(config, check));
   console::tell(notes);
@@ -157,9 +171,51 @@ Result<void> check_before_submitting(job::Config config, const GpuCheck& check,
   return {};
 }
 
+// Whether SLURM is to run it: on machines that nobody has named, from outside of a job.
+bool is_for_slurm(const HostsWanted& hosts) {
+  return hosts.count > 0 && hosts.names.empty() && hosts.listen.empty() && !hosts.from_here &&
+         slurm_nodes() == 0 && can_submit_to_slurm();
+}
+
+// GPUs that were asked for are always used. Those that an allocation merely has are used by a job
+// that can, and then never lower its replicas.
+Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOptions& options) {
+  const bool is_asked = hosts.gpus_per_node > 0;
+  const int gpus = is_asked              ? hosts.gpus_per_node
+                   : hosts.names.empty() ? slurm_gpus(hosts.count > 0)
+                                         : 0;
+  const bool is_open = config.train.device == job::DeviceKind::automatic;
+  if (gpus == 0 || (!is_asked && is_open && defaults_to_cpus(config))) return {};
+  job::Config wanted = config;
+  const auto before = resumed_config(config, options.start_anew);
+  if (before && is_open && before->train.device != job::DeviceKind::cuda)
+    wanted.train.device = job::DeviceKind::cpu;
+  const int nodes = std::max(hosts.count, 1);
+  const bool has_more = config.cluster.replicas * config.cluster.shards > nodes * gpus;
+  auto assigned =
+      assign_gpus(wanted, {nodes, gpus, options.keeps_replicas || (!is_asked && has_more)});
+  if (!assigned && is_asked) return fail(assigned.error());
+  if (!assigned) {
+    if (wanted.train.device == job::DeviceKind::cpu) return {};
+    console::tell(
+        fmt::format("not one worker for each of the job's GPUs: {}\n", assigned.error().message));
+    wanted.train.device = job::DeviceKind::cuda;
+    if (job::parse_config(job::to_toml(wanted), "")) config = wanted;
+    return {};
+  }
+  if (assigned->cluster.replicas != config.cluster.replicas) {
+    console::tell(fmt::format("cluster.replicas = {}, for one worker on each of {} GPUs\n",
+                              assigned->cluster.replicas, nodes * gpus));
+  }
+  config = std::move(*assigned);
+  hosts.gpus_per_node = gpus;
+  return {};
+}
+
 // All nodes of the SLURM job that this is a part of, where no others are named; and as many
 // replicas as hosts, if there would be fewer workers than that.
-Result<HostsWanted> choose_hosts(HostsWanted hosts, job::Config& config) {
+Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& config) {
+  HostsWanted hosts = options.hosts;
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
   if (hosts.count == 0 && slurm_nodes() > 1) hosts.count = slurm_nodes();
   if (hosts.count == 0 &&
@@ -176,6 +232,12 @@ Result<HostsWanted> choose_hosts(HostsWanted hosts, job::Config& config) {
                             config.cluster.lighthouse));
   }
   TESON_TRY_VOID(check_hosts(hosts));
+  TESON_TRY_VOID(use_gpus(config, hosts, options));
+  if (!hosts.slurm_options.empty() && !hosts.from_here && !is_for_slurm(hosts)) {
+    return fail(ErrorKind::invalid,
+                "--sbatch: this command submits no SLURM job; that takes --nodes, on a host that "
+                "has sbatch and is outside an allocation");
+  }
   auto& wanted = config.cluster;
   if (wanted.replicas * wanted.shards < hosts.count) {
     wanted.replicas = (hosts.count + wanted.shards - 1) / wanted.shards;
@@ -257,15 +319,16 @@ void tell_other_length(const job::Config& before, const job::Config& config) {
                                 : ""));
 }
 
-// Whether SLURM is to run it: on machines that nobody has named, from outside of a job.
-bool is_for_slurm(const HostsWanted& hosts) {
-  return hosts.count > 0 && hosts.names.empty() && hosts.listen.empty() && !hosts.from_here &&
-         slurm_nodes() == 0 && can_submit_to_slurm();
-}
-
 // Options of this command that the one in the job needs too.
-std::vector<std::string> words_for_job(const SessionOptions& options) {
+std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config) {
   std::vector<std::string> words;
+  if (const int gpus = options.hosts.gpus_per_node; gpus > 0)
+    words.insert(words.end(), {"--gpus-per-node", std::to_string(gpus)});
+  if (options.keeps_replicas)
+    words.insert(words.end(),
+                 {"--set", fmt::format("cluster.replicas={}", config.cluster.replicas)});
+  if (!options.hosts.interface.empty())
+    words.insert(words.end(), {"--interface", options.hosts.interface});
   for (const std::string& fault : options.faults)
     words.insert(words.end(), {"--inject", fault});
   if (options.hosts.encrypt) words.emplace_back("--encrypt");
@@ -274,13 +337,48 @@ std::vector<std::string> words_for_job(const SessionOptions& options) {
   return words;
 }
 
+BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
+                      const SessionOptions& options) {
+  const job::RunPaths paths{config.run.dir};
+  const bool remembers = !options.start_anew && hosts.health == HealthMode::act;
+  return batch_job(paths,
+                   {.name = config.run.name,
+                    .nodes = hosts.count,
+                    .spares = hosts.spares,
+                    .gpus_per_node = hosts.gpus_per_node,
+                    .options = hosts.slurm_options,
+                    .excluded = remembers ? BadHosts(paths).names() : std::set<std::string>(),
+                    .grace = expected_grace(config),
+                    .words = words_for_job(options, config)});
+}
+
+// Downloads nothing and writes nothing, so the shape of a base model is not known.
+Result<ExitStatus> print_dry_run(const HostsWanted& hosts, const job::Config& config,
+                                 const SessionOptions& options, const std::stop_token& stop) {
+  if (config.train.device == job::DeviceKind::cuda && config.train.init_from.empty())
+    TESON_TRY_VOID(check_before_submitting(config, {}, stop));
+  if (is_for_slurm(hosts)) {
+    const BatchJob job = batch_job_of(hosts, config, options);
+    TESON_TRY_VOID(check_batch_job(job));
+    fmt::print("{} <<'END'\n{}END\n", shell_command(job.command), job.script);
+    return ExitStatus::done;
+  }
+  fmt::print("# {} replicas of {} workers on {}\n", config.cluster.replicas, config.cluster.shards,
+             hosts.count > 0 ? fmt::format("{} nodes", hosts.count) : "this host");
+  if (hosts.count == 0) return ExitStatus::done;
+  TESON_TRY_VOID(listen_address(hosts));
+  const job::RunPaths paths{config.run.dir};
+  for (const AgentCommand& command :
+       agent_commands(hosts, paths, config.run.name, "", program_folder(), BadHosts(paths).names()))
+    fmt::print("{}\n", shell_command(command.words));
+  return ExitStatus::done;
+}
+
 // The same command attaches to a job that goes on. Nothing: there is nothing left to do.
-Result<std::optional<ExitStatus>> train_by_slurm(const HostsWanted& hosts,
-                                                 const job::Config& config,
-                                                 const SessionOptions& options,
-                                                 const job::RunFolderOptions& folder_options,
-                                                 const GpuCheck& check,
-                                                 const std::stop_token& stop) {
+Result<std::optional<ExitStatus>> train_by_slurm(
+    const HostsWanted& hosts, const job::Config& config, const SessionOptions& options,
+    const job::RunFolderOptions& folder_options, const GpuCheck& check,
+    const Pretrained& pretrained, const std::stop_token& stop) {
   const job::RunPaths paths{config.run.dir};
   TESON_TRY(auto job, SlurmJob::find(paths));
   if (job && options.start_anew) {
@@ -292,15 +390,17 @@ Result<std::optional<ExitStatus>> train_by_slurm(const HostsWanted& hosts,
   if (!job) {
     if (config.train.device == job::DeviceKind::cuda)
       TESON_TRY_VOID(check_before_submitting(config, check, stop));
-    // Made here, so that what is wrong with it is told here.
-    bool is_finished = false;
     {
+      // Mistakes in the folder and the data are found here, before any GPU waits.
       TESON_TRY(const auto folder, job::RunFolder::open(paths.dir, config, folder_options));
-      is_finished = finished_before(config, folder).has_value();
+      if (finished_before(config, folder)) return std::nullopt;
+      TESON_TRY_VOID(check_batch_job(batch_job_of(hosts, config, options)));
+      if (job::Config fitted = config; job::has_corpus(config)) {
+        TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
+        TESON_TRY_VOID(fit_job_to_corpus(fitted, ready.corpus));
+      }
     }
-    if (is_finished) return std::nullopt;
-    TESON_TRY(job, SlurmJob::submit(paths, config.run.name, hosts.count, hosts.spares,
-                                    words_for_job(options)));
+    TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(hosts, config, options)));
   }
   console::tell(
       fmt::format("run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
@@ -315,11 +415,7 @@ Result<std::optional<ExitStatus>> train_by_slurm(const HostsWanted& hosts,
 
 Result<KubernetesObjects> checked_objects(const job::Config& config, const PodsWanted& pods,
                                           const std::stop_token& stop) {
-  const bool has_gpus = std::ranges::any_of(pods.limits, [](const std::string& limit) {
-    return limit.find("/gpu=") != std::string::npos && !limit.ends_with("=0");
-  });
-  const bool on_gpu = config.train.device == job::DeviceKind::cuda ||
-                      (config.train.device == job::DeviceKind::automatic && has_gpus);
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
   // Only the pods can read the shape of a base model.
   if (on_gpu && config.train.init_from.empty())
     TESON_TRY_VOID(check_before_submitting(config, {}, stop));
@@ -328,15 +424,27 @@ Result<KubernetesObjects> checked_objects(const job::Config& config, const PodsW
 
 // The run's folder is in the cluster, so that all is found out there but what the configuration
 // itself says.
-Result<ExitStatus> train_by_kubernetes(const job::Config& config, const SessionOptions& options,
+Result<ExitStatus> train_by_kubernetes(job::Config config, const SessionOptions& options,
                                        const std::stop_token& stop) {
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
-  TESON_TRY_VOID(job::check_faults(faults, config));
   PodsWanted pods = *options.pods;
+  pods.gpus_per_node = options.hosts.gpus_per_node;
+  if (const int gpus = gpus_of(pods); pods.gpus_per_node > 0) {
+    TESON_TRY(config, assign_gpus(config, {std::max(options.hosts.count, 1), gpus,
+                                           options.keeps_replicas}));
+  } else if (gpus > 0 && config.train.device == job::DeviceKind::automatic) {
+    config.train.device = job::DeviceKind::cuda;
+    TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the job on GPUs (--limits)"));
+  } else if (gpus == 0 && config.train.device == job::DeviceKind::cuda) {
+    console::tell(
+        "teson: train.device is \"cuda\", but the pods request no GPUs (--gpus-per-node)\n");
+  }
+  TESON_TRY_VOID(job::check_faults(faults, config));
+  pods.grace = expected_grace(config);
   pods.nodes = options.hosts.count;
   pods.spares = options.hosts.spares;
   pods.encrypt = options.hosts.encrypt;
-  pods.words = words_for_job(options);
+  pods.words = words_for_job(options, config);
   if (options.rewind) {
     const auto step = options.rewind->step;
     pods.words.insert(pods.words.end(), {"--rewind", step ? std::to_string(*step) : "latest"});
@@ -346,17 +454,17 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& config, const SessionO
                 "--start-anew: each new life of the run's first pod would start anew; name another "
                 "folder instead (--run-dir)");
   }
-  if (options.print_pods) {
+  if (options.dry_run) {
     TESON_TRY(const auto objects, checked_objects(config, pods, stop));
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return ExitStatus::done;
   }
-  TESON_TRY(auto job, KubernetesJob::find(config.run.name));
+  TESON_TRY(auto job, KubernetesJob::find(kubernetes_name(config.run.name)));
   if (job && options.rewind)
     console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
   if (!job) {
     TESON_TRY(const auto objects, checked_objects(config, pods, stop));
-    TESON_TRY(job, KubernetesJob::submit(config.run.name, objects));
+    TESON_TRY(job, KubernetesJob::submit(kubernetes_name(config.run.name), objects));
   }
   console::tell(
       fmt::format("run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "
@@ -397,13 +505,14 @@ Result<job::RunFolderOptions> choose_start(const job::Config& config, const Sess
 Result<ExitStatus> train(job::Config config, const SessionOptions& options, SignalTarget& target) {
   const Instant began = now();
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
+  TESON_TRY(HostsWanted hosts, choose_hosts(options, config));
   TESON_TRY_VOID(job::check_faults(faults, config));
-  TESON_TRY(HostsWanted hosts, choose_hosts(options.hosts, config));
   hosts.start_anew = options.start_anew;
   if (config.model.module.empty()) TESON_TRY_VOID(torch_library_path(program_folder()));
   TESON_TRY_VOID(check_open_files(config.cluster.replicas * config.cluster.shards, 0));
   TESON_TRY_VOID(make_absolute(config));
   const std::stop_token stop = target.preparation.get_token();
+  if (options.dry_run) return print_dry_run(hosts, config, options, stop);
   TESON_TRY(auto pretrained, find_pretrained(config, Needs::weights, options.start_anew, stop));
   keep_arithmetic(config, options.start_anew);
   TESON_TRY(const auto folder_options, choose_start(config, options, stop));
@@ -411,7 +520,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   if (pretrained.tokenizer) check.vocabulary = pretrained.tokenizer->vocabulary_size();
   if (is_for_slurm(hosts)) {
     TESON_TRY(const auto status,
-              train_by_slurm(hosts, config, options, folder_options, check, stop));
+              train_by_slurm(hosts, config, options, folder_options, check, pretrained, stop));
     if (status) return *status;
   }
   TESON_TRY_VOID(fit_hardware(config, hosts, check));
@@ -442,7 +551,9 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   job::RunEnd end;
   bool time_is_over = false;
   {
-    Controller controller(config, folder, prepared, faults, hosts, *journal, target.queue);
+    const auto scheduler = current_scheduler(folder.paths());
+    Controller controller(config, folder, prepared, faults, hosts, *journal, target.queue,
+                          scheduler.get());
     target.controller = &controller;
     if (options.time) controller.end_after(began + *options.time);
     end = controller.run();
@@ -464,6 +575,25 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   return ExitStatus::done;
 }
 
+std::uintmax_t bytes_of(const std::filesystem::path& file) {
+  std::error_code code;
+  return std::filesystem::file_size(file, code);
+}
+
+// A job whose time runs out before its first step would do the same after every requeue.
+Result<void> refuse_short_time_limit(const job::RunPaths& paths) {
+  const auto scheduler = current_scheduler(paths);
+  if (!scheduler || scheduler->renewal() != Scheduler::Renewal::requeue) return {};
+  // SLURM may send its signal a minute early.
+  const Duration notice = scheduler->notice() + 1min;
+  if (scheduler->time_left().value_or(Duration::max()) > notice) return {};
+  return fail(
+      ErrorKind::invalid,
+      fmt::format("the job's time limit leaves no time for a step, since up to {:g} s of it "
+                  "are kept for the last checkpoint; raise it (--sbatch=--time=…)",
+                  to_seconds(notice)));
+}
+
 }  // namespace
 
 Result<ExitStatus> run_session(job::Config config, const SessionOptions& options) {
@@ -481,10 +611,16 @@ Result<ExitStatus> run_session(job::Config config, const SessionOptions& options
       if (target.controller != nullptr) target.controller->on_signal(signal);
     });
   });
+  const job::RunPaths paths{job::run_dir(config)};
+  const auto recorded_bytes = bytes_of(paths.metrics());
   auto ended = options.pods ? train_by_kubernetes(config, options, target.preparation.get_token())
                             : train(std::move(config), options, target);
   // A signal before the workers run.
-  if (!ended && ended.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
+  if (!ended && ended.error().kind == ErrorKind::aborted) ended = ExitStatus::interrupted;
+  const auto bytes = bytes_of(paths.metrics());
+  if (ended == ExitStatus::interrupted && target.preparation.stop_requested() &&
+      (bytes == recorded_bytes || bytes == 0))
+    TESON_TRY_VOID(refuse_short_time_limit(paths));
   return ended;
 }
 

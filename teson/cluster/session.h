@@ -20,7 +20,8 @@ struct SessionOptions {
   HostsWanted hosts;
   /// On Kubernetes, with so many nodes and spares as `hosts` has.
   std::optional<PodsWanted> pods;
-  bool print_pods = false;  ///< only as YAML, for whoever makes them
+  bool dry_run = false;         ///< only print what would be submitted or started
+  bool keeps_replicas = false;  ///< the command line has set cluster.replicas
   /// From the call on; then the run ends at the next step boundary, with a checkpoint.
   std::optional<Duration> time;
   std::optional<Rewind> rewind;

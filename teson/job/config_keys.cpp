@@ -439,7 +439,8 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.fault_tolerance", free, any, FIELD(cluster.fault_tolerance),
           "false disables quorum, voting and fencing: any failure ends the run."),
       key("cluster.grace_seconds", free, above(0, 3600), FIELD(cluster.grace_seconds),
-          "Grace period after SIGTERM to finish the step and checkpoint."),
+          "Grace period after SIGTERM to finish the step and checkpoint. The default grows with "
+          "their measured time; any other value is a fixed limit."),
       key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
           "Steps between checkpoints, and so between validation losses; 0: none by steps."),
       key("checkpoint.interval", free, length(1, 32), FIELD(checkpoint.interval),

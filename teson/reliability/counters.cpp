@@ -3,7 +3,9 @@
 #include <sstream>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
+#include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
 
 namespace teson::reliability {
@@ -19,25 +21,42 @@ std::string shown(const std::string& text) {
   return console::truncate_to_width(console::printable(text), columns_max);
 }
 
+std::optional<Finding> judge_nvidia_error(const std::string& line) {
+  const auto has = [&line](const char* part) { return line.find(part) != std::string::npos; };
+  std::string_view advice;
+  if (has("GPU is lost") || has("Unable to determine the device handle")) {
+    advice = "a GPU is gone: start the machine anew; if it comes again, replace it";
+  } else if (has("GPU requires reset")) {
+    advice = "a GPU needs a reset: run nvidia-smi --gpu-reset, or reboot";
+  } else if (has("Driver/library version mismatch")) {
+    advice = "the NVIDIA driver was upgraded, but the old one is still loaded: reboot";
+  } else if (has("Unknown Error")) {
+    advice = "the NVIDIA driver cannot reach a GPU: restart the container, or reboot";
+  } else {
+    return std::nullopt;
+  }
+  return Finding{true, fmt::format("{} ({})", advice, shown(line))};
+}
+
 }  // namespace
 
-std::vector<Finding> judge_nvidia_answer(std::string_view answer) {
-  std::vector<Finding> findings;
+GpuSurvey judge_nvidia_answer(std::string_view answer) {
+  GpuSurvey survey;
+  auto& findings = survey.findings;
   std::istringstream lines{std::string(answer)};
   for (std::string line; std::getline(lines, line);) {
-    if (line.find("GPU is lost") != std::string::npos) {
-      findings.push_back({true, fmt::format("a GPU is gone: start the machine anew; if it comes "
-                                            "again, replace it ({})",
-                                            shown(line))});
+    if (const auto error = judge_nvidia_error(line)) {
+      findings.push_back(*error);
       continue;
     }
-    // "00000000:3B:00.0, 0, Not Active, Not Active"; what a GPU does not count is "[N/A]".
+    // "00000000:3B:00.0, 0, Not Active, Not Active, P0"; what a GPU does not count is "[N/A]".
     std::istringstream fields(line);
     std::string gpu, errors, is_hot, is_braked;
     std::getline(fields, gpu, ',');
     std::getline(fields, errors, ',');
     std::getline(fields, is_hot, ',');
-    std::getline(fields, is_braked);
+    if (!std::getline(fields, is_braked, ',')) continue;
+    ++survey.gpus;
     std::int64_t count = 0;
     if (std::istringstream(errors) >> count && count > 0) {
       findings.push_back({true, fmt::format("a GPU's memory is faulty: reset it; if it comes "
@@ -56,7 +75,27 @@ std::vector<Finding> judge_nvidia_answer(std::string_view answer) {
                               shown(gpu))});
     }
   }
-  return findings;
+  return survey;
+}
+
+GpuSurvey judge_amd_answer(std::string_view answer) {
+  GpuSurvey survey;
+  const auto json = parse_json(answer);
+  if (!json) return survey;
+  // Newer releases wrap the list in an object.
+  const auto& gpus = json->contains("gpu_data") ? json->at("gpu_data") : *json;
+  if (!gpus.is_array()) return survey;
+  for (const auto& gpu : gpus) {
+    if (!gpu.contains("gpu") || !gpu.at("gpu").is_number_unsigned()) continue;
+    ++survey.gpus;
+    if (!gpu.contains("ecc") || !gpu.at("ecc").contains("total_uncorrectable_count")) continue;
+    const auto& errors = gpu.at("ecc").at("total_uncorrectable_count");  // "N/A" without ECC
+    if (!errors.is_number_unsigned() || errors.get<std::uint64_t>() == 0) continue;
+    survey.findings.push_back({true, fmt::format("a GPU has uncorrectable ECC errors: reset it; if "
+                                                 "they recur, replace it (GPU {})",
+                                                 gpu.at("gpu").get<std::uint64_t>())});
+  }
+  return survey;
 }
 
 std::int64_t uncorrected_errors(std::string_view text) {

@@ -16,9 +16,16 @@ namespace teson::reliability {
 /// What is asked of `nvidia-smi --query-gpu=… --format=csv,noheader`, as drivers since 470 know it.
 inline constexpr std::string_view nvidia_fields =
     "pci.bus_id,ecc.errors.uncorrected.volatile.total,clocks_throttle_reasons.hw_thermal_slowdown,"
-    "clocks_throttle_reasons.hw_power_brake_slowdown";
+    "clocks_throttle_reasons.hw_power_brake_slowdown,pstate";
+
+struct GpuSurvey {
+  int gpus = 0;  ///< that were listed
+  std::vector<Finding> findings;
+};
 /// What the answer says, a line a GPU; or why there is none.
-std::vector<Finding> judge_nvidia_answer(std::string_view answer);
+GpuSurvey judge_nvidia_answer(std::string_view answer);
+/// The same for `amd-smi metric --ecc --json`.
+GpuSurvey judge_amd_answer(std::string_view answer);
 
 /// Errors that could not be corrected, from a file that the driver amdgpu keeps for a part of a GPU
 /// (ras/umc_err_count and others): "ue: 1\nce: 12\n".

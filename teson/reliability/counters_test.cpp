@@ -26,12 +26,14 @@ auto note(const char* advice) {
 TEST(Counters, of_nvidias_driver_say_which_gpu_is_faulty_or_slowed_down) {
   // An H100, and a GeForce that counts no errors.
   EXPECT_THAT(judge_nvidia_answer("00000000:00:09.0, 0, Not Active, Not Active\n"
-                                  "00000000:01:00.0, [N/A], Not Active, Not Active"),
+                                  "00000000:01:00.0, [N/A], Not Active, Not Active")
+                  .findings,
               IsEmpty());
   const auto findings = judge_nvidia_answer(
-      "00000000:1A:00.0, 0, Not Active, Active\n"
-      "00000000:3B:00.0, 2, Not Active, Not Active\n"
-      "00000000:86:00.0, 0, Active, Not Active\n");
+                            "00000000:1A:00.0, 0, Not Active, Active\n"
+                            "00000000:3B:00.0, 2, Not Active, Not Active\n"
+                            "00000000:86:00.0, 0, Active, Not Active\n")
+                            .findings;
   EXPECT_THAT(findings,
               ElementsAre(note("a GPU gets too little power"),
                           sick("a GPU's memory is faulty: reset it"), note("a GPU is too hot")));
@@ -39,11 +41,45 @@ TEST(Counters, of_nvidias_driver_say_which_gpu_is_faulty_or_slowed_down) {
 }
 
 TEST(Counters, are_not_there_where_there_is_no_gpu_and_a_lost_one_is_told) {
-  EXPECT_THAT(judge_nvidia_answer("start 'nvidia-smi': No such file or directory"), IsEmpty());
-  EXPECT_THAT(judge_nvidia_answer("No devices were found"), IsEmpty());
+  EXPECT_THAT(judge_nvidia_answer("start 'nvidia-smi': No such file or directory").findings,
+              IsEmpty());
+  EXPECT_THAT(judge_nvidia_answer("No devices were found").findings, IsEmpty());
   EXPECT_THAT(judge_nvidia_answer("Unable to determine the device handle for GPU 0000:86:00.0: GPU "
-                                  "is lost.  Reboot the system to recover this GPU"),
+                                  "is lost.  Reboot the system to recover this GPU")
+                  .findings,
               ElementsAre(sick("a GPU is gone: start the machine anew")));
+}
+
+// These lines are from public bug reports.
+TEST(Counters, nvidia_smi_reports_a_dead_gpu_in_several_ways) {
+  const std::string healthy = "00000000:18:00.0, 0, Not Active, Not Active, P0\n";
+  const std::pair<const char*, const char*> cases[] = {
+      {"Unable to determine the device handle for GPU0000:2A:00.0: Unknown Error", "a GPU is gone"},
+      {"00000000:2A:00.0, [N/A], [N/A], [N/A], [GPU requires reset]", "a GPU needs a reset"},
+      {"Failed to initialize NVML: Driver/library version mismatch", "the NVIDIA driver was upgr"},
+      {"Failed to initialize NVML: Unknown Error", "the NVIDIA driver cannot reach a GPU"}};
+  for (const auto& [line, advice] : cases) {
+    const GpuSurvey survey = judge_nvidia_answer(healthy + line);
+    EXPECT_THAT(survey.findings, ElementsAre(sick(advice))) << line;
+    EXPECT_EQ(survey.gpus, 1) << line;
+  }
+  EXPECT_THAT(judge_nvidia_answer("00000000:18:00.0, 0, Not Active, Active, P0").findings,
+              ElementsAre(note("a GPU gets too little power")));
+}
+
+TEST(Counters, amd_smi_reports_uncorrectable_errors_in_both_of_its_formats) {
+  const std::string list = R"([
+      {"gpu": 0, "ecc": {"total_correctable_count": 12, "total_uncorrectable_count": 0}},
+      {"gpu": 1, "ecc": {"total_correctable_count": 0, "total_uncorrectable_count": 2}},
+      {"gpu": 2, "ecc": {"total_correctable_count": "N/A", "total_uncorrectable_count": "N/A"}},
+      {"gpu": 3, "ecc": "N/A"}])";
+  for (const std::string& answer : {list, R"({"gpu_data": )" + list + "}"}) {
+    const GpuSurvey survey = judge_amd_answer(answer);
+    EXPECT_EQ(survey.gpus, 4);
+    ASSERT_THAT(survey.findings, ElementsAre(sick("a GPU has uncorrectable ECC errors")));
+    EXPECT_THAT(survey.findings[0].text, testing::EndsWith("(GPU 1)"));
+  }
+  EXPECT_EQ(judge_amd_answer("ERROR:root:Unable to detect any GPU devices").gpus, 0);
 }
 
 // The kernel's drivers/gpu/drm/amd/amdgpu/amdgpu_ras.c writes "ue", "ce" and for memory "de".

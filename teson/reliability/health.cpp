@@ -44,6 +44,12 @@ constexpr Sign signs[] = {
     {"Uncorrected hardware memory error", true, "memory is faulty: have it replaced"},
     {" uncorrectable hardware error", true,
      "a GPU is faulty: reset it; if it comes again, replace it"},
+    {"fallen off the bus", true, "a GPU is gone: reboot; if it recurs, replace the GPU"},
+    {"RmInitAdapter failed", true, "the NVIDIA driver cannot initialize a GPU: reboot"},
+    {"ASIC reset failed", true, "the reset of an AMD GPU failed: reboot"},
+    {"GPU Recovery Failed", true, "the reset of an AMD GPU failed: reboot"},
+    // An application can cause this too, and the driver then resets the GPU.
+    {" timeout, signaled seq=", false, "an AMD GPU hung: if it recurs, replace the GPU"},
     {"I/O error, dev ", true, "a disk is faulty: have it replaced"},
     {"Remounting filesystem read-only", true, "a file system is damaged: check it"},
     {"blocked for more than", false, "a disk or a file server does not answer"},
@@ -61,14 +67,18 @@ std::optional<int> xid_of(std::string_view message) {
   return parsed.ec == std::errc() ? std::optional(xid) : std::nullopt;
 }
 
-std::string_view advice_for(int xid) {
+std::string_view advice_for(int xid, std::string_view message) {
+  const auto has = [message](std::string_view part) { return message.find(part) != message.npos; };
   const auto is_in = [xid](const auto& list) {
     return std::find(list.begin(), list.end(), xid) != list.end();
   };
   if (xid == 79) return "the GPU is gone: start the machine anew; if it comes again, replace it";
   if (xid == 48) return "the GPU's memory is faulty: reset it; if it comes again, replace it";
   if (is_in(xids_of_reset)) return "reset the GPU; if it comes again, replace it";
-  if (is_in(xids_of_links)) return "a link between GPUs is faulty: look at nvidia-smi nvlink -e";
+  // "GPU recovery action changed from 0x0 (None) to 0x1 (GPU Reset Required)"
+  if (xid == 154 && !has(" to 0x0 ")) return "the driver asks for a GPU reset or a reboot";
+  if (is_in(xids_of_links) && !has(" Nonfatal "))
+    return "a link between GPUs is faulty: look at nvidia-smi nvlink -e";
   return "";
 }
 
@@ -110,7 +120,7 @@ void look_at_amd_gpus(std::vector<Finding>& findings) {
 std::optional<Finding> judge_kernel_message(std::string_view message) {
   const std::string shown = console::truncate_to_width(console::printable(message), columns_max);
   if (const auto xid = xid_of(message)) {
-    const std::string_view advice = advice_for(*xid);
+    const std::string_view advice = advice_for(*xid, message);
     if (advice.empty()) return std::nullopt;
     return Finding{true, fmt::format("{} ({})", advice, shown)};
   }
@@ -163,7 +173,12 @@ std::vector<Finding> Examination::look() {
   read_log();
   std::vector<Finding> findings = logged_;
   look_at_memory(findings);
-  look_at_amd_gpus(findings);
+  if (now() >= look_at_gpus_) {
+    look_at_gpus_ = now() + std::chrono::minutes(1);
+    of_gpus_.clear();
+    look_at_amd_gpus(of_gpus_);
+  }
+  findings.insert(findings.end(), of_gpus_.begin(), of_gpus_.end());
   struct statvfs disk{};
   if (::statvfs(folder_.c_str(), &disk) != 0) {
     findings.push_back({true, fmt::format("'{}' cannot be read", folder_.string())});

@@ -31,6 +31,7 @@ class Examination {
   Examination(std::filesystem::path folder, Duration log_age);
   /// All that is to be said by now. What was found several times is there once.
   std::vector<Finding> look();
+  bool reads_kernel_log() const { return static_cast<bool>(log_); }
 
  private:
   void read_log();
@@ -41,6 +42,8 @@ class Examination {
   const Fd log_;
   std::string log_rest_;  ///< a line that has not ended
   std::vector<Finding> logged_;
+  Instant look_at_gpus_{};  ///< next; reading their counters makes the driver query the hardware
+  std::vector<Finding> of_gpus_;
 };
 
 }  // namespace teson::reliability

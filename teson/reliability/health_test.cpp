@@ -27,6 +27,23 @@ TEST(Health, of_a_machine_is_in_the_kernels_log) {
        "reset the GPU"},
       {"NVRM: Xid (PCI:0000:c1:00): 74, pid='<unknown>', NVLink: fatal error detected on link 2",
        "a link between GPUs is faulty"},
+      {"NVRM: Xid (PCI:0000:01:00): 154, GPU recovery action changed from 0x0 (None) to 0x1 (GPU "
+       "Reset Required)",
+       "the driver asks for a GPU reset"},
+      {"NVRM: Xid (PCI:0000:01:00): 154, GPU recovery action changed from 0x1 (GPU Reset Required) "
+       "to 0x0 (None)",
+       nullptr},
+      {"NVRM: Xid (PCI:0018:01:00): 149, NETIR_INT  Fatal   XC0 i0 Link -1", "a link between GPUs"},
+      {"NVRM: Xid (PCI:0000:04:00): 145, RLW_REMAP Nonfatal XC0 i0 Link 00 (0x00000004)", nullptr},
+      {"NVRM: The NVIDIA GPU 0000:b3:00.0\\x0aNVRM: (PCI ID: 10de:26b5) installed in this system "
+       "has\\x0aNVRM: fallen off the bus and is not responding to commands.",
+       "a GPU is gone"},
+      {"amdgpu 0000:7c:00.0: ASIC reset failed with error, -62 for drm dev, 0000:7c:00.0",
+       "the reset of an AMD GPU failed"},
+      {"amdgpu 0000:7c:00.0: GPU Recovery Failed: -62", "the reset of an AMD GPU failed"},
+      {"amdgpu 0000:04:00.0: amdgpu: ring comp_1.1.0 timeout, signaled seq=69, emitted seq=72",
+       "an AMD GPU hung", false},
+      {"amdgpu 0000:36:00.0: Ring gfx_0.0.0 reset succeeded", nullptr},
       // The program's own fault.
       {"NVRM: Xid (PCI:0000:c1:00): 13, pid=4711, Graphics SM Warp Exception", nullptr},
       {"NVRM: Xid (PCI:0000:c1:00): 43, pid=4711, Ch 00000008", nullptr},

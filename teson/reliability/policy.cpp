@@ -7,10 +7,12 @@ namespace {
 
 Decision decide_for_living(const Situation& now) {
   if (!now.machine_is_sick) return {Action::stay, "its machine is fit"};
-  if (now.others == Others::nobody) return {Action::stay, "nobody else has the state"};
+  if (now.others == Others::nobody && !now.is_only_replica)
+    return {Action::stay, "nobody else has the state"};
   if (!now.may_give_up)
     return {Action::stay, "so many machines seem to be sick at once that the signs may be wrong"};
   if (!now.has_spare) return {Action::stay, "no machine stands by"};
+  if (now.is_only_replica) return {Action::resume, "its machine is sick, so it checkpoints first"};
   return {Action::move, "its machine is sick"};
 }
 

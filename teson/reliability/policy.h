@@ -22,6 +22,7 @@ struct Situation {
   Others others = Others::elsewhere;
   bool has_spare = false;   ///< a machine that is not sick has room for it
   bool may_restart = true;  ///< the run's restarts are not used up
+  bool is_only_replica = false;
   bool may_give_up = true;  ///< of the machines so few are given up that one more may be
 };
 
@@ -42,7 +43,7 @@ struct Decision {
   std::string_view why;
 };
 
-/// The one place where this is decided: for runs as they are (cluster/group_restarts.h), and for
+/// The one place where this is decided: for runs as they are (cluster/control/), and for
 /// simulated ones. Pure.
 Decision decide(const Situation& now);
 

@@ -30,8 +30,10 @@ def nccl_scopes_on_two_hosts(case, *arguments, **controls):
             prefix=[*cluster.on_near(), "env", f"TESON_SSH={cluster.ssh}"],
         )
     assert sha_of(run) == sha_of(train(case, mesh(1, 1) + sets)), run.text()
-    assert len(run.devices) == 4, run.devices
-    return [set(device["groups"]) for device in run.devices]
+    assert len(run.devices) == 4 + 2, run.devices
+    # The two smallest are the hosts' admission checks.
+    workers = sorted(run.devices, key=lambda device: device["peak_bytes"])[2:]
+    return [set(device["groups"]) for device in workers]
 
 
 def a_replica_on_two_hosts_uses_nccl(case):

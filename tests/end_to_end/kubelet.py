@@ -89,6 +89,11 @@ class Container:
         volumes = [f"{self.source(kubelet, pod, mount['name'])}={os.path.realpath(mount['mountPath'])}" for mount in spec["volumeMounts"]]
         environment = {"PATH": os.environ["PATH"], "HOME": "/", "HOSTNAME": pod["spec"].get("hostname", self.name),
                        "KUBERNETES_SERVICE_HOST": kubelet.api.server.split(":")[0], "KUBERNETES_SERVICE_PORT": kubelet.api.server.split(":")[1]}
+        if gpus := spec.get("resources", {}).get("limits", {}).get("nvidia.com/gpu"):
+            # As the device plugin does. A file `dead` in the node's folder makes the GPUs vanish unnoticed.
+            environment |= {"TESON_DEVICE_PLUGIN": str(pathlib.Path(shutil.which("teson")).with_name("libteson_test_device.so")),
+                            "TESON_TEST_DEVICE_COUNT": "0" if (kubelet.folder / "dead").exists() else gpus,
+                            "TESON_TEST_DEVICE_ALLOW_SYNC": "1", "TESON_HOST_STAGING": "1"}
         for variable in spec.get("env", []):
             environment[variable["name"]] = self.value(kubelet, pod, variable, environment)
         with self.log.open("wb") as log:

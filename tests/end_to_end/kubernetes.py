@@ -68,7 +68,9 @@ class Kubernetes(Cluster):
     def start_api_server(self):
         token = os.urandom(16).hex()
         (self.folder / "token").write_text(token)
-        (self.folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
+        users_token = os.urandom(16).hex()
+        (self.folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n{users_token},user,2\n")
+        (self.folder / "user").write_text(CONFIGURATION.format(server=SERVER, folder=self.folder, token=users_token))
         (self.folder / "kubeconfig").write_text(CONFIGURATION.format(server=SERVER, folder=self.folder, token=token))
         key = self.folder / "accounts.key"
         subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
@@ -105,6 +107,8 @@ class Kubernetes(Cluster):
             # Pods need an account, which comes a moment later.
             wait_until(lambda: self.kubectl("get", "serviceaccount", "default", "--ignore-not-found"), 30, lambda: "no account")
             self.kubectl("wait", "--for=jsonpath={.status.phase}=Bound", "persistentvolumeclaim/shared")
+            self.kubectl("create", "rolebinding", "user", "--clusterrole=admin", "--user=user")
+            wait_until(lambda: self.kubectl("auth", "can-i", "create", "jobs", "--as=user", check=False) == "yes", 30, lambda: "no rights")
         except BaseException:
             self.__exit__()
             raise
@@ -125,15 +129,21 @@ class Kubernetes(Cluster):
         assert done.returncode == 0 or not check, f"kubectl {' '.join(words)}: {done.stderr}"
         return done.stdout.strip()
 
+    def add_gpus(self, node, *taints):
+        """One GPU, and the taint that keeps other pods away."""
+        patch = json.dumps({"status": {key: {"nvidia.com/gpu": "1"} for key in ("capacity", "allocatable")}})
+        self.kubectl("patch", "node", node, "--subresource=status", "--type=merge", f"--patch={patch}")
+        self.kubectl("taint", "node", node, "nvidia.com/gpu=present:NoSchedule", *taints)
+
     def train(self, case, name, *arguments, sets=()):
-        """`teson train` on the login machine. The run's folder lies in the claim `shared`."""
+        """`teson train` on the login machine, by a user who is only the namespace's admin. The run's folder lies in the claim `shared`."""
         output = case.folder / f"{name}-{len(case.runs)}.txt"
         sets = [f"--set={value}" for value in ("train.evaluate_batches=0", f"run.name={name}", *LENIENT, *sets)]
         with output.open("w") as out:
             # A node has one processor: a pod for each.
             words = ["--on", "kubernetes", "--image", "none", "--claim", "shared", "--limits", "cpu=1", *sets, *arguments]
             process = subprocess.Popen([*self.on_near(), TESON.resolve(), "train", TINY, *words], stdin=subprocess.DEVNULL, stdout=out, stderr=out,
-                                       env={**os.environ, **self.environment()})
+                                       env={**os.environ, **self.environment(), "KUBECONFIG": str(self.folder / "user")})
         run = Run(process, self.folder / "claims/shared/runs" / name, output)
         case.runs.append(run)
         return run

@@ -81,5 +81,14 @@ def a_run_makes_room_and_goes_on(case):
         assert run.wait(60).status == 1, run.text()
 
 
+def the_first_pod_is_replaced_when_its_node_is_lost(case):
+    with Kubernetes(3, case.folder) as cluster:
+        run = cluster.train(case, "first", "--nodes", "2", sets=["train.steps=1000000", "checkpoint.every=10"])
+        run.wait_step(25, 90)
+        cluster.kill(cluster.pods("first", 0)[-1]["spec"]["nodeName"])
+        wait_until(lambda: events(run, "resumed"), 240, cluster.logs)
+        assert ": it is replaced" in cluster.logs(), cluster.logs()
+
+
 if __name__ == "__main__":
-    main(a_run_outlives_its_pods_and_nodes, a_run_makes_room_and_goes_on)
+    main(a_run_outlives_its_pods_and_nodes, a_run_makes_room_and_goes_on, the_first_pod_is_replaced_when_its_node_is_lost)

@@ -4,10 +4,12 @@
 import subprocess
 import time
 
-from harness import TESON, TINY, main
+import on_device
+from harness import SOURCE, TESON, TINY, main, wait_until
 from kubernetes import Kubernetes
 
 SETS = ["train.steps=60", "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3"]
+SHIPPED = [("8b", "8"), ("70b", "64"), ("405b", "256")]
 
 
 def one_command_trains_on_a_cluster(case):
@@ -34,14 +36,44 @@ def the_objects_are_what_a_strict_cluster_takes(case):
     with Kubernetes(0, case.folder) as cluster:
         cluster.kubectl("create", "namespace", "strict")
         cluster.kubectl("label", "namespace", "strict", "pod-security.kubernetes.io/enforce=restricted")
-        for more in ([], ["--claim", "data", "--limits", "nvidia.com/gpu=8,memory=64Gi", "--spares", "2", "--encrypt", "--inject", "kill:every=10s,seed=1"]):
+        for more in ([], ["--claim", "data", "--limits", "nvidia.com/gpu=8,memory=64Gi", "--spares", "2", "--encrypt", "--inject", "kill:every=10s,seed=1"],
+                     ["--gpus-per-node", "1", "--gpu-resource", "amd.com/gpu", "--volume", "corpus:/corpus", "--node-selector", "fast=true"]):
             words = [TESON, "train", TINY, "--on", "kubernetes", "--nodes", "4", "--image", "registry.example/teson:0.1", "--print", *more]
             printed = subprocess.run(words, check=True, capture_output=True, text=True).stdout
             # Fields that the API's schemas do not have, and pods that may do too much, are refused.
             made = cluster.kubectl("create", "--namespace=strict", "--dry-run=server", "--validate=strict", "--filename=-", "--output=name", text=printed)
             assert made.split() == ["secret/tiny", "service/tiny", "serviceaccount/tiny", "role.rbac.authorization.k8s.io/tiny",
                                     "rolebinding.rbac.authorization.k8s.io/tiny", "job.batch/tiny"], made
+        cluster.kubectl("create", "rolebinding", "user", "--namespace=strict", "--clusterrole=admin", "--user=user")
+        on_gpus = ["--gpus-per-node", "8", "--set", "train.memory_budget=1e15"]
+        for config, more in [(TINY, ["--nodes", "2", "--set", "run.name=no"]), *((path, ["--nodes", "2"]) for path in SOURCE.glob("configs/f*.toml")),
+                             *((SOURCE / f"configs/llama3_{size}.toml", ["--nodes", nodes, *on_gpus]) for size, nodes in SHIPPED)]:
+            printed = subprocess.run([TESON, "train", config, "--on", "kubernetes", "--image", "none", "--dry-run", *more], capture_output=True, text=True, check=False)
+            assert printed.returncode == 0, printed.stderr
+            # A RoleBinding to a Role that a dry run has not made is refused, so these objects are real; without nodes no pod runs.
+            made = cluster.kubectl("create", "--as=user", "--namespace=strict", "--validate=strict", "--filename=-", "--output=name", text=printed.stdout)
+            assert len(made.split()) == 6, made
+
+
+def a_namespace_admin_trains_on_tainted_gpu_nodes_and_a_bad_one_is_replaced(case):
+    on_device.environment()
+    sets = on_device.SETS[1:]
+    with Kubernetes(3, case.folder) as cluster:
+        for node in cluster.hosts:
+            cluster.add_gpus(node, "team=ml:NoSchedule")
+        (cluster.folder / "n2").mkdir()
+        (cluster.folder / "n2/dead").touch()
+        cluster.kubectl("label", "node", "n1", "n2", "pool=h100")
+        run = cluster.train(case, "on_gpus", "--nodes", "2", "--gpus-per-node", "1", "--toleration", "team=ml:NoSchedule", "--node-selector", "pool=h100",
+                            "--volume", "shared:/again", sets=sets)
+        wait_until(lambda: "waiting for new pods" in run.text(), 90, lambda: f"{run.text()}\n{cluster.logs()}")
+        cluster.kubectl("label", "node", "n3", "pool=h100")
+        assert run.wait().status == 0, f"{run.text()}\n{cluster.logs()}"
+    assert "will not be replaced" not in run.text(), run.text()
+    assert sorted(line["host"].split("/")[0] for line in run.lines("events.jsonl") if line["kind"] == "placed") == ["n1", "n3"], run.text()
+    assert on_device.sha_of(run) == on_device.sha_of(on_device.train(case, []))
 
 
 if __name__ == "__main__":
-    main(one_command_trains_on_a_cluster, what_fails_for_good_is_not_tried_again, the_objects_are_what_a_strict_cluster_takes)
+    main(one_command_trains_on_a_cluster, what_fails_for_good_is_not_tried_again, the_objects_are_what_a_strict_cluster_takes,
+         a_namespace_admin_trains_on_tainted_gpu_nodes_and_a_bad_one_is_replaced)

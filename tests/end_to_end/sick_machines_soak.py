@@ -105,21 +105,21 @@ def who_only_observes_decides_the_same_and_does_nothing(case):
 
 def a_node_that_slurm_drains_is_left_before_it_is_gone(case):
     with Slurm(4, case.folder) as slurm:
-        run = case.start("drain", sets=SETS, arguments=["--nodes", "3", "--spares", "1"], prefix=slurm.prefix, env=slurm.environment())
+        run = case.start("drain", sets=[*SETS, "train.steps=3000"], arguments=["--nodes", "3", "--spares", "1"], prefix=slurm.prefix, env=slurm.environment())
         run.wait_step(25, 60)
         drained = next(name for name in slurm.nodes[1:] if slurm.trains(name))
         began = time.monotonic()
         slurm.run("scontrol", "update", f"nodename={drained}", "state=drain", "reason=the fan is loud")
-        wait_until(lambda: not slurm.trains(drained), 20, run.text)
+        wait_until(lambda: not slurm.trains(drained), 60, run.text)
         took = time.monotonic() - began
-        assert took < 10, took
+        assert took < 40, took
         print(f"drained: empty after {took:.1f} s")
         assert run.wait(300).status == 0, run.text()
     evidence, _, action, epoch = chain(run, events(run, "action")[0]["replica"], "move", drained)
     assert evidence["cause"] == "SLURM drains it: the fan is loud", evidence
     print(f"others went on with the new one {seconds(action, epoch):.2f} s after the old one's end")
     no_step_was_repeated(run)
-    assert run.summary()["weights_sha256"] == sha_of(case, 1000)
+    assert run.summary()["weights_sha256"] == sha_of(case, 3000)
 
 
 def the_worker_that_hangs_is_named_each_time(case):

@@ -10,9 +10,9 @@ GPU_IS_GONE = "NVRM: Xid (PCI:0000:3b:00): 79, pid='<unknown>', name=<unknown>, 
 PROGRAM_IS_WRONG = "NVRM: Xid (PCI:0000:3b:00): 13, pid=4711, Graphics SM Warp Exception"
 
 
-def start(case, cluster, name, *arguments, sets=()):
+def start(case, cluster, name, *arguments, sets=(), nodes=3):
     return case.start(name, sets=[*SETS, *sets], prefix=cluster.on_near(), env={"TESON_SSH": str(cluster.ssh)},
-                      arguments=["--hosts", ",".join(cluster.hosts), "--nodes", "3", *arguments])
+                      arguments=["--hosts", ",".join(cluster.hosts), "--nodes", str(nodes), *arguments])
 
 
 def no_step_was_repeated(run):
@@ -65,5 +65,17 @@ def an_alarm_on_most_machines_moves_the_work_of_one(case):
     assert "so many machines seem to be sick at once that the signs may be wrong" in run.text(), run.text()
 
 
+def the_only_replica_leaves_with_a_checkpoint(case):
+    with Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
+        run = start(case, cluster, "apart/only", sets=[*ENDLESS, "cluster.replicas=1", "checkpoint.every=0"], nodes=1)
+        run.wait_step(10)
+        sick, = cluster.working()
+        cluster.say_as_kernel(sick, GPU_IS_GONE)
+        wait_until(lambda: events(run, "resumed"), 30, run.text)
+        assert events(run, "resumed")[0]["step"] >= 10 and sick not in cluster.working(), run.text()
+        run.stop_after(10)
+    case.assert_same_bits(run, SETS)
+
+
 if __name__ == "__main__":
-    main(work_leaves_a_machine_whose_gpu_is_gone, an_alarm_on_most_machines_moves_the_work_of_one)
+    main(work_leaves_a_machine_whose_gpu_is_gone, an_alarm_on_most_machines_moves_the_work_of_one, the_only_replica_leaves_with_a_checkpoint)

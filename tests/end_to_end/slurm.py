@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 
 from harness import Skip, wait_until
@@ -14,14 +15,15 @@ from harness import Skip, wait_until
 PROGRAMS = ("slurmctld", "slurmd", "munged", "sbatch", "unshare", "nsenter", "ip")
 CONFIGURATION = """
 ClusterName=teson
-SlurmctldHost={host}(127.0.0.1)
+SlurmctldHost={host}({controller})
 SlurmctldPort=16817
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
 AuthInfo=socket={dir}/munge.socket,cred_expire=5
 ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+TaskPlugin=task/affinity
+{gpu_settings}
 JobAcctGatherType=jobacct_gather/none
 AccountingStorageType=accounting_storage/none
 SelectType=select/cons_tres
@@ -44,10 +46,17 @@ SlurmdLogFile={dir}/%n.log
 MailProg=/bin/true
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-NodeName=n[1-{nodes}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[17001-{last_port}] CPUs=2 RealMemory=2000
+NodeName=n[1-{nodes}] NodeHostname={host} NodeAddr={addresses} Port=[17001-{last_port}] CPUs=2 RealMemory=2000 {gres}
 PartitionName=main Nodes=n[1-{nodes}] Default=YES MaxTime=INFINITE State=UP PriorityTier=1 GraceTime=60
 PartitionName=urgent Nodes=n[1-{nodes}] MaxTime=INFINITE State=UP PriorityTier=2
 """
+# As with ConstrainDevices=yes, which needs cgroups: a task sees only the GPUs of its step.
+TASK_PROLOG = """#!/bin/sh
+echo export TESON_TEST_DEVICE_COUNT=$(echo "$CUDA_VISIBLE_DEVICES" | tr , '\\n' | grep -c '^[0-9]')
+"""
+# GPUs are claimed by names within a network namespace, so nodes with GPUs need their own.
+NODE_NETWORK = """ip netns add $0 && ip link add $0 type veth peer name eth0 netns $0 && ip link set $0 master switch up &&
+ip -n $0 address add $1/24 dev eth0 && ip -n $0 link set eth0 up && ip -n $0 link set lo up && ip -n $0 route add default via 10.78.0.254"""
 
 
 def children_of(pid):
@@ -55,9 +64,10 @@ def children_of(pid):
 
 
 class Slurm:
-    """In the folder `apart`, if there is one, each node has a disk of its own."""
+    """In the folder `apart`, if there is one, each node has a disk of its own. Each has `gpus` GPUs in gres.conf."""
 
-    def __init__(self, nodes, folder, apart=None):
+    def __init__(self, nodes, folder, apart=None, gpus=0):
+        self.gpus = gpus
         self.nodes = [f"n{number + 1}" for number in range(nodes)]
         self.folder = folder / "slurm"
         self.apart = apart
@@ -73,7 +83,11 @@ class Slurm:
             (self.folder / name).mkdir(parents=True)
         if self.apart:
             self.apart.mkdir()
+        settings = {"gpu_settings": "", "gres": "", "addresses": "127.0.0.1", "controller": "127.0.0.1"}
+        if self.gpus:
+            settings = self.declare_gpus()
         (self.folder / "slurm.conf").write_text(CONFIGURATION.format(
+            **settings,
             host=socket.gethostname(), dir=self.folder, nodes=len(self.nodes), last_port=17000 + len(self.nodes)))
         (self.folder / "munge.key").write_bytes(os.urandom(128))
         (self.folder / "munge.key").chmod(0o600)
@@ -83,6 +97,11 @@ class Slurm:
             # Names are looked up only where there is more than a loopback address; and there must be a way out.
             self.run("sh", "-c", "ip link set lo up && ip link add v0 type veth peer name v1 && ip address add 10.77.0.1/24 dev v0"
                      " && ip link set v0 up && ip link set v1 up && ip route add default via 10.77.0.2")
+            if self.gpus:
+                self.run("sh", "-c", "mkdir -p /run/netns && mount -t tmpfs none /run/netns && ip link add switch type bridge"
+                         " && ip address add 10.78.0.254/24 dev switch && ip link set switch up")
+                for name in self.nodes:
+                    self.run("sh", "-c", NODE_NETWORK, name, f"10.78.0.{name[1:]}")
         except (AssertionError, subprocess.CalledProcessError) as error:
             self.__exit__()
             raise Skip(f"no namespaces here: {error}") from None
@@ -97,6 +116,15 @@ class Slurm:
             self.__exit__()
             raise Skip(f"SLURM does not start here: {error} {getattr(error, 'stderr', '')}") from None
         return self
+
+    def declare_gpus(self):
+        for number in range(self.gpus):
+            os.mknod(self.folder / f"gpu{number}", stat.S_IFCHR | 0o600, os.makedev(1, 3))
+        (self.folder / "gres.conf").write_text("".join(f"Name=gpu File={self.folder}/gpu{number}\n" for number in range(self.gpus)))
+        (self.folder / "prolog").write_text(TASK_PROLOG)
+        (self.folder / "prolog").chmod(0o755)
+        return {"gpu_settings": f"GresTypes=gpu\nTaskProlog={self.folder}/prolog", "gres": f"Gres=gpu:{self.gpus}",
+                "addresses": f"10.78.0.[1-{len(self.nodes)}]", "controller": "10.78.0.254"}
 
     def __exit__(self, *_):
         if self.outer:
@@ -118,7 +146,8 @@ class Slurm:
 
     def start_node(self, name):
         disk = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(self.apart)] if self.apart else []
-        self.run(*disk, "slurmd", "-N", name)
+        network = ["nsenter", f"--net=/run/netns/{name}"] if self.gpus else []
+        self.run(*network, *disk, "slurmd", "-N", name)
 
     def on_disk_of(self, name, path):
         """The same path as that node sees it."""
@@ -130,16 +159,21 @@ class Slurm:
                     return entry / "root" / path.relative_to("/")
         raise AssertionError(f"node {name} does not run")
 
-    def trains(self, name):
-        """Whether workers run there: others stand by."""
+    def processes(self, name, *command):
+        """Those on that node whose command begins with these words, the first without its folder."""
+        found = []
         for entry in pathlib.Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
                 variables = (entry / "environ").read_bytes().decode(errors="replace").split("\0")
                 if f"SLURM_CONF={self.folder}/slurm.conf" in variables and f"SLURMD_NODENAME={name}" in variables:
                     words = (entry / "cmdline").read_bytes().decode(errors="replace").split("\0")
-                    if words[0].endswith("teson-worker") and words[1] == "rank":
-                        return True
-        return False
+                    if (os.path.basename(words[0]), *words[1:len(command)]) == command:
+                        found.append(int(entry.name))
+        return found
+
+    def trains(self, name):
+        """The workers that run there; none on a node that stands by."""
+        return self.processes(name, "teson-worker", "rank")
 
     def kill_node(self, name):
         """Its daemon and all that it has started, as when its power fails."""

@@ -2,11 +2,15 @@
 """`teson train --nodes` on a real SLURM."""
 
 import json
+import os
 import re
+import signal
 import time
 
+from chain import events
+from gpu_nodes import GpuNodes
 from harness import LENIENT, TESON, TINY, main, wait_until
-from slurm import Slurm
+from slurm import Slurm, children_of
 
 SETS = ["train.steps=60", "batch.lanes=6", "batch.sequences=2"]
 
@@ -81,7 +85,68 @@ def a_run_that_is_watched_waits_for_no_spare_node_and_ends_with_its_job(case):
         assert slurm.run("squeue", "--noheader") == "", "there is another job"
 
 
+def every_worker_gets_its_own_gpu_and_the_cores_of_its_node(case):
+    allocation = ["salloc", "--nodes=2", "--ntasks-per-node=2", "--gpus-per-task=1"]
+    ways = {"batch%j": ([], ["--nodes=2", "--gpus-per-node=2"]), "here": ([], ["--nodes=2", "--gpus-per-node=2", "--from-here"]),
+            "allocation": (allocation, [])}
+    with Slurm(2, case.folder, gpus=2) as slurm:
+        nodes = GpuNodes(case, slurm)
+        for name, (prefix, arguments) in ways.items():
+            counters = case.folder / f"counters-{len(case.runs)}"
+            counters.mkdir()
+            run = nodes.start(name, *arguments, prefix=prefix, folder=counters)
+            wait_until(lambda: any(line["replicas"] == 4 for line in run.lines("metrics.jsonl")), 60, run.text)
+            step = slurm.run("scontrol", "show", "step", "--oneliner").splitlines()[-1]
+            assert " Nodes=2 CPUs=4 Tasks=2 " in step, step
+            for node in slurm.nodes:
+                gpus = []
+                for pid in slurm.trains(node):
+                    with open(f"/proc/{pid}/status", encoding="utf-8") as status:
+                        inner = re.search(r"NSpid:.*\s(\d+)", status.read())[1]
+                    gpus.append(json.loads((counters / f"{inner}.json").read_text())["device_index"])
+                    assert len(os.sched_getaffinity(pid)) >= min(2, len(os.sched_getaffinity(0))), (name, node)
+                assert sorted(gpus) == [0, 1], (name, node, gpus)
+            assert 'device = "cuda"' in (run.folder / "config.toml").read_text()
+            assert (run.folder / "logs/slurm.log").exists() == (name == "batch%j")
+            slurm.run("scancel", "--user=root")
+            wait_until(lambda: slurm.run("squeue", "--noheader") == "", 60, run.text)
+            for pid in children_of(run.process.pid):
+                os.kill(pid, signal.SIGKILL)
+
+
+def bad_nodes_are_replaced_by_spares(case):
+    with Slurm(4, case.folder, gpus=1) as slurm:
+        nodes = GpuNodes(case, slurm)
+        nodes.fail_admission("n2")
+        run = nodes.start("spares", "--nodes=2", "--spares=2", "--gpus-per-node=1")
+        run.wait_step(3)
+        broken = nodes.working()[-1]
+        nodes.fail_every_start(broken)
+        wait_until(lambda: events(run, "rejoin"), 60, run.text)
+        assert set(nodes.working()) == {"n1", "n3", "n4"} - {broken}, run.text()
+        nodes.stop_and_compare(run)
+    assert len(events(run, "started")) == 1, run.text()
+    bad = {line.split("\t")[0]: line for line in (run.folder / "bad_hosts.tsv").read_text().splitlines()}
+    assert set(bad) == {"n2", broken} and "admission check" in bad["n2"] and "no GPU" in bad[broken], bad
+
+
+def mistakes_are_refused_before_the_queue(case):
+    with Slurm(2, case.folder, gpus=2) as slurm:
+        def train(*arguments, status=2, sets=()):
+            return case.train(status=status, sets=sets, arguments=["--nodes=2", *arguments], prefix=slurm.prefix, env=slurm.environment())
+
+        shown = train("--gpus-per-node=2", "--sbatch=--partition=urgent", "--dry-run", status=0)
+        assert re.search(r"sbatch .*--gpus-per-node=2 --partition=urgent", shown.text()) and not shown.folder.exists(), shown.text()
+        assert "/nowhere" in train(sets=["data.corpus=/nowhere"]).text()
+        assert "invalid partition" in train("--sbatch=--partition=none").text().lower()
+        assert "--sbatch" in train("--sbatch=--nodes=1").text()
+        assert "not available" in train("--gpus-per-node=4", sets=["batch.lanes=8"]).text()
+        assert "4 workers on a node with 2 GPUs" in train("--gpus-per-node=2", sets=["cluster.replicas=8", "batch.lanes=8"]).text()
+        assert slurm.run("squeue", "--noheader") == "" and not (shown.folder / "slurm.job").exists()
+
+
 if __name__ == "__main__":
     main(one_command_trains_on_all_nodes, nodes_need_not_share_a_folder,
          a_run_may_be_watched_from_a_machine_that_shares_nothing_with_the_nodes,
-         a_run_that_is_watched_waits_for_no_spare_node_and_ends_with_its_job)
+         a_run_that_is_watched_waits_for_no_spare_node_and_ends_with_its_job, every_worker_gets_its_own_gpu_and_the_cores_of_its_node,
+         bad_nodes_are_replaced_by_spares, mistakes_are_refused_before_the_queue)

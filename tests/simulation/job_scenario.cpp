@@ -51,6 +51,8 @@ constexpr Duration leave_max = 15s;
 void choose_mesh(CounterRandom& random, job::Config& config, int hosts) {
   config.cluster.shards = random.below(2) == 0 ? 1 : 2;
   config.cluster.replicas = std::max(hosts, 1 + static_cast<int>(random.below(4)));
+  if (hosts == 2 && config.cluster.shards == 2 && random.below(3) == 0)
+    config.cluster.replicas = 1;  // it spans both hosts
 }
 
 job::Config make_config(CounterRandom& random, const std::filesystem::path& folder, int hosts) {
@@ -100,7 +102,7 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       random_({seed, 1}),
       folder_(std::move(folder)),
       hosts_(random_.below(2) == 0 ? 0 : 2 + static_cast<int>(random_.below(2))),
-      spares_(hosts_ == 0 ? 0 : static_cast<int>(random_.below(2))),
+      spares_(hosts_ == 0 ? 0 : static_cast<int>(random_.below(3))),
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {}
@@ -204,9 +206,11 @@ void JobScenario::run_lighthouse() {
 
 void JobScenario::run_worker() {
   workers_.insert(scheduler_.process().number);
-  const auto make_engine = [this](const job::Config&, std::size_t) {
-    return Result<std::unique_ptr<train::Engine>>(
-        std::make_unique<SmallEngine>([this](std::uint64_t steps) { compute(steps); }));
+  const auto make_engine = [this](const job::Config&,
+                                  std::size_t) -> Result<std::unique_ptr<train::Engine>> {
+    const auto broken = broken_hosts_.find(scheduler_.process().host);
+    if (broken != broken_hosts_.end() && broken->second) return fail(ErrorKind::invalid, "no GPU");
+    return std::make_unique<SmallEngine>([this](std::uint64_t steps) { compute(steps); });
   };
   Duration& work = work_[scheduler_.process().number];
   exit_at_once(worker::run_rank(make_engine, &disk_, [&work] { return work; }));
@@ -238,6 +242,7 @@ void JobScenario::run_agent() {
 
 void JobScenario::compute(std::uint64_t steps) {
   const int self = scheduler_.process().number;
+  if (broken_hosts_.contains(scheduler_.process().host)) exit_at_once(3);
   if (hanging_.contains(self)) {
     Latch never;
     never.wait();
@@ -269,8 +274,9 @@ void JobScenario::keep_going() {
 
 std::string JobScenario::summary() const {
   const auto& wanted = config_.cluster;
-  return fmt::format("{} hosts, {} x {} ranks, {} steps, {} strikes, {} sessions", hosts_,
-                     wanted.replicas, wanted.shards, config_.train.steps, strikes_, sessions_);
+  return fmt::format("{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} sessions",
+                     hosts_, broken_hosts_.size(), wanted.replicas, wanted.shards,
+                     config_.train.steps, strikes_, sessions_);
 }
 
 void JobScenario::tell(const std::string& line) {

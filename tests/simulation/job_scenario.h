@@ -60,6 +60,8 @@ class JobScenario {
   void strike_while_one_joins();
   void kill_workers();
   void strike_host();
+  /// From now on no worker can start or compute on a host, for as long as there are spares.
+  void break_host(int host);
   void strike_disk();
   /// What a terminal or a scheduler says to the controller.
   void signal_run();
@@ -89,6 +91,8 @@ class JobScenario {
   std::set<int> hanging_;  ///< workers whose next pass never ends
   std::set<int> slow_;     ///< workers whose passes take longer
   std::set<int> sick_hosts_;
+  /// They never heal. Their workers report an invalid start if this is true, and else crash.
+  std::map<int, bool> broken_hosts_;
   int passes_ = 0;
   int trials_ = 0;                ///< passes before the first step of a worker
   std::map<int, Duration> work_;  ///< of each worker: the time of its passes

@@ -53,7 +53,9 @@ BUGS = {
     "nobody says that the workers of a dead controller are dead": [
         ("teson/cluster/control/controller_failures.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
     "a worker that hangs is not ended": [
-        ("teson/cluster/control/controller_failures.cpp", "group.killed = signal_group(replica, SIGKILL);", "group.killed = true;")],
+        ("teson/cluster/control/controller_failures.cpp", "if (signal_group(replica, SIGKILL)) life.on(", "life.on(")],
+    "a start failure is blamed on the job, not on its host": [
+        ("teson/cluster/control/group_restarts.cpp", "found.may_be_host && end.blame != Blame::job;", "false;")],
 }
 
 

@@ -36,6 +36,8 @@ constexpr Duration disk_trouble_max = 2s;
 }  // namespace
 
 void JobScenario::disturb() {
+  // A job with a single replica that has never started cannot tell whose fault that is.
+  if (config_.cluster.replicas > 1 && random_.below(4) == 0) break_host(1);
   keep_going();
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
@@ -63,7 +65,7 @@ void JobScenario::wait_until_after(const int& passes, int more, Duration then_ma
 }
 
 void JobScenario::strike() {
-  const std::uint64_t kind = random_.below(hosts_ == 0 ? 13 : 19);
+  const std::uint64_t kind = random_.below(hosts_ == 0 ? 13 : 25);
   if (kind < 6) {
     strike_process();
   } else if (kind < 8) {
@@ -77,8 +79,10 @@ void JobScenario::strike() {
     kill_workers();
   } else if (kind == 12) {
     strike_while_one_joins();
-  } else {
+  } else if (kind < 19) {
     strike_host();
+  } else if (config_.cluster.replicas > 1 || job::has_begun({config_.run.dir})) {
+    break_host(1 + static_cast<int>(random_.below(agents_.size() - 1)));
   }
   cluster_->wake_kernel();
 }
@@ -192,6 +196,12 @@ void JobScenario::strike_host() {
       tell(fmt::format("nothing passes between hosts {} and {}", host, other));
       return network.hold(host, other, until);
   }
+}
+
+void JobScenario::break_host(int host) {
+  if (std::ssize(broken_hosts_) >= spares_) return;
+  tell(fmt::format("host {} breaks for good", host));
+  broken_hosts_.emplace(host, random_.below(2) == 0);
 }
 
 void JobScenario::strike_disk() {

@@ -22,6 +22,10 @@ double validation_steps(const job::Config& config) {
 
 }  // namespace
 
+double presumed_checkpoint_seconds(std::int64_t parameters, int shards) {
+  return static_cast<double>(parameters) / (presumed_parameters_per_second * shards);
+}
+
 CheckpointTimer::CheckpointTimer(const job::Config& config)
     : enabled_(config.checkpoint.interval != "off"),
       fixed_(job::parse_duration(config.checkpoint.interval)),
@@ -30,8 +34,7 @@ CheckpointTimer::CheckpointTimer(const job::Config& config)
 
 void CheckpointTimer::entered(std::int64_t parameters) {
   pending_ = false;
-  if (!write_seconds_)
-    write_seconds_ = static_cast<double>(parameters) / (presumed_parameters_per_second * shards_);
+  if (!write_seconds_) write_seconds_ = presumed_checkpoint_seconds(parameters, shards_);
 }
 
 bool CheckpointTimer::committed(std::int64_t step, double seconds, Instant at) {

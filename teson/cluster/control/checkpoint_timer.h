@@ -9,6 +9,9 @@
 
 namespace teson::cluster {
 
+/// How long a checkpoint is taken to need until one has been timed.
+double presumed_checkpoint_seconds(std::int64_t parameters, int shards);
+
 /// Decides when checkpoint.interval asks for a checkpoint. For "auto" it charges a checkpoint in
 /// full, as if training stood still from the step's commit to the end of the write and during the
 /// validation, and waits 60 times as long. It reads no clock. One thread.

@@ -13,6 +13,7 @@
 #include "teson/base/host_name.h"
 #include "teson/base/log.h"
 #include "teson/base/random.h"
+#include "teson/cluster/choose_device.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
@@ -46,21 +47,10 @@ class Controller::Observer final : public job::RunObserver {
     // The clock of another host may show any time.
     job::StepReport told = report;
     told.committed = now();
-    post([told = std::move(told)](Controller& controller) {
-      controller.journal_.committed(told);
-      if (!controller.first_commit_) controller.first_commit();
-      if (controller.checkpoint_timer_.committed(told.step.step, told.step.seconds, told.committed))
-        (void)controller.control_->cast<&job::WorkerControl::checkpoint_now>();
-    });
+    post([told = std::move(told)](Controller& controller) { controller.on_committed(told); });
   }
   void checkpoint_ended(const job::CheckpointReport& report) override {
-    post([report](Controller& controller) {
-      controller.journal_.checkpoint(report);
-      controller.checkpoint_timer_.ended(report.step, report.written, now());
-      if (!report.written) return;
-      if (controller.hosts_) controller.hosts_->checkpoint_written(report.text);
-      if (controller.evaluation_) controller.evaluation_->add(report.step, report.text);
-    });
+    post([report](Controller& controller) { controller.on_checkpoint(report); });
   }
   void saving(std::int64_t step) override {
     post([step](Controller& controller) { controller.journal_.saving(step); });
@@ -95,9 +85,7 @@ class Controller::Observer final : public job::RunObserver {
   }
   void failed(std::int32_t replica, const Error& error) override {
     post([replica, error](Controller& controller) {
-      auto& group = controller.groups_[static_cast<std::size_t>(replica)];
-      group.last_words = error.message;
-      group.hopeless = error.kind == ErrorKind::invalid && !group.expelled;
+      controller.tell(static_cast<std::size_t>(replica), ReplicaLifecycle::Failed{error});
     });
   }
 
@@ -110,7 +98,8 @@ class Controller::Observer final : public job::RunObserver {
 
 Controller::Controller(const job::Config& config, job::RunFolder& folder,
                        const std::filesystem::path& prepared, const job::FaultPlan& faults,
-                       const HostsWanted& hosts, RunJournal& journal, EventQueue& queue)
+                       const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
+                       Scheduler* scheduler)
     : config_(config),
       folder_(folder),
       prepared_(prepared),
@@ -118,8 +107,44 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
       hosts_wanted_(hosts),
       journal_(journal),
       queue_(queue),
-      groups_(static_cast<std::size_t>(config.cluster.replicas)),
-      restarts_(config, hosts.count) {}
+      scheduler_(scheduler),
+      groups_(static_cast<std::size_t>(config.cluster.replicas), new_group()),
+      bad_hosts_(folder.paths()),
+      has_trained_before_(job::has_begun(folder.paths())),
+      stop_budget_(config, scheduler != nullptr ? scheduler->notice() : Duration()),
+      restarts_(config, hosts.count) {
+  for (std::size_t replica = 0; replica < groups_.size(); ++replica)
+    take_planned_fault(replica);
+}
+
+Controller::Group Controller::new_group() const {
+  return {
+      .life = {config_.cluster.shards, std::chrono::milliseconds(config_.cluster.heartbeat_ms)}};
+}
+
+void Controller::on_committed(const job::StepReport& report) {
+  const job::StepRecord& step = report.step;
+  journal_.committed(report);
+  if (!first_commit_) first_commit();
+  furthest_step_ = std::max(furthest_step_, step.step);
+  stop_budget_.committed(step.step, step.seconds, report.committed);
+  if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))
+    (void)control_->cast<&job::WorkerControl::checkpoint_now>();
+}
+
+void Controller::on_checkpoint(const job::CheckpointReport& report) {
+  journal_.checkpoint(report);
+  checkpoint_timer_.ended(report.step, report.written, now());
+  const bool leaves = std::exchange(groups_.front().leaves_after_checkpoint, false);
+  if (!report.written) return;
+  stop_budget_.checkpoint_written(report.step, now());
+  warn_of_short_notice();
+  if (hosts_) hosts_->checkpoint_written(report.text);
+  if (evaluation_) evaluation_->add(report.step, report.text);
+  if (!leaves || stop_requested_ || ending_) return;
+  tell(0, ReplicaLifecycle::Dismissed{"it leaves an unhealthy host", /*is_planned=*/true});
+  hosts_->set_right();  // a spare that shares no folder needs the checkpoint
+}
 
 Controller::~Controller() {
   // Workers first: the lighthouse must not take their end for a failure.
@@ -144,13 +169,14 @@ job::RunEnd Controller::run() {
       if (const auto started = start_workers(); !started) end({.reason = started.error().message});
     }
     report_orphans();
-    watch_starts();
-    kill_expelled_groups();
+    tick_groups();
+    look_for_hosts();
     restart_due_groups();
     leave_sick_hosts();
     hand_over();
     inject_due_faults();
     look_at_time_limit();
+    look_at_allocation_end();
     if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
     journal_.tick();
     if (!folder_.is_in_place()) {
@@ -170,7 +196,7 @@ job::RunEnd Controller::run() {
                journal_.saving_step() ? fmt::format("the checkpoint of step {} was not written",
                                                     *journal_.saving_step())
                                       : "no step boundary came",
-               config_.cluster.grace_seconds)});
+               to_seconds(grace_))});
     }
   }
   ending_ = true;
@@ -179,6 +205,7 @@ job::RunEnd Controller::run() {
     hosts_->wait_for_copies();
     queue_.run_until(now());  // what is to be said of them
   }
+  if (scheduler_ != nullptr) scheduler_->exclude(bad_hosts_.names());
   if (end_->kind == job::EndKind::completed) measure_last_weights();
   return *end_;
 }
@@ -204,6 +231,8 @@ Result<void> Controller::start() {
   options.launcher = launcher_;
   system_ = std::make_unique<actor::System>(std::move(options));
   serve_admin();
+  if (const auto left = scheduler_ != nullptr ? scheduler_->time_left() : std::nullopt)
+    allocation_end_ = now() + *left;
   if (hosts_wanted_.count > 0) {
     remember_sick_hosts();
     Hosts::Events events;
@@ -213,17 +242,26 @@ Result<void> Controller::start() {
     events.sick = [this](const std::string& host, const std::string& reason, bool is_order) {
       queue_.post([=, this] { on_sick_host(host, reason, is_order); });
     };
+    events.rejected = [this](const std::string& host, const std::string& reason) {
+      queue_.post([=, this] { on_rejected_host(host, reason); });
+    };
     events.cancelled = [this] {
       queue_.post([this] {
         end({.kind = job::EndKind::stopped,
              .reason = "the job of its machines was cancelled; the newest checkpoint counts"});
       });
     };
-    TESON_TRY(hosts_, Hosts::open(*system_, hosts_wanted_, folder_, config_, std::move(events)));
+    TESON_TRY(hosts_, Hosts::open(*system_, hosts_wanted_, folder_, config_, bad_hosts_.names(),
+                                  std::move(events)));
   }
   observer_ = system_->host<job::RunObserver>("observer", std::make_unique<Observer>(*this));
   if (job::has_validation(config_))
-    evaluation_.emplace(config_, folder_.paths(), prepared_, *system_, journal_);
+    evaluation_.emplace(config_, folder_.paths(), prepared_, journal_, [this] {
+      // This may be a login node without GPUs.
+      const bool is_remote =
+          config_.train.device == job::DeviceKind::cuda && hosts_ && !has_gpu_driver();
+      return (is_remote ? hosts_->newest() : std::nullopt).value_or(actor::this_host(*system_));
+    });
   if (config_.cluster.fault_tolerance) {
     lighthouse_address_ = config_.cluster.lighthouse;
     if (lighthouse_address_.empty()) TESON_TRY_VOID(start_lighthouse());
@@ -345,6 +383,8 @@ Result<void> Controller::start_workers() {
   TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder()));
   if (config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
+  if (!hosts_wanted_.interface.empty())
+    worker.environment.emplace("NCCL_SOCKET_IFNAME", "=" + hosts_wanted_.interface);
   actor::ProcOptions options;
   options.name = "workers";
   options.program = worker.program;
@@ -405,10 +445,8 @@ void Controller::give_order(int replica) {
 
 Instant Controller::next_deadline() const {
   Instant deadline = now() + tick;
-  for (const auto& group : groups_) {
-    if (group.restart_at) deadline = std::min(deadline, *group.restart_at);
-    if (group.kill_at) deadline = std::min(deadline, *group.kill_at);
-  }
+  for (const auto& group : groups_)
+    deadline = std::min(deadline, group.life.deadline());
   if (const auto next = journal_.next_tick()) deadline = std::min(deadline, *next);
   if (lighthouse_restart_at_) deadline = std::min(deadline, *lighthouse_restart_at_);
   if (kill_deadline_) deadline = std::min(deadline, *kill_deadline_);
@@ -437,6 +475,7 @@ void Controller::end(job::RunEnd end) {
   end_ = std::move(end);
   if (time_is_over_ && end_->kind == job::EndKind::stopped && end_->reason.empty())
     end_->reason = "the time that --time gave is over";
+  if (end_->kind == job::EndKind::stopped && end_->reason.empty()) end_->reason = stop_reason_;
   if (!failure_ || end_->kind == job::EndKind::failed) return;
   end_->kind = job::EndKind::failed;
   end_->reason = failure_->reason;

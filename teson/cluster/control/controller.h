@@ -16,11 +16,15 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
+#include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
 #include "teson/cluster/control/group_restarts.h"
+#include "teson/cluster/control/replica_lifecycle.h"
+#include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/launchers/scheduler.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/console/retry_notice.h"
 #include "teson/job/config.h"
@@ -39,10 +43,11 @@ namespace teson::cluster {
 /// queue.
 class Controller {
  public:
-  /// All outlive it.
+  /// All outlive it. `scheduler` is null outside SLURM and Kubernetes.
   Controller(const job::Config& config, job::RunFolder& folder,
              const std::filesystem::path& prepared, const job::FaultPlan& faults,
-             const HostsWanted& hosts, RunJournal& journal, EventQueue& queue);
+             const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
+             Scheduler* scheduler = nullptr);
   ~Controller();
 
   /// Runs the job to its end. Whatever happens, no process is left when the destructor returns.
@@ -65,27 +70,14 @@ class Controller {
   class Observer;
   /// A replica group: one process, or cluster.shards of them, which live and die together.
   struct Group {
+    ReplicaLifecycle life;
     std::uint64_t instance = 0;
     std::map<std::int32_t, job::ListeningReport> listening;  ///< by shard
-    std::optional<actor::ProcExit> exit;                     ///< of the first of them that ended
-    int ended = 0;                                           ///< how many have
-    std::int64_t entered_epoch = 0;         ///< the first one of its present life; 0: none yet
-    std::optional<quorum::Cause> expelled;  ///< the lighthouse has put it out, for this
-    bool killed = false;  ///< by us, for that; otherwise its own exit tells the cause
-    std::optional<Instant> kill_at;
-    std::string hang;              ///< how it was seen
-    std::set<std::int32_t> begun;  ///< its shards that have begun to start
-    bool has_joined = false;       ///< the others, or the lighthouse
-    Duration idle{};               ///< until then: since any of them has done something
-    std::string last_words;
-    bool hopeless = false;  ///< it said itself that starting it again would not help
-    std::optional<Instant> restart_at;
-    reliability::Action next_action{};  ///< what its next start is
-    bool waits_for_host = false;        ///< none has room for it
-    std::string_view stays_for;         ///< on a sick machine, as people were told
-    Instant stays_until{};              ///< there, since it could not be started elsewhere
-    bool injected = false;              ///< a random fault has hit it
-    bool is_slow = false;               ///< people were told
+    std::string_view stays_for;  ///< on a sick machine, as people were told
+    Instant stays_until{};       ///< there, since it could not be started elsewhere
+    bool leaves_after_checkpoint = false;
+    bool injected = false;  ///< a random fault has hit it
+    bool is_slow = false;   ///< people were told
   };
 
   /// A group whose processes are being started again.
@@ -110,7 +102,12 @@ class Controller {
     Instant ended{};  ///< then it surely has
   };
 
+  Group new_group() const;
+  /// Passes an event to a replica's life cycle, and carries out the commands.
+  void tell(std::size_t replica, const ReplicaLifecycle::Event& event);
   void measure_last_weights();
+  void on_committed(const job::StepReport& report);
+  void on_checkpoint(const job::CheckpointReport& report);
   Result<void> start();
   void serve_admin();
   Result<void> start_lighthouse();
@@ -119,10 +116,14 @@ class Controller {
   void give_order(int replica);
   void on_lighthouse_exit(const actor::ProcExit& exit);
   void on_worker_exit(const actor::ProcExit& exit);
-  void on_group_end(int replica);
+  void on_group_end(std::size_t replica);
+  GroupEnd describe_end(std::size_t replica);
+  /// Whether a planned fault has hit the replica since this was last asked.
+  bool take_planned_fault(std::size_t replica);
   void report_end(std::uint64_t instance, const std::string& cause, const actor::ProcExit& exit);
   /// Sends a signal to all processes of a replica. Whether any was there to get it.
   bool signal_group(std::size_t replica, int signal);
+  std::int64_t furthest_step() const;
   std::size_t shards() const { return static_cast<std::size_t>(config_.cluster.shards); }
   void on_actor_failure(const actor::ActorFailure& failure);
   void on_quorum_event(const quorum::Event& event);
@@ -144,6 +145,13 @@ class Controller {
   reliability::Others others_that_train(std::optional<std::size_t> besides = std::nullopt) const;
   void remember_sick_hosts();
   void on_sick_host(const std::string& host, const std::string& reason, bool is_order);
+  void on_rejected_host(const std::string& host, const std::string& reason);
+  void remember_bad_host(const std::string& host, const std::string& reason);
+  bool has_spare(std::size_t replica, const std::string& besides);
+  Blame blame() const;
+  /// Restarts stranded replicas once there are hosts for them, or else asks for hosts.
+  void look_for_hosts();
+  void remedy_shortage(const HostCensus& census);
   void leave_sick_hosts();
   std::string sick_host_of(std::size_t replica) const;
   void on_move_failed(std::size_t replica, const Error& error);
@@ -152,19 +160,22 @@ class Controller {
   /// Whether the event was about a group that moves.
   bool on_event_of_left(const quorum::Event& event);
   void restart_due_groups();
-  void watch_starts();
-  void end_hanging_group(std::size_t replica, const std::string& hang);
-  void kill_expelled_groups();
+  void tick_groups();
   void kill_all_groups();
   void inject_due_faults();
   void look_at_time_limit();
+  void look_at_allocation_end();
+  void warn_of_short_notice();
+  /// Ends the session at the next step boundary, within the grace period.
+  void stop_in_time(const std::string& why);
   void first_commit();
   /// The others save what they have at the next step boundary, if they come to one in the grace
   /// time; then the run has failed.
   void give_up(std::string reason, bool users_mistake = false);
   void ask_groups_to_stop();
   void end_if_nobody_lives();
-  Instant grace_end() const;
+  /// Begins the grace period.
+  Instant grace_end();
   bool grace_is_over(Instant now) const;
   void end(job::RunEnd end);
   Instant next_deadline() const;
@@ -175,7 +186,6 @@ class Controller {
                         const Result<void>& started);
   void begin_life(std::size_t replica, reliability::Action action, Instant spawned);
   void on_not_started(std::size_t replica, const Error& error);
-  std::string cause_of(const Group& group, const actor::ProcExit& exit) const;
 
   const job::Config& config_;
   job::RunFolder& folder_;
@@ -184,6 +194,7 @@ class Controller {
   const HostsWanted& hosts_wanted_;
   RunJournal& journal_;
   EventQueue& queue_;
+  Scheduler* const scheduler_;
 
   std::shared_ptr<actor::detail::Launcher> launcher_;
   const Instant began_ = now();
@@ -196,7 +207,15 @@ class Controller {
   std::map<std::size_t, Left> left_;          ///< by replica
   std::map<std::string, bool> sick_;          ///< machines, and whether an order says so
   Instant look_at_sick_{};                    ///< next, for groups to move
-  Instant looked_at_idle_{};                  ///< the last time
+  BadHosts bad_hosts_;
+  Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected
+  Instant look_for_hosts_{};  ///< next
+  Instant ask_scheduler_{};   ///< next, for hosts
+  bool has_trained_before_ = false;        ///< in an earlier session
+  std::optional<Duration> slowest_start_;  ///< of the replicas that have started in this session
+  std::int64_t furthest_step_ = 0;         ///< of this session
+  std::set<std::string> faults_seen_;      ///< planned ones that have fired
+  Instant looked_at_idle_{};               ///< the last time
   std::map<std::size_t, std::int64_t> random_faults_done_;  ///< by index in the plan
   std::optional<Instant> first_commit_;
   std::int64_t resumed_step_ = 0;             ///< where the present history goes on from
@@ -208,6 +227,11 @@ class Controller {
   bool stop_requested_ = false;
   std::optional<Instant> time_limit_;
   bool time_is_over_ = false;
+  std::optional<Instant> allocation_end_;  ///< by the scheduler's time limit
+  StopBudget stop_budget_;
+  Duration grace_{};  ///< of the stop that is under way
+  bool has_warned_of_notice_ = false;
+  std::string stop_reason_;
   std::optional<job::RunEnd> failure_;  ///< the run is being stopped for it
   bool ending_ = false;
   std::optional<job::RunEnd> end_;

@@ -15,10 +15,9 @@ Instant instant_of(std::int64_t ns) {
   return Instant(Duration(ns));
 }
 
-// For a worker that hangs to tell where.
-constexpr Duration stack_wait = std::chrono::seconds(2);
-// Of a group that starts: then it waits for something that never comes.
-constexpr int idle_heartbeats_max = 600;
+// No start may take longer than this many idle limits and this many times the slowest one so far.
+constexpr int start_idle_limits_max = 30;
+constexpr int start_ratio_max = 10;
 // Whoever slept cannot say that others did nothing meanwhile.
 constexpr Duration idle_between_looks_max = std::chrono::seconds(1);
 // What is out of reach ends by itself after five heartbeats of a host's agent, and a while.
@@ -37,22 +36,32 @@ std::vector<int> replicas_of(const std::vector<quorum::MemberId>& members) {
 
 }  // namespace
 
-// What else makes a machine seem sick is found again when it joins.
-void Controller::remember_sick_hosts() {
-  if (hosts_wanted_.health == HealthMode::ignore) return;
-  for (const std::string& host : journal_.hosts_lately(ends_often())) {
-    sick_.emplace(host, false);
-    journal_.warning(fmt::format("machine '{}' is used after all others: {}", host, ends_often()));
-    if (hosts_wanted_.health == HealthMode::act) system_->avoid_host(host);
+void Controller::tell(std::size_t replica, const ReplicaLifecycle::Event& event) {
+  using enum ReplicaLifecycle::Command;
+  ReplicaLifecycle& life = groups_[replica].life;
+  const auto commands = life.on(event, now());
+  if (const auto took = life.start_time())
+    slowest_start_ = std::max(slowest_start_.value_or(*took), *took);
+  for (const auto command : commands) {
+    switch (command) {
+      case dump_stacks:
+        signal_group(replica, SIGQUIT);
+        break;
+      case kill:
+        signal_group(replica, SIGKILL);
+        break;
+      case kill_straggler:
+        if (signal_group(replica, SIGKILL)) life.on(ReplicaLifecycle::Killed{}, now());
+        break;
+      case report_hang:
+        journal_.died(static_cast<int>(replica), std::string(to_string(quorum::Cause::hang)),
+                      now());
+        break;
+      case handle_end:
+        on_group_end(replica);
+        break;
+    }
   }
-}
-
-std::string Controller::cause_of(const Group& group, const actor::ProcExit& exit) const {
-  if (!group.last_words.empty()) return group.last_words;
-  if (!exit.cause.empty()) return exit.cause;
-  if (exit.signal != 0)
-    return fmt::format("SIG{}", sigabbrev_np(exit.signal) ? sigabbrev_np(exit.signal) : "?");
-  return fmt::format("exit code {}", exit.exit_code);
 }
 
 void Controller::on_actor_failure(const actor::ActorFailure& failure) {
@@ -75,52 +84,78 @@ void Controller::on_worker_exit(const actor::ProcExit& exit) {
     return on_left_exit(replica, exit);
   // The death may be old news: a replaced process whose end is reported late.
   if (exit.incarnation != mesh_->incarnation(exit.rank)) return;
-  auto& group = groups_[replica];
-  if (!group.exit) {
-    group.exit = exit;
-    signal_group(replica, SIGKILL);
-  }
-  if (++group.ended == config_.cluster.shards) on_group_end(static_cast<int>(replica));
+  tell(replica, ReplicaLifecycle::Exited{exit});
 }
 
-// Its first rank to end tells why; the others ended for that.
-void Controller::on_group_end(int replica) {
-  auto& group = groups_[static_cast<std::size_t>(replica)];
-  const actor::ProcExit& exit = *group.exit;
-  group.kill_at.reset();
-  const std::string cause = cause_of(group, exit);
-  report_end(group.instance, cause, exit);
-  journal_.died(replica, cause, exit.instant);
+bool Controller::take_planned_fault(std::size_t replica) {
+  bool has_fired = false;
+  for (const job::Fault& fault : faults_.faults) {
+    if (fault.replica == static_cast<int>(replica) && fault.kind != job::FaultKind::nan &&
+        job::claimed_at(folder_.paths().faults(), fault))
+      has_fired |= faults_seen_.insert(fault.name()).second;
+  }
+  return has_fired;
+}
+
+GroupEnd Controller::describe_end(std::size_t replica) {
+  const ReplicaLifecycle& life = groups_[replica].life;
+  const actor::ProcExit& exit = *life.exit();
+  GroupEnd ended{.replica = static_cast<int>(replica),
+                 .exit = exit,
+                 .cause = life.was_killed() ? "it hangs" : life.cause()};
+  ended.trained = life.entered_epoch() != 0;
+  ended.hung = !life.hang().empty();
+  ended.is_hopeless = life.is_hopeless() && !failure_;
+  ended.host_is_sick = sick_.contains(exit.host);
+  ended.others = others_that_train();
+  ended.has_spare = has_spare(replica, exit.host);
+  ended.expelled = life.expelled();
+  ended.step = furthest_step_;
+  ended.is_intended =
+      take_planned_fault(replica) || groups_[replica].injected || life.was_planned();
+  ended.blame = blame();
+  ended.spans_hosts = config_.cluster.replicas < hosts_wanted_.count;
+  ended.can_renew = scheduler_ != nullptr && scheduler_->renewal() != Scheduler::Renewal::none;
+  ended.log = folder_.paths().worker_log(static_cast<int>(exit.rank));
+  return ended;
+}
+
+void Controller::on_group_end(std::size_t replica) {
+  const GroupEnd ended = describe_end(replica);
+  const ReplicaLifecycle& life = groups_[replica].life;
+  const actor::ProcExit& exit = ended.exit;
+  const std::string cause = life.cause();
+  report_end(groups_[replica].instance, cause, exit);
+  journal_.died(ended.replica, cause, exit.instant);
   // A silent or hanging one that ends itself afterwards does so because it is out.
-  if (group.expelled && !group.killed &&
-      (group.expelled == quorum::Cause::link_lost || exit.signal != 0))
-    journal_.cause_known(replica, cause);
+  if (ended.expelled && !life.was_killed() &&
+      (ended.expelled == quorum::Cause::link_lost || exit.signal != 0))
+    journal_.cause_known(ended.replica, cause);
   if (!config_.cluster.fault_tolerance)
     return end(
         {.kind = job::EndKind::failed,
          .reason = fmt::format("with cluster.fault_tolerance = false the run cannot go on: {}",
                                exit.describe("workers"))});
-  if (!group.hang.empty())
-    journal_.evidence(exit.host, replica,
-                      fmt::format("{}\n{}", group.hang, fmt::join(exit.last_lines, "\n")));
-  const bool is_hopeless = group.hopeless && !failure_;
-  if (stop_requested_ && !is_hopeless) return end_if_nobody_lives();
-  GroupEnd ended{.replica = replica, .exit = exit, .cause = group.killed ? "it hangs" : cause};
-  ended.trained = group.entered_epoch != 0;
-  ended.hung = !group.hang.empty();
-  ended.is_hopeless = is_hopeless;
-  ended.host_is_sick = sick_.contains(exit.host);
-  ended.others = others_that_train();
-  ended.has_spare = mesh_->can_move(static_cast<std::size_t>(replica) * shards(), shards());
-  ended.expelled = group.expelled;
-  ended.log = folder_.paths().worker_log(static_cast<int>(exit.rank));
-  const auto restart = restarts_.next(ended, journal_.failures(), journal_.committed_before());
-  if (!restart) return give_up(restart.error().message, is_hopeless && !ended.trained);
-  if (restart->host_is_sick && !sick_.contains(exit.host))
-    on_sick_host(exit.host, ends_often(), false);
-  journal_.decided(replica, exit.host, restart->decision);
-  group.next_action = restart->decision.action;
-  group.restart_at = now() + restart->pause;
+  if (ended.hung)
+    journal_.evidence(exit.host, ended.replica,
+                      fmt::format("{}\n{}", life.hang(), fmt::join(exit.last_lines, "\n")));
+  const bool ends_run = ended.is_hopeless && (ended.trained || ended.blame == Blame::job);
+  if (stop_requested_ && !ends_run) return end_if_nobody_lives();
+  const bool is_mistake = ended.is_hopeless && !ended.trained;
+  const auto restart = restarts_.next(ended, journal_.committed_before());
+  if (!restart) return give_up(restart.error().message, is_mistake);
+  const bool is_stranded = !restart->problem.empty();
+  if (is_stranded)
+    host_problem_ = {is_mistake ? ErrorKind::invalid : ErrorKind::failed, restart->problem};
+  if (ended.blame != Blame::undecided && (is_stranded || restart->host_is_sick)) {
+    const std::string reason =
+        restart->host_is_sick ? ends_often() : "a replica fails there: " + cause;
+    if (!ended.host_is_sick) on_sick_host(exit.host, reason, false);
+    remember_bad_host(exit.host, reason);
+  }
+  journal_.decided(ended.replica, exit.host, restart->decision);
+  tell(replica, ReplicaLifecycle::Scheduled{now() + restart->pause, restart->decision.action,
+                                            is_stranded ? Stranded::cannot_start : Stranded::no});
   restart_due_groups();
 }
 
@@ -143,48 +178,27 @@ bool Controller::signal_group(std::size_t replica, int signal) {
 }
 
 void Controller::on_starting(const job::StartReport& report) {
-  auto& group = groups_[static_cast<std::size_t>(report.replica)];
-  if (report.instance != group.instance) return;
-  group.begun.insert(report.shard);
-  group.has_joined |= report.has_joined;
-  group.idle = {};
+  const auto replica = static_cast<std::size_t>(report.replica);
+  if (report.instance == groups_[replica].instance)
+    tell(replica, ReplicaLifecycle::Progress{report.shard, report.has_joined});
 }
 
-// The ranks of a group may wait for one of them that works. So it hangs when none does anything.
-void Controller::watch_starts() {
+void Controller::tick_groups() {
   const Instant now = teson::now();
-  const auto passed = std::min(now - std::exchange(looked_at_idle_, now), idle_between_looks_max);
-  const auto most = idle_heartbeats_max * std::chrono::milliseconds(config_.cluster.heartbeat_ms);
-  const auto has_begun = [this](const Group& group) { return group.begun.size() == shards(); };
+  ReplicaLifecycle::Tick passed{
+      std::min(now - std::exchange(looked_at_idle_, now), idle_between_looks_max)};
   // Where membership is fixed, all wait for the last one.
-  if (!config_.cluster.fault_tolerance && !std::ranges::all_of(groups_, has_begun)) return;
-  for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
-    auto& group = groups_[replica];
-    if (!has_begun(group) || group.has_joined || group.exit || !group.hang.empty()) continue;
-    group.idle += passed;
-    if (group.idle < most) continue;
-    journal_.died(static_cast<int>(replica), std::string(to_string(quorum::Cause::hang)), now);
-    end_hanging_group(replica, fmt::format("it has done nothing for {:g} s, and has not joined the "
-                                           "others yet",
-                                           to_seconds(most)));
+  if (!config_.cluster.fault_tolerance &&
+      !std::ranges::all_of(groups_, [](const Group& group) { return group.life.has_begun(); }))
+    passed.watched = {};
+  if (slowest_start_) {
+    const Duration idle_max = ReplicaLifecycle::idle_heartbeats_max *
+                              std::chrono::milliseconds(config_.cluster.heartbeat_ms);
+    passed.start_max =
+        std::max(start_idle_limits_max * idle_max, start_ratio_max * *slowest_start_);
   }
-}
-
-// First it is asked where it stands.
-void Controller::end_hanging_group(std::size_t replica, const std::string& hang) {
-  groups_[replica].hang = hang;
-  groups_[replica].kill_at = now() + stack_wait;
-  signal_group(replica, SIGQUIT);
-}
-
-// It may be alive, stopped or cut off: it must be dead before it is replaced.
-void Controller::kill_expelled_groups() {
-  for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
-    auto& group = groups_[replica];
-    if (!group.kill_at || now() < *group.kill_at) continue;
-    group.kill_at.reset();
-    group.killed = signal_group(replica, SIGKILL);
-  }
+  for (std::size_t replica = 0; replica < groups_.size(); ++replica)
+    tell(replica, passed);
 }
 
 void Controller::kill_all_groups() {
@@ -210,22 +224,15 @@ void Controller::on_quorum_event(const quorum::Event& event) {
     case quorum::EventKind::expelled: {
       // Out of the quorum, but its process may be alive: kill it before it is replaced.
       const auto group = find(event.id.instance);
-      if (group == groups_.end() || group->expelled) break;
-      group->expelled = event.cause;
-      // A broken link is most often the first sign of a death, whose cause the exit is about to
-      // tell.
-      const bool dying = event.cause == quorum::Cause::link_lost;
-      if (dying) {
+      if (group == groups_.end() || group->life.expelled()) break;
+      if (event.cause == quorum::Cause::link_lost) {
         journal_.lost(event.id.replica, instant_of(event.at_ns));
       } else {
         journal_.died(event.id.replica, std::string(to_string(event.cause)),
                       instant_of(event.at_ns));
       }
-      group->kill_at = now() + (dying ? 2 * std::chrono::milliseconds(config_.cluster.heartbeat_ms)
-                                      : Duration::zero());
-      if (event.cause == quorum::Cause::hang)
-        end_hanging_group(static_cast<std::size_t>(group - groups_.begin()), event.text);
-      kill_expelled_groups();
+      tell(static_cast<std::size_t>(group - groups_.begin()),
+           ReplicaLifecycle::Expelled{event.cause, event.text});
       break;
     }
     case quorum::EventKind::left: {
@@ -313,14 +320,15 @@ void Controller::on_entered(const job::EnteredReport& report) {
   auto& group = groups_[static_cast<std::size_t>(report.replica)];
   journal_.model_built(report.parameters, report.execution_class);
   checkpoint_timer_.entered(report.parameters);
+  stop_budget_.entered(report.parameters);
   if (report.instance != group.instance) return;  // it moves
   restarts_.entered(report.replica);
-  if (group.entered_epoch != 0) return;
-  group.entered_epoch = report.epoch;
+  if (group.life.entered_epoch() != 0) return;
+  tell(static_cast<std::size_t>(report.replica), ReplicaLifecycle::Entered{report.epoch});
   if (report.checkpoint.empty() || report.epoch == resumed_epoch_) return;
   // Somebody who was there before has the newer state: then this one only comes back.
   const bool is_first = std::all_of(groups_.begin(), groups_.end(), [&](const Group& other) {
-    return other.entered_epoch == 0 || other.entered_epoch == report.epoch;
+    return other.life.entered_epoch() == 0 || other.life.entered_epoch() == report.epoch;
   });
   if (!is_first) return;
   resumed_epoch_ = report.epoch;
@@ -343,8 +351,8 @@ void Controller::on_states_differ(const job::StateReport& report) {
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     const bool differs = std::count(report.replicas.begin(), report.replicas.end(),
                                     static_cast<std::int32_t>(replica)) > 0;
-    groups_[replica].last_words =
-        differs ? "its state differs from the others'" : "goes back with the others";
+    tell(replica, ReplicaLifecycle::Dismissed{differs ? "its state differs from the others'"
+                                                      : "goes back with the others"});
   }
   clean_step_ = std::max(std::exchange(resumed_step_, 0), report.clean_step);
   kill_all_groups();
@@ -367,88 +375,7 @@ void Controller::on_lighthouse_refused(const Error& error) {
 }
 
 bool Controller::is_training(const Group& group) const {
-  return group.entered_epoch != 0 && !group.expelled && !group.exit;
-}
-
-void Controller::give_up(std::string reason, bool users_mistake) {
-  if (failure_ || end_) return;
-  const bool may_save = first_commit_ && any_trains();
-  job::RunEnd failed{.kind = job::EndKind::failed,
-                     .reason = std::move(reason),
-                     .users_mistake = users_mistake && !first_commit_};
-  if (!may_save) return end(std::move(failed));
-  journal_.warning(fmt::format("{}; the others end at the next step boundary, with a checkpoint",
-                               failed.reason));
-  failure_ = std::move(failed);
-  lighthouse_restart_at_.reset();
-  for (auto& group : groups_)
-    group.restart_at.reset();
-  boundary_deadline_ = grace_end();
-  ask_groups_to_stop();
-}
-
-Instant Controller::grace_end() const {
-  return now() + std::chrono::duration_cast<Duration>(
-                     std::chrono::duration<double>(config_.cluster.grace_seconds));
-}
-
-void Controller::ask_groups_to_stop() {
-  stop_requested_ = true;
-  if (control_) (void)control_->cast<&job::WorkerControl::stop_at_boundary>();
-}
-
-void Controller::end_if_nobody_lives() {
-  if (!starting_.empty()) return;
-  const bool any_lives = std::any_of(groups_.begin(), groups_.end(), [&](const Group& group) {
-    return group.ended < config_.cluster.shards;
-  });
-  if (!any_lives && left_.empty())
-    end({.kind = job::EndKind::stopped, .reason = "the last worker ended before a step boundary"});
-}
-
-void Controller::on_signal(int signal) {
-  if (signal == SIGUSR1 || signal == SIGUSR2) {
-    journal_.checkpoint_wanted();
-    if (control_) (void)control_->cast<&job::WorkerControl::checkpoint_now>();
-    return;
-  }
-  if (ending_) return evaluation_.reset();  // nothing else is waited for
-  // The time that it was given is no wish to end at once.
-  if (std::exchange(time_is_over_, false)) stop_requested_ = false;
-  if (stop_requested_ && signal == SIGINT) {
-    end({.kind = job::EndKind::stopped,
-         .reason = "interrupted twice; the newest checkpoint is older"});
-    return kill_all_groups();
-  }
-  if (!first_commit_) {
-    // There is nothing to save, and perhaps nobody who comes to a boundary.
-    end({.kind = job::EndKind::stopped, .reason = "before the first step of this session"});
-    return kill_all_groups();
-  }
-  if (!stop_requested_) {
-    journal_.warning(signal == SIGINT
-                         ? "interrupted: ending at the next step boundary, with a checkpoint; once "
-                           "more ends at once"
-                         : fmt::format("SIG{}: ending at the next step boundary, with a checkpoint",
-                                       sigabbrev_np(signal)));
-  }
-  if (signal != SIGINT && !kill_deadline_) kill_deadline_ = grace_end();
-  ask_groups_to_stop();
-  end_if_nobody_lives();  // all wait for machines
-}
-
-void Controller::look_at_time_limit() {
-  if (!time_limit_ || now() < *time_limit_) return;
-  time_limit_.reset();
-  if (stop_requested_ || end_) return;
-  time_is_over_ = true;
-  if (!first_commit_) {
-    end({.kind = job::EndKind::stopped,
-         .reason = "the time that --time gave was over before the first step of this session"});
-    return kill_all_groups();
-  }
-  ask_groups_to_stop();
-  end_if_nobody_lives();
+  return group.life.phase() == ReplicaLifecycle::Phase::training;
 }
 
 // Random faults come from outside, at any instruction of the victim.

@@ -34,13 +34,6 @@ reliability::Others Controller::others_that_train(std::optional<std::size_t> bes
   return hosts_ ? reliability::Others::elsewhere : reliability::Others::here;
 }
 
-void Controller::on_sick_host(const std::string& host, const std::string& reason, bool is_order) {
-  if (ending_ || !hosts_ || hosts_wanted_.health == HealthMode::ignore) return;
-  journal_.evidence(host, std::nullopt, reason);
-  sick_[host] |= is_order;
-  if (hosts_wanted_.health == HealthMode::act) system_->avoid_host(host);
-}
-
 // The others have taken lanes of it, as far as that helps.
 void Controller::on_slow(const job::SlowReport& report) {
   const auto replica = static_cast<std::size_t>(report.replica);
@@ -67,14 +60,23 @@ void Controller::leave_sick_hosts() {
       continue;
     const std::string host = sick_host_of(replica);
     if (host.empty()) continue;
-    const auto decision =
-        restarts_.next_on_sick_host(host, sick_.at(host), others_that_train(replica),
-                                    mesh_->can_move(replica * shards(), shards()));
-    if (group.stays_for != decision.why)
-      journal_.decided(static_cast<int>(replica), host, decision);
-    group.stays_for = decision.why;
-    if (decision.action == Action::move && hosts_wanted_.health == HealthMode::act)
-      start_again(replica, Action::move);
+    const auto decision = restarts_.next_on_sick_host(
+        host, sick_.at(host), others_that_train(replica),
+        groups_.size() == 1 ? has_spare(replica, host)
+                            : mesh_->can_move(replica * shards(), shards()));
+    const bool is_new = std::exchange(group.stays_for, decision.why) != decision.why;
+    if (is_new) journal_.decided(static_cast<int>(replica), host, decision);
+    if (hosts_wanted_.health != HealthMode::act) continue;
+    if (decision.action != Action::stay && !sick_.at(host))
+      remember_bad_host(host, "its health check failed");
+    if (decision.action == Action::move) start_again(replica, Action::move);
+    if (decision.action == Action::resume) {
+      group.leaves_after_checkpoint = true;
+      group.stays_until = now + move_again;
+    }
+    // Nobody else has the state, and this host may soon be gone.
+    if (decision.action == Action::resume || (is_new && !any_trains(replica)))
+      (void)control_->cast<&job::WorkerControl::checkpoint_now>();
   }
 }
 
@@ -98,7 +100,7 @@ void Controller::hand_over() {
 
 void Controller::on_left_exit(std::size_t replica, const actor::ProcExit& exit) {
   Left& left = left_.at(replica);
-  const std::string cause = left.is_killed ? "it has moved" : cause_of(Group{}, exit);
+  const std::string cause = left.is_killed ? "it has moved" : cause_of(exit);
   if (left.ended++ == 0) {
     mesh_->kill_left(replica * shards(), shards());
     if (!left.is_killed) {

@@ -34,14 +34,15 @@ void Controller::restart_due_groups() {
   if (failure_) return;
   const Instant now = teson::now();
   const auto is_due = [&](const Group& group) {
-    return group.restart_at && now >= *group.restart_at;
+    return group.life.next().at && now >= *group.life.next().at;
   };
   if (!lighthouse_restart_at_ && std::none_of(groups_.begin(), groups_.end(), is_due)) return;
   if (clean_step_) {
     // Until the last one is dead a doubtful checkpoint may still appear.
     if (!starting_.empty() || !left_.empty()) return;
-    if (std::any_of(groups_.begin(), groups_.end(),
-                    [this](const Group& group) { return group.ended < config_.cluster.shards; }))
+    if (std::any_of(groups_.begin(), groups_.end(), [](const Group& group) {
+          return group.life.phase() != ReplicaLifecycle::Phase::ended;
+        }))
       return;
     if (const auto kept = set_aside_after(config_, *std::exchange(clean_step_, {})); !kept)
       return give_up("setting doubtful checkpoints aside: " + kept.error().message);
@@ -55,12 +56,12 @@ void Controller::restart_due_groups() {
       return give_up("starting the lighthouse again: " + restarted.error().message);
   }
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
-    if (is_due(groups_[replica])) start_again(replica, groups_[replica].next_action);
+    if (is_due(groups_[replica])) start_again(replica, groups_[replica].life.next().action);
   }
 }
 
 void Controller::start_again(std::size_t replica, reliability::Action action) {
-  groups_[replica].restart_at.reset();
+  tell(replica, ReplicaLifecycle::Scheduled{{}, action, groups_[replica].life.next().stranded});
   starting_[replica].thread = Thread("teson-start", [this, replica, action, spawned = now()] {
     const std::size_t first = replica * shards();
     const auto started = action == reliability::Action::move ? mesh_->move(first, shards())
@@ -90,7 +91,8 @@ void Controller::begin_life(std::size_t replica, reliability::Action action, Ins
   auto& group = groups_[replica];
   if (action == reliability::Action::move)
     left_[replica] = {.instance = group.instance, .incarnation = mesh_->incarnation(first) - 1};
-  group = Group{.instance = entropy64()};
+  group = new_group();
+  group.instance = entropy64();
   if (!left_.contains(replica)) {
     journal_.spawned(static_cast<int>(replica), spawned);
     journal_.acted(static_cast<int>(replica), mesh_->host(first), action);
@@ -105,14 +107,13 @@ void Controller::begin_life(std::size_t replica, reliability::Action action, Ins
 }
 
 void Controller::on_not_started(std::size_t replica, const Error& error) {
-  auto& group = groups_[replica];
+  const auto next = groups_[replica].life.next();
   if (!hosts_ || (error.kind != ErrorKind::disconnected && error.kind != ErrorKind::timed_out))
     return give_up(fmt::format("starting replica {} again: {}", replica, error.message));
   // No host has room for it until a lost one comes back, or another joins. The others train on.
-  if (!group.waits_for_host)
+  if (next.stranded != Stranded::no_host)
     journal_.warning(fmt::format("replica {} waits for another machine", replica));
-  group.waits_for_host = true;
-  group.restart_at = now() + host_again;
+  tell(replica, ReplicaLifecycle::Scheduled{now() + host_again, next.action, Stranded::no_host});
   if (stop_requested_) end_if_nobody_lives();
 }
 

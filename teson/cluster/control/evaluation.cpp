@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/host_name.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/worker_program.h"
 
@@ -19,9 +20,13 @@ constexpr Duration evaluation_max = std::chrono::hours(1);
 }  // namespace
 
 Evaluation::Evaluation(const job::Config& config, const job::RunPaths& paths,
-                       const std::filesystem::path& prepared, actor::System& system,
-                       RunJournal& journal)
-    : config_(config), paths_(paths), prepared_(prepared), system_(system), journal_(journal) {}
+                       const std::filesystem::path& prepared, RunJournal& journal,
+                       std::function<actor::Host()> choose_host)
+    : config_(config),
+      paths_(paths),
+      prepared_(prepared),
+      journal_(journal),
+      choose_host_(std::move(choose_host)) {}
 
 void Evaluation::add(std::int64_t step, std::filesystem::path checkpoint) {
   next_ = Checkpoint{step, std::move(checkpoint)};
@@ -44,6 +49,10 @@ bool Evaluation::tick(bool training_goes_on) {
 
 // The process, unless it lives.
 Result<void> Evaluation::start() {
+  if (procs_ && host_->name() != host_name() && host_->is_gone()) {
+    evaluator_.reset();
+    procs_.reset();
+  }
   const bool has_ended = measured_.tries > 0 || (procs_ && procs_->exit_of(0));
   if (procs_) return has_ended ? procs_->replace(0) : Result<void>();
   TESON_TRY(const WorkerProgram worker, worker_program(config_, program_folder()));
@@ -55,7 +64,8 @@ Result<void> Evaluation::start() {
   options.log_file = [this](const actor::ProcPlace&) { return paths_.logs() / "evaluation.log"; };
   // There is nothing that it would have to save.
   options.stop_grace = options.term_grace = Duration::zero();
-  TESON_TRY(procs_, actor::this_host(system_).spawn_procs({{"evaluation", 1}}, std::move(options)));
+  host_ = choose_host_();
+  TESON_TRY(procs_, host_->spawn_procs({{"evaluation", 1}}, std::move(options)));
   procs_->on_failure([](const actor::ProcExit&) {});  // the call tells of it
   evaluator_ = procs_->spawn<job::Evaluator>("evaluator", paths_.dir.string(), prepared_.string());
   return {};

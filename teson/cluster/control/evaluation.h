@@ -2,6 +2,7 @@
 
 #include <cstdint>
 #include <filesystem>
+#include <functional>
 #include <optional>
 #include <string>
 
@@ -17,7 +18,7 @@
 
 namespace teson::cluster {
 
-/// Measures the validation loss of a run's checkpoints, in a process of its own on this machine.
+/// Measures the validation loss of a run's checkpoints, in a process of its own.
 /// No step waits for it, and none is touched by its end: then it is started again. While it
 /// measures one, newer ones may come: the newest is next, and those between are left out. One
 /// thread, the controller's.
@@ -25,7 +26,8 @@ class Evaluation {
  public:
   /// All outlive it.
   Evaluation(const job::Config& config, const job::RunPaths& paths,
-             const std::filesystem::path& prepared, actor::System& system, RunJournal& journal);
+             const std::filesystem::path& prepared, RunJournal& journal,
+             std::function<actor::Host()> choose_host);
 
   /// This one was written, and will soon lie on this machine.
   void add(std::int64_t step, std::filesystem::path checkpoint);
@@ -48,8 +50,9 @@ class Evaluation {
   const job::Config& config_;
   const job::RunPaths& paths_;
   const std::filesystem::path& prepared_;
-  actor::System& system_;
   RunJournal& journal_;
+  const std::function<actor::Host()> choose_host_;
+  std::optional<actor::Host> host_;
   std::optional<Checkpoint> next_;
   Checkpoint measured_;  ///< by the call
   std::optional<actor::ProcMesh> procs_;

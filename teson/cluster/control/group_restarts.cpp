@@ -66,58 +66,97 @@ GroupRestarts::GroupRestarts(const job::Config& config, int machines)
       all_(run_policy(config)),
       give_up_max_(std::max(1, machines / machines_for_each_given_up)) {}
 
-Result<Restart> GroupRestarts::next(const GroupEnd& end, const job::FailureLedger& failures,
-                                    std::int64_t committed_before) {
-  reliability::Situation situation{.others = end.others, .has_spare = end.has_spare};
-  situation.machine_is_lost = !is_seen(end);
-  situation.may_restart = all_.next(0).has_value();
-  Duration pause{};
-  std::string problem = fmt::format(
-      "the restarts of workers are used up: {} in {} s (cluster.restarts_max); "
-      "the failure after them: {}",
-      config_.cluster.restarts_max, config_.cluster.restart_window_s, end.exit.describe("workers"));
+GroupRestarts::Diagnosis GroupRestarts::diagnose_start(const GroupEnd& end) {
   if (end.is_hopeless) {
-    situation.fails_alike = true;
-    problem = fmt::format("replica {}: {}", end.replica, end.cause);
-  } else if (!end.trained && end.hung && end.others != reliability::Others::nobody) {
-    pause = pause_without;  // it waits for a file server, perhaps; the others train on
-  } else if (!end.trained) {
-    auto& budget =
-        at_start_.try_emplace(end.replica, crash_policy(crashes_at_start_max)).first->second;
-    const auto next = budget.next(0);
-    const bool is_not_loaded = end.exit.exit_code == not_loaded;
-    situation.cannot_start = !next || is_not_loaded;
-    pause = next.value_or(pause_without);
-    if (situation.cannot_start && end.others != reliability::Others::elsewhere) {
-      problem = is_not_loaded
-                    ? fmt::format("replica {}: {}{}", end.replica, end.exit.describe("workers"),
-                                  memory_limit_advice())
-                    : fmt::format(
-                          "replica {} ended {} times before it trained; the last time {}. "
-                          "Its whole log: '{}'",
-                          end.replica, crashes_at_start_max + 1, end.exit.describe("workers"),
-                          end.log.string());
-    }
-  } else if (const int most = tries_max_of(end); most > 0) {
-    const int tries = failures.tries_alike(end.replica);
-    situation.fails_alike = tries >= most;
-    if (tries > 1) pause = std::min<Duration>(pause_first * (1 << (tries - 2)), pause_max);
-    if (situation.fails_alike) {
-      problem = fmt::format(
-          "{} tries to get past step {} ended in the same way, the last one in replica {}: {}. "
-          "Mend the cause, then the same command resumes; the replica's log is '{}'",
-          tries, std::max(committed_before, failures.rows().back().step), end.replica, end.cause,
-          end.log.string());
-    }
+    return {.fails_alike = true,
+            .may_be_host = true,
+            .problem = fmt::format("replica {}: {}", end.replica, end.cause)};
   }
-  const bool counts = is_its_own(end, failures);
+  if (end.hung && end.blame == Blame::host && !end.spans_hosts && (end.has_spare || end.can_renew))
+    return {.may_be_host = true, .problem = fmt::format("replica {} hung at startup", end.replica)};
+  // It waits for a file server, perhaps; the others train on.
+  if (end.hung && end.others != reliability::Others::nobody) return {.pause = pause_without};
+  auto& budget =
+      at_start_.try_emplace(end.replica, crash_policy(crashes_at_start_max)).first->second;
+  const auto next = budget.next(0);
+  const bool is_not_loaded = end.exit.exit_code == not_loaded;
+  if (next && !is_not_loaded) return {.pause = *next};
+  return {.pause = next.value_or(pause_without),
+          .cannot_start = true,
+          .may_be_host = is_seen(end) && !(end.hung && end.spans_hosts),
+          .problem = is_not_loaded
+                         ? fmt::format("replica {}: {}{}", end.replica,
+                                       end.exit.describe("workers"), memory_limit_advice())
+                         : fmt::format("replica {} ended {} times before it trained; the last time "
+                                       "{}. Its whole log: '{}'",
+                                       end.replica, crashes_at_start_max + 1,
+                                       end.exit.describe("workers"), end.log.string())};
+}
+
+GroupRestarts::Diagnosis GroupRestarts::diagnose_training(const GroupEnd& end,
+                                                          std::int64_t committed_before) const {
+  if (end.is_hopeless)
+    return {.fails_alike = true, .problem = fmt::format("replica {}: {}", end.replica, end.cause)};
+  const int most = tries_max_of(end);
+  const int tries = most > 0 ? failures_.tries_alike(end.replica) : 0;
+  if (tries <= 1) return {};
+  const Duration pause = std::min<Duration>(pause_first * (1 << std::min(tries - 2, 8)), pause_max);
+  if (tries < most) return {.pause = pause};
+  bool is_one_host = true;
+  for (std::size_t i = 0; i < failure_hosts_.size(); ++i) {
+    const job::FailureRow& row = failures_.rows()[i];
+    if (row.step == end.step && row.cause == end.cause)
+      is_one_host &= failure_hosts_[i] == end.exit.host;
+  }
+  const std::int64_t step = std::max(committed_before, end.step);
+  return {.pause = pause,
+          .fails_alike = true,
+          .may_be_host = is_one_host && is_seen(end) && step > 0 && end.can_renew,
+          .problem = fmt::format(
+              "{} tries to get past step {} ended in the same way, the last one in replica {}: {}. "
+              "Mend the cause, then the same command resumes; the replica's log is '{}'",
+              tries, step, end.replica, end.cause, end.log.string())};
+}
+
+Result<Restart> GroupRestarts::next(const GroupEnd& end, std::int64_t committed_before) {
+  const Instant now = teson::now();
+  failures_.committed(end.step, 0, now);
+  failures_.died(end.replica, end.cause, now);
+  if (end.is_intended) failures_.injected(end.replica, now);
+  failures_.spawned(end.replica, now);
+  failure_hosts_.push_back(end.exit.host);
+
+  Diagnosis found = end.trained ? diagnose_training(end, committed_before) : diagnose_start(end);
   auto& on_host =
       on_host_.try_emplace(end.exit.host, in_an_hour(ends_on_host_max - 1)).first->second;
-  const bool ends_again_and_again = counts && !on_host.next(0);
-  situation.machine_is_sick = end.host_is_sick || ends_again_and_again;
+  const bool ends_again_and_again = is_its_own(end, failures_) && !on_host.next(0);
+  const bool is_stranded = found.may_be_host && end.blame != Blame::job;
+  reliability::Situation situation{.others = end.others, .has_spare = end.has_spare};
+  situation.machine_is_lost = !is_seen(end);
+  situation.machine_is_sick =
+      end.host_is_sick || ends_again_and_again || (is_stranded && end.blame == Blame::host);
+  situation.may_restart = all_.next(0).has_value();
+  situation.fails_alike = found.fails_alike && !is_stranded;
+  situation.cannot_start =
+      is_stranded ? end.others == reliability::Others::elsewhere : found.cannot_start;
   const auto decision = reliability::decide(situation);
-  if (decision.action == reliability::Action::stop) return fail(ErrorKind::failed, problem);
-  return Restart{.decision = decision, .pause = pause, .host_is_sick = ends_again_and_again};
+  if (decision.action == reliability::Action::stop) {
+    if (situation.may_restart || situation.fails_alike)
+      return fail(ErrorKind::failed, found.problem);
+    return fail(
+        ErrorKind::failed,
+        fmt::format("the restarts of workers are used up: {} in {} s (cluster.restarts_max); "
+                    "the failure after them: {}",
+                    config_.cluster.restarts_max, config_.cluster.restart_window_s,
+                    end.exit.describe("workers")));
+  }
+  // Another host deserves tries of its own.
+  if (situation.machine_is_sick && end.has_spare && end.blame == Blame::host)
+    at_start_.erase(end.replica);
+  return Restart{.decision = decision,
+                 .pause = is_stranded ? pause_without : found.pause,
+                 .host_is_sick = ends_again_and_again,
+                 .problem = is_stranded ? std::move(found.problem) : ""};
 }
 
 reliability::Decision GroupRestarts::next_on_sick_host(const std::string& host, bool is_order,
@@ -130,8 +169,9 @@ reliability::Decision GroupRestarts::next_on_sick_host(const std::string& host, 
        .machine_is_sick = true,
        .others = others,
        .has_spare = has_spare,
+       .is_only_replica = config_.cluster.replicas == 1,
        .may_give_up = is_order || given_up_.contains(host) || lately < give_up_max_});
-  if (decision.action == reliability::Action::move && !is_order) given_up_.try_emplace(host, now());
+  if (decision.action != reliability::Action::stay && !is_order) given_up_.try_emplace(host, now());
   return decision;
 }
 

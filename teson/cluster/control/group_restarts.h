@@ -7,6 +7,7 @@
 #include <map>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "teson/actor/proc_options.h"
 #include "teson/actor/restart_budget.h"
@@ -18,6 +19,13 @@
 #include "teson/reliability/policy.h"
 
 namespace teson::cluster {
+
+/// Who is at fault if a replica cannot start.
+enum class Blame : std::uint8_t {
+  job,        ///< there is no other host to try
+  undecided,  ///< the job has not started anywhere yet
+  host,
+};
 
 /// How a replica group ended.
 struct GroupEnd {
@@ -31,7 +39,12 @@ struct GroupEnd {
   reliability::Others others = reliability::Others::nobody;  ///< that train
   bool has_spare = false;                                    ///< another machine has room for it
   std::optional<quorum::Cause> expelled;                     ///< from the quorum, before it ended
-  std::filesystem::path log;                                 ///< of that process
+  std::int64_t step = 0;     ///< the furthest that this session has committed
+  bool is_intended = false;  ///< by an injected fault, or by the controller
+  Blame blame = Blame::job;
+  bool spans_hosts = false;   ///< then it is not known on which of them it hung
+  bool can_renew = false;     ///< the scheduler would replace a bad host
+  std::filesystem::path log;  ///< of that process
 };
 
 /// What follows for a replica group that has ended: it begins again somewhere.
@@ -39,11 +52,14 @@ struct Restart {
   reliability::Decision decision;
   Duration pause{};           ///< before that
   bool host_is_sick = false;  ///< other machines are better, if one has room
+  /// If it is not expected to work on this host: why, as the run would say if it had to end.
+  std::string problem;
 };
 
 /// Of processes that end before they did any work: a few times, with growing pauses.
 actor::RestartPolicy crash_policy(std::size_t restarts_max);
 
+/// Keeps the history of a session's failures.
 /// Finds out what reliability::decide has to know of a replica group. Whether one that has ended
 /// would fare no better: it ended several times before it trained, or failures alike let no step
 /// pass. Whether cluster.restarts_max restarts of all groups in cluster.restart_window_s are used
@@ -70,17 +86,29 @@ class GroupRestarts {
 
   /// The group has the state and works.
   void entered(int replica) { at_start_.erase(replica); }
-  /// The next start is counted as of now. `failed`: the run cannot go on, and why. `failures` holds
-  /// this one; `committed_before`: the newest step that an earlier session committed.
-  Result<Restart> next(const GroupEnd& end, const job::FailureLedger& failures,
-                       std::int64_t committed_before);
+  /// The next start is counted as of now. `failed`: the run cannot go on, and why.
+  /// `committed_before`: the newest step that an earlier session committed, for that message.
+  Result<Restart> next(const GroupEnd& end, std::int64_t committed_before);
   /// For a group that trains on a machine that seems to be sick. One that it is to move away from
   /// is given up. `is_order`: as of HealthWatch::Sick; such machines are not counted.
   reliability::Decision next_on_sick_host(const std::string& host, bool is_order,
                                           reliability::Others others, bool has_spare);
 
  private:
+  /// What an end means, before it is known whether another host would help.
+  struct Diagnosis {
+    Duration pause{};
+    bool fails_alike = false;
+    bool cannot_start = false;
+    bool may_be_host = false;
+    std::string problem;
+  };
+  Diagnosis diagnose_start(const GroupEnd& end);
+  Diagnosis diagnose_training(const GroupEnd& end, std::int64_t committed_before) const;
+
   const job::Config& config_;
+  job::FailureLedger failures_;
+  std::vector<std::string> failure_hosts_;  ///< for each row of failures_
   actor::RestartBudget all_;
   std::map<int, actor::RestartBudget> at_start_;  ///< of groups that have not entered yet
   std::map<std::string, actor::RestartBudget> on_host_;

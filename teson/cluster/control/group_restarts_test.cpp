@@ -1,6 +1,7 @@
 #include "teson/cluster/control/group_restarts.h"
 
 #include <csignal>
+#include <utility>
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -16,7 +17,7 @@ using testing::HasSubstr;
 // A run that fails in ways that a test chooses.
 class Restarts : public testing::Test {
  protected:
-  void commit(std::int64_t step) { failures.committed(step, 1, now()); }
+  void commit(std::int64_t step) { furthest_step = step; }
 
   /// A group that has trained is ended by `signal`; a minute later than whatever was before.
   Result<Duration> killed(int replica, int signal,
@@ -38,7 +39,9 @@ class Restarts : public testing::Test {
 
   job::Config config;
   TestClock clock;
-  job::FailureLedger failures;
+  std::int64_t furthest_step = 0;
+  bool is_injected = false;  ///< the next failure
+  std::string problem;       ///< of the last one
   std::int64_t committed_before = 0;
   bool host_is_sick = false;  ///< of the last one
 
@@ -49,12 +52,13 @@ class Restarts : public testing::Test {
     end.log = "logs/worker-0.log";
     return end;
   }
-  Result<Duration> next(const GroupEnd& end) {
+  Result<Duration> next(GroupEnd end) {
     if (!restarts) restarts.emplace(config, 5);
     clock.advance(1min);
-    failures.died(end.replica, end.cause, now());
-    failures.spawned(end.replica, now());
-    const auto restart = restarts->next(end, failures, committed_before);
+    end.step = furthest_step;
+    end.is_intended = std::exchange(is_injected, false);
+    const auto restart = restarts->next(end, committed_before);
+    problem = restart ? restart->problem : "";
     host_is_sick = restart && restart->host_is_sick;
     return restart.map([](const Restart& next) { return next.pause; });
   }
@@ -188,7 +192,7 @@ TEST_F(Restarts, a_machine_is_not_sick_for_what_others_do) {
     EXPECT_FALSE(host_is_sick);
     ASSERT_TRUE(killed(1, SIGKILL, quorum::Cause::unreachable));
     EXPECT_FALSE(host_is_sick);
-    failures.injected(2, now());
+    is_injected = true;
     ASSERT_TRUE(killed(2, SIGSEGV));
     EXPECT_FALSE(host_is_sick) << "put in on purpose";
   }
@@ -213,6 +217,45 @@ TEST_F(Restarts, a_check_that_finds_all_machines_sick_moves_the_groups_of_one) {
   const auto told =
       restarts->next_on_sick_host("node5", true, reliability::Others::elsewhere, true);
   EXPECT_EQ(told.action, Action::move);
+}
+
+TEST_F(Restarts, an_invalid_start_ends_the_run_only_if_no_other_host_can_be_tried) {
+  GroupEnd end = end_of(0);
+  end.exit.exit_code = 1;
+  end.is_hopeless = true;
+  EXPECT_FALSE(next(end));
+  for (const Blame blame : {Blame::undecided, Blame::host}) {
+    end.blame = blame;
+    EXPECT_TRUE(next(end));
+    EXPECT_EQ(problem, "replica 0: its end");
+  }
+  end.trained = true;
+  EXPECT_FALSE(next(end)) << "bad data is bad on every host";
+}
+
+TEST_F(Restarts, a_start_that_hangs_counts_against_its_host_if_there_is_a_spare) {
+  GroupEnd end = end_of(0);
+  end.exit.signal = SIGKILL;
+  end.hung = true;
+  end.blame = Blame::host;
+  ASSERT_TRUE(next(end));
+  EXPECT_EQ(problem, "");
+  end.has_spare = true;
+  ASSERT_TRUE(next(end));
+  EXPECT_EQ(problem, "replica 0 hung at startup");
+}
+
+TEST_F(Restarts, repeated_crashes_at_one_step_get_a_new_node_if_all_were_on_one) {
+  GroupEnd end = end_of(0);
+  end.trained = end.can_renew = true;
+  end.exit.signal = SIGSEGV;
+  end.blame = Blame::host;
+  commit(7);
+  for (int tries = 0; tries < 4; ++tries)
+    ASSERT_TRUE(next(end));
+  EXPECT_THAT(problem, HasSubstr("4 tries to get past step 7"));
+  end.exit.host = "another";
+  EXPECT_FALSE(next(end));
 }
 
 TEST_F(Restarts, all_groups_share_the_budget_of_the_run) {

@@ -13,7 +13,8 @@
 namespace teson::cluster {
 namespace {
 
-constexpr Duration slurm_interval = std::chrono::seconds(3);
+// scontrol's manual asks programs to call it as seldom as they can.
+constexpr Duration slurm_interval = std::chrono::seconds(30);
 
 }  // namespace
 
@@ -23,6 +24,7 @@ struct HealthWatch::Known {
   Events events;
   std::vector<actor::Host> hosts;
   std::set<std::uint64_t> examined;
+  std::set<std::string> unchecked;
 };
 
 class HealthWatch::Observer final : public HealthObserver {
@@ -37,13 +39,23 @@ class HealthWatch::Observer final : public HealthObserver {
       known_->events.sick(host.name(), reason, reason == leaves_text);
     if (known_->examined.insert(number).second) known_->events.examined(host);
   }
+  void rejected(std::uint64_t number, const std::string& reason) override {
+    const std::lock_guard lock(known_->mutex);
+    if (number < known_->hosts.size()) known_->events.rejected(known_->hosts[number], reason);
+  }
+  void unchecked(const std::string& what) override {
+    const std::lock_guard lock(known_->mutex);
+    if (!known_->hosts.empty() && known_->unchecked.insert(what).second) known_->events.say(what);
+  }
 
  private:
   const std::shared_ptr<Known> known_;
 };
 
-HealthWatch::HealthWatch(actor::System& system, std::string folder, bool asks_slurm, Events events)
+HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, bool asks_slurm,
+                         Events events)
     : folder_(std::move(folder)),
+      gpus_(gpus),
       known_(std::make_shared<Known>()),
       observer_(system.host<HealthObserver>("health", std::make_unique<Observer>(known_))) {
   known_->events = std::move(events);
@@ -62,7 +74,8 @@ void HealthWatch::add(const actor::Host& host) {
   const std::uint64_t number = known_->hosts.size();
   known_->hosts.push_back(host);
   // An agent that is gone joins again.
-  (void)host.spawn<MachineHealth>("health").cast<&MachineHealth::watch>(observer_, number, folder_);
+  (void)host.spawn<MachineHealth>("health").cast<&MachineHealth::watch>(observer_, number, folder_,
+                                                                        gpus_);
 }
 
 void HealthWatch::ask_slurm() {

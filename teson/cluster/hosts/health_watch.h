@@ -24,11 +24,14 @@ class HealthWatch {
     /// The machine has been looked at for the first time.
     std::function<void(const actor::Host& host)> examined;
     Sick sick;
+    /// It has failed the admission check; `examined` does not follow.
+    std::function<void(const actor::Host& host, const std::string& reason)> rejected;
+    std::function<void(const std::string& line)> say;
   };
 
   /// `folder`: whose disk must have room, on each machine. `asks_slurm`: they are nodes of SLURM's.
-  /// The system outlives it.
-  HealthWatch(actor::System& system, std::string folder, bool asks_slurm, Events events);
+  /// `gpus`: how many each must have. The system outlives it.
+  HealthWatch(actor::System& system, std::string folder, int gpus, bool asks_slurm, Events events);
   ~HealthWatch();
   HealthWatch(const HealthWatch&) = delete;
   HealthWatch& operator=(const HealthWatch&) = delete;
@@ -42,6 +45,7 @@ class HealthWatch {
   void ask_slurm();
 
   const std::string folder_;
+  const int gpus_;
   /// Shared with the observer, which lives as long as the system.
   const std::shared_ptr<Known> known_;
   const actor::ActorRef<HealthObserver> observer_;

@@ -1,12 +1,17 @@
 #include "teson/cluster/hosts/hosts.h"
 
 #include <algorithm>
+#include <cerrno>
 #include <cstdlib>
 #include <filesystem>
 #include <optional>
 #include <utility>
 
+#include <arpa/inet.h>
 #include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <ifaddrs.h>
+#include <netinet/in.h>
 
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
@@ -34,6 +39,44 @@ std::vector<std::string> ssh() {
           "-oServerAliveCountMax=3"};
 }
 
+// sshd starts a command in the home folder, with few variables, and in any kind of shell.
+std::string as_if_here(const std::string& agent) {
+  std::error_code code;
+  std::string script = fmt::format("cd {};", shell_word(std::filesystem::current_path(code)));
+  for (const char* name : {"CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES",
+                           "LD_LIBRARY_PATH", "PYTHONPATH", "HF_HOME"}) {
+    // An empty list would hide all GPUs, and is meant for this host.
+    if (const char* value = std::getenv(name); value != nullptr && *value != '\0')
+      script += fmt::format(" export {}={};", name, shell_word(value));
+  }
+  return "exec sh -c " + shell_word(fmt::format("{} exec {}", script, agent));
+}
+
+// Its IPv4 address, or else an IPv6 address that is not link-local.
+Result<std::string> address_of_interface(const std::string& name) {
+  ifaddrs* list = nullptr;
+  if (::getifaddrs(&list) != 0) return fail_errno("listing the network interfaces", errno);
+  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owned(list, ::freeifaddrs);
+  std::set<std::string> others;
+  std::string found;
+  for (const ifaddrs* each = list; each != nullptr; each = each->ifa_next) {
+    const int family = each->ifa_addr != nullptr ? each->ifa_addr->sa_family : AF_UNSPEC;
+    const auto* const four = reinterpret_cast<const sockaddr_in*>(each->ifa_addr);
+    const auto* const six = reinterpret_cast<const sockaddr_in6*>(each->ifa_addr);
+    if (family != AF_INET && (family != AF_INET6 || IN6_IS_ADDR_LINKLOCAL(&six->sin6_addr)))
+      continue;
+    others.insert(each->ifa_name);
+    if (each->ifa_name != name) continue;
+    char text[INET6_ADDRSTRLEN] = {};
+    if (family == AF_INET) return ::inet_ntop(family, &four->sin_addr, text, sizeof(text));
+    found = ::inet_ntop(family, &six->sin6_addr, text, sizeof(text));
+  }
+  if (!found.empty()) return found;
+  return fail(ErrorKind::invalid,
+              fmt::format("--interface: '{}' has no address on this host; expected one of {}", name,
+                          fmt::join(others, ", ")));
+}
+
 }  // namespace
 
 // All others follow it: what is derived from an encrypted address is one, too.
@@ -41,6 +84,10 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
   if (!wanted.listen.empty()) {
     TESON_TRY(const auto named, net::Address::parse(wanted.listen));
     return net::Address::tcp(named.host(), named.port(), named.encrypted() || wanted.encrypt);
+  }
+  if (!wanted.interface.empty()) {
+    TESON_TRY(const std::string host, address_of_interface(wanted.interface));
+    return net::Address::tcp(host, 0, wanted.encrypt);
   }
   std::vector<std::string> others = wanted.names;
   if (others.empty()) {
@@ -66,17 +113,24 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
 
 std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
                                          const std::string& run, const std::string& owner,
-                                         const std::filesystem::path& programs) {
+                                         const std::filesystem::path& programs,
+                                         const std::set<std::string>& excluded) {
   const std::string agent = fmt::format("{} host --join -", remote_teson(programs));
   std::vector<AgentCommand> commands;
   if (wanted.names.empty() && slurm_nodes() > 0) {
-    commands.push_back(slurm_agents(agent, paths));
+    commands.push_back(slurm_agents(agent, paths, wanted.gpus_per_node));
   } else if (wanted.from_here) {
-    commands.push_back(slurm_agents_alone(agent, paths, run, wanted.count, wanted.spares));
+    commands.push_back(slurm_agents_alone(agent, paths,
+                                          {.name = run,
+                                           .nodes = wanted.count,
+                                           .spares = wanted.spares,
+                                           .gpus_per_node = wanted.gpus_per_node,
+                                           .options = wanted.slurm_options,
+                                           .excluded = excluded}));
   }
   for (const std::string& name : wanted.names) {
     std::vector<std::string> words = ssh();
-    words.insert(words.end(), {name, "exec " + agent});
+    words.insert(words.end(), {name, as_if_here(agent)});
     commands.push_back({.where = fmt::format("host '{}'", name),
                         .words = std::move(words),
                         .log_file = paths.logs() / fmt::format("host-{}.log", host_of(name))});
@@ -103,6 +157,12 @@ Result<void> check_hosts(const HostsWanted& wanted) {
         ErrorKind::invalid,
         fmt::format("--hosts: expected names of machines, separated by commas; found '{}'", name));
   }
+  TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
+  if (wanted.names.empty() && slurm_nodes() > 0 && wanted.listen.empty() &&
+      wanted.count > slurm_nodes()) {
+    return fail(ErrorKind::invalid, fmt::format("--nodes {} are more than the {} of this SLURM job",
+                                                wanted.count, slurm_nodes()));
+  }
   if (wanted.listen.empty()) return {};
   const auto address = net::Address::parse(wanted.listen);
   if (!address) return fail(address.error().in("--listen"));
@@ -115,23 +175,34 @@ Result<void> check_hosts(const HostsWanted& wanted) {
 
 Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWanted& wanted,
                                            const job::RunFolder& folder, const job::Config& config,
-                                           Events events) {
+                                           const std::set<std::string>& excluded, Events events) {
   std::unique_ptr<Hosts> hosts(new Hosts(system, wanted, folder.paths().controller()));
   TESON_TRY(const auto address, listen_address(wanted));
   const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts,
                                                   wanted.keeps_compute, wanted.count, events.say);
+  const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
+      wanted.names.empty() ? slurm_nodes() : static_cast<int>(wanted.names.size()));
   // Each machine is used once it was looked at, and has what workers read.
-  const auto examined = [copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
+  const auto examined = [roster, copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
+    roster->settle(host.name(), HostRoster::State::admitted);
     if (const auto living = copies.lock()) living->add(host);
   };
+  const auto rejected = [roster, examined, events, acts = wanted.health == HealthMode::act](
+                            const actor::Host& host, const std::string& reason) {
+    events.rejected(host.name(), reason);
+    acts ? roster->settle(host.name(), HostRoster::State::rejected) : examined(host);
+  };
   if (wanted.health != HealthMode::ignore) {
+    const int gpus =
+        config.train.device == job::DeviceKind::cuda ? std::max(wanted.gpus_per_node, 1) : 0;
     hosts->watch_ = std::make_shared<HealthWatch>(
-        system, folder.paths().dir.string(), wanted.from_here || slurm_nodes() > 0,
-        HealthWatch::Events{.examined = examined, .sick = std::move(events.sick)});
+        system, folder.paths().dir.string(), gpus, wanted.from_here || slurm_nodes() > 0,
+        HealthWatch::Events{examined, events.sick, rejected, events.say});
   }
-  const auto joined = [examined, is_watched = hosts->watch_ != nullptr,
+  const auto joined = [roster, examined, is_watched = hosts->watch_ != nullptr,
                        watch = std::weak_ptr(hosts->watch_)](const actor::Host& host) {
+    roster->add(host);
     if (!is_watched) return examined(host);
     if (const auto living = watch.lock()) living->add(host);
   };
@@ -140,7 +211,7 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   TESON_TRY_VOID(write_file_atomic(hosts->address_file_, hosts->address_.to_string()));
   auto commands = agent_commands(wanted, folder.paths(), config.run.name,
                                  fmt::format("{} {}", hosts->address_.to_string(), folder.secret()),
-                                 program_folder());
+                                 program_folder(), excluded);
   events.say(fmt::format(
       "waiting for {} machine{} at {}{}", wanted.count, wanted.count == 1 ? "" : "s",
       hosts->address_.to_string(),

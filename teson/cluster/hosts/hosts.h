@@ -3,6 +3,8 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -10,6 +12,7 @@
 #include "teson/base/error.h"
 #include "teson/cluster/hosts/folder_copies.h"
 #include "teson/cluster/hosts/health_watch.h"
+#include "teson/cluster/hosts/host_roster.h"
 #include "teson/cluster/launchers/agents.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
@@ -42,6 +45,9 @@ struct HostsWanted {
   bool start_anew = false;
   /// train.compute was "auto": what machines have of the run keeps what that stood for.
   bool keeps_compute = true;
+  int gpus_per_node = 0;  ///< 0: none are asked for
+  std::string interface;  ///< of the network that carries the run's traffic; empty: by the route
+  std::vector<std::string> slurm_options;  ///< the site's own, for sbatch or salloc
 };
 
 /// `invalid` for what can never work, in words of the command line.
@@ -52,10 +58,11 @@ Result<net::Address> listen_address(const HostsWanted& wanted);
 
 /// Returns one command for each machine that is reached by ssh, or one for all nodes of a SLURM
 /// job. The agents read `owner`, "ADDRESS SECRET", from their input, which no other user sees.
-/// `programs` is the folder of `teson` on every machine.
+/// `programs` is the folder of `teson` on every machine. SLURM is not to allocate `excluded`.
 std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
                                          const std::string& run, const std::string& owner,
-                                         const std::filesystem::path& programs);
+                                         const std::filesystem::path& programs,
+                                         const std::set<std::string>& excluded = {});
 
 /// The machines of a run as they are: lets host agents in, and has them started. The run's folder
 /// is at the same place on all, which need not share it. One thread, the controller's.
@@ -65,13 +72,16 @@ class Hosts {
   struct Events {
     std::function<void(const std::string& line)> say;  ///< for people
     HealthWatch::Sick sick;
+    /// The host has failed the admission check, and is not used.
+    std::function<void(const std::string& host, const std::string& reason)> rejected;
     std::function<void()> cancelled;  ///< somebody has ended the job that the machines were of
   };
 
   /// The system, the folder and the configuration outlive it.
   static Result<std::unique_ptr<Hosts>> open(actor::System& system, const HostsWanted& wanted,
                                              const job::RunFolder& folder,
-                                             const job::Config& config, Events events);
+                                             const job::Config& config,
+                                             const std::set<std::string>& excluded, Events events);
   /// Ends the agents that were started for the run.
   ~Hosts();
 
@@ -81,6 +91,10 @@ class Hosts {
   Result<net::Address> free_port() const;
   /// Those to train on, once so many are there; until then `timed_out`, with how many have.
   Result<actor::HostMesh> joined();
+  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) {
+    return roster_->census(is_unhealthy);
+  }
+  std::optional<actor::Host> newest() const { return roster_->newest(); }
   /// A worker has written one; soon it lies on two machines.
   void checkpoint_written(const std::filesystem::path& path);
   /// Until all that were written do.
@@ -96,6 +110,7 @@ class Hosts {
   const HostsWanted wanted_;
   const std::filesystem::path address_file_;
   net::Address address_;
+  std::shared_ptr<HostRoster> roster_;
   std::shared_ptr<FolderCopies> copies_;
   std::shared_ptr<HealthWatch> watch_;  ///< none: HealthMode::ignore
   std::unique_ptr<Agents> agents_;

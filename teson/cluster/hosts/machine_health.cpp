@@ -7,7 +7,7 @@
 #include <system_error>
 
 #include "teson/base/clock.h"
-#include "teson/cluster/hosts/nvidia_smi.h"
+#include "teson/cluster/hosts/gpu_health.h"
 #include "teson/reliability/network_counters.h"
 
 namespace teson::cluster {
@@ -35,10 +35,20 @@ OwnHealth::~OwnHealth() {
 }
 
 void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-                      const std::string& folder) {
-  thread_ = Thread("teson-health", [this, run = proc_.actor(observer), number, folder] {
+                      const std::string& folder, std::int32_t gpus) {
+  thread_ = Thread("teson-health", [this, run = proc_.actor(observer), number, folder, gpus] {
+    if (const auto admitted = gpus > 0 ? admit_gpus(gpus) : Result<void>(); !admitted) {
+      const Error& error = admitted.error();
+      if (error.kind != ErrorKind::unimplemented)
+        return (void)run.cast<&HealthObserver::rejected>(number, error.message);
+      (void)run.cast<&HealthObserver::unchecked>("GPUs get no admission check: " + error.message);
+    }
     std::optional<reliability::Examination> examination;
     if (!look_) examination.emplace(nearest_folder(folder), log_age);
+    if (gpus > 0 && examination && !examination->reads_kernel_log()) {
+      (void)run.cast<&HealthObserver::unchecked>(std::string(
+          "the agents may not read /dev/kmsg, so health checks do not see the GPU driver's log"));
+    }
     // The cable that damaged frames before may have been changed.
     reliability::NetworkCounters network;
     network.begin_anew();
@@ -55,7 +65,7 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
       if (examination) tell(network.look());
       if (examination && now() >= look_at_gpus) {
         const std::size_t before = reasons.size();
-        tell(examine_nvidia_gpus());
+        tell(examine_gpus(gpus));
         // Once there is something to tell, nobody asks again: a driver that hangs keeps who does.
         look_at_gpus = reasons.size() > before ? Instant::max() : now() + gpus_interval;
       }

@@ -26,7 +26,12 @@ class HealthObserver {
   /// Machine `number` has been looked at. Why nothing should train there, each reason once; the
   /// first time it tells also that there is none.
   virtual void examined(std::uint64_t number, const std::vector<std::string>& reasons) = 0;
-  using endpoints = actor::Endpoints<&HealthObserver::examined>;
+  /// It has failed the admission check. This comes instead of `examined`.
+  virtual void rejected(std::uint64_t number, const std::string& reason) = 0;
+  /// A check cannot be made there.
+  virtual void unchecked(const std::string& what) = 0;
+  using endpoints = actor::Endpoints<&HealthObserver::examined, &HealthObserver::rejected,
+                                     &HealthObserver::unchecked>;
 };
 
 /// The health of a machine: an actor of its agent (`teson host`).
@@ -34,8 +39,9 @@ class MachineHealth {
  public:
   virtual ~MachineHealth() = default;
   /// Looks now and every few seconds from then on, also at the disk of this folder. Once.
+  /// With `gpus` above 0 the admission check comes first.
   virtual void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-                     const std::string& folder) = 0;
+                     const std::string& folder, std::int32_t gpus) = 0;
   using endpoints = actor::Endpoints<&MachineHealth::watch>;
 };
 
@@ -51,7 +57,7 @@ class OwnHealth final : public MachineHealth {
       : proc_(proc), leaves_(leaves), look_(std::move(look)) {}
   ~OwnHealth() override;
   void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-             const std::string& folder) override;
+             const std::string& folder, std::int32_t gpus) override;
 
  private:
   actor::Proc& proc_;

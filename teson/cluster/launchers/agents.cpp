@@ -104,6 +104,7 @@ class Agents::Keeper {
                        to_seconds(pause), command_.log_file.string()));
       if (wait(-1, now() + pause)) return;
       pause = std::min(2 * pause, again_max);
+      if (command_.words_again) command_.words = command_.words_again();
     }
   }
 
@@ -114,7 +115,7 @@ class Agents::Keeper {
     (void)wait_child(running.pid, command_.words.front());
   }
 
-  const AgentCommand command_;
+  AgentCommand command_;
   const std::function<void(const std::string&)> say_;
   const std::function<void()> cancelled_;
   const Fd ending_;

@@ -10,6 +10,9 @@
 
 namespace teson::cluster {
 
+/// Gives `teson host --join -` its line of input, for an agent that is started again.
+inline constexpr const char* owner_variable = "TESON_AGENT_OWNER";
+
 /// A command that runs a host agent somewhere (ssh, srun), and ends when its standard input does.
 struct AgentCommand {
   std::string where;  ///< "host n2", for messages
@@ -19,6 +22,8 @@ struct AgentCommand {
   /// Once it has ended: whether somebody did that who wants no other. None: that is not known yet.
   /// Empty: nobody does.
   std::function<std::optional<bool>()> is_cancelled{};
+  /// The words for a further start, if they may have changed.
+  std::function<std::vector<std::string>()> words_again{};
 };
 
 /// Keeps such commands running: starts one again that ends, after a second at first, later after

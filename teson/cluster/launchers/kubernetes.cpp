@@ -13,6 +13,7 @@
 
 #include "teson/base/fd.h"
 #include "teson/base/lines.h"
+#include "teson/base/parse_number.h"
 #include "teson/base/pidfd.h"
 #include "teson/cluster/programs.h"
 #include "teson/console/output.h"
@@ -101,7 +102,57 @@ Result<void> give_to_job(const std::string& run, const std::string& kinds) {
   return {};
 }
 
+class KubernetesScheduler final : public Scheduler {
+ public:
+  explicit KubernetesScheduler(std::string job) : job_(std::move(job)) {}
+
+  Renewal renewal() const override { return Renewal::grow; }
+
+  // Pods that are lost or evicted are replaced by the Job itself.
+  Result<void> find_nodes(int nodes, const std::set<std::string>& bad) override {
+    TESON_TRY(const std::string pods,
+              own_kubectl({"get", "pods", "--selector=batch.kubernetes.io/job-name=" + job_,
+                           "--output=jsonpath={range .items[*]}{.spec.nodeName}/{.metadata.name}"
+                           R"({.metadata.deletionTimestamp}{"\n"}{end})"}));
+    int wanted = nodes;
+    for (std::string_view rest = pods; !rest.empty();)
+      wanted += bad.contains(std::string(take_line(rest))) ? 1 : 0;
+    TESON_TRY(const std::string size,
+              own_kubectl({"get", "job", job_, "--output=jsonpath={.spec.completions}"}));
+    if (parse_number<int>(size).value_or(wanted) >= wanted) return {};
+    TESON_TRY_VOID(own_kubectl(
+        {"patch", "job", job_, "--type=merge",
+         fmt::format(R"(--patch={{"spec":{{"completions":{0},"parallelism":{0}}}}})", wanted)}));
+    return {};
+  }
+
+  std::optional<Limit> eviction_limit() override {
+    if (notice() == Duration()) return std::nullopt;
+    return Limit{notice(), "the pods' termination grace period",
+                 "Delete the Job, and resume it with cluster.grace_seconds raised"};
+  }
+
+ private:
+  const std::string job_;
+};
+
+/// With cgroup v2 the kernel kills all processes of a container at once, so none can say why.
+void tell_if_out_of_memory(const std::string& pod) {
+  const auto reason =
+      kubectl({"get", "pod", pod,
+               "--output=jsonpath={.status.containerStatuses[*].state.terminated.reason}"});
+  if (reason.value_or("") != "OOMKilled") return;
+  console::tell(fmt::format(
+      "teson: pod '{}' exceeded its memory limit, and the run returns to its last checkpoint. It "
+      "also holds the controller and the evaluation: delete the Job and raise memory in --limits\n",
+      pod));
+}
+
 }  // namespace
+
+std::unique_ptr<Scheduler> kubernetes_scheduler(std::string job) {
+  return std::make_unique<KubernetesScheduler>(std::move(job));
+}
 
 Result<std::optional<KubernetesJob>> KubernetesJob::find(const std::string& name) {
   TESON_TRY(const std::string state, state_of(name));
@@ -116,10 +167,8 @@ Result<KubernetesJob> KubernetesJob::submit(const std::string& name,
   TESON_TRY_VOID(make(name, common, objects.common));
   const auto has_rights = make(name, rights, objects.rights);
   if (!has_rights) {
-    console::tell(
-        fmt::format("teson: pods on machines that do not answer will not be replaced until those "
-                    "are back or removed from the cluster: {}\n",
-                    has_rights.error().message));
+    console::tell(fmt::format("teson: pods on bad or unreachable nodes will not be replaced: {}\n",
+                              has_rights.error().message));
   }
   if (auto made = make(name, "job", objects.job); !made) {
     (void)kubectl({"delete", common, labels_of(name)});
@@ -150,6 +199,7 @@ Result<void> KubernetesJob::follow(const std::stop_token& stop) const {
     }
     const std::string name = pod->substr(0, pod->find(' '));
     const bool is_new = !name.empty() && name != shown && pod->find(" Pending") == pod->npos;
+    if (is_new && !shown.empty()) tell_if_out_of_memory(shown);
     if (is_new || pod->find(" Running") != pod->npos) {
       if (show_log(name, is_new ? "--tail=20" : "--since=1s", stop)) {
         shown = name;
@@ -209,8 +259,15 @@ void LostPods::look(bool has_run) {
   for (const std::string& pod : pods_gone_before(*pods, before)) {
     // Its machine is out of reach for the cluster, but not lost.
     if (own != nullptr && pod == own) continue;
-    const auto said = own_kubectl(
-        {"patch", "pod", pod, "--subresource=status", R"(--patch={"status":{"phase":"Failed"}})"});
+    // A namespace's admin may not grant the right to mark it as failed. The Job's finalizer would
+    // keep it until it is.
+    const auto said =
+        own_kubectl({"delete", "pod", pod, "--force", "--grace-period=0", "--wait=false"})
+            .and_then([&pod](const std::string&) {
+              return own_kubectl({"patch", "pod", pod, "--type=strategic",
+                                  R"(--patch={"metadata":{"$deleteFromPrimitiveList/finalizers":)"
+                                  R"(["batch.kubernetes.io/job-tracking"]}})"});
+            });
     tell(fmt::format("pod '{}' should have been gone for {} s: {}", pod, late_seconds,
                      said ? "it is replaced" : said.error().message));
   }

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <memory>
 #include <optional>
 #include <stop_token>
 #include <string>
@@ -10,6 +11,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
+#include "teson/cluster/launchers/scheduler.h"
 
 namespace teson::cluster {
 
@@ -32,7 +34,11 @@ class KubernetesJob {
   std::string name_;
 };
 
-/// A pod whose machine does not answer is only replaced once somebody says that it has failed. The
+/// A pod on a bad node stays, so that no other pod of the run gets that node's GPUs, and the Job
+/// grows by one pod.
+std::unique_ptr<Scheduler> kubernetes_scheduler(std::string job);
+
+/// A pod whose machine does not answer is only replaced once somebody removes it by force. The
 /// agents of the other pods do: that of the first one, and all while they have no run to serve,
 /// since then the first one may be lost. One thread.
 class LostPods {

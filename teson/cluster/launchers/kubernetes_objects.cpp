@@ -10,6 +10,8 @@
 #include "teson/base/json.h"
 #include "teson/base/lines.h"
 #include "teson/base/random.h"
+#include "teson/cluster/launchers/pod_options.h"
+#include "teson/cluster/launchers/scheduler.h"
 #include "teson/cluster/programs.h"
 
 namespace teson::cluster {
@@ -19,13 +21,13 @@ namespace {
 constexpr int port = 4000;
 // A host name has 63 letters at most; the pod's number is a part of it.
 constexpr std::size_t name_bytes_max = 50;
-// Beside cluster.grace_seconds, for what comes before and after.
+// Beside the grace period, for what comes before and after.
 constexpr int grace_more_seconds = 20;
 
 constexpr const char* common_text = R"yaml(apiVersion: v1
 kind: Secret
 metadata:
-  name: {name}
+  name: "{name}"
   labels: {labels}
 stringData:
   secret: "{secret}"
@@ -35,55 +37,56 @@ stringData:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {name}
+  name: "{name}"
   labels: {labels}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    batch.kubernetes.io/job-name: {name}
+    batch.kubernetes.io/job-name: "{name}"
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {name}
+  name: "{name}"
   labels: {labels}
 )yaml";
 
 constexpr const char* rights_text =
-    R"yaml(# A pod on a machine that does not answer is replaced once somebody says that it has failed.
-# The run's other pods do, after Kubernetes has given it up.
+    R"yaml(# The run's pods remove one that Kubernetes has given up on an unreachable node, and add pods to the
+# Job in the place of those on bad nodes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {name}
+  name: "{name}"
   labels: {labels}
 rules:
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list]
-- apiGroups: [""]
-  resources: [pods/status]
+  verbs: [get, list, delete, patch]
+- apiGroups: [batch]
+  resources: [jobs]
+  resourceNames: ["{name}"]
   verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {name}
+  name: "{name}"
   labels: {labels}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: {name}
+  name: "{name}"
 subjects:
 - kind: ServiceAccount
-  name: {name}
+  name: "{name}"
 )yaml";
 
 constexpr const char* job_text = R"yaml(apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {name}
+  name: "{name}"
   labels: {labels}
 spec:
   completionMode: Indexed
@@ -109,10 +112,22 @@ spec:
   template:
     spec:
       restartPolicy: Never
-      serviceAccountName: {name}
-      subdomain: {name}
+      serviceAccountName: "{name}"
+      subdomain: "{name}"
       terminationGracePeriodSeconds: {grace}
+      nodeSelector: {node_selector}
+      tolerations: {tolerations}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  batch.kubernetes.io/job-name: "{name}"
       securityContext:
+        supplementalGroups: {groups}
         runAsNonRoot: true
         runAsUser: 1000
         fsGroup: 1000
@@ -135,7 +150,7 @@ spec:
         - name: TESON_JOB_SECRET
           valueFrom:
             secretKeyRef:
-              name: {name}
+              name: "{name}"
               key: secret
         - name: HF_HOME
           value: /data/huggingface
@@ -150,31 +165,21 @@ spec:
         - name: {pod_variable}
           value: $(NODE)/$(POD)
         - name: {pods_job_variable}
-          value: {name}
+          value: "{name}"
+        - name: {notice_variable}
+          value: "{grace}"
         envFrom:
         - secretRef:
             name: teson-huggingface
             optional: true
         resources:
-          limits:{limits}
+          limits: {limits}
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
             drop: [ALL]
-        volumeMounts:
-        - name: config
-          mountPath: /teson
-        - name: data
-          mountPath: /data
-      volumes:
-      - name: config
-        secret:
-          secretName: {name}
-          items:
-          - key: {file}
-            path: {file}
-      - name: data
-{data}
+        volumeMounts: {mounts}
+      volumes: {volumes}
 )yaml";
 
 // As the cluster's DNS takes it.
@@ -207,35 +212,12 @@ std::string indented(std::string_view text, std::string_view by) {
   return result;
 }
 
-Result<std::string> limits_text(const std::vector<std::string>& limits) {
-  if (limits.empty()) return " {}";
-  std::string text;
-  for (const std::string& limit : limits) {
-    const std::size_t middle = limit.find('=');
-    if (middle == limit.npos || middle == 0) {
-      return fail(
-          ErrorKind::invalid,
-          fmt::format("--limits: expected NAME=AMOUNT, such as nvidia.com/gpu=8; found '{}'",
-                      limit));
-    }
-    text += fmt::format("\n            {}: {}", quoted(limit.substr(0, middle)),
-                        quoted(limit.substr(middle + 1)));
-  }
-  return text;
-}
-
-std::string data_text(const std::string& claim) {
-  if (claim.empty()) return "        emptyDir: {}";
-  return fmt::format("        persistentVolumeClaim:\n          claimName: {}", quoted(claim));
-}
-
 /// What the first pod runs.
 struct Workload {
   std::string name;
   std::string command;   ///< of `teson`
   std::string file;      ///< that the pod finds in /teson
   std::string contents;  ///< of that file, as a YAML scalar
-  double grace_seconds = 0;
 };
 
 Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted& wanted) {
@@ -247,7 +229,7 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
                 "--on kubernetes: say which image the cluster runs (--image); docs/install.md "
                 "says how to make one");
   }
-  TESON_TRY(const std::string limits, limits_text(wanted.limits));
+  TESON_TRY(const PodOptions pod, pod_options(wanted, name, workload.file));
   std::string words;
   for (const std::string& word : wanted.words)
     words += " " + shell_word(word);
@@ -256,7 +238,7 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
     secret += fmt::format("{:016x}", entropy64());
   const auto named = fmt::arg("name", name);
   const std::string labels_text =
-      fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: {}}}", name);
+      fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: \"{}\"}}", name);
   const auto labels = fmt::arg("labels", labels_text);
   const auto file = fmt::arg("file", workload.file);
   KubernetesObjects objects;
@@ -266,23 +248,31 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
   objects.job = fmt::format(
       fmt::runtime(job_text), named, labels, file, fmt::arg("command", workload.command),
       fmt::arg("pods", wanted.nodes + wanted.spares),
-      fmt::arg("grace", static_cast<int>(std::ceil(workload.grace_seconds)) + grace_more_seconds),
+      fmt::arg("grace", static_cast<int>(std::ceil(to_seconds(wanted.grace))) + grace_more_seconds),
       fmt::arg("image", quoted(wanted.image)), fmt::arg("scheme", wanted.encrypt ? "tls" : "tcp"),
       fmt::arg("port", port), fmt::arg("nodes", wanted.nodes), fmt::arg("words", words),
       fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
-      fmt::arg("limits", limits), fmt::arg("data", data_text(wanted.claim)));
+      fmt::arg("notice_variable", notice_variable), fmt::arg("limits", pod.limits),
+      fmt::arg("tolerations", pod.tolerations), fmt::arg("node_selector", pod.node_selector),
+      fmt::arg("groups", pod.groups), fmt::arg("volumes", pod.volumes),
+      fmt::arg("mounts", pod.mounts));
   return objects;
 }
 
 }  // namespace
 
+std::string kubernetes_name(std::string run) {
+  std::ranges::replace(run, '_', '-');
+  return run;
+}
+
 Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted) {
-  TESON_TRY_VOID(check_name(config.run.name, "run.name", "--set run.name=…"));
-  return objects_of({.name = config.run.name,
+  const std::string name = kubernetes_name(config.run.name);
+  TESON_TRY_VOID(check_name(name, "run.name", "--set run.name=…"));
+  return objects_of({.name = name,
                      .command = "train /teson/config.toml",
                      .file = "config.toml",
-                     .contents = "|\n" + indented(job::to_toml(config), "    "),
-                     .grace_seconds = config.cluster.grace_seconds},
+                     .contents = "|\n" + indented(job::to_toml(config), "    ")},
                     wanted);
 }
 

@@ -3,6 +3,7 @@
 #include <string>
 #include <vector>
 
+#include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 
@@ -21,14 +22,27 @@ struct PodsWanted {
   /// folder of its own, which goes with it.
   std::string claim;
   std::vector<std::string> limits;  ///< of a pod: "nvidia.com/gpu=8"
+  int gpus_per_node = 0;
+  std::string gpu_resource = "nvidia.com/gpu";
+  std::vector<std::string> tolerations;     ///< "KEY[=VALUE][:EFFECT]"
+  std::vector<std::string> node_selectors;  ///< "KEY=VALUE"
+  std::vector<std::string> volumes;         ///< "CLAIM:/MOUNT" or "/HOST/PATH:/MOUNT"
+  std::vector<int> groups;                  ///< supplemental ones, which own the GPUs' device files
+  Duration grace{};                         ///< that a stop with a checkpoint is expected to take
   bool encrypt = false;
   std::vector<std::string> words;  ///< further options for `teson train` in the first pod
 };
 
+/// The GPUs of each pod, by gpus_per_node or else by its limits.
+int gpus_of(const PodsWanted& wanted);
+
+/// A run's name as that of its objects, which may have no underscores.
+std::string kubernetes_name(std::string run);
+
 /// A run as YAML for kubectl.
 struct KubernetesObjects {
   std::string common;  ///< the Secret with the configuration, and what else must be there first
-  std::string rights;  ///< to replace pods on machines that do not answer
+  std::string rights;  ///< to replace pods on bad or unreachable nodes
   std::string job;
 };
 

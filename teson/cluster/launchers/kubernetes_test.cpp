@@ -28,7 +28,7 @@ job::Config named(const std::string& name) {
 
 TEST(KubernetesObjects, say_what_cannot_be) {
   const PodsWanted wanted{.nodes = 2, .image = "teson:0.1"};
-  for (const char* name : {"first_light", "Big", "7b", "big-", "", "a.b"}) {
+  for (const char* name : {"Big", "7b", "big-", "", "a.b"}) {
     const auto objects = kubernetes_objects(named(name), wanted);
     ASSERT_FALSE(objects) << name;
     EXPECT_THAT(objects.error().message, HasSubstr("run.name"));
@@ -39,6 +39,25 @@ TEST(KubernetesObjects, say_what_cannot_be) {
   EXPECT_THAT(
       kubernetes_objects(named("big"), {.nodes = 2, .image = "a", .limits = {"8"}}).error().message,
       HasSubstr("--limits"));
+}
+
+TEST(KubernetesObjects, refuse_malformed_pod_options) {
+  const std::pair<PodsWanted, const char*> cases[] = {
+      {{.limits = {"nvidia.com/gpu=4"}, .gpus_per_node = 8}, "--limits"},
+      {{.limits = {"nvidia.com/gpu=many"}}, "--limits"},
+      {{.tolerations = {"team=ml:Never"}}, "--toleration"},
+      {{.tolerations = {"=ml"}}, "--toleration"},
+      {{.node_selectors = {"h100"}}, "--node-selector"},
+      {{.volumes = {"corpus"}}, "--volume"},
+      {{.volumes = {"corpus:/corpus:ro"}}, "--volume"},
+      {{.volumes = {"corpus:/data"}}, "--volume"}};
+  for (auto [wanted, option] : cases) {
+    wanted.nodes = 2;
+    wanted.image = "a";
+    const auto objects = kubernetes_objects(named("big"), wanted);
+    ASSERT_FALSE(objects) << option;
+    EXPECT_THAT(objects.error().message, testing::StartsWith(option));
+  }
 }
 
 TEST(KubernetesObjects, quote_what_people_write) {

@@ -1,5 +1,6 @@
 #include "teson/cluster/launchers/slurm.h"
 
+#include <algorithm>
 #include <cstdio>
 #include <cstdlib>
 #include <deque>
@@ -14,6 +15,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
+#include "teson/base/parse_number.h"
 #include "teson/base/random.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/telemetry/log_files.h"
@@ -23,7 +25,9 @@ namespace {
 
 constexpr std::size_t id_bytes_max = 64;
 constexpr Duration log_interval = std::chrono::milliseconds(200);
-constexpr Duration state_interval = std::chrono::seconds(3);
+// squeue's manual asks programs to call it as seldom as they can.
+constexpr Duration state_interval_min = std::chrono::seconds(1);
+constexpr Duration state_interval_max = std::chrono::seconds(30);
 constexpr Duration answer_max = std::chrono::seconds(10);
 // How long agents wait for a controller before they take its node for lost.
 constexpr int give_up_seconds = 60;
@@ -32,63 +36,125 @@ constexpr int restarts_max = 100;
 // Of what the job has printed before somebody looks.
 constexpr std::size_t lines_before = 20;
 
-// In braces come teson, the run's configuration, options and restarts_max. SLURM tells the batch
-// script alone that time is running out, and a shell that waits is woken by a signal. Whoever was
-// told to end (130) or was killed (137) goes on in a new start of the job; but not when the job is
-// being cancelled, nor for ever.
+// The job is told this long before its time limit at least, and that much earlier than its grace.
+constexpr int notice_seconds_min = 90;
+constexpr int notice_seconds_more = 20;
+// They would hide a job or a node.
+constexpr const char* filter_variables[] = {"SQUEUE_STATES",   "SQUEUE_PARTITION", "SQUEUE_USERS",
+                                            "SQUEUE_ACCOUNT",  "SQUEUE_QOS",       "SQUEUE_NAMES",
+                                            "SQUEUE_LICENSES", "SINFO_PARTITION"};
+// They describe the tasks of the user's allocation, and srun would apply them to the agents.
+constexpr const char* task_variables[] = {
+    "SLURM_NTASKS",        "SLURM_NPROCS",        "SLURM_NTASKS_PER_NODE", "SLURM_NTASKS_PER_GPU",
+    "SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK",  "SLURM_TRES_PER_TASK",   "SLURM_GPUS_PER_TASK",
+    "SLURM_EXACT",         "SLURM_TASKS_PER_NODE"};
+constexpr std::string_view script_ends = "teson: the batch script exits with status";
+
+// SLURM tells the batch script alone that time is running out, and a shell that waits is woken by a
+// signal. Whoever was told to end (130) or was killed (137) goes on in a new start of the job; but
+// not when the job is being cancelled, nor for ever. Nodes can be excluded only once it is pending.
 constexpr const char* batch_script = R"sh(#!/bin/sh
+unset {filters}
+export {notice_variable}={notice}
+trap 'echo "{ends} $?"' EXIT
 trap 'kill -TERM $pid' TERM
-{} train {} {} &
+{teson} train {config} {options} &
 pid=$!
 wait $pid
 status=$?
 while kill -0 $pid 2>/dev/null; do wait $pid; status=$?; done
 case $status in 130 | 137) ;; *) exit $status ;; esac
-[ "${{SLURM_RESTART_COUNT:-0}}" -lt {} ] && [ "$(squeue --noheader --jobs=$SLURM_JOB_ID --format=%T)" = RUNNING ] &&
-  scontrol requeue $SLURM_JOB_ID
+trap '' TERM
+[ "${{SLURM_RESTART_COUNT:-0}}" -lt {restarts} ] && [ "$(squeue --noheader --jobs=$SLURM_JOB_ID --format=%T)" = RUNNING ] &&
+  scontrol requeue $SLURM_JOB_ID && [ -s {excluded} ] &&
+  scontrol update JobId=$SLURM_JOB_ID ExcNodeList="$(cat {excluded})"
 exit $status
 )sh";
 
-// In braces come the agent and give_up_seconds. SLURM tells the agents alone that a job is to make
-// room for another; the first one passes it on to the batch script. (A command in the background
-// reads nothing by itself.)
+// SLURM tells the agents alone that a job is to make room for another; the first one passes it on
+// to the batch script. An agent that is killed is started again, since srun would not do that. (A
+// command in the background reads nothing by itself.)
 constexpr const char* agent_script = R"sh(exec 3<&0
-{} --give-up {} <&3 &
-pid=$!
-trap '[ $SLURM_PROCID != 0 ] || scancel --batch --signal=TERM $SLURM_JOB_ID' TERM
-while wait $pid; status=$?; kill -0 $pid 2>/dev/null; do :; done
+read -r owner
+while :; do
+  trap '' TERM
+  {owner_variable}=$owner {agent} --give-up {give_up} <&3 &
+  pid=$!
+  trap '[ $SLURM_PROCID != 0 ] || scancel --batch --signal=TERM $SLURM_JOB_ID' TERM
+  while wait $pid; status=$?; kill -0 $pid 2>/dev/null; do :; done
+  [ $status -gt 128 ] || break
+  sleep 1
+done
 [ $status != 3 ] || scontrol requeue $SLURM_JOB_ID)sh";
+
+template <std::size_t count>
+std::vector<std::string> without(const char* const (&variables)[count],
+                                 const std::vector<std::string>& command) {
+  std::vector<std::string> words;
+  for (const char* const name : variables) {
+    if (std::getenv(name) != nullptr) words.insert(words.end(), {"-u", name});
+  }
+  if (!words.empty()) words.insert(words.begin(), "env");
+  words.insert(words.end(), command.begin(), command.end());
+  return words;
+}
 
 // Empty: it is over.
 Result<std::string> state_of(const std::string& id) {
-  auto state = output_of({"squeue", "--noheader", "--jobs=" + id, "--format=%T %r"});
+  auto state = ask_slurm({"squeue", "--noheader", "--jobs=" + id, "--format=%T %r"});
   // So long over that nobody knows it.
   if (!state && state.error().message.find("Invalid job id") != std::string::npos) return "";
   return state;
 }
 
-// No job waits for nodes that would only stand by.
-std::string with_spares(int nodes, int spares) {
-  return spares > 0 ? fmt::format("{}-{}", nodes, nodes + spares) : std::to_string(nodes);
+// Whole nodes, since a task alone would get one CPU of each. GPUs must be asked for by name, or
+// else steps get none. No job waits for nodes that would only stand by.
+std::vector<std::string> allocation_options(const SlurmRequest& request) {
+  std::vector<std::string> options = {
+      "--job-name=" + request.name, "--exclusive", "--mem=0", "--no-kill",
+      request.spares > 0
+          ? fmt::format("--nodes={}-{}", request.nodes, request.nodes + request.spares)
+          : fmt::format("--nodes={}", request.nodes)};
+  if (request.gpus_per_node > 0)
+    options.push_back(fmt::format("--gpus-per-node={}", request.gpus_per_node));
+  std::vector<std::string> excluded = known_slurm_nodes(request.excluded);
+  for (const std::string& option : request.options) {
+    if (option.starts_with("--exclude=")) {
+      excluded.push_back(option.substr(option.find('=') + 1));
+    } else {
+      options.push_back(option);
+    }
+  }
+  if (!excluded.empty()) options.push_back(fmt::format("--exclude={}", fmt::join(excluded, ",")));
+  return options;
 }
 
-AgentCommand srun_agents(const std::vector<std::string>& options, const std::string& nodes,
-                         const std::string& script, const job::RunPaths& paths) {
-  AgentCommand command{.where = fmt::format("the {} nodes of the SLURM job", nodes),
-                       .words = {"srun", "--no-kill", "--kill-on-bad-exit=0", "--mpi=none",
-                                 "--cpu-bind=none", fmt::format("--nodes={}", nodes)},
-                       .log_file = paths.logs() / "hosts.log"};
-  command.words.insert(command.words.end(), options.begin(), options.end());
-  command.words.insert(command.words.end(), {"sh", "-c", "trap '' TERM INT HUP; " + script});
-  return command;
+// The step outlives any of its agents. `nodes`: 0 for all. It must not be a range, on which
+// slurmctld 22.05 can crash.
+std::vector<std::string> srun_agents(int nodes, int gpus_per_node, const std::string& script) {
+  std::vector<std::string> words = {"srun",      "--no-kill",          "--kill-on-bad-exit=0",
+                                    "--wait=0",  "--mpi=none",         "--cpu-bind=none",
+                                    "--overlap", "--ntasks-per-node=1"};
+  if (nodes > 0) words.push_back(fmt::format("--nodes={}", nodes));
+  if (gpus_per_node > 0) words.push_back(fmt::format("--gpus-per-node={}", gpus_per_node));
+  words.insert(words.end(), {"sh", "-c", "trap '' TERM INT HUP; " + script});
+  return without(task_variables, words);
+}
+
+// To sbatch, % begins a pattern, unless the name has a backslash, which it then drops.
+std::string as_file_pattern(const std::string& path) {
+  const char special = path.find('\\') != std::string::npos ? '\\' : '%';
+  std::string pattern;
+  for (const char c : path)
+    pattern.append(c == special ? 2 : 1, c);
+  return pattern;
 }
 
 // Of a job whose command has ended. It is known for some minutes, but how it ended only once its
 // nodes are free.
 std::optional<bool> was_cancelled(const std::string& mark) {
   const auto jobs =
-      output_of({"squeue", "--noheader", "--states=CANCELLED,COMPLETING", "--format=%T %k"}, "",
-                now() + answer_max);
+      ask_slurm({"squeue", "--noheader", "--states=CANCELLED,COMPLETING", "--format=%T %k"});
   if (!jobs) return std::nullopt;
   if (jobs->find("CANCELLED " + mark) != std::string::npos) return true;
   if (jobs->find(mark) == std::string::npos) return false;
@@ -101,6 +167,13 @@ std::string_view value_of(std::string_view line, std::string_view key, std::stri
   if (found == line.npos) return {};
   line.remove_prefix(found + key.size());
   return line.substr(0, line.find(end));
+}
+
+Failure refusal(const Error& error) {
+  if (error.message.find("Unable to contact") != std::string::npos) return fail(error);
+  return fail(
+      ErrorKind::invalid,
+      "SLURM refuses the job; check --nodes, --gpus-per-node and --sbatch. " + error.message);
 }
 
 std::filesystem::path id_file(const job::RunPaths& paths) {
@@ -116,6 +189,63 @@ std::filesystem::path log_file(const job::RunPaths& paths) {
 int slurm_nodes() {
   const char* nodes = std::getenv("SLURM_JOB_NUM_NODES");
   return nodes ? std::atoi(nodes) : 0;
+}
+
+int parse_gpus_per_node(std::string_view text) {
+  std::optional<int> fewest;
+  while (!text.empty()) {
+    // "Nodes=n[1-2] CPU_IDs=0-95 Mem=0 GRES=gpu:h100:8(IDX:0-7),nvme:1"
+    const std::string_view line = take_line(text);
+    if (line.find(" CPU_IDs=") == line.npos) continue;
+    int gpus = 0;
+    for (std::string_view rest = value_of(line, " GRES=", " "); !rest.empty();) {
+      const std::string_view entry = rest.substr(0, rest.find(','));
+      rest.remove_prefix(std::min(entry.size() + 1, rest.size()));
+      const std::string_view count = entry.substr(0, entry.find('('));
+      if (count.starts_with("gpu:"))
+        gpus += parse_number<std::uint8_t>(count.substr(count.rfind(':') + 1)).value_or(0);
+    }
+    fewest = std::min(fewest.value_or(gpus), gpus);
+  }
+  return fewest.value_or(0);
+}
+
+int slurm_gpus(bool on_all_nodes) {
+  const char* const job = std::getenv("SLURM_JOB_ID");
+  if (job != nullptr && on_all_nodes) {
+    const int gpus =
+        parse_gpus_per_node(ask_slurm({"scontrol", "--details", "show", "job", job}).value_or(""));
+    if (gpus > 0) return gpus;
+  }
+  const char* gpus = std::getenv("SLURM_GPUS_ON_NODE");
+  return parse_number<int>(gpus != nullptr ? gpus : "").value_or(0);
+}
+
+Result<std::string> ask_slurm(const std::vector<std::string>& command) {
+  return output_of(without(filter_variables, command), "", now() + answer_max);
+}
+
+std::vector<std::string> known_slurm_nodes(const std::set<std::string>& names) {
+  if (names.empty()) return {};
+  const std::string all = ask_slurm({"sinfo", "--noheader", "--Node", "--format=%N"}).value_or("");
+  std::set<std::string> known;
+  for (std::string_view rest = all; !rest.empty();) {
+    if (std::string name(take_line(rest)); names.contains(name)) known.insert(std::move(name));
+  }
+  return {known.begin(), known.end()};
+}
+
+std::optional<Duration> parse_slurm_time(std::string_view text) {
+  std::int64_t seconds = 0;
+  for (const auto& [separator, unit] : {std::pair(':', 1), {':', 60}, {'-', 3600}, {'-', 86'400}}) {
+    const std::size_t at = text.rfind(separator);
+    const auto number = parse_number<std::uint16_t>(text.substr(at + 1));
+    if (!number) return std::nullopt;
+    seconds += std::int64_t{*number} * unit;
+    if (at == std::string_view::npos) return std::chrono::seconds(seconds);
+    text = text.substr(0, at);
+  }
+  return std::nullopt;
 }
 
 // A node's name need not be known to anybody else, and to find that out takes seconds.
@@ -158,22 +288,107 @@ bool can_submit_to_slurm() {
   return output_of({"sbatch", "--version"}).has_value();
 }
 
-AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths) {
-  const std::string script = fmt::format(agent_script, agent, give_up_seconds);
-  return srun_agents({"--overlap", "--ntasks-per-node=1"}, std::to_string(slurm_nodes()), script,
-                     paths);
+Result<void> check_slurm_options(const std::vector<std::string>& options) {
+  for (const std::string& option : options) {
+    if (!option.starts_with("--") || option.size() == 2) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("--sbatch: expected one long option with its value, such as "
+                              "--sbatch=--partition=gpu; found '{}'",
+                              option));
+    }
+    const std::string name = option.substr(0, option.find('='));
+    for (const char* own : {"--nodes", "--output", "--error", "--signal", "--wrap", "--array"}) {
+      if (name != own) continue;
+      return fail(ErrorKind::invalid,
+                  fmt::format("--sbatch: leave out {}; teson train decides that itself", name));
+    }
+  }
+  return {};
 }
 
+AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths, int gpus_per_node) {
+  const std::string script =
+      fmt::format(fmt::runtime(agent_script), fmt::arg("owner_variable", owner_variable),
+                  fmt::arg("agent", agent), fmt::arg("give_up", give_up_seconds));
+  return {.where = fmt::format("the {} nodes of the SLURM job", slurm_nodes()),
+          .words = srun_agents(slurm_nodes(), gpus_per_node, script),
+          .log_file = paths.logs() / "hosts.log",
+          // SLURM takes failed nodes out of the job, and refuses a step on more than are left.
+          .words_again = [=] {
+            const char* const job = std::getenv("SLURM_JOB_ID");
+            const auto left =
+                ask_slurm({"squeue", "--noheader",
+                           fmt::format("--jobs={}", job != nullptr ? job : ""), "--format=%D"});
+            return srun_agents(parse_number<int>(left.value_or("")).value_or(slurm_nodes()),
+                               gpus_per_node, script);
+          }};
+}
+
+// srun could make the job itself, but then --exclusive would leave each agent a single CPU.
 AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& paths,
-                                const std::string& name, int nodes, int spares) {
-  // By this it is found again, though its number is not known here. Where nodes are a range, the
-  // number of tasks must be left open: it is one a node.
+                                const SlurmRequest& request) {
+  // By this it is found again, though its number is not known here.
   const std::string mark = fmt::format("{:016x}", entropy64());
-  AgentCommand command =
-      srun_agents({"--job-name=" + name, "--comment=" + mark, "--exclusive", "--mem=0"},
-                  with_spares(nodes, spares), agent, paths);
-  command.is_cancelled = [mark] { return was_cancelled(mark); };
-  return command;
+  std::vector<std::string> words = {"salloc"};
+  for (const auto& [variable, option] : {std::pair("SLURM_PARTITION", "partition"),
+                                         {"SLURM_TIMELIMIT", "time"},
+                                         {"SLURM_ACCOUNT", "account"},
+                                         {"SLURM_QOS", "qos"},
+                                         {"SLURM_RESERVATION", "reservation"},
+                                         {"SLURM_CONSTRAINT", "constraint"},
+                                         {"SLURM_GRES", "gres"},
+                                         {"SLURM_GPUS", "gpus"},
+                                         {"SLURM_GPUS_PER_NODE", "gpus-per-node"},
+                                         {"SLURM_WCKEY", "wckey"}}) {
+    if (const char* value = std::getenv(variable))
+      words.push_back(fmt::format("--{}={}", option, value));
+  }
+  for (const auto& more : {allocation_options(request),
+                           {"--comment=" + mark},
+                           srun_agents(0, request.gpus_per_node, agent)})
+    words.insert(words.end(), more.begin(), more.end());
+  return {.where = fmt::format("the {} nodes of the SLURM job", request.nodes),
+          .words = std::move(words),
+          .log_file = paths.logs() / "hosts.log",
+          .is_cancelled = [mark] { return was_cancelled(mark); }};
+}
+
+std::filesystem::path slurm_exclude_file(const job::RunPaths& paths) {
+  return paths.dir / "slurm.exclude";
+}
+
+BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request) {
+  std::string options = fmt::format("--nodes {}", request.nodes);
+  for (const std::string& word : request.words)
+    options += " " + shell_word(word);
+  const auto notice = std::max<std::int64_t>(
+      notice_seconds_min,
+      std::chrono::ceil<std::chrono::seconds>(request.grace).count() + notice_seconds_more);
+  BatchJob job{.command = {"sbatch", "--parsable", "--requeue", "--open-mode=append",
+                           fmt::format("--signal=B:TERM@{}", notice),
+                           "--output=" + as_file_pattern(log_file(paths))}};
+  std::ranges::copy(allocation_options(request), std::back_inserter(job.command));
+  job.script = fmt::format(fmt::runtime(batch_script),
+                           fmt::arg("filters", fmt::format("{}", fmt::join(filter_variables, " "))),
+                           fmt::arg("notice_variable", notice_variable), fmt::arg("notice", notice),
+                           fmt::arg("ends", script_ends), fmt::arg("teson", remote_teson()),
+                           fmt::arg("config", shell_word(paths.config())),
+                           fmt::arg("options", options), fmt::arg("restarts", restarts_max),
+                           fmt::arg("excluded", shell_word(slurm_exclude_file(paths))));
+  return job;
+}
+
+Result<void> check_batch_job(const BatchJob& job) {
+  std::vector<std::string> command = job.command;
+  command.insert(command.begin() + 1, "--test-only");
+  const auto tested = output_of(command, job.script);
+  if (tested) return {};
+  // Nodes that are down fail this test too, although the job could wait for them.
+  const std::string& message = tested.error().message;
+  for (const char* passing : {"not available", "are busy"}) {
+    if (message.find(passing) != std::string::npos) return {};
+  }
+  return refusal(tested.error());
 }
 
 Result<std::optional<SlurmJob>> SlurmJob::find(const job::RunPaths& paths) {
@@ -184,19 +399,12 @@ Result<std::optional<SlurmJob>> SlurmJob::find(const job::RunPaths& paths) {
   return SlurmJob(*id, log_file(paths));
 }
 
-Result<SlurmJob> SlurmJob::submit(const job::RunPaths& paths, const std::string& name, int nodes,
-                                  int spares, const std::vector<std::string>& words) {
-  std::string options = fmt::format("--nodes {}", nodes);
-  for (const std::string& word : words)
-    options += " " + shell_word(word);
-  const std::string script =
-      fmt::format(batch_script, remote_teson(), shell_word(paths.config()), options, restarts_max);
-  // Whole nodes: a task alone would get one processor of each.
-  TESON_TRY(const auto id, output_of({"sbatch", "--parsable", "--job-name=" + name, "--exclusive",
-                                      "--mem=0", "--nodes=" + with_spares(nodes, spares),
-                                      "--no-kill", "--requeue", "--open-mode=append",
-                                      "--signal=B:TERM@90", "--output=" + log_file(paths).string()},
-                                     script));
+Result<SlurmJob> SlurmJob::submit(const job::RunPaths& paths, const BatchJob& job) {
+  std::error_code code;
+  std::filesystem::remove(slurm_exclude_file(paths), code);
+  const auto answer = output_of(job.command, job.script);
+  if (!answer) return refusal(answer.error());
+  const std::string& id = *answer;
   // "ID;CLUSTER" where there are several.
   const std::string number = id.substr(0, id.find(';'));
   TESON_TRY_VOID(write_file_atomic(id_file(paths), number));
@@ -209,8 +417,13 @@ Result<void> SlurmJob::follow(const std::stop_token& stop) const {
   std::string state;
   bool over = false;
   Instant look = now();
+  Duration interval = state_interval_min;
   while (true) {
     while (const LogLine* line = log.peek(over)) {
+      if (line->text.starts_with(script_ends)) {
+        look = now();
+        interval = state_interval_min;
+      }
       before.push_back(line->text);
       if (before.size() > lines_before) before.pop_front();
       log.pop();
@@ -221,7 +434,8 @@ Result<void> SlurmJob::follow(const std::stop_token& stop) const {
     if (over) return {};
     if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
     if (now() >= look) {
-      look = now() + state_interval;
+      look = now() + interval;
+      interval = std::min(interval * 3 / 2, state_interval_max);
       const auto found = state_of(id_);
       over = found && found->empty();
       if (found && !over && *found != state) fmt::print("SLURM job {}: {}\n", id_, *found);

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <filesystem>
+#include <memory>
 #include <optional>
 #include <set>
 #include <stop_token>
@@ -8,14 +9,22 @@
 #include <string_view>
 #include <vector>
 
+#include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/cluster/launchers/agents.h"
+#include "teson/cluster/launchers/scheduler.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::cluster {
 
 /// Nodes of the SLURM job that this process belongs to; 0: it belongs to none.
 int slurm_nodes();
+
+/// GPUs that this process's job has on this node, or on each of its nodes, which under salloc
+/// need not include this one.
+int slurm_gpus(bool on_all_nodes);
+/// The latter from what `scontrol --details show job` prints.
+int parse_gpus_per_node(std::string_view text);
 
 /// Where SLURM reaches the last of them: another one than this, if there are several. Empty if it
 /// does not say.
@@ -35,14 +44,52 @@ std::vector<DrainedNode> slurm_drained_nodes(const std::set<std::string>& names)
 /// The same from what `scontrol show node --oneliner` prints.
 std::vector<DrainedNode> parse_drained_nodes(std::string_view text);
 
+/// Reads "[[DAYS-]HOURS:]MINUTES:SECONDS" as squeue prints it. Unset for "UNLIMITED" and the like.
+std::optional<Duration> parse_slurm_time(std::string_view text);
+
+/// Runs one of SLURM's queries, without the user's SQUEUE_* and SINFO_* filters, for at most 10 s.
+Result<std::string> ask_slurm(const std::vector<std::string>& command);
+
+/// Those of `names` that SLURM knows, since it refuses to exclude any other.
+std::vector<std::string> known_slurm_nodes(const std::set<std::string>& names);
+
+/// What a run asks of SLURM.
+struct SlurmRequest {
+  std::string name;
+  int nodes = 0;
+  int spares = 0;
+  int gpus_per_node = 0;
+  std::vector<std::string> options;  ///< the user's, which override ours
+  std::set<std::string> excluded;
+  Duration grace{};                ///< that a stop with a checkpoint is expected to take
+  std::vector<std::string> words;  ///< further options of `teson train`
+};
+
+/// `invalid` for options that are none, or with which the job could not work.
+Result<void> check_slurm_options(const std::vector<std::string>& options);
+
 /// The command that runs `agent`, a host agent in words for a shell, on each node of this process's
 /// job. If all agents but not the job's controller are left, they have the job requeued.
-AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths);
+AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths, int gpus_per_node);
 
-/// The same on so many nodes of a job of their own, which ends with the command; on more if they
-/// are free at once.
+/// The same in a job of their own, which ends with the command. It has the spares if they are free
+/// at once.
 AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& paths,
-                                const std::string& name, int nodes, int spares);
+                                const SlurmRequest& request);
+
+/// The sbatch command and its script, which runs `teson train` for the folder's configuration.
+struct BatchJob {
+  std::vector<std::string> command;
+  std::string script;
+};
+BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request);
+/// `invalid` if SLURM would refuse it. Submits nothing.
+Result<void> check_batch_job(const BatchJob& job);
+
+/// The nodes that the batch script excludes when it requeues the job.
+std::filesystem::path slurm_exclude_file(const job::RunPaths& paths);
+
+std::unique_ptr<Scheduler> slurm_scheduler(std::string job, job::RunPaths paths);
 
 /// A run as a SLURM job, seen from a machine that can submit one. The job is requeued when its
 /// controller is lost or told to end, and resumes.
@@ -50,11 +97,7 @@ class SlurmJob {
  public:
   /// Of the run in this folder, if it waits, runs or is about to run again.
   static Result<std::optional<SlurmJob>> find(const job::RunPaths& paths);
-  /// Submits `teson train` for the folder's configuration on so many nodes, with these further
-  /// options.
-  /// Partition, time limit and so on are sbatch's own variables (SBATCH_PARTITION, …).
-  static Result<SlurmJob> submit(const job::RunPaths& paths, const std::string& name, int nodes,
-                                 int spares, const std::vector<std::string>& words);
+  static Result<SlurmJob> submit(const job::RunPaths& paths, const BatchJob& job);
 
   const std::string& id() const { return id_; }
   /// Shows what the job prints from now on, until it has ended or `stop` is requested (`aborted`).

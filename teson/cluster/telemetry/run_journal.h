@@ -74,9 +74,6 @@ class RunJournal {
   void placed(const std::string& host, const std::set<int>& replicas);
   /// A machine seems to be sick, or a replica on it hangs.
   void evidence(const std::string& host, std::optional<int> replica, const std::string& reason);
-  /// Machines that have seemed to be sick for this reason within the last hour, in this session or
-  /// an earlier one.
-  std::set<std::string> hosts_lately(const std::string& reason) const;
   /// The others wait for a replica, which is on this machine.
   void slow(const job::SlowReport& report, const std::string& host);
   /// What shall be done about a replica group on this machine, or what was done: it begins there.

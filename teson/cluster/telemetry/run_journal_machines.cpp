@@ -1,7 +1,5 @@
 // What the journal says of machines: who trains there, what is wrong, and what is done about it.
 
-#include <chrono>
-
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
@@ -33,18 +31,6 @@ void RunJournal::evidence(const std::string& host, std::optional<int> replica,
   live_.message(replica ? fmt::format("replica {} hangs: {}; events.jsonl has where it stood",
                                       *replica, first)
                         : fmt::format("machine '{}' seems to be sick: {}", host, reason));
-}
-
-std::set<std::string> RunJournal::hosts_lately(const std::string& reason) const {
-  std::set<std::string> hosts;
-  const std::int64_t hour_ago = wall_ns() - Duration(std::chrono::hours(1)).count();
-  for (const auto& each :
-       job::read_event_records(paths_.events()).value_or(std::vector<job::EventRecord>())) {
-    if (each.kind == job::EventKind::evidence && !each.replica && each.cause == reason &&
-        each.wall_ns > hour_ago)
-      hosts.insert(each.host);
-  }
-  return hosts;
 }
 
 void RunJournal::slow(const job::SlowReport& report, const std::string& host) {

@@ -152,20 +152,6 @@ TEST_F(Journal, sums_up_the_history_that_counts) {
   EXPECT_EQ(job::read_summary(paths.summary())->steps, 4);
 }
 
-TEST_F(Journal, a_later_session_knows_which_machines_were_sick_within_the_hour) {
-  journal->evidence("node1", std::nullopt, "a reason");
-  clock.advance(50min);
-  journal->evidence("node2", std::nullopt, "a reason");
-  journal->evidence("node3", 1, "a reason");
-  journal->evidence("node4", std::nullopt, "another");
-  journal.reset();
-  (void)testing::internal::GetCapturedStderr();
-  open();
-  EXPECT_THAT(journal->hosts_lately("a reason"), ElementsAre("node1", "node2"));
-  clock.advance(11min);
-  EXPECT_THAT(journal->hosts_lately("a reason"), ElementsAre("node2"));
-}
-
 TEST_F(Journal, a_later_session_counts_the_failures_and_losses_of_the_run) {
   for (std::int64_t step = 1; step <= 3; ++step)
     commit(step);

@@ -1,0 +1,87 @@
+#include "apps/worker/admission.h"
+
+#include <algorithm>
+#include <cstdint>
+#include <cstdio>
+
+#include <ATen/ops/arange.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/ones.h>
+#include <c10/core/DeviceGuard.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+#include <c10/util/Exception.h>
+#include <fmt/format.h>
+
+#include "teson/base/clock.h"
+#include "teson/base/parse_number.h"
+#include "teson/engine/devices.h"
+#include "teson/plan/device.h"
+#include "teson/plan/gpu_acceptance.h"
+
+namespace teson::apps {
+namespace {
+
+// Multiplying by a triangle of ones gives running sums. They are small integers, and so are exact
+// in any order of addition.
+std::int64_t wrong_elements_of_matmul(c10::Device device) {
+  constexpr std::int64_t size = 256;
+  const at::Tensor left = at::arange(size * size).remainder(13).view({size, size}).to(at::kFloat);
+  const at::Tensor found = left.to(device).mm(at::ones({size, size}).triu().to(device)).cpu();
+  return found.ne(left.cumsum(1)).sum().item<std::int64_t>();
+}
+
+// The best of several rounds counts, since another process may be using the GPU.
+double copied_bytes_per_s(const at::Tensor& from, const at::Tensor& to) {
+  Duration best = Duration::max();
+  for (int round = 0; round < 5; ++round) {
+    const Instant began = now();
+    to.copy_(from);
+    (void)to[0].cpu();  // waits for the copy
+    best = std::min(best, now() - began);
+  }
+  return static_cast<double>(to.nbytes()) / to_seconds(best);
+}
+
+Result<void> check_gpu(c10::Device device) {
+  const c10::DeviceGuard guard(device);
+  plan::GpuMeasurement gpu{.name = engine::device_class(device),
+                           .wrong_elements = wrong_elements_of_matmul(device)};
+  // Only known products have a limit, and their caches hold less than these 256 MiB.
+  const std::int64_t elements = plan::find_product(gpu.name) != nullptr ? 64 << 20 : 1 << 16;
+  const at::Tensor first = at::empty({elements}, at::device(device).dtype(at::kFloat));
+  gpu.host_bytes_per_s = copied_bytes_per_s(at::ones({elements}), first);
+  gpu.memory_bytes_per_s = 2 * copied_bytes_per_s(first, at::empty({elements}, first.options()));
+  return plan::accept_gpu(gpu);
+}
+
+Result<void> check_gpus(int wanted) {
+  TESON_TRY(const c10::Device any, engine::take_device({.device = job::DeviceKind::cuda}));
+  const c10::DeviceIndex count = c10::impl::VirtualGuardImpl(any.type()).deviceCount();
+  int usable = 0;
+  for (c10::DeviceIndex number = 0; number < count; ++number) {
+    Result<void> checked;
+    try {
+      checked = check_gpu({any.type(), number});
+    } catch (const c10::Error& error) {
+      const std::string_view text = error.what_without_backtrace();
+      if (text.find("out of memory") != std::string_view::npos) continue;  // another job fills it
+      checked = fail(ErrorKind::failed, std::string(text.substr(0, text.find('\n'))));
+    }
+    if (!checked) return fail(checked.error().in(fmt::format("GPU {}", int{number})));
+    ++usable;
+  }
+  if (usable >= wanted) return {};
+  return fail(ErrorKind::failed,
+              fmt::format("expected {} GPUs, found {}{}", wanted, int{count},
+                          usable < count ? fmt::format(", {} of them full", count - usable) : ""));
+}
+
+}  // namespace
+
+int run_admission(const std::string& gpus) {
+  const auto checked = check_gpus(parse_number<int>(gpus).value_or(1));
+  if (!checked) fmt::print(stderr, "{}\n", checked.error().message);
+  return checked ? 0 : 1;
+}
+
+}  // namespace teson::apps

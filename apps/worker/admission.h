@@ -1,0 +1,11 @@
+#pragma once
+
+#include <string>
+
+namespace teson::apps {
+
+/// Checks that this host has at least so many GPUs, and that each computes a matmul correctly and
+/// has its bandwidth. Returns the exit status; standard error says what is wrong.
+int run_admission(const std::string& gpus);
+
+}  // namespace teson::apps

@@ -1,0 +1,24 @@
+#include "teson/cluster/control/node_shortage.h"
+
+#include <algorithm>
+
+namespace teson::cluster {
+
+int suspects_max(int nodes) {
+  return std::clamp(nodes / 2 + 1, 3, 8);
+}
+
+Remedy choose_remedy(const NodeShortage& shortage) {
+  const bool blames_job = shortage.suspects >= suspects_max(shortage.nodes);
+  // Growing disturbs nobody, so it waits for nothing.
+  if (shortage.renewal == Scheduler::Renewal::grow && !blames_job)
+    return shortage.has_bad_hosts ? Remedy::grow : Remedy::wait;
+  if (shortage.may_improve) return Remedy::wait;
+  if (!shortage.renewal) return shortage.is_stuck ? Remedy::fail : Remedy::wait;
+  // Under a scheduler, idle nodes cost their owner, so a run that cannot train gives them back.
+  if (shortage.renewal == Scheduler::Renewal::none || blames_job)
+    return shortage.has_quorum ? Remedy::wait : Remedy::fail;
+  return Remedy::requeue;
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,33 @@
+#include "teson/cluster/control/node_shortage.h"
+
+#include <gtest/gtest.h>
+
+namespace teson::cluster {
+namespace {
+
+TEST(NodeShortage, table) {
+  using enum Scheduler::Renewal;
+  const std::tuple<const char*, NodeShortage, Remedy> rows[] = {
+      {"SLURM, and the others train", {.has_quorum = true, .renewal = requeue}, Remedy::requeue},
+      {"SLURM, and the only replica is down",
+       {.is_stuck = true, .renewal = requeue},
+       Remedy::requeue},
+      {"a spare is still being checked", {.may_improve = true, .renewal = requeue}, Remedy::wait},
+      {"Kubernetes", {.may_improve = true, .has_bad_hosts = true, .renewal = grow}, Remedy::grow},
+      {"Kubernetes replaces a lost pod itself", {.renewal = grow}, Remedy::wait},
+      {"a few of many nodes are bad",
+       {.nodes = 64, .suspects = 7, .renewal = requeue},
+       Remedy::requeue},
+      {"it fails on node after node", {.suspects = 3, .renewal = requeue}, Remedy::fail},
+      {"the user's allocation, and the others train",
+       {.has_quorum = true, .renewal = none},
+       Remedy::wait},
+      {"the user's allocation, and nobody trains", {.renewal = none}, Remedy::fail},
+      {"ssh, and a lost host may return", {}, Remedy::wait},
+      {"ssh, and nothing starts", {.is_stuck = true}, Remedy::fail}};
+  for (const auto& [name, shortage, remedy] : rows)
+    EXPECT_EQ(choose_remedy(shortage), remedy) << name;
+}
+
+}  // namespace
+}  // namespace teson::cluster

@@ -1,0 +1,53 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "teson/actor/system.h"
+#include "teson/base/clock.h"
+#include "teson/base/thread.h"
+
+namespace teson::cluster {
+
+struct HostCensus {
+  int expected = 0;           ///< hosts that the launcher starts agents on; 0 if others may come
+  int admitted = 0;           ///< and still connected
+  int healthy = 0;            ///< of those
+  int rejected = 0;           ///< by the admission check
+  std::set<std::string> bad;  ///< connected, but rejected or unhealthy
+  bool may_grow = false;      ///< a host is being checked, is still expected, or was lost just now
+};
+
+/// The hosts that have joined a run. Threads: any.
+class HostRoster {
+ public:
+  enum class State : std::uint8_t { checking, admitted, rejected };
+
+  explicit HostRoster(int expected) : expected_(expected) {}
+
+  void add(const actor::Host& host);
+  /// The admission check of a host of this name is over.
+  void settle(const std::string& name, State state);
+  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
+  /// The admitted host that joined last, which is a spare if there is one.
+  std::optional<actor::Host> newest() const;
+
+ private:
+  struct Entry {
+    actor::Host host;
+    State state = State::checking;
+    bool is_lost = false;
+  };
+
+  const int expected_;
+  const Instant opened_ = now();
+  mutable Mutex mutex_;
+  std::vector<Entry> entries_;
+  Instant grows_until_{};
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,25 @@
+#pragma once
+
+#include <string>
+
+#include "teson/base/error.h"
+#include "teson/cluster/launchers/kubernetes_objects.h"
+
+namespace teson::cluster {
+
+/// The parts of a pod's specification that the command line decides, each as one line of JSON,
+/// which YAML reads too.
+struct PodOptions {
+  std::string limits;
+  std::string tolerations;
+  std::string node_selector;
+  std::string groups;
+  std::string volumes;
+  std::string mounts;
+};
+
+/// `file`: the entry of the Secret `name` that the pod finds in /teson. `invalid` names the option.
+Result<PodOptions> pod_options(const PodsWanted& wanted, const std::string& name,
+                               const std::string& file);
+
+}  // namespace teson::cluster

@@ -1,0 +1,23 @@
+#include "teson/cluster/launchers/scheduler.h"
+
+#include <chrono>
+#include <cstdlib>
+
+#include "teson/base/parse_number.h"
+#include "teson/cluster/launchers/kubernetes.h"
+#include "teson/cluster/launchers/slurm.h"
+
+namespace teson::cluster {
+
+Duration Scheduler::notice() const {
+  const char* const text = std::getenv(notice_variable);
+  return std::chrono::seconds(parse_number<std::uint16_t>(text != nullptr ? text : "").value_or(0));
+}
+
+std::unique_ptr<Scheduler> current_scheduler(const job::RunPaths& paths) {
+  if (const char* job = std::getenv(pods_job_variable)) return kubernetes_scheduler(job);
+  const char* const job = std::getenv("SLURM_JOB_ID");
+  return job != nullptr ? slurm_scheduler(job, paths) : nullptr;
+}
+
+}  // namespace teson::cluster

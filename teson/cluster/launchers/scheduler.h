@@ -1,0 +1,48 @@
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+
+#include "teson/base/clock.h"
+#include "teson/base/error.h"
+#include "teson/job/run_folder.h"
+
+namespace teson::cluster {
+
+/// In a job that Tesón has submitted: how many seconds before its end it gets SIGTERM.
+inline constexpr const char* notice_variable = "TESON_NOTICE_SECONDS";
+
+/// SLURM or Kubernetes, as the controller sees it from inside a job. Calls may wait for it for some
+/// seconds. One thread.
+class Scheduler {
+ public:
+  /// How the job gets other nodes.
+  enum class Renewal : std::uint8_t { none, requeue, grow };
+  struct Limit {
+    Duration time{};
+    std::string name;    ///< of the setting
+    std::string remedy;  ///< "Raise X", to which " to N s" is appended
+  };
+
+  virtual ~Scheduler() = default;
+
+  virtual Renewal renewal() const = 0;
+  /// Succeeds if there will be so many nodes besides the `bad` ones: now, or after a requeue.
+  virtual Result<void> find_nodes(int nodes, const std::set<std::string>& bad) = 0;
+  /// The job must not get these nodes again if it is requeued.
+  virtual void exclude(const std::set<std::string>& /*bad*/) {}
+  /// Until the job's time limit, if it has one.
+  virtual std::optional<Duration> time_left() { return std::nullopt; }
+  /// From SIGTERM to SIGKILL, if the job can be preempted or evicted.
+  virtual std::optional<Limit> eviction_limit() = 0;
+  /// The value of notice_variable, or zero.
+  Duration notice() const;
+};
+
+/// Null unless this process is in a SLURM job or in a run's pod.
+std::unique_ptr<Scheduler> current_scheduler(const job::RunPaths& paths);
+
+}  // namespace teson::cluster

@@ -1,0 +1,98 @@
+#include <algorithm>
+#include <chrono>
+#include <cstdlib>
+#include <sstream>
+#include <utility>
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include "teson/base/file.h"
+#include "teson/base/log.h"
+#include "teson/cluster/launchers/slurm.h"
+
+namespace teson::cluster {
+namespace {
+
+/// The number after `key` in scontrol's output, as in "GraceTime=60" and "KillWait  = 30 sec".
+int number_after(const std::string& text, std::string_view key) {
+  const std::size_t equals = text.find('=', text.find(key));
+  int number = 0;
+  if (equals != std::string::npos) std::istringstream(text.substr(equals + 1)) >> number;
+  return number;
+}
+
+class SlurmScheduler final : public Scheduler {
+ public:
+  SlurmScheduler(std::string job, job::RunPaths paths)
+      : job_(std::move(job)), paths_(std::move(paths)) {}
+
+  // Somebody else's script may not expect to be run again.
+  Renewal renewal() const override {
+    return notice() > Duration() ? Renewal::requeue : Renewal::none;
+  }
+
+  Result<void> find_nodes(int nodes, const std::set<std::string>& bad) override {
+    std::set<std::string> unwanted = bad;
+    if (const std::string list = field("%x"); !list.empty()) {
+      std::istringstream names(ask_slurm({"scontrol", "show", "hostnames", list}).value_or(""));
+      for (std::string name; names >> name;)
+        unwanted.insert(name);
+    }
+    TESON_TRY(const std::string listed,
+              ask_slurm({"sinfo", "--noheader", "--Node", "--responding",
+                         "--partition=" + field("%P"), "--format=%N %T"}));
+    std::istringstream lines(listed);
+    std::set<std::string> usable;
+    for (std::string name, state; lines >> name >> state;) {
+      const auto is = [&state](const char* word) { return state.starts_with(word); };
+      if (!unwanted.contains(name) && !is("down") && !is("drain") && !is("fail") && !is("inval"))
+        usable.insert(name);
+    }
+    if (std::ssize(usable) >= nodes) return {};
+    return fail(ErrorKind::failed, fmt::format("the partition has {} usable nodes", usable.size()));
+  }
+
+  void exclude(const std::set<std::string>& bad) override {
+    std::vector<std::string> nodes = known_slurm_nodes(bad);
+    if (nodes.empty() || renewal() != Renewal::requeue) return;
+    if (std::string before = field("%x"); !before.empty()) nodes.push_back(std::move(before));
+    const auto written =
+        write_file_atomic(slurm_exclude_file(paths_), fmt::format("{}", fmt::join(nodes, ",")));
+    if (!written) log_warning("slurm", "bad nodes are not excluded: {}", written.error().message);
+  }
+
+  std::optional<Duration> time_left() override { return parse_slurm_time(field("%L")); }
+
+  std::optional<Limit> eviction_limit() override {
+    if (std::exchange(has_asked_, true)) return eviction_limit_;
+    const auto partition = ask_slurm({"scontrol", "show", "partition", "--oneliner", field("%P")});
+    if (!partition || partition->find("PreemptMode=OFF") != std::string::npos) return std::nullopt;
+    const std::string site = ask_slurm({"scontrol", "show", "config"}).value_or("");
+    return eviction_limit_ = {std::chrono::seconds(number_after(*partition, "GraceTime") +
+                                                   number_after(site, "KillWait")),
+                              "the partition's GraceTime plus KillWait",
+                              "Ask the administrators to raise GraceTime"};
+  }
+
+ private:
+  /// Of this job, by squeue's format; empty if it has none, or SLURM does not answer.
+  std::string field(const std::string& format) const {
+    const std::string value =
+        ask_slurm({"squeue", "--noheader", "--jobs=" + job_, "--format=" + format}).value_or("");
+    return value == "(null)" ? "" : value;
+  }
+
+  const std::string job_;
+  const job::RunPaths paths_;
+  bool has_asked_ = false;
+  std::optional<Limit> eviction_limit_;
+};
+
+}  // namespace
+
+std::unique_ptr<Scheduler> slurm_scheduler(std::string job, job::RunPaths paths) {
+  return std::make_unique<SlurmScheduler>(std::move(job), std::move(paths));
+}
+
+}  // namespace teson::cluster

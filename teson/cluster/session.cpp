@@ -502,6 +502,23 @@ Result<job::RunFolderOptions> choose_start(const job::Config& config, const Sess
   return folder_options;
 }
 
+Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths& paths,
+                                  RunJournal& journal, const job::RunEnd& end, bool time_is_over) {
+  job::Summary summary;
+  const auto written = journal.finish(end, summary);
+  fmt::print("{}", job::format_summary(summary));
+  std::fflush(stdout);
+  if (end.kind == job::EndKind::completed) show_sample(config, paths);
+  make_report(paths);
+  if (end.kind == job::EndKind::failed) {
+    if (!written) tell_error(written.error());
+    return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
+  }
+  TESON_TRY_VOID(written);
+  if (end.kind == job::EndKind::stopped && !time_is_over) return ExitStatus::interrupted;
+  return ExitStatus::done;
+}
+
 Result<ExitStatus> train(job::Config config, const SessionOptions& options, SignalTarget& target) {
   const Instant began = now();
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
@@ -560,19 +577,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
     time_is_over = controller.time_is_over();
     target.controller = nullptr;
   }
-  job::Summary summary;
-  const auto written = journal->finish(end, summary);
-  fmt::print("{}", job::format_summary(summary));
-  std::fflush(stdout);
-  if (end.kind == job::EndKind::completed) show_sample(config, folder.paths());
-  make_report(folder.paths());
-  if (end.kind == job::EndKind::failed) {
-    if (!written) tell_error(written.error());
-    return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
-  }
-  TESON_TRY_VOID(written);
-  if (end.kind == job::EndKind::stopped && !time_is_over) return ExitStatus::interrupted;
-  return ExitStatus::done;
+  return finish_session(config, folder.paths(), *journal, end, time_is_over);
 }
 
 std::uintmax_t bytes_of(const std::filesystem::path& file) {

@@ -8,8 +8,9 @@
 #include <filesystem>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
-#include <utility>
+#include <vector>
 
 #include <nlohmann/json.hpp>
 
@@ -76,6 +77,7 @@ class DebugRun {
     nlohmann::json end = {{"tokens", replica_->state().tokens}, {"val_loss", nullptr}};
     TESON_TRY(end["weights_sha256"], replica_->shard().weights_sha256([] {}));
     if (!job::has_validation(config_)) return end;
+    if (replica_->arrays().on_device()) TESON_TRY_VOID(evaluate_from_host());
     TESON_TRY(end["val_loss"],
               worker::validation_loss(config_, replica_->samples().corpus(), *engine_));
     return end;
@@ -90,6 +92,22 @@ class DebugRun {
     const std::int64_t per_step = job::tokens_per_step(config_) / config_.batch.sequence_length;
     config_.train.steps =
         static_cast<std::int64_t>(std::ceil(samples / static_cast<double>(per_step)));
+  }
+
+  // On a device, an evaluation reads its weights from host memory, bucket by bucket.
+  Result<void> evaluate_from_host() {
+    const train::FlatLayout& layout = engine_->layout();
+    auto weights = std::make_shared<std::vector<float>>(static_cast<std::size_t>(layout.elements));
+    for (const train::FlatEntry& entry : layout.entries) {
+      float* next = weights->data() + entry.offset;
+      TESON_TRY_VOID(replica_->store().visit(entry, [&](std::span<const float> values) {
+        next = std::ranges::copy(values, next).out;
+      }));
+    }
+    return engine_->evaluate_with([weights](std::size_t first, std::span<float> into) {
+      std::copy_n(weights->data() + first, into.size(), into.data());
+      return Result<void>();
+    });
   }
 
   Result<void> load_state() {

@@ -31,6 +31,10 @@ def plain():
     torch.manual_seed(0)
     return torch.nn.Sequential(torch.nn.Embedding(300, 16), torch.nn.Linear(16, 300))
 
+def samples():
+    rows = torch.randint(600, (8, 16), generator=torch.Generator().manual_seed(0))
+    return [{"input_ids": row, "labels": row} for row in rows]
+
 def loss(logits, targets):
     return torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
 """
@@ -147,6 +151,20 @@ def an_own_module_takes_weights_by_name(case):
     exports.assert_export_has_our_loss(case, samples, before, "--type=fp32")
 
 
+def a_run_on_a_data_set_keeps_the_base_models_tokenizer(case):
+    (case.folder / "own.py").write_text(OWN_MODELS)
+    base = case.folder / "base"
+    exports.save_tiny(base, "gpt2")
+    rows = torch.randint(600, (8, 16), generator=torch.Generator().manual_seed(0)).tolist()
+    samples = [(row, row) for row in rows]
+    before = exports.mean_loss(exports.load(base), samples)
+    data = {"data.dataset": "own.py:samples", "data.validation_dataset": "own.py:samples"}
+    exports.train(case, {**data, "train.init_from": "base", "train.route": "hooks"})
+    base.rename(case.folder / "elsewhere")
+    model, folder = exports.assert_export_has_our_loss(case, samples, before)
+    exports.assert_same_greedy_text(case, model, folder, chat=True)
+
+
 def a_plain_module_exports_only_its_adapter(case):
     (case.folder / "own.py").write_text(OWN_MODELS)
     settings = {"model.module": "own.py:plain", "model.loss": "own.py:loss", "lora.rank": 2}
@@ -182,6 +200,7 @@ main(
     a_merge_unties_a_trained_head,
     lora_reaches_fused_experts,
     an_own_module_takes_weights_by_name,
+    a_run_on_a_data_set_keeps_the_base_models_tokenizer,
     a_plain_module_exports_only_its_adapter,
     a_tokenizer_is_converted_from_its_vocabulary,
 )

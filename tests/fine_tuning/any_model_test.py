@@ -8,10 +8,10 @@ import sys
 import exports
 import reference
 from exports import torch, transformers
-from support import SOURCE, documents, job, main, need, prepare, says, teson, write_lines
+from support import SOURCE, TESON, documents, job, main, need, prepare, says, teson, write_lines
 
 need("peft")
-sys.path.insert(0, str(SOURCE / "python"))
+sys.path.insert(0, str(TESON.parents[1] / "python"))
 hf = need("teson.hf")
 
 
@@ -109,6 +109,22 @@ def unsuitable_models_are_refused(case):
         says(teson(case, "config", job(case, keys), status=2).stderr, expected)
 
 
+def a_large_export_is_split_into_files_in_the_stored_layout(case):
+    base, out = case.folder / "base", case.folder / "out"
+    sizes = {"intermediate_size": 2048, "num_key_value_heads": 2, "num_local_experts": 4}
+    exports.save_tiny(base, "mixtral", torch.bfloat16, **sizes)
+    out.mkdir()
+    options = {"folder": out, "dtype": "bf16", "file_bytes_max": 1 << 20, "token_ids": {}}
+    need("teson.hf.export").export(need("teson.hf.trained").TrainedModel(base, {}), options, base)
+    load_file = need("safetensors.torch").load_file
+    places = json.loads((out / "model.safetensors.index.json").read_text())["weight_map"]
+    files = {name: load_file(out / name) for name in set(places.values())}
+    stored = load_file(base / "model.safetensors")
+    assert len(files) > 2 and places.keys() == stored.keys()
+    assert all(torch.equal(files[places[name]][name], tensor) for name, tensor in stored.items())
+    exports.load(out)
+
+
 def tokenizers_in_the_forms_of_gemma_and_phi_4_give_their_ids(case):
     def case_file(name):
         return json.loads((SOURCE / f"tests/tokenizers/cases/{name}.json").read_text())
@@ -134,5 +150,6 @@ main(
     gpt2_fine_tunes_from_its_folder,
     lora_gives_an_adapter_and_a_merged_model,
     unsuitable_models_are_refused,
+    a_large_export_is_split_into_files_in_the_stored_layout,
     tokenizers_in_the_forms_of_gemma_and_phi_4_give_their_ids,
 )

@@ -72,7 +72,9 @@ def chat_data(case, tokenizer):
 
 def train(case, settings, *words, name="run", **options):
     path = job(case, {**TRAINING, **settings}, f"{name}.toml")
-    return teson(case, "train", path, "--run-dir", name, *words, **options)
+    done = teson(case, "train", path, "--run-dir", name, *words, **options)
+    print(*[line for line in done.stderr.splitlines() if line.startswith("route:")], flush=True)
+    return done
 
 
 def summary(case, name="run"):

@@ -32,7 +32,7 @@ Result<plan::Plan> plan_job(job::Config config, const plan::Device& device, int 
   const auto before = cluster::resumed_config(config, /*start_anew=*/false);
   if (!job::is_python_model(config))
     return plan::make_plan(config, device, nodes, cluster::dry_run_in_worker, before.has_value());
-  cluster::keep_python_choices(config, before);
+  TESON_TRY_VOID(cluster::keep_python_choices(config, before));
   config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
   TESON_TRY(const auto python, cluster::plan_python_model(config));
   if (python.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;

@@ -127,14 +127,22 @@ Result<void> take_route(job::Config& config) {
 
 }  // namespace
 
-void keep_python_choices(job::Config& config, const std::optional<job::Config>& before) {
-  if (!before || !job::is_python_model(config)) return;
-  if (config.train.route.value_or(job::Route::automatic) == job::Route::automatic)
+Result<void> keep_python_choices(job::Config& config, const std::optional<job::Config>& before) {
+  if (!before || !job::is_python_model(config)) return {};
+  // With a route, the module is built in another way, and frozen weights might get other values.
+  if (!before->train.route && config.train.route == job::Route::compiler) {
+    return fail(ErrorKind::invalid,
+                "train.route: this run began without a route, and stays eager; leave the key out, "
+                "or continue in a new run whose train.init_from names this one");
+  }
+  if (!before->train.route ||
+      config.train.route.value_or(job::Route::automatic) == job::Route::automatic)
     config.train.route = before->train.route;
   if (!config.data.dataset_size && config.data.dataset == before->data.dataset)
     config.data.dataset_size = before->data.dataset_size;
   if (!config.data.document_masking && before->data.document_masking == false)
     config.data.document_masking = false;
+  return {};
 }
 
 Result<void> prepare_python_model(job::Config& config, const data::PreparedCorpus* corpus,

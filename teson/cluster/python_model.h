@@ -13,7 +13,7 @@ namespace teson::cluster {
 
 /// Gives `config` what prepare_python_model settled for the resumed run (`before`), wherever the
 /// user has left the choice open.
-void keep_python_choices(job::Config& config, const std::optional<job::Config>& before);
+Result<void> keep_python_choices(job::Config& config, const std::optional<job::Config>& before);
 
 /// Builds a Python model once in a child process, exports it into job::model_dir if the compiler
 /// can serve, and prints the route. Settles train.route and what else follows from the model and

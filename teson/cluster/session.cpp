@@ -126,7 +126,6 @@ void keep_arithmetic(job::Config& config, bool start_anew) {
                                                                  : job::DeviceKind::cpu;
   }
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
-  keep_python_choices(config, before);
   choose_engine(config, before);
 }
 
@@ -532,6 +531,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   if (options.dry_run) return print_dry_run(hosts, config, options, stop);
   TESON_TRY(auto pretrained, find_pretrained(config, Needs::weights, options.start_anew, stop));
   keep_arithmetic(config, options.start_anew);
+  TESON_TRY_VOID(keep_python_choices(config, resumed_config(config, options.start_anew)));
   TESON_TRY(const auto folder_options, choose_start(config, options, stop));
   GpuCheck check{.is_resumed = resumed_config(config, options.start_anew).has_value()};
   if (pretrained.tokenizer) check.vocabulary = pretrained.tokenizer->vocabulary_size();

@@ -111,6 +111,7 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
     ValueId to = adds ? node.adds_to[0] : node.results[0];
     const Value &left = graph.at(node.arguments[first].values[0]),
                 &right = graph.at(node.arguments[first + 1].values[0]);
+    if (left.dtype != right.dtype) continue;  // libtorch refuses it
     const bool is_narrow = left.dtype == at::kBFloat16;
     if (is_narrow ? own.bf16 == nullptr : own.fp32 == nullptr || left.dtype != at::kFloat) continue;
     if (!fits(left) || !fits(right) || !graph.at(to).contiguous() || left.sizes[0] < rows_min ||

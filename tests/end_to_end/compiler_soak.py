@@ -103,6 +103,18 @@ def packed_documents_give_the_losses_of_hooks(case):
             assert all(math.isclose(*pair, rel_tol=1e-5) for pair in zip(found, expected)), found
 
 
+def norms_and_buffers_give_the_losses_of_hooks_in_both_dtypes(case):
+    sets = [*job("Convolutional"), f"data.function={ZOO}:pair", "train.evaluate_batches=2"]
+    # The bias before batch norm gets only rounding errors as its gradient, which Adam would follow.
+    sets += [f"data.validation_function={ZOO}:held_out", "optimizer.method=sgd"]
+    expected = losses_of(train(case, [*sets, "train.route=hooks"]))
+    for compute, tolerance in (("fp32", 1e-5), ("bf16", 1e-2)):
+        run = train(case, [*sets, f"train.compute={compute}"])
+        assert route_of(run) == "compiler", run.text()
+        found = losses_of(run)
+        assert all(math.isclose(*two, rel_tol=tolerance) for two in zip(found, expected)), found
+
+
 def the_test_device_has_one_hash_for_dropout_and_lora_in_bf16(case):
     for name in ("gpt2", "lora"):
         alone = on_device.train(case, job(name))
@@ -132,5 +144,6 @@ if __name__ == "__main__":
         three_cases_take_hooks,
         a_late_change_of_shape_ends_the_run_and_hooks_resume_it,
         packed_documents_give_the_losses_of_hooks,
+        norms_and_buffers_give_the_losses_of_hooks_in_both_dtypes,
         the_test_device_has_one_hash_for_dropout_and_lora_in_bf16,
     )

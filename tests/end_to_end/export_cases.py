@@ -13,6 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from teson.models.deferred import build_deferred
 from teson.models.prepare import prepare
+from teson.prepare.problems import InputError
 
 LENGTH = 8
 SETTINGS = {
@@ -30,7 +31,8 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         self.embed, self.head = nn.Embedding(32, 8), nn.Linear(8, 32)
-        self.passes = 0
+        self.passes, self.memory, self.schedule = 0, None, {"step": 0}
+        self.register_buffer("running_mean", torch.zeros(()))
         self.set_up()
 
     def set_up(self):
@@ -71,6 +73,11 @@ def count_in_global(self, x, *_):
     return x
 
 
+def replace_buffer(self, x, *_):
+    self.running_mean = 0.9 * self.running_mean + 0.1 * x.detach().mean()
+    return x
+
+
 def compress_saved(self, x, *_):
     with torch.autograd.graph.saved_tensors_hooks(lambda t: t.half(), lambda t: t.float()):
         return x * x
@@ -94,6 +101,11 @@ def what_a_graph_would_lose_takes_hooks():
         "the values in a tensor (": lambda s, x, *_: x if x.sum() > 0 else -x,
         "the values in a tensor": lambda s, x, *_: x + x[x > 0].sum(),
         "enables autocast": autocast_inside,
+        "inference_mode": lambda s, x, *_: x * torch.inference_mode()(torch.sin)(x).clone(),
+        "requires_grad": lambda s, x, *_: (s.head.requires_grad_(False), x)[1],
+        "forward changes memory": lambda s, x, *_: (setattr(s, "memory", x.detach()), x)[1],
+        "forward changes running_mean": replace_buffer,
+        "forward changes schedule": lambda s, x, *_: (s.schedule.update(step=1), x)[1],
     }
     set_ups = {
         "head.weight has a gradient hook": lambda s: s.head.weight.register_hook(torch.neg),
@@ -114,6 +126,15 @@ def what_a_graph_would_lose_takes_hooks():
         middle=lambda s, x, *_: x * s.view,
     )
     assert "view is made of a parameter" in found["reason"], found
+
+
+def weights_tied_through_their_data_are_refused():
+    try:
+        export(set_up=lambda s: setattr(s.head.weight, "data", s.embed.weight.data))
+    except InputError as error:
+        assert "share memory, but are two parameters" in str(error), error
+    else:
+        raise AssertionError("it was accepted")
 
 
 def activation_checkpointing_becomes_recomputation():
@@ -183,7 +204,25 @@ def deferred_tensors_have_their_values_and_take_no_memory():
     assert not torch.equal(first, second) and abs(first.std() * (3 * 2048) ** 0.5 - 1) < 0.01
 
 
+def mapped_weights_keep_their_changes():
+    header = json.dumps({"w": {"dtype": "F32", "shape": [1 << 18], "data_offsets": [0, 1 << 20]}})
+    start = (120).to_bytes(8, "little") + header.ljust(120).encode()
+    pathlib.Path("w.safetensors").write_bytes(start + b"\0\0\x80\x3f" * (1 << 18))
+
+    def mapped():
+        storage = torch.UntypedStorage.from_file("w.safetensors", False, 128 + (1 << 20))
+        return torch.empty(0).set_(storage[128:])
+
+    early = mapped().mul_(3)
+    module, initial = build_deferred(lambda: nn.ParameterList([early, mapped().mul_(5), mapped()]))
+    assert [initial.values(weight).unique().item() for weight in module] == [3, 5, 1]
+    places = [initial.file_range(weight) for weight in module]
+    assert places[:2] == [None, None] and places[2][0].offset == 128, places
+
+
 if __name__ == "__main__":
+    mapped_weights_keep_their_changes()
+    weights_tied_through_their_data_are_refused()
     what_a_graph_would_lose_takes_hooks()
     activation_checkpointing_becomes_recomputation()
     only_causal_masks_are_replaced()

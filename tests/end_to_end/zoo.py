@@ -127,7 +127,7 @@ def vit():
 
 
 class Convolutional(nn.Module):
-    """Batch norm, a frozen layer, an unused one, and in-place operators."""
+    """Batch norm, a frozen layer, an unused one, an fp32 buffer, and in-place operators."""
 
     def __init__(self):
         super().__init__()
@@ -135,6 +135,8 @@ class Convolutional(nn.Module):
         self.body = nn.Sequential(
             nn.Conv1d(16, 24, 3, padding=1), nn.BatchNorm1d(24), nn.ReLU(inplace=True)
         )
+        self.register_buffer("offsets", torch.linspace(-1, 1, 24))
+        self.norm = nn.LayerNorm(24)
         self.unused, self.head = nn.Linear(4, 4), nn.Linear(24, VOCABULARY)
 
     def forward(self, inputs, targets):
@@ -142,7 +144,9 @@ class Convolutional(nn.Module):
         x[:, 0] *= 2
         with torch.no_grad():
             scale = x.float().abs().mean().to(x.dtype)
-        return F.cross_entropy(self.head(x / scale).flatten(0, 1), targets.flatten())
+        return F.cross_entropy(
+            self.head(self.norm(x / scale) + self.offsets).flatten(0, 1), targets.flatten()
+        )
 
 
 def pair(step, lane, microbatch):
@@ -152,6 +156,10 @@ def pair(step, lane, microbatch):
     targets = tokens[:, 1:].clone()
     targets[0, : 3 * lane] = -100
     return tokens[:, :-1], targets
+
+
+def held_out(index):
+    return pair(99, 0, index)
 
 
 def small_pair(step, lane, microbatch):

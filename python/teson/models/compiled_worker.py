@@ -38,6 +38,10 @@ class _Packer:
         parsed = json.loads(settings)
         seed_all(parsed["train.seed"] % 2**32)
         self._batches = open_batches(parsed)
+        # Python's shape functions describe CUDA's kernels, and would replace libtorch's in a
+        # capture. rank_torch.so loads with one version of torch only, so this name holds.
+        registrations: Any = sys.modules["torch._meta_registrations"]
+        registrations._meta_lib_dont_use_me_use_register_meta._destroy()
 
     def pack(
         self,

@@ -25,7 +25,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .mapped_file import FileRange, mapped_range
+from .mapped_file import FileRange, mapped_range, mapped_starts
 
 EAGER_BYTES = 128 << 20
 DEFERRED_BYTES_MIN = 256 << 10
@@ -103,6 +103,7 @@ class InitialValues:
 
     def __init__(self) -> None:
         self._histories: Any = WeakIdKeyDictionary()
+        self._older_mappings = mapped_starts()  # nobody has seen what was written to these
 
     def values(self, tensor: torch.Tensor) -> torch.Tensor:
         """Computes a deferred tensor anew at each call. Ask before `tensor.data` is replaced."""
@@ -137,7 +138,7 @@ class InitialValues:
             return None
         storage = tensor.untyped_storage()
         if storage not in self._histories:
-            file = mapped_range(storage.data_ptr())
+            file = mapped_range(storage.data_ptr(), self._older_mappings)
             self._histories[storage] = _History(storage.nbytes(), file) if file else None
         history: _History | None = self._histories[storage]
         return history

@@ -6,8 +6,10 @@ import os
 import random
 import sys
 import traceback
-from collections.abc import Iterator, Sized
+from collections import deque
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import islice
 from typing import Any
 from unittest import mock
 
@@ -27,6 +29,8 @@ _GRADIENT_CALLS = {
 }
 # rewrites.py replaces this operator by ATen's, which has the same derivative.
 _KNOWN_FUNCTION = "transformers_grouped_mm_fallback"
+_PARTS_MAX = 256  # of a list or dict that are compared
+_SETS_REQUIRES_GRAD = (torch.Tensor.requires_grad_, torch.Tensor.requires_grad.__set__)  # type: ignore[attr-defined]
 _OWN_CODE = (os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__)), "<")
 
 
@@ -50,6 +54,10 @@ class Guard(TorchFunctionMode):
             (os.path.join(_OWN_CODE[0], "_"), os.path.join(_OWN_CODE[0], "fx"))
         ):
             self._note(f"forward {_GRADIENT_CALLS[func]}")
+        elif func in _SETS_REQUIRES_GRAD and isinstance(args[0], torch.nn.Parameter):
+            self._note("forward sets a parameter's requires_grad")
+        elif torch.is_inference_mode_enabled():
+            self._note("forward uses torch.inference_mode, not torch.no_grad")
         return func(*args, **(kwargs or {}))
 
     @contextmanager
@@ -87,7 +95,7 @@ class Guard(TorchFunctionMode):
             patches.enter_context(self)
             yield
         after = _python_state(self._module)
-        changed = [name for name, value in before.items() if after.get(name) != value]
+        changed = [name for name in {**before, **after} if after.get(name) != before.get(name)]
         self._problems += [f"forward changes {name}, which a graph would not" for name in changed]
 
     def check(self) -> None:
@@ -116,7 +124,10 @@ def _python_state(module: torch.nn.Module) -> dict[str, object]:
     numpy = sys.modules.get("numpy")
     if numpy is not None:
         state["the state of NumPy's random"] = _fingerprint(numpy.random.mtrand._rand)
-    namespaces = {f"{name}." if name else "": vars(part) for name, part in module.named_modules()}
+    namespaces = {
+        f"{name}." if name else "": {**part._parameters, **part._buffers, **vars(part)}
+        for name, part in module.named_modules()
+    }
     for file in {sys.modules.get(type(part).__module__) for part in module.modules()}:
         if file is not None and "site-packages" not in getattr(file, "__file__", "site-packages"):
             namespaces[f"{file.__name__}."] = vars(file)
@@ -127,8 +138,9 @@ def _python_state(module: torch.nn.Module) -> dict[str, object]:
     return state
 
 
-def _fingerprint(value: object) -> object:
-    if isinstance(value, (bool, int, float, str)):
+def _fingerprint(value: object, depth: int = 2) -> object:
+    """Is equal before and after a pass unless it has changed `value`; None for other objects."""
+    if value is None or isinstance(value, (bool, int, float, str)):
         return repr(value)
     if isinstance(value, torch.Tensor):
         return id(value)
@@ -137,4 +149,7 @@ def _fingerprint(value: object) -> object:
     if type(value).__module__.startswith("numpy.random"):
         generator = getattr(value, "bit_generator", getattr(value, "_bit_generator", None))
         return None if generator is None else repr(generator.__getstate__())
-    return len(value) if type(value) in (list, dict, set) and isinstance(value, Sized) else None
+    if not isinstance(value, (list, dict, set, deque)):
+        return None
+    parts = islice(value.values() if isinstance(value, dict) else value, _PARTS_MAX)
+    return len(value), [_fingerprint(part, depth - 1) for part in parts] if depth else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
@@ -32,17 +33,24 @@ class FileRange:
         return data
 
 
-def mapped_range(address: int) -> FileRange | None:
+def _mappings() -> Iterator[tuple[range, FileRange]]:
     with open("/proc/self/maps", "rb") as maps:
         for line in maps:
-            if b" /" not in line:
-                continue
-            span, _, offset, _, _, name = line.rstrip(b"\n").split(maxsplit=5)
-            begin, end = (int(bound, 16) for bound in span.split(b"-"))
-            if begin <= address < end:
-                path = os.fsdecode(name)
-                found = FileRange(path, int(offset, 16) + address - begin)
-                return found if _is_safetensors(path) else None
+            if b" /" in line:
+                span, _, offset, _, _, name = line.rstrip(b"\n").split(maxsplit=5)
+                begin, end = (int(bound, 16) for bound in span.split(b"-"))
+                yield range(begin, end), FileRange(os.fsdecode(name), int(offset, 16))
+
+
+def mapped_starts() -> set[int]:
+    return {addresses.start for addresses, _ in _mappings()}
+
+
+def mapped_range(address: int, ignored_starts: set[int]) -> FileRange | None:
+    for addresses, file in _mappings():
+        if address in addresses:
+            counts = addresses.start not in ignored_starts and _is_safetensors(file.path)
+            return file.after(address - addresses.start) if counts else None
     return None
 
 

@@ -72,6 +72,11 @@ class _Exporter:
         self._folder.mkdir(exist_ok=True)
         if not any(entry.kind == "trained" for entry in self._state.entries):
             raise InputError(f"{self._settings['model.module']} has no parameter to train")
+        if self._settings["train.route"] and (names := self._state.shared_memory()):
+            raise InputError(
+                f"{names[0]} and {names[1]} share memory, but are two parameters; to tie them, "
+                "assign the parameter itself, as in head.weight = embedding.weight"
+            )
         path = self._folder / MODEL_FILE
         before = json.loads(path.read_bytes()) if self._request["resumes"] and path.exists() else {}
         model = {
@@ -89,6 +94,10 @@ class _Exporter:
         if model["route"] == "compiler" or self._settings["train.route"] != "compiler":
             with _replacing(path) as file:
                 file.write(json.dumps(model).encode())
+            if model["route"] == "hooks":
+                for stale in self._folder.iterdir():
+                    if stale != path:
+                        stale.unlink()
         batches = self._batches
         return {
             "route": model["route"],
@@ -100,8 +109,6 @@ class _Exporter:
 
     def _export(self, before: dict[str, Any]) -> dict[str, Any]:
         if self._request["obstacle"]:
-            if not before:
-                (self._folder / WEIGHTS_FILE).unlink(missing_ok=True)
             raise Unsupported(self._request["obstacle"])
         if self._batches is not None and (refusal := open_library(with_libtorch=True)[1]):
             raise Unsupported(str(refusal))

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from .precision import fixed_batch_norm, matmuls_in_bf16, norms_in_fp32
 from .program import Program, Value
 
 aten = torch.ops.aten
@@ -101,4 +102,27 @@ def experts(program: Program, call: Value) -> Value | None:
     return program.call(aten._grouped_mm.default, *call.args.values())
 
 
-REWRITES = (mean_square, rotary, cross_entropy, experts)
+def expert_counts(program: Program, call: Value) -> Value | None:
+    """Traced on a CPU, they count tokens by a float `histc`, which deterministic CUDA refuses."""
+    if not call.is_a(aten.histc.default) or not call.args["self"].is_a(aten.to.dtype):
+        return None
+    converted, bins = call.args["self"], call.args.get("bins", 100)
+    experts = converted.args["self"]
+    has_unit_bins = (call.args.get("min", 0), call.args.get("max", 0)) == (0, bins - 1) and bins > 1
+    if not has_unit_bins or experts.like.is_floating_point() or not program.can_repeat(converted):
+        return None
+    column = program.call(aten.reshape.default, experts, [-1, 1])
+    matches = program.call(aten.eq.Tensor, column, program.call(aten.arange.default, bins))
+    return program.call(aten.sum.dim_IntList, matches, [0], dtype=call.like.dtype)
+
+
+REWRITES = (
+    mean_square,
+    rotary,
+    cross_entropy,
+    experts,
+    expert_counts,
+    fixed_batch_norm,
+    norms_in_fp32,
+    matmuls_in_bf16,
+)

@@ -57,6 +57,15 @@ class State:
     def is_view_of_parameter(self, tensor: torch.Tensor) -> bool:
         return tensor.untyped_storage()._cdata in self._storages
 
+    def shared_memory(self) -> tuple[str, str] | None:
+        """Two parameters that overlap. In flat storage each would get memory of its own."""
+        trained = [e for e in self.entries if e.kind == "trained" and e.initial.is_contiguous()]
+        trained.sort(key=lambda entry: entry.initial.data_ptr())
+        for first, second in zip(trained, trained[1:]):
+            if 0 < second.initial.data_ptr() < first.initial.data_ptr() + first.initial.nbytes:
+                return first.name, second.name
+        return None
+
     def cast(self) -> None:
         """Gives the module tensors like those that a graph reads. They have no values."""
         for entry in self.entries:
@@ -67,7 +76,8 @@ class State:
                 raise Unsupported(f"{entry.name} is no dense tensor")
         for entry in self.entries:
             if entry.tensor.is_floating_point():
-                entry.tensor.data = torch.empty(entry.tensor.shape, dtype=self.dtype)
+                dtype = torch.float32 if entry.kind == "averaged" else self.dtype
+                entry.tensor.data = torch.empty(entry.tensor.shape, dtype=dtype)
         for tensor in self._module.parameters():
             if self.index_of(tensor) is None:
                 tensor.data = self._initial.values(tensor)

@@ -214,11 +214,9 @@ def trace(task: Task, state: State, batch: Any, *, from_corpus: bool) -> Trace:
         inputs.append(value)
     packed = inputs[-1] if from_corpus and tensors[0].dim() == 3 else None
     try:
-        *mutated, loss, count = _Converter(program, packed).run(exported.graph_module, inputs)
+        *_, loss, count = _Converter(program, packed).run(exported.graph_module, inputs)
     except (AttributeError, LookupError, RuntimeError, TypeError) as error:
         raise Unsupported(f"its exported graph cannot be converted: {error!r}") from error
-    if mutated:
-        raise Unsupported("forward replaces a buffer")
     # The trailing calls make each the last of its list, after all writes.
     count = program.call(aten.sum.default, count)
     if count.sources & ~(Source.BATCH | Source.POSITIONS):

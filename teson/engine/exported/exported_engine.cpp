@@ -138,6 +138,8 @@ Result<void> check_exported(const job::Config& config, const std::filesystem::pa
     if (is_for_cpus && target == graph::Target::gpu)
       return fail(ErrorKind::invalid, fmt::format("its graph has {}, which GPUs lack", name));
   }
+  if (std::error_code code; !std::filesystem::exists(folder / "evaluation.json", code)) return {};
+  TESON_TRY_VOID(capture_exported(config, folder, target, /*training=*/false));
   return {};
 }
 

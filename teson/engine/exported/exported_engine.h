@@ -35,7 +35,7 @@ Result<CapturedModel> capture_exported(const job::Config& config,
                                        const std::filesystem::path& folder, graph::Target target,
                                        bool training);
 
-/// Compiles the training pass of the model in `folder` for the job's device, without running it.
+/// Compiles the model in `folder` for the job's device, without running it.
 /// The error says why the compiler cannot serve the model.
 Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder);
 

@@ -1,7 +1,6 @@
 #include "teson/graph/internal/shapes.h"
 
 #include <algorithm>
-#include <exception>
 #include <iterator>
 #include <mutex>
 #include <unordered_set>
@@ -114,12 +113,6 @@ void infer_results(const c10::OperatorHandle& op, Stack& stack) {
       const std::lock_guard lock(mutex);
       to_try.insert(op.operator_name());
     }
-    stack = arguments;
-    try_on_cpu(op, stack);
-  } catch (const c10::Error&) {
-    throw;
-  } catch (const std::exception&) {
-    // A process with Python has its shape functions too, and some accept only what GPUs do.
     stack = arguments;
     try_on_cpu(op, stack);
   }

@@ -1,10 +1,11 @@
 """Every mesh, and every fault in every collective, on the test device."""
 
 import itertools
+import shlex
 
 from harness import SOURCE, main
 from namespaces import Cluster
-from on_device import assert_planned_peak, environment, mesh, plan, sha_of, teson, train
+from on_device import SETS, assert_planned_peak, environment, mesh, plan, sha_of, teson, train
 
 SHARES = ("update", "gradients", "weights")
 PATIENT = ["cluster.heartbeat_ms=1000"]
@@ -39,6 +40,24 @@ def nccl_scopes_on_two_hosts(case, *arguments, **controls):
 def a_replica_on_two_hosts_uses_nccl(case):
     for scopes in nccl_scopes_on_two_hosts(case):
         assert {"all_gather", "reduce_scatter"} <= scopes, scopes
+
+
+def a_controller_without_gpus_evaluates_on_a_node(case):
+    sets = [*SETS, *PATIENT, "train.evaluate_batches=2"]
+    device = environment(allow_sync=1)
+    with Cluster(1, case.folder) as cluster:
+        ssh = case.folder / "ssh-to-gpus"
+        words = shlex.join(f"{name}={value}" for name, value in device.items())
+        ssh.write_text(f'#!/bin/sh\nexec env {words} {cluster.ssh} "$@"\n')
+        ssh.chmod(0o755)
+        run = case.train(
+            sets=sets,
+            arguments=["--hosts=n1", "--gpus-per-node=1"],
+            prefix=cluster.on_near(),
+            env={"TESON_SSH": str(ssh)},
+        )
+    local = case.train("local", sets=[*sets, "cluster.replicas=1"], env=device)
+    assert run.summary()["val_loss"] == local.summary()["val_loss"] is not None, run.text()
 
 
 def an_encrypted_replica_on_two_hosts_uses_no_nccl(case):
@@ -122,6 +141,7 @@ main(
     the_self_test_passes,
     all_meshes_of_up_to_8_ranks_have_one_hash,
     a_replica_on_two_hosts_uses_nccl,
+    a_controller_without_gpus_evaluates_on_a_node,
     an_encrypted_replica_on_two_hosts_uses_no_nccl,
     init_from_on_4_shards_has_the_hash_of_one_worker,
     a_fault_in_any_collective_keeps_the_hash,

@@ -1,8 +1,9 @@
 # ctest: parallel
 """Machines that seem to be sick while a run trains on them: its work moves away before they fail, and no wrong alarm moves all of it."""
 
+import on_device
 from chain import chain, events
-from harness import ENDLESS, main, wait_until
+from harness import ENDLESS, TESON, main, wait_until
 from namespaces import Cluster
 
 SETS = ["train.steps=400", "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3"]
@@ -77,5 +78,23 @@ def the_only_replica_leaves_with_a_checkpoint(case):
     case.assert_same_bits(run, SETS)
 
 
+def a_job_that_no_host_can_run_ends_and_blames_none(case):
+    with Cluster(2, case.folder) as cluster:
+        def train(name, status, *arguments, sets=(), **controls):
+            run = case.train(name, status, sets=[*on_device.SETS, *sets], arguments=["--hosts=n1,n2", *arguments], prefix=cluster.on_near(),
+                             env={"TESON_SSH": str(cluster.ssh), **on_device.environment(**controls)})
+            listed = run.folder / "bad_hosts.tsv"
+            assert not listed.exists() or listed.read_text() == "", run.text()
+            return run.summary()["reason"]
+
+        assert "expected 2 GPUs, found 1" in train("few", 1, "--gpus-per-node=2", count=1)
+        # The admission check passes, and then every worker fails.
+        broken = case.folder / "broken"
+        broken.write_text(f"#!/bin/sh\nTESON_TEST_DEVICE_COUNT=0 exec {TESON.resolve()}-worker rank\n")
+        broken.chmod(0o755)
+        assert "no GPU" in train("mistake", 2, sets=[f"model.module={broken}", "cluster.buckets=[]"], count=1)
+
+
 if __name__ == "__main__":
-    main(work_leaves_a_machine_whose_gpu_is_gone, an_alarm_on_most_machines_moves_the_work_of_one, the_only_replica_leaves_with_a_checkpoint)
+    main(work_leaves_a_machine_whose_gpu_is_gone, an_alarm_on_most_machines_moves_the_work_of_one, the_only_replica_leaves_with_a_checkpoint,
+         a_job_that_no_host_can_run_ends_and_blames_none)

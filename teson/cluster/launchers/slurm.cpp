@@ -188,7 +188,7 @@ std::filesystem::path log_file(const job::RunPaths& paths) {
 
 int slurm_nodes() {
   const char* nodes = std::getenv("SLURM_JOB_NUM_NODES");
-  return nodes ? std::atoi(nodes) : 0;
+  return parse_number<int>(nodes != nullptr ? nodes : "").value_or(0);
 }
 
 int parse_gpus_per_node(std::string_view text) {

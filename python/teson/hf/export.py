@@ -91,8 +91,12 @@ def _merged_weights(trained: TrainedModel) -> dict[str, _Weight]:
     adapters: dict[tuple[torch.nn.Module, str], list[Any]] = {}
     if trained.adapted is not None:
         _read_adapters(trained, torch.float32)
-        for layer in model.modules():
-            if isinstance(layer, need("peft.tuners.lora").LoraLayer):
+        for name, layer in list(model.named_modules()):
+            if isinstance(layer, need("peft.utils").ModulesToSaveWrapper):
+                # `unload` would put the untrained original back.
+                parent, _, key = name.rpartition(".")
+                setattr(model.get_submodule(parent), key, layer.modules_to_save["default"])
+            elif isinstance(layer, need("peft.tuners.lora").LoraLayer):
                 place = (layer.get_base_layer(), getattr(layer, "parameter_name", "weight"))
                 adapters.setdefault(place, []).append(layer)
         trained.adapted.unload()

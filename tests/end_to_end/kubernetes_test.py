@@ -45,7 +45,7 @@ def the_objects_are_what_a_strict_cluster_takes(case):
             assert made.split() == ["secret/tiny", "service/tiny", "serviceaccount/tiny", "role.rbac.authorization.k8s.io/tiny",
                                     "rolebinding.rbac.authorization.k8s.io/tiny", "job.batch/tiny"], made
         cluster.kubectl("create", "rolebinding", "user", "--namespace=strict", "--clusterrole=admin", "--user=user")
-        on_gpus = ["--gpus-per-node", "8", "--set", "train.memory_budget=1e15"]
+        on_gpus = ["--gpus-per-node", "8"]
         for config, more in [(TINY, ["--nodes", "2", "--set", "run.name=no"]), *((path, ["--nodes", "2"]) for path in SOURCE.glob("configs/f*.toml")),
                              *((SOURCE / f"configs/llama3_{size}.toml", ["--nodes", nodes, *on_gpus]) for size, nodes in SHIPPED)]:
             printed = subprocess.run([TESON, "train", config, "--on", "kubernetes", "--image", "none", "--dry-run", *more], capture_output=True, text=True, check=False)

@@ -3,6 +3,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "teson/cluster/choose_device.h"
+
 namespace teson::cluster {
 namespace {
 
@@ -30,6 +32,19 @@ TEST(AssignGpus, refuses_what_cannot_work) {
   job::Config on_cpus = sharded_by(1);
   on_cpus.train.device = job::DeviceKind::cpu;
   EXPECT_THAT(assign_gpus(on_cpus, {1, 2}).error().message, HasSubstr("train.device"));
+}
+
+TEST(PresumedDevice, a_pods_gpus_bind_only_a_new_job) {
+  using enum job::DeviceKind;
+  job::Config config;
+  config.train.device = automatic;
+  EXPECT_EQ(presumed_device(config, std::nullopt, true), cuda);
+  EXPECT_EQ(presumed_device(config, std::nullopt, false), automatic);
+  job::Config before;
+  before.train.device = cpu;
+  EXPECT_EQ(presumed_device(config, before, true), cpu);
+  config.model.module = "model.py:Net";
+  EXPECT_EQ(presumed_device(config, std::nullopt, true), automatic);
 }
 
 }  // namespace

@@ -27,6 +27,15 @@ bool defaults_to_cpus(const job::Config& config) {
          config.model.module != job::transformers_module;
 }
 
+job::DeviceKind presumed_device(const job::Config& config, const std::optional<job::Config>& before,
+                                bool has_gpus) {
+  using enum job::DeviceKind;
+  if (config.train.device != automatic) return config.train.device;
+  // Before there was a choice, all runs were on CPUs.
+  if (before) return before->train.device == cuda ? cuda : cpu;
+  return has_gpus && !defaults_to_cpus(config) ? cuda : automatic;
+}
+
 namespace {
 
 Result<std::string> list_local_devices() {

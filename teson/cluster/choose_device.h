@@ -12,6 +12,11 @@ bool has_gpu_driver();
 /// Whether train.device = "auto" means CPUs for this job, even where there are GPUs.
 bool defaults_to_cpus(const job::Config& config);
 
+/// What train.device stands for before any hardware is seen. A resumed run (`before`) keeps its
+/// device; a new one that `has_gpus` from its scheduler must use them. Otherwise "auto" stays.
+job::DeviceKind presumed_device(const job::Config& config, const std::optional<job::Config>& before,
+                                bool has_gpus);
+
 /// Settles train.device before anything starts, and says which GPUs there are if they are taken.
 /// `invalid` if one is asked for and this machine has none, which says what was found; or if
 /// the rest of the configuration does not go with what was chosen.

@@ -1,5 +1,7 @@
 #include "teson/cluster/resume.h"
 
+#include <algorithm>
+
 #include <fmt/format.h>
 
 #include "teson/checkpoint/checkpoint.h"
@@ -23,6 +25,16 @@ bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step)
     if (id && (!step || id->step == static_cast<std::uint64_t>(*step))) return true;
   }
   return false;
+}
+
+std::int64_t newest_checkpoint_step(const job::Config& config) {
+  std::int64_t newest = 0;
+  std::error_code code;
+  for (const auto& entry : fs::directory_iterator(job::checkpoint_dir(config), code)) {
+    if (const auto id = checkpoint::parse_folder_name(entry.path().filename().string()))
+      newest = std::max(newest, static_cast<std::int64_t>(id->step));
+  }
+  return newest;
 }
 
 Result<void> refuse_checkpoints_of_another_run(const job::Config& config) {

@@ -17,6 +17,9 @@ std::optional<job::Config> resumed_config(const job::Config& config, bool start_
 /// Whether there is a checkpoint of this step, or of any.
 bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step = std::nullopt);
 
+/// 0 if there is none.
+std::int64_t newest_checkpoint_step(const job::Config& config);
+
 /// Refuses checkpoints that another run wrote and still calls its own: two runs of one
 /// configuration would go on from each other's. Those of a run that was moved, or removed, are
 /// free. Opens one; reads no arrays.

@@ -17,6 +17,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/enum_name.h"
 #include "teson/base/file.h"
+#include "teson/base/parse_number.h"
 #include "teson/cluster/assign_gpus.h"
 #include "teson/cluster/choose_device.h"
 #include "teson/cluster/control/bad_hosts.h"
@@ -120,11 +121,9 @@ void presume_steps(job::Config& config, bool start_anew) {
 void keep_arithmetic(job::Config& config, bool start_anew) {
   auto& train = config.train;
   const auto before = resumed_config(config, start_anew);
-  // Before there was a choice, all were on processors.
-  if (before && train.device == job::DeviceKind::automatic) {
-    train.device = before->train.device == job::DeviceKind::cuda ? job::DeviceKind::cuda
-                                                                 : job::DeviceKind::cpu;
-  }
+  const char* const pod_gpus = std::getenv(pod_gpus_variable);
+  train.device = presumed_device(
+      config, before, pod_gpus != nullptr && parse_number<int>(pod_gpus).value_or(0) > 0);
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
   choose_engine(config, before);
 }
@@ -431,15 +430,17 @@ Result<ExitStatus> train_by_kubernetes(job::Config config, const SessionOptions&
   if (const int gpus = gpus_of(pods); pods.gpus_per_node > 0) {
     TESON_TRY(config, assign_gpus(config, {std::max(options.hosts.count, 1), gpus,
                                            options.keeps_replicas}));
-  } else if (gpus > 0 && config.train.device == job::DeviceKind::automatic) {
-    config.train.device = job::DeviceKind::cuda;
-    TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the job on GPUs (--limits)"));
   } else if (gpus == 0 && config.train.device == job::DeviceKind::cuda) {
     console::tell(
         "teson: train.device is \"cuda\", but the pods request no GPUs (--gpus-per-node)\n");
   }
   TESON_TRY_VOID(job::check_faults(faults, config));
-  pods.grace = expected_grace(config);
+  // Only the first pod sees whether the run has begun, so it settles "auto".
+  job::Config presumed = config;
+  presumed.train.device = presumed_device(config, std::nullopt, gpus_of(pods) > 0);
+  if (presumed.train.device == job::DeviceKind::automatic)
+    presumed.train.device = job::DeviceKind::cpu;
+  pods.grace = expected_grace(presumed);
   pods.nodes = options.hosts.count;
   pods.spares = options.hosts.spares;
   pods.encrypt = options.hosts.encrypt;
@@ -570,7 +571,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   {
     const auto scheduler = current_scheduler(folder.paths());
     Controller controller(config, folder, prepared, faults, hosts, *journal, target.queue,
-                          scheduler.get());
+                          journal->committed_before(), scheduler.get());
     target.controller = &controller;
     if (options.time) controller.end_after(began + *options.time);
     end = controller.run();
@@ -589,14 +590,12 @@ std::uintmax_t bytes_of(const std::filesystem::path& file) {
 Result<void> refuse_short_time_limit(const job::RunPaths& paths) {
   const auto scheduler = current_scheduler(paths);
   if (!scheduler || scheduler->renewal() != Scheduler::Renewal::requeue) return {};
-  // SLURM may send its signal a minute early.
-  const Duration notice = scheduler->notice() + 1min;
-  if (scheduler->time_left().value_or(Duration::max()) > notice) return {};
+  if (!scheduler->is_at_time_limit()) return {};
   return fail(
       ErrorKind::invalid,
       fmt::format("the job's time limit leaves no time for a step, since up to {:g} s of it "
                   "are kept for the last checkpoint; raise it (--sbatch=--time=…)",
-                  to_seconds(notice)));
+                  to_seconds(scheduler->notice() + 1min)));
 }
 
 }  // namespace

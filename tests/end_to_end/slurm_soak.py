@@ -91,6 +91,54 @@ def a_job_that_fails_on_every_node_is_not_requeued_for_ever(case):
     assert (run.folder / "bad_hosts.tsv").read_text() == "", "the nodes were blamed for it"
 
 
+def a_job_that_fails_on_a_whole_small_partition_ends_and_blames_no_node(case):
+    with Slurm(2, case.folder, gpus=1) as slurm:
+        nodes = GpuNodes(case, slurm)
+        run = nodes.start("small", "--nodes=2", "--gpus-per-node=1", sets=["checkpoint.every=5"])
+        run.wait_step(7)
+        for node in slurm.nodes:
+            nodes.fail_every_start(node)
+        assert run.wait(120).status == 1 and "no GPU" in run.summary()["reason"], run.text()
+        assert (run.folder / "bad_hosts.tsv").read_text() == "", "the nodes were blamed for it"
+        # A replica that spans both nodes blames only one of them.
+        run = nodes.start("small", "--nodes=2", "--gpus-per-node=1", sets=["checkpoint.every=5", "cluster.shards=2"])
+        assert run.wait(120).status == 1 and "1 of 2 nodes are healthy" in run.summary()["reason"], run.text()
+    assert len(events(run, "started")) == 2, run.text()
+    assert (run.folder / "bad_hosts.tsv").read_text() == "", "a node was blamed for it"
+
+
+def a_node_that_fails_admission_ends_a_watched_run_and_is_excluded_from_the_next(case):
+    with Slurm(3, case.folder, gpus=1) as slurm:
+        nodes = GpuNodes(case, slurm)
+        nodes.fail_admission("n2")
+        arguments = "watched", "--nodes=2", "--gpus-per-node=1", "--from-here"
+        run = nodes.start(*arguments)
+        assert run.wait(120).status == 1 and "admission check" in run.summary()["reason"], run.text()
+        nodes.start(*arguments).wait_step(2)
+        assert nodes.working() == ["n1", "n3"]
+
+
+def a_requeue_waits_for_a_slow_checkpoint_and_keeps_the_users_exclusions(case):
+    with Slurm(4, case.folder, gpus=1) as slurm:
+        nodes = GpuNodes(case, slurm)
+        run = nodes.start("slow", "--nodes=2", "--gpus-per-node=1", "--sbatch=--exclude=n4",
+                          sets=["checkpoint.every=0", "checkpoint.interval=off", "cluster.grace_seconds=15"],
+                          prefix=["env", "LD_PRELOAD=" + slow_storage(case)["LD_PRELOAD"]])
+        run.wait_step(5)
+        nodes.fail_every_start("n2")
+        wait_until(lambda: events(run, "resumed"), 300, run.text)
+        no_step_was_lost(run)
+        assert slurm.run("squeue", "--noheader", "--format=%x") in ("n2,n4", "n[2,4]"), run.text()
+
+
+def a_time_limit_that_leaves_no_checkpoint_ends_the_job(case):
+    with Slurm(1, case.folder) as slurm:
+        run = case.start("unsaved", sets=[*ENDLESS, "checkpoint.every=0", "checkpoint.interval=off", "cluster.grace_seconds=5"],
+                         arguments=["--nodes=1", "--sbatch=--time=3"], prefix=slurm.prefix, env={**slurm.environment(), **slow_storage(case)})
+        assert run.wait(240).status == 1 and "without a new checkpoint" in run.summary()["reason"], run.text()
+    assert len(events(run, "started")) == 1, run.text()
+
+
 def a_killed_agent_returns_and_a_lost_node_is_replaced_by_a_requeue(case):
     with Slurm(3, case.folder) as slurm:
         # Such filters must not hide the job.
@@ -123,7 +171,9 @@ def a_time_limit_that_leaves_no_step_ends_the_job(case):
         shutil.copy(TESON, case.folder / "teson")
         (case.folder / "teson-worker").write_text("#!/bin/sh\nexec sleep 1000\n")
         (case.folder / "teson-worker").chmod(0o755)
-        run = case.start("short", arguments=["--nodes=1", "--sbatch=--time=1"], program=case.folder / "teson", prefix=slurm.prefix, env=slurm.environment())
+        # A limit that the command names would be refused before the queue.
+        slurm.run("scontrol", "update", "PartitionName=main", "MaxTime=1")
+        run = case.start("short", arguments=["--nodes=1"], program=case.folder / "teson", prefix=slurm.prefix, env=slurm.environment())
         assert run.wait(120).status == 1 and "time limit leaves no time for a step" in run.text(), run.text()
     assert len(events(run, "started")) == 1, run.text()
 
@@ -160,4 +210,7 @@ if __name__ == "__main__":
     main(a_job_outlives_its_nodes, a_job_goes_on_when_its_time_is_over, a_job_makes_room_for_an_urgent_one_and_goes_on,
          a_job_without_spares_is_requeued_without_its_bad_node, a_job_that_fails_on_every_node_is_not_requeued_for_ever,
          a_killed_agent_returns_and_a_lost_node_is_replaced_by_a_requeue, a_time_limit_that_leaves_no_step_ends_the_job,
-         a_grace_time_that_is_too_short_is_named, agents_start_again_on_the_nodes_that_are_left)
+         a_grace_time_that_is_too_short_is_named, agents_start_again_on_the_nodes_that_are_left,
+         a_job_that_fails_on_a_whole_small_partition_ends_and_blames_no_node,
+         a_node_that_fails_admission_ends_a_watched_run_and_is_excluded_from_the_next,
+         a_requeue_waits_for_a_slow_checkpoint_and_keeps_the_users_exclusions, a_time_limit_that_leaves_no_checkpoint_ends_the_job)

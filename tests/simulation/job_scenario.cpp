@@ -157,7 +157,8 @@ job::RunEnd JobScenario::run_session() {
   cluster::EventQueue queue;
   job::RunEnd end;
   {
-    cluster::Controller controller(config, *folder, prepared, none, hosts, **journal, queue);
+    cluster::Controller controller(config, *folder, prepared, none, hosts, **journal, queue,
+                                   (*journal)->committed_before());
     controller.start_by(cluster_->launcher());
     tell_controller_ = [&](int signal) {
       queue.post([&controller, signal] { controller.on_signal(signal); });

@@ -40,9 +40,12 @@ std::map<std::string, BadHosts::Entry> parse_bad_hosts(std::string_view text) {
   return entries;
 }
 
-BadHosts::BadHosts(const job::RunPaths& paths)
-    : file_(paths.dir / "bad_hosts.tsv"),
-      entries_(parse_bad_hosts(read_file(file_, bad_hosts_bytes_max).value_or(""))) {
+BadHosts::BadHosts(const job::RunPaths& paths) : file_(paths.dir / "bad_hosts.tsv") {
+  reload();
+}
+
+void BadHosts::reload() {
+  if (is_saved_) entries_ = parse_bad_hosts(read_file(file_, bad_hosts_bytes_max).value_or(""));
   std::erase_if(entries_, [oldest = wall_seconds() - remembered_seconds](const auto& entry) {
     return entry.second.seconds < oldest;
   });
@@ -57,6 +60,7 @@ std::set<std::string> BadHosts::names() const {
 
 Result<void> BadHosts::add(const std::string& host, std::int64_t step, const std::string& reason) {
   const std::string line = reason.substr(0, std::min(reason.find('\n'), reason_bytes_max));
+  reload();
   // A known host keeps its step, so that retries there do not make it a suspect again.
   entries_.try_emplace(host, Entry{wall_seconds(), step, line});
   return save();
@@ -68,16 +72,19 @@ int BadHosts::suspects(std::int64_t step) const {
 }
 
 Result<void> BadHosts::acquit_suspects(std::int64_t step) {
+  reload();
   const auto acquitted =
       std::erase_if(entries_, [step](const auto& entry) { return entry.second.step == step; });
   return acquitted > 0 ? save() : Result<void>();
 }
 
-Result<void> BadHosts::save() const {
+Result<void> BadHosts::save() {
   std::string text;
   for (const auto& [host, entry] : entries_)
     text += fmt::format("{}\t{}\t{}\t{}\n", host, entry.seconds, entry.step, entry.reason);
-  return write_file_atomic(file_, text);
+  auto written = write_file_atomic(file_, text);
+  is_saved_ = written.has_value();
+  return written;
 }
 
 }  // namespace teson::cluster

@@ -25,6 +25,9 @@ class BadHosts {
   /// Reads the run's file. Damaged lines are skipped: such a host only gets another chance.
   explicit BadHosts(const job::RunPaths& paths);
 
+  /// Forgets hosts whose day is over, or whose lines the user has deleted.
+  void reload();
+
   const std::map<std::string, Entry>& entries() const { return entries_; }
   std::set<std::string> names() const;
   Result<void> add(const std::string& host, std::int64_t step, const std::string& reason);
@@ -35,10 +38,11 @@ class BadHosts {
   Result<void> acquit_suspects(std::int64_t step);
 
  private:
-  Result<void> save() const;
+  Result<void> save();
 
   std::filesystem::path file_;
   std::map<std::string, Entry> entries_;
+  bool is_saved_ = true;
 };
 
 /// Reads lines of HOST, SECONDS, STEP and REASON, separated by tabs.

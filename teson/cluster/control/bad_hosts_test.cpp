@@ -34,5 +34,14 @@ TEST(BadHosts, are_forgotten_after_a_day) {
   EXPECT_THAT(BadHosts({folder.path()}).names(), ElementsAre("new"));
 }
 
+TEST(BadHosts, a_line_that_is_deleted_during_a_session_stays_deleted) {
+  const TestFolder folder;
+  BadHosts hosts({folder.path()});
+  ASSERT_TRUE(hosts.add("repaired", 20, "no GPU"));
+  folder.write("bad_hosts.tsv", "");
+  ASSERT_TRUE(hosts.add("n2", 30, "no GPU"));
+  EXPECT_THAT(BadHosts({folder.path()}).names(), ElementsAre("n2"));
+}
+
 }  // namespace
 }  // namespace teson::cluster

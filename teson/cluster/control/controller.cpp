@@ -99,7 +99,7 @@ class Controller::Observer final : public job::RunObserver {
 Controller::Controller(const job::Config& config, job::RunFolder& folder,
                        const std::filesystem::path& prepared, const job::FaultPlan& faults,
                        const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
-                       Scheduler* scheduler)
+                       std::int64_t committed_before, Scheduler* scheduler)
     : config_(config),
       folder_(folder),
       prepared_(prepared),
@@ -108,6 +108,8 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
       journal_(journal),
       queue_(queue),
       scheduler_(scheduler),
+      committed_before_(committed_before),
+      saved_before_(newest_checkpoint_step(config)),
       groups_(static_cast<std::size_t>(config.cluster.replicas), new_group()),
       bad_hosts_(folder.paths()),
       has_trained_before_(job::has_begun(folder.paths())),
@@ -126,6 +128,7 @@ void Controller::on_committed(const job::StepReport& report) {
   const job::StepRecord& step = report.step;
   journal_.committed(report);
   if (!first_commit_) first_commit();
+  stalled_since_.reset();
   furthest_step_ = std::max(furthest_step_, step.step);
   stop_budget_.committed(step.step, step.seconds, report.committed);
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))
@@ -138,6 +141,8 @@ void Controller::on_checkpoint(const job::CheckpointReport& report) {
   const bool leaves = std::exchange(groups_.front().leaves_after_checkpoint, false);
   if (!report.written) return;
   stop_budget_.checkpoint_written(report.step, now());
+  // After a slow last checkpoint, the workers still need time to exit.
+  if (boundary_deadline_ && report.step >= furthest_step_) boundary_deadline_ = grace_end();
   warn_of_short_notice();
   if (hosts_) hosts_->checkpoint_written(report.text);
   if (evaluation_) evaluation_->add(report.step, report.text);
@@ -205,7 +210,8 @@ job::RunEnd Controller::run() {
     hosts_->wait_for_copies();
     queue_.run_until(now());  // what is to be said of them
   }
-  if (scheduler_ != nullptr) scheduler_->exclude(bad_hosts_.names());
+  refuse_futile_requeue();
+  settle_bad_hosts();
   if (end_->kind == job::EndKind::completed) measure_last_weights();
   return *end_;
 }

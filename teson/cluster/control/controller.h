@@ -20,6 +20,7 @@
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
 #include "teson/cluster/control/group_restarts.h"
+#include "teson/cluster/control/node_shortage.h"
 #include "teson/cluster/control/replica_lifecycle.h"
 #include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/event_queue.h"
@@ -43,11 +44,12 @@ namespace teson::cluster {
 /// queue.
 class Controller {
  public:
-  /// All outlive it. `scheduler` is null outside SLURM and Kubernetes.
+  /// All outlive it. `committed_before` is the newest step of earlier sessions. `scheduler` is null
+  /// outside SLURM and Kubernetes.
   Controller(const job::Config& config, job::RunFolder& folder,
              const std::filesystem::path& prepared, const job::FaultPlan& faults,
              const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
-             Scheduler* scheduler = nullptr);
+             std::int64_t committed_before, Scheduler* scheduler = nullptr);
   ~Controller();
 
   /// Runs the job to its end. Whatever happens, no process is left when the destructor returns.
@@ -151,7 +153,13 @@ class Controller {
   Blame blame() const;
   /// Restarts stranded replicas once there are hosts for them, or else asks for hosts.
   void look_for_hosts();
+  /// Whether it cannot start, or is only being tried again on a host where it could not.
+  bool cannot_start(std::size_t replica) const;
+  NodeShortage describe_shortage(const HostCensus& census);
   void remedy_shortage(const HostCensus& census);
+  void give_up_for(const NodeShortage& shortage, const HostCensus& census);
+  /// At the end: clears the hosts that were blamed for a user's mistake, and excludes the others.
+  void settle_bad_hosts();
   void leave_sick_hosts();
   std::string sick_host_of(std::size_t replica) const;
   void on_move_failed(std::size_t replica, const Error& error);
@@ -168,6 +176,8 @@ class Controller {
   void warn_of_short_notice();
   /// Ends the session at the next step boundary, within the grace period.
   void stop_in_time(const std::string& why);
+  /// At the end: fails a job that would repeat the same steps after every requeue.
+  void refuse_futile_requeue();
   void first_commit();
   /// The others save what they have at the next step boundary, if they come to one in the grace
   /// time; then the run has failed.
@@ -195,6 +205,8 @@ class Controller {
   RunJournal& journal_;
   EventQueue& queue_;
   Scheduler* const scheduler_;
+  const std::int64_t committed_before_;
+  const std::int64_t saved_before_;  ///< the step of the newest checkpoint at the start
 
   std::shared_ptr<actor::detail::Launcher> launcher_;
   const Instant began_ = now();
@@ -211,6 +223,7 @@ class Controller {
   Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected
   Instant look_for_hosts_{};  ///< next
   Instant ask_scheduler_{};   ///< next, for hosts
+  std::optional<Instant> stalled_since_;   ///< see NodeShortage::stalled
   bool has_trained_before_ = false;        ///< in an earlier session
   std::optional<Duration> slowest_start_;  ///< of the replicas that have started in this session
   std::int64_t furthest_step_ = 0;         ///< of this session
@@ -228,6 +241,7 @@ class Controller {
   std::optional<Instant> time_limit_;
   bool time_is_over_ = false;
   std::optional<Instant> allocation_end_;  ///< by the scheduler's time limit
+  bool stops_for_allocation_end_ = false;
   StopBudget stop_budget_;
   Duration grace_{};  ///< of the stop that is under way
   bool has_warned_of_notice_ = false;

@@ -142,7 +142,7 @@ void Controller::on_group_end(std::size_t replica) {
   const bool ends_run = ended.is_hopeless && (ended.trained || ended.blame == Blame::job);
   if (stop_requested_ && !ends_run) return end_if_nobody_lives();
   const bool is_mistake = ended.is_hopeless && !ended.trained;
-  const auto restart = restarts_.next(ended, journal_.committed_before());
+  const auto restart = restarts_.next(ended, committed_before_);
   if (!restart) return give_up(restart.error().message, is_mistake);
   const bool is_stranded = !restart->problem.empty();
   if (is_stranded)

@@ -15,10 +15,14 @@ namespace {
 constexpr Duration census_interval = std::chrono::milliseconds(200);
 constexpr Duration scheduler_interval = std::chrono::minutes(1);
 
+std::string healthy_nodes_text(const NodeShortage& shortage, const HostCensus& census) {
+  return fmt::format("{} of {} nodes are healthy", census.healthy, shortage.nodes);
+}
+
 }  // namespace
 
 std::int64_t Controller::furthest_step() const {
-  return std::max(furthest_step_, journal_.committed_before());
+  return std::max(furthest_step_, committed_before_);
 }
 
 // What else makes a machine seem sick is found again when it joins.
@@ -75,8 +79,8 @@ void Controller::look_for_hosts() {
   std::size_t failed = 0;
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     const auto next = groups_[replica].life.next();
+    if (groups_[replica].life.has_failed_to_start()) ++failed;
     if (next.stranded == Stranded::no) continue;
-    if (next.stranded == Stranded::cannot_start) ++failed;
     if (blame() == Blame::undecided && next.stranded == Stranded::cannot_start) continue;
     if (!has_spare(replica, "")) {
       is_short = true;
@@ -89,59 +93,107 @@ void Controller::look_for_hosts() {
   if (is_short) remedy_shortage(census);
 }
 
-void Controller::remedy_shortage(const HostCensus& census) {
+bool Controller::cannot_start(std::size_t replica) const {
+  const ReplicaLifecycle& life = groups_[replica].life;
+  if (life.next().stranded != Stranded::no) return life.next().stranded == Stranded::cannot_start;
+  return life.has_failed_to_start() && !starting_.contains(replica) &&
+         !sick_host_of(replica).empty();
+}
+
+NodeShortage Controller::describe_shortage(const HostCensus& census) {
+  int training = 0;
+  int failed = 0;
+  int starting = 0;
+  int joined = 0;  // the quorum; such a one may be waiting for those that are stranded
+  for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
+    const ReplicaLifecycle& life = groups_[replica].life;
+    if (is_training(groups_[replica])) ++training;
+    if (cannot_start(replica)) {
+      ++failed;
+    } else if (life.start_time() && life.phase() <= ReplicaLifecycle::Phase::training) {
+      ++joined;
+    } else if (life.next().stranded == Stranded::no) {
+      ++starting;
+    }
+  }
   const int nodes = hosts_wanted_.count;
-  const auto count = [this](const auto& holds) {
-    return static_cast<int>(std::ranges::count_if(groups_, holds));
-  };
-  const int training = count([this](const Group& group) { return is_training(group); });
-  const int failed = count(
-      [](const Group& group) { return group.life.next().stranded == Stranded::cannot_start; });
-  // One that has joined the quorum may be waiting for those that are stranded.
-  const int starting = count([](const Group& group) {
-    return group.life.next().stranded == Stranded::no &&
-           (!group.life.start_time() || group.life.phase() > ReplicaLifecycle::Phase::training);
-  });
-  const int replicas = config_.cluster.replicas;
   const int needed = config_.cluster.min_replicas;
-  const int joined = count([](const Group& group) {
-    return group.life.start_time() && group.life.phase() <= ReplicaLifecycle::Phase::training;
-  });
   NodeShortage shortage{
       .nodes = nodes,
       .may_improve = census.may_grow || (mesh_ && starting > 0) ||
                      (joined >= needed && (training < joined || !first_commit_)),
       .has_quorum = training >= needed,
       // Survivors keep waiting for a quorum, since the state in their memory is not saved.
-      .is_stuck = mesh_ ? (training == 0 && replicas - failed < needed)
+      .is_stuck = mesh_ ? (training == 0 && config_.cluster.replicas - failed < needed)
                         : census.expected > 0 && census.expected - census.rejected < nodes,
       .suspects = bad_hosts_.suspects(furthest_step()),
       .has_bad_hosts = !census.bad.empty()};
   if (scheduler_ != nullptr && hosts_wanted_.names.empty())
     shortage.renewal = scheduler_->renewal();
-  const Remedy remedy = choose_remedy(shortage);
-  if (remedy == Remedy::wait) return;
-  const std::string state = fmt::format("{} of {} nodes are healthy", census.healthy, nodes);
-  if (remedy == Remedy::fail) {
-    if (census.healthy == 0 || shortage.suspects >= suspects_max(nodes))
-      (void)bad_hosts_.acquit_suspects(furthest_step());
-    return give_up(host_problem_.message.empty()
-                       ? state + ", and this allocation cannot get others; resume in a new one"
-                       : fmt::format("{}; {}", state, host_problem_.message),
-                   host_problem_.kind == ErrorKind::invalid && !host_problem_.message.empty());
+  const bool may_be_mistake = host_problem_.kind == ErrorKind::invalid && !first_commit_;
+  if (mesh_ ? shortage.is_stuck && (census.healthy == 0 || may_be_mistake)
+            : census.admitted == 0 && census.rejected > 0) {
+    stalled_since_ = stalled_since_.value_or(now());
+    shortage.stalled = now() - *stalled_since_;
   }
+  return shortage;
+}
+
+void Controller::remedy_shortage(const HostCensus& census) {
+  NodeShortage shortage = describe_shortage(census);
+  Remedy remedy = choose_remedy(shortage);
+  if (remedy == Remedy::wait) return;
+  if (remedy == Remedy::fail) return give_up_for(shortage, census);
   if (now() < ask_scheduler_) return;
   ask_scheduler_ = now() + scheduler_interval;
-  const auto found = scheduler_->find_nodes(nodes, census.bad);
-  if (!found && (remedy == Remedy::grow || shortage.has_quorum))
+  const std::string state = healthy_nodes_text(shortage, census);
+  bad_hosts_.reload();
+  std::set<std::string> bad = bad_hosts_.names();
+  bad.insert(census.bad.begin(), census.bad.end());
+  const auto supply = scheduler_->find_nodes(shortage.nodes, bad);
+  if (!supply && (remedy == Remedy::grow || shortage.has_quorum))
     return journal_.warning(
-        fmt::format("{}, and there are no others: {}", state, found.error().message));
+        fmt::format("{}, and there are no others: {}", state, supply.error().message));
   if (remedy == Remedy::grow) return journal_.warning(state + "; waiting for new pods");
+  shortage.supply = supply.value_or(Scheduler::Supply::enough);
+  // Hosts that are merely drained or unhealthy are not excluded, and may recover.
+  if (shortage.supply == Scheduler::Supply::too_few && bad_hosts_.entries().empty())
+    shortage.supply = Scheduler::Supply::down;
+  remedy = choose_remedy(shortage);
+  if (remedy == Remedy::fail) return give_up_for(shortage, census);
+  if (remedy == Remedy::wait)
+    return journal_.warning(state + ", and there are no others in the partition");
   stop_reason_ = state + ", so the job is requeued for others";
-  if (shortage.has_quorum) return stop_in_time(stop_reason_);
+  if (shortage.has_quorum) {
+    journal_.warning(stop_reason_ + ": ending at the next step boundary, with a checkpoint");
+    // No scheduler counts the seconds, so the checkpoint may take as long as it needs.
+    boundary_deadline_ = grace_end();
+    return ask_groups_to_stop();
+  }
   journal_.warning(stop_reason_);
   end({.kind = job::EndKind::stopped});
   kill_all_groups();
+}
+
+void Controller::give_up_for(const NodeShortage& shortage, const HostCensus& census) {
+  const bool blames_job = census.healthy == 0 || shortage.suspects >= suspects_max(shortage.nodes);
+  if (blames_job) (void)bad_hosts_.acquit_suspects(furthest_step());
+  const std::string state = healthy_nodes_text(shortage, census);
+  if (host_problem_.message.empty())
+    return give_up(state + ", and this allocation cannot get others; resume in a new one");
+  const bool is_mistake = host_problem_.kind == ErrorKind::invalid;
+  give_up(fmt::format("{}; {}{}", state, host_problem_.message,
+                      hosts_wanted_.from_here && !blames_job && !is_mistake
+                          ? ". The same command asks SLURM for other nodes"
+                          : ""),
+          is_mistake);
+}
+
+void Controller::settle_bad_hosts() {
+  if (end_ && end_->users_mistake) (void)bad_hosts_.acquit_suspects(furthest_step());
+  if (scheduler_ == nullptr) return;
+  bad_hosts_.reload();
+  scheduler_->exclude(bad_hosts_.names());
 }
 
 }  // namespace teson::cluster

@@ -91,7 +91,7 @@ void Controller::begin_life(std::size_t replica, reliability::Action action, Ins
   auto& group = groups_[replica];
   if (action == reliability::Action::move)
     left_[replica] = {.instance = group.instance, .incarnation = mesh_->incarnation(first) - 1};
-  group = new_group();
+  group = {.life = group.life.successor()};
   group.instance = entropy64();
   if (!left_.contains(replica)) {
     journal_.spawned(static_cast<int>(replica), spawned);

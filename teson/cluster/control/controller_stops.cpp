@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/control/controller.h"
+#include "teson/cluster/resume.h"
 
 namespace teson::cluster {
 namespace {
@@ -113,7 +114,20 @@ void Controller::look_at_allocation_end() {
   // The limit may have been extended.
   if (const auto left = scheduler_->time_left()) allocation_end_ = now() + *left;
   if (now() + lead + requeue_time < *allocation_end_) return;
+  stops_for_allocation_end_ = true;
   stop_in_time("the job's time limit is near");
+}
+
+void Controller::refuse_futile_requeue() {
+  if (!end_ || end_->kind != job::EndKind::stopped || time_is_over_ || !first_commit_) return;
+  if (scheduler_ == nullptr || scheduler_->renewal() != Scheduler::Renewal::requeue) return;
+  if (newest_checkpoint_step(config_) > saved_before_) return;
+  if (!stops_for_allocation_end_ && !scheduler_->is_at_time_limit()) return;
+  end_->kind = job::EndKind::failed;
+  end_->reason = fmt::format(
+      "the job reached its time limit without a new checkpoint, so a requeue would repeat the same "
+      "steps{}{}. Raise cluster.grace_seconds, or save earlier (checkpoint.interval)",
+      end_->reason.empty() ? "" : ": ", end_->reason);
 }
 
 void Controller::warn_of_short_notice() {

@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <optional>
 
+#include "teson/base/clock.h"
 #include "teson/cluster/launchers/scheduler.h"
 
 namespace teson::cluster {
@@ -16,6 +17,9 @@ struct NodeShortage {
   int suspects = 0;            ///< hosts that failed since the run last made progress
   bool has_bad_hosts = false;  ///< that are still connected
   std::optional<Scheduler::Renewal> renewal;  ///< unset without a scheduler
+  /// For how long the job has started on none of its hosts, which may be its own fault.
+  std::optional<Duration> stalled{};
+  Scheduler::Supply supply = Scheduler::Supply::enough;  ///< presumed until the scheduler is asked
 };
 
 enum class Remedy : std::uint8_t {

@@ -29,5 +29,31 @@ TEST(NodeShortage, table) {
     EXPECT_EQ(choose_remedy(shortage), remedy) << name;
 }
 
+TEST(NodeShortage, a_small_cluster_is_not_waited_for_without_end) {
+  using enum Scheduler::Renewal;
+  using enum Scheduler::Supply;
+  using namespace std::chrono_literals;
+  const std::tuple<const char*, NodeShortage, Remedy> rows[] = {
+      {"it fails on both nodes, and there are others",
+       {.nodes = 2, .suspects = 2, .renewal = requeue, .stalled = 0s},
+       Remedy::requeue},
+      {"it fails on both nodes, and the others are down",
+       {.nodes = 2, .suspects = 2, .renewal = requeue, .stalled = 0s, .supply = down},
+       Remedy::fail},
+      {"the partition is too small without the bad node",
+       {.nodes = 2, .suspects = 1, .renewal = requeue, .supply = too_few},
+       Remedy::fail},
+      {"the same, but the others train",
+       {.has_quorum = true, .renewal = requeue, .supply = too_few},
+       Remedy::wait},
+      {"a lost node may return", {.renewal = requeue, .supply = down}, Remedy::requeue},
+      {"new pods may still come",
+       {.has_bad_hosts = true, .renewal = grow, .stalled = 29min},
+       Remedy::grow},
+      {"none has come", {.has_bad_hosts = true, .renewal = grow, .stalled = 30min}, Remedy::fail}};
+  for (const auto& [name, shortage, remedy] : rows)
+    EXPECT_EQ(choose_remedy(shortage), remedy) << name;
+}
+
 }  // namespace
 }  // namespace teson::cluster

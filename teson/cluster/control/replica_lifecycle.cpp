@@ -26,15 +26,18 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::on(const Event& event, 
   if (const auto* progress = std::get_if<Progress>(&event)) {
     begun_.insert(progress->shard);
     has_joined_ |= progress->has_joined;
+    if (progress->has_joined) has_failed_to_start_ = false;
     idle_ = {};
   } else if (const auto* entered = std::get_if<Entered>(&event)) {
     if (entered_epoch_ == 0) entered_epoch_ = entered->epoch;
     has_joined_ = true;
+    has_failed_to_start_ = false;
   } else if (const auto* failed = std::get_if<Failed>(&event)) {
     last_words_ = failed->error.message;
     is_hopeless_ = failed->error.kind == ErrorKind::invalid && !expelled_;
   } else if (const auto* scheduled = std::get_if<Scheduled>(&event)) {
     next_ = *scheduled;
+    has_failed_to_start_ |= next_.stranded == Stranded::cannot_start;
   } else {
     was_killed_ = true;
   }
@@ -91,6 +94,12 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Tick& even
   }
   kill_at_ = now + stack_wait;
   return {Command::report_hang, Command::dump_stacks};
+}
+
+ReplicaLifecycle ReplicaLifecycle::successor() const {
+  ReplicaLifecycle life(shards_, heartbeat_);
+  life.has_failed_to_start_ = has_failed_to_start_;
+  return life;
 }
 
 ReplicaLifecycle::Phase ReplicaLifecycle::phase() const {

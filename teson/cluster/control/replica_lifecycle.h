@@ -92,6 +92,11 @@ class ReplicaLifecycle {
 
   std::vector<Command> on(const Event& event, Instant now);
 
+  /// The replica's next life.
+  ReplicaLifecycle successor() const;
+  /// Whether it could not start, in this life or an earlier one, and has not joined since.
+  bool has_failed_to_start() const { return has_failed_to_start_; }
+
   Phase phase() const;
   bool has_begun() const { return static_cast<int>(begun_.size()) == shards_; }
   /// How long it took until it joined the quorum, once it has.
@@ -122,6 +127,7 @@ class ReplicaLifecycle {
   Duration heartbeat_;
   std::set<std::int32_t> begun_;
   bool has_joined_ = false;
+  bool has_failed_to_start_ = false;
   Duration starting_{};
   Duration idle_{};
   std::int64_t entered_epoch_ = 0;

@@ -110,5 +110,17 @@ TEST_F(Lifecycle, one_that_has_joined_may_wait_for_a_quorum_for_ever) {
   EXPECT_EQ(life.start_time(), 5s);
 }
 
+TEST(ReplicaSuccessor, remembers_a_failed_start_until_it_joins) {
+  ReplicaLifecycle life(1, std::chrono::milliseconds(100));
+  EXPECT_FALSE(life.successor().has_failed_to_start());
+  life.on(ReplicaLifecycle::Scheduled{.stranded = Stranded::cannot_start}, {});
+  life = life.successor();
+  life.on(ReplicaLifecycle::Progress{}, {});
+  EXPECT_EQ(life.next().stranded, Stranded::no);
+  EXPECT_TRUE(life.has_failed_to_start());
+  life.on(ReplicaLifecycle::Progress{.has_joined = true}, {});
+  EXPECT_FALSE(life.has_failed_to_start());
+}
+
 }  // namespace
 }  // namespace teson::cluster

@@ -66,7 +66,9 @@ Duration StopBudget::grace() const {
 
 Duration expected_grace(const job::Config& config) {
   const double configured = config.cluster.grace_seconds;
-  if (has_fixed_grace(config)) return from_seconds(configured);
+  // The job may get GPUs in ways that are not seen here, and a step on CPUs can take hours.
+  if (has_fixed_grace(config) || config.train.device == job::DeviceKind::automatic)
+    return from_seconds(configured);
   const auto shape = job::model_shape(config);
   const bool is_unread = !config.train.init_from.empty() && !config.model.layers;
   if (!shape || !config.model.module.empty() || is_unread)

@@ -39,7 +39,8 @@ class StopBudget {
   std::optional<double> checkpoint_seconds_;
 };
 
-/// The grace period to ask of a scheduler, before anything has been measured.
+/// The grace period to ask of a scheduler, before anything has been measured. It is not
+/// estimated while train.device is "auto".
 Duration expected_grace(const job::Config& config);
 
 }  // namespace teson::cluster

@@ -46,5 +46,12 @@ TEST(StopBudget, llama_3_8b_is_expected_to_need_over_a_minute) {
   EXPECT_LT(expected_grace(*config), 3min);
 }
 
+TEST(StopBudget, an_open_device_is_not_taken_for_cpus) {
+  const auto config = job::parse_config(
+      "", "", {"model.preset=llama3-8b", "model.vocabulary=128256", "train.device=auto"});
+  ASSERT_TRUE(config) << config.error().message;
+  EXPECT_EQ(expected_grace(*config), 10s);
+}
+
 }  // namespace
 }  // namespace teson::cluster

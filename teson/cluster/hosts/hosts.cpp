@@ -247,6 +247,14 @@ void Hosts::set_right() {
   copies_->set_right();
 }
 
+HostCensus Hosts::census(const std::function<bool(const std::string&)>& is_unhealthy) {
+  HostCensus census = roster_->census(is_unhealthy);
+  // salloc grants up to `spares` more nodes than were asked for, and their agents start together.
+  const int granted = census.admitted + census.rejected;
+  if (wanted_.from_here && granted >= wanted_.count) census.expected = granted;
+  return census;
+}
+
 Result<actor::HostMesh> Hosts::joined() {
   auto machines = system_.wait_hosts(static_cast<std::size_t>(wanted_.count), now());
   if (machines) copies_->begin();

@@ -91,9 +91,7 @@ class Hosts {
   Result<net::Address> free_port() const;
   /// Those to train on, once so many are there; until then `timed_out`, with how many have.
   Result<actor::HostMesh> joined();
-  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) {
-    return roster_->census(is_unhealthy);
-  }
+  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
   std::optional<actor::Host> newest() const { return roster_->newest(); }
   /// A worker has written one; soon it lies on two machines.
   void checkpoint_written(const std::filesystem::path& path);

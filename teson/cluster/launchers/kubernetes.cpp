@@ -109,7 +109,7 @@ class KubernetesScheduler final : public Scheduler {
   Renewal renewal() const override { return Renewal::grow; }
 
   // Pods that are lost or evicted are replaced by the Job itself.
-  Result<void> find_nodes(int nodes, const std::set<std::string>& bad) override {
+  Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) override {
     TESON_TRY(const std::string pods,
               own_kubectl({"get", "pods", "--selector=batch.kubernetes.io/job-name=" + job_,
                            "--output=jsonpath={range .items[*]}{.spec.nodeName}/{.metadata.name}"
@@ -119,11 +119,11 @@ class KubernetesScheduler final : public Scheduler {
       wanted += bad.contains(std::string(take_line(rest))) ? 1 : 0;
     TESON_TRY(const std::string size,
               own_kubectl({"get", "job", job_, "--output=jsonpath={.spec.completions}"}));
-    if (parse_number<int>(size).value_or(wanted) >= wanted) return {};
+    if (parse_number<int>(size).value_or(wanted) >= wanted) return Supply::enough;
     TESON_TRY_VOID(own_kubectl(
         {"patch", "job", job_, "--type=merge",
          fmt::format(R"(--patch={{"spec":{{"completions":{0},"parallelism":{0}}}}})", wanted)}));
-    return {};
+    return Supply::enough;
   }
 
   std::optional<Limit> eviction_limit() override {

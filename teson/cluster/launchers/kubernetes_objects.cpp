@@ -166,6 +166,8 @@ spec:
           value: $(NODE)/$(POD)
         - name: {pods_job_variable}
           value: "{name}"
+        - name: {pod_gpus_variable}
+          value: "{gpus}"
         - name: {notice_variable}
           value: "{grace}"
         envFrom:
@@ -252,6 +254,7 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
       fmt::arg("image", quoted(wanted.image)), fmt::arg("scheme", wanted.encrypt ? "tls" : "tcp"),
       fmt::arg("port", port), fmt::arg("nodes", wanted.nodes), fmt::arg("words", words),
       fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
+      fmt::arg("pod_gpus_variable", pod_gpus_variable), fmt::arg("gpus", gpus_of(wanted)),
       fmt::arg("notice_variable", notice_variable), fmt::arg("limits", pod.limits),
       fmt::arg("tolerations", pod.tolerations), fmt::arg("node_selector", pod.node_selector),
       fmt::arg("groups", pod.groups), fmt::arg("volumes", pod.volumes),

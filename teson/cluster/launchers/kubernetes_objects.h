@@ -12,6 +12,8 @@ namespace teson::cluster {
 /// In a pod's environment: the machine as people know it, and the run's Job.
 inline constexpr const char* pod_variable = "TESON_POD";
 inline constexpr const char* pods_job_variable = "TESON_PODS_JOB";
+/// Also there: how many GPUs the pod has requested.
+inline constexpr const char* pod_gpus_variable = "TESON_POD_GPUS";
 
 /// What a run on Kubernetes takes besides its configuration, as the command line names it.
 struct PodsWanted {

@@ -14,6 +14,11 @@ Duration Scheduler::notice() const {
   return std::chrono::seconds(parse_number<std::uint16_t>(text != nullptr ? text : "").value_or(0));
 }
 
+// SLURM may send its signal a minute early.
+bool Scheduler::is_at_time_limit() {
+  return time_left().value_or(Duration::max()) <= notice() + std::chrono::minutes(1);
+}
+
 std::unique_ptr<Scheduler> current_scheduler(const job::RunPaths& paths) {
   if (const char* job = std::getenv(pods_job_variable)) return kubernetes_scheduler(job);
   const char* const job = std::getenv("SLURM_JOB_ID");

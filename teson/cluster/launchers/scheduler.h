@@ -21,6 +21,12 @@ class Scheduler {
  public:
   /// How the job gets other nodes.
   enum class Renewal : std::uint8_t { none, requeue, grow };
+  /// Whether there are nodes for the job.
+  enum class Supply : std::uint8_t {
+    enough,
+    down,     ///< only once some that are down or drained return
+    too_few,  ///< not even then
+  };
   struct Limit {
     Duration time{};
     std::string name;    ///< of the setting
@@ -30,9 +36,9 @@ class Scheduler {
   virtual ~Scheduler() = default;
 
   virtual Renewal renewal() const = 0;
-  /// Succeeds if there will be so many nodes besides the `bad` ones: now, or after a requeue.
-  virtual Result<void> find_nodes(int nodes, const std::set<std::string>& bad) = 0;
-  /// The job must not get these nodes again if it is requeued.
+  /// Whether there will be so many nodes besides the `bad` ones: now, or after a requeue.
+  virtual Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) = 0;
+  /// If the job requeues itself, it excludes these nodes and the user's, and no others.
   virtual void exclude(const std::set<std::string>& /*bad*/) {}
   /// Until the job's time limit, if it has one.
   virtual std::optional<Duration> time_left() { return std::nullopt; }
@@ -40,6 +46,8 @@ class Scheduler {
   virtual std::optional<Limit> eviction_limit() = 0;
   /// The value of notice_variable, or zero.
   Duration notice() const;
+  /// Whether the notice of the job's time limit is due.
+  bool is_at_time_limit();
 };
 
 /// Null unless this process is in a SLURM job or in a run's pod.

@@ -55,7 +55,7 @@ constexpr std::string_view script_ends = "teson: the batch script exits with sta
 // not when the job is being cancelled, nor for ever. Nodes can be excluded only once it is pending.
 constexpr const char* batch_script = R"sh(#!/bin/sh
 unset {filters}
-export {notice_variable}={notice}
+export {notice_variable}={notice} {exclude_variable}={excluded_by_user}
 trap 'echo "{ends} $?"' EXIT
 trap 'kill -TERM $pid' TERM
 {teson} train {config} {options} &
@@ -66,7 +66,7 @@ while kill -0 $pid 2>/dev/null; do wait $pid; status=$?; done
 case $status in 130 | 137) ;; *) exit $status ;; esac
 trap '' TERM
 [ "${{SLURM_RESTART_COUNT:-0}}" -lt {restarts} ] && [ "$(squeue --noheader --jobs=$SLURM_JOB_ID --format=%T)" = RUNNING ] &&
-  scontrol requeue $SLURM_JOB_ID && [ -s {excluded} ] &&
+  scontrol requeue $SLURM_JOB_ID && [ -e {excluded} ] &&
   scontrol update JobId=$SLURM_JOB_ID ExcNodeList="$(cat {excluded})"
 exit $status
 )sh";
@@ -107,6 +107,27 @@ Result<std::string> state_of(const std::string& id) {
   return state;
 }
 
+// The user's, as a list for --exclude.
+std::string excluded_nodes(const std::vector<std::string>& options) {
+  std::vector<std::string> lists;
+  for (const std::string& option : options) {
+    if (option.starts_with("--exclude=")) lists.push_back(option.substr(option.find('=') + 1));
+  }
+  const char* const inherited = std::getenv("SBATCH_EXCLUDE");
+  if (lists.empty() && inherited != nullptr) return inherited;
+  return fmt::format("{}", fmt::join(lists, ","));
+}
+
+// The partition's default is not known here.
+std::optional<Duration> time_limit_of(const std::vector<std::string>& command) {
+  const char* const inherited = std::getenv("SBATCH_TIMELIMIT");
+  std::string limit = inherited != nullptr ? inherited : "";
+  for (const std::string& word : command) {
+    if (word.starts_with("--time=")) limit = word.substr(word.find('=') + 1);
+  }
+  return parse_time_limit(limit);
+}
+
 // Whole nodes, since a task alone would get one CPU of each. GPUs must be asked for by name, or
 // else steps get none. No job waits for nodes that would only stand by.
 std::vector<std::string> allocation_options(const SlurmRequest& request) {
@@ -118,12 +139,10 @@ std::vector<std::string> allocation_options(const SlurmRequest& request) {
   if (request.gpus_per_node > 0)
     options.push_back(fmt::format("--gpus-per-node={}", request.gpus_per_node));
   std::vector<std::string> excluded = known_slurm_nodes(request.excluded);
+  if (std::string list = excluded_nodes(request.options); !list.empty())
+    excluded.push_back(std::move(list));
   for (const std::string& option : request.options) {
-    if (option.starts_with("--exclude=")) {
-      excluded.push_back(option.substr(option.find('=') + 1));
-    } else {
-      options.push_back(option);
-    }
+    if (!option.starts_with("--exclude=")) options.push_back(option);
   }
   if (!excluded.empty()) options.push_back(fmt::format("--exclude={}", fmt::join(excluded, ",")));
   return options;
@@ -248,6 +267,17 @@ std::optional<Duration> parse_slurm_time(std::string_view text) {
   return std::nullopt;
 }
 
+std::optional<Duration> parse_time_limit(std::string_view text) {
+  // Unlike in squeue's output, a lone number is minutes, and after days come hours.
+  std::string full(text);
+  const std::ptrdiff_t colons_min = full.find('-') != std::string::npos ? 2 : 1;
+  while (std::ranges::count(full, ':') < colons_min)
+    full += ":0";
+  const auto limit = parse_slurm_time(full);
+  if (!limit || *limit == Duration()) return std::nullopt;
+  return std::chrono::ceil<std::chrono::minutes>(*limit);
+}
+
 // A node's name need not be known to anybody else, and to find that out takes seconds.
 std::string slurm_last_node() {
   const char* list = std::getenv("SLURM_JOB_NODELIST");  // "node[1-3,7]"
@@ -366,19 +396,33 @@ BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request) {
       std::chrono::ceil<std::chrono::seconds>(request.grace).count() + notice_seconds_more);
   BatchJob job{.command = {"sbatch", "--parsable", "--requeue", "--open-mode=append",
                            fmt::format("--signal=B:TERM@{}", notice),
-                           "--output=" + as_file_pattern(log_file(paths))}};
+                           "--output=" + as_file_pattern(log_file(paths))},
+               .notice = std::chrono::seconds(notice)};
   std::ranges::copy(allocation_options(request), std::back_inserter(job.command));
-  job.script = fmt::format(fmt::runtime(batch_script),
-                           fmt::arg("filters", fmt::format("{}", fmt::join(filter_variables, " "))),
-                           fmt::arg("notice_variable", notice_variable), fmt::arg("notice", notice),
-                           fmt::arg("ends", script_ends), fmt::arg("teson", remote_teson()),
-                           fmt::arg("config", shell_word(paths.config())),
-                           fmt::arg("options", options), fmt::arg("restarts", restarts_max),
-                           fmt::arg("excluded", shell_word(slurm_exclude_file(paths))));
+  job.script =
+      fmt::format(fmt::runtime(batch_script),
+                  fmt::arg("filters", fmt::format("{}", fmt::join(filter_variables, " "))),
+                  fmt::arg("notice_variable", notice_variable), fmt::arg("notice", notice),
+                  fmt::arg("exclude_variable", exclude_variable),
+                  fmt::arg("excluded_by_user", shell_word(excluded_nodes(request.options))),
+                  fmt::arg("ends", script_ends), fmt::arg("teson", remote_teson()),
+                  fmt::arg("config", shell_word(paths.config())), fmt::arg("options", options),
+                  fmt::arg("restarts", restarts_max),
+                  fmt::arg("excluded", shell_word(slurm_exclude_file(paths))));
   return job;
 }
 
 Result<void> check_batch_job(const BatchJob& job) {
+  if (const auto limit = time_limit_of(job.command); limit && *limit <= job.notice) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("a time limit of {:g} s leaves no time for a step, since {:g} s are kept "
+                    "for the last checkpoint; raise it (--sbatch=--time=…){}",
+                    to_seconds(*limit), to_seconds(job.notice),
+                    job.notice > std::chrono::seconds(notice_seconds_min)
+                        ? ", or set cluster.grace_seconds to less"
+                        : ""));
+  }
   std::vector<std::string> command = job.command;
   command.insert(command.begin() + 1, "--test-only");
   const auto tested = output_of(command, job.script);

@@ -17,6 +17,9 @@
 
 namespace teson::cluster {
 
+/// In a job that Tesón has submitted: the nodes that its user has excluded.
+inline constexpr const char* exclude_variable = "TESON_EXCLUDED_NODES";
+
 /// Nodes of the SLURM job that this process belongs to; 0: it belongs to none.
 int slurm_nodes();
 
@@ -46,6 +49,13 @@ std::vector<DrainedNode> parse_drained_nodes(std::string_view text);
 
 /// Reads "[[DAYS-]HOURS:]MINUTES:SECONDS" as squeue prints it. Unset for "UNLIMITED" and the like.
 std::optional<Duration> parse_slurm_time(std::string_view text);
+
+/// Reads a value of sbatch's --time, rounded up to minutes as SLURM does. Unset for no limit.
+std::optional<Duration> parse_time_limit(std::string_view text);
+
+/// Judges a partition by sinfo's lines of "NODE STATE".
+Scheduler::Supply parse_supply(const std::string& text, int nodes,
+                               const std::set<std::string>& unwanted);
 
 /// Runs one of SLURM's queries, without the user's SQUEUE_* and SINFO_* filters, for at most 10 s.
 Result<std::string> ask_slurm(const std::vector<std::string>& command);
@@ -81,9 +91,10 @@ AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& p
 struct BatchJob {
   std::vector<std::string> command;
   std::string script;
+  Duration notice{};  ///< how long before its time limit it is signalled
 };
 BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request);
-/// `invalid` if SLURM would refuse it. Submits nothing.
+/// `invalid` if SLURM would refuse it, or its time limit is within the notice. Submits nothing.
 Result<void> check_batch_job(const BatchJob& job);
 
 /// The nodes that the batch script excludes when it requeues the job.

@@ -22,6 +22,11 @@ int number_after(const std::string& text, std::string_view key) {
   return number;
 }
 
+std::string excluded_by_user() {
+  const char* const list = std::getenv(exclude_variable);
+  return list != nullptr ? list : "";
+}
+
 class SlurmScheduler final : public Scheduler {
  public:
   SlurmScheduler(std::string job, job::RunPaths paths)
@@ -32,31 +37,23 @@ class SlurmScheduler final : public Scheduler {
     return notice() > Duration() ? Renewal::requeue : Renewal::none;
   }
 
-  Result<void> find_nodes(int nodes, const std::set<std::string>& bad) override {
+  Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) override {
     std::set<std::string> unwanted = bad;
-    if (const std::string list = field("%x"); !list.empty()) {
+    if (const std::string list = excluded_by_user(); !list.empty()) {
       std::istringstream names(ask_slurm({"scontrol", "show", "hostnames", list}).value_or(""));
       for (std::string name; names >> name;)
         unwanted.insert(name);
     }
     TESON_TRY(const std::string listed,
-              ask_slurm({"sinfo", "--noheader", "--Node", "--responding",
-                         "--partition=" + field("%P"), "--format=%N %T"}));
-    std::istringstream lines(listed);
-    std::set<std::string> usable;
-    for (std::string name, state; lines >> name >> state;) {
-      const auto is = [&state](const char* word) { return state.starts_with(word); };
-      if (!unwanted.contains(name) && !is("down") && !is("drain") && !is("fail") && !is("inval"))
-        usable.insert(name);
-    }
-    if (std::ssize(usable) >= nodes) return {};
-    return fail(ErrorKind::failed, fmt::format("the partition has {} usable nodes", usable.size()));
+              ask_slurm({"sinfo", "--noheader", "--Node", "--partition=" + field("%P"),
+                         "--format=%N %T"}));
+    return parse_supply(listed, nodes, unwanted);
   }
 
   void exclude(const std::set<std::string>& bad) override {
+    if (renewal() != Renewal::requeue) return;
     std::vector<std::string> nodes = known_slurm_nodes(bad);
-    if (nodes.empty() || renewal() != Renewal::requeue) return;
-    if (std::string before = field("%x"); !before.empty()) nodes.push_back(std::move(before));
+    if (std::string list = excluded_by_user(); !list.empty()) nodes.push_back(std::move(list));
     const auto written =
         write_file_atomic(slurm_exclude_file(paths_), fmt::format("{}", fmt::join(nodes, ",")));
     if (!written) log_warning("slurm", "bad nodes are not excluded: {}", written.error().message);
@@ -90,6 +87,23 @@ class SlurmScheduler final : public Scheduler {
 };
 
 }  // namespace
+
+Scheduler::Supply parse_supply(const std::string& text, int nodes,
+                               const std::set<std::string>& unwanted) {
+  std::istringstream lines(text);
+  std::set<std::string> all;
+  std::set<std::string> usable;
+  for (std::string name, state; lines >> name >> state;) {
+    if (unwanted.contains(name)) continue;
+    all.insert(name);
+    const auto is = [&state](const char* word) { return state.starts_with(word); };
+    // A star marks a node that does not respond.
+    if (!state.ends_with('*') && !is("down") && !is("drain") && !is("fail") && !is("inval"))
+      usable.insert(name);
+  }
+  if (std::ssize(usable) >= nodes) return Scheduler::Supply::enough;
+  return std::ssize(all) >= nodes ? Scheduler::Supply::down : Scheduler::Supply::too_few;
+}
 
 std::unique_ptr<Scheduler> slurm_scheduler(std::string job, job::RunPaths paths) {
   return std::make_unique<SlurmScheduler>(std::move(job), std::move(paths));

@@ -50,5 +50,39 @@ TEST(BatchJob, is_signalled_early_enough_for_its_grace_period) {
   EXPECT_THAT(command(300), testing::Contains("--signal=B:TERM@320"));
 }
 
+// The forms are those of sbatch's manual.
+TEST(SlurmTime, limits_are_read_as_sbatch_does) {
+  using namespace std::chrono_literals;
+  EXPECT_EQ(parse_time_limit("90"), 90min);
+  EXPECT_EQ(parse_time_limit("1:30"), 2min);
+  EXPECT_EQ(parse_time_limit("1:30:00"), 90min);
+  EXPECT_EQ(parse_time_limit("1-2"), 26h);
+  EXPECT_EQ(parse_time_limit("1-2:30"), 26h + 30min);
+  EXPECT_EQ(parse_time_limit("1-2:30:00"), 26h + 30min);
+  for (const char* none : {"0", "", "UNLIMITED", "infinite", "-1"})
+    EXPECT_FALSE(parse_time_limit(none)) << none;
+}
+
+TEST(BatchJob, is_refused_if_its_notice_takes_all_its_time) {
+  const auto checked = check_batch_job(batch_job(
+      {"/runs/a"}, {.nodes = 2, .options = {"--time=1:00:00"}, .grace = std::chrono::hours(1)}));
+  ASSERT_FALSE(checked);
+  EXPECT_THAT(checked.error().message, testing::HasSubstr("3600 s leaves no time for a step"));
+}
+
+TEST(BatchJob, remembers_which_nodes_its_user_excludes) {
+  const BatchJob job = batch_job({"/runs/a"}, {.options = {"--exclude=n[1-2]", "--exclude=n7"}});
+  EXPECT_THAT(job.command, testing::Contains("--exclude=n[1-2],n7"));
+  EXPECT_THAT(job.script, testing::HasSubstr("TESON_EXCLUDED_NODES='n[1-2],n7'\n"));
+}
+
+TEST(SlurmSupply, tells_nodes_that_may_return_from_those_that_are_excluded) {
+  using enum Scheduler::Supply;
+  const std::string partition = "n1 allocated\nn2 idle\nn3 idle*\nn4 drained\n";
+  EXPECT_EQ(parse_supply(partition, 2, {}), enough);
+  EXPECT_EQ(parse_supply(partition, 2, {"n1"}), down);
+  EXPECT_EQ(parse_supply(partition, 3, {"n1", "n2"}), too_few);
+}
+
 }  // namespace
 }  // namespace teson::cluster

@@ -155,7 +155,7 @@ std::int64_t weight_bytes(const job::Config& config, const Model& model) {
 }
 
 std::int64_t program_resident_bytes(const Model& model) {
-  return program_bytes + heap_slack_bytes + (model.has_hooks ? python_bytes : 0);
+  return program_bytes + heap_slack_bytes + (model.runs_python ? python_bytes : 0);
 }
 
 std::int64_t frozen_bytes(const job::Config& config, const Model& model,

@@ -107,7 +107,7 @@ Model describe_llama(const job::Config& config, const job::ModelShape& shape) {
 }
 
 Model describe_table(const job::Config& config, const ParameterTable& table) {
-  Model model{.has_hooks = table.has_hooks};
+  Model model{.has_hooks = table.has_hooks, .runs_python = table.has_hooks || !table.reads_tokens};
   std::tie(model.trained, model.buckets) = table_buckets(config, table, /*frozen=*/false);
   std::tie(model.frozen, model.frozen_buckets) = table_buckets(config, table, /*frozen=*/true);
   if (table.reads_tokens) guess_transformer(table, model);

@@ -48,6 +48,7 @@ struct Model {
 
   std::optional<job::ModelShape> llama;  ///< of the built-in model, which has closed forms
   bool has_hooks = false;                ///< it runs eagerly in Python
+  bool runs_python = false;              ///< for the hooks, or to make batches
 
   /// Whether `config` allows train.recompute = "full".
   bool can_recompute(const job::Config& config) const {

@@ -77,6 +77,14 @@ TEST_F(PythonPlan, counts_frozen_weights_once_in_the_compute_dtype) {
               testing::HasSubstr("8,034,455,552 parameters (4,194,304 trained)"));
 }
 
+TEST_F(PythonPlan, counts_python_in_a_compiled_worker_that_makes_batches) {
+  ParameterTable table = llama_8b(false);
+  const auto program = [&] { return plan_table(table, config(), false).worker.memory.program; };
+  const std::int64_t with_corpus = program();
+  table.reads_tokens = false;
+  EXPECT_EQ(program() - with_corpus, 300'000'000);
+}
+
 TEST_F(PythonPlan, follows_cluster_buckets) {
   EXPECT_EQ(
       plan_table(llama_8b(false), config({"cluster.buckets=['model.layers.*']"})).worker.buckets,

@@ -12,7 +12,7 @@ from python_test import PACKAGE, PYTHON, needs_python
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
 # Installation has tests of its own; here the programs are built already.
-BUILDING = ("pip install", "make ", "cmake ", "export PATH")
+BUILDING = ("pip install", "make ", "cmake ", "tools/setup", "export PATH")
 
 
 def shell(case, command, script=None, status=0):
@@ -92,14 +92,16 @@ def the_tutorial_on_own_models_works(case):
 def the_tutorial_on_fine_tuning_works(case):
     """With a tiny model in a folder that has the name of the real one."""
     needs_python()
-    if not any(PYTHON.parents[1].glob("lib/*/site-packages/transformers")):
-        raise Skip("transformers is not installed")
+    for package in ("transformers", "peft"):
+        if not any(PYTHON.parents[1].glob(f"lib/*/site-packages/{package}")):
+            raise Skip(f"{package} is not installed")
     enter_checkout(case)
     model = "HuggingFaceTB/SmolLM2-135M-Instruct"
     shell(case, "teson train configs/tiny.toml --steps 2 --set model.context=512")
     shell(case, f"mkdir HuggingFaceTB && teson export runs/tiny {model}")
     assert "generated_text" in follow(case, "docs/fine_tuning.md")
     assert summary(case, "trial")["steps"] == 2
+    assert (case.folder / "my-adapter/adapter_config.json").exists()
 
 
 if __name__ == "__main__":

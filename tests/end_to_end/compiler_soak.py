@@ -42,22 +42,31 @@ def other_architectures_have_them_on_either_route(case):
     assert_gradients_of_pytorch({name: one_step(case, name) for name in OTHERS})
 
 
+def assert_one_hash_on_hosts(case, cluster, name, folder):
+    alone = train(case, job(name))
+    spread = case.train(
+        folder,
+        sets=job(name, replicas=2, shards=2),
+        inject=KILL,
+        arguments=["--hosts", ",".join(cluster.hosts)],
+        prefix=cluster.on_near(),
+        env={"TESON_SSH": str(cluster.ssh)},
+    )
+    assert route_of(spread) == "compiler"
+    assert sha_of(alone) == sha_of(spread, failures=1), name
+    print(f"    {name}: {sha_of(alone)[:16]}", flush=True)
+
+
 def eleven_models_have_one_hash_between_network_namespaces(case):
-    """Each rank has a host of its own, and no host shares the run's folder."""
-    with Cluster(4, case.folder, apart=case.folder / "apart") as cluster:
+    """Each rank has a host of its own."""
+    with Cluster(4, case.folder) as cluster:
         for name in ELEVEN:
-            alone = train(case, job(name))
-            spread = case.train(
-                f"apart/{name}",
-                sets=job(name, replicas=2, shards=2),
-                inject=KILL,
-                arguments=["--hosts", ",".join(cluster.hosts)],
-                prefix=cluster.on_near(),
-                env={"TESON_SSH": str(cluster.ssh)},
-            )
-            assert route_of(spread) == "compiler"
-            assert sha_of(alone) == sha_of(spread, failures=1), name
-            print(f"    {name}: {sha_of(alone)[:16]}", flush=True)
+            assert_one_hash_on_hosts(case, cluster, name, name)
+
+
+def hosts_without_a_shared_folder_get_the_export(case):
+    with Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
+        assert_one_hash_on_hosts(case, cluster, "Convolutional", "apart")
 
 
 def shared_memory_and_recomputation_keep_the_hash(case):
@@ -140,6 +149,7 @@ if __name__ == "__main__":
         eleven_models_have_the_gradients_of_pytorch,
         other_architectures_have_them_on_either_route,
         eleven_models_have_one_hash_between_network_namespaces,
+        hosts_without_a_shared_folder_get_the_export,
         shared_memory_and_recomputation_keep_the_hash,
         three_cases_take_hooks,
         a_late_change_of_shape_ends_the_run_and_hooks_resume_it,

@@ -11,7 +11,10 @@ add_test(NAME jobs_simulated COMMAND teson_simulated_jobs --seeds ${seeds})
 add_test(NAME jobs_simulated_twice COMMAND teson_simulated_jobs --seeds 5 --first 1000 --twice)
 set_tests_properties(jobs_simulated jobs_simulated_twice PROPERTIES LABELS sim TIMEOUT 600)
 # A restarted lighthouse refuses a worker whose expulsion the controller has not heard of.
-foreach(seed 256668316468373 256668316469043)
+set(seeds 256668316468373 256668316469043)
+# Every replica's first start is on a broken host, while spares stand by.
+list(APPEND seeds 233536255951653 233536255952126)
+foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --minutes 30)

@@ -36,8 +36,7 @@ constexpr Duration disk_trouble_max = 2s;
 }  // namespace
 
 void JobScenario::disturb() {
-  // A job with a single replica that has never started cannot tell whose fault that is.
-  if (config_.cluster.replicas > 1 && random_.below(4) == 0) break_host(1);
+  if (random_.below(4) == 0) break_host(1);
   keep_going();
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
@@ -81,7 +80,7 @@ void JobScenario::strike() {
     strike_while_one_joins();
   } else if (kind < 19) {
     strike_host();
-  } else if (config_.cluster.replicas > 1 || job::has_begun({config_.run.dir})) {
+  } else {
     break_host(1 + static_cast<int>(random_.below(agents_.size() - 1)));
   }
   cluster_->wake_kernel();

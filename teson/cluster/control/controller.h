@@ -19,6 +19,7 @@
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
+#include "teson/cluster/control/first_start.h"
 #include "teson/cluster/control/group_restarts.h"
 #include "teson/cluster/control/node_shortage.h"
 #include "teson/cluster/control/replica_lifecycle.h"
@@ -153,6 +154,10 @@ class Controller {
   Blame blame() const;
   /// Restarts stranded replicas once there are hosts for them, or else asks for hosts.
   void look_for_hosts();
+  /// While the job has started nowhere: tries the spares, or else fails.
+  void judge_first_start();
+  void blame_abandoned_hosts();
+  std::set<std::string> hosts_in_use() const;
   /// Whether it cannot start, or is only being tried again on a host where it could not.
   bool cannot_start(std::size_t replica) const;
   NodeShortage describe_shortage(const HostCensus& census);
@@ -220,6 +225,7 @@ class Controller {
   std::map<std::string, bool> sick_;          ///< machines, and whether an order says so
   Instant look_at_sick_{};                    ///< next, for groups to move
   BadHosts bad_hosts_;
+  FirstStart first_start_{config_.cluster.replicas, hosts_wanted_.count};
   Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected
   Instant look_for_hosts_{};  ///< next
   Instant ask_scheduler_{};   ///< next, for hosts

@@ -147,9 +147,11 @@ void Controller::on_group_end(std::size_t replica) {
   const bool is_stranded = !restart->problem.empty();
   if (is_stranded)
     host_problem_ = {is_mistake ? ErrorKind::invalid : ErrorKind::failed, restart->problem};
-  if (ended.blame != Blame::undecided && (is_stranded || restart->host_is_sick)) {
-    const std::string reason =
-        restart->host_is_sick ? ends_often() : "a replica fails there: " + cause;
+  const std::string reason =
+      restart->host_is_sick ? ends_often() : "a replica fails there: " + cause;
+  if (ended.blame == Blame::undecided) {
+    if (is_stranded) first_start_.failed(ended.replica, exit.host, reason);
+  } else if (is_stranded || restart->host_is_sick) {
     if (!ended.host_is_sick) on_sick_host(exit.host, reason, false);
     remember_bad_host(exit.host, reason);
   }

@@ -73,13 +73,12 @@ Blame Controller::blame() const {
 void Controller::look_for_hosts() {
   if (blame() == Blame::job || stop_requested_ || end_ || now() < look_for_hosts_) return;
   look_for_hosts_ = now() + census_interval;
+  if (blame() == Blame::host) blame_abandoned_hosts();
   const auto census =
       hosts_->census([this](const std::string& host) { return sick_.contains(host); });
   bool is_short = !mesh_ && census.admitted < hosts_wanted_.count;
-  std::size_t failed = 0;
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     const auto next = groups_[replica].life.next();
-    if (groups_[replica].life.has_failed_to_start()) ++failed;
     if (next.stranded == Stranded::no) continue;
     if (blame() == Blame::undecided && next.stranded == Stranded::cannot_start) continue;
     if (!has_spare(replica, "")) {
@@ -88,9 +87,44 @@ void Controller::look_for_hosts() {
       tell(replica, ReplicaLifecycle::Scheduled{now(), next.action});
     }
   }
-  if (blame() == Blame::undecided && failed == groups_.size())
-    return give_up(host_problem_.message, host_problem_.kind == ErrorKind::invalid);
-  if (is_short) remedy_shortage(census);
+  if (blame() == Blame::undecided && mesh_) judge_first_start();
+  if (is_short && !end_) remedy_shortage(census);
+}
+
+std::set<std::string> Controller::hosts_in_use() const {
+  std::set<std::string> hosts;
+  for (std::size_t rank = 0; rank < groups_.size() * shards(); ++rank)
+    hosts.insert(mesh_->host(rank));
+  return hosts;
+}
+
+void Controller::judge_first_start() {
+  const auto& suspects = first_start_.suspects();
+  if (suspects.empty() || !starting_.empty()) return;
+  const auto used = hosts_in_use();
+  const auto census = hosts_->census(
+      [&](const std::string& host) { return used.contains(host) || suspects.contains(host); });
+  const auto verdict = first_start_.judge(census.healthy, census.may_grow, now());
+  if (verdict == FirstStart::Verdict::blame_job)
+    give_up(host_problem_.message, host_problem_.kind == ErrorKind::invalid);
+  if (verdict != FirstStart::Verdict::try_spares) return;
+  journal_.warning("no replica has started; trying the spares, in case the hosts are at fault");
+  for (const auto& [host, reason] : suspects)
+    system_->avoid_host(host);
+  for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
+    restarts_.entered(static_cast<int>(replica));  // another host deserves tries of its own
+    if (const auto next = groups_[replica].life.next(); next.at)
+      tell(replica, ReplicaLifecycle::Scheduled{now(), next.action});
+  }
+}
+
+// A suspect that still holds workers is judged by how they fare.
+void Controller::blame_abandoned_hosts() {
+  for (const auto& [host, reason] : first_start_.take_abandoned()) {
+    if (sick_.contains(host) || hosts_in_use().contains(host)) continue;
+    on_sick_host(host, reason, false);
+    remember_bad_host(host, reason);
+  }
 }
 
 bool Controller::cannot_start(std::size_t replica) const {

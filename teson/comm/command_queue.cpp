@@ -43,6 +43,14 @@ Work CommandQueue::push(Command command) {
   return work;
 }
 
+void CommandQueue::notify() {
+  {
+    const std::lock_guard lock(mutex_);
+    if (std::exchange(wake_pending_, true)) return;
+  }
+  wake();
+}
+
 void CommandQueue::abort(Error error) {
   {
     const std::lock_guard lock(mutex_);

@@ -29,8 +29,8 @@ struct Command {
 };
 
 /// The only thing that callers and the communicator's thread share: commands, the error that ended
-/// everything, and a descriptor to wake the thread. Threads: push, abort, close from any; the rest
-/// from the communicator's.
+/// everything, and a descriptor to wake the thread. Threads: push, notify, abort, close from any;
+/// the rest from the communicator's.
 class CommandQueue {
  public:
   static constexpr std::size_t unfinished_max = 4096;  ///< operations started and not ended
@@ -41,6 +41,8 @@ class CommandQueue {
   /// The Work of the command; already ended if the communicator has ended (with its error) or there
   /// are too many (`overloaded`).
   Work push(Command command);
+  /// Wakes the thread without a command.
+  void notify();
   /// Asks the thread to end everything with `error`. The first error stays. Always wakes it.
   void abort(Error error);
   /// Asks the thread to return.

@@ -45,6 +45,10 @@ void Communicator::abort(Error error) {
   queue_->abort(std::move(error));
 }
 
+void Communicator::wake() {
+  queue_->notify();
+}
+
 Work Communicator::run(std::unique_ptr<Operation> operation) {
   Command command;
   command.operation = std::move(operation);

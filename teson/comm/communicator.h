@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -58,6 +59,11 @@ struct ReduceParts {
   /// Called on the communicator's thread as each tile of `out` becomes final here. May be empty.
   /// Must be quick.
   std::function<void(std::size_t tile)> on_final;
+  /// All tiles in the order in which they are reduced, the same on every rank. Empty: ascending.
+  std::vector<std::size_t> order;
+  /// How many tiles of that order are complete in own_parts. The caller may go on writing the
+  /// others, and calls Communicator::wake after raising the count. Null: all are complete.
+  const std::atomic<std::size_t>* released = nullptr;
 };
 
 /// Collectives among the ranks of one epoch. Operations start at once and run on the communicator's
@@ -103,6 +109,8 @@ class Communicator {
   Work recv(std::span<std::byte> data, int from, std::uint32_t tag);
   Work barrier();
   Work reduce_parts(ReduceParts parts);
+  /// Makes the communicator's thread look at ReduceParts::released again. Never blocks.
+  void wake();
 
   /// Ends every running operation, and every later one, with `error` (usually kind aborted), within
   /// milliseconds. Threads: any.

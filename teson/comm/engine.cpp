@@ -107,7 +107,7 @@ bool Engine::progress() {
   const std::uint64_t received_before = received_;
   start_next();
   receive_all();
-  step();
+  const bool stepped = step();
   send_all();
   check_losses();
   const std::size_t before = waiting_.size();
@@ -119,7 +119,8 @@ bool Engine::progress() {
       received_ != received_before && std::ranges::any_of(streams_, [](const auto& stream) {
         return stream && stream->open() && stream->paused();
       });
-  return next || just_ended || retry || (started_ && waiting_.front().operation->has_steps());
+  // A step may have made such a place too, and may not have been the last.
+  return next || just_ended || retry || stepped;
 }
 
 void Engine::start_next() {
@@ -160,10 +161,11 @@ void Engine::send_all() {
   }
 }
 
-void Engine::step() {
-  if (!started_ || !waiting_.front().operation->has_steps()) return;
+bool Engine::step() {
+  if (!started_ || !waiting_.front().operation->can_step()) return false;
   if (const auto stepped = waiting_.front().operation->step(); !stepped && !queue_->interrupted())
     end(stepped.error(), -1);
+  return true;
 }
 
 void Engine::finish_done() {

@@ -62,7 +62,7 @@ class Engine final : private FrameReceiver, private FrameSender {
   void start_next();
   void receive_all();
   void send_all();
-  void step();
+  bool step();
   void finish_done();
   void wait(Instant deadline);
   void say_farewell();

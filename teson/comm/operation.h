@@ -37,8 +37,8 @@ class Operation : public SentListener {
   virtual Result<std::optional<std::span<std::byte>>> place(int rank,
                                                             const net::FrameHeader& header) = 0;
   virtual Result<void> received(int rank, const net::FrameHeader& header) = 0;
-  /// Pieces of work remain that need no peer; step does one.
-  bool has_steps() const { return steps_left_ > 0; }
+  /// Work that needs no peer can be done now; step does a piece of it.
+  virtual bool can_step() const { return false; }
   virtual Result<void> step() { return {}; }
 
   void sent(int rank) final { --sends_left_[static_cast<std::size_t>(rank)]; }

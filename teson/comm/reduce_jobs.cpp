@@ -13,6 +13,12 @@ Failure wrong(std::string message) {
   return fail(ErrorKind::invalid, "reduce_parts: " + std::move(message));
 }
 
+bool is_permutation(std::vector<std::size_t> order, std::size_t tiles) {
+  std::ranges::sort(order);
+  return order.size() == tiles && order.back() == tiles - 1 &&
+         std::ranges::adjacent_find(order) == order.end();
+}
+
 Result<void> check_parts(int rank, int size, const ReduceParts& parts, std::size_t tiles) {
   const auto ranks = static_cast<std::size_t>(size);
   const auto own = static_cast<std::size_t>(rank);
@@ -37,6 +43,8 @@ Result<void> check_parts(int rank, int size, const ReduceParts& parts, std::size
     return wrong(fmt::format("tile_elements is {}, at most {} fit into a frame",
                              parts.tile_elements, frame_payload_bytes_max / sizeof(float)));
   }
+  if (!parts.order.empty() && !is_permutation(parts.order, tiles))
+    return wrong(fmt::format("order must name each of the {} tiles once", tiles));
   if (parts.finals.empty()) return {};
   if (parts.finals.size() != ranks) {
     return wrong(
@@ -139,6 +147,8 @@ Result<ReduceJob> reduce_parts_job(int rank, int size, ReduceParts parts) {
   job.out = parts.out;
   job.digests = parts.tile_digests;
   job.on_final = std::move(parts.on_final);
+  job.order = std::move(parts.order);
+  job.released = parts.released;
   return job;
 }
 

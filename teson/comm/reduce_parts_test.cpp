@@ -1,5 +1,7 @@
 #include <map>
+#include <numeric>
 #include <optional>
+#include <semaphore>
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -175,6 +177,62 @@ TEST(ReduceParts, tiles_that_are_final_somewhere_are_handed_on_not_summed_again)
     }
     expect_reduced(groups.at(deal.size), deal, seed, finals);
   }
+}
+
+// Until a tile is released, its terms are NaN. Each rank releases the next one only when the one
+// before is final, so the test ends only if no tile waits for a later one.
+void expect_reduced_as_released(Communicator& communicator, const Deal& deal,
+                                const std::vector<std::size_t>& order) {
+  const std::vector<float> sum = deal.sum(0, deal.width()).value();
+  Member member;
+  fill(member, deal, communicator.rank(), {}, sum);
+  const auto terms = member.buffers;
+  for (auto& buffer : member.buffers)
+    std::ranges::fill(buffer, NAN);
+  std::atomic<std::size_t> released = 0;
+  std::counting_semaphore<> finals(0);
+  member.parts.order = order;
+  member.parts.released = &released;
+  member.parts.on_final = [&](std::size_t) { finals.release(); };
+  const Work work = communicator.reduce_parts(member.parts);
+  for (const std::size_t tile : order) {
+    const std::size_t begin = tile * deal.tile_elements;
+    const std::size_t count = std::min(deal.tile_elements, deal.elements - begin);
+    for (std::size_t i = 0; i < terms.size(); ++i)
+      std::copy_n(terms[i].data() + begin, count, member.buffers[i].data() + begin);
+    ++released;
+    communicator.wake();
+    finals.acquire();
+  }
+  EXPECT_TRUE(work.wait());
+  EXPECT_TRUE(same_bits(member.out, sum));
+}
+
+TEST(ReduceParts, a_tile_is_reduced_once_it_is_released_and_not_read_before) {
+  for (std::uint64_t seed = 1; seed <= 20 && !HasFailure(); ++seed) {
+    SCOPED_TRACE("seed " + std::to_string(seed));
+    Deal deal = random_deal(seed);
+    deal.tile_elements = 1 + deal.elements / 20;
+    std::vector<std::size_t> order(deal.tiles());
+    std::iota(order.begin(), order.end(), std::size_t{0});
+    std::ranges::sort(order, {}, [&](std::size_t tile) { return mix({seed, tile}); });
+    TestGroup(deal.size).run(seed, [&](Communicator& communicator) {
+      expect_reduced_as_released(communicator, deal, order);
+    });
+  }
+}
+
+TEST(ReduceParts, an_order_that_misses_a_tile_is_refused) {
+  TestGroup(1).run(1, [](Communicator& communicator) {
+    const Deal deal{.elements = 3, .owner_of_lane = {0}};
+    Member member;
+    fill(member, deal, 0, {}, {});
+    for (const auto& order : {std::vector<std::size_t>{2, 0}, {2, 2, 0}, {3, 1, 0}}) {
+      member.parts.order = order;
+      EXPECT_THAT(communicator.reduce_parts(member.parts).wait().error().message,
+                  HasSubstr("each of the 3 tiles once"));
+    }
+  });
 }
 
 TEST(ReduceParts, large_buffers_stream_through_bounded_staging) {

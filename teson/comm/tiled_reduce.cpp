@@ -1,6 +1,7 @@
 #include "teson/comm/tiled_reduce.h"
 
 #include <algorithm>
+#include <numeric>
 
 #include <fmt/core.h>
 
@@ -26,6 +27,9 @@ TiledReduce::TiledReduce(ReduceJob job, Staging& staging, const std::atomic<bool
   TESON_CHECK(job_.tiles.size() < items_max, job_.tiles.size());
   TESON_CHECK(job_.term_ranks.size() == job_.own_terms.size(), job_.term_ranks.size(),
               job_.own_terms.size());
+  if (!job_.order.empty()) return;
+  job_.order.resize(job_.tiles.size());
+  std::iota(job_.order.begin(), job_.order.end(), std::size_t{0});
 }
 
 Result<void> TiledReduce::start(std::uint64_t number, FrameSender& sender) {
@@ -38,7 +42,7 @@ Result<void> TiledReduce::start(std::uint64_t number, FrameSender& sender) {
   }
   ordinal_.resize(job_.tiles.size());
   finished_.resize(job_.tiles.size());
-  for (std::size_t tile = 0; tile < job_.tiles.size(); ++tile) {
+  for (const std::size_t tile : job_.order) {
     if (job_.tiles[tile].given) {
       start_given(tile);
     } else if (job_.tiles[tile].owner == job_.rank) {
@@ -50,7 +54,7 @@ Result<void> TiledReduce::start(std::uint64_t number, FrameSender& sender) {
   slots_.resize(std::min(owned_.size(), tiles_in_flight_max));
   for (Slot& slot : slots_)
     slot = {remote_terms_, std::vector<std::uint8_t>(job_.term_ranks.size())};
-  if (remote_terms_ == 0) steps_left_ = owned_.size();
+  steps_left_ = owned_.size();
   staging_floats_ = staging_.at_least(slots_.size() * remote_terms_ * tile_elements_max_);
   return {};
 }
@@ -82,12 +86,20 @@ void TiledReduce::start_owned(std::size_t tile) {
 }
 
 void TiledReduce::start_foreign(std::size_t tile) {
-  const ReduceTile& work = job_.tiles[tile];
-  const auto owner = static_cast<std::size_t>(work.owner);
+  const auto owner = static_cast<std::size_t>(job_.tiles[tile].owner);
   if (job_.distribute) ++receives_left_[owner];
+  sends_left_[owner] += terms_of_[static_cast<std::size_t>(job_.rank)].size();
+}
+
+std::size_t TiledReduce::released() const {
+  if (job_.released == nullptr) return job_.order.size();
+  return std::min(job_.released->load(std::memory_order_acquire), job_.order.size());
+}
+
+void TiledReduce::send_parts(std::size_t tile) {
+  const ReduceTile& work = job_.tiles[tile];
   const auto& own = terms_of_[static_cast<std::size_t>(job_.rank)];
   for (std::size_t position = 0; position < own.size(); ++position) {
-    ++sends_left_[owner];
     const std::span<const float> floats(job_.own_terms[own[position]] + work.in_offset,
                                         work.elements);
     sender_->push(work.owner, {.kind = FrameKind::part,
@@ -178,13 +190,17 @@ Result<void> TiledReduce::received(int rank, const net::FrameHeader& header) {
   const std::size_t ordinal = ordinal_[tile];
   Slot& slot = slot_of(ordinal);
   slot.arrived[terms_of_[static_cast<std::size_t>(rank)][header.flags]] = 1;
-  // Counted only after the addition: one that was interrupted must not look done.
-  if (--slot.missing == 0) TESON_TRY_VOID(add_up(ordinal));
+  --slot.missing;
   --left;
-  return {};
+  return can_add() ? add_up() : Result<void>();
 }
 
-Result<void> TiledReduce::add_up(std::size_t ordinal) {
+bool TiledReduce::can_add() const {
+  return first_open_ < owned_released_ && slots_[first_open_ % slots_.size()].missing == 0;
+}
+
+Result<void> TiledReduce::add_up() {
+  const std::size_t ordinal = first_open_;
   const std::size_t tile = owned_[ordinal];
   const ReduceTile& work = job_.tiles[tile];
   std::vector<const float*> terms;
@@ -200,17 +216,24 @@ Result<void> TiledReduce::add_up(std::size_t ordinal) {
   if (job_.digests != nullptr) job_.digests[tile] = digest;
   finished_[tile] = 1;
   slot_of(ordinal) = {remote_terms_, std::vector<std::uint8_t>(job_.term_ranks.size())};
-  while (first_open_ < owned_.size() && finished_[owned_[first_open_]] != 0)
-    ++first_open_;
+  ++first_open_;
+  --steps_left_;
   if (job_.distribute) send_final(tile, digest, true);
   if (job_.on_final) job_.on_final(tile);
   return {};
 }
 
 Result<void> TiledReduce::step() {
-  TESON_TRY_VOID(add_up(first_open_));
-  --steps_left_;
-  return {};
+  for (const std::size_t end = released(); next_ < end; ++next_) {
+    const std::size_t tile = job_.order[next_];
+    if (job_.tiles[tile].given) continue;
+    if (job_.tiles[tile].owner == job_.rank) {
+      ++owned_released_;
+    } else {
+      send_parts(tile);
+    }
+  }
+  return can_add() ? add_up() : Result<void>();
 }
 
 }  // namespace teson::comm

@@ -37,6 +37,8 @@ struct ReduceJob {
   float* out = nullptr;
   std::uint64_t* digests = nullptr;  ///< by tile, or null
   std::function<void(std::size_t tile)> on_final;
+  std::vector<std::size_t> order;                      ///< see ReduceParts
+  const std::atomic<std::size_t>* released = nullptr;  ///< see ReduceParts
 };
 
 /// Scratch memory of reductions, kept from one to the next.
@@ -48,12 +50,13 @@ struct Staging {
 
 /// Runs a ReduceJob: holders send the tiles of their terms straight from memory to the tile's
 /// owner, which adds them in the order of the plan and sends the sum to the others, straight into
-/// their `out`. Sums go before terms, terms in the order of tiles.
+/// their `out`. Sums go before terms, terms in the job's order, each as soon as it is released.
 ///
-/// Memory: an owner has at most tiles_in_flight_max of its tiles in work, the lowest ones not yet
+/// Memory: an owner has at most tiles_in_flight_max of its tiles in work, the first ones not yet
 /// done; a frame for a later tile waits in its sender's stream. So it needs tiles_in_flight_max ×
-/// (terms of others) × (tile bytes). This cannot lock up: the frames of the lowest tile stand
-/// before those of later tiles in every stream, and sums are always taken.
+/// (terms of others) × (tile bytes). This cannot lock up: the frames of the first tile stand
+/// before those of later tiles in every stream, sums are always taken, and no release waits for a
+/// peer.
 class TiledReduce final : public Operation {
  public:
   static constexpr std::size_t tiles_in_flight_max = 4;
@@ -66,6 +69,7 @@ class TiledReduce final : public Operation {
   Result<std::optional<std::span<std::byte>>> place(int rank,
                                                     const net::FrameHeader& header) override;
   Result<void> received(int rank, const net::FrameHeader& header) override;
+  bool can_step() const override { return next_ < released() || can_add(); }
   Result<void> step() override;
 
  private:
@@ -80,7 +84,11 @@ class TiledReduce final : public Operation {
   void start_foreign(std::size_t tile);
   Result<std::optional<std::span<std::byte>>> place_part(int rank, const net::FrameHeader& header,
                                                          std::size_t tile);
-  Result<void> add_up(std::size_t ordinal);
+  std::size_t released() const;
+  void send_parts(std::size_t tile);
+  /// Of the first open tile. Terms arrive in order, so no later one is complete before it.
+  bool can_add() const;
+  Result<void> add_up();
   void send_final(std::size_t tile, std::uint64_t digest, bool first);
   bool has_given(std::size_t rank, std::size_t tile) const;
   std::span<std::byte> out_bytes(std::size_t tile) const;
@@ -97,11 +105,13 @@ class TiledReduce final : public Operation {
   std::vector<std::size_t> remote_index_;  ///< by term: its place among those of other ranks
   std::size_t remote_terms_ = 0;
   std::size_t tile_elements_max_ = 0;
-  std::vector<std::size_t> owned_;    ///< tiles that this rank adds, ascending
+  std::vector<std::size_t> owned_;    ///< tiles that this rank adds, in order
   std::vector<std::size_t> ordinal_;  ///< by tile: its place in owned_
   std::vector<std::uint8_t>
       finished_;  ///< by tile: final at this rank (or, if not distributed, added here)
   std::size_t first_open_ = 0;  ///< the first of owned_ not yet added
+  std::size_t next_ = 0;        ///< the first of the order whose own terms have not been taken up
+  std::size_t owned_released_ = 0;  ///< how many of owned_ come before that
   std::vector<Slot> slots_;
   float* staging_floats_ = nullptr;
 };

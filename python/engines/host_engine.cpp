@@ -78,6 +78,11 @@ class HostEngine final : public train::Engine, private train::PassBuckets {
   Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
     return run(batch, gradient);
   }
+  Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
+                                        train::GradientListener& listener) override {
+    const TesonListener handle{.listener = listener, .layout = layout()};
+    return module_.run(batch, true, gradient, nullptr, &handle);
+  }
   Result<float> loss(const data::Batch& batch) override { return run(batch, nullptr); }
   double targets(const data::Batch&) const override { return module_.targets(); }
   std::span<const std::uint8_t> used() const override { return module_.used(); }

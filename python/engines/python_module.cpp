@@ -77,7 +77,7 @@ Result<void> PythonModule::draw(std::size_t entry, std::int64_t first, std::span
 }
 
 Result<float> PythonModule::run(const data::Batch& batch, bool training, float* gradient,
-                                TesonBuckets* buckets) {
+                                TesonBuckets* buckets, const TesonListener* listener) {
   TesonPass pass{.tokens = batch.tokens.empty() ? nullptr : batch.tokens.data(),
                  .positions = batch.positions.empty() ? nullptr : batch.positions.data(),
                  .rows = static_cast<std::int64_t>(batch.rows),
@@ -93,7 +93,8 @@ Result<float> PythonModule::run(const data::Batch& batch, bool training, float* 
                  .bucket_count = buckets == nullptr ? 0 : std::ssize(buckets->cuts) - 1,
                  .loss = 0,
                  .targets = 0,
-                 .used = used_.data()};
+                 .used = used_.data(),
+                 .listener = listener};
   const bool succeeded = calls_.run(&pass);
   // The loss of another rank is no fault of the model's, whatever Python has made of it.
   if (buckets != nullptr && buckets->error) return fail(*buckets->error);
@@ -109,6 +110,10 @@ Result<void> PythonModule::orthogonalize(float* matrix, std::int64_t rows,
 }
 
 }  // namespace teson::python
+
+TESON_EXPORT void teson_report_final(const TesonListener* to, std::size_t entry) {
+  to->listener.on_final_entry(to->layout, entry);
+}
 
 // These return 1 for success. See train::PassBuckets and TesonBuckets.
 

@@ -23,6 +23,12 @@ struct TesonBuckets {
   std::optional<teson::Error> error;  ///< the first one, which ends the pass
 };
 
+/// Where a pass reports final gradients, through teson_report_final.
+struct TesonListener {
+  teson::train::GradientListener& listener;
+  const teson::train::FlatLayout& layout;
+};
+
 /// One pass, as ctypes sees it.
 struct TesonPass {
   const std::int64_t* tokens;     ///< [rows, width]; null: Python makes the batch
@@ -36,9 +42,10 @@ struct TesonPass {
   TesonBuckets* buckets;     ///< null if all weights are there throughout
   const std::int64_t* cuts;  ///< of `buckets`
   std::int64_t bucket_count;
-  float loss;          ///< the answer: the sum over all targets
-  double targets;      ///< the answer: how many these are
-  std::uint8_t* used;  ///< the answer: Engine::used
+  float loss;                     ///< the answer: the sum over all targets
+  double targets;                 ///< the answer: how many these are
+  std::uint8_t* used;             ///< the answer: Engine::used
+  const TesonListener* listener;  ///< null unless the all-reduce overlaps this pass
 };
 
 /// Where the module's tensors belong. Each array has an element for each entry of Python's layout.
@@ -91,8 +98,8 @@ class PythonModule {
   Result<void> draw(std::size_t entry, std::int64_t first, std::span<std::byte> into,
                     std::size_t width) const;
   /// Returns the loss. See TesonPass for the arguments.
-  Result<float> run(const data::Batch& batch, bool training, float* gradient,
-                    TesonBuckets* buckets);
+  Result<float> run(const data::Batch& batch, bool training, float* gradient, TesonBuckets* buckets,
+                    const TesonListener* listener = nullptr);
   double targets() const { return targets_; }
   std::span<const std::uint8_t> used() const { return used_; }
 

@@ -5,6 +5,7 @@ import fnmatch
 import os
 import pathlib
 import runpy
+from functools import partial
 
 import torch
 from torch.utils._pytree import tree_map
@@ -15,6 +16,7 @@ from teson.models.deferred import build_deferred
 from teson.models.hooks import Sharding
 from teson.models.hooks_buckets import Buckets
 from teson.models.hooks_gradients import Gradients
+from teson.models.hooks_overlap import reporting_backward
 from teson.models.hooks_recompute import recompute_blocks
 from teson.models.hooks_weights import Weights, tensor_at
 from teson.models.task import Task, build_module
@@ -113,7 +115,7 @@ class Engine:
         if not call.training:
             return self.evaluate(batch)
         loss, count = self.forward(batch)
-        self.backward(loss, count)
+        self.backward(loss, count, call.listener)
         # In the gradient stands by how much the pass has changed a running average.
         for buffer, entry, value in zip(self.averages, self.weights.averaged, before):
             entry.tensor.grad = (buffer.now().detach() - value).float()
@@ -125,7 +127,7 @@ class Engine:
             total, count = self.task(batch)
         return total, count_value(count)
 
-    def backward(self, loss: torch.Tensor, count: float) -> None:
+    def backward(self, loss: torch.Tensor, count: float, listener: "int | None") -> None:
         if not count:
             # The gradient of a mean over nothing may be NaN.
             self.gradients.discard()
@@ -135,7 +137,11 @@ class Engine:
         with torch.autograd.set_multithreading_enabled(False):
             if self.sharding:
                 self.sharding.begin_backward(loss)
-            loss.backward()
+            if listener and count:
+                report = partial(self.library.teson_report_final, ctypes.c_void_p(listener))
+                reporting_backward(loss, self.weights.trained, self.gradients, lambda index: report(ctypes.c_size_t(index)))
+            else:
+                loss.backward()
 
     def evaluate(self, batch):
         modes = [(module, module.training) for module in self.module.modules()]

@@ -23,7 +23,7 @@ class Pass(ctypes.Structure):
     _fields_ = [("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("training", ctypes.c_bool),
                 ("gradient", ctypes.c_void_p), ("buckets", ctypes.c_void_p), ("cuts", ctypes.POINTER(ctypes.c_int64)), ("bucket_count", ctypes.c_int64),
-                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8))]
+                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8)), ("listener", ctypes.c_void_p)]
 
 
 class Place(ctypes.Structure):

@@ -14,6 +14,7 @@
 #include <malloc.h>
 
 #include "teson/data/batch.h"
+#include "teson/engine/final_gradients.h"
 #include "teson/engine/streamed_weights.h"
 #include "teson/graph/buckets.h"
 #include "teson/graph/capture.h"
@@ -48,6 +49,10 @@ class GraphEngine final : public TorchEngine {
   Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
     return run(batch, gradient);
   }
+  Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
+                                        train::GradientListener& listener) override {
+    return run(batch, gradient, &listener);
+  }
   Result<float> loss(const data::Batch& batch) override { return run(batch, nullptr); }
 
   Result<std::span<std::byte>> share(std::vector<std::int64_t> cuts,
@@ -68,19 +73,26 @@ class GraphEngine final : public TorchEngine {
  private:
   struct Pass {
     std::unique_ptr<graph::Executor> executor;
+    std::optional<FinalGradients> finals;
     // Where weights or gradients are shared: what it says, and the buckets that it gathers.
     std::vector<graph::BucketEvent> events;
     std::vector<std::size_t> gathered;
   };
 
   // Without a gradient: the forward pass alone.
-  Result<float> run(const data::Batch& batch, float* gradient) {
+  Result<float> run(const data::Batch& batch, float* gradient,
+                    train::GradientListener* listener = nullptr) {
     TESON_TRY(const at::Tensor input, TorchEngine::input(batch, gradient != nullptr));
     TESON_TRY(const Pass* const pass, pass_for(input, gradient != nullptr));
     seed(batch);
     if (debug_) return graph::run_checked(*pass->executor, input.const_data_ptr(), gradient);
     if (buckets_ != nullptr) return run_in_buckets(*pass, input.const_data_ptr(), gradient);
-    return pass->executor->run(input.const_data_ptr(), gradient);
+    if (listener == nullptr) return pass->executor->run(input.const_data_ptr(), gradient);
+    FinalGradients::Run finals(*pass->finals, *listener);
+    return pass->executor->run(input.const_data_ptr(), gradient, [&](const graph::Node& node) {
+      finals.after(node);
+      return Result<void>();
+    });
   }
 
   Result<float> run_in_buckets(const Pass& pass, const void* tokens, float* gradient) {
@@ -128,6 +140,7 @@ class GraphEngine final : public TorchEngine {
     Pass& pass = passes_[{input.sizes().vec(), training}];
     if (pass.executor != nullptr) return &pass;
     TESON_TRY(pass.executor, make_executor(input, training));
+    pass.finals.emplace(pass.executor->graph(), layout());
     if (buckets_ != nullptr) {
       pass.events = graph::bucket_events(pass.executor->graph(), cuts_);
       for (const graph::BucketEvent& event : pass.events)

@@ -12,6 +12,7 @@
 
 #include "teson/base/error.h"
 #include "teson/train/flat_layout.h"
+#include "teson/train/parallel/side_stream.h"
 #include "teson/train/parallel/transport.h"
 
 namespace teson::comm {
@@ -53,6 +54,8 @@ class Arrays {
   virtual Result<std::unique_ptr<Transport>> connect(comm::Communicator&, const TransportOptions&) {
     return nullptr;
   }
+  /// Null for host memory.
+  virtual std::unique_ptr<SideStream> open_side_stream() { return nullptr; }
   /// Ordinary memory from which and to which copies are quick; null if the arrays lie in such
   /// memory themselves, and need no copies.
   virtual Array allocate_copy(std::size_t elements) = 0;

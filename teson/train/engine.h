@@ -13,6 +13,7 @@
 #include "teson/train/arrays.h"
 #include "teson/train/flat_layout.h"
 #include "teson/train/frozen_weights.h"
+#include "teson/train/gradient_listener.h"
 
 namespace teson::data {
 struct Batch;
@@ -95,6 +96,11 @@ class Engine {
   /// floats of make_arrays()). Returns the loss: the sum over all predicted tokens, in nats. A pure
   /// function of weights and batch.
   virtual Result<float> add_gradient(const data::Batch& batch, float* gradient) = 0;
+  /// The same, telling `listener` of the parts of `gradient` that are final. By default of none.
+  virtual Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
+                                                GradientListener& /*listener*/) {
+    return add_gradient(batch, gradient);
+  }
   /// Forward alone.
   virtual Result<float> loss(const data::Batch& batch) = 0;
   /// Prepares loss() for the weights that `read` gives, which stays valid until the next call. An

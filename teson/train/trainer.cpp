@@ -141,7 +141,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
   if (computes) {
     const Instant began = now();
     TESON_TRY_VOID(compute_waves(epoch, waves[static_cast<std::size_t>(rank)]));
-    compute_time_ = now() - began;
+    compute_time_ = now() - began - reducer_.take_waiting_time();
     apply_time_ = began - committed_;
   }
   if (computes || ledger_.line().step != step) ledger_.close(epoch, rank, gradients_);
@@ -175,8 +175,14 @@ Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::i
     TESON_TRY_VOID(membership_.hold_lane(epoch.epoch, wave));
     const bool poison = options_.inject(replica_.state().step + 1, job::FaultPhase::compute);
     float* buffer = gradients_.begin_lane();
+    const bool overlaps = !poison && std::ranges::all_of(waves, [&](std::int32_t other) {
+      return other == wave || gradients_.holds(other);
+    });
+    TESON_TRY(auto* const listener,
+              overlaps ? reducer_.overlap(column_, epoch, gradients_, wave) : nullptr);
     // Fenced or not, the wave is this group's to finish: it stays in the deal of the next epoch.
-    auto computed = replica_.lanes().compute(wave, buffer, [this] { membership_.add_progress(); });
+    auto computed =
+        replica_.lanes().compute(wave, buffer, [this] { membership_.add_progress(); }, listener);
     if (!computed) {
       gradients_.drop_lane();
       return Failure(computed.error());

@@ -74,7 +74,7 @@ class Trainer {
   Duration apply_time_{};    ///< from committed_ on, until it began to compute
 
   Checkpointer checkpointer_;
-  Column column_;
+  Column column_;  ///< destroyed before the buffers of an all-reduce that it may still be running
   std::optional<Epoch> spoke_in_;  ///< of a rank that failed while it spoke for the job
   bool is_whole_ = true;           ///< no update broke off half-way
   std::optional<job::EndKind> ended_;

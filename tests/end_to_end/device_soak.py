@@ -86,6 +86,17 @@ def a_fault_in_any_collective_keeps_the_hash(case):
         assert sha_of(run, failures=1 + transfers) == expected, faults
 
 
+def a_fault_in_an_all_reduce_within_the_backward_pass_keeps_the_hash(case):
+    sets = ["model.hidden=128", "model.feed_forward=512"]  # for several rounds
+    expected = sha_of(train(case, sets + mesh(1, 1)))
+    healthy = train(case, sets + mesh(3, 1))
+    per_step = max(device["groups"].get("all_reduce", 0) for device in healthy.devices) // 6
+    for number, action in enumerate(("kill", "freeze", "garbage", "error")):
+        faults = [f"{action}:all_reduce:{per_step + 1 + number}:{number % 3}"]
+        run = train(case, sets + mesh(3, 1), faults=faults)
+        assert sha_of(run, failures=int(action != "error")) == expected, faults
+
+
 def a_donor_that_sends_garbage_is_not_believed(case):
     expected = sha_of(train(case, mesh(1, 1)))
     faults, inject = ["garbage:state_transfer:2:0"], ["kill:replica=2,step=2"]
@@ -145,6 +156,7 @@ main(
     an_encrypted_replica_on_two_hosts_uses_no_nccl,
     init_from_on_4_shards_has_the_hash_of_one_worker,
     a_fault_in_any_collective_keeps_the_hash,
+    a_fault_in_an_all_reduce_within_the_backward_pass_keeps_the_hash,
     a_donor_that_sends_garbage_is_not_believed,
     errors_of_nccl_cost_an_epoch_or_a_replica,
     a_slow_connection_or_abort_is_no_hang,

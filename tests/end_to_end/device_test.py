@@ -21,6 +21,22 @@ def meshes_and_faults_keep_the_hash(case):
     assert sha_of(train(case, mesh(3, 1), faults=["garbage:all_reduce:4:2"]), failures=1) == expected
 
 
+def the_all_reduce_of_one_shard_runs_within_the_backward_pass(case):
+    sets = ["batch.lanes=4", "train.steps=4", "model.hidden=128", "model.feed_forward=512"]
+    expected = sha_of(train(case, sets + mesh(1, 1)))
+    run = train(case, sets + mesh(2, 1))
+    assert sha_of(run) == expected
+    groups = next(device["groups"] for device in run.devices if "all_reduce" in device["groups"])
+    # The first step loads the kernels. In the others, only the two groups of the loss come later.
+    per_step = groups["all_reduce"] // 4
+    assert per_step > 4 and groups["all_reduce in pass"] == 3 * (per_step - 2), groups
+    garbage = train(case, sets + mesh(2, 1), faults=[f"garbage:all_reduce:{per_step + 3}:1"])
+    assert sha_of(garbage, failures=1) == expected
+    racy = ON_DEVICE + mesh(2, 1) + ["cluster.restarts_max=0"]
+    run = case.start("racy", sets=racy, env=environment(drop_waits="wait_gradient")).wait()
+    assert "race: " in "".join(path.read_text() for path in run.folder.glob("logs/*")), run.text()
+
+
 def workers_that_share_a_gpu_stage_through_bounded_host_memory(case):
     expected = sha_of(train(case, mesh(1, 1)))
     run = train(case, mesh(2, 2, "update"), controls={"count": 1, "allow_sync": 1}, inject=["kill:replica=0,step=3"])
@@ -75,7 +91,8 @@ def a_gpu_that_is_not_there_is_refused_before_anything_starts(case):
     assert sha_of(case.train(sets=SETS))  # auto
 
 
-main(meshes_and_faults_keep_the_hash, workers_that_share_a_gpu_stage_through_bounded_host_memory,
+main(meshes_and_faults_keep_the_hash, the_all_reduce_of_one_shard_runs_within_the_backward_pass,
+     workers_that_share_a_gpu_stage_through_bounded_host_memory,
      packed_microbatches_resume_on_another_mesh_and_match_the_cpu, a_module_in_cpp_trains_eagerly_or_fully_sharded, every_stream_wait_is_needed,
      the_plan_is_the_peak_and_llama_8b_fits_one_node, the_graph_shows_its_collectives,
      a_gpu_that_is_not_there_is_refused_before_anything_starts)

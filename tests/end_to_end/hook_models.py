@@ -180,6 +180,27 @@ class Tangled(Stack):
         return self.head(x) / 8
 
 
+class Reported(Stack):
+    """Logs which gradients have been handed over when the backward pass reaches the first block.
+    Its third block also runs in a nested backward pass, which comes after its other use."""
+
+    def __init__(self):
+        super().__init__()
+        self.unused = nn.Linear(3, 3)
+
+    def forward(self, tokens):
+        x = self.layers[0](self.embed(tokens))
+        if x.requires_grad and __name__ != "__main__":
+            x.register_hook(lambda _: self.log())
+        x = checkpoint(self.layers[2], self.layers[1](x), use_reentrant=True)
+        return self.head(self.layers[2](self.layers[3](x)))
+
+    def log(self):
+        names = [name for name, each in self.named_parameters() if each.grad is None]
+        modules = {".".join(name.split(".")[:2]) for name in names}
+        print("handed over:", *sorted(modules), file=sys.stderr, flush=True)
+
+
 class Peeks(Stack):
     """Reads a block's weight long after that block, but not in the first microbatch."""
 

@@ -43,6 +43,11 @@ BUGS = {
         ("teson/train/recovery/state_transfer.cpp", "array : state.arrays)", "array : std::span(state.arrays).first(1))")],
     "each rank of a group resumes with the moments of the first": [
         ("teson/train/recovery/replica_checkpoint.cpp", "checkpoint.read(array_names[i], offset", "checkpoint.read(array_names[i], i > 0 ? 0 : offset")],
+    # The all-reduce beside the backward pass.
+    "a tile is released before its gradient is final": [
+        ("teson/train/step/overlapped_wave.cpp", "cuts[released_ + 1] >= final_from_", "cuts[released_] >= final_from_")],
+    "a tile's owner adds before its own term is released": [
+        ("teson/comm/tiled_reduce.cpp", "first_open_ < owned_released_", "first_open_ < owned_.size()")],
     # Checkpoints.
     "a checkpoint's step is counted once more": [
         ("teson/train/recovery/replica_checkpoint.cpp", "replica.state().step = static_cast<std::int64_t>(meta.step);",

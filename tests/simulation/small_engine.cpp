@@ -1,11 +1,14 @@
 #include "tests/simulation/small_engine.h"
 
+#include <array>
+#include <chrono>
 #include <cmath>
 #include <span>
 #include <utility>
 
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
+#include "teson/base/thread.h"
 #include "teson/data/batch.h"
 
 namespace teson::simulation {
@@ -32,15 +35,33 @@ SmallEngine::SmallEngine(Work work) : work_(std::move(work)) {
   }
 }
 
+void SmallEngine::add_to(const train::FlatEntry& entry, const data::Batch& batch,
+                         float* gradient) const {
+  for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i) {
+    for (const data::SampleId& sample : batch.samples) {
+      const float weight = weights_[static_cast<std::size_t>(i)];
+      gradient[i] += static_cast<float>(slope(sample.index, i, weight));
+    }
+  }
+}
+
 Result<float> SmallEngine::add_gradient(const data::Batch& batch, float* gradient) {
   work_(batch.step);
-  for (const train::FlatEntry& entry : layout_.entries) {
-    for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i) {
-      for (const data::SampleId& sample : batch.samples) {
-        const float weight = weights_[static_cast<std::size_t>(i)];
-        gradient[i] += static_cast<float>(slope(sample.index, i, weight));
-      }
-    }
+  for (const train::FlatEntry& entry : layout_.entries)
+    add_to(entry, batch, gradient);
+  return loss(batch);
+}
+
+Result<float> SmallEngine::add_and_report_gradient(const data::Batch& batch, float* gradient,
+                                                   train::GradientListener& listener) {
+  // Mostly in a backward pass's order, but replicas need not agree on it.
+  std::array<std::size_t, 3> order = {2, 1, 0};
+  std::swap(order[1], order[mix({batch.step, batch.lane}) % order.size()]);
+  for (const std::size_t entry : order) {
+    if (entry == order[1]) work_(batch.step);
+    if (entry == order[2]) sleep_for(std::chrono::milliseconds(1));
+    add_to(layout_.entries[entry], batch, gradient);
+    listener.on_final_entry(layout_, entry);
   }
   return loss(batch);
 }

@@ -24,6 +24,9 @@ class SmallEngine final : public train::Engine {
   float* weights() override { return weights_.data(); }
   void publish(std::int64_t, std::int64_t) override {}
   Result<float> add_gradient(const data::Batch& batch, float* gradient) override;
+  /// Reports one parameter before `work`, and pauses between the others.
+  Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
+                                        train::GradientListener& listener) override;
   Result<float> loss(const data::Batch& batch) override;
   Result<void> orthogonalize(float* matrix, std::int64_t rows, std::int64_t columns) override;
   void parallel_for(std::int64_t count,
@@ -32,6 +35,8 @@ class SmallEngine final : public train::Engine {
   }
 
  private:
+  void add_to(const train::FlatEntry& entry, const data::Batch& batch, float* gradient) const;
+
   Work work_;
   train::FlatLayout layout_;
   std::vector<float> weights_;

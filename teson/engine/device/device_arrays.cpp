@@ -19,6 +19,7 @@
 
 #include "teson/base/random.h"
 #include "teson/engine/device/choose_transport.h"
+#include "teson/engine/device/side_stream.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/train/engine.h"
@@ -119,6 +120,9 @@ class DeviceArrays final : public train::Arrays {
   Result<std::unique_ptr<train::Transport>> connect(
       comm::Communicator& peers, const train::TransportOptions& options) override {
     return in_few_words([&] { return choose_transport(device_, *this, peers, options); });
+  }
+  std::unique_ptr<train::SideStream> open_side_stream() override {
+    return in_few_words([&] { return side_stream(device_); });
   }
   train::Array allocate_copy(std::size_t elements) override {
     return in_few_words([&] {

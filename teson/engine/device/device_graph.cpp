@@ -25,11 +25,19 @@ graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatL
   return {.cuts = streamed_buckets(layout, frozen), .transient_weights = true, .prefetch = false};
 }
 
-Result<at::Tensor> DeviceGraph::enqueue(const data::Batch& batch, const void* weights,
-                                        float* gradient, const OnCollective& on_collective) {
+Result<at::Tensor> DeviceGraph::run(const data::Batch& batch, const void* weights, float* gradient,
+                                    const OnCollective& on_collective,
+                                    train::GradientListener* listener) {
   const c10::DeviceGuard guard(engine_.device());
   TESON_TRY(const at::Tensor input, engine_.input(batch, training_));
-  std::unique_ptr<graph::Executor>& executor = executors_[input.sizes().vec()];
+  Compiled& pass = by_shape_[input.sizes().vec()];
+  std::unique_ptr<graph::Executor>& executor = pass.executor;
+  // A first run loads kernels and allocates, which can block the host.
+  std::optional<FinalGradients::Run> finals;
+  if (executor && listener != nullptr) {
+    if (!pass.finals) pass.finals.emplace(executor->graph(), engine_.layout());
+    finals.emplace(*pass.finals, *listener);
+  }
   if (!executor) {
     TESON_TRY(auto compiled, compile_(input));
     if (sharding_) graph::insert_collectives(compiled, *sharding_);
@@ -40,6 +48,7 @@ Result<at::Tensor> DeviceGraph::enqueue(const data::Batch& batch, const void* we
   }
   engine_.seed(batch);  // not before: a capture may draw random numbers
   return executor->enqueue(input.const_data_ptr(), gradient, [&](const graph::Node& node) {
+    if (finals) finals->after(node);
     if (!node.collective) return Result<void>();
     const graph::ValueId slot = node.collective->slot;
     return on_collective(*node.collective,

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "teson/engine/device/device_pass.h"
+#include "teson/engine/final_gradients.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/graph/collectives.h"
 #include "teson/graph/executor.h"
@@ -44,14 +45,28 @@ class DeviceGraph final : public DevicePass {
   }
 
   Result<at::Tensor> enqueue(const data::Batch& batch, const void* weights, float* gradient,
-                             const OnCollective& on_collective) override;
+                             const OnCollective& on_collective) override {
+    return run(batch, weights, gradient, on_collective, nullptr);
+  }
+  Result<at::Tensor> enqueue_and_report(const data::Batch& batch, const void* weights,
+                                        float* gradient,
+                                        train::GradientListener& listener) override {
+    return run(batch, weights, gradient, {}, &listener);
+  }
 
  private:
+  struct Compiled {
+    std::unique_ptr<graph::Executor> executor;
+    std::optional<FinalGradients> finals;
+  };
+  Result<at::Tensor> run(const data::Batch& batch, const void* weights, float* gradient,
+                         const OnCollective& on_collective, train::GradientListener* listener);
+
   TorchEngine& engine_;
   bool training_;
   Compile compile_;
   std::optional<graph::Sharding> sharding_;
-  std::map<std::vector<std::int64_t>, std::unique_ptr<graph::Executor>> executors_;
+  std::map<std::vector<std::int64_t>, Compiled> by_shape_;
   const graph::Executor* largest_ = nullptr;
 };
 

@@ -9,6 +9,7 @@
 #include "teson/base/error.h"
 #include "teson/graph/graph.h"
 #include "teson/train/arrays.h"
+#include "teson/train/gradient_listener.h"
 
 namespace teson::data {
 struct Batch;
@@ -39,6 +40,13 @@ class DevicePass {
   /// transient.
   virtual Result<at::Tensor> enqueue(const data::Batch& batch, const void* weights, float* gradient,
                                      const OnCollective& on_collective) = 0;
+  /// The same for a replica of one rank, telling `listener` of the parts of `gradient` that are
+  /// final. From the first report on, the pass must not block the host. By default it reports none.
+  virtual Result<at::Tensor> enqueue_and_report(const data::Batch& batch, const void* weights,
+                                                float* gradient,
+                                                train::GradientListener& /*listener*/) {
+    return enqueue(batch, weights, gradient, {});
+  }
 };
 
 /// An evaluator's all-gather: fills the slot of the bucket that starts at element `begin`.

@@ -180,18 +180,22 @@ Result<float> DeviceStore::run(const Pass& pass) {
 }
 
 Result<float> DeviceStore::run_graph(const Pass& pass, float* gradient) {
+  train::GradientListener* const listener = stream_ ? nullptr : pass.microbatch.listener;
   const auto enqueue = [&] {
     // Over NCCL, the host never waits for the device within teson::pass.
     const char* const scope = graph_->synchronizes() ? "teson::eager_pass" : "teson::pass";
     RECORD_USER_SCOPE(pass.digests.empty() ? scope : "teson::trial");
-    return graph_->enqueue(pass.microbatch.batch,
-                           weights_.defined() ? weights_.const_data_ptr() : nullptr, gradient,
+    const void* const weights = weights_.defined() ? weights_.const_data_ptr() : nullptr;
+    if (listener != nullptr)
+      return graph_->enqueue_and_report(pass.microbatch.batch, weights, gradient, *listener);
+    return graph_->enqueue(pass.microbatch.batch, weights, gradient,
                            [&](const graph::Collective& node, const at::Tensor& slot) {
                              return carry_out(pass, node.kind, node.bucket, slot);
                            });
   };
   TESON_TRY(const at::Tensor loss, enqueue());
   if (stream_) TESON_TRY_VOID(stream_->drain());
+  if (listener != nullptr) listener->on_queued();
   return loss.item<float>();
 }
 

@@ -110,6 +110,7 @@ class NcclTransport final : public train::Transport {
   }
 
   std::string name() const override { return api_.name(); }
+  bool is_asynchronous() const override { return true; }
 
   Result<void> run(const train::Exchange& exchange) override {
     if (ended_) return fail(*ended_);

@@ -77,6 +77,7 @@ int end_group(NcclState& state) {
   if (group.result != NcclApi::success || group.transfers.empty()) return group.result;
   const std::string scope = innermost_scope();
   const int number = count_group(scope);
+  if (is_in_pass()) count_group(scope + " in pass");
   for (auto& entry : group.transfers) {
     Endpoint& endpoint = state.find(entry.first);
     endpoint.result = NcclApi::in_progress;

@@ -29,7 +29,9 @@ struct Counters {
   std::size_t peak_bytes = 0;
   std::size_t pinned_bytes = 0;
   std::size_t pinned_peak_bytes = 0;
-  std::map<std::string, int> groups;  ///< NCCL groups by scope, such as "all_gather"
+  /// NCCL groups by scope, such as "all_gather". Those inside "teson::pass" also count as
+  /// "all_gather in pass".
+  std::map<std::string, int> groups;
 };
 
 Counters counters();

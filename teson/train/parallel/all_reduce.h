@@ -1,6 +1,8 @@
 #pragma once
 
+#include <cstddef>
 #include <functional>
+#include <limits>
 #include <span>
 #include <vector>
 
@@ -8,22 +10,58 @@
 #include "teson/base/lane_tree.h"
 #include "teson/train/arrays.h"
 #include "teson/train/parallel/column.h"
+#include "teson/train/parallel/reduction.h"
 
 namespace teson::train {
 
-/// The arguments of an all-reduce in device memory. Sizes, `lanes` and `held` are the same on all
-/// ranks.
+/// The arguments of an all-reduce in device memory. Sizes, `lanes`, `held` and `late` are the same
+/// on all ranks.
 struct AllReduce {
   int lanes = 0;                            ///< leaves of the tree
   std::vector<std::vector<TreeNode>> held;  ///< by rank, disjoint
   std::vector<float*> parts;                ///< the values of this rank's nodes
   std::span<float> sum;
   std::span<float> scratch;
+  /// The elements from here on are never released early.
+  std::size_t late = std::numeric_limits<std::size_t>::max();
   std::function<void()> on_progress = [] {};
+  /// Is told when release() or drain() starts and stops waiting for peers.
+  std::function<void(bool)> on_waiting = [](bool) {};
 };
 
 /// Adds all ranks' parts along the lane tree, with the bits of Communicator::reduce_parts. The
 /// parts are only read, so they can be reduced again after a failure, which leaves `sum` undefined.
-Result<void> all_reduce(const Column& column, Arrays& arrays, const AllReduce& job);
+/// Its segments are rounds, each as large as the scratch buffer allows.
+class DeviceAllReduce final : public Reduction {
+ public:
+  /// A peer that stalls must not fill the device's launch queue, since that would block the host.
+  static constexpr std::size_t rounds_in_flight_max = 4;
+
+  /// Released rounds run on `stream`. That takes an asynchronous transport and kernels that have
+  /// run before, because loading one can block the host behind a transfer. Without a stream, only
+  /// finish() may be called.
+  DeviceAllReduce(const Column& column, Arrays& arrays, AllReduce job,
+                  SideStream* stream = nullptr);
+
+  std::span<const std::size_t> cuts() const override { return cuts_; }
+  void release() override;
+  void drain() override;
+  Result<void> finish() override;
+
+ private:
+  Result<void> meet();
+  void enqueue_released();
+  Result<void> run_round(std::size_t begin, std::size_t end, bool waits);
+
+  const Column& column_;
+  Arrays& arrays_;
+  AllReduce job_;
+  SideStream* stream_;
+  std::size_t round_elements_ = 0;
+  std::vector<std::size_t> cuts_;
+  std::size_t released_ = 0, enqueued_ = 0;  ///< rounds
+  bool has_met_ = false;
+  Result<void> outcome_;  ///< so far
+};
 
 }  // namespace teson::train

@@ -61,7 +61,7 @@ class DeviceCollectives : public testing::Test {
         job.parts.push_back(
             parts.emplace_back(lanes_sum(index << level, 1 << level, length)).data());
       const std::vector<Floats> before = parts;
-      sums[rank] = all_reduce(column, *arrays_, job).map([&] { return sum; });
+      sums[rank] = DeviceAllReduce(column, *arrays_, job).finish().map([&] { return sum; });
       EXPECT_EQ(parts, before);
     };
     {

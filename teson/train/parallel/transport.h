@@ -42,6 +42,8 @@ class Transport {
 
   /// "NCCL 2.29.7" or "host staging".
   virtual std::string name() const = 0;
+  /// Whether run() returns without waiting for the device.
+  virtual bool is_asynchronous() const { return false; }
   /// Queues the transfers on the current stream, in order with the work of Arrays.
   virtual Result<void> run(const Exchange& exchange) = 0;
   /// Returns when the current stream is idle, or no longer depends on a peer. Until then the host

@@ -109,6 +109,7 @@ Result<void> GatheredArrays::end_lane() {
 Result<void> GatheredArrays::finish_oldest_given() {
   TESON_TRY(const std::size_t bucket, leaving_.finish_oldest());
   const auto [begin, end] = range(bucket);
+  on_taken(begin, end);
   clear_gradient(begin, end);
   return {};
 }

@@ -26,7 +26,8 @@ Result<void> HostStore::visit(const FlatEntry& entry, const Visit& show) {
 
 Result<float> HostStore::add_gradient(const Microbatch& microbatch, float* shard) {
   if (microbatch.first) parts_.arrays.clear(shard, elements());
-  return parts_.engine.add_gradient(microbatch.batch, shard);
+  if (microbatch.listener == nullptr) return parts_.engine.add_gradient(microbatch.batch, shard);
+  return parts_.engine.add_and_report_gradient(microbatch.batch, shard, *microbatch.listener);
 }
 
 Result<float> HostStore::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {

@@ -148,7 +148,9 @@ Result<void> MappedArrays::take_shown() {
   if (!told_) return {};
   TESON_TRY_VOID(told_->wait());
   told_.reset();
-  return take()(shown_->begin, {own_window(), shown_->elements}).wait();
+  TESON_TRY_VOID(take()(shown_->begin, {own_window(), shown_->elements}).wait());
+  on_taken(shown_->begin, shown_->begin + shown_->elements);
+  return {};
 }
 
 Result<void> MappedArrays::end_lane() {

@@ -30,6 +30,8 @@ struct Microbatch {
   const data::Batch& batch;
   bool first = true;
   bool last = true;
+  /// Null unless `last`. It is told of elements of the shard, not of the layout.
+  GradientListener* listener = nullptr;
 };
 
 /// Holds a rank's master weights, and runs the engine's passes with the all-gathers and

@@ -41,7 +41,16 @@ Result<void> SharedArrays::visit(const FlatEntry& entry, const Visit& show) {
 
 Result<float> SharedArrays::add_gradient(const Microbatch& microbatch, float* shard) {
   const std::span sum(shard, pieces_.back().place + pieces_.back().elements);
-  return add_to_lane(microbatch.batch, microbatch.last ? sum_into(sum) : Take());
+  listener_ = microbatch.listener;
+  auto loss = add_to_lane(microbatch.batch, microbatch.last ? sum_into(sum) : Take());
+  listener_ = nullptr;
+  return loss;
+}
+
+void SharedArrays::on_taken(std::size_t begin, std::size_t end) const {
+  if (listener_ == nullptr) return;
+  const Shards::Piece own = shards().piece(group().rank(), begin, end);
+  listener_->on_final(own.place, own.place + own.elements);
 }
 
 Result<float> SharedArrays::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {

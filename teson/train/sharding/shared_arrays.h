@@ -78,6 +78,8 @@ class SharedArrays : public HostStore, public PassBuckets {
   /// All buckets are. Returns once the gradient is zero again.
   virtual Result<void> end_lane() = 0;
   const Take& take() const { return *take_; }
+  /// The Work that take() returned for elements [begin, end) has succeeded.
+  void on_taken(std::size_t begin, std::size_t end) const;
 
   const Group& group() const { return parts().group; }
   const Shards& shards() const { return parts().shards; }
@@ -98,9 +100,10 @@ class SharedArrays : public HostStore, public PassBuckets {
 
   std::vector<Shards::Piece> pieces_;
   std::span<std::byte> pass_weights_;
-  std::unique_ptr<FrozenShard> frozen_;  ///< null unless frozen weights are sharded
-  const Take* take_ = nullptr;           ///< of the running pass, if it is a lane's last
-  std::vector<bool> taken_;              ///< by bucket
+  std::unique_ptr<FrozenShard> frozen_;   ///< null unless frozen weights are sharded
+  const Take* take_ = nullptr;            ///< of the running pass, if it is a lane's last
+  std::vector<bool> taken_;               ///< by bucket
+  GradientListener* listener_ = nullptr;  ///< of the running pass
 };
 
 }  // namespace teson::train

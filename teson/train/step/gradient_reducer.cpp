@@ -1,6 +1,7 @@
 #include "teson/train/step/gradient_reducer.h"
 
 #include <algorithm>
+#include <bit>
 #include <utility>
 
 #include "teson/base/check.h"
@@ -8,14 +9,31 @@
 #include "teson/plan/device_buffers.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/parallel/all_reduce.h"
+#include "teson/train/parallel/host_all_reduce.h"
 
 namespace teson::train {
+namespace {
+
+// The Totals follow the shard. Before them may lie running averages, whose change an eager pass
+// adds at its very end.
+std::size_t first_late_element(const ShardedState& shard) {
+  std::size_t late = shard.elements();
+  for (auto block = shard.blocks().rbegin(); block != shard.blocks().rend() && block->averaged;
+       ++block)
+    late = static_cast<std::size_t>(block->begin);
+  return late;
+}
+
+}  // namespace
 
 GradientReducer::GradientReducer(const Replica& replica, Membership& membership)
     : replica_(replica),
       membership_(membership),
       elements_(replica.shard().buffer().elements()),
-      tile_digests_((elements_ + tile_elements - 1) / tile_elements) {}
+      tile_elements_(std::clamp(std::bit_floor(elements_ / tiles_min),
+                                static_cast<std::size_t>(flat_alignment), tile_elements_max)),
+      late_(first_late_element(replica.shard())),
+      tile_digests_((elements_ + tile_elements_ - 1) / tile_elements_) {}
 
 bool GradientReducer::is_final(const quorum::EpochRecord& epoch) const {
   const auto finals = quorum::finals_by_member(epoch, step(), tile_digests_.size());
@@ -26,25 +44,60 @@ bool GradientReducer::is_final(const quorum::EpochRecord& epoch) const {
   return true;
 }
 
+bool GradientReducer::can_overlap(const Column& column, const quorum::EpochRecord& epoch) const {
+  if (column.communicator->size() == 1) return false;
+  if (!replica_.arrays().on_device()) return true;
+  // An abort can hang beside a second NCCL communicator at work (nccl#1013), which shards would
+  // need. The first all-reduce of an epoch loads the kernels, one at a time.
+  return replica_.group().size() == 1 && column.transport->is_asynchronous() &&
+         reduced_in_ == epoch.epoch;
+}
+
+Result<GradientListener*> GradientReducer::overlap(const Column& column,
+                                                   const quorum::EpochRecord& epoch,
+                                                   LaneGradients& gradients, int wave) {
+  if (!can_overlap(column, epoch)) return nullptr;
+  return attempt([&]() -> Result<GradientListener*> {
+    if (!stream_) stream_ = replica_.arrays().open_side_stream();
+    is_computing_ = true;
+    start(column, epoch, quorum::nodes_by_member(epoch, step()), gradients.parts_after(wave));
+    overlapped_in_ = epoch.epoch;
+    return &wave_.emplace(gradients, wave, *reduction_);
+  });
+}
+
 Result<void> GradientReducer::reduce(const Column& column, const quorum::EpochRecord& epoch,
                                      const LaneGradients& gradients) {
   Held held = is_final(epoch) ? Held(epoch.members.size()) : quorum::nodes_by_member(epoch, step());
   const auto& own_nodes = held[static_cast<std::size_t>(column.communicator->rank())];
   TESON_CHECK(own_nodes.empty() || gradients.nodes() == own_nodes);
   const auto own = own_nodes.empty() ? std::vector<float*>() : gradients.parts();
-  return attempt([&] {
-    const bool is_here = held.size() == 1 && own.size() == 1;
-    if (!is_here && !buffer_) buffer_ = replica_.arrays().allocate(elements_);
-    sum_ = is_here ? own.front() : buffer_.get();
-    return replica_.arrays().on_device() ? on_device(column, std::move(held), own)
-                                         : on_host(column, epoch, std::move(held), own);
+  is_computing_ = false;
+  return attempt([&]() -> Result<void> {
+    if (std::exchange(overlapped_in_, std::nullopt) != epoch.epoch)
+      start(column, epoch, std::move(held), own);
+    if (reduction_) TESON_TRY_VOID(reduction_->finish());
+    digest_ = replica_.arrays().on_device() ? digest_of(replica_.arrays(), {sum_, elements_})
+                                            : hash64(std::as_bytes(std::span(tile_digests_)));
+    reduced_in_ = epoch.epoch;
+    return {};
   });
 }
 
-Result<void> GradientReducer::on_host(const Column& column, const quorum::EpochRecord& epoch,
-                                      Held held, const std::vector<float*>& own) {
+void GradientReducer::start(const Column& column, const quorum::EpochRecord& epoch, Held held,
+                            const std::vector<float*>& own) {
+  const bool is_here = held.size() == 1 && own.size() == 1;
+  if (!is_here && !buffer_) buffer_ = replica_.arrays().allocate(elements_);
+  sum_ = is_here ? own.front() : buffer_.get();
+  reduction_ = replica_.arrays().on_device() ? on_device(column, std::move(held), own)
+                                             : on_host(column, epoch, std::move(held), own);
+}
+
+std::unique_ptr<Reduction> GradientReducer::on_host(const Column& column,
+                                                    const quorum::EpochRecord& epoch, Held held,
+                                                    const std::vector<float*>& own) {
   comm::ReduceParts parts{.elements = elements_,
-                          .tile_elements = tile_elements,
+                          .tile_elements = tile_elements_,
                           .lanes = replica_.waves(),
                           .held = std::move(held),
                           .own_parts = {own.begin(), own.end()},
@@ -55,30 +108,38 @@ Result<void> GradientReducer::on_host(const Column& column, const quorum::EpochR
     // Only tiles of buffer_ can be given to others in a later epoch. A refusal means that the epoch
     // is over, and the reduction is about to be aborted.
     if (sum_ == buffer_.get()) (void)membership_.hold_final(number, tile);
-    membership_.add_progress();
+    // The hang timeout is learned from the pauses of a pass, which tiles would cut short.
+    if (!is_computing_) membership_.add_progress();
   };
-  TESON_TRY_VOID(column.communicator->reduce_parts(std::move(parts)).wait());
-  digest_ = hash64(std::as_bytes(std::span(tile_digests_)));
-  return {};
+  return std::make_unique<HostAllReduce>(*column.communicator, std::move(parts), late_);
 }
 
-Result<void> GradientReducer::on_device(const Column& column, Held held,
-                                        const std::vector<float*>& own) {
-  Arrays& arrays = replica_.arrays();
-  if (sum_ == buffer_.get()) {
-    const auto scratch_elements =
-        static_cast<std::size_t>(plan::receive_elements(replica_.engine().layout().elements));
-    if (!scratch_) scratch_ = arrays.allocate(scratch_elements);
-    TESON_TRY_VOID(all_reduce(column, arrays,
-                              {.lanes = replica_.waves(),
-                               .held = std::move(held),
-                               .parts = own,
-                               .sum = {sum_, elements_},
-                               .scratch = {scratch_.get(), scratch_elements},
-                               .on_progress = [this] { membership_.add_progress(); }}));
+std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column, Held held,
+                                                      const std::vector<float*>& own) {
+  if (sum_ != buffer_.get()) return nullptr;
+  const auto scratch_elements =
+      static_cast<std::size_t>(plan::receive_elements(replica_.engine().layout().elements));
+  if (!scratch_) scratch_ = replica_.arrays().allocate(scratch_elements);
+  AllReduce job{.lanes = replica_.waves(),
+                .held = std::move(held),
+                .parts = own,
+                .sum = {sum_, elements_},
+                .scratch = {scratch_.get(), scratch_elements},
+                .late = late_,
+                .on_progress = [this] { membership_.add_progress(); },
+                .on_waiting = [this](bool is_waiting) { set_waiting(is_waiting); }};
+  return std::make_unique<DeviceAllReduce>(column, replica_.arrays(), std::move(job),
+                                           stream_.get());
+}
+
+// A pass that waits for a peer is neither hung nor a straggler.
+void GradientReducer::set_waiting(bool is_waiting) {
+  membership_.set_phase(is_waiting ? quorum::Phase::waiting_for_peers : quorum::Phase::compute);
+  if (is_waiting) {
+    waiting_since_ = now();
+  } else {
+    waited_ += now() - waiting_since_;
   }
-  digest_ = digest_of(arrays, {sum_, elements_});
-  return {};
 }
 
 }  // namespace teson::train

@@ -14,6 +14,7 @@ float* LaneGradients::begin_lane() {
   if (spare_.empty()) spare_.push_back(arrays_.allocate(elements_));
   open_ = std::move(spare_.back());
   spare_.pop_back();
+  merged_begin_ = merged_end_ = 0;
   return open_.get();
 }
 
@@ -21,26 +22,40 @@ void LaneGradients::drop_lane() {
   if (open_) spare_.push_back(std::move(open_));
 }
 
-void LaneGradients::finish_lane(int lane) {
-  TESON_CHECK(open_ != nullptr);
-  TESON_CHECK(!holds(lane), lane);
-  TreeNode node{0, lane};
-  Array buffer = std::move(open_);
-  const TreeNode root = root_of(lanes_);
-  while (node.level < root.level) {
-    const auto [first, last] = lanes_of(sibling_of(node), lanes_);
-    if (first != last) {
-      const auto sibling = nodes_.find(first);
-      if (sibling == nodes_.end() || sibling->second.first != sibling_of(node)) break;
-      Array other = std::move(sibling->second.second);
-      nodes_.erase(sibling);
-      if (node.index % 2 != 0) std::swap(buffer, other);
-      arrays_.add(buffer.get(), other.get(), elements_);
-      spare_.push_back(std::move(other));
-    }
-    node = parent_of(node);
+LaneGradients::Merge LaneGradients::merge_of(int lane) const {
+  TESON_CHECK(open_ != nullptr && !holds(lane), lane);
+  Merge merge{{0, lane}, {}};
+  for (; merge.node.level < root_of(lanes_).level; merge.node = parent_of(merge.node)) {
+    const auto [first, last] = lanes_of(sibling_of(merge.node), lanes_);
+    if (first == last) continue;
+    const auto sibling = nodes_.find(first);
+    if (sibling == nodes_.end() || sibling->second.first != sibling_of(merge.node)) break;
+    merge.siblings.push_back(first);
   }
-  nodes_.emplace(lanes_of(node, lanes_).first, std::pair(node, std::move(buffer)));
+  return merge;
+}
+
+// Addition commutes, so the sum can always go into the open buffer.
+void LaneGradients::add_siblings(const Merge& merge, std::size_t begin, std::size_t end) {
+  if (begin == end) return;
+  for (const int sibling : merge.siblings)
+    arrays_.add(open_.get() + begin, nodes_.at(sibling).second.get() + begin, end - begin);
+}
+
+void LaneGradients::merge_early(int lane, std::size_t begin, std::size_t end) {
+  if (merged_begin_ == merged_end_) merged_begin_ = merged_end_ = end;
+  TESON_CHECK(begin <= end && end == merged_begin_ && end <= elements_, begin, end, merged_begin_);
+  add_siblings(merge_of(lane), begin, end);
+  merged_begin_ = begin;
+}
+
+void LaneGradients::finish_lane(int lane) {
+  const Merge merge = merge_of(lane);
+  add_siblings(merge, 0, merged_begin_);
+  add_siblings(merge, merged_end_, elements_);
+  for (const int sibling : merge.siblings)
+    spare_.push_back(std::move(nodes_.extract(sibling).mapped().second));
+  nodes_.emplace(lanes_of(merge.node, lanes_).first, std::pair(merge.node, std::move(open_)));
 }
 
 bool LaneGradients::holds(int lane) const {
@@ -60,6 +75,17 @@ std::vector<float*> LaneGradients::parts() const {
   std::vector<float*> list;
   for (const auto& [first, entry] : nodes_)
     list.push_back(entry.second.get());
+  return list;
+}
+
+std::vector<float*> LaneGradients::parts_after(int lane) const {
+  const auto [first, last] = lanes_of(merge_of(lane).node, lanes_);
+  std::vector<float*> list;
+  for (auto node = nodes_.begin(); node != nodes_.lower_bound(first); ++node)
+    list.push_back(node->second.second.get());
+  list.push_back(open_.get());
+  for (auto node = nodes_.lower_bound(last); node != nodes_.end(); ++node)
+    list.push_back(node->second.second.get());
   return list;
 }
 

@@ -23,9 +23,12 @@ class LaneGradients {
   /// A buffer for the next lane's gradient, with undefined contents. Valid until finish_lane or
   /// drop_lane.
   float* begin_lane();
+  /// Elements [begin, end) of that buffer are final for `lane`: merges them with the sums that are
+  /// held, in place, ahead of finish_lane. Each later range must end where the previous one began.
+  void merge_early(int lane, std::size_t begin, std::size_t end);
   /// The buffer of begin_lane now holds the whole gradient of `lane`.
   void finish_lane(int lane);
-  /// Forgets the lane that was begun.
+  /// Forgets the lane that was begun. The sums that are held are as they were before it.
   void drop_lane();
 
   bool holds(int lane) const;
@@ -33,17 +36,28 @@ class LaneGradients {
   std::vector<TreeNode> nodes() const;
   /// Their buffers, in the same order. Valid until the next call that is not const.
   std::vector<float*> parts() const;
+  /// What parts() will be after finish_lane(lane).
+  std::vector<float*> parts_after(int lane) const;
   /// Forgets all nodes: the step is over.
   void clear();
   /// The same; takes no memory until the next lane.
   void free();
 
  private:
+  /// What a lane turns into when it is finished.
+  struct Merge {
+    TreeNode node;
+    std::vector<int> siblings;  ///< keys of nodes_, in the order in which they are added
+  };
+  Merge merge_of(int lane) const;
+  void add_siblings(const Merge& merge, std::size_t begin, std::size_t end);
+
   Arrays& arrays_;
   std::size_t elements_;
   int lanes_;
   std::map<int, std::pair<TreeNode, Array>> nodes_;  // by first lane
   Array open_;
+  std::size_t merged_begin_ = 0, merged_end_ = 0;  // of open_, by merge_early
   std::vector<Array> spare_;
 };
 

@@ -65,6 +65,30 @@ TEST_F(LaneGradientsTest, any_order_of_lanes_gives_the_bits_of_the_tree) {
   }
 }
 
+TEST_F(LaneGradientsTest, ranges_that_are_merged_early_have_their_final_bits_at_once) {
+  LaneGradients gradients(*arrays_, elements, 8);
+  for (const int lane : {0, 1, 3, 6})
+    compute(gradients, lane);
+  for (const bool is_dropped : {true, false}) {
+    float* const buffer = gradients.begin_lane();
+    for (std::size_t i = 0; i < elements; ++i)
+      buffer[i] = value_of(2, i);
+    const std::vector<float*> parts = gradients.parts_after(2);
+    gradients.merge_early(2, 20, 30);
+    gradients.merge_early(2, 7, 20);
+    for (std::size_t i = 7; i < 30; ++i)
+      EXPECT_EQ(parts.front()[i], tree_sum(0, 4, 8, i)) << i;
+    if (is_dropped) {
+      gradients.drop_lane();
+      continue;
+    }
+    gradients.finish_lane(2);
+    EXPECT_EQ(gradients.parts(), parts);
+    for (std::size_t i = 0; i < elements; ++i)
+      EXPECT_EQ(parts.front()[i], tree_sum(0, 4, 8, i)) << i;
+  }
+}
+
 TEST_F(LaneGradientsTest, holds_what_was_finished_in_the_fewest_nodes) {
   LaneGradients gradients(*arrays_, elements, 8);
   for (const int lane : {2, 3, 7})

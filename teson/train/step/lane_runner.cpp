@@ -46,7 +46,8 @@ Result<LaneRunner::Trial> LaneRunner::trial() const {
 }
 
 Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
-                                             const std::function<void()>& on_progress) const {
+                                             const std::function<void()>& on_progress,
+                                             GradientListener* listener) const {
   struct Lane {
     float loss = 0;
     float targets = 0;
@@ -60,9 +61,12 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   std::vector<data::SampleId> ids;
   for (int microbatch = 0; microbatch < batch_.microbatches; ++microbatch) {
     TESON_TRY(const auto batch, samples_.read(step, lane, microbatch));
-    const auto loss = state_.store().add_gradient(
-        {.batch = batch, .first = microbatch == 0, .last = microbatch + 1 == batch_.microbatches},
-        shard);
+    const bool last = microbatch + 1 == batch_.microbatches;
+    const auto loss = state_.store().add_gradient({.batch = batch,
+                                                   .first = microbatch == 0,
+                                                   .last = last,
+                                                   .listener = last ? listener : nullptr},
+                                                  shard);
     if (!loss) return fail(loss.error().in(fmt::format("lane {} of step {}", lane, step + 1)));
     own.loss += *loss;
     own.targets += static_cast<float>(engine_.targets(batch));

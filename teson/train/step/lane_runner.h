@@ -41,8 +41,10 @@ class LaneRunner {
     std::vector<LaneSamples> lanes;
   };
   /// Writes this rank's shard of the gradient of a wave of the running step. It is a pure function
-  /// of weights, seed, step and wave. Calls `on_progress` after each microbatch.
-  Result<Wave> compute(int wave, float* shard, const std::function<void()>& on_progress) const;
+  /// of weights, seed, step and wave. Calls `on_progress` after each microbatch. During the last
+  /// one, `listener` is told of final parts of `shard`.
+  Result<Wave> compute(int wave, float* shard, const std::function<void()>& on_progress,
+                       GradientListener* listener = nullptr) const;
   /// The planned samples of a lane of any step.
   LaneSamples planned(std::int64_t step, int lane) const;
 

@@ -17,7 +17,8 @@ class GpuPlan : public testing::Test {
   static constexpr std::int64_t workspace = 134'742'016, receive = 268'435'456;
 
   // The job has 8 replicas of 8 shards, and 8 lanes per worker.
-  Plan with(const std::vector<std::string>& overrides, bool is_resumed = false) {
+  Plan with(std::vector<std::string> overrides, bool is_resumed = false) {
+    overrides.insert(overrides.begin(), "batch.lanes=512");
     const auto config = job::load_config(TESON_SOURCE_DIR "/configs/llama3_8b.toml", overrides);
     const auto dry_run = [this](const job::Config&) {
       ++dry_runs_;

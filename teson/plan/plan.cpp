@@ -187,6 +187,35 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
                                  std::max(0.0, byte_s * sizes.beside_passes - compute.all_s)};
 }
 
+ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
+  const job::ClusterSection& cluster = plan.config.cluster;
+  const Placement& placement = plan.worker.placement;
+  const auto& gpu = plan.worker.gpu;
+  const int hosts =
+      gpu ? std::max(machines, (cluster.replicas * cluster.shards - 1) / gpus_per_node + 1)
+          : machines;
+  job::Config fewer = plan.config;
+  fewer.train.recompute = plan.worker.recompute;
+  --fewer.cluster.replicas;
+  // The survivors stay where they are.
+  const int hosts_left = (hosts * fewer.cluster.replicas - 1) / cluster.replicas + 1;
+  const double step_s =
+      (gpu ? plan_gpu_worker(fewer, passes, plan.device, placement, hosts_left)
+           : plan_cpu_worker(fewer, passes, plan.device, placement, is_near(plan.config, machines)))
+          .step_s();
+  const double shard_s = 8 * fp32_bytes * static_cast<double>(passes.model().trained) /
+                         cluster.shards / plan.device.link_bits;
+  const auto fits = [&](const job::Config& tried) {
+    return !gpu || gpu_memory_of(tried, placement, passes, gpu->capacity).fits();
+  };
+  return {.count = {plan.config.batch.lanes / cluster.shards, cluster.replicas},
+          .step_s = step_s,
+          .transfer_s = 3 * shard_s,  // weights and two moments
+          .link_load = shard_s / step_s,
+          .hosts = hosts,
+          .better = gpu && !gpu->fits() ? std::nullopt : find_batch_layout(plan.config, fits)};
+}
+
 }  // namespace
 
 Result<Plan> make_plan(const job::Config& config, Device device, int machines,
@@ -220,6 +249,7 @@ Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device,
   const auto& gpu = plan.worker.gpu;
   if (gpu || !model.llama) plan.source = passes.of(config).source;
   if (gpu && !gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
+  if (survives_loss(config)) plan.loss = plan_loss(plan, passes, machines);
   if (config.cluster.shards == 1) return plan;
   for (const Placement& placement : placements) {
     if (device.is_gpu() && placement.gradients && config.train.engine == job::EngineKind::eager)

@@ -12,6 +12,7 @@
 #include "teson/plan/layout.h"
 #include "teson/plan/memory.h"
 #include "teson/plan/placement.h"
+#include "teson/plan/replica_loss.h"
 
 namespace teson::plan {
 
@@ -36,10 +37,11 @@ struct Plan {
   Device device;                ///< all that a worker has of it
   std::int64_t parameters = 0;  ///< trained and frozen
   std::int64_t frozen = 0;
-  WorkerPlan worker;                 ///< as the run is configured
-  std::vector<WorkerPlan> others;    ///< with as many workers, if a replica's shared more, or less
-  std::optional<PassSource> source;  ///< unset for the built-in model on CPUs
-  std::optional<Layout> layout;      ///< one that fits the GPU, if `worker` does not
+  WorkerPlan worker;                  ///< as the run is configured
+  std::vector<WorkerPlan> others;     ///< with as many workers, if a replica's shared more, or less
+  std::optional<PassSource> source;   ///< unset for the built-in model on CPUs
+  std::optional<Layout> layout;       ///< one that fits the GPU, if `worker` does not
+  std::optional<ReplicaLoss> loss{};  ///< see survives_loss
 };
 
 /// Plans for workers on so many machines, or on more if their GPUs do not suffice. An unset

@@ -1,4 +1,6 @@
+#include <algorithm>
 #include <array>
+#include <cmath>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -109,6 +111,68 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, std::optional<double> b
   return json;
 }
 
+std::string why_no_survivors(const job::Config& config) {
+  if (!config.cluster.fault_tolerance) return "the run ends (cluster.fault_tolerance = false)";
+  if (config.cluster.replicas == 1) return "the run returns to its last checkpoint";
+  if (config.cluster.replicas == config.cluster.min_replicas)
+    return "training waits for its replacement (cluster.min_replicas)";
+  return "steps leave out its lanes (train.mode = \"elastic\")";
+}
+
+// The options with which `teson simulate` counts the same cost. Where replicas share a host, each
+// stands for one.
+std::string simulate_options(const ReplicaLoss& loss) {
+  const int group = std::max(1, loss.hosts / loss.count.replicas);
+  return fmt::format("--hosts {} --strategy groups:group={},waves={},transfer={:.0f}ms,load={:.0f}",
+                     group * loss.count.replicas, group, loss.count.waves,
+                     std::ceil(1000 * loss.transfer_s),
+                     std::floor(100 * std::min(loss.link_load, 1.0)));
+}
+
+std::string loss_text(const Plan& plan) {
+  if (!plan.loss) return fmt::format("If a replica is lost, {}.\n", why_no_survivors(plan.config));
+  const ReplicaLoss& loss = *plan.loss;
+  std::string text = fmt::format(
+      "If a replica is lost, the others compute {} of the {} waves each instead of {} (+{:.3g} %), "
+      "and a step takes {:.2f} s.\n",
+      loss.count.with_one_lost(), loss.count.waves, loss.count.with_all(),
+      100 * loss.count.slowdown(), loss.step_s);
+  text += loss.link_load < 1
+              ? fmt::format("Its replacement catches up in {:.2f} s while they train.\n",
+                            loss.transfer_s / (1 - loss.link_load))
+              : fmt::format(
+                    "The link cannot carry one gradient per step, so they pause for {:.2f} s while "
+                    "its replacement copies the state.\n",
+                    loss.transfer_s);
+  if (const auto& better = loss.better) {
+    const bool keeps_size = better->tokens_per_step == job::tokens_per_step(plan.config);
+    text += fmt::format(
+        "In a new run, this layout loses only {:.3g} %, with {}:\n  --set {}\n",
+        100 * better->count.slowdown(),
+        keeps_size ? "the same global batch size"
+                   : fmt::format("{} tokens a step", fmt::group_digits(better->tokens_per_step)),
+        fmt::join(better->overrides, " --set "));
+  }
+  return text + fmt::format("Goodput: teson simulate {}\n", simulate_options(loss));
+}
+
+nlohmann::ordered_json json_of(const ReplicaLoss& loss) {
+  nlohmann::ordered_json json = {{"waves", loss.count.waves},
+                                 {"waves_per_replica", loss.count.with_all()},
+                                 {"waves_per_survivor", loss.count.with_one_lost()},
+                                 {"slowdown", loss.count.slowdown()},
+                                 {"step_s", loss.step_s},
+                                 {"transfer_s", loss.transfer_s},
+                                 {"link_load", loss.link_load},
+                                 {"suggested_layout", nullptr}};
+  if (const auto& better = loss.better) {
+    json["suggested_layout"] = {{"set", better->overrides},
+                                {"slowdown", better->count.slowdown()},
+                                {"tokens_per_step", better->tokens_per_step}};
+  }
+  return json;
+}
+
 }  // namespace
 
 std::string to_text(const Memory& memory) {
@@ -182,7 +246,7 @@ std::string to_text(const Plan& plan) {
   } else if (!note.empty()) {
     text += "\n" + note;
   }
-  return text;
+  return text + "\n" + loss_text(plan);
 }
 
 std::string to_json(const Plan& plan) {
@@ -211,6 +275,7 @@ std::string to_json(const Plan& plan) {
                 {"recovery_peak_bytes", plan.layout->recovery_peak}};
     }
   }
+  json["lost_replica"] = plan.loss ? json_of(*plan.loss) : nullptr;
   auto& others = json["others"] = nlohmann::ordered_json::array();
   for (const WorkerPlan& worker : plan.others)
     others.push_back(json_of(worker, plan.config.train.memory_budget));

@@ -35,9 +35,27 @@ using Earliest = std::priority_queue<T, std::vector<T>, std::greater<>>;
 /// When, and which host or group.
 using Event = std::pair<double, int>;
 
-double share_lost(const Job& job, const Strategy& strategy) {
-  return static_cast<double>(strategy.group.value_or(job.hosts)) / job.hosts;
+int groups_of(const Job& job, const Strategy& strategy) {
+  return (job.hosts - 1) / strategy.group.value_or(job.hosts) + 1;
 }
+
+/// The job's speed while so many groups train, which have so many hosts.
+double speed_of(const Job& job, const Strategy& strategy, int groups, int hosts) {
+  if (!strategy.waves || groups == 0) return static_cast<double>(hosts) / job.hosts;
+  const int all = groups_of(job, strategy);
+  const double waves = std::round(*strategy.waves * all);
+  return std::ceil(waves / all) / std::ceil(waves / groups);
+}
+
+/// How long a group takes to get the state from others, while they train or else while they pause.
+struct Transfer {
+  explicit Transfer(const Strategy& strategy) {
+    const double spare = 1 - strategy.load.value_or(0) / 100.0;
+    beside = spare > 0 ? strategy.transfer / spare : 0;
+    pause = spare > 0 ? 0 : strategy.transfer;
+  }
+  double beside = 0, pause = 0;
+};
 
 /// One simulation, from one event to the next.
 class Run {
@@ -47,7 +65,9 @@ class Run {
   std::int64_t failures() const { return failures_; }
 
  private:
-  double speed() const { return now_ < still_until_ ? 0 : static_cast<double>(training_) / hosts_; }
+  double speed() const {
+    return now_ < still_until_ ? 0 : speed_of(job_, strategy_, groups_training_, training_);
+  }
   void pass_until(double instant, double ageing);
   void strike();
   Action lose(int host);
@@ -69,6 +89,8 @@ class Run {
   Earliest<Event> returns_;    ///< of groups; only those of which back_ says the same hold
   Earliest<double> machines_;  ///< when each of those that stand by, or are repaired, can be had
   int training_;               ///< hosts
+  int groups_training_ = groups_of(job_, strategy_);
+  const Transfer transfer_{strategy_};
   double still_until_ = 0;
   double work_ = 0, saved_ = 0;  ///< done, and of it what the newest checkpoint has
   std::int64_t failures_ = 0;
@@ -167,6 +189,7 @@ Action Run::lose(int host) {
     now.has_ended = true;
   }
   training_ = others;
+  if (back == 0) --groups_training_;
   const double known = now_ + strategy_.detect;
   still_until_ = std::max(still_until_, known);
   now.machine_is_lost = true;
@@ -179,7 +202,8 @@ Action Run::lose(int host) {
     machine = std::max(machine, machines_.top());
     machines_.pop();
   }
-  const double ready = machine + strategy_.replace + strategy_.resume;
+  const double ready =
+      machine + strategy_.replace + strategy_.resume + (others > 0 ? transfer_.beside : 0);
   if (ready <= back) return action;
   back = ready;
   returns_.emplace(ready, group);
@@ -203,7 +227,9 @@ void Run::come_back() {
   double& back = back_[static_cast<std::size_t>(group)];
   if (back != instant) return;
   back = 0;
+  if (training_ > 0) still_until_ = std::max(still_until_, now_ + transfer_.pause);
   training_ += size_of(group);
+  ++groups_training_;
 }
 
 }  // namespace
@@ -213,8 +239,12 @@ double hours_between_failures(const Job& job) {
 }
 
 double expected_hours(const Job& job, const Strategy& strategy) {
-  const double lost =
-      strategy.detect + share_lost(job, strategy) * (strategy.replace + strategy.resume);
+  const int others = groups_of(job, strategy) - 1;
+  const double speed =
+      speed_of(job, strategy, others, job.hosts - strategy.group.value_or(job.hosts));
+  double lost = strategy.detect + (1 - speed) * (strategy.replace + strategy.resume);
+  if (const Transfer transfer(strategy); others > 0)
+    lost += (1 - speed) * transfer.beside + transfer.pause;
   return job.work * (1 + lost / hours_between_failures(job));
 }
 

@@ -19,7 +19,7 @@ double hours_between_failures(const Job& job);
 
 /// How long the job takes, by the closed form that AWS published (10 April 2025): each failure
 /// costs the same, no work is lost, and nothing fails while the job stands still. Where a group of
-/// hosts stops alone, its share of that time is lost.
+/// hosts stops alone, the others train more slowly for that time.
 double expected_hours(const Job& job, const Strategy& strategy);
 
 /// How long the job takes, by simulated failures.

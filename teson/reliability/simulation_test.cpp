@@ -37,7 +37,39 @@ TEST(Simulation, gives_the_published_figures_to_the_digit) {
 
 TEST(Simulation, a_failure_stops_a_group_alone) {
   // 10 s for all and 15.7 min for 16 hosts of 256: 1.15 min for each failure.
-  EXPECT_NEAR(expected_hours(published(), usual(2)) / day, 203.95, 0.005);
+  EXPECT_NEAR(expected_hours(published(), *parse_strategy("groups:waves=0", 256)) / day, 203.95,
+              0.005);
+  // With 128 waves the other 15 groups compute 9 instead of 8, which loses a ninth of that time.
+  EXPECT_NEAR(expected_hours(published(), usual(2)) / day, 204.28, 0.005);
+}
+
+// 8 hosts fail 0.004 times in an hour of work, and each is missing for an hour.
+void expect_hours_lost_per_failure(const std::string& parts, double lost) {
+  Job job = job_of(8, 0.05, 3000);
+  job.failures.at_rest = false;
+  const auto strategy =
+      parse_strategy("groups:group=1,detect=0s,replace=0s,resume=1h," + parts, job.hosts).value();
+  const double expected = job.work * (1 + 0.004 * lost);
+  EXPECT_NEAR(expected_hours(job, strategy), expected, 1e-6) << parts;
+  const Outcome outcome = simulate(job, strategy, 1);
+  EXPECT_NEAR(outcome.hours, expected, 2 * outcome.error + 1e-6) << parts;
+}
+
+TEST(Simulation, survivors_compute_whole_waves) {
+  expect_hours_lost_per_failure("waves=8", 1 - 1.0 / 2);
+  expect_hours_lost_per_failure("waves=64", 1 - 8.0 / 10);
+  expect_hours_lost_per_failure("waves=63", 1 - 8.0 / 9);
+  expect_hours_lost_per_failure("waves=0", 1.0 / 8);
+}
+
+TEST(Simulation, survivors_pause_for_the_state_only_if_the_link_has_nothing_to_spare) {
+  expect_hours_lost_per_failure("waves=8,transfer=30m,load=50", (1 + 1) / 2.0);
+  expect_hours_lost_per_failure("waves=8,transfer=30m,load=100", 1 / 2.0 + 0.5);
+  const auto still = [](const char* text) {
+    return simulate(job_of(8, 0.05, 300), parse_strategy(text, 8).value(), 1).still;
+  };
+  EXPECT_EQ(still("groups:detect=0s,transfer=30m,load=50"), 0);
+  EXPECT_GT(still("groups:detect=0s,transfer=30m,load=100"), 10);
 }
 
 TEST(Simulation, agrees_with_the_closed_form_where_that_leaves_things_out) {
@@ -175,6 +207,8 @@ TEST(Strategies, of_which_a_part_is_wrong_are_refused_by_name) {
             "\"4\"");
   EXPECT_EQ(refused("groups:group=17"),
             "--strategy groups:group=17: group: the job has only 16 hosts");
+  EXPECT_EQ(refused("groups:waves=15"),
+            "--strategy groups:waves=15: waves: expected at least one for each of 16 groups");
   EXPECT_EQ(refused("groups:foreseen=101"),
             "--strategy groups:foreseen=101: foreseen: expected a whole number from 0 to 100, "
             "found \"101\"");

@@ -18,14 +18,16 @@ namespace {
 constexpr double minute = 1.0 / 60;
 constexpr double second = 1.0 / 3600;
 constexpr int group_max = 16;
+constexpr double waves_usual = 8;  // as in configs/llama3_8b.toml
 constexpr int machines_max = 100'000;
 
-constexpr std::array<std::pair<std::string_view, double Strategy::*>, 5> times = {
+constexpr std::array<std::pair<std::string_view, double Strategy::*>, 6> times = {
     {{"detect", &Strategy::detect},
      {"replace", &Strategy::replace},
      {"resume", &Strategy::resume},
      {"checkpoint", &Strategy::checkpoint},
-     {"repair", &Strategy::repair}}};
+     {"repair", &Strategy::repair},
+     {"transfer", &Strategy::transfer}}};
 struct Count {
   std::string_view name;
   std::optional<int> Strategy::* field;
@@ -33,14 +35,21 @@ struct Count {
 };
 constexpr Count counts[] = {{"group", &Strategy::group, 1, machines_max},
                             {"spares", &Strategy::spares, 0, machines_max},
-                            {"foreseen", &Strategy::foreseen, 0, 100}};
+                            {"foreseen", &Strategy::foreseen, 0, 100},
+                            {"load", &Strategy::load, 0, 100}};
 
-/// `invalid`, and what is wrong with "name=value".
-Result<void> set(Strategy& strategy, std::string_view part) {
+/// `invalid`, and what is wrong with "name=value". `waves`: of a whole step.
+Result<void> set(Strategy& strategy, std::optional<int>& waves, std::string_view part) {
   const std::size_t equals = std::min(part.find('='), part.size());
   const std::string name(part.substr(0, equals));
   const std::string_view value = part.substr(std::min(equals + 1, part.size()));
-  std::vector<std::string> known;
+  std::vector<std::string> known = {"waves"};
+  if (name == "waves") {
+    waves = parse_number<int>(value);
+    if (waves.value_or(-1) >= 0) return {};
+    return fail(ErrorKind::invalid, fmt::format("waves: expected a whole number, found \"{}\"",
+                                                console::printable(value)));
+  }
   for (const auto& [key, field] : times) {
     known.emplace_back(key);
     if (key != name) continue;
@@ -81,7 +90,8 @@ std::vector<Strategy> usual_strategies(int hosts) {
                         .detect = 10 * second,
                         .replace = 15 * minute,
                         .resume = 47 * second,
-                        .group = std::clamp(hosts / 16, 1, group_max)};
+                        .group = std::clamp(hosts / 16, 1, group_max),
+                        .waves = waves_usual};
   return {by_hand, hyperpod, groups};
 }
 
@@ -99,14 +109,23 @@ Result<Strategy> parse_strategy(std::string_view text, int hosts) {
   if (found == usual.end()) return wrong("expected by-hand, hyperpod or groups, then a colon");
   Strategy strategy = *found;
   std::string_view rest = text.substr(std::min(colon + 1, text.size()));
+  std::optional<int> waves;
   while (!rest.empty()) {
     const std::size_t comma = std::min(rest.find(','), rest.size());
-    if (const auto done = set(strategy, rest.substr(0, comma)); !done)
+    if (const auto done = set(strategy, waves, rest.substr(0, comma)); !done)
       return wrong(done.error().message);
     rest.remove_prefix(std::min(comma + 1, rest.size()));
   }
   if (strategy.group.value_or(1) > hosts)
     return wrong(fmt::format("group: the job has only {} hosts", hosts));
+  const int groups = (hosts - 1) / strategy.group.value_or(hosts) + 1;
+  if (waves == 0) {
+    strategy.waves.reset();
+  } else if (waves && *waves < groups) {
+    return wrong(fmt::format("waves: expected at least one for each of {} groups", groups));
+  } else if (waves) {
+    strategy.waves = static_cast<double>(*waves) / groups;
+  }
   strategy.name = console::printable(text);
   return strategy;
 }

@@ -23,6 +23,13 @@ struct Strategy {
   double repair = 24;         ///< until a broken machine stands by again, on average
   /// Percent of the failures whose signs are seen in time to move the work away before.
   std::optional<int> foreseen;
+  /// Waves of a step for each group; a step takes ⌈all waves / groups that train⌉ of them. Unset:
+  /// the speed is proportional to the hosts that train.
+  std::optional<double> waves{};
+  double transfer = 0;  ///< of the state from other groups, over an idle link; after `resume`
+  /// Percent of that link that one gradient per step takes. The transfer gets the rest, beside
+  /// training; at 100 it cannot catch up, and all pause for it.
+  std::optional<int> load{};
 };
 
 /// By hand, as HyperPod does it, and replica groups as Tesón has them, for a job on so many hosts.

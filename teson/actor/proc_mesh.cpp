@@ -27,22 +27,27 @@ const Region& ProcMesh::region() const {
   return state_->region();
 }
 std::string ProcMesh::ticket(std::size_t rank) const {
-  return state_->proc(rank)->guest_ticket();
+  const auto proc = state_->proc(rank);
+  return proc ? proc->guest_ticket() : "";
 }
 pid_t ProcMesh::pid(std::size_t rank) const {
-  return state_->proc(rank)->pid();
+  const auto proc = state_->proc(rank);
+  return proc ? proc->pid() : 0;
 }
 std::uint64_t ProcMesh::proc(std::size_t rank) const {
-  return state_->proc(rank)->id();
+  const auto proc = state_->proc(rank);
+  return proc ? proc->id() : 0;
 }
 std::string ProcMesh::host(std::size_t rank) const {
-  return state_->proc(rank)->host();
+  const auto proc = state_->proc(rank);
+  return proc ? proc->host() : "";
 }
 std::uint64_t ProcMesh::incarnation(std::size_t rank) const {
-  return state_->proc(rank)->place().incarnation;
+  return state_->incarnation(rank);
 }
 std::optional<ProcExit> ProcMesh::exit_of(std::size_t rank) const {
-  return state_->proc(rank)->exit();
+  const auto proc = state_->proc(rank);
+  return proc ? proc->exit() : std::nullopt;
 }
 Result<void> ProcMesh::wait_attached(Instant deadline, std::size_t count) const {
   return state_->wait_attached(deadline, count);
@@ -54,7 +59,8 @@ void ProcMesh::supervise(Supervision supervision) {
   state_->supervise(std::move(supervision));
 }
 Result<void> ProcMesh::kill(std::size_t rank, int signal) {
-  return state_->proc(rank)->signal(signal);
+  const auto proc = state_->proc(rank);
+  return proc ? proc->signal(signal) : Failure(state_->vacant_error(rank));
 }
 Result<void> ProcMesh::replace(std::size_t rank, std::size_t count) {
   return state_->replace(rank, count);
@@ -68,6 +74,15 @@ Result<void> ProcMesh::move(std::size_t rank, std::size_t count) {
 }
 bool ProcMesh::can_move(std::size_t rank, std::size_t count) const {
   return state_->can_move(rank, count);
+}
+void ProcMesh::vacate(std::size_t rank, std::size_t count) {
+  state_->vacate(rank, count);
+}
+void ProcMesh::set_ranks_per_host(std::size_t ranks) {
+  state_->set_room(ranks);
+}
+std::size_t ProcMesh::free_places() const {
+  return state_->free_places();
 }
 void ProcMesh::kill_left(std::size_t rank, std::size_t count) {
   state_->kill_left(rank, count);

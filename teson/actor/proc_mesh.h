@@ -114,6 +114,13 @@ class ProcMesh : public Sliceable<ProcMesh, ProcView> {
   Result<void> move(std::size_t rank, std::size_t count = 1);
   /// Whether there are such hosts now.
   bool can_move(std::size_t rank, std::size_t count = 1) const;
+  /// Kills these ranks, which are vacant until `replace` starts them again. Messages to a vacant
+  /// rank fail with `disconnected`, it has no host or pid, and System::inspect leaves it out.
+  void vacate(std::size_t rank, std::size_t count = 1);
+  /// For a mesh of HostMesh::spread_procs: sets how many ranks a host takes from now on.
+  void set_ranks_per_host(std::size_t ranks);
+  /// For such a mesh: how many more ranks fit on the hosts that are not avoided.
+  std::size_t free_places() const;
   /// Kills what `move` has left running in these ranks.
   void kill_left(std::size_t rank, std::size_t count = 1);
   /// Ends all: asks (Proc::wait returns), after stop_grace SIGTERM, after term_grace SIGKILL.

@@ -49,6 +49,9 @@ struct ProcOptions {
   Duration heartbeat = default_heartbeat;
   /// Also let the kernel kill the child when its parent dies. Off only in tests of orphan_grace.
   bool parent_death_signal = true;
+  /// If it is larger than the shape's first dimension, the mesh gets this size there. The further
+  /// ranks are vacant: they have no process until ProcMesh::replace starts one.
+  std::size_t rows_max = 0;
 };
 
 /// The end of one process of a mesh.

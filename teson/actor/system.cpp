@@ -79,7 +79,7 @@ Result<std::string> System::trace(Duration length) {
   return detail::chrome_trace(procs);
 }
 
-Result<void> System::serve_admin(const net::Address& address) {
+Result<void> System::serve_admin(const net::Address& address, AdminHandler handler) {
   admin_.reset();
   const auto answer = [this](const detail::AdminRequest& request,
                              int cancel_fd) -> Result<std::string> {
@@ -87,7 +87,7 @@ Result<void> System::serve_admin(const net::Address& address) {
     TESON_TRY(const auto procs, detail::take_trace(*runtime_, request.length, cancel_fd));
     return detail::chrome_trace(procs);
   };
-  TESON_TRY(admin_, detail::AdminServer::listen(address, answer));
+  TESON_TRY(admin_, detail::AdminServer::listen(address, answer, std::move(handler)));
   return {};
 }
 
@@ -123,6 +123,17 @@ Result<ProcMesh> System::expect_procs(const Shape& shape, ProcOptions options) {
 
 bool System::avoid_host(const std::string& name) {
   return runtime_->hosts.avoid(name);
+}
+
+void System::cordon_host(const std::string& name, bool is_cordoned) {
+  runtime_->hosts.cordon(name, is_cordoned);
+}
+
+std::vector<std::string> System::host_names() const {
+  std::vector<std::string> names;
+  for (const auto& link : runtime_->hosts.all())
+    if (link->is_usable()) names.push_back(link->name());
+  return names;
 }
 
 std::string Host::name() const {

@@ -2,7 +2,9 @@
 
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -72,6 +74,12 @@ struct ListenOptions {
   std::shared_ptr<net::Tls> tls{};
 };
 
+/// Answers a program's own admin requests, with one line. It gets each line that is no request of
+/// the System, and returns nothing if it is none of the program's either. It runs on the
+/// connection's thread, and must return once `cancel_fd` is readable.
+using AdminHandler =
+    std::function<std::optional<Result<std::string>>(std::string_view line, int cancel_fd)>;
+
 class HostMesh;
 
 namespace detail {
@@ -111,6 +119,10 @@ class System final : public Hosting {
   /// From now on HostMesh::spread_procs and its replacements take this machine only if no other has
   /// room. Whether that is new.
   bool avoid_host(const std::string& name);
+  /// A HostMesh starts no process on a cordoned machine. Those that run there are left alone.
+  void cordon_host(const std::string& name, bool is_cordoned = true);
+  /// The names of the hosts that wait_hosts would give now, cordoned ones too.
+  std::vector<std::string> host_names() const;
   /// What can be seen of this process, the hosts that have joined and all processes that are owned:
   /// told by their I/O threads, so that a handler that is stuck is seen as busy. Blocks until every
   /// process has answered, at most `deadline`: one that does not, because it is stopped or cannot
@@ -128,7 +140,7 @@ class System final : public Hosting {
   /// `teson ps unix:/PATH`, `teson trace unix:/PATH`, or a line of JSON (docs/formats/admin.md). A
   /// second call moves it, or makes a socket again that was removed. Errors: `invalid` for another
   /// kind of address, else of binding it.
-  Result<void> serve_admin(const net::Address& address);
+  Result<void> serve_admin(const net::Address& address, AdminHandler handler = {});
 
  private:
   friend class DynamicActors;

@@ -49,8 +49,8 @@ Result<std::optional<std::string>> read_line(net::Socket& socket, std::string& b
 
 }  // namespace
 
-Result<std::unique_ptr<AdminServer>> AdminServer::listen(const net::Address& address,
-                                                         Answer answer) {
+Result<std::unique_ptr<AdminServer>> AdminServer::listen(const net::Address& address, Answer answer,
+                                                         AdminHandler handler) {
   if (address.family() != net::Address::Family::unix_socket) {
     return fail(ErrorKind::invalid,
                 fmt::format("expected a Unix socket to be looked at through, found '{}'",
@@ -59,12 +59,15 @@ Result<std::unique_ptr<AdminServer>> AdminServer::listen(const net::Address& add
   Fd cancel(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
   if (!cancel) return fail_errno("eventfd", errno);
   TESON_TRY(auto listener, net::Listener::listen(address));
-  return std::unique_ptr<AdminServer>(
-      new AdminServer(std::move(listener), std::move(cancel), std::move(answer)));
+  return std::unique_ptr<AdminServer>(new AdminServer(std::move(listener), std::move(cancel),
+                                                      std::move(answer), std::move(handler)));
 }
 
-AdminServer::AdminServer(net::Listener listener, Fd cancel, Answer answer)
-    : listener_(std::move(listener)), cancel_(std::move(cancel)), answer_(std::move(answer)) {
+AdminServer::AdminServer(net::Listener listener, Fd cancel, Answer answer, AdminHandler handler)
+    : listener_(std::move(listener)),
+      cancel_(std::move(cancel)),
+      answer_(std::move(answer)),
+      handler_(std::move(handler)) {
   thread_ = std::jthread([this] { accept(); });
 }
 
@@ -119,13 +122,17 @@ void AdminServer::serve(net::Socket& socket) const {
   while (true) {
     auto line = read_line(socket, buffer, cancel_.get());
     if (line && !*line) return;
-    const auto answer =
-        line ? parse_admin_request(**line).and_then(
-                   [&](const AdminRequest& request) { return answer_(request, cancel_.get()); })
-             : Result<std::string>(Failure(line.error()));
+    const auto answer = line ? answer_to(**line) : Result<std::string>(Failure(line.error()));
     const auto sent = send_line(socket, answer ? *answer : admin_error(answer.error()));
     if (!answer || !sent) return;
   }
+}
+
+Result<std::string> AdminServer::answer_to(const std::string& line) const {
+  const auto request = parse_admin_request(line);
+  if (request) return answer_(*request, cancel_.get());
+  auto own = handler_ ? handler_(line, cancel_.get()) : std::nullopt;
+  return own ? std::move(*own) : Failure(request.error());
 }
 
 Result<void> AdminServer::send_line(net::Socket& socket, std::string line) const {

@@ -11,6 +11,7 @@
 #include <thread>
 
 #include "teson/actor/internal/admin_request.h"
+#include "teson/actor/system.h"
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
@@ -35,7 +36,8 @@ class AdminServer {
   using Answer = std::function<Result<std::string>(const AdminRequest& request, int cancel_fd)>;
 
   /// `invalid`: not a Unix socket; else as of net::Listener::listen.
-  static Result<std::unique_ptr<AdminServer>> listen(const net::Address& address, Answer answer);
+  static Result<std::unique_ptr<AdminServer>> listen(const net::Address& address, Answer answer,
+                                                     AdminHandler handler = {});
   /// Waits for answers that are being made.
   ~AdminServer();
   AdminServer(const AdminServer&) = delete;
@@ -47,15 +49,17 @@ class AdminServer {
     std::atomic<bool> done{false};
     std::jthread thread;
   };
-  AdminServer(net::Listener listener, Fd cancel, Answer answer);
+  AdminServer(net::Listener listener, Fd cancel, Answer answer, AdminHandler handler);
   void accept();
   void take(net::Socket socket);
   void serve(net::Socket& socket) const;
+  Result<std::string> answer_to(const std::string& line) const;
   Result<void> send_line(net::Socket& socket, std::string line) const;
 
   net::Listener listener_;  ///< the accepting thread's
   const Fd cancel_;
   const Answer answer_;
+  const AdminHandler handler_;
   std::list<Connection> connections_;  ///< the accepting thread's
   std::jthread thread_;
 };

@@ -267,6 +267,20 @@ bool Hosts::is_avoided(const HostLink& link) const {
   return avoided_.contains(link.name());
 }
 
+void Hosts::cordon(const std::string& name, bool is_cordoned) {
+  std::lock_guard lock(mutex_);
+  if (is_cordoned) {
+    cordoned_.insert(name);
+  } else {
+    cordoned_.erase(name);
+  }
+}
+
+bool Hosts::is_cordoned(const HostLink& link) const {
+  std::lock_guard lock(mutex_);
+  return cordoned_.contains(link.name());
+}
+
 void Hosts::drop_gone(std::uint64_t joining) {
   std::vector<std::shared_ptr<HostLink>> known;
   {

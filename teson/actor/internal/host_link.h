@@ -102,6 +102,10 @@ class Hosts {
   /// Others are taken before it. Whether that is new.
   bool avoid(const std::string& name);
   bool is_avoided(const HostLink& link) const;
+  /// Implements System::cordon_host.
+  void cordon(const std::string& name, bool is_cordoned);
+  bool is_cordoned(const HostLink& link) const;
+  bool takes_procs(const HostLink& link) const { return link.is_usable() && !is_cordoned(link); }
   /// Those that may be used.
   Result<std::vector<std::shared_ptr<HostLink>>> wait(std::size_t count, Instant deadline);
   /// If it is gone: the link that its agent has joined by since, or that another agent of its
@@ -124,6 +128,7 @@ class Hosts {
   Condition changed_;
   std::vector<std::shared_ptr<HostLink>> links_;  ///< in the order of their joining
   std::set<std::string> avoided_;                 ///< names, whatever agent they have
+  std::set<std::string> cordoned_;                ///< likewise
   std::uint64_t joined_ = 0;
   ActorRef<HostObserver> observer_;
   bool closed_ = false;

@@ -1,5 +1,6 @@
 // How messages to actors find the processes of their mesh.
 
+#include <algorithm>
 #include <tuple>
 #include <utility>
 
@@ -29,8 +30,9 @@ std::size_t MeshState::least_busy_locked(const Targets& targets) const {
     return (rank + procs_.size() - next_choice_) % procs_.size();
   };
   const auto busyness = [&](std::size_t rank) {
-    const bool serves = procs_[rank]->alive() && !targets.stopped->contains(rank);
-    return std::tuple(!serves, procs_[rank]->unanswered(), turn(rank));
+    const auto& proc = procs_[rank];
+    const bool serves = proc && proc->alive() && !targets.stopped->contains(rank);
+    return std::tuple(!serves, proc ? proc->unanswered() : 0, turn(rank));
   };
   std::size_t best = region.rank_at(0);
   auto least = busyness(best);
@@ -72,11 +74,14 @@ BegunCall MeshState::begin_locked(const Targets& targets, const Region& region) 
     return begun;
   }
   BegunCall begun = BegunCall::to(runtime_, procs_locked(region), until);
-  if (begun.procs.size() == 1) begun.pending->read_from(begun.procs.front()->reader());
-  if (targets.stopped->empty()) return begun;
+  if (begun.procs.size() == 1 && begun.procs.front())
+    begun.pending->read_from(begun.procs.front()->reader());
   for (std::size_t i = 0; i < region.ranks(); ++i) {
-    const std::size_t rank = region.rank_at(i);
-    if (targets.stopped->contains(rank)) begun.refuse(i, stopped_error(rank));
+    if (!begun.procs[i]) {
+      begun.pending->complete_at(i, Failure(vacant_error(region.rank_at(i))));
+    } else if (!targets.stopped->empty() && targets.stopped->contains(region.rank_at(i))) {
+      begun.refuse(i, stopped_error(region.rank_at(i)));
+    }
   }
   return begun;
 }
@@ -86,8 +91,8 @@ BegunCall BegunCall::to(Runtime& runtime, std::vector<std::shared_ptr<RemoteProc
   std::vector<std::uint64_t> ids;
   ids.reserve(procs.size());
   for (const auto& proc : procs) {
-    proc->count_call();
-    ids.push_back(proc->id());
+    if (proc) proc->count_call();
+    ids.push_back(proc ? proc->id() : 0);
   }
   return {runtime.node.pending().begin(std::move(ids), deadline), std::move(procs)};
 }
@@ -125,6 +130,8 @@ Result<void> MeshState::send_cast(const Targets& targets, const net::Payload& pa
     std::lock_guard lock(mutex_);
     if (stopped_) return fail(mesh_stopped());
     procs = procs_locked(targets.region);
+    if (const auto vacant = std::ranges::find(procs, nullptr); vacant != procs.end())
+      note(vacant_error(targets.region.rank_at(static_cast<std::size_t>(vacant - procs.begin()))));
     for (std::size_t i = 0; i < procs.size() && !targets.stopped->empty(); ++i) {
       const std::size_t rank = targets.region.rank_at(i);
       if (!targets.stopped->contains(rank)) continue;
@@ -156,7 +163,8 @@ Result<void> Targets::send_cast(const net::Payload& payload) const {
   return mesh->send_cast(*this, payload);
 }
 std::uint64_t Targets::proc_of(std::size_t rank) const {
-  return mesh->proc(region.rank_at(rank))->id();
+  const auto proc = mesh->proc(region.rank_at(rank));
+  return proc ? proc->id() : 0;
 }
 
 }  // namespace teson::actor::detail

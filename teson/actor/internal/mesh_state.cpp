@@ -17,14 +17,25 @@ namespace {
 /// How long an owner may take to name a handler before a failure counts as unhandled.
 constexpr Duration handler_wait = std::chrono::seconds(1);
 
+Shape with_rows(Shape shape, std::uint64_t rows) {
+  if (!shape.dimensions.empty())
+    shape.dimensions.front().size = std::max(shape.dimensions.front().size, rows);
+  return shape;
+}
+
 }  // namespace
 
 MeshState::MeshState(Runtime& runtime, Shape shape, ProcOptions options, Placement placement)
     : runtime_(runtime),
-      shape_(std::move(shape)),
+      first_ranks_(shape.ranks()),
+      shape_(with_rows(std::move(shape), options.rows_max)),
       options_(std::move(options)),
-      placement_(std::move(placement)) {
+      placement_(std::move(placement)),
+      procs_(shape_.ranks()) {
   ++runtime_.meshes;
+  if (!placement_.keeps_room || placement_.hosts.empty()) return;
+  const std::size_t parts = first_ranks_ / placement_.together, hosts = placement_.hosts.size();
+  room_ = (parts + hosts - 1) / hosts * placement_.together;
 }
 
 MeshState::~MeshState() {
@@ -34,6 +45,7 @@ MeshState::~MeshState() {
 Result<ProcMesh> MeshState::make(Runtime& runtime, const Shape& shape, ProcOptions options,
                                  Placement placement) {
   TESON_TRY_VOID(shape.validate());
+  TESON_TRY_VOID(with_rows(shape, options.rows_max).validate());
   auto state =
       std::make_shared<MeshState>(runtime, shape, std::move(options), std::move(placement));
   runtime.mesh_list.add(state);
@@ -52,7 +64,34 @@ Result<void> MeshState::check_runs() const {
 std::optional<MeshState::Members> MeshState::members() const {
   std::lock_guard lock(mutex_);
   if (stopped_) return std::nullopt;
-  return Members{options_.name, shape_, procs_};
+  Members members{options_.name, shape_, procs_};
+  std::erase(members.procs, nullptr);
+  if (options_.rows_max > 0 && !members.procs.empty() && !shape_.dimensions.empty())
+    members.shape.dimensions.front().size =
+        shape_.coordinates(members.procs.back()->place().rank).front() + 1;
+  return members;
+}
+
+MeshState::Load MeshState::load() const {
+  Load load;
+  std::lock_guard lock(mutex_);
+  for (const auto* const procs : {&procs_, &left_}) {
+    for (const auto& proc : *procs)
+      if (proc && !proc->exit()) ++load[proc->host_link().get()];
+  }
+  return load;
+}
+
+std::size_t MeshState::free_places() const {
+  if (!placement_.keeps_room) return 0;
+  Load taken = load();
+  const std::size_t room = room_;
+  std::size_t places = 0;
+  for (const auto& host : runtime_.hosts.all()) {
+    if (runtime_.hosts.takes_procs(*host) && !runtime_.hosts.is_avoided(*host))
+      places += room - std::min(room, taken[host.get()]);
+  }
+  return places;
 }
 
 Result<std::vector<std::shared_ptr<HostLink>>> MeshState::places_for(std::size_t first,
@@ -63,14 +102,7 @@ Result<std::vector<std::shared_ptr<HostLink>>> MeshState::places_for(std::size_t
     if (where == Where::best) return places;
     return fail(ErrorKind::disconnected, "there is no other host");
   }
-  Load load;
-  {
-    std::lock_guard lock(mutex_);
-    for (const auto* const procs : {&procs_, &left_}) {
-      for (const auto& proc : *procs)
-        if (!proc->exit()) ++load[proc->host_link().get()];
-    }
-  }
+  Load load = this->load();
   for (std::size_t i = 0; i < count; ++i) {
     auto host = host_for(first + i, load, where);
     if (!host) return fail(in_rank(host.error(), first + i));
@@ -89,24 +121,26 @@ Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, Load& lo
   std::vector<std::shared_ptr<HostLink>> hosts;
   for (const auto& host : placement_.hosts)
     hosts.push_back(runtime_.hosts.latest(host));
-  const std::size_t parts = shape_.ranks() / placement_.together;
-  const auto& own = hosts[rank / placement_.together * hosts.size() / parts];
-  const auto why = own->gone();
-  const bool may_stay = where == Where::best && !why;
+  const std::size_t parts = first_ranks_ / placement_.together;
+  // Ranks that were vacant at the start have no host of their own.
+  const auto own =
+      rank < first_ranks_ ? hosts[rank / placement_.together * hosts.size() / parts] : nullptr;
+  const auto why = own ? own->gone() : std::nullopt;
+  const bool may_stay = where == Where::best && own && !why && !runtime_.hosts.is_cordoned(*own);
   if (may_stay && !placement_.keeps_room) return own;
-  std::size_t room = SIZE_MAX;
+  const std::size_t room = room_;
   if (placement_.keeps_room) {
-    room = (parts + hosts.size() - 1) / hosts.size() * placement_.together;
     if (may_stay && load[own.get()] < room && !runtime_.hosts.is_avoided(*own)) return own;
     hosts = runtime_.hosts.all();
   }
-  const HostLink* const left = where == Where::elsewhere ? proc(rank)->host_link().get() : nullptr;
+  const auto moved = where == Where::elsewhere ? proc(rank) : nullptr;
+  const HostLink* const left = moved ? moved->host_link().get() : nullptr;
   std::shared_ptr<HostLink> best;
   std::pair<bool, std::int64_t> least;
   for (const auto& host : hosts) {
     const auto ranks = static_cast<std::int64_t>(load[host.get()]);
     const bool is_avoided = runtime_.hosts.is_avoided(*host);
-    if (!host->is_usable() || load[host.get()] >= room) continue;
+    if (!runtime_.hosts.takes_procs(*host) || load[host.get()] >= room) continue;
     if (left && (host.get() == left || is_avoided)) continue;
     // Where there is room for a whole part, its ranks come together again.
     const std::pair cost(is_avoided, placement_.keeps_room ? -ranks : ranks);
@@ -120,11 +154,11 @@ Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, Load& lo
 }
 
 Result<void> MeshState::start_all() {
-  for (std::size_t rank = 0; rank < shape_.ranks(); ++rank) {
+  for (std::size_t rank = 0; rank < first_ranks_; ++rank) {
     TESON_TRY(const auto places, places_for(rank, 1, Where::best));
     TESON_TRY(auto proc, start(rank, 0, places.front()));
     std::lock_guard lock(mutex_);
-    procs_.push_back(std::move(proc));
+    procs_[rank] = std::move(proc);
   }
   return {};
 }
@@ -223,6 +257,29 @@ std::shared_ptr<RemoteProc> MeshState::proc(std::size_t rank) const {
   return procs_[rank];
 }
 
+std::uint64_t MeshState::incarnation(std::size_t rank) const {
+  std::lock_guard lock(mutex_);
+  TESON_CHECK(rank < procs_.size(), rank, procs_.size());
+  if (procs_[rank]) return procs_[rank]->place().incarnation;
+  const auto last = vacated_.find(rank);
+  return last != vacated_.end() ? last->second->place().incarnation : 0;
+}
+
+Error MeshState::vacant_error(std::size_t rank) const {
+  return in_rank({ErrorKind::disconnected, "it is vacant"}, rank);
+}
+
+void MeshState::vacate(std::size_t rank, std::size_t count) {
+  std::lock_guard lock(mutex_);
+  TESON_CHECK(rank + count <= procs_.size(), rank, count, procs_.size());
+  for (std::size_t i = rank; i < rank + count && !stopped_; ++i) {
+    if (!procs_[i]) continue;
+    if (!procs_[i]->exit()) procs_[i]->end_now();
+    vacated_[i] = std::move(procs_[i]);
+  }
+  changed_.notify_all();
+}
+
 void MeshState::send_recipe(RemoteProc& proc, const Recipe& recipe) {
   const std::size_t rank = proc.place().rank;
   if (!recipe.region.contains(rank) || recipe.stopped->contains(rank)) return;
@@ -244,20 +301,24 @@ Targets MeshState::spawn(SpawnRequest request, std::string arguments, const Regi
   recipes_.push_back({std::move(request), std::move(arguments), region, targets.stopped});
   // Under the lock, so that nobody can call the actor before it was asked for.
   for (const auto& proc : procs_)
-    send_recipe(*proc, recipes_.back());
+    if (proc) send_recipe(*proc, recipes_.back());
   return targets;
 }
 
 Result<void> MeshState::wait_attached(Instant deadline, std::size_t count) const {
   std::unique_lock lock(mutex_);
-  const std::size_t wanted = std::min(count, procs_.size());
+  std::size_t filled = 0;
+  std::size_t wanted = 0;
   std::optional<Error> first_gone;
   std::size_t attached = 0;
   std::size_t lost = 0;
   const bool is_decided = changed_.wait_until(lock, deadline, [&] {
     attached = lost = 0;
     first_gone.reset();
+    filled = procs_.size() - static_cast<std::size_t>(std::ranges::count(procs_, nullptr));
+    wanted = std::min(count, filled);
     for (const auto& proc : procs_) {
+      if (!proc) continue;
       auto gone = proc->gone();
       if (!gone) {
         attached += proc->attached() ? 1 : 0;
@@ -266,7 +327,7 @@ Result<void> MeshState::wait_attached(Instant deadline, std::size_t count) const
         if (!first_gone) first_gone = std::move(gone);
       }
     }
-    return attached >= wanted || procs_.size() - lost < wanted;
+    return attached >= wanted || filled - lost < wanted;
   });
   if (attached >= wanted) return {};
   if (is_decided) return Failure(*first_gone);
@@ -274,19 +335,26 @@ Result<void> MeshState::wait_attached(Instant deadline, std::size_t count) const
       ErrorKind::timed_out,
       fmt::format("mesh '{}': {} of {} processes have attached; the others are slow to start or do "
                   "not call Proc::attach",
-                  options_.name, attached, procs_.size()));
+                  options_.name, attached, filled));
 }
 
 Result<void> MeshState::replace(std::size_t rank, std::size_t count) {
   std::lock_guard one_at_a_time(replace_mutex_);
   TESON_TRY_VOID(check_runs());
   std::vector<std::shared_ptr<RemoteProc>> old;
-  for (std::size_t i = 0; i < count; ++i)
-    old.push_back(proc(rank + i));
+  std::vector<std::uint64_t> incarnations(count);
+  for (std::size_t i = 0; i < count; ++i) {
+    auto last = proc(rank + i);
+    std::lock_guard lock(mutex_);
+    if (!last && vacated_.contains(rank + i)) last = vacated_.at(rank + i);
+    if (!last) continue;
+    incarnations[i] = last->place().incarnation + 1;
+    old.push_back(std::move(last));
+  }
   end_all(old);
   TESON_TRY(const auto places, places_for(rank, count, Where::best));
   for (std::size_t i = 0; i < count; ++i) {
-    TESON_TRY(auto started, start(rank + i, old[i]->place().incarnation + 1, places[i]));
+    TESON_TRY(auto started, start(rank + i, incarnations[i], places[i]));
     put(rank + i, std::move(started));
   }
   return {};
@@ -295,11 +363,13 @@ Result<void> MeshState::replace(std::size_t rank, std::size_t count) {
 Result<void> MeshState::move(std::size_t rank, std::size_t count) {
   std::lock_guard one_at_a_time(replace_mutex_);
   TESON_TRY_VOID(check_runs());
+  for (std::size_t i = rank; i < rank + count; ++i)
+    if (!proc(i)) return Failure(vacant_error(i));
   forget_left();
   TESON_TRY(const auto places, places_for(rank, count, Where::elsewhere));
   std::vector<std::shared_ptr<RemoteProc>> fresh;
   for (std::size_t i = 0; i < count; ++i) {
-    auto started = start(rank + i, proc(rank + i)->place().incarnation + 1, places[i]);
+    auto started = start(rank + i, incarnation(rank + i) + 1, places[i]);
     if (!started) {
       end_all(fresh);
       return Failure(std::move(started).error());
@@ -309,7 +379,7 @@ Result<void> MeshState::move(std::size_t rank, std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) {
     auto old = put(rank + i, std::move(fresh[i]));
     std::lock_guard lock(mutex_);
-    left_.push_back(std::move(old));
+    if (old) left_.push_back(std::move(old));
   }
   return {};
 }
@@ -344,6 +414,7 @@ void MeshState::forget_left() {
 std::shared_ptr<RemoteProc> MeshState::put(std::size_t rank, std::shared_ptr<RemoteProc> proc) {
   std::lock_guard lock(mutex_);
   procs_[rank].swap(proc);
+  vacated_.erase(rank);
   changed_.notify_all();  // it may have attached before
   for (const auto& recipe : recipes_)
     send_recipe(*procs_[rank], recipe);
@@ -398,6 +469,9 @@ void MeshState::stop() {
   {
     std::lock_guard lock(mutex_);
     procs = procs_;
+    std::erase(procs, nullptr);
+    for (const auto& [rank, proc] : vacated_)
+      procs.push_back(proc);
     procs.insert(procs.end(), left_.begin(), left_.end());
   }
   for (const auto& proc : procs)

@@ -2,6 +2,7 @@
 
 // The insides of a ProcMesh.
 
+#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -47,7 +48,11 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   static Result<ProcMesh> make(Runtime& runtime, const Shape& shape, ProcOptions options,
                                Placement placement);
   Result<void> start_all();
+  /// Null if the rank is vacant.
   std::shared_ptr<RemoteProc> proc(std::size_t rank) const;
+  /// Of the rank's present or last process; 0 if it has had none.
+  std::uint64_t incarnation(std::size_t rank) const;
+  Error vacant_error(std::size_t rank) const;
 
   Targets spawn(SpawnRequest request, std::string arguments, const Region& region);
   Result<void> wait_attached(Instant deadline, std::size_t count) const;
@@ -60,13 +65,16 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   Result<void> move(std::size_t rank, std::size_t count);
   bool can_move(std::size_t rank, std::size_t count) const;
   void kill_left(std::size_t rank, std::size_t count);
+  void vacate(std::size_t rank, std::size_t count);
+  void set_room(std::size_t ranks) { room_ = ranks; }
+  std::size_t free_places() const;
   /// Ends all processes; from then on nothing of the runtime is used.
   void stop();
 
   struct Members {
     std::string name;
     Shape shape;
-    std::vector<std::shared_ptr<RemoteProc>> procs;  ///< by rank
+    std::vector<std::shared_ptr<RemoteProc>> procs;  ///< in the order of their ranks
   };
   /// Nothing once it is being stopped.
   std::optional<Members> members() const;
@@ -98,6 +106,7 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
                                             const std::shared_ptr<HostLink>& host);
   /// Living ranks by host.
   using Load = std::map<const HostLink*, std::size_t>;
+  Load load() const;
   enum class Where : std::uint8_t {
     best,
     elsewhere,  ///< not where the rank is now, nor on a host that is avoided
@@ -129,15 +138,18 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   static void send_recipe(RemoteProc& proc, const Recipe& recipe);
 
   Runtime& runtime_;
+  const std::size_t first_ranks_;  ///< that start_all starts
   const Shape shape_;
   const Region region_{shape_};
   const ProcOptions options_;
   const Placement placement_;
+  std::atomic<std::size_t> room_ = SIZE_MAX;  ///< ranks that a host takes
 
   mutable Mutex mutex_;
   mutable Condition changed_;
-  std::vector<std::shared_ptr<RemoteProc>> procs_;
-  std::vector<std::shared_ptr<RemoteProc>> left_;  ///< by `move`, running on
+  std::vector<std::shared_ptr<RemoteProc>> procs_;              ///< by rank; null if it is vacant
+  std::map<std::size_t, std::shared_ptr<RemoteProc>> vacated_;  ///< the last process of such a rank
+  std::vector<std::shared_ptr<RemoteProc>> left_;               ///< by `move`, running on
   std::vector<Recipe> recipes_;
   std::function<void(const ProcExit&)> on_failure_;
   bool restarts_ = false;

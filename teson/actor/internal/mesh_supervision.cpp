@@ -25,6 +25,9 @@ struct MeshState::Supervisor {
 };
 
 void MeshState::supervise(Supervision supervision) {
+  // The other strategies would fill the vacant ranks.
+  TESON_CHECK(first_ranks_ == shape_.ranks() || supervision.strategy == Strategy::one_for_one ||
+              supervision.strategy == Strategy::escalate);
   const RestartPolicy policy = supervision.restarts;
   const auto supervisor =
       std::make_shared<Supervisor>(Supervisor{std::move(supervision), RestartBudget(policy)});
@@ -38,7 +41,8 @@ void MeshState::supervise(Supervision supervision) {
 }
 
 bool MeshState::is_history(const ProcExit& exit) const {
-  return exit.incarnation != proc(exit.rank)->place().incarnation;
+  const auto present = proc(exit.rank);
+  return !present || exit.incarnation != present->place().incarnation;
 }
 
 void MeshState::restart(const ProcExit& exit, const std::shared_ptr<Supervisor>& supervisor,
@@ -55,7 +59,7 @@ void MeshState::restart(const ProcExit& exit, const std::shared_ptr<Supervisor>&
     const std::size_t first = strategy == Strategy::all_for_one ? 0 : exit.rank;
     supervisor->group_from = std::min(first, supervisor->group_from.value_or(first));
     for (std::size_t rank = first; rank < shape_.ranks(); ++rank)
-      proc(rank)->end_now();
+      if (const auto each = proc(rank)) each->end_now();
   }
   if (joins) return;
   std::lock_guard lock(mutex_);
@@ -98,7 +102,7 @@ void MeshState::replace_after(std::size_t rank, Duration delay,
   std::lock_guard lock(mutex_);
   // The lower keys are those of the supervisor's timers.
   later_locked(shape_.ranks() + 1 + rank, delay, [this, rank, done = std::move(done)] {
-    if (!proc(rank)->exit()) return;
+    if (const auto last = proc(rank); !last || !last->exit()) return;
     const auto replaced = replace(rank, 1);
     if (done && check_runs()) done(replaced);
   });

@@ -32,6 +32,8 @@ void add_config(CLI::App& app, int& status);
 void add_host(CLI::App& app, int& status);
 void add_health(CLI::App& app, int& status);
 void add_ps(CLI::App& app, int& status);
+void add_scale(CLI::App& app, int& status);
+void add_drain(CLI::App& app, int& status);
 void add_logs(CLI::App& app, int& status);
 void add_report(CLI::App& app, int& status);
 void add_simulate(CLI::App& app, int& status);

@@ -69,6 +69,8 @@ int run(int argc, char** argv) {
   apps::add_health(app, status);
   apps::add_devices(app, status);
   apps::add_ps(app, status);
+  apps::add_scale(app, status);
+  apps::add_drain(app, status);
   apps::add_logs(app, status);
   apps::add_trace(app, status);
   apps::add_report(app, status);

@@ -93,6 +93,11 @@ void add_machines(CLI::App& command, TrainArguments& arguments) {
                   "RUN-DIR` runs. Extra hosts become spares")
       ->check(number_from(1, 100'000));
   command
+      .add_option("--min-nodes", hosts.count_min,
+                  "Start with this many nodes if the others are not free, and grow to --nodes as "
+                  "they join")
+      ->check(number_from(1, 100'000));
+  command
       .add_option("--gpus-per-node", hosts.gpus_per_node,
                   "GPUs to request and use on each node, with one worker on each unless you --set "
                   "cluster.replicas")

@@ -15,13 +15,15 @@ import time
 from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Union
 
+from teson.resize import drain, scale
+
 if TYPE_CHECKING:
     import torch
 
     _Path = Union[str, os.PathLike[str]]
     _Data = Union[_Path, Sized, torch.utils.data.Dataset[Any], Callable[..., Any]]
 
-__all__ = ["load", "train"]
+__all__ = ["drain", "load", "scale", "train"]
 PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 LIBRARY = pathlib.Path(__file__).with_name("rank.so")
 _LOAD_ELEMENTS = 1 << 22  # that `load` holds at a time

@@ -158,6 +158,50 @@ Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck& che
   return {};
 }
 
+// Checks the memory of a job whose hardware and train.recompute are settled at another size.
+SizeCheck size_check(const job::Config& config, const HostsWanted& hosts, GpuCheck check,
+                     const std::stop_token& stop) {
+  check.is_resumed = true;
+  const auto fits = [=](int replicas, int survivors, int nodes) -> Result<void> {
+    job::Config tried = config;
+    tried.cluster.replicas = replicas;
+    tried.cluster.min_replicas = survivors;
+    HostsWanted others = hosts;
+    others.count = nodes;
+    GpuCheck again = check;
+    TESON_TRY_VOID(fit_hardware(tried, others, again));
+    TESON_TRY_VOID(fit_python_model(tried, nodes, again, stop));
+    if (tried.checkpoint.interval == config.checkpoint.interval) return {};
+    return fail(ErrorKind::invalid, "a worker would have no memory left for timed checkpoints");
+  };
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
+  return [=, fewest = config.cluster.min_replicas](const SizeChange& change) -> Result<void> {
+    auto fitted = fits(change.to, fewest, change.nodes);
+    // In the first step, those who stay take over lanes from all over the lane tree.
+    if (fitted && on_gpu && change.to > 1 && change.to < change.from)
+      fitted =
+          fits(change.from, change.to, (change.nodes * change.from + change.to - 1) / change.to);
+    if (fitted) return {};
+    return fail(
+        fitted.error().in(fmt::format("with {} replica{}", change.to, change.to == 1 ? "" : "s")));
+  };
+}
+
+Result<void> check_min_nodes(const job::Config& config, const HostsWanted& hosts,
+                             const SizeCheck& check = {}) {
+  if (hosts.count_min == 0 || hosts.count_min == hosts.count) return {};
+  const int replicas =
+      Scaling(config, hosts.count, hosts.gpus_per_node).first_replicas(hosts.count_min);
+  auto valid = check_scalable(config);
+  if (valid && replicas < config.cluster.min_replicas) {
+    valid = fail(ErrorKind::invalid,
+                 fmt::format("these have room for {} replicas, and cluster.min_replicas is {}",
+                             replicas, config.cluster.min_replicas));
+  }
+  if (valid && check) valid = check({0, replicas, hosts.count_min});
+  return valid ? valid : fail(valid.error().in(fmt::format("--min-nodes {}", hosts.count_min)));
+}
+
 // This settles nothing, since the job checks again on the GPUs that it is given.
 Result<void> check_before_submitting(job::Config config, const GpuCheck& check,
                                      const std::stop_token& stop) {
@@ -322,6 +366,8 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
   std::vector<std::string> words;
   if (const int gpus = options.hosts.gpus_per_node; gpus > 0)
     words.insert(words.end(), {"--gpus-per-node", std::to_string(gpus)});
+  if (const int nodes = options.hosts.count_min; nodes > 0)
+    words.insert(words.end(), {"--min-nodes", std::to_string(nodes)});
   if (options.keeps_replicas)
     words.insert(words.end(),
                  {"--set", fmt::format("cluster.replicas={}", config.cluster.replicas)});
@@ -342,6 +388,7 @@ BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
   return batch_job(paths,
                    {.name = config.run.name,
                     .nodes = hosts.count,
+                    .nodes_min = hosts.count_min,
                     .spares = hosts.spares,
                     .gpus_per_node = hosts.gpus_per_node,
                     .options = hosts.slurm_options,
@@ -524,6 +571,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
   TESON_TRY(HostsWanted hosts, choose_hosts(options, config));
   TESON_TRY_VOID(job::check_faults(faults, config));
+  TESON_TRY_VOID(check_min_nodes(config, hosts));
   hosts.start_anew = options.start_anew;
   if (config.model.module.empty()) TESON_TRY_VOID(torch_library_path(program_folder()));
   TESON_TRY_VOID(check_open_files(config.cluster.replicas * config.cluster.shards, 0));
@@ -549,6 +597,8 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   const std::filesystem::path prepared = job::prepared_dir(config);
   TESON_TRY_VOID(prepare_data(config, std::exchange(pretrained, {}), folder.paths(), stop));
   TESON_TRY_VOID(fit_python_model(config, hosts.count, check, stop));
+  const SizeCheck sizes = size_check(config, hosts, check, stop);
+  TESON_TRY_VOID(check_min_nodes(config, hosts, sizes));
   TESON_TRY_VOID(write_file_atomic(folder.paths().config(), job::to_toml(config)));
   TESON_TRY_VOID(job::check_faults(faults, config));
   console::tell(fmt::format("run:    '{}', {} replica{}\n", config.run.dir, config.cluster.replicas,
@@ -573,6 +623,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
     Controller controller(config, folder, prepared, faults, hosts, *journal, target.queue,
                           journal->committed_before(), scheduler.get());
     target.controller = &controller;
+    controller.check_sizes_with(sizes);
     if (options.time) controller.end_after(began + *options.time);
     end = controller.run();
     time_is_over = controller.time_is_over();

@@ -15,6 +15,9 @@ namespace teson::job {
 /// What the controller and a worker say to each other. The step loop is never on this path: the
 /// worker's actor posts to it, and the controller only listens.
 
+/// The reason that a replica gives the lighthouse when it obeys WorkerControl::leave_at_boundary.
+inline constexpr const char* planned_leave = "it was asked to leave";
+
 /// The controller's side. Hosted by the controller; workers cast to it.
 class RunObserver {
  public:
@@ -32,12 +35,14 @@ class RunObserver {
   virtual void finished(const RunEnd& end) = 0;
   /// The rank is about to end itself for this reason. `invalid`: starting it again would not help.
   virtual void failed(std::int32_t replica, const Error& error) = 0;
+  /// The replica has obeyed WorkerControl::leave_at_boundary, and only waits to be ended.
+  virtual void left(std::int32_t replica, std::uint64_t instance, std::int64_t step) = 0;
   using endpoints =
       actor::Endpoints<&RunObserver::step_committed, &RunObserver::checkpoint_ended,
                        &RunObserver::saving, &RunObserver::states_differ, &RunObserver::slow,
                        &RunObserver::checkpoint_damaged, &RunObserver::starting,
                        &RunObserver::listening, &RunObserver::entered, &RunObserver::finished,
-                       &RunObserver::failed>;
+                       &RunObserver::failed, &RunObserver::left>;
 };
 
 /// Where the ranks of a replica group listen, by shard.
@@ -73,9 +78,13 @@ class WorkerControl {
   /// The whole job ends at the next step boundary, with a checkpoint.
   virtual void stop_at_boundary() = 0;
   virtual void checkpoint_now() = 0;
+  /// To a replica's first rank. The replica leaves the job after the first step that it commits
+  /// together with cluster.min_replicas of these instances. A later call replaces the list.
+  virtual void leave_at_boundary(const std::vector<std::uint64_t>& staying) = 0;
   using endpoints =
       actor::Endpoints<&WorkerControl::start, &WorkerControl::meet,
-                       &WorkerControl::stop_at_boundary, &WorkerControl::checkpoint_now>;
+                       &WorkerControl::stop_at_boundary, &WorkerControl::checkpoint_now,
+                       &WorkerControl::leave_at_boundary>;
 };
 
 /// In a process beside the workers, of the same program. Spawned with the run's folder and that of

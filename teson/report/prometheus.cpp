@@ -16,6 +16,7 @@
 #include "teson/job/config.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/size_event.h"
 
 namespace teson::report {
 namespace {
@@ -108,8 +109,13 @@ Result<std::string> prometheus_text(const fs::path& run) {
   for (const char* const cause : failure_causes)
     failures[cause] = 0;
   std::set<std::string> sick;
+  int replicas = config.cluster.replicas;
   for (const auto& event : events) {
-    if (event.kind == job::EventKind::started) sick.clear();
+    if (event.kind == job::EventKind::started) {
+      sick.clear();
+      replicas = config.cluster.replicas;
+    }
+    replicas = job::size_of(event).value_or(replicas);
     if (event.kind == job::EventKind::failure) ++failures[cause_label(event.cause)];
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);
   }
@@ -117,7 +123,7 @@ Result<std::string> prometheus_text(const fs::path& run) {
   std::error_code code;
   Text text(config.run.name, fs::canonical(run, code));
   text.gauge("steps_planned", "Steps in all.", static_cast<double>(config.train.steps));
-  text.gauge("replicas_planned", "Replicas that shall train.", config.cluster.replicas);
+  text.gauge("replicas_planned", "Replicas that shall train.", replicas);
   if (const auto step = newest_step(paths.metrics())) {
     struct stat file{};
     ::stat(paths.metrics().c_str(), &file);

@@ -7,6 +7,7 @@
 #include <sstream>
 #include <utility>
 
+#include "teson/job/size_event.h"
 #include "teson/job/summary.h"
 
 namespace teson::report {
@@ -55,6 +56,14 @@ std::vector<std::pair<std::string, int>> worst_hosts(const Timeline& timeline) {
   return hosts;
 }
 
+/// How many replicas should have trained this step.
+int size_at(const Timeline& timeline, std::int64_t step, int configured) {
+  int size = 0;
+  for (const Timeline::Size& each : timeline.sizes)
+    if (each.step < step) size = each.replicas;
+  return size > 0 ? size : configured;
+}
+
 /// Reads events in the order of time.
 class TimelineReader {
  public:
@@ -67,6 +76,7 @@ class TimelineReader {
     for (const auto& [replica, index] : away_)
       timeline_.failures[index].back = session.end;
     const int replica = event.replica.value_or(0);
+    read_size(event);
     switch (event.kind) {
       case EventKind::epoch:
         if (session.training == session.begin) session.training = at;
@@ -118,6 +128,18 @@ class TimelineReader {
     hosts_.clear();
   }
 
+  // A session that restores a size says so before its first epoch.
+  void read_size(const job::EventRecord& event) {
+    if (const auto size = job::size_of(event)) {
+      timeline_.sizes.push_back({event.step.value_or(0), *size});
+      has_size_ = true;
+    } else if (event.kind == EventKind::started) {
+      has_size_ = timeline_.sizes.empty();
+    } else if (event.kind == EventKind::epoch && !std::exchange(has_size_, true)) {
+      timeline_.sizes.push_back({event.step.value_or(0), 0});
+    }
+  }
+
   void add_failure(const job::EventRecord& event, int replica, double at) {
     away_[replica] = timeline_.failures.size();
     timeline_.failures.push_back({.replica = replica,
@@ -131,6 +153,7 @@ class TimelineReader {
   }
 
   Timeline timeline_;
+  bool has_size_ = true;  ///< the last of timeline_.sizes holds for this session
   std::int64_t began_ns_ = 0;
   std::size_t first_failure_ = 0;
   std::map<int, std::size_t> away_;  ///< replicas by their newest failure
@@ -212,19 +235,28 @@ FailureFigures failure_figures(const Timeline& timeline, int replicas) {
 std::vector<TimeShare> share_out_time(const Timeline& timeline,
                                       const std::vector<job::StepRecord>& steps, std::int64_t lines,
                                       int replicas) {
+  std::map<int, std::vector<double>> complete;  // times of steps, by the size that they had
   std::vector<double> usual;
   for (const auto& step : steps) {
-    if (step.replicas >= replicas) usual.push_back(step.seconds);
+    const int size = size_at(timeline, step.step, replicas);
+    if (step.replicas < size) continue;
+    usual.push_back(step.seconds);
+    complete[size].push_back(step.seconds);
   }
   const double usual_seconds = job::quantile(usual, 0.5).value_or(0);
+  std::map<int, double> medians;
+  for (const auto& [size, times] : complete)
+    medians[size] = job::quantile(times, 0.5).value_or(0);
   TimeShare training{"training", 0, 0, false};
   TimeShare fewer{"slower with fewer replicas", 0, 0, true};
   for (std::size_t i = 0; i < steps.size(); ++i) {
     const job::StepRecord& step = steps[i];
     // A step across a membership change includes the recovery, which is counted below.
     const bool interrupted = i > 0 && step.epoch != steps[i - 1].epoch;
-    const double seconds = interrupted ? std::min(step.seconds, usual_seconds) : step.seconds;
-    const double more = step.replicas < replicas ? std::max(0.0, seconds - usual_seconds) : 0;
+    const int size = size_at(timeline, step.step, replicas);
+    const double expected = medians.try_emplace(size, usual_seconds).first->second;
+    const double seconds = interrupted ? std::min(step.seconds, expected) : step.seconds;
+    const double more = step.replicas < size ? std::max(0.0, seconds - expected) : 0;
     training.seconds += seconds - more;
     fewer.seconds += more;
     fewer.times += more > 0 ? 1 : 0;

@@ -36,9 +36,15 @@ struct Timeline {
     double at = 0;
     int replicas = 0;
   };
+  /// The job was scaled to so many replicas after this step; 0: it has cluster.replicas again.
+  struct Size {
+    std::int64_t step = 0;
+    int replicas = 0;
+  };
   std::vector<Session> sessions;
   std::vector<Failure> failures;   ///< in the order in which they were found
   std::vector<Presence> presence;  ///< in the order of time; empty without fault tolerance
+  std::vector<Size> sizes{};       ///< in the order of time
 
   double seconds() const { return sessions.empty() ? 0 : sessions.back().end; }
 };

@@ -117,6 +117,8 @@ Result<void> Trainer::train_steps(Epoch epoch) {
     after_step(epoch, false);
   while (!ended_ && state.step < train.steps) {
     TESON_TRY_VOID(run_step(epoch));
+    if (options_.events.at_boundary && !ended_ && state.step < train.steps)
+      options_.events.at_boundary(epoch, state.step);
   }
   if (!ended_) ended_ = job::EndKind::completed;
   return finish(epoch);

@@ -79,6 +79,16 @@ void ControlState::checkpoint_now() {
   if (trainer_ != nullptr) trainer_->request_checkpoint();
 }
 
+void ControlState::leave_at_boundary(const std::vector<std::uint64_t>& staying) {
+  const std::lock_guard lock(mutex_);
+  staying_ = staying;
+}
+
+std::vector<std::uint64_t> ControlState::staying() const {
+  const std::lock_guard lock(mutex_);
+  return staying_;
+}
+
 void ControlState::stop() {
   const std::lock_guard lock(mutex_);
   stopping_ = true;
@@ -107,6 +117,9 @@ class ControlActor final : public job::WorkerControl {
   void meet(const std::vector<job::GroupPlace>& groups) override { state_->take_groups(groups); }
   void stop_at_boundary() override { state_->stop_at_boundary(); }
   void checkpoint_now() override { state_->checkpoint_now(); }
+  void leave_at_boundary(const std::vector<std::uint64_t>& staying) override {
+    state_->leave_at_boundary(staying);
+  }
 
  private:
   std::shared_ptr<ControlState> state_;

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <memory>
 #include <optional>
 #include <vector>
@@ -34,6 +35,9 @@ class ControlState {
   void take_groups(const std::vector<job::GroupPlace>& groups);
   void stop_at_boundary();
   void checkpoint_now();
+  void leave_at_boundary(const std::vector<std::uint64_t>& staying);
+  /// The list of the last leave_at_boundary; empty if there was none.
+  std::vector<std::uint64_t> staying() const;
   /// The process is to end: whatever the step loop waits for is ended, on a thread of this object.
   /// Returns at once.
   void stop();
@@ -45,6 +49,7 @@ class ControlState {
   Condition changed_;
   std::optional<job::WorkerOrder> order_;
   std::optional<std::vector<job::GroupPlace>> groups_;
+  std::vector<std::uint64_t> staying_;
   bool stopping_ = false;
   bool leaving_ = false;  ///< the stopper is inside `links_`
   bool closed_ = false;

@@ -34,6 +34,7 @@
 #include "teson/train/replica.h"
 #include "teson/train/trainer.h"
 #include "teson/worker/control_actor.h"
+#include "teson/worker/departure.h"
 #include "teson/worker/evaluator.h"
 #include "teson/worker/fault_injector.h"
 #include "teson/worker/first_state.h"
@@ -254,6 +255,8 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
     return rank.links->connect(record, own_rank);
   };
   options.events = report_to(observer, rank.order, rank.origin);
+  options.events.at_boundary = Departure{
+      rank.order, rank.config.cluster.min_replicas, control, *rank.links, *rank.writer, observer};
   options.inject = FaultInjector(std::move(plan), rank.paths.faults(), rank.order.replica,
                                  [&rank](std::uint64_t key) { flip_bit(*rank.replica, key); });
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));

@@ -100,6 +100,8 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
                          std::filesystem::path folder)
     : scheduler_(scheduler),
       random_({seed, 1}),
+      size_random_({seed, 0x5ca1e}),
+      is_resized_(seed % 3 == 1),
       folder_(std::move(folder)),
       hosts_(random_.below(2) == 0 ? 0 : 2 + static_cast<int>(random_.below(2))),
       spares_(hosts_ == 0 ? 0 : static_cast<int>(random_.below(3))),
@@ -115,13 +117,18 @@ void JobScenario::run() {
                                           {"agent", [this] { run_agent(); }},
                                           {workers, [this] { run_worker(); }},
                                           {lighthouse, [this] { run_lighthouse(); }}});
+  Thread resizer;
+  if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
   disturb();
   heal();
+  is_healed_ = true;
   const Instant limit = now() + finish_max;
   while (!end_ && now() < limit) {
     keep_going();
+    undrain_if_needed();
     sleep_for(100ms);
   }
+  if (resizer.joinable()) resizer.join();
   if (!end_) return fault("the run does not come to its end");
   sleep_for(leave_max);
   for (const int process : cluster_->living()) {
@@ -131,6 +138,7 @@ void JobScenario::run() {
   // With several strikes one may hide another, and what comes late may not matter any more.
   if (hosts_ > 0 || strikes_ > 1 || sessions_ > 1 || now() < struck_ + leave_max + 1s)
     expected_.failures.reset();
+  if (resizes_ > 0) check_resizes();
   for (std::string& text : check_run(config_, *end_, expected_))
     fault(std::move(text));
   cluster_.reset();
@@ -163,8 +171,16 @@ job::RunEnd JobScenario::run_session() {
     tell_controller_ = [&](int signal) {
       queue.post([&controller, signal] { controller.on_signal(signal); });
     };
+    resize_run_ = [&](const cluster::SizeRequest& request) {
+      queue.post([this, &controller, request] {
+        const auto size = controller.resize(request);
+        tell(fmt::format("{}: {}", to_json(request), size ? "accepted" : size.error().message));
+        if (size) drained_ = size->drained;
+      });
+    };
     end = controller.run();
     tell_controller_ = {};
+    resize_run_ = {};
   }
   job::Summary summary;
   if (const auto written = (*journal)->finish(end, summary); !written)
@@ -270,14 +286,16 @@ void JobScenario::keep_going() {
     controller_ = cluster_->start(0, "controller");
     controller_stands_still_ = false;
     tell_controller_ = {};
+    resize_run_ = {};
   }
 }
 
 std::string JobScenario::summary() const {
   const auto& wanted = config_.cluster;
-  return fmt::format("{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} sessions",
-                     hosts_, broken_hosts_.size(), wanted.replicas, wanted.shards,
-                     config_.train.steps, strikes_, sessions_);
+  return fmt::format(
+      "{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} resizes, {} sessions", hosts_,
+      broken_hosts_.size(), wanted.replicas, wanted.shards, config_.train.steps, strikes_, resizes_,
+      sessions_);
 }
 
 void JobScenario::tell(const std::string& line) {

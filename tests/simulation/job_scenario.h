@@ -11,6 +11,7 @@
 
 #include "teson/base/random.h"
 #include "teson/base/thread.h"
+#include "teson/cluster/size_request.h"
 #include "teson/job/config.h"
 #include "teson/job/reports.h"
 #include "teson/sim/cluster.h"
@@ -67,6 +68,10 @@ class JobScenario {
   void signal_run();
   void damage_checkpoint();
   void heal();
+  /// Beside the strikes, on a thread of its own.
+  void resize_at_random();
+  void undrain_if_needed();
+  void check_resizes();
   /// Whoever runs the job has a controller and agents going.
   void keep_going();
 
@@ -75,6 +80,8 @@ class JobScenario {
 
   sim::Scheduler& scheduler_;
   CounterRandom random_;
+  CounterRandom size_random_;
+  const bool is_resized_;
   const std::filesystem::path folder_;
   const int hosts_;  ///< beside the controller's; 0: all is on that one
   const int spares_;
@@ -83,6 +90,10 @@ class JobScenario {
 
   int controller_ = 0;  ///< the last one's process
   std::function<void(int signal)> tell_controller_;
+  std::function<void(const cluster::SizeRequest&)> resize_run_;
+  std::vector<std::string> drained_;
+  int resizes_ = 0;
+  bool is_healed_ = false;
   bool controller_stands_still_ = false;
   std::vector<int> agents_;  ///< by host: the last one's process
   Instant next_controller_{};

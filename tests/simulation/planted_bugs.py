@@ -61,6 +61,15 @@ BUGS = {
         ("teson/cluster/control/controller_failures.cpp", "if (signal_group(replica, SIGKILL)) life.on(", "life.on(")],
     "a start failure is blamed on the job, not on its host": [
         ("teson/cluster/control/group_restarts.cpp", "found.may_be_host && end.blame != Blame::job;", "false;")],
+    # Scaling and draining.
+    "a replica is ended in the middle of a step when the job shrinks": [
+        ("teson/cluster/control/controller_scaling.cpp",
+         "(void)control_->at(replica * shards()).cast<&job::WorkerControl::leave_at_boundary>(holders);",
+         "on_left(replica, group.instance, furthest_step_);")],
+    "a replica that is still starting counts as a holder of the state": [
+        ("teson/cluster/control/scaling.cpp", "if (slots[slot].state == training) commands.holders", "commands.holders"),
+        ("teson/cluster/control/scaling.cpp", "if (!awaits_successors) remove(slot);", "remove(slot);"),
+        ("teson/worker/departure.cpp", "holders < min_replicas ||", "control.staying().empty() ||")],
 }
 
 

@@ -88,6 +88,11 @@ class Controller::Observer final : public job::RunObserver {
       controller.tell(static_cast<std::size_t>(replica), ReplicaLifecycle::Failed{error});
     });
   }
+  void left(std::int32_t replica, std::uint64_t instance, std::int64_t step) override {
+    post([=](Controller& controller) {
+      controller.on_left(static_cast<std::size_t>(replica), instance, step);
+    });
+  }
 
  private:
   void post(std::function<void(Controller&)> function) {
@@ -138,7 +143,9 @@ void Controller::on_committed(const job::StepReport& report) {
 void Controller::on_checkpoint(const job::CheckpointReport& report) {
   journal_.checkpoint(report);
   checkpoint_timer_.ended(report.step, report.written, now());
-  const bool leaves = std::exchange(groups_.front().leaves_after_checkpoint, false);
+  const auto leaver = std::ranges::find_if(groups_, &Group::leaves_after_checkpoint);
+  const bool leaves =
+      leaver != groups_.end() && std::exchange(leaver->leaves_after_checkpoint, false);
   if (!report.written) return;
   stop_budget_.checkpoint_written(report.step, now());
   // After a slow last checkpoint, the workers still need time to exit.
@@ -147,7 +154,8 @@ void Controller::on_checkpoint(const job::CheckpointReport& report) {
   if (hosts_) hosts_->checkpoint_written(report.text);
   if (evaluation_) evaluation_->add(report.step, report.text);
   if (!leaves || stop_requested_ || ending_) return;
-  tell(0, ReplicaLifecycle::Dismissed{"it leaves an unhealthy host", /*is_planned=*/true});
+  tell(static_cast<std::size_t>(leaver - groups_.begin()),
+       ReplicaLifecycle::Dismissed{"it leaves an unhealthy host", /*is_planned=*/true});
   hosts_->set_right();  // a spare that shares no folder needs the checkpoint
 }
 
@@ -175,6 +183,7 @@ job::RunEnd Controller::run() {
     }
     report_orphans();
     tick_groups();
+    steer_size();
     look_for_hosts();
     restart_due_groups();
     leave_sick_hosts();
@@ -236,6 +245,7 @@ Result<void> Controller::start() {
   };
   options.launcher = launcher_;
   system_ = std::make_unique<actor::System>(std::move(options));
+  restore_size();
   serve_admin();
   if (const auto left = scheduler_ != nullptr ? scheduler_->time_left() : std::nullopt)
     allocation_end_ = now() + *left;
@@ -278,12 +288,16 @@ Result<void> Controller::start() {
 
 // Without it the run goes on all the same.
 void Controller::serve_admin() {
-  const auto served =
-      net::Address::unix_path(folder_.admin_socket().string())
-          .and_then([this](const net::Address& address) { return system_->serve_admin(address); });
+  const SizeEndpoint sizes{queue_, [this](const SizeRequest& request) { return preview(request); },
+                           [this](const SizeRequest& request) { return resize(request); },
+                           size_check_};
+  const auto served = net::Address::unix_path(folder_.admin_socket().string())
+                          .and_then([&](const net::Address& address) {
+                            return system_->serve_admin(address, sizes);
+                          });
   if (!served) {
-    journal_.warning(
-        fmt::format("teson ps and teson trace will not find this run: {}", served.error().message));
+    journal_.warning(fmt::format("teson ps, trace, scale and drain will not find this run: {}",
+                                 served.error().message));
   }
 }
 
@@ -325,13 +339,20 @@ Result<void> Controller::start_lighthouse() {
   options.program = program_folder() / "teson";
   options.arguments = [this](const actor::ProcPlace&) {
     return std::vector<std::string>{
-        "--verbose",      "lighthouse",
-        "--job-bind",     lighthouse_address_,
-        "--job",          config_.run.name,
-        "--replicas",     fmt::format("{}", config_.cluster.replicas),
-        "--min-replicas", fmt::format("{}", config_.cluster.min_replicas),
-        "--record",       folder_.paths().lighthouse_record().string(),
-        "--heartbeat-ms", fmt::format("{}", config_.cluster.heartbeat_ms)};
+        "--verbose",
+        "lighthouse",
+        "--job-bind",
+        lighthouse_address_,
+        "--job",
+        config_.run.name,
+        "--replicas",
+        fmt::format("{}", std::max(replicas_in_use(), config_.cluster.min_replicas)),
+        "--min-replicas",
+        fmt::format("{}", config_.cluster.min_replicas),
+        "--record",
+        folder_.paths().lighthouse_record().string(),
+        "--heartbeat-ms",
+        fmt::format("{}", config_.cluster.heartbeat_ms)};
   };
   options.environment = [this](const actor::ProcPlace&) {
     return std::map<std::string, std::string>{{secret_variable, folder_.secret()}};
@@ -352,6 +373,7 @@ void Controller::first_commit() {
   std::map<std::string, std::set<int>> replicas;
   for (std::size_t rank = 0; rank < groups_.size() * shards(); ++rank)
     replicas[mesh_->host(rank)].insert(static_cast<int>(rank / shards()));
+  replicas.erase("");  // vacant
   for (const auto& [host, placed] : replicas)
     journal_.placed(host, placed);
 }
@@ -378,7 +400,7 @@ void Controller::on_lighthouse_exit(const actor::ProcExit& exit) {
 Result<void> Controller::start_workers() {
   std::optional<actor::HostMesh> hosts;
   if (hosts_) {
-    auto joined = hosts_->joined();
+    auto joined = hosts_->joined(first_nodes());
     if (!joined && hosts_notice_.failed("", now())) {
       journal_.warning(joined.error().message +
                        "; or begin with fewer (--nodes), the others may come later");
@@ -405,6 +427,10 @@ Result<void> Controller::start_workers() {
       environment.emplace("GLIBC_TUNABLES", keep_memory);
     return environment;
   };
+  options.rows_max = scaling_.slots_max();
+  const int nodes = hosts ? static_cast<int>(hosts->size()) : 0;
+  groups_.resize(static_cast<std::size_t>(scaling_.first_replicas(nodes)), new_group());
+  first_start_ = {static_cast<int>(groups_.size()), nodes};
   const Instant spawned = now();
   for (auto& group : groups_)
     group.instance = entropy64();
@@ -418,7 +444,7 @@ Result<void> Controller::start_workers() {
   }
   TESON_TRY(mesh_, std::move(started));
   control_ = mesh_->spawn<job::WorkerControl>("control");
-  for (int replica = 0; replica < config_.cluster.replicas; ++replica) {
+  for (int replica = 0; replica < std::ssize(groups_); ++replica) {
     journal_.spawned(replica, spawned);
     give_order(replica);
   }

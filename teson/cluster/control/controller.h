@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <deque>
 #include <map>
 #include <memory>
 #include <optional>
@@ -23,6 +24,8 @@
 #include "teson/cluster/control/group_restarts.h"
 #include "teson/cluster/control/node_shortage.h"
 #include "teson/cluster/control/replica_lifecycle.h"
+#include "teson/cluster/control/scaling.h"
+#include "teson/cluster/control/size_endpoint.h"
 #include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/hosts/hosts.h"
@@ -69,6 +72,11 @@ class Controller {
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);
 
+  /// Without one, any size is taken to fit. Before run().
+  void check_sizes_with(SizeCheck check) { size_check_ = std::move(check); }
+  /// From the queue: begins what `teson scale` or `teson drain` asks for, without that check.
+  Result<JobSize> resize(const SizeRequest& request);
+
  private:
   class Observer;
   /// A replica group: one process, or cluster.shards of them, which live and die together.
@@ -79,8 +87,12 @@ class Controller {
     std::string_view stays_for;  ///< on a sick machine, as people were told
     Instant stays_until{};       ///< there, since it could not be started elsewhere
     bool leaves_after_checkpoint = false;
-    bool injected = false;  ///< a random fault has hit it
-    bool is_slow = false;   ///< people were told
+    bool injected = false;                       ///< a random fault has hit it
+    bool is_slow = false;                        ///< people were told
+    bool is_added = false;                       ///< by Scaling, and it has not entered yet
+    std::vector<std::uint64_t> leaves_state_to;  ///< as it was last told, if it is to leave
+    bool has_left = false;
+    bool is_leaving() const { return !leaves_state_to.empty(); }
   };
 
   /// A group whose processes are being started again.
@@ -202,6 +214,24 @@ class Controller {
   void begin_life(std::size_t replica, reliability::Action action, Instant spawned);
   void on_not_started(std::size_t replica, const Error& error);
 
+  // Changes of size, which Scaling decides (controller_scaling.cpp).
+  void restore_size();
+  /// How many hosts the first workers wait for.
+  int first_nodes();
+  int replicas_in_use() const;
+  int nodes_needed() const;
+  bool is_unhealthy(const std::string& host) const;
+  Scaling::Fleet fleet() const;
+  std::vector<Scaling::Slot> slots() const;
+  Result<Scaling> scaling_after(const SizeRequest& request) const;
+  Result<SizeChange> preview(const SizeRequest& request) const;
+  void steer_size();
+  void ask_for_pods();
+  void vacate(std::size_t replica);
+  void on_left(std::size_t replica, std::uint64_t instance, std::int64_t step);
+  /// Whether the job goes on without an added replica that cannot start.
+  bool forgo_added(std::size_t replica, const std::string& why);
+
   const job::Config& config_;
   job::RunFolder& folder_;
   const std::filesystem::path prepared_;
@@ -219,11 +249,15 @@ class Controller {
   std::string lighthouse_address_;
   console::RetryNotice lighthouse_notice_;
   console::RetryNotice hosts_notice_;
-  std::vector<Group> groups_;
-  std::map<std::size_t, Starting> starting_;  ///< by replica
-  std::map<std::size_t, Left> left_;          ///< by replica
-  std::map<std::string, bool> sick_;          ///< machines, and whether an order says so
-  Instant look_at_sick_{};                    ///< next, for groups to move
+  std::deque<Group> groups_;  ///< by replica, vacant ones too
+  Scaling scaling_{config_, hosts_wanted_.count, hosts_wanted_.gpus_per_node};
+  SizeCheck size_check_;
+  std::optional<Instant> enough_hosts_since_;  ///< see HostsWanted::count_min
+  Instant ask_for_growth_{};                   ///< next
+  std::map<std::size_t, Starting> starting_;   ///< by replica
+  std::map<std::size_t, Left> left_;           ///< by replica
+  std::map<std::string, bool> sick_;           ///< machines, and whether an order says so
+  Instant look_at_sick_{};                     ///< next, for groups to move
   BadHosts bad_hosts_;
   FirstStart first_start_{config_.cluster.replicas, hosts_wanted_.count};
   Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected

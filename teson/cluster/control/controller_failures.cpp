@@ -121,6 +121,12 @@ GroupEnd Controller::describe_end(std::size_t replica) {
 }
 
 void Controller::on_group_end(std::size_t replica) {
+  if (const Group& group = groups_[replica]; group.has_left) {
+    report_end(group.instance, job::planned_leave, *group.life.exit());
+    vacate(replica);
+    if (stop_requested_) end_if_nobody_lives();
+    return;
+  }
   const GroupEnd ended = describe_end(replica);
   const ReplicaLifecycle& life = groups_[replica].life;
   const actor::ProcExit& exit = ended.exit;
@@ -143,6 +149,7 @@ void Controller::on_group_end(std::size_t replica) {
   if (stop_requested_ && !ends_run) return end_if_nobody_lives();
   const bool is_mistake = ended.is_hopeless && !ended.trained;
   const auto restart = restarts_.next(ended, committed_before_);
+  if (!restart && forgo_added(replica, restart.error().message)) return;
   if (!restart) return give_up(restart.error().message, is_mistake);
   const bool is_stranded = !restart->problem.empty();
   if (is_stranded)
@@ -158,6 +165,7 @@ void Controller::on_group_end(std::size_t replica) {
   journal_.decided(ended.replica, exit.host, restart->decision);
   tell(replica, ReplicaLifecycle::Scheduled{now() + restart->pause, restart->decision.action,
                                             is_stranded ? Stranded::cannot_start : Stranded::no});
+  steer_size();  // the job may not want it back
   restart_due_groups();
 }
 
@@ -226,7 +234,7 @@ void Controller::on_quorum_event(const quorum::Event& event) {
     case quorum::EventKind::expelled: {
       // Out of the quorum, but its process may be alive: kill it before it is replaced.
       const auto group = find(event.id.instance);
-      if (group == groups_.end() || group->life.expelled()) break;
+      if (group == groups_.end() || group->life.expelled() || group->has_left) break;
       if (event.cause == quorum::Cause::link_lost) {
         journal_.lost(event.id.replica, instant_of(event.at_ns));
       } else {
@@ -240,7 +248,7 @@ void Controller::on_quorum_event(const quorum::Event& event) {
     case quorum::EventKind::left: {
       // A rank that ends itself for an error says so before it does; its exit follows.
       const auto group = find(event.id.instance);
-      if (group == groups_.end() || stop_requested_) break;
+      if (group == groups_.end() || stop_requested_ || event.text == job::planned_leave) break;
       journal_.died(event.id.replica, event.text, instant_of(event.at_ns));
       break;
     }
@@ -326,6 +334,7 @@ void Controller::on_entered(const job::EnteredReport& report) {
   if (report.instance != group.instance) return;  // it moves
   restarts_.entered(report.replica);
   if (group.life.entered_epoch() != 0) return;
+  if (std::exchange(group.is_added, false)) journal_.joined(report.replica);
   tell(static_cast<std::size_t>(report.replica), ReplicaLifecycle::Entered{report.epoch});
   if (report.checkpoint.empty() || report.epoch == resumed_epoch_) return;
   // Somebody who was there before has the newer state: then this one only comes back.

@@ -58,11 +58,10 @@ void Controller::remember_bad_host(const std::string& host, const std::string& r
 bool Controller::has_spare(std::size_t replica, const std::string& besides) {
   if (!hosts_) return false;
   const auto census = hosts_->census(
-      [&](const std::string& host) { return host == besides || sick_.contains(host); });
+      [&](const std::string& host) { return host == besides || is_unhealthy(host); });
   // A replica that spans hosts could "move" by swapping its ranks.
-  return census.healthy >= hosts_wanted_.count ||
-         (config_.cluster.replicas >= hosts_wanted_.count &&
-          mesh_->can_move(replica * shards(), shards()));
+  return census.healthy >= nodes_needed() || (config_.cluster.replicas >= hosts_wanted_.count &&
+                                              mesh_->can_move(replica * shards(), shards()));
 }
 
 Blame Controller::blame() const {
@@ -75,8 +74,8 @@ void Controller::look_for_hosts() {
   look_for_hosts_ = now() + census_interval;
   if (blame() == Blame::host) blame_abandoned_hosts();
   const auto census =
-      hosts_->census([this](const std::string& host) { return sick_.contains(host); });
-  bool is_short = !mesh_ && census.admitted < hosts_wanted_.count;
+      hosts_->census([this](const std::string& host) { return is_unhealthy(host); });
+  bool is_short = !mesh_ && census.admitted < nodes_needed();
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     const auto next = groups_[replica].life.next();
     if (next.stranded == Stranded::no) continue;
@@ -141,6 +140,7 @@ NodeShortage Controller::describe_shortage(const HostCensus& census) {
   int joined = 0;  // the quorum; such a one may be waiting for those that are stranded
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     const ReplicaLifecycle& life = groups_[replica].life;
+    if (life.is_vacant()) continue;
     if (is_training(groups_[replica])) ++training;
     if (cannot_start(replica)) {
       ++failed;
@@ -150,7 +150,7 @@ NodeShortage Controller::describe_shortage(const HostCensus& census) {
       ++starting;
     }
   }
-  const int nodes = hosts_wanted_.count;
+  const int nodes = nodes_needed();
   const int needed = config_.cluster.min_replicas;
   NodeShortage shortage{
       .nodes = nodes,
@@ -158,7 +158,7 @@ NodeShortage Controller::describe_shortage(const HostCensus& census) {
                      (joined >= needed && (training < joined || !first_commit_)),
       .has_quorum = training >= needed,
       // Survivors keep waiting for a quorum, since the state in their memory is not saved.
-      .is_stuck = mesh_ ? (training == 0 && config_.cluster.replicas - failed < needed)
+      .is_stuck = mesh_ ? (training == 0 && replicas_in_use() - failed < needed)
                         : census.expected > 0 && census.expected - census.rejected < nodes,
       .suspects = bad_hosts_.suspects(furthest_step()),
       .has_bad_hosts = !census.bad.empty()};

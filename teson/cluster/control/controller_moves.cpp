@@ -56,14 +56,14 @@ void Controller::leave_sick_hosts() {
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     Group& group = groups_[replica];
     if (!is_training(group) || left_.contains(replica) || starting_.contains(replica) ||
-        now < group.stays_until)
+        group.is_leaving() || now < group.stays_until)
       continue;
     const std::string host = sick_host_of(replica);
-    if (host.empty()) continue;
+    if (host.empty() || scaling_.drained().contains(host)) continue;
     const auto decision = restarts_.next_on_sick_host(
         host, sick_.at(host), others_that_train(replica),
-        groups_.size() == 1 ? has_spare(replica, host)
-                            : mesh_->can_move(replica * shards(), shards()));
+        replicas_in_use() == 1 ? has_spare(replica, host)
+                               : mesh_->can_move(replica * shards(), shards()));
     const bool is_new = std::exchange(group.stays_for, decision.why) != decision.why;
     if (is_new) journal_.decided(static_cast<int>(replica), host, decision);
     if (hosts_wanted_.health != HealthMode::act) continue;

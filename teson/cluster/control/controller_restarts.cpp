@@ -91,9 +91,12 @@ void Controller::begin_life(std::size_t replica, reliability::Action action, Ins
   auto& group = groups_[replica];
   if (action == reliability::Action::move)
     left_[replica] = {.instance = group.instance, .incarnation = mesh_->incarnation(first) - 1};
-  group = {.life = group.life.successor()};
+  const bool is_new = group.is_added && group.instance == 0;
+  group = {.life = group.life.successor(), .is_added = group.is_added};
   group.instance = entropy64();
-  if (!left_.contains(replica)) {
+  if (is_new) {
+    journal_.added(static_cast<int>(replica), mesh_->host(first));
+  } else if (!left_.contains(replica)) {
     journal_.spawned(static_cast<int>(replica), spawned);
     journal_.acted(static_cast<int>(replica), mesh_->host(first), action);
   }
@@ -108,8 +111,10 @@ void Controller::begin_life(std::size_t replica, reliability::Action action, Ins
 
 void Controller::on_not_started(std::size_t replica, const Error& error) {
   const auto next = groups_[replica].life.next();
-  if (!hosts_ || (error.kind != ErrorKind::disconnected && error.kind != ErrorKind::timed_out))
+  if (!hosts_ || (error.kind != ErrorKind::disconnected && error.kind != ErrorKind::timed_out)) {
+    if (forgo_added(replica, error.message)) return;
     return give_up(fmt::format("starting replica {} again: {}", replica, error.message));
+  }
   // No host has room for it until a lost one comes back, or another joins. The others train on.
   if (next.stranded != Stranded::no_host)
     journal_.warning(fmt::format("replica {} waits for another machine", replica));

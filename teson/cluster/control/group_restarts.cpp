@@ -169,7 +169,7 @@ reliability::Decision GroupRestarts::next_on_sick_host(const std::string& host, 
        .machine_is_sick = true,
        .others = others,
        .has_spare = has_spare,
-       .is_only_replica = config_.cluster.replicas == 1,
+       .is_only_replica = replicas_ == 1,
        .may_give_up = is_order || given_up_.contains(host) || lately < give_up_max_});
   if (decision.action != reliability::Action::stay && !is_order) given_up_.try_emplace(host, now());
   return decision;

@@ -86,6 +86,8 @@ class GroupRestarts {
 
   /// The group has the state and works.
   void entered(int replica) { at_start_.erase(replica); }
+  /// How many the job has now, if that is not cluster.replicas.
+  void set_replicas(int replicas) { replicas_ = replicas; }
   /// The next start is counted as of now. `failed`: the run cannot go on, and why.
   /// `committed_before`: the newest step that an earlier session committed, for that message.
   Result<Restart> next(const GroupEnd& end, std::int64_t committed_before);
@@ -107,6 +109,7 @@ class GroupRestarts {
   Diagnosis diagnose_training(const GroupEnd& end, std::int64_t committed_before) const;
 
   const job::Config& config_;
+  int replicas_ = config_.cluster.replicas;
   job::FailureLedger failures_;
   std::vector<std::string> failure_hosts_;  ///< for each row of failures_
   actor::RestartBudget all_;

@@ -37,6 +37,7 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::on(const Event& event, 
     is_hopeless_ = failed->error.kind == ErrorKind::invalid && !expelled_;
   } else if (const auto* scheduled = std::get_if<Scheduled>(&event)) {
     next_ = *scheduled;
+    is_vacant_ &= !next_.at;
     has_failed_to_start_ |= next_.stranded == Stranded::cannot_start;
   } else {
     was_killed_ = true;
@@ -99,6 +100,13 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Tick& even
 ReplicaLifecycle ReplicaLifecycle::successor() const {
   ReplicaLifecycle life(shards_, heartbeat_);
   life.has_failed_to_start_ = has_failed_to_start_;
+  return life;
+}
+
+ReplicaLifecycle ReplicaLifecycle::vacant() const {
+  ReplicaLifecycle life(shards_, heartbeat_);
+  life.is_vacant_ = true;
+  life.exited_ = shards_;
   return life;
 }
 

@@ -94,6 +94,9 @@ class ReplicaLifecycle {
 
   /// The replica's next life.
   ReplicaLifecycle successor() const;
+  /// The state of a replica number that is not in use: ended, until a start is scheduled.
+  ReplicaLifecycle vacant() const;
+  bool is_vacant() const { return is_vacant_; }
   /// Whether it could not start, in this life or an earlier one, and has not joined since.
   bool has_failed_to_start() const { return has_failed_to_start_; }
 
@@ -126,6 +129,7 @@ class ReplicaLifecycle {
   int shards_;
   Duration heartbeat_;
   std::set<std::int32_t> begun_;
+  bool is_vacant_ = false;
   bool has_joined_ = false;
   bool has_failed_to_start_ = false;
   Duration starting_{};

@@ -123,6 +123,7 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
     commands.push_back(slurm_agents_alone(agent, paths,
                                           {.name = run,
                                            .nodes = wanted.count,
+                                           .nodes_min = wanted.count_min,
                                            .spares = wanted.spares,
                                            .gpus_per_node = wanted.gpus_per_node,
                                            .options = wanted.slurm_options,
@@ -141,6 +142,10 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
 }
 
 Result<void> check_hosts(const HostsWanted& wanted) {
+  if (wanted.count_min > wanted.count) {
+    return fail(ErrorKind::invalid, fmt::format("--min-nodes {}: expected at most --nodes, {}",
+                                                wanted.count_min, wanted.count));
+  }
   if (wanted.from_here && (!wanted.names.empty() || slurm_nodes() > 0 || !can_submit_to_slurm())) {
     return fail(ErrorKind::invalid,
                 "--from-here has SLURM start agents for --nodes, on a machine that can submit jobs "
@@ -159,7 +164,7 @@ Result<void> check_hosts(const HostsWanted& wanted) {
   }
   TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
   if (wanted.names.empty() && slurm_nodes() > 0 && wanted.listen.empty() &&
-      wanted.count > slurm_nodes()) {
+      (wanted.count_min > 0 ? wanted.count_min : wanted.count) > slurm_nodes()) {
     return fail(ErrorKind::invalid, fmt::format("--nodes {} are more than the {} of this SLURM job",
                                                 wanted.count, slurm_nodes()));
   }
@@ -255,8 +260,8 @@ HostCensus Hosts::census(const std::function<bool(const std::string&)>& is_unhea
   return census;
 }
 
-Result<actor::HostMesh> Hosts::joined() {
-  auto machines = system_.wait_hosts(static_cast<std::size_t>(wanted_.count), now());
+Result<actor::HostMesh> Hosts::joined(int count) {
+  auto machines = system_.wait_hosts(static_cast<std::size_t>(count), now());
   if (machines) copies_->begin();
   return machines;
 }

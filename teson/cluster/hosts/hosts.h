@@ -29,8 +29,9 @@ enum class HealthMode : std::uint8_t {
 
 /// The machines of a run, as its command line names them.
 struct HostsWanted {
-  int count = 0;   ///< to train on; 0: this machine alone. Others that join stand by
-  int spares = 0;  ///< such others that SLURM is asked for
+  int count = 0;      ///< to train on; 0: this machine alone. Others that join stand by
+  int spares = 0;     ///< such others that SLURM is asked for
+  int count_min = 0;  ///< to start on, if the rest are not there; 0: `count`
   /// Reached by ssh. None: SLURM starts the agents, or somebody does (`teson host --join FOLDER`).
   std::vector<std::string> names;
   /// Where agents and workers reach this machine: `tcp:HOST:PORT`, port 0 for a free one. Empty: at
@@ -90,7 +91,7 @@ class Hosts {
   /// A free port at that address, for another process of this machine.
   Result<net::Address> free_port() const;
   /// Those to train on, once so many are there; until then `timed_out`, with how many have.
-  Result<actor::HostMesh> joined();
+  Result<actor::HostMesh> joined(int count);
   HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
   std::optional<actor::Host> newest() const { return roster_->newest(); }
   /// A worker has written one; soon it lies on two machines.

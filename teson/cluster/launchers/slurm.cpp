@@ -131,10 +131,11 @@ std::optional<Duration> time_limit_of(const std::vector<std::string>& command) {
 // Whole nodes, since a task alone would get one CPU of each. GPUs must be asked for by name, or
 // else steps get none. No job waits for nodes that would only stand by.
 std::vector<std::string> allocation_options(const SlurmRequest& request) {
+  const int fewest = request.nodes_min > 0 ? request.nodes_min : request.nodes;
   std::vector<std::string> options = {
       "--job-name=" + request.name, "--exclusive", "--mem=0", "--no-kill",
-      request.spares > 0
-          ? fmt::format("--nodes={}-{}", request.nodes, request.nodes + request.spares)
+      fewest < request.nodes + request.spares
+          ? fmt::format("--nodes={}-{}", fewest, request.nodes + request.spares)
           : fmt::format("--nodes={}", request.nodes)};
   if (request.gpus_per_node > 0)
     options.push_back(fmt::format("--gpus-per-node={}", request.gpus_per_node));

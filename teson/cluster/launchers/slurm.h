@@ -67,6 +67,7 @@ std::vector<std::string> known_slurm_nodes(const std::set<std::string>& names);
 struct SlurmRequest {
   std::string name;
   int nodes = 0;
+  int nodes_min = 0;  ///< that the job can start with; 0: `nodes`
   int spares = 0;
   int gpus_per_node = 0;
   std::vector<std::string> options;  ///< the user's, which override ours

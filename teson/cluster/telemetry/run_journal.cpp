@@ -351,7 +351,7 @@ console::Progress RunJournal::progress() const {
   progress.tflops = utilization_.tflops(rate_);
   progress.mfu = utilization_.mfu(rate_);
   progress.replicas_alive = static_cast<int>(alive_.size());
-  progress.replicas = config_.cluster.replicas;
+  progress.replicas = replicas_;
   progress.failures = static_cast<int>(failures_.rows().size());
   if (rate_ > 0) {
     const auto left =
@@ -365,10 +365,8 @@ console::Progress RunJournal::progress() const {
 
 void RunJournal::tick() {
   const Instant now = teson::now();
-  for (int replica = 0; replica < config_.cluster.replicas; ++replica) {
-    const auto waiting = unannounced_.find(replica);
-    if (waiting != unannounced_.end() && waiting->second <= now) announce(replica);
-  }
+  for (const auto& [replica, due] : std::map(unannounced_))
+    if (due <= now) announce(replica);
   if (saving_ && saving_notice_.failed("", now)) {
     live_.message(fmt::format("the checkpoint of step {} is being written, for {:.0f} s by now",
                               *saving_, to_seconds(now - saving_since_)));
@@ -418,7 +416,7 @@ void RunJournal::sum_up(const job::RunEnd& end, job::Summary& summary) const {
   summary.steps_planned = config_.train.steps;
   summary.steps_lost = steps_lost_;
   summary.tokens = tokens_;
-  summary.replicas = config_.cluster.replicas;
+  summary.replicas = replicas_;
   for (const auto& [worker, peak] : memory_peaks_)
     summary.memory_peaks.push_back(peak);
   summary.seconds = to_seconds(now() - began_);
@@ -432,8 +430,8 @@ void RunJournal::sum_up(const job::RunEnd& end, job::Summary& summary) const {
 
 Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
   note_injections();
-  for (int replica = 0; replica < config_.cluster.replicas; ++replica)
-    announce(replica);
+  while (!unannounced_.empty())
+    announce(unannounced_.begin()->first);
   if (first_step_) live_.update(progress());
   live_.finish();
   note_memory(end.replica, end.memory_peaks);

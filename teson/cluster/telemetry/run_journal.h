@@ -79,6 +79,16 @@ class RunJournal {
   /// What shall be done about a replica group on this machine, or what was done: it begins there.
   void decided(int replica, const std::string& host, const reliability::Decision& decision);
   void acted(int replica, const std::string& host, reliability::Action action);
+  /// The job is to have so many replicas from now on.
+  void resized(int replicas);
+  void drained(const std::string& host, bool is_drained);
+  /// A replica that replaces no failed one was started, or has got the state.
+  void added(int replica, const std::string& host);
+  void joined(int replica);
+  /// It has left as it was asked to, after committing this step.
+  void left(int replica, const std::string& host, std::int64_t step);
+  /// Nothing is started in the place of this replica.
+  void vacated(int replica);
   void warning(std::string_view text);
   /// The lighthouse has refused a process of this run; as an event, since the run says why it ends.
   void refused(std::string_view text);
@@ -151,6 +161,7 @@ class RunJournal {
   bool model_told_ = false;
   bool time_told_ = false;
   std::int64_t newest_before_ = 0;  ///< step that an earlier session of the run had committed
+  int replicas_ = config_.cluster.replicas;  ///< that the job should have
   std::set<int> spawned_once_;
   std::set<int> alive_;
   std::set<int> coming_back_;

@@ -230,6 +230,12 @@ Result<std::unique_ptr<comm::Communicator>> Links::connect(const quorum::EpochRe
   return transport_->connect(std::move(group));
 }
 
+bool Links::leave_quorum(const std::string& why, Duration timeout) {
+  if (!member_ || !member_->connected()) return false;
+  member_->leave(/*finished=*/false, why, timeout);
+  return true;
+}
+
 void Links::close(bool finished, const std::string& why, Duration timeout) {
   if (member_) member_->leave(finished, why, timeout);
   const Error ended{ErrorKind::aborted, why};

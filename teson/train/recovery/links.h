@@ -72,6 +72,9 @@ class Links {
   Result<void> join_fixed(const std::vector<job::GroupPlace>& groups, int waves,
                           const StartingPoint& start);
   Membership& membership() { return *membership_; }
+  /// On the group's leader: has the others go on without this group, whose ranks stay connected to
+  /// each other. It does nothing and returns false while the lighthouse is out of reach.
+  bool leave_quorum(const std::string& why, Duration timeout);
 
   /// The communicator of an epoch, among the ranks with this shard; `rank` of record.members is
   /// this group. Ends early, with `aborted`, when the epoch is fenced.

@@ -1,0 +1,74 @@
+#include "apps/teson/resize.h"
+
+#include <chrono>
+#include <thread>
+
+#include <CLI/CLI.hpp>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include "apps/teson/commands.h"
+#include "teson/cluster/admin_client.h"
+#include "teson/console/output.h"
+
+namespace teson::apps {
+namespace {
+
+// The memory check may export and trace a large model.
+constexpr Duration resize_answer_wait = std::chrono::minutes(15);
+constexpr Duration resize_poll_interval = std::chrono::milliseconds(200);
+
+Result<cluster::JobSize> ask_size(const std::string& run, const cluster::SizeRequest& request) {
+  return cluster::ask_admin(run, to_json(request), resize_answer_wait)
+      .and_then(cluster::parse_size_response);
+}
+
+std::string size_text(const cluster::JobSize& size) {
+  std::string text = fmt::format("{} replica{}: {} training", size.replicas,
+                                 size.replicas == 1 ? "" : "s", size.training);
+  if (size.starting > 0) text += fmt::format(", {} starting", size.starting);
+  if (size.leaving > 0) text += fmt::format(", {} leaving", size.leaving);
+  if (size.waiting > 0) text += fmt::format(", {} waiting for a host", size.waiting);
+  if (!size.drained.empty()) text += fmt::format("; drained: {}", fmt::join(size.drained, ", "));
+  return text + "\n";
+}
+
+Result<void> change_size(const ResizeArguments& arguments) {
+  auto first = ask_size(arguments.run, arguments.request);
+  if (!first && first.error().kind == ErrorKind::disconnected) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("no job is running in '{}' on this host; run this command on the host of "
+                    "its controller, once it has started its workers",
+                    arguments.run));
+  }
+  TESON_TRY(cluster::JobSize size, std::move(first));
+  const int wanted = size.replicas;
+  for (std::string told; !arguments.no_wait && size.starting + size.leaving > 0;) {
+    if (size_text(size) != told && !arguments.json) console::tell(told = size_text(size));
+    std::this_thread::sleep_for(resize_poll_interval);
+    TESON_TRY(size, ask_size(arguments.run, {}));
+  }
+  fmt::print("{}", arguments.json ? *cluster::size_response(size) + "\n" : size_text(size));
+  if (size.replicas == wanted) return {};
+  return fail(
+      ErrorKind::failed,
+      fmt::format("the job's size became {} instead of {}: a new replica could not start, or "
+                  "it was scaled again. The job's output says which",
+                  size.replicas, wanted));
+}
+
+}  // namespace
+
+void add_resize_options(CLI::App& command, ResizeArguments& arguments) {
+  command.add_option("run", arguments.run, "Run directory")->required();
+  command.add_flag("--no-wait", arguments.no_wait, "Return once the job has accepted the change");
+  command.add_flag("--json", arguments.json, "Print one line of JSON (docs/formats/admin.md)");
+}
+
+int resize(const ResizeArguments& arguments) {
+  const auto done = change_size(arguments);
+  return done ? ExitStatus::done : report(done.error());
+}
+
+}  // namespace teson::apps

@@ -1,0 +1,28 @@
+#include "teson/worker/departure.h"
+
+#include <algorithm>
+#include <chrono>
+
+#include "teson/base/world.h"
+#include "teson/checkpoint/async_writer.h"
+#include "teson/train/recovery/links.h"
+
+namespace teson::worker {
+
+void Departure::operator()(const quorum::EpochRecord& epoch, std::int64_t step) const {
+  using namespace std::chrono_literals;
+  // The controller may not know yet that some of those who stay have died.
+  const auto holders = std::ranges::count_if(control.staying(), [&](std::uint64_t instance) {
+    return quorum::rank_of(epoch, instance) >= 0;
+  });
+  if (holders < min_replicas || !links.leave_quorum(job::planned_leave, 200ms)) return;
+  // The others go on while a checkpoint is finished here.
+  while (!control.stopping()) {
+    const auto waited = writer.wait(100ms);
+    if (waited || waited.error().kind != ErrorKind::timed_out) break;
+  }
+  (void)observer.call<&job::RunObserver::left>(order.replica, order.instance, step).wait();
+  exit_at_once(0);
+}
+
+}  // namespace teson::worker

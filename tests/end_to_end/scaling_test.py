@@ -1,0 +1,220 @@
+# ctest: parallel
+"""teson scale and teson drain change a running job, but not its weights."""
+
+import contextlib
+import itertools
+import json
+import os
+import subprocess
+
+import on_device
+from harness import ENDLESS, TESON, TINY, main, wait_until
+from python_test import PACKAGE, PYTHON, model, needs_python
+from slurm import Slurm
+
+SETS = ["batch.lanes=8", "batch.sequences=1", "batch.sequence_length=16", "checkpoint.every=7"]
+
+
+def teson(*words, status=0):
+    done = subprocess.run(
+        [TESON, *map(str, words)], capture_output=True, text=True, timeout=600, check=False
+    )
+    assert done.returncode == status, (words, done)
+    return done.stdout + done.stderr
+
+
+def wait_step_of(run, replicas):
+    step = run.step()
+    wait_until(
+        lambda: run.step() > step and run.lines("metrics.jsonl")[-1]["replicas"] == replicas,
+        60,
+        lambda: f"no step of {replicas} replicas\n{run.text()[-3000:]}",
+    )
+
+
+def scale(run, replicas):
+    size = json.loads(teson("scale", run.folder, "--replicas", replicas, "--json"))
+    assert size["training"] == replicas, (size, run.text())
+    wait_step_of(run, replicas)
+
+
+def stop_undisturbed(run):
+    """Stops the run, which must have had no failure and have repeated no step."""
+    summary = run.stop_after(2).summary()
+    assert (summary["failures_total"], summary["steps_lost"]) == (0, 0), run.text()
+    steps = [line["step"] for line in run.lines("metrics.jsonl")]
+    assert steps == list(range(1, summary["steps"] + 1)), steps
+
+
+def workers_of(run):
+    meshes = json.loads(teson("ps", run.folder, "--json"))["meshes"]
+    return next(mesh["procs"] for mesh in meshes if mesh["name"] == "workers")
+
+
+def hosts_of(run):
+    return sorted(proc["host"] for proc in workers_of(run))
+
+
+@contextlib.contextmanager
+def agents_of(run):
+    """Yields a function that starts an agent on this machine, under a name of its own."""
+    started = []
+
+    def join(name):
+        started.append(
+            subprocess.Popen(
+                [TESON, "host", "--join", run.folder],
+                env={**os.environ, "SLURMD_NODENAME": name},
+                stdout=subprocess.DEVNULL,
+            )
+        )
+
+    try:
+        wait_until((run.folder / "controller").exists, 60, run.text)
+        yield join
+    finally:
+        for agent in started:
+            agent.kill()
+            agent.wait()
+
+
+def one_then_four_then_two_replicas_give_one_hash(case):
+    sets = [*SETS, *ENDLESS, "cluster.replicas=1"]
+    run = case.start(sets=sets)
+    run.wait_step(3)
+    scale(run, 4)
+    scale(run, 2)
+    assert len(workers_of(run)) == 2
+    assert "expected 1 to 4096, found 0" in teson("scale", run.folder, "--replicas", 0, status=2)
+    assert "at most 8 replicas" in teson("scale", run.folder, "--replicas", 9, status=2)
+    assert "runs on one host" in teson("drain", run.folder, "here", status=2)
+    stop_undisturbed(run)
+    lines = run.lines("metrics.jsonl")
+    sizes = [size for size, _ in itertools.groupby(line["replicas"] for line in lines)]
+    assert (sizes[0], max(sizes), sizes[-1]) == (1, 4, 2), sizes
+    assert "no job is running" in teson("scale", run.folder, "--replicas", 1, status=2)
+
+    resumed = case.start(sets=sets)
+    wait_step_of(resumed, 2)
+    stop_undisturbed(resumed)
+    assert resumed.summary()["replicas"] == 2
+    prometheus = case.folder / "run.prom"
+    teson("report", run.folder, "--prometheus", prometheus)
+    planned = [line for line in prometheus.read_text().splitlines() if "replicas_planned{" in line]
+    assert planned[0].endswith(" 2"), planned
+    case.assert_same_bits(resumed, SETS)
+
+
+def a_job_starts_on_the_hosts_that_are_there_and_leaves_drained_ones(case):
+    sets = [*SETS, "cluster.shards=2"]
+    hosts = ["--nodes=2", "--min-nodes=1", "--listen=tcp:127.0.0.1:0", "--health=ignore"]
+    run = case.start(
+        sets=[*sets, *ENDLESS, "cluster.replicas=2", "cluster.heartbeat_ms=300"], arguments=hosts
+    )
+    with agents_of(run) as join:
+        join("a")
+        wait_step_of(run, 1)
+        assert "room for no replica" in teson("drain", run.folder, "a", status=2)
+        join("b")
+        wait_step_of(run, 2)
+        assert "its hosts: a, b" in teson("drain", run.folder, "c", status=2)
+        # There is no spare, so the job goes on with one replica.
+        assert "1 waiting for a host" in teson("drain", run.folder, "a")
+        assert hosts_of(run) == ["b", "b"]
+        teson("scale", run.folder, "--replicas", 1)
+        teson("drain", run.folder, "a", "--undo")
+        # The only holder of the state hands it over before it leaves.
+        teson("drain", run.folder, "b")
+        assert hosts_of(run) == ["a", "a"]
+        stop_undisturbed(run)
+    case.assert_same_bits(run, SETS)
+
+
+def added_workers_get_free_gpus(case):
+    counters = case.folder / "counters"
+    counters.mkdir()
+    sets = [*on_device.SETS, *ENDLESS, "cluster.shards=2", "cluster.share=weights"]
+    run = case.start(
+        sets=[*sets, "cluster.replicas=1"],
+        arguments=["--gpus-per-node=4"],
+        env=on_device.environment(folder=counters),
+    )
+    run.wait_step(2)
+    assert "3 replicas need 6 GPUs" in teson("scale", run.folder, "--replicas", 3, status=2)
+    scale(run, 2)
+    files = [counters / f"{proc['pid']}.json" for proc in workers_of(run)]
+    assert len({json.loads(file.read_text())["device_index"] for file in files}) == 4
+    scale(run, 1)
+    stop_undisturbed(run)
+    found = run.summary()
+    plain = on_device.train(case, [*ENDLESS, f"train.steps={found['steps']}", "cluster.replicas=1"])
+    assert found["weights_sha256"] == on_device.sha_of(plain)
+
+
+def a_size_that_does_not_fit_is_refused(case):
+    # 22 lanes need five gradient buffers and one for the total; 64 lanes need seven.
+    sets = [*SETS, *ENDLESS, "batch.lanes=64", "cluster.replicas=3", "train.recompute=full"]
+    options = [f"--set={value}" for value in sets]
+    peak = json.loads(teson("plan", TINY, "--json", *options))["peak_bytes_per_rank"]
+    run = case.start(sets=[*sets, f"train.memory_budget={peak}"])
+    run.wait_step(1)
+    assert "with 1 replica" in teson("scale", run.folder, "--replicas", 1, status=2)
+    wait_step_of(run, 3)
+
+
+def a_python_model_is_scaled_from_python(case):
+    needs_python()
+    sets = [*model("Net"), *SETS, *ENDLESS]
+    run = case.start(sets=sets, env={"PYTHONPATH": str(PACKAGE)})
+    run.wait_step(2)
+    script = f"""
+import teson
+assert teson.scale({str(run.folder)!r}, 2)["training"] == 2
+try:
+    teson.drain({str(run.folder)!r}, "nowhere")
+except ValueError as error:
+    print(error)
+"""
+    done = subprocess.run(
+        [PYTHON, "-c", script],
+        env={**os.environ, "PYTHONPATH": str(PACKAGE)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "runs on one host" in done.stdout, done
+    wait_step_of(run, 2)
+    scale(run, 1)
+    stop_undisturbed(run)
+    case.assert_same_bits(run, sets)
+
+
+def slurm_starts_a_job_on_the_free_nodes_and_cannot_add_any(case):
+    with Slurm(3, case.folder) as slurm:
+        slurm.run(
+            "sbatch", "--exclusive", "--nodelist=n3", "--output=/dev/null", "--wrap=sleep 999"
+        )
+        run = case.start(
+            sets=[*SETS, *ENDLESS, "cluster.replicas=3", "cluster.heartbeat_ms=300"],
+            arguments=["--nodes=3", "--min-nodes=2"],
+            prefix=slurm.prefix,
+            env=slurm.environment(),
+        )
+        wait_step_of(run, 2)
+        assert "SLURM cannot add nodes" in teson("scale", run.folder, "--replicas", 4, status=2)
+        teson("drain", run.folder, "n2")
+        wait_step_of(run, 1)
+        assert hosts_of(run) == ["n1"]
+        kinds = [line["kind"] for line in run.lines("events.jsonl")]
+        assert kinds.count("started") == 1 and "failure" not in kinds, run.text()
+
+
+if __name__ == "__main__":
+    main(
+        one_then_four_then_two_replicas_give_one_hash,
+        a_job_starts_on_the_hosts_that_are_there_and_leaves_drained_ones,
+        added_workers_get_free_gpus,
+        a_size_that_does_not_fit_is_refused,
+        a_python_model_is_scaled_from_python,
+        slurm_starts_a_job_on_the_free_nodes_and_cannot_add_any,
+    )

@@ -16,6 +16,7 @@ constexpr double update_bytes = 7 * fp32_bytes;
 
 struct ComputeTime {
   double all_s, recompute_s;
+  double backward_s;  ///< of one microbatch
 };
 
 ComputeTime compute_time(const job::Config& config, const Model& model, const Device& device,
@@ -31,7 +32,17 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
   const double updated = static_cast<double>(model.trained) / mesh.shards;
   return {tokens * token_s * (operations.total() + again) +
               update_bytes * updated / device.memory_bytes,
-          tokens * token_s * again};
+          tokens * token_s * again,
+          static_cast<double>(batch.sequences) * batch.sequence_length * token_s *
+              (operations.backward + again)};
+}
+
+// How much of the all-reduce across replicas the last backward pass can hide. The gradient of the
+// first bucket is final only at its end.
+double overlapped_s(double all_reduce_s, const Model& model, const ComputeTime& compute) {
+  const double last = static_cast<double>(model.buckets.first()) /
+                      static_cast<double>(std::max<std::int64_t>(model.trained, 1));
+  return std::min(all_reduce_s * std::max(0.0, 1 - last), compute.backward_s);
 }
 
 // Of what all have, each of `workers` gets its part from the others, or sends it to them.
@@ -121,7 +132,11 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
   Traffic sent = near ? Traffic() : traffic_within(config, model, placement, mesh);
   sent.alone += bytes_between(model, mesh);
   const ComputeTime compute = compute_time(config, model, device, mesh);
-  const double beside_s = 8 * sent.beside_passes / device.link_bits;
+  const bool overlaps =
+      (mesh.shards == 1 || placement.gradients) && config.train.engine != job::EngineKind::debug;
+  const double all_reduce_s = 8 * bytes_between(model, mesh) / device.link_bits;
+  const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
+  const double beside_s = 8 * sent.beside_passes / device.link_bits + hidden_s;
   return {.placement = placement,
           .recompute = *config.train.recompute,
           .memory = memory_of(config, placement, passes, near),
@@ -129,8 +144,8 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
           .sent_bytes = static_cast<std::int64_t>(sent.beside_passes + sent.alone),
           .compute_s = compute.all_s,
           .recompute_s = compute.recompute_s,
-          .exposed_communication_s =
-              8 * sent.alone / device.link_bits + std::max(0.0, beside_s - compute.all_s)};
+          .exposed_communication_s = 8 * sent.alone / device.link_bits - hidden_s +
+                                     std::max(0.0, beside_s - compute.all_s)};
 }
 
 // The full size of what a replica's GPUs all-gather and reduce-scatter in a step. The first bucket
@@ -173,6 +188,9 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const double all_reduce = bytes_between(model, mesh);
   const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
   const ComputeTime compute = compute_time(config, model, device, mesh);
+  const bool overlaps =
+      mesh.shards == 1 && !model.has_hooks && config.train.engine != job::EngineKind::eager;
+  const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   return {
       .placement = placement,
       .recompute = memory.recompute,
@@ -183,7 +201,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       .intra_node_bytes = static_cast<std::int64_t>(inside * size + (one_node ? all_reduce : 0)),
       .compute_s = compute.all_s,
       .recompute_s = compute.recompute_s,
-      .exposed_communication_s = all_reduce_s + byte_s * sizes.alone +
+      .exposed_communication_s = all_reduce_s - hidden_s + byte_s * sizes.alone +
                                  std::max(0.0, byte_s * sizes.beside_passes - compute.all_s)};
 }
 

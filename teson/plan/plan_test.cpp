@@ -150,6 +150,22 @@ TEST(Plan, knows_what_workers_send_each_other) {
               2 * (63e6 + 46e6 + 63e6 - 2 * (8.4e6 - 2.1e6)) + 63e6, 2e6);
 }
 
+TEST(Plan, hides_the_all_reduce_behind_the_last_backward_pass_but_for_the_embedding) {
+  const auto worker_of = [](int sequences, int microbatches) {
+    return plan_of("", small_model({"cluster.replicas=2", "batch.lanes=2",
+                                    fmt::format("batch.sequences={}", sequences),
+                                    fmt::format("batch.microbatches={}", microbatches),
+                                    "batch.sequence_length=8"}))
+        .worker;
+  };
+  const double byte_s = 8 / devices().front().link_bits;
+  EXPECT_NEAR(worker_of(1024, 1).exposed_communication_s / byte_s, 4 * 8192 * 512, 1e5);
+  // A short pass hides only its own backward part, which is two thirds of it.
+  const WorkerPlan worker = worker_of(1, 1024);
+  EXPECT_NEAR((worker.exposed_communication_s + worker.compute_s / 1024 * 2 / 3) / byte_s, 127e6,
+              1e6);
+}
+
 // Llama 3.1 405B took 30.84 million hours of H100 for 15.6 thousand billion tokens (Meta's model
 // card).
 TEST(Plan, expects_the_speed_that_was_published) {

@@ -198,6 +198,22 @@ TEST(Timeline, the_recovery_within_a_step_is_counted_once) {
   EXPECT_EQ(seconds["slower with fewer replicas"], 0);
 }
 
+TEST(Timeline, a_job_that_was_scaled_down_loses_no_time_until_it_has_its_size_again) {
+  auto scaled = event(2, EventKind::decision, "scale to 1");
+  scaled.step = 2;
+  auto again = event(21, EventKind::epoch, "replicas 0");
+  again.step = 4;
+  const Timeline timeline =
+      make_timeline({event(0, EventKind::started), scaled, event(20, EventKind::started), again});
+  const std::vector steps = {step(1, 1, 2), step(2, 1, 2), step(3, 2, 1), step(4, 2, 1),
+                             step(5, 2, 1)};
+  std::map<std::string, double> seconds;
+  for (const auto& share : share_out_time(timeline, steps, 5, 2))
+    seconds[share.what] = share.seconds;
+  EXPECT_NEAR(seconds["training"], 7, 1e-9);
+  EXPECT_NEAR(seconds["slower with fewer replicas"], 1, 1e-9);  // of step 5
+}
+
 struct FakeRun {
   explicit FakeRun(const TestFolder& folder, const std::string& name, std::int64_t steps,
                    const std::vector<std::string>& overrides = {}) {

@@ -43,6 +43,29 @@ TEST_F(MeshTest, calls_every_rank_and_tells_each_its_place) {
   EXPECT_EQ(second->at(0).call_one<&Worker::add>(1).wait(), 6);
 }
 
+TEST_F(MeshTest, vacant_ranks_have_no_process_until_they_are_replaced) {
+  ProcOptions growing = options();
+  growing.rows_max = 3;
+  auto mesh = start({{"replica", 1}}, growing);
+  auto workers = mesh.spawn<Worker>("worker", "");
+  const auto answering = [&] {
+    std::vector<bool> ranks;
+    for (const auto& place : workers.call<&Worker::place>().wait())
+      ranks.push_back(place.has_value());
+    return ranks;
+  };
+  EXPECT_EQ(answering(), std::vector({true, false, false}));
+  ASSERT_TRUE(mesh.replace(2));
+  mesh.vacate(0);
+  EXPECT_EQ(answering(), std::vector({false, false, true}));
+  EXPECT_TRUE(mesh.wait_attached(Instant::max()));
+  EXPECT_EQ(system.inspect().meshes.at(0).procs.size(), 1U);
+  EXPECT_FALSE(mesh.kill(0, SIGKILL));
+  ASSERT_TRUE(mesh.replace(0));
+  EXPECT_EQ(mesh.incarnation(0), 1U);
+  EXPECT_EQ(answering(), std::vector({true, false, true}));
+}
+
 /// Looks like Worker from outside, with one endpoint of another type.
 namespace other_build {
 class Worker {

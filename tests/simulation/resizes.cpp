@@ -52,6 +52,8 @@ void JobScenario::undrain_if_needed() {
 // By themselves, scaling and draining are no failures, and lose no work.
 void JobScenario::check_resizes() {
   expected_.failures.reset();
+  // All replicas may be on one host now. If that is cut off and then lost, so are their reports.
+  if (reports_are_late_until_ != Instant()) expected_.records = false;
   if (strikes_ > 0 || !broken_hosts_.empty()) return;
   expected_.failures.emplace();
   // Passes of the first step cannot be told from trials.

@@ -49,26 +49,26 @@ std::string in_quotes(std::string_view text) {
   return result + '"';
 }
 
-/// The values of the label `cause`. All are there from the start, since `increase()` misses a
+/// The values of the label `kind`. All are there from the start, since `increase()` misses a
 /// series that first appears at 1.
-constexpr const char* failure_causes[] = {"SIGKILL",
-                                          "SIGTERM",
-                                          "SIGSEGV",
-                                          "SIGABRT",
-                                          "SIGBUS",
-                                          "silent",
-                                          "hang",
-                                          "no_status",
-                                          "no_state",
-                                          "unreachable",
-                                          "mismatch",
-                                          "exit code",
-                                          "the machine's memory ran out",
-                                          "its connection ended",
-                                          "other"};
+constexpr const char* failure_kinds[] = {"SIGKILL",
+                                         "SIGTERM",
+                                         "SIGSEGV",
+                                         "SIGABRT",
+                                         "SIGBUS",
+                                         "silent",
+                                         "hang",
+                                         "no_status",
+                                         "no_state",
+                                         "unreachable",
+                                         "mismatch",
+                                         "exit code",
+                                         "the machine's memory ran out",
+                                         "its connection ended",
+                                         "other"};
 
-std::string cause_label(const std::string& cause) {
-  for (const char* const known : failure_causes) {
+std::string kind_label(const std::string& cause) {
+  for (const char* const known : failure_kinds) {
     if (cause.starts_with(known)) return known;
   }
   return "other";
@@ -106,8 +106,9 @@ Result<std::string> prometheus_text(const fs::path& run) {
   TESON_TRY(const job::Config config, job::load_config(paths.config()));
   TESON_TRY(const auto events, job::read_event_records(paths.events()));
   std::map<std::string, int> failures;
-  for (const char* const cause : failure_causes)
-    failures[cause] = 0;
+  std::map<std::string, int> kinds;
+  for (const char* const kind : failure_kinds)
+    kinds[kind] = 0;
   std::set<std::string> sick;
   int replicas = config.cluster.replicas;
   for (const auto& event : events) {
@@ -116,7 +117,10 @@ Result<std::string> prometheus_text(const fs::path& run) {
       replicas = config.cluster.replicas;
     }
     replicas = job::size_of(event).value_or(replicas);
-    if (event.kind == job::EventKind::failure) ++failures[cause_label(event.cause)];
+    if (event.kind == job::EventKind::failure) {
+      ++failures[event.cause];
+      ++kinds[kind_label(event.cause)];
+    }
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);
   }
 
@@ -137,6 +141,9 @@ Result<std::string> prometheus_text(const fs::path& run) {
   text.describe("failures_total", "counter", "Failures of replicas, by cause.");
   for (const auto& [cause, count] : failures)
     text.add("failures_total", count, "cause", cause);
+  text.describe("failures_by_kind_total", "counter", "The same failures, by a fixed set of kinds.");
+  for (const auto& [kind, count] : kinds)
+    text.add("failures_by_kind_total", count, "kind", kind);
   text.describe("sick_machine", "gauge", "1 for each machine that has seemed to be sick.");
   for (const std::string& host : sick)
     text.add("sick_machine", 1, "host", host);

@@ -273,8 +273,10 @@ TEST(Prometheus, reads_the_newest_step_and_counts_failures_by_cause) {
   EXPECT_THAT(*text, HasSubstr("\nteson_loss" + labels + "} 0.005\n"));
   const std::string failures = "\nteson_failures_total" + labels;
   EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"its connection ended\"} 1\n"));
-  EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"other\"} 2\n"));
-  EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"SIGBUS\"} 0\n"));
+  EXPECT_THAT(*text, HasSubstr(failures + ",cause=\"exception: lane 3 at step 7\"} 1\n"));
+  const std::string kinds = "\nteson_failures_by_kind_total" + labels;
+  EXPECT_THAT(*text, HasSubstr(kinds + ",kind=\"other\"} 2\n"));
+  EXPECT_THAT(*text, HasSubstr(kinds + ",kind=\"SIGBUS\"} 0\n"));
   EXPECT_THAT(*text, HasSubstr("\nteson_sick_machine" + labels + ",host=\"node\\\"7\"} 1\n"));
 }
 

@@ -14,6 +14,8 @@ set_tests_properties(jobs_simulated jobs_simulated_twice PROPERTIES LABELS sim T
 set(seeds 256668316468373 256668316469043)
 # Every replica's first start is on a broken host, while spares stand by.
 list(APPEND seeds 233536255951653 233536255952126)
+# The only spare is unhealthy.
+list(APPEND seeds 719300450266)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

@@ -63,6 +63,7 @@ class JobScenario {
   void strike_host();
   /// From now on no worker can start or compute on a host, for as long as there are spares.
   void break_host(int host);
+  void count_healthy_hosts();
   void strike_disk();
   /// What a terminal or a scheduler says to the controller.
   void signal_run();
@@ -110,7 +111,7 @@ class JobScenario {
   Condition passed_;
   TroubledDisk disk_;
   bool damaged_ = false;
-  bool may_fail_ = false;  ///< the disk was full
+  bool may_fail_ = false;  ///< the disk was full, or too few hosts were healthy
   Expected expected_;
   int strikes_ = 0;
   Instant struck_{};  ///< the last time

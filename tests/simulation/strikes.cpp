@@ -175,6 +175,7 @@ void JobScenario::strike_host() {
   if (random_.below(5) == 0) {
     tell(fmt::format("host {} is sick", std::max(host, other)));
     sick_hosts_.insert(std::max(host, other));
+    count_healthy_hosts();
     return;
   }
   sim::Network& network = cluster_->network();
@@ -201,6 +202,15 @@ void JobScenario::break_host(int host) {
   if (std::ssize(broken_hosts_) >= spares_) return;
   tell(fmt::format("host {} breaks for good", host));
   broken_hosts_.emplace(host, random_.below(2) == 0);
+  count_healthy_hosts();
+}
+
+// A replica that spans hosts cannot do without the broken one, and a sick spare is no replacement.
+void JobScenario::count_healthy_hosts() {
+  std::set<int> bad = sick_hosts_;
+  for (const auto& [host, how] : broken_hosts_)
+    bad.insert(host);
+  may_fail_ |= !broken_hosts_.empty() && config_.cluster.replicas == 1 && std::ssize(bad) > spares_;
 }
 
 void JobScenario::strike_disk() {

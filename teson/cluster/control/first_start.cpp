@@ -1,5 +1,7 @@
 #include "teson/cluster/control/first_start.h"
 
+#include <algorithm>
+#include <cstddef>
 #include <iterator>
 #include <utility>
 
@@ -14,11 +16,13 @@ void FirstStart::failed(int replica, const std::string& host, const std::string&
 
 FirstStart::Verdict FirstStart::judge(int spares, bool may_grow, Instant now) {
   if (std::ssize(failed_) < replicas_) return Verdict::wait;
-  if (std::ssize(suspects_) >= suspects_max(nodes_)) return Verdict::blame_job;
+  if (std::max<std::ptrdiff_t>(std::ssize(suspects_), trials_ + 1) >= suspects_max(nodes_))
+    return Verdict::blame_job;
   if (spares == 0) {
     all_failed_at_ = all_failed_at_.value_or(now);
     return may_grow && now < *all_failed_at_ + spare_wait ? Verdict::wait : Verdict::blame_job;
   }
+  ++trials_;
   failed_.clear();
   all_failed_at_.reset();
   abandoned_ = suspects_;

@@ -39,6 +39,7 @@ class FirstStart {
  private:
   int replicas_;
   int nodes_;
+  int trials_ = 0;  ///< on spares
   std::set<int> failed_;
   std::optional<Instant> all_failed_at_;
   std::map<std::string, std::string> suspects_;

@@ -47,6 +47,14 @@ TEST(FirstStart, a_mistake_is_not_tried_on_every_spare) {
   EXPECT_EQ(start.judge(10, true, {}), Verdict::blame_job);
 }
 
+TEST(FirstStart, a_spare_that_never_gets_the_replica_is_not_tried_for_ever) {
+  FirstStart start(1, 1);
+  for (const Verdict verdict : {Verdict::try_spares, Verdict::try_spares, Verdict::blame_job}) {
+    start.failed(0, "a", "no GPU");
+    EXPECT_EQ(start.judge(1, false, {}), verdict);
+  }
+}
+
 TEST(FirstStart, a_spare_that_may_be_joining_is_awaited_for_ten_seconds) {
   FirstStart start(1, 1);
   start.failed(0, "a", "no GPU");

@@ -26,6 +26,7 @@
 #include "teson/cluster/hosts/machine_health.h"
 #include "teson/cluster/launchers/agents.h"
 #include "teson/cluster/launchers/kubernetes.h"
+#include "teson/cluster/launchers/pod_gpus.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
@@ -148,6 +149,7 @@ int run(const HostArguments& arguments) {
   }
   const sigset_t ending = block_ending_signals(is_started_by_run);
 
+  cluster::publish_pod_gpus();
   std::atomic<bool> leaves = false;
   std::unique_ptr<actor::HostServer> server;
   cluster::LostPods lost_pods;

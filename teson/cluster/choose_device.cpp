@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/installed_torch.h"
+#include "teson/cluster/launchers/pod_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/console/output.h"
 
@@ -59,7 +60,8 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     device = cpu;
     return "";
   }
-  if (is_wanted && over_hosts) return has_gpu_driver() ? list_local_devices().value_or("") : "";
+  if (is_wanted && over_hosts)
+    return has_gpu_driver() ? list_local_devices().value_or("") : published_pod_gpus().value_or("");
   TESON_TRY(std::string found, list_local_devices());
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {

@@ -75,16 +75,20 @@ class Api:
 
 
 class Container:
-    """That of one pod."""
+    """One life of a pod's container. `before` is the previous life of a sidecar."""
 
-    def __init__(self, kubelet, pod):
+    def __init__(self, kubelet, pod, spec, before=None):
         self.name = pod["metadata"]["name"]
+        self.spec = spec
+        self.restarts = before.restarts + 1 if before else 0
+        self.last_state = before.state() if before else {}
+        self.began = now()[:19] + "Z"
         self.folder = kubelet.folder / "pods" / self.name
-        self.folder.mkdir(parents=True)
-        self.log = self.folder / "log"
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self.log = self.folder / f"log-{spec['name']}"
         self.own_names = f"127.0.0.1 localhost\n{kubelet.address} {pod['spec'].get('hostname', self.name)}\n"
-        (self.folder / "hosts").write_text(self.own_names)
-        spec = pod["spec"]["containers"][0]
+        if not (self.folder / "hosts").exists():
+            (self.folder / "hosts").write_text(self.own_names)
         # What a link leads to: it would lead out of the new root.
         volumes = [f"{self.source(kubelet, pod, mount['name'])}={os.path.realpath(mount['mountPath'])}" for mount in spec["volumeMounts"]]
         environment = {"PATH": os.environ["PATH"], "HOME": "/", "HOSTNAME": pod["spec"].get("hostname", self.name),
@@ -96,7 +100,7 @@ class Container:
                             "TESON_TEST_DEVICE_ALLOW_SYNC": "1", "TESON_HOST_STAGING": "1"}
         for variable in spec.get("env", []):
             environment[variable["name"]] = self.value(kubelet, pod, variable, environment)
-        with self.log.open("wb") as log:
+        with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "sh", "-c", ENTER, "sh", environment["HOSTNAME"], self.folder,
                  " ".join(volumes), spec.get("workingDir", "/"), *spec["command"], *spec.get("args", [])],
@@ -129,6 +133,8 @@ class Container:
         folder = self.folder / name
         if "persistentVolumeClaim" in volume:
             folder = kubelet.folder.parent / "claims" / volume["persistentVolumeClaim"]["claimName"]
+        if folder.exists():
+            return folder
         folder.mkdir(parents=True, exist_ok=True)
         if "secret" in volume:
             values = kubelet.secret(pod, volume["secret"]["secretName"])
@@ -156,12 +162,25 @@ class Container:
         code = self.process.poll()
         return code if code is None or code >= 0 else 128 - code
 
+    def state(self):
+        """A container that is killed by anybody else counts as the kernel's victim."""
+        code = self.exit_code()
+        if code is None:
+            return {"running": {"startedAt": self.began}}
+        reason = "OOMKilled" if code == 137 and self.kill_at is None else "Error" if code else "Completed"
+        return {"terminated": {"exitCode": code, "reason": reason, "finishedAt": now()[:19] + "Z"}}
+
+    def status(self):
+        return {"name": self.spec["name"], "image": "", "imageID": "", "restartCount": self.restarts, "ready": self.exit_code() is None,
+                "state": self.state(), "lastState": self.last_state}
+
 
 class Kubelet:
     def __init__(self, node, address, server, folder):
         self.node, self.address, self.folder = node, address, folder / node
         self.api = Api(server, folder)
         self.containers = {}
+        self.sidecars = {}
         self.leased = 0
 
     @staticmethod
@@ -192,9 +211,11 @@ class Kubelet:
 
     def tell(self, pod, phase, state):
         is_ready = str(phase == "Running")
+        sidecars = [sidecar.status() for sidecar in self.sidecars.get(pod["metadata"]["uid"], [])]
         self.api.ask("PATCH", f"{self.space(pod)}/pods/{pod['metadata']['name']}/status", {"status": {
             "phase": phase, "podIP": self.address, "podIPs": [{"ip": self.address}],
             "conditions": [*(line for line in pod["status"].get("conditions", []) if line["type"] != "Ready"), {"type": "Ready", "status": is_ready}],
+            "initContainerStatuses": sidecars,
             "containerStatuses": [{"name": "teson", "image": "", "imageID": "", "restartCount": 0, "ready": phase == "Running", "state": state}]}}, MERGE)
 
     def look_at(self, pod):
@@ -202,10 +223,20 @@ class Kubelet:
         container = self.containers.get(meta["uid"])
         has_ended = phase in ("Succeeded", "Failed")
         if not container and phase == "Pending" and "deletionTimestamp" not in meta:
-            self.containers[meta["uid"]] = Container(self, pod)
+            self.sidecars[meta["uid"]] = [Container(self, pod, spec) for spec in pod["spec"].get("initContainers", [])]
+            self.containers[meta["uid"]] = Container(self, pod, pod["spec"]["containers"][0])
             return self.tell(pod, "Running", {"running": {"startedAt": now()[:19] + "Z"}})
         # One that this kubelet does not know has ended with the machine.
         code = container.exit_code() if container else 255
+        # Sidecars are restarted while the main container runs, and are told to end after it.
+        sidecars = self.sidecars.get(meta["uid"], [])
+        for number, sidecar in enumerate(sidecars):
+            assert sidecar.spec["restartPolicy"] == "Always"
+            if code is not None and sidecar.exit_code() is None:
+                return sidecar.end(meta.get("deletionGracePeriodSeconds", pod["spec"]["terminationGracePeriodSeconds"]))
+            if code is None and sidecar.exit_code() is not None and "deletionTimestamp" not in meta:
+                sidecars[number] = Container(self, pod, sidecar.spec, sidecar)
+                self.tell(pod, "Running", {"running": {"startedAt": container.began}})
         if code is not None and not has_ended:
             self.tell(pod, "Failed" if code else "Succeeded", {"terminated": {"exitCode": code, "finishedAt": now()[:19] + "Z"}})
         if "deletionTimestamp" in meta:

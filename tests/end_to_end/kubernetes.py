@@ -155,4 +155,4 @@ class Kubernetes(Cluster):
 
     def logs(self):
         """The ends of all pods' logs."""
-        return "\n".join(f"{path.parent.name}:\n{path.read_text(errors='replace')[-2000:]}" for path in sorted(self.folder.glob("n*/pods/*/log")))
+        return "\n".join(f"{path.parent.name}/{path.name}:\n{path.read_text(errors='replace')[-2000:]}" for path in sorted(self.folder.glob("n*/pods/*/log-*")))

@@ -1,11 +1,16 @@
 # ctest: parallel
 """`teson train --on kubernetes` on a real API server with its controllers; pods are processes (kubelet.py)."""
 
+import contextlib
+import os
+import pathlib
+import signal
 import subprocess
 import time
 
 import on_device
-from harness import SOURCE, TESON, TINY, main, wait_until
+from chain import events
+from harness import ENDLESS, SOURCE, TESON, TINY, main, wait_until
 from kubernetes import Kubernetes
 
 SETS = ["train.steps=60", "batch.lanes=6", "batch.sequences=2", "cluster.replicas=3"]
@@ -69,11 +74,47 @@ def a_namespace_admin_trains_on_tainted_gpu_nodes_and_a_bad_one_is_replaced(case
         wait_until(lambda: "waiting for new pods" in run.text(), 90, lambda: f"{run.text()}\n{cluster.logs()}")
         cluster.kubectl("label", "node", "n3", "pool=h100")
         assert run.wait().status == 0, f"{run.text()}\n{cluster.logs()}"
+        listings = list(cluster.folder.glob("n*/pods/on-gpus-0-*/pod/gpus"))
+        assert [("GPU 0: " in path.read_text()) == (path.parts[-5] != "n2") for path in listings] == [True], listings
     assert "will not be replaced" not in run.text(), run.text()
     assert sorted(line["host"].split("/")[0] for line in run.lines("events.jsonl") if line["kind"] == "placed") == ["n1", "n3"], run.text()
     assert on_device.sha_of(run) == on_device.sha_of(on_device.train(case, []))
 
 
+def the_controller_outlives_an_out_of_memory_kill_in_its_pod(case):
+    def containers(node, word):
+        """The PID namespaces in which the node's processes with this word in their command start others."""
+        found = {}
+        for pid in cluster.processes(node):
+            with contextlib.suppress(OSError):
+                if word in pathlib.Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " "):
+                    found[int(pid)] = os.readlink(f"/proc/{pid}/ns/pid_for_children")
+        return found
+
+    with Kubernetes(2, case.folder) as cluster:
+        run = cluster.train(case, "hungry", "--nodes", "2", sets=[*ENDLESS, "train.evaluate_batches=1", "checkpoint.every=10"])
+        run.wait_step(12, 90)
+        node = cluster.pods("hungry", 0)[0]["spec"]["nodeName"]
+        wait_until(lambda: len(containers(node, "teson-worker")) == 2, 60, lambda: f"expected a worker and the evaluator\n{run.text()}")
+        (victim,) = set(containers(node, "teson-worker").values())
+        # As cgroup v2 does when any process of the container exceeds the limit.
+        os.kill(next(pid for pid, space in containers(node, "--kill-child").items() if space == victim), signal.SIGKILL)
+        wait_until(lambda: events(run, "rejoin") and "it ran out of memory" in run.text(), 30, lambda: f"{run.text()}\n{cluster.logs()}")
+        assert len(events(run, "started")) == 1 and not events(run, "resumed"), run.text()
+
+        def may(*words):
+            return cluster.kubectl("auth", "can-i", "--as=system:serviceaccount:default:hungry", *words, check=False) == "yes"
+
+        assert may("patch", "jobs/hungry") and may("delete", "pods")
+        for words in (["patch", "jobs/other"], ["create", "pods"], ["create", "pods", "--subresource=exec"], ["get", "pods", "--subresource=log"],
+                      ["get", "secrets"], ["delete", "pods", "--namespace=kube-system"]):
+            assert not may(*words), words
+        cluster.kubectl("patch", "job", "hungry", "--type=merge", '--patch={"spec":{"suspend":true}}')
+        wait_until(lambda: (run.folder / "summary.json").exists(), 60, cluster.logs)
+    assert run.summary()["steps_lost"] == 0, run.summary()
+    case.assert_same_bits(run, [])
+
+
 if __name__ == "__main__":
     main(one_command_trains_on_a_cluster, what_fails_for_good_is_not_tried_again, the_objects_are_what_a_strict_cluster_takes,
-         a_namespace_admin_trains_on_tainted_gpu_nodes_and_a_bad_one_is_replaced)
+         a_namespace_admin_trains_on_tainted_gpu_nodes_and_a_bad_one_is_replaced, the_controller_outlives_an_out_of_memory_kill_in_its_pod)

@@ -66,6 +66,7 @@ Result<std::string> first_pod(const std::string& job) {
                                  job),
                      R"(--output=jsonpath={range .items[*]}{"\t"}{.metadata.name} {.status.phase} )"
                      R"({.status.conditions[?(@.type=="PodScheduled")].message})"
+                     R"({.status.initContainerStatuses[*].state.waiting.message})"
                      R"({.status.containerStatuses[*].state.waiting.message}{end})"}));
   // What it waits for may have several lines.
   const std::string newest = lives.substr(lives.rfind('\t') + 1);
@@ -143,9 +144,25 @@ void tell_if_out_of_memory(const std::string& pod) {
                "--output=jsonpath={.status.containerStatuses[*].state.terminated.reason}"});
   if (reason.value_or("") != "OOMKilled") return;
   console::tell(fmt::format(
-      "teson: pod '{}' exceeded its memory limit, and the run returns to its last checkpoint. It "
-      "also holds the controller and the evaluation: delete the Job and raise memory in --limits\n",
+      "teson: the controller in pod '{}' ran out of memory, and the run returns to its last "
+      "checkpoint; delete the Job and raise memory in --limits\n",
       pod));
+}
+
+// A namespace's admin may not grant the right to mark a pod as failed, so it is deleted, without
+// the finalizer that waits for that mark. Manifests of older releases grant only that right.
+Result<std::string> remove_lost_pod(const std::string& pod) {
+  const auto removed =
+      own_kubectl({"delete", "pod", pod, "--force", "--grace-period=0", "--wait=false"})
+          .and_then([&pod](const std::string&) {
+            return own_kubectl({"patch", "pod", pod, "--type=strategic",
+                                R"(--patch={"metadata":{"$deleteFromPrimitiveList/finalizers":)"
+                                R"(["batch.kubernetes.io/job-tracking"]}})"});
+          });
+  if (removed) return removed;
+  const auto marked = own_kubectl(
+      {"patch", "pod", pod, "--subresource=status", R"(--patch={"status":{"phase":"Failed"}})"});
+  return marked ? marked : removed;
 }
 
 }  // namespace
@@ -235,6 +252,20 @@ std::vector<std::string> pods_gone_before(std::string_view lines, std::string_vi
   return names;
 }
 
+std::optional<std::string> pod_memory_notice() {
+  const char* const pod = std::getenv("POD");
+  if (pod == nullptr || std::getenv(pods_job_variable) == nullptr) return std::nullopt;
+  const auto last =
+      own_kubectl({"get", "pod", pod,
+                   "--output=jsonpath={range .status.initContainerStatuses[?(@.name==\"workers\")]}"
+                   "{.lastState.terminated.reason} {.restartCount}{end}"});
+  if (!last || !last->starts_with("OOMKilled ")) return std::nullopt;
+  return fmt::format(
+      "the workers of pod '{}' were killed because it ran out of memory (restart {}); if this "
+      "repeats, delete the Job and raise memory in --limits",
+      pod, last->substr(last->find(' ') + 1));
+}
+
 void LostPods::look(bool has_run) {
   const char* job = std::getenv(pods_job_variable);
   const char* number = std::getenv("JOB_COMPLETION_INDEX");
@@ -259,15 +290,7 @@ void LostPods::look(bool has_run) {
   for (const std::string& pod : pods_gone_before(*pods, before)) {
     // Its machine is out of reach for the cluster, but not lost.
     if (own != nullptr && pod == own) continue;
-    // A namespace's admin may not grant the right to mark it as failed. The Job's finalizer would
-    // keep it until it is.
-    const auto said =
-        own_kubectl({"delete", "pod", pod, "--force", "--grace-period=0", "--wait=false"})
-            .and_then([&pod](const std::string&) {
-              return own_kubectl({"patch", "pod", pod, "--type=strategic",
-                                  R"(--patch={"metadata":{"$deleteFromPrimitiveList/finalizers":)"
-                                  R"(["batch.kubernetes.io/job-tracking"]}})"});
-            });
+    const auto said = remove_lost_pod(pod);
     tell(fmt::format("pod '{}' should have been gone for {} s: {}", pod, late_seconds,
                      said ? "it is replaced" : said.error().message));
   }

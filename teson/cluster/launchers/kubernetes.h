@@ -38,6 +38,10 @@ class KubernetesJob {
 /// grows by one pod.
 std::unique_ptr<Scheduler> kubernetes_scheduler(std::string job);
 
+/// For an agent in a pod: a line for the user if its container was restarted because it ran out of
+/// memory. It may wait for the cluster for some seconds.
+std::optional<std::string> pod_memory_notice();
+
 /// A pod whose machine does not answer is only replaced once somebody removes it by force. The
 /// agents of the other pods do: that of the first one, and all while they have no run to serve,
 /// since then the first one may be lost. One thread.

@@ -107,6 +107,7 @@ spec:
       - type: DisruptionTarget
     - action: FailJob
       onExitCodes:
+        containerName: teson
         operator: In
         values: [1, 2]
   template:
@@ -134,18 +135,29 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      containers:
-      - name: teson
+      volumes: {volumes}
+)yaml";
+
+// With cgroup v2 the kernel kills a whole container when it runs out of memory, so the controller
+// shares none with workers. They run in a sidecar, which the kubelet restarts, and which gets
+// SIGTERM once the other container has exited. Only the first pod has work for that one.
+constexpr const char* sidecar_script = "exec {agent}";
+constexpr const char* controller_script = R"sh([ "$JOB_COMPLETION_INDEX" != 0 ] || exec {main}
+trap 'exit 143' TERM
+while :; do sleep 3600 & wait; done)sh";
+// A script of `teson run` may use the pod's GPUs itself, so it shares the agent's container.
+constexpr const char* single_script = R"sh([ "$JOB_COMPLETION_INDEX" = 0 ] || exec {agent}
+while :; do {agent}; sleep 1; done &
+exec {main})sh";
+
+constexpr const char* container_text = R"yaml(      - name: {container}
         image: {image}
         workingDir: /data
         command:
         - sh
         - -c
         - |
-          agent="teson host --join {scheme}:{name}-0.{name}:{port}"
-          [ "$JOB_COMPLETION_INDEX" = 0 ] || exec $agent
-          while :; do $agent; sleep 1; done &
-          exec teson {command} --listen {scheme}:{name}-0:{port} --nodes {nodes}{words}
+{script}
         env:
         - name: TESON_JOB_SECRET
           valueFrom:
@@ -174,14 +186,12 @@ spec:
         - secretRef:
             name: teson-huggingface
             optional: true
-        resources:
-          limits: {limits}
+        resources: {resources}
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
             drop: [ALL]
         volumeMounts: {mounts}
-      volumes: {volumes}
 )yaml";
 
 // As the cluster's DNS takes it.
@@ -217,10 +227,43 @@ std::string indented(std::string_view text, std::string_view by) {
 /// What the first pod runs.
 struct Workload {
   std::string name;
-  std::string command;   ///< of `teson`
-  std::string file;      ///< that the pod finds in /teson
-  std::string contents;  ///< of that file, as a YAML scalar
+  std::string command;      ///< of `teson`
+  std::string file;         ///< that the pod finds in /teson
+  std::string contents;     ///< of that file, as a YAML scalar
+  bool needs_gpus = false;  ///< in the first pod's own process
 };
+
+int grace_of(const PodsWanted& wanted) {
+  return static_cast<int>(std::ceil(to_seconds(wanted.grace))) + grace_more_seconds;
+}
+
+std::string containers_of(const Workload& workload, const PodsWanted& wanted,
+                          const PodOptions& pod) {
+  const char* const scheme = wanted.encrypt ? "tls" : "tcp";
+  const std::string agent =
+      fmt::format("teson host --join {0}:{1}-0.{1}:{2}", scheme, workload.name, port);
+  std::string main = fmt::format("teson {} --listen {}:{}-0:{} --nodes {}", workload.command,
+                                 scheme, workload.name, port, wanted.nodes);
+  for (const std::string& word : wanted.words)
+    main += " " + shell_word(word);
+  const auto container = [&](const char* name, const char* script, const std::string& resources) {
+    const std::string lines =
+        fmt::format(fmt::runtime(script), fmt::arg("agent", agent), fmt::arg("main", main));
+    return fmt::format(
+        fmt::runtime(container_text), fmt::arg("container", name), fmt::arg("name", workload.name),
+        fmt::arg("image", quoted(wanted.image)), fmt::arg("script", indented(lines, "          ")),
+        fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
+        fmt::arg("pod_gpus_variable", pod_gpus_variable), fmt::arg("gpus", gpus_of(wanted)),
+        fmt::arg("notice_variable", notice_variable), fmt::arg("grace", grace_of(wanted)),
+        fmt::arg("resources", resources), fmt::arg("mounts", pod.mounts));
+  };
+  if (workload.needs_gpus)
+    return "      containers:\n" + container("teson", single_script, pod.resources);
+  return fmt::format(
+      "      initContainers:\n{}        restartPolicy: Always\n      containers:\n{}",
+      container("workers", sidecar_script, pod.worker_resources),
+      container("teson", controller_script, pod.controller_resources));
+}
 
 Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted& wanted) {
   const std::string& name = workload.name;
@@ -232,9 +275,6 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
                 "says how to make one");
   }
   TESON_TRY(const PodOptions pod, pod_options(wanted, name, workload.file));
-  std::string words;
-  for (const std::string& word : wanted.words)
-    words += " " + shell_word(word);
   std::string secret;
   for (int i = 0; i < 4; ++i)
     secret += fmt::format("{:016x}", entropy64());
@@ -242,23 +282,18 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
   const std::string labels_text =
       fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: \"{}\"}}", name);
   const auto labels = fmt::arg("labels", labels_text);
-  const auto file = fmt::arg("file", workload.file);
   KubernetesObjects objects;
-  objects.common = fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
-                               file, fmt::arg("contents", workload.contents));
+  objects.common =
+      fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
+                  fmt::arg("file", workload.file), fmt::arg("contents", workload.contents));
   objects.rights = fmt::format(fmt::runtime(rights_text), named, labels);
-  objects.job = fmt::format(
-      fmt::runtime(job_text), named, labels, file, fmt::arg("command", workload.command),
-      fmt::arg("pods", wanted.nodes + wanted.spares),
-      fmt::arg("grace", static_cast<int>(std::ceil(to_seconds(wanted.grace))) + grace_more_seconds),
-      fmt::arg("image", quoted(wanted.image)), fmt::arg("scheme", wanted.encrypt ? "tls" : "tcp"),
-      fmt::arg("port", port), fmt::arg("nodes", wanted.nodes), fmt::arg("words", words),
-      fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
-      fmt::arg("pod_gpus_variable", pod_gpus_variable), fmt::arg("gpus", gpus_of(wanted)),
-      fmt::arg("notice_variable", notice_variable), fmt::arg("limits", pod.limits),
-      fmt::arg("tolerations", pod.tolerations), fmt::arg("node_selector", pod.node_selector),
-      fmt::arg("groups", pod.groups), fmt::arg("volumes", pod.volumes),
-      fmt::arg("mounts", pod.mounts));
+  objects.job =
+      fmt::format(fmt::runtime(job_text), named, labels,
+                  fmt::arg("pods", wanted.nodes + wanted.spares),
+                  fmt::arg("grace", grace_of(wanted)), fmt::arg("tolerations", pod.tolerations),
+                  fmt::arg("node_selector", pod.node_selector), fmt::arg("groups", pod.groups),
+                  fmt::arg("volumes", pod.volumes)) +
+      containers_of(workload, wanted, pod);
   return objects;
 }
 
@@ -287,7 +322,11 @@ Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
     return fail(ErrorKind::invalid, "--on kubernetes: an argument has a line break; remove it");
   const std::string file = name + ".py";
   wanted.words.insert(wanted.words.begin(), "/teson/" + file);
-  return objects_of({.name = name, .command = "run", .file = file, .contents = quoted(source)},
+  return objects_of({.name = name,
+                     .command = "run",
+                     .file = file,
+                     .contents = quoted(source),
+                     .needs_gpus = true},
                     wanted);
 }
 

@@ -14,6 +14,8 @@ inline constexpr const char* pod_variable = "TESON_POD";
 inline constexpr const char* pods_job_variable = "TESON_PODS_JOB";
 /// Also there: how many GPUs the pod has requested.
 inline constexpr const char* pod_gpus_variable = "TESON_POD_GPUS";
+/// The containers of a pod with GPUs share this folder.
+inline constexpr const char* pod_folder = "/teson-pod";
 
 /// What a run on Kubernetes takes besides its configuration, as the command line names it.
 struct PodsWanted {

@@ -60,6 +60,18 @@ TEST(KubernetesObjects, refuse_malformed_pod_options) {
   }
 }
 
+TEST(KubernetesObjects, give_the_controller_no_gpu_and_request_no_more_than_the_limits) {
+  const auto objects = kubernetes_objects(
+      named("big"),
+      {.nodes = 2, .image = "a", .limits = {"cpu=96", "memory=400Gi"}, .gpus_per_node = 8});
+  ASSERT_TRUE(objects);
+  EXPECT_THAT(objects->job,
+              HasSubstr(R"({"limits":{"cpu":"96","memory":"400Gi","nvidia.com/gpu":"8"},)"
+                        R"("requests":{"cpu":"95000m"}})"));
+  EXPECT_THAT(objects->job, HasSubstr(R"({"limits":{"cpu":"96","memory":"400Gi"},)"
+                                      R"("requests":{"cpu":"1000m","memory":"0"}})"));
+}
+
 TEST(KubernetesObjects, quote_what_people_write) {
   const auto objects = kubernetes_objects(
       named("big"), {.nodes = 2, .spares = 1, .image = "a\"\n: b", .words = {"it's"}});

@@ -1,6 +1,8 @@
 #include "teson/cluster/launchers/pod_options.h"
 
 #include <algorithm>
+#include <cmath>
+#include <cstdint>
 #include <string_view>
 
 #include <fmt/format.h>
@@ -45,6 +47,34 @@ Result<Json> toleration_of(const std::string& text) {
   return toleration;
 }
 
+/// Of a quantity such as "96", "0.5" or "500m"; 0 for any other.
+std::int64_t millicores_of(std::string_view text) {
+  const bool is_milli = text.ends_with('m');
+  if (is_milli) text.remove_suffix(1);
+  const double amount = parse_number<double>(text).value_or(0) * (is_milli ? 1 : 1000);
+  return amount > 0 && amount < 1e9 ? std::llround(amount) : 0;
+}
+
+// The controller prepares the corpus before any worker runs, so it may use as much as they do. It
+// reserves only a share of their CPUs, which keeps the lighthouse responsive.
+void split_resources(const Json& limits, PodOptions& options) {
+  Json workers = {{"limits", limits}};
+  Json controller = Json::object();
+  for (const char* const name : {"cpu", "memory", "ephemeral-storage"}) {
+    if (!limits.contains(name)) continue;
+    controller["limits"][name] = limits[name];
+    controller["requests"][name] = "0";
+  }
+  if (const std::int64_t all = millicores_of(limits.value("cpu", "")); all > 0) {
+    const std::int64_t share = std::min<std::int64_t>(all / 4, 1000);
+    controller["requests"]["cpu"] = fmt::format("{}m", share);
+    workers["requests"]["cpu"] = fmt::format("{}m", all - share);
+  }
+  options.resources = dump_json(Json{{"limits", limits}});
+  options.worker_resources = dump_json(workers);
+  options.controller_resources = dump_json(controller);
+}
+
 struct Volumes {
   Json sources = Json::array();
   Json mounts = Json::array();
@@ -69,6 +99,7 @@ Result<Volumes> volumes_of(const PodsWanted& wanted, const std::string& name,
   } else {
     volumes.add("data", "/data", "persistentVolumeClaim", {{"claimName", wanted.claim}});
   }
+  if (gpus_of(wanted) > 0) volumes.add("pod", pod_folder, "emptyDir", Json::object());
   for (const std::string& text : wanted.volumes) {
     const std::size_t middle = text.find(":/");
     if (middle == std::string::npos || middle == 0 ||
@@ -128,12 +159,13 @@ Result<PodOptions> pod_options(const PodsWanted& wanted, const std::string& name
   }
   TESON_TRY(const Json selector, pairs_of(wanted.node_selectors, "--node-selector", "LABEL=VALUE"));
   TESON_TRY(const Volumes volumes, volumes_of(wanted, name, file));
-  return PodOptions{.limits = dump_json(limits),
-                    .tolerations = dump_json(tolerations),
-                    .node_selector = dump_json(selector),
-                    .groups = dump_json(groups),
-                    .volumes = dump_json(volumes.sources),
-                    .mounts = dump_json(volumes.mounts)};
+  PodOptions options{.tolerations = dump_json(tolerations),
+                     .node_selector = dump_json(selector),
+                     .groups = dump_json(groups),
+                     .volumes = dump_json(volumes.sources),
+                     .mounts = dump_json(volumes.mounts)};
+  split_resources(limits, options);
+  return options;
 }
 
 }  // namespace teson::cluster

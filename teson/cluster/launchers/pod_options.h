@@ -10,7 +10,10 @@ namespace teson::cluster {
 /// The parts of a pod's specification that the command line decides, each as one line of JSON,
 /// which YAML reads too.
 struct PodOptions {
-  std::string limits;
+  std::string resources;  ///< of a pod with one container
+  /// Of a pod with two, which together request the same.
+  std::string worker_resources;
+  std::string controller_resources;
   std::string tolerations;
   std::string node_selector;
   std::string groups;

@@ -3,11 +3,13 @@
 #include <chrono>
 #include <cstdint>
 #include <mutex>
+#include <optional>
 #include <set>
 #include <utility>
 #include <vector>
 
 #include "teson/base/clock.h"
+#include "teson/cluster/hosts/bandwidth_check.h"
 #include "teson/cluster/launchers/slurm.h"
 
 namespace teson::cluster {
@@ -23,8 +25,10 @@ struct HealthWatch::Known {
   Mutex mutex;
   Events events;
   std::vector<actor::Host> hosts;
+  std::vector<actor::Actor<MachineHealth>> agents;
   std::set<std::uint64_t> examined;
-  std::set<std::string> unchecked;
+  std::set<std::string> notices;
+  std::optional<BandwidthCheck> bandwidth;  ///< of a GPU job
 };
 
 class HealthWatch::Observer final : public HealthObserver {
@@ -37,15 +41,17 @@ class HealthWatch::Observer final : public HealthObserver {
     const actor::Host& host = known_->hosts[number];
     for (const std::string& reason : reasons)
       known_->events.sick(host.name(), reason, reason == leaves_text);
-    if (known_->examined.insert(number).second) known_->events.examined(host);
+    if (!known_->examined.insert(number).second) return;
+    if (known_->bandwidth) known_->bandwidth->add(host.name(), known_->agents[number]);
+    known_->events.examined(host);
   }
   void rejected(std::uint64_t number, const std::string& reason) override {
     const std::lock_guard lock(known_->mutex);
     if (number < known_->hosts.size()) known_->events.rejected(known_->hosts[number], reason);
   }
-  void unchecked(const std::string& what) override {
+  void notice(const std::string& what) override {
     const std::lock_guard lock(known_->mutex);
-    if (!known_->hosts.empty() && known_->unchecked.insert(what).second) known_->events.say(what);
+    if (!known_->hosts.empty() && known_->notices.insert(what).second) known_->events.say(what);
   }
 
  private:
@@ -59,23 +65,29 @@ HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, bo
       known_(std::make_shared<Known>()),
       observer_(system.host<HealthObserver>("health", std::make_unique<Observer>(known_))) {
   known_->events = std::move(events);
+  if (gpus > 0) known_->bandwidth.emplace(known_->events.say);
   if (asks_slurm) slurm_ = Thread("teson-slurm", [this] { ask_slurm(); });
 }
 
 HealthWatch::~HealthWatch() {
   queue_.post([this] { ending_ = true; });
   if (slurm_.joinable()) slurm_.join();
-  const std::lock_guard lock(known_->mutex);
-  known_->hosts.clear();
+  {
+    const std::lock_guard lock(known_->mutex);
+    known_->hosts.clear();
+    known_->agents.clear();
+  }
+  // The observer no longer uses it, and must not wait for its last measurement.
+  known_->bandwidth.reset();
 }
 
 void HealthWatch::add(const actor::Host& host) {
   const std::lock_guard lock(known_->mutex);
   const std::uint64_t number = known_->hosts.size();
   known_->hosts.push_back(host);
+  const auto& agent = known_->agents.emplace_back(host.spawn<MachineHealth>("health"));
   // An agent that is gone joins again.
-  (void)host.spawn<MachineHealth>("health").cast<&MachineHealth::watch>(observer_, number, folder_,
-                                                                        gpus_);
+  (void)agent.cast<&MachineHealth::watch>(observer_, number, folder_, gpus_);
 }
 
 void HealthWatch::ask_slurm() {

@@ -19,7 +19,7 @@ class HealthWatch {
   /// `is_order`: people or a scheduler said so, and no check, which may be wrong.
   using Sick =
       std::function<void(const std::string& host, const std::string& reason, bool is_order)>;
-  /// Called on threads of this object or of the system, one at a time, and not once it is gone.
+  /// Called on threads of this object or of the system, and not once it is gone.
   struct Events {
     /// The machine has been looked at for the first time.
     std::function<void(const actor::Host& host)> examined;

@@ -8,6 +8,7 @@
 
 #include "teson/base/clock.h"
 #include "teson/cluster/hosts/gpu_health.h"
+#include "teson/cluster/launchers/kubernetes.h"
 #include "teson/reliability/network_counters.h"
 
 namespace teson::cluster {
@@ -41,12 +42,12 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
       const Error& error = admitted.error();
       if (error.kind != ErrorKind::unimplemented)
         return (void)run.cast<&HealthObserver::rejected>(number, error.message);
-      (void)run.cast<&HealthObserver::unchecked>("GPUs get no admission check: " + error.message);
+      (void)run.cast<&HealthObserver::notice>("GPUs get no admission check: " + error.message);
     }
     std::optional<reliability::Examination> examination;
     if (!look_) examination.emplace(nearest_folder(folder), log_age);
     if (gpus > 0 && examination && !examination->reads_kernel_log()) {
-      (void)run.cast<&HealthObserver::unchecked>(std::string(
+      (void)run.cast<&HealthObserver::notice>(std::string(
           "the agents may not read /dev/kmsg, so health checks do not see the GPU driver's log"));
     }
     // The cable that damaged frames before may have been changed.
@@ -54,7 +55,7 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
     network.begin_anew();
     std::set<std::string> told;
     Instant look_at_gpus = now();
-    for (bool is_first = true; !ending_; is_first = false) {
+    for (std::int64_t looks = 0; !ending_; ++looks) {
       std::vector<std::string> reasons;
       const auto tell = [&](const std::vector<reliability::Finding>& findings) {
         for (const auto& finding : findings) {
@@ -70,7 +71,11 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
         look_at_gpus = reasons.size() > before ? Instant::max() : now() + gpus_interval;
       }
       if (leaves_ && told.insert(leaves_text).second) reasons.emplace_back(leaves_text);
-      if (is_first || !reasons.empty()) (void)run.cast<&HealthObserver::examined>(number, reasons);
+      if (looks == 0 || !reasons.empty())
+        (void)run.cast<&HealthObserver::examined>(number, reasons);
+      // By now the kubelet has reported why it restarted this agent.
+      if (const auto notice = looks == 1 ? pod_memory_notice() : std::nullopt)
+        (void)run.cast<&HealthObserver::notice>(*notice);
       queue_.run_until(now() + look_interval);
     }
   });

@@ -28,10 +28,10 @@ class HealthObserver {
   virtual void examined(std::uint64_t number, const std::vector<std::string>& reasons) = 0;
   /// It has failed the admission check. This comes instead of `examined`.
   virtual void rejected(std::uint64_t number, const std::string& reason) = 0;
-  /// A check cannot be made there.
-  virtual void unchecked(const std::string& what) = 0;
+  /// A line for the user, such as that a check cannot be made there.
+  virtual void notice(const std::string& what) = 0;
   using endpoints = actor::Endpoints<&HealthObserver::examined, &HealthObserver::rejected,
-                                     &HealthObserver::unchecked>;
+                                     &HealthObserver::notice>;
 };
 
 /// The health of a machine: an actor of its agent (`teson host`).
@@ -42,7 +42,9 @@ class MachineHealth {
   /// With `gpus` above 0 the admission check comes first.
   virtual void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
                      const std::string& folder, std::int32_t gpus) = 0;
-  using endpoints = actor::Endpoints<&MachineHealth::watch>;
+  /// Returns its argument, for measuring the network.
+  virtual std::string echo(const std::string& bytes) { return bytes; }
+  using endpoints = actor::Endpoints<&MachineHealth::watch, &MachineHealth::echo>;
 };
 
 /// That of this machine.

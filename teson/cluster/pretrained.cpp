@@ -106,8 +106,11 @@ std::string why_not_built_in(const job::Config& config, const fs::path& folder) 
 
 class Finder {
  public:
-  Finder(job::Config& config, bool start_anew, std::stop_token stop)
-      : config_(config), stop_(std::move(stop)), before_(resumed_config(config, start_anew)) {}
+  Finder(job::Config& config, bool start_anew, std::stop_token stop, bool submits)
+      : config_(config),
+        stop_(std::move(stop)),
+        submits_(submits),
+        before_(resumed_config(config, start_anew)) {}
 
   Result<Pretrained> find(Needs needs) {
     const job::Config before = before_.value_or(job::Config{});
@@ -259,6 +262,7 @@ class Finder {
 
   Result<void> take_named_tokenizer() {
     TESON_TRY(fs::path path, locate(tokenizer_));
+    if (submits_ && !is_there(path)) return {};
     if (std::error_code code; fs::is_directory(path, code)) path /= data::tokenizer_file;
     if (!before_ && path.filename() == data::tokenizer_file) {
       TESON_TRY(const auto own, data::TokenizerConfig::load(path.parent_path()));
@@ -322,6 +326,7 @@ class Finder {
 
   job::Config& config_;
   const std::stop_token stop_;
+  const bool submits_;
   const Reference model_{"train.init_from", config_.train.init_from, config_.train.init_revision};
   const Reference tokenizer_{"data.tokenizer", config_.data.tokenizer,
                              config_.data.tokenizer_revision};
@@ -333,8 +338,8 @@ class Finder {
 }  // namespace
 
 Result<Pretrained> find_pretrained(job::Config& config, Needs needs, bool start_anew,
-                                   const std::stop_token& stop) {
-  return Finder(config, start_anew, stop).find(needs);
+                                   const std::stop_token& stop, bool submits) {
+  return Finder(config, start_anew, stop, submits).find(needs);
 }
 
 Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretrained) {

@@ -60,6 +60,9 @@ class GpuNodes:
         self.slurm.run("scontrol", "update", f"JobId={job}", "Requeue=0")
         self.slurm.run("scancel", "--batch", "--signal=TERM", job)
         run.wait()
+        self.compare(run)
+
+    def compare(self, run):
         found = run.summary()
         sets = [*ENDLESS, f"train.steps={found['steps']}", "cluster.replicas=1"]
         assert found["weights_sha256"] == on_device.sha_of(on_device.train(self.case, sets)), found

@@ -107,15 +107,37 @@ def a_job_that_fails_on_a_whole_small_partition_ends_and_blames_no_node(case):
     assert (run.folder / "bad_hosts.tsv").read_text() == "", "a node was blamed for it"
 
 
-def a_node_that_fails_admission_ends_a_watched_run_and_is_excluded_from_the_next(case):
-    with Slurm(3, case.folder, gpus=1) as slurm:
+def a_watched_run_gets_other_nodes_for_one_that_fails_admission_and_one_that_is_lost(case):
+    with Slurm(4, case.folder, apart=case.folder / "apart", gpus=1) as slurm:
         nodes = GpuNodes(case, slurm)
         nodes.fail_admission("n2")
-        arguments = "watched", "--nodes=2", "--gpus-per-node=1", "--from-here"
-        run = nodes.start(*arguments)
-        assert run.wait(120).status == 1 and "admission check" in run.summary()["reason"], run.text()
-        nodes.start(*arguments).wait_step(2)
-        assert nodes.working() == ["n1", "n3"]
+        run = nodes.start("apart/watched", "--nodes=2", "--gpus-per-node=1", "--from-here", sets=["checkpoint.every=0"])
+        run.wait_step(5, 180)
+        lost = nodes.working()[0]
+        assert "n2" not in nodes.working(), run.text()
+        slurm.kill_node(lost)
+        wait_until(lambda: events(run, "resumed"), 240, run.text)
+        run.wait_step(run.step() + 2)
+        assert set(nodes.working()) == {"n1", "n3", "n4"} - {lost}, run.text()
+        assert events(run, "resumed")[0]["step"] == events(run, "finished")[-1]["step"] >= 5, run.text()
+        os.kill(*children_of(run.process.pid), signal.SIGINT)
+        run.wait()
+        wait_until(lambda: slurm.run("squeue", "--noheader", "--states=RUNNING,PENDING") == "", 60, lambda: "nodes were not given back")
+    assert len(events(run, "started")) == 3, run.text()
+    nodes.compare(run)
+
+
+def a_watched_run_saves_before_its_time_limit_and_goes_on(case):
+    with Slurm(2, case.folder, apart=case.folder / "apart") as slurm:
+        run = case.start("apart/timed", sets=[*ENDLESS, "checkpoint.interval=off", "checkpoint.every=0"],
+                         arguments=["--nodes=2", "--from-here", "--sbatch=--time=1"], prefix=slurm.prefix, env=slurm.environment())
+        wait_until(lambda: events(run, "resumed"), 240, run.text)
+        no_step_was_lost(run)
+        assert "time limit is near" in run.text(), run.text()
+        run.wait_step(run.step() + 2)
+        os.kill(*children_of(run.process.pid), signal.SIGINT)
+        run.wait()
+    case.assert_same_bits(run, [])
 
 
 def a_requeue_waits_for_a_slow_checkpoint_and_keeps_the_users_exclusions(case):
@@ -212,5 +234,5 @@ if __name__ == "__main__":
          a_killed_agent_returns_and_a_lost_node_is_replaced_by_a_requeue, a_time_limit_that_leaves_no_step_ends_the_job,
          a_grace_time_that_is_too_short_is_named, agents_start_again_on_the_nodes_that_are_left,
          a_job_that_fails_on_a_whole_small_partition_ends_and_blames_no_node,
-         a_node_that_fails_admission_ends_a_watched_run_and_is_excluded_from_the_next,
+         a_watched_run_gets_other_nodes_for_one_that_fails_admission_and_one_that_is_lost, a_watched_run_saves_before_its_time_limit_and_goes_on,
          a_requeue_waits_for_a_slow_checkpoint_and_keeps_the_users_exclusions, a_time_limit_that_leaves_no_checkpoint_ends_the_job)

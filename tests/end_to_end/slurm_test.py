@@ -9,7 +9,7 @@ import time
 
 from chain import events
 from gpu_nodes import GpuNodes
-from harness import LENIENT, TESON, TINY, main, wait_until
+from harness import LENIENT, SOURCE, TESON, TINY, main, wait_until
 from slurm import Slurm, children_of
 
 SETS = ["train.steps=60", "batch.lanes=6", "batch.sequences=2"]
@@ -130,6 +130,18 @@ def bad_nodes_are_replaced_by_spares(case):
     assert set(bad) == {"n2", broken} and "admission check" in bad["n2"] and "no GPU" in bad[broken], bad
 
 
+def a_corpus_and_a_tokenizer_that_only_the_nodes_see_are_used(case):
+    plain = case.train("plain", sets=["train.steps=2", "optimizer.warmup_steps=0"])
+    tokenizer = next(plain.folder.rglob("tokenizer.json")).read_bytes()
+    with Slurm(1, case.folder, apart=case.folder / "apart") as slurm:
+        disk = slurm.on_disk_of("n1", slurm.apart)
+        (disk / "tokenizer.json").write_bytes(tokenizer)
+        (disk / "books.txt").write_text((SOURCE / "docs/clusters.md").read_text() * 20)
+        sets = ["train.steps=2", "optimizer.warmup_steps=0", f"data.corpus={slurm.apart}/books.txt", f"data.tokenizer={slurm.apart}/tokenizer.json"]
+        run = case.train("apart-data", sets=sets, arguments=["--nodes=1"], prefix=slurm.prefix, env=slurm.environment())
+    assert f"does not see '{slurm.apart}/books.txt' (data.corpus)" in run.text() and run.summary()["steps"] == 2, run.text()
+
+
 def mistakes_are_refused_before_the_queue(case):
     with Slurm(2, case.folder, gpus=2) as slurm:
         def train(*arguments, status=2, sets=()):
@@ -137,7 +149,8 @@ def mistakes_are_refused_before_the_queue(case):
 
         shown = train("--gpus-per-node=2", "--sbatch=--partition=urgent", "--dry-run", status=0)
         assert re.search(r"sbatch .*--gpus-per-node=2 --partition=urgent", shown.text()) and not shown.folder.exists(), shown.text()
-        assert "/nowhere" in train(sets=["data.corpus=/nowhere"]).text()
+        (case.folder / "broken.jsonl").write_text("{\n")
+        assert "broken.jsonl" in train(sets=[f"data.corpus={case.folder}/broken.jsonl"]).text()
         assert "invalid partition" in train("--sbatch=--partition=none").text().lower()
         assert "--sbatch" in train("--sbatch=--nodes=1").text()
         assert "not available" in train("--gpus-per-node=4", sets=["batch.lanes=8"]).text()
@@ -149,4 +162,4 @@ if __name__ == "__main__":
     main(one_command_trains_on_all_nodes, nodes_need_not_share_a_folder,
          a_run_may_be_watched_from_a_machine_that_shares_nothing_with_the_nodes,
          a_run_that_is_watched_waits_for_no_spare_node_and_ends_with_its_job, every_worker_gets_its_own_gpu_and_the_cores_of_its_node,
-         bad_nodes_are_replaced_by_spares, mistakes_are_refused_before_the_queue)
+         bad_nodes_are_replaced_by_spares, a_corpus_and_a_tokenizer_that_only_the_nodes_see_are_used, mistakes_are_refused_before_the_queue)

@@ -13,7 +13,6 @@
 #include "teson/base/host_name.h"
 #include "teson/base/log.h"
 #include "teson/base/random.h"
-#include "teson/cluster/choose_device.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
@@ -247,8 +246,6 @@ Result<void> Controller::start() {
   system_ = std::make_unique<actor::System>(std::move(options));
   restore_size();
   serve_admin();
-  if (const auto left = scheduler_ != nullptr ? scheduler_->time_left() : std::nullopt)
-    allocation_end_ = now() + *left;
   if (hosts_wanted_.count > 0) {
     remember_sick_hosts();
     Hosts::Events events;
@@ -263,6 +260,8 @@ Result<void> Controller::start() {
     };
     events.cancelled = [this] {
       queue_.post([this] {
+        stops_for_allocation_end_ = false;
+        stop_reason_.clear();
         end({.kind = job::EndKind::stopped,
              .reason = "the job of its machines was cancelled; the newest checkpoint counts"});
       });
@@ -273,10 +272,9 @@ Result<void> Controller::start() {
   observer_ = system_->host<job::RunObserver>("observer", std::make_unique<Observer>(*this));
   if (job::has_validation(config_))
     evaluation_.emplace(config_, folder_.paths(), prepared_, journal_, [this] {
-      // This may be a login node without GPUs.
-      const bool is_remote =
-          config_.train.device == job::DeviceKind::cuda && hosts_ && !has_gpu_driver();
-      return (is_remote ? hosts_->newest() : std::nullopt).value_or(actor::this_host(*system_));
+      const bool needs_gpu = config_.train.device == job::DeviceKind::cuda;
+      return (hosts_ ? hosts_->evaluation_host(needs_gpu) : std::nullopt)
+          .value_or(actor::this_host(*system_));
     });
   if (config_.cluster.fault_tolerance) {
     lighthouse_address_ = config_.cluster.lighthouse;
@@ -369,6 +367,8 @@ Result<void> Controller::start_lighthouse() {
 
 void Controller::first_commit() {
   first_commit_ = now();
+  if (const auto left = scheduler_ != nullptr ? scheduler_->time_left() : std::nullopt)
+    allocation_end_ = now() + *left;
   lighthouse_budget_.emplace(crash_policy(lighthouse_restarts_max));
   std::map<std::string, std::set<int>> replicas;
   for (std::size_t rank = 0; rank < groups_.size() * shards(); ++rank)

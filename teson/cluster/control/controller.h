@@ -68,6 +68,8 @@ class Controller {
   void end_after(Instant at) { time_limit_ = at; }
   /// Whether it was ended for that.
   bool time_is_over() const { return time_is_over_; }
+  /// Whether it was stopped in order to go on in another allocation.
+  bool wants_requeue() const { return stops_for_allocation_end_ || !stop_reason_.empty(); }
 
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);

@@ -101,8 +101,9 @@ void Controller::judge_first_start() {
   const auto& suspects = first_start_.suspects();
   if (suspects.empty() || !starting_.empty()) return;
   const auto used = hosts_in_use();
-  const auto census = hosts_->census(
-      [&](const std::string& host) { return used.contains(host) || suspects.contains(host); });
+  const auto census = hosts_->census([&](const std::string& host) {
+    return used.contains(host) || suspects.contains(host) || is_unhealthy(host);
+  });
   const auto verdict = first_start_.judge(census.healthy, census.may_grow, now());
   if (verdict == FirstStart::Verdict::blame_job)
     give_up(host_problem_.message, host_problem_.kind == ErrorKind::invalid);
@@ -215,12 +216,8 @@ void Controller::give_up_for(const NodeShortage& shortage, const HostCensus& cen
   const std::string state = healthy_nodes_text(shortage, census);
   if (host_problem_.message.empty())
     return give_up(state + ", and this allocation cannot get others; resume in a new one");
-  const bool is_mistake = host_problem_.kind == ErrorKind::invalid;
-  give_up(fmt::format("{}; {}{}", state, host_problem_.message,
-                      hosts_wanted_.from_here && !blames_job && !is_mistake
-                          ? ". The same command asks SLURM for other nodes"
-                          : ""),
-          is_mistake);
+  give_up(fmt::format("{}; {}", state, host_problem_.message),
+          host_problem_.kind == ErrorKind::invalid);
 }
 
 void Controller::settle_bad_hosts() {

@@ -108,7 +108,9 @@ void Controller::look_at_time_limit() {
 
 // The scheduler's signal comes at a time that was fixed before anything had been measured.
 void Controller::look_at_allocation_end() {
-  const Duration lead = stop_budget_.needed() + 2 * requeue_time;
+  Duration lead = stop_budget_.needed() + 2 * requeue_time;
+  // The next allocation may have other nodes, so the checkpoint must also reach this host.
+  if (hosts_wanted_.from_here) lead += std::max(stop_budget_.needed(), 2 * hosts_->copy_time());
   if (!allocation_end_ || !first_commit_ || stop_requested_ || now() + lead < *allocation_end_)
     return;
   // The limit may have been extended.

@@ -243,8 +243,10 @@ Result<void> FolderCopies::bring(const fs::path& checkpoint) {
     if (!machine.files) continue;
     const auto found = machine.files->list(checkpoint);
     if (!found || found->empty()) continue;
+    const Instant began = now();
     brought = copy(*machine.files, own_, checkpoint);
     if (!brought) continue;
+    copy_time_ = now() - began;
     checkpoint::SystemDisk disk;
     return checkpoint::Store(checkpoint.parent_path(), disk)
         .remove_old(static_cast<std::size_t>(config_.checkpoint.keep))

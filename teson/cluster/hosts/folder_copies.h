@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <filesystem>
 #include <functional>
@@ -51,6 +52,8 @@ class FolderCopies {
   /// A worker has written a checkpoint at this path, on its machine: soon it lies on two, one of
   /// which is this.
   void keep_twice(const std::filesystem::path& checkpoint);
+  /// How long it took to bring the latest one here; zero if none had to be.
+  Duration copy_time() const { return copy_time_; }
   /// Until all of those are here, or it was told why not, and the logs as they are now.
   void wait();
 
@@ -88,6 +91,7 @@ class FolderCopies {
   const Say say_;
   OwnFiles own_;
   std::list<Machine> machines_;
+  std::atomic<Duration> copy_time_{};
   bool has_begun_ = false;
   bool ending_ = false;
   EventQueue queue_;

@@ -54,6 +54,15 @@ HostCensus HostRoster::census(const std::function<bool(const std::string&)>& is_
   return census;
 }
 
+std::optional<actor::Host> HostRoster::find(const std::string& name) const {
+  const std::lock_guard lock(mutex_);
+  std::optional<actor::Host> found;
+  for (const Entry& entry : entries_) {
+    if (entry.state != State::rejected && entry.host.name() == name) found = entry.host;
+  }
+  return found;
+}
+
 std::optional<actor::Host> HostRoster::newest() const {
   const std::lock_guard lock(mutex_);
   for (auto entry = entries_.rbegin(); entry != entries_.rend(); ++entry) {

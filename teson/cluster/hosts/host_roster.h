@@ -35,6 +35,8 @@ class HostRoster {
   HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
   /// The admitted host that joined last, which is a spare if there is one.
   std::optional<actor::Host> newest() const;
+  /// The latest host of this name, even if it is gone, unless it was rejected.
+  std::optional<actor::Host> find(const std::string& name) const;
 
  private:
   struct Entry {

@@ -15,6 +15,7 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
+#include "teson/cluster/choose_device.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/programs.h"
@@ -127,7 +128,8 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
                                            .spares = wanted.spares,
                                            .gpus_per_node = wanted.gpus_per_node,
                                            .options = wanted.slurm_options,
-                                           .excluded = excluded}));
+                                           .excluded = excluded,
+                                           .mark = wanted.job_mark}));
   }
   for (const std::string& name : wanted.names) {
     std::vector<std::string> words = ssh();
@@ -257,7 +259,19 @@ HostCensus Hosts::census(const std::function<bool(const std::string&)>& is_unhea
   // salloc grants up to `spares` more nodes than were asked for, and their agents start together.
   const int granted = census.admitted + census.rejected;
   if (wanted_.from_here && granted >= wanted_.count) census.expected = granted;
+  // The job waits in the queue, and would only lose its place by asking anew.
+  census.may_grow |= wanted_.from_here && census.admitted == 0 && census.bad.empty();
   return census;
+}
+
+std::optional<actor::Host> Hosts::evaluation_host(bool needs_gpu) const {
+  // In the controller's container, an evaluation that runs out of memory would kill it too.
+  if (const char* const pod = std::getenv(pod_variable)) {
+    if (auto own = roster_->find(pod)) return own;
+    return needs_gpu ? roster_->newest() : std::nullopt;
+  }
+  // This may be a login node without GPUs.
+  return needs_gpu && !has_gpu_driver() ? roster_->newest() : std::nullopt;
 }
 
 Result<actor::HostMesh> Hosts::joined(int count) {

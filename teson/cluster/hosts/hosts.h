@@ -40,6 +40,7 @@ struct HostsWanted {
   /// SLURM starts agents alone, in a job of theirs: its nodes need not share a folder with this
   /// machine, from which the run is watched.
   bool from_here = false;
+  std::string job_mark;  ///< of that job: see SlurmRequest::mark
   bool encrypt = false;  ///< all that machines say to each other
   HealthMode health = HealthMode::act;
   /// What machines have of the run's folder is of earlier runs.
@@ -93,9 +94,12 @@ class Hosts {
   /// Those to train on, once so many are there; until then `timed_out`, with how many have.
   Result<actor::HostMesh> joined(int count);
   HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
-  std::optional<actor::Host> newest() const { return roster_->newest(); }
+  /// The host whose agent is to start the evaluation; unset for the controller itself.
+  std::optional<actor::Host> evaluation_host(bool needs_gpu) const;
   /// A worker has written one; soon it lies on two machines.
   void checkpoint_written(const std::filesystem::path& path);
+  /// How long that took for the latest one.
+  Duration copy_time() const { return copies_->copy_time(); }
   /// Until all that were written do.
   void wait_for_copies();
   /// No worker lives, and checkpoints of this machine were set aside: those of the others go, too.

@@ -16,7 +16,6 @@
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
-#include "teson/base/random.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/telemetry/log_files.h"
 
@@ -107,17 +106,6 @@ Result<std::string> state_of(const std::string& id) {
   return state;
 }
 
-// The user's, as a list for --exclude.
-std::string excluded_nodes(const std::vector<std::string>& options) {
-  std::vector<std::string> lists;
-  for (const std::string& option : options) {
-    if (option.starts_with("--exclude=")) lists.push_back(option.substr(option.find('=') + 1));
-  }
-  const char* const inherited = std::getenv("SBATCH_EXCLUDE");
-  if (lists.empty() && inherited != nullptr) return inherited;
-  return fmt::format("{}", fmt::join(lists, ","));
-}
-
 // The partition's default is not known here.
 std::optional<Duration> time_limit_of(const std::vector<std::string>& command) {
   const char* const inherited = std::getenv("SBATCH_TIMELIMIT");
@@ -205,6 +193,16 @@ std::filesystem::path log_file(const job::RunPaths& paths) {
 }
 
 }  // namespace
+
+std::string excluded_nodes(const std::vector<std::string>& options) {
+  std::vector<std::string> lists;
+  for (const std::string& option : options) {
+    if (option.starts_with("--exclude=")) lists.push_back(option.substr(option.find('=') + 1));
+  }
+  const char* const inherited = std::getenv("SBATCH_EXCLUDE");
+  if (lists.empty() && inherited != nullptr) return inherited;
+  return fmt::format("{}", fmt::join(lists, ","));
+}
 
 int slurm_nodes() {
   const char* nodes = std::getenv("SLURM_JOB_NUM_NODES");
@@ -358,8 +356,6 @@ AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths, 
 // srun could make the job itself, but then --exclusive would leave each agent a single CPU.
 AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& paths,
                                 const SlurmRequest& request) {
-  // By this it is found again, though its number is not known here.
-  const std::string mark = fmt::format("{:016x}", entropy64());
   std::vector<std::string> words = {"salloc"};
   for (const auto& [variable, option] : {std::pair("SLURM_PARTITION", "partition"),
                                          {"SLURM_TIMELIMIT", "time"},
@@ -375,13 +371,13 @@ AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& p
       words.push_back(fmt::format("--{}={}", option, value));
   }
   for (const auto& more : {allocation_options(request),
-                           {"--comment=" + mark},
+                           {"--comment=" + request.mark},
                            srun_agents(0, request.gpus_per_node, agent)})
     words.insert(words.end(), more.begin(), more.end());
   return {.where = fmt::format("the {} nodes of the SLURM job", request.nodes),
           .words = std::move(words),
           .log_file = paths.logs() / "hosts.log",
-          .is_cancelled = [mark] { return was_cancelled(mark); }};
+          .is_cancelled = [mark = request.mark] { return was_cancelled(mark); }};
 }
 
 std::filesystem::path slurm_exclude_file(const job::RunPaths& paths) {

@@ -74,6 +74,7 @@ struct SlurmRequest {
   std::set<std::string> excluded;
   Duration grace{};                ///< that a stop with a checkpoint is expected to take
   std::vector<std::string> words;  ///< further options of `teson train`
+  std::string mark;  ///< the comment by which a job of salloc is found, whose number is not known
 };
 
 /// `invalid` for options that are none, or with which the job could not work.
@@ -101,7 +102,14 @@ Result<void> check_batch_job(const BatchJob& job);
 /// The nodes that the batch script excludes when it requeues the job.
 std::filesystem::path slurm_exclude_file(const job::RunPaths& paths);
 
+/// The nodes that the user excludes by these options or by SBATCH_EXCLUDE, as a list for --exclude.
+std::string excluded_nodes(const std::vector<std::string>& options);
+
 std::unique_ptr<Scheduler> slurm_scheduler(std::string job, job::RunPaths paths);
+/// For the job of slurm_agents_alone, seen from outside. To "requeue" it, the caller starts another
+/// session. The destructor cancels what is left of the job.
+std::unique_ptr<Scheduler> salloc_scheduler(std::string mark,
+                                            const std::vector<std::string>& options);
 
 /// A run as a SLURM job, seen from a machine that can submit one. The job is requeued when its
 /// controller is lost or told to end, and resumes.

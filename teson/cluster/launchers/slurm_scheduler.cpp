@@ -27,6 +27,66 @@ std::string excluded_by_user() {
   return list != nullptr ? list : "";
 }
 
+/// Of a job, by squeue's format; empty if it has none, or SLURM does not answer.
+std::string job_field(const std::string& job, const std::string& format) {
+  if (job.empty()) return "";
+  const std::string value =
+      ask_slurm({"squeue", "--noheader", "--jobs=" + job, "--format=" + format}).value_or("");
+  return value == "(null)" ? "" : value;
+}
+
+/// In the job's partition, without the `unwanted` nodes and those of the list `excluded`.
+Result<Scheduler::Supply> partition_supply(const std::string& job, int nodes,
+                                           std::set<std::string> unwanted,
+                                           const std::string& excluded) {
+  if (!excluded.empty()) {
+    std::istringstream names(ask_slurm({"scontrol", "show", "hostnames", excluded}).value_or(""));
+    for (std::string name; names >> name;)
+      unwanted.insert(name);
+  }
+  TESON_TRY(const std::string listed,
+            ask_slurm({"sinfo", "--noheader", "--Node", "--partition=" + job_field(job, "%P"),
+                       "--format=%N %T"}));
+  return parse_supply(listed, nodes, unwanted);
+}
+
+class SallocScheduler final : public Scheduler {
+ public:
+  SallocScheduler(std::string mark, std::string excluded)
+      : mark_(std::move(mark)), excluded_(std::move(excluded)) {}
+  SallocScheduler(const SallocScheduler&) = delete;
+  SallocScheduler& operator=(const SallocScheduler&) = delete;
+
+  // An salloc that waits for a lost node is killed, and its job would keep the other nodes.
+  ~SallocScheduler() override {
+    if (const std::string id = job(); !id.empty()) (void)ask_slurm({"scancel", id});
+  }
+
+  Renewal renewal() const override { return Renewal::requeue; }
+  Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) override {
+    const std::string id = job();
+    if (id.empty()) return fail(ErrorKind::failed, "SLURM does not list the job");
+    return partition_supply(id, nodes, bad, excluded_);
+  }
+  std::optional<Duration> time_left() override { return parse_slurm_time(job_field(job(), "%L")); }
+  std::optional<Limit> eviction_limit() override { return std::nullopt; }
+
+ private:
+  /// It is looked up each time, since a job that was preempted has a successor.
+  std::string job() const {
+    const std::string jobs = ask_slurm({"squeue", "--noheader", "--me",
+                                        "--states=PENDING,CONFIGURING,RUNNING", "--format=%i %k"})
+                                 .value_or("");
+    const std::size_t end = jobs.find(" " + mark_);
+    if (end == std::string::npos) return "";
+    const std::size_t begin = jobs.rfind('\n', end) + 1;
+    return jobs.substr(begin, end - begin);
+  }
+
+  const std::string mark_;
+  const std::string excluded_;
+};
+
 class SlurmScheduler final : public Scheduler {
  public:
   SlurmScheduler(std::string job, job::RunPaths paths)
@@ -38,16 +98,7 @@ class SlurmScheduler final : public Scheduler {
   }
 
   Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) override {
-    std::set<std::string> unwanted = bad;
-    if (const std::string list = excluded_by_user(); !list.empty()) {
-      std::istringstream names(ask_slurm({"scontrol", "show", "hostnames", list}).value_or(""));
-      for (std::string name; names >> name;)
-        unwanted.insert(name);
-    }
-    TESON_TRY(const std::string listed,
-              ask_slurm({"sinfo", "--noheader", "--Node", "--partition=" + field("%P"),
-                         "--format=%N %T"}));
-    return parse_supply(listed, nodes, unwanted);
+    return partition_supply(job_, nodes, bad, excluded_by_user());
   }
 
   void exclude(const std::set<std::string>& bad) override {
@@ -73,12 +124,7 @@ class SlurmScheduler final : public Scheduler {
   }
 
  private:
-  /// Of this job, by squeue's format; empty if it has none, or SLURM does not answer.
-  std::string field(const std::string& format) const {
-    const std::string value =
-        ask_slurm({"squeue", "--noheader", "--jobs=" + job_, "--format=" + format}).value_or("");
-    return value == "(null)" ? "" : value;
-  }
+  std::string field(const std::string& format) const { return job_field(job_, format); }
 
   const std::string job_;
   const job::RunPaths paths_;
@@ -103,6 +149,11 @@ Scheduler::Supply parse_supply(const std::string& text, int nodes,
   }
   if (std::ssize(usable) >= nodes) return Scheduler::Supply::enough;
   return std::ssize(all) >= nodes ? Scheduler::Supply::down : Scheduler::Supply::too_few;
+}
+
+std::unique_ptr<Scheduler> salloc_scheduler(std::string mark,
+                                            const std::vector<std::string>& options) {
+  return std::make_unique<SallocScheduler>(std::move(mark), excluded_nodes(options));
 }
 
 std::unique_ptr<Scheduler> slurm_scheduler(std::string job, job::RunPaths paths) {

@@ -1,0 +1,95 @@
+#include "teson/cluster/choose_hosts.h"
+
+#include <algorithm>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/cluster/assign_gpus.h"
+#include "teson/cluster/choose_device.h"
+#include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/resume.h"
+#include "teson/console/output.h"
+#include "teson/net/address.h"
+
+namespace teson::cluster {
+namespace {
+
+// GPUs that were asked for are always used. Those that an allocation merely has are used by a job
+// that can, and then never lower its replicas.
+Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOptions& options) {
+  const bool is_asked = hosts.gpus_per_node > 0;
+  const int gpus = is_asked              ? hosts.gpus_per_node
+                   : hosts.names.empty() ? slurm_gpus(hosts.count > 0)
+                                         : 0;
+  const bool is_open = config.train.device == job::DeviceKind::automatic;
+  if (gpus == 0 || (!is_asked && is_open && defaults_to_cpus(config))) return {};
+  job::Config wanted = config;
+  const auto before = resumed_config(config, options.start_anew);
+  if (before && is_open && before->train.device != job::DeviceKind::cuda)
+    wanted.train.device = job::DeviceKind::cpu;
+  const int nodes = std::max(hosts.count, 1);
+  const bool has_more = config.cluster.replicas * config.cluster.shards > nodes * gpus;
+  auto assigned =
+      assign_gpus(wanted, {nodes, gpus, options.keeps_replicas || (!is_asked && has_more)});
+  if (!assigned && is_asked) return fail(assigned.error());
+  if (!assigned) {
+    if (wanted.train.device == job::DeviceKind::cpu) return {};
+    console::tell(
+        fmt::format("not one worker for each of the job's GPUs: {}\n", assigned.error().message));
+    wanted.train.device = job::DeviceKind::cuda;
+    if (job::parse_config(job::to_toml(wanted), "")) config = wanted;
+    return {};
+  }
+  if (assigned->cluster.replicas != config.cluster.replicas) {
+    console::tell(fmt::format("cluster.replicas = {}, for one worker on each of {} GPUs\n",
+                              assigned->cluster.replicas, nodes * gpus));
+  }
+  config = std::move(*assigned);
+  hosts.gpus_per_node = gpus;
+  return {};
+}
+
+}  // namespace
+
+bool is_for_slurm(const HostsWanted& hosts) {
+  return hosts.count > 0 && hosts.names.empty() && hosts.listen.empty() && !hosts.from_here &&
+         slurm_nodes() == 0 && can_submit_to_slurm();
+}
+
+Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& config) {
+  HostsWanted hosts = options.hosts;
+  if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
+  if (hosts.count == 0 && slurm_nodes() > 1) hosts.count = slurm_nodes();
+  if (hosts.count == 0 &&
+      (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
+    return fail(ErrorKind::invalid,
+                "--spares, --listen, --from-here and --encrypt go with --nodes or --hosts, which "
+                "say on how many machines");
+  }
+  const auto lighthouse = net::Address::parse(config.cluster.lighthouse);
+  if (hosts.encrypt && lighthouse && !lighthouse->encrypted()) {
+    return fail(ErrorKind::invalid,
+                fmt::format("--encrypt: cluster.lighthouse = '{}' is not encrypted; expected "
+                            "tls:HOST:PORT",
+                            config.cluster.lighthouse));
+  }
+  TESON_TRY_VOID(check_hosts(hosts));
+  TESON_TRY_VOID(use_gpus(config, hosts, options));
+  if (!hosts.slurm_options.empty() && !hosts.from_here && !is_for_slurm(hosts)) {
+    return fail(ErrorKind::invalid,
+                "--sbatch: this command submits no SLURM job; that takes --nodes, on a host that "
+                "has sbatch and is outside an allocation");
+  }
+  auto& wanted = config.cluster;
+  if (wanted.replicas * wanted.shards < hosts.count) {
+    wanted.replicas = (hosts.count + wanted.shards - 1) / wanted.shards;
+    console::tell(fmt::format("cluster.replicas = {}, so that each of {} machines has work\n",
+                              wanted.replicas, hosts.count));
+    // With so many other values may not fit.
+    TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the configuration"));
+  }
+  return hosts;
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,90 @@
+#include "teson/cluster/session_end.h"
+
+#include <cstdio>
+#include <string>
+
+#include <fmt/format.h>
+
+#include "teson/base/file.h"
+#include "teson/cluster/installed_torch.h"
+#include "teson/cluster/resume.h"
+#include "teson/console/output.h"
+#include "teson/console/terminal_text.h"
+#include "teson/report/page.h"
+
+namespace teson::cluster {
+namespace {
+
+void tell_error(const Error& error) {
+  console::tell(fmt::format("teson: {}\n", error.message));
+}
+
+// A few lines of what the model has learnt.
+void show_sample(const job::Config& config, const job::RunPaths& paths) {
+  if (config.train.generate_tokens == 0) return;
+  fmt::print("\nthe model continues \"{}\":\n\n", console::printable(config.train.generate_prompt));
+  std::fflush(stdout);
+  const auto ended =
+      worker_command({"generate", job::checkpoint_dir(config).string(),
+                      config.train.generate_prompt, fmt::format("{}", config.train.generate_tokens),
+                      "0.8", "0.95", "0", "1", "text", config.data.prepared})
+          .and_then(run_child);
+  if (!ended) tell_error(ended.error());
+  fmt::print("\nmore of it: {} generate {} --prompt \"…\"\n", (program_folder() / "teson").string(),
+             paths.dir.string());
+}
+
+// The page is a help to look at the run, and no part of it.
+void make_report(const job::RunPaths& paths) {
+  const auto written = report::make_page({paths.dir}).and_then([&](const std::string& page) {
+    return write_file_atomic(paths.report(), page);
+  });
+  if (!written) return tell_error(written.error().in("the report"));
+  fmt::print("\nreport: {}\n", paths.report().string());
+  std::fflush(stdout);
+}
+
+}  // namespace
+
+std::optional<job::Summary> finished_before(const job::Config& config,
+                                            const job::RunFolder& folder) {
+  if (!folder.existed()) return std::nullopt;
+  const auto summary = job::read_summary(folder.paths().summary());
+  if (!summary || summary->status != "completed" || summary->steps < config.train.steps)
+    return std::nullopt;
+  // Without its last checkpoint there is something to do.
+  if (!has_checkpoint(config, summary->steps)) return std::nullopt;
+  return *summary;
+}
+
+void tell_finished(const job::Config& config, const job::RunPaths& paths,
+                   const job::Summary& summary, const job::FaultPlan& faults) {
+  const auto unfired = job::unfired(paths.faults(), faults);
+  console::tell(fmt::format(
+      "this run has done its {} steps. To train on, give more: --steps {}. To begin from nothing: "
+      "--start-anew\n",
+      summary.steps, 2 * summary.steps));
+  if (!unfired.empty()) console::tell(fmt::format("teson: {}\n", job::unfired_text(unfired)));
+  fmt::print("{}", job::format_summary(summary));
+  std::fflush(stdout);
+  show_sample(config, paths);
+}
+
+Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths& paths,
+                                  RunJournal& journal, const job::RunEnd& end, bool time_is_over) {
+  job::Summary summary;
+  const auto written = journal.finish(end, summary);
+  fmt::print("{}", job::format_summary(summary));
+  std::fflush(stdout);
+  if (end.kind == job::EndKind::completed) show_sample(config, paths);
+  make_report(paths);
+  if (end.kind == job::EndKind::failed) {
+    if (!written) tell_error(written.error());
+    return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
+  }
+  TESON_TRY_VOID(written);
+  if (end.kind == job::EndKind::stopped && !time_is_over) return ExitStatus::interrupted;
+  return ExitStatus::done;
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,222 @@
+#include "teson/cluster/submit.h"
+
+#include <algorithm>
+#include <chrono>
+#include <filesystem>
+#include <set>
+#include <string>
+#include <system_error>
+#include <vector>
+
+#include <fmt/format.h>
+
+#include "teson/base/enum_name.h"
+#include "teson/cluster/assign_gpus.h"
+#include "teson/cluster/choose_device.h"
+#include "teson/cluster/choose_hosts.h"
+#include "teson/cluster/control/bad_hosts.h"
+#include "teson/cluster/control/stop_budget.h"
+#include "teson/cluster/launchers/kubernetes.h"
+#include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/prepare_corpus.h"
+#include "teson/cluster/python_model.h"
+#include "teson/cluster/python_plan.h"
+#include "teson/cluster/session_end.h"
+#include "teson/cluster/unseen_data.h"
+#include "teson/console/output.h"
+#include "teson/job/inject.h"
+#include "teson/job/python_batches.h"
+#include "teson/job/summary.h"
+
+namespace teson::cluster {
+namespace {
+
+using namespace std::chrono_literals;
+
+// This settles nothing, since the job checks again on the GPUs that it is given.
+Result<void> check_before_submitting(job::Config config, const GpuCheck& check,
+                                     const std::stop_token& stop) {
+  config.train.compute = job::choose_compute(config.train.compute, /*on_gpu=*/true);
+  const auto fitted = job::is_python_model(config) ? check_python_submission(config, check, stop)
+                                                   : fit_gpu_memory(config, check);
+  if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
+  if (!fitted) return fail(fitted.error());
+  return {};
+}
+
+// Options of this command that the one in the job needs too.
+std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config) {
+  std::vector<std::string> words;
+  if (const int gpus = options.hosts.gpus_per_node; gpus > 0)
+    words.insert(words.end(), {"--gpus-per-node", std::to_string(gpus)});
+  if (const int nodes = options.hosts.count_min; nodes > 0)
+    words.insert(words.end(), {"--min-nodes", std::to_string(nodes)});
+  if (options.keeps_replicas)
+    words.insert(words.end(),
+                 {"--set", fmt::format("cluster.replicas={}", config.cluster.replicas)});
+  if (!options.hosts.interface.empty())
+    words.insert(words.end(), {"--interface", options.hosts.interface});
+  for (const std::string& fault : options.faults)
+    words.insert(words.end(), {"--inject", fault});
+  if (options.hosts.encrypt) words.emplace_back("--encrypt");
+  words.insert(words.end(), {"--health", std::string(enum_name(options.hosts.health))});
+  if (options.time) words.insert(words.end(), {"--time", fmt::format("{}ms", *options.time / 1ms)});
+  return words;
+}
+
+BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
+                      const SessionOptions& options) {
+  const job::RunPaths paths{config.run.dir};
+  const bool remembers = !options.start_anew && hosts.health == HealthMode::act;
+  return batch_job(paths,
+                   {.name = config.run.name,
+                    .nodes = hosts.count,
+                    .nodes_min = hosts.count_min,
+                    .spares = hosts.spares,
+                    .gpus_per_node = hosts.gpus_per_node,
+                    .options = hosts.slurm_options,
+                    .excluded = remembers ? BadHosts(paths).names() : std::set<std::string>(),
+                    .grace = expected_grace(config),
+                    .words = words_for_job(options, config)});
+}
+
+// A login node need not mount what the compute nodes do.
+Result<void> prepare_ahead(job::Config config, const Pretrained& pretrained,
+                           const std::stop_token& stop) {
+  if (const auto unseen = unseen_data(config)) {
+    console::tell(
+        fmt::format("teson: this host does not see {}. The job prepares the corpus itself, and "
+                    "fails if its nodes do not see that either\n",
+                    *unseen));
+    return {};
+  }
+  TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
+  TESON_TRY_VOID(fit_job_to_corpus(config, ready.corpus));
+  return {};
+}
+
+Result<KubernetesObjects> checked_objects(const job::Config& config, const PodsWanted& pods,
+                                          const std::stop_token& stop) {
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
+  // Only the pods can read the shape of a base model.
+  if (on_gpu && config.train.init_from.empty())
+    TESON_TRY_VOID(check_before_submitting(config, {}, stop));
+  return kubernetes_objects(config, pods);
+}
+
+}  // namespace
+
+Result<ExitStatus> print_dry_run(const HostsWanted& hosts, const job::Config& config,
+                                 const SessionOptions& options, const std::stop_token& stop) {
+  if (config.train.device == job::DeviceKind::cuda && config.train.init_from.empty())
+    TESON_TRY_VOID(check_before_submitting(config, {}, stop));
+  if (is_for_slurm(hosts)) {
+    const BatchJob job = batch_job_of(hosts, config, options);
+    TESON_TRY_VOID(check_batch_job(job));
+    fmt::print("{} <<'END'\n{}END\n", shell_command(job.command), job.script);
+    return ExitStatus::done;
+  }
+  fmt::print("# {} replicas of {} workers on {}\n", config.cluster.replicas, config.cluster.shards,
+             hosts.count > 0 ? fmt::format("{} nodes", hosts.count) : "this host");
+  if (hosts.count == 0) return ExitStatus::done;
+  TESON_TRY_VOID(listen_address(hosts));
+  const job::RunPaths paths{config.run.dir};
+  for (const AgentCommand& command :
+       agent_commands(hosts, paths, config.run.name, "", program_folder(), BadHosts(paths).names()))
+    fmt::print("{}\n", shell_command(command.words));
+  return ExitStatus::done;
+}
+
+Result<std::optional<ExitStatus>> train_by_slurm(
+    const HostsWanted& hosts, const job::Config& config, const SessionOptions& options,
+    const job::RunFolderOptions& folder_options, const GpuCheck& check,
+    const Pretrained& pretrained, const std::stop_token& stop) {
+  const job::RunPaths paths{config.run.dir};
+  TESON_TRY(auto job, SlurmJob::find(paths));
+  if (job && options.start_anew) {
+    return fail(ErrorKind::invalid,
+                fmt::format("--start-anew: SLURM job {} of this run goes on; end "
+                            "it first (scancel {})",
+                            job->id(), job->id()));
+  }
+  if (!job) {
+    if (config.train.device == job::DeviceKind::cuda)
+      TESON_TRY_VOID(check_before_submitting(config, check, stop));
+    {
+      // Mistakes in the folder and the data are found here, before any GPU waits.
+      TESON_TRY(const auto folder, job::RunFolder::open(paths.dir, config, folder_options));
+      if (finished_before(config, folder)) return std::nullopt;
+      TESON_TRY_VOID(check_batch_job(batch_job_of(hosts, config, options)));
+      if (job::has_corpus(config)) TESON_TRY_VOID(prepare_ahead(config, pretrained, stop));
+    }
+    TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(hosts, config, options)));
+  }
+  console::tell(
+      fmt::format("run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
+                  "again, scancel {} ends it\n",
+                  paths.dir.string(), job->id(), job->id()));
+  if (const auto followed = job->follow(stop); !followed) return ExitStatus::interrupted;
+  if (std::error_code code; !std::filesystem::exists(paths.summary(), code)) {
+    return fail(
+        ErrorKind::failed,
+        fmt::format("SLURM job {} ended before it trained; its output is above", job->id()));
+  }
+  TESON_TRY(const auto summary, job::read_summary(paths.summary()));
+  const bool in_time = options.time && summary.status == job::to_string(job::EndKind::stopped);
+  return in_time || summary.status == job::to_string(job::EndKind::completed) ? ExitStatus::done
+                                                                              : ExitStatus::failed;
+}
+
+Result<ExitStatus> train_by_kubernetes(job::Config config, const SessionOptions& options,
+                                       const std::stop_token& stop) {
+  TESON_TRY(const auto faults, job::parse_faults(options.faults));
+  PodsWanted pods = *options.pods;
+  pods.gpus_per_node = options.hosts.gpus_per_node;
+  if (const int gpus = gpus_of(pods); pods.gpus_per_node > 0) {
+    TESON_TRY(config, assign_gpus(config, {std::max(options.hosts.count, 1), gpus,
+                                           options.keeps_replicas}));
+  } else if (gpus == 0 && config.train.device == job::DeviceKind::cuda) {
+    console::tell(
+        "teson: train.device is \"cuda\", but the pods request no GPUs (--gpus-per-node)\n");
+  }
+  TESON_TRY_VOID(job::check_faults(faults, config));
+  // Only the first pod sees whether the run has begun, so it settles "auto".
+  job::Config presumed = config;
+  presumed.train.device = presumed_device(config, std::nullopt, gpus_of(pods) > 0);
+  if (presumed.train.device == job::DeviceKind::automatic)
+    presumed.train.device = job::DeviceKind::cpu;
+  pods.grace = expected_grace(presumed);
+  pods.nodes = options.hosts.count;
+  pods.spares = options.hosts.spares;
+  pods.encrypt = options.hosts.encrypt;
+  pods.words = words_for_job(options, config);
+  if (options.rewind) {
+    const auto step = options.rewind->step;
+    pods.words.insert(pods.words.end(), {"--rewind", step ? std::to_string(*step) : "latest"});
+  }
+  if (options.start_anew) {
+    return fail(ErrorKind::invalid,
+                "--start-anew: each new life of the run's first pod would start anew; name another "
+                "folder instead (--run-dir)");
+  }
+  if (options.dry_run) {
+    TESON_TRY(const auto objects, checked_objects(config, pods, stop));
+    fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
+    return ExitStatus::done;
+  }
+  TESON_TRY(auto job, KubernetesJob::find(kubernetes_name(config.run.name)));
+  if (job && options.rewind)
+    console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
+  if (!job) {
+    TESON_TRY(const auto objects, checked_objects(config, pods, stop));
+    TESON_TRY(job, KubernetesJob::submit(kubernetes_name(config.run.name), objects));
+  }
+  console::tell(
+      fmt::format("run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "
+                  "again, kubectl delete job {} ends it\n",
+                  job->name(), job->name()));
+  TESON_TRY_VOID(job->follow(stop));
+  return ExitStatus::done;
+}
+
+}  // namespace teson::cluster

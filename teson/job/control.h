@@ -64,6 +64,7 @@ struct WorkerOrder {
   std::string lighthouse;      ///< address; empty: fixed membership
   std::vector<std::string> faults;  ///< as after --inject
   actor::ActorRef<RunObserver> observer;
+  bool others_train = false;  ///< it will copy their state, and so loads no checkpoint
 };
 
 /// The worker's side, one an actor proc.

@@ -95,10 +95,11 @@ std::vector<std::uint64_t> LighthouseState::candidates() const {
   return result;
 }
 
-std::vector<std::uint64_t> LighthouseState::joiners() const {
+std::vector<std::uint64_t> LighthouseState::joiners(bool with_followers) const {
   std::vector<std::uint64_t> result;
   for (const auto& [instance, peer] : peers_) {
-    if (!peer.member && peer.link != 0 && !replica_is_held(peer)) result.push_back(instance);
+    if (peer.member || peer.link == 0 || (!with_followers && is_following(peer))) continue;
+    if (!replica_is_held(peer)) result.push_back(instance);
   }
   return result;
 }
@@ -135,7 +136,8 @@ void LighthouseState::begin_round() {
 void LighthouseState::propose(std::uint64_t instance) {
   round_->proposed.insert(instance);
   round_->answer_by = now_ + rules_.bounds.answer();
-  const Peer& peer = peers_.at(instance);
+  Peer& peer = peers_.at(instance);
+  peer.hello.follows = false;
   if (peer.link == 0) return;  // is told when it comes back
   Fence fence;
   fence.epoch = round_->epoch;
@@ -150,7 +152,7 @@ void LighthouseState::fold_joiners() {
   // A round that is short of members is open for as long as it takes.
   const bool is_short = round_->proposed.size() < static_cast<std::size_t>(rules_.replicas_min);
   if (!is_short && now_ - round_->began > rules_.bounds.coalesce()) return;
-  for (const std::uint64_t instance : joiners()) {
+  for (const std::uint64_t instance : joiners(/*with_followers=*/is_short)) {
     if (!round_->proposed.contains(instance)) propose(instance);
   }
 }
@@ -278,6 +280,7 @@ std::vector<Output> LighthouseState::on_persisted(const EpochRecord& durable, In
       want_round(fmt::format("replica {} died meanwhile", member.id.replica));
   }
   push(std::move(event));
+  tell_donors();
   return settle();
 }
 

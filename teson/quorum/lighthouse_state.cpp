@@ -100,6 +100,8 @@ std::vector<Output> LighthouseState::tick(Instant now) {
   watch_reports();
   watch_finished();
   watch_progress();
+  watch_followers();
+  tell_donors();
   return settle();
 }
 
@@ -173,6 +175,7 @@ void LighthouseState::admit(Link link, const MemberHello& hello) {
   peer.heard_at = now_;
   peer.progress_at = now_;
   peer.level = hello.has_state;
+  peer.donors.clear();
   peer.beat = Beat{hello.active, hello.has_state, hello.step, Phase::idle, 0};
   links_[link] = hello.id.instance;
   send(link, Welcome{rules_.bounds.heartbeat.count(), term_, record_ ? record_->incarnation : 0,
@@ -182,6 +185,7 @@ void LighthouseState::admit(Link link, const MemberHello& hello) {
       "{} step {}", hello.has_state ? "with the state of" : "without a state, last", hello.step);
   push(std::move(event));
   welcome_back(peer);
+  tell_donors();
 }
 
 void LighthouseState::welcome_back(Peer& peer) {

@@ -98,6 +98,7 @@ class LighthouseState {
     bool level = false;       ///< has the state, as far as is known
     Beat beat;
     Instant progress_at{};
+    std::vector<std::uint64_t> donors;  ///< that a follower was last told
   };
   struct Round {
     std::int64_t epoch = 0;
@@ -139,7 +140,7 @@ class LighthouseState {
   void want_round(const std::string& why, std::int64_t evidence_at_ns = 0);
   bool replica_is_held(const Peer& newcomer) const;
   std::vector<std::uint64_t> candidates() const;
-  std::vector<std::uint64_t> joiners() const;
+  std::vector<std::uint64_t> joiners(bool with_followers = false) const;
   void begin_round();
   void propose(std::uint64_t instance);
   void fold_joiners();
@@ -154,6 +155,12 @@ class LighthouseState {
   Proposal proposal() const;
   bool settle_once();
   std::vector<Output> settle();
+
+  // Followers (lighthouse_followers.cpp).
+  void handle(Link link, const Enter& enter);
+  bool is_following(const Peer& peer) const;
+  void tell_donors();
+  void watch_followers();
 
   // Watching (lighthouse_watch.cpp).
   void watch_links();

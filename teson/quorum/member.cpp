@@ -66,6 +66,23 @@ void MemberClient::close() {
   loop_.run([this] { timer_.cancel(); });
 }
 
+std::optional<Donors> MemberClient::wait_donors() {
+  std::unique_lock lock(mutex_);
+  const auto is_over = [this] { return ended_ || !options_.follows || state_.promised() > 0; };
+  changed_.wait(lock, [&] { return is_over() || donors_; });
+  if (is_over()) return std::nullopt;
+  state_.drop_state();
+  return donors_;
+}
+
+void MemberClient::ask_to_enter(const std::string& notice) {
+  {
+    const std::lock_guard lock(mutex_);
+    has_asked_to_enter_ = true;
+  }
+  uplink_.send(Enter{notice});
+}
+
 Result<StartOrder> MemberClient::wait_start(Duration timeout) {
   std::unique_lock lock(mutex_);
   std::optional<StartOrder> order;
@@ -118,7 +135,8 @@ MemberHello MemberClient::make_hello() {
           .incarnation = incarnation_,
           .active = state_.active(),
           .promised = state_.promised(),
-          .work_ns = options_.work.count()};
+          .work_ns = options_.work.count(),
+          .follows = options_.follows && !has_asked_to_enter_ && state_.promised() == 0};
 }
 
 void MemberClient::handle(const FromLighthouse& message) {
@@ -126,6 +144,15 @@ void MemberClient::handle(const FromLighthouse& message) {
   if (const auto* refused = std::get_if<Refused>(&message)) handle(*refused);
   if (const auto* fence = std::get_if<Fence>(&message)) handle(*fence);
   if (const auto* start = std::get_if<Start>(&message)) handle(*start);
+  if (const auto* donors = std::get_if<Donors>(&message)) handle(*donors);
+}
+
+void MemberClient::handle(const Donors& donors) {
+  {
+    const std::lock_guard lock(mutex_);
+    donors_ = donors;
+  }
+  changed_.notify_all();
 }
 
 void MemberClient::handle(const Welcome& welcome) {
@@ -135,6 +162,7 @@ void MemberClient::handle(const Welcome& welcome) {
   {
     const std::lock_guard lock(mutex_);
     if (reports_epoch_ == state_.active()) again = reports_;
+    if (has_asked_to_enter_) again.emplace_back(Enter{});
   }
   for (const ToLighthouse& report : again)
     uplink_.send(report);
@@ -162,6 +190,7 @@ void MemberClient::handle(const Fence& fence) {
   // Whoever waited for peers waits no longer: a step loop that stays where it is now hangs.
   phase_ = Phase::compute;
   uplink_.send(**status);
+  changed_.notify_all();
 }
 
 void MemberClient::handle(const Start& start) {

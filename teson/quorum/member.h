@@ -47,6 +47,8 @@ struct MemberOptions {
   /// How long the smallest piece of work took when it was tried (one microbatch): the lighthouse
   /// suspects no hang before several times this.
   Duration work{};
+  /// If others train already, it catches up before it enters: see wait_donors.
+  bool follows = false;
   /// Called on the loop's thread the moment a newer epoch is promised, before the lighthouse gets
   /// its answer: abort the communicators of older epochs here. Must not block and must not call the
   /// MemberClient. With INT64_MAX (perhaps on the connecting thread): this process was refused or
@@ -88,6 +90,12 @@ class MemberClient {
   MemberClient& operator=(const MemberClient&) = delete;
 
   std::uint64_t instance() const { return id_.instance; }
+
+  /// Blocks until a follower has donors, and returns the present ones; from then on it has no
+  /// state. Returns nothing once it was proposed for an epoch or has ended: wait_start is next.
+  std::optional<Donors> wait_donors();
+  /// A follower asks to be proposed. `notice`: as of Enter.
+  void ask_to_enter(const std::string& notice);
 
   /// Blocks until there is an order newer than the last one returned which no FENCE has overtaken.
   /// Errors: `invalid`: the lighthouse refused this process for good, or expelled it (the message
@@ -137,6 +145,7 @@ class MemberClient {
   void handle(const Refused& refused);
   void handle(const Fence& fence);
   void handle(const Start& start);
+  void handle(const Donors& donors);
   void end(const Error& error);
   void beat();
   void send_beat();
@@ -162,6 +171,8 @@ class MemberClient {
   std::optional<Error> ended_;
   std::uint64_t incarnation_ = 0;  ///< of the state
   std::int64_t order_epoch_ = 0;
+  std::optional<Donors> donors_;
+  bool has_asked_to_enter_ = false;
   std::vector<ToLighthouse> reports_;
   std::int64_t reports_epoch_ = 0;
 

@@ -184,6 +184,11 @@ void MemberState::forget_step() {
   vote_.reset();
 }
 
+void MemberState::drop_state() {
+  TESON_CHECK(promised_ == 0, promised_);
+  has_state_ = false;
+}
+
 void MemberState::leave() {
   left_ = true;
 }

@@ -72,6 +72,8 @@ class MemberState {
   /// All votes agreed. On success the step is committed here and must be applied, whatever comes.
   /// On `aborted` the next StartOrder says what became of it.
   Result<void> commit(std::int64_t epoch, const Outcome& outcome);
+  /// A follower is about to overwrite the state that it started with. Only before any promise.
+  void drop_state();
   /// This rank takes part in nothing any more.
   void leave();
 

@@ -17,7 +17,7 @@ namespace teson::quorum {
 /// The messages between the lighthouse, the members of a job and their agents (the controller, host
 /// agents). Aggregates for net::encode; on the wire the frame's kind is the message's index in its
 /// variant. Instants are CLOCK_MONOTONIC nanoseconds of the sender's host.
-inline constexpr std::uint32_t protocol_version = 2;
+inline constexpr std::uint32_t protocol_version = 3;
 
 /// What a member is doing, as its step loop says. Only waiting_for_peers makes it no suspect of a
 /// hang.
@@ -54,6 +54,13 @@ struct MemberHello {
   /// How long this rank's smallest piece of work took when it was tried; no hang is suspected
   /// sooner.
   std::int64_t work_ns = 0;
+  /// If others train, it wants Donors, and is not proposed for an epoch before it says Enter.
+  bool follows = false;
+};
+
+/// A follower is ready to become a learner.
+struct Enter {
+  std::string notice;  ///< for people, if the members will have to wait for it
 };
 
 /// Every heartbeat interval, and at once when has_state changes.
@@ -132,6 +139,13 @@ struct Pulse {
   std::int64_t epoch = 0;  ///< of the newest record
 };
 
+/// The members from which a follower copies the state; of each only id and address are set. Sent
+/// again when they change.
+struct Donors {
+  std::uint64_t incarnation = 0;
+  std::vector<Member> members;
+};
+
 // From and to agents.
 
 struct Observe {
@@ -203,8 +217,9 @@ struct RecordNews {
 };
 
 using ToLighthouse =
-    std::variant<MemberHello, Beat, Status, PeerLost, Mismatch, Leave, Observe, ReportDead>;
-using FromLighthouse = std::variant<Welcome, Refused, Fence, Start, Pulse, Event, RecordNews>;
+    std::variant<MemberHello, Beat, Status, PeerLost, Mismatch, Leave, Observe, ReportDead, Enter>;
+using FromLighthouse =
+    std::variant<Welcome, Refused, Fence, Start, Pulse, Event, RecordNews, Donors>;
 
 inline constexpr std::size_t message_bytes_max = std::size_t{64} << 20;
 

@@ -54,6 +54,10 @@ Result<void> check_record(const EpochRecord& record) {
   return {};
 }
 
+bool has_learners(const EpochRecord& record) {
+  return std::ranges::any_of(record.members, &Member::learner);
+}
+
 bool tile_is_final(const Member& member, std::size_t tile) {
   return tile / 8 < member.tiles_final.size() &&
          ((member.tiles_final[tile / 8] >> (tile % 8)) & 1) != 0;

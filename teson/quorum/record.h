@@ -77,6 +77,8 @@ struct EpochRecord {
 /// Index of an instance in the record's members (its rank in this epoch), or -1.
 int rank_of(const EpochRecord& record, std::uint64_t instance);
 
+bool has_learners(const EpochRecord& record);
+
 constexpr std::int64_t make_epoch(std::uint32_t term, std::uint32_t counter) {
   return static_cast<std::int64_t>(std::uint64_t{term} << 32 | counter);
 }

@@ -37,6 +37,10 @@ class HostArrays final : public Arrays {
     std::copy(from.begin(), from.end(), array);
   }
 
+  Reader concurrent_reader() override {
+    return [this](const float* array, std::span<float> into) { read(array, into); };
+  }
+
   void square_sums(std::span<const FlatBlock> blocks, const float* gradients,
                    std::span<double> sums) override {
     share(blocks.size(), [&](std::size_t first, std::size_t count) {

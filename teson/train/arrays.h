@@ -61,6 +61,10 @@ class Arrays {
   virtual Array allocate_copy(std::size_t elements) = 0;
   virtual void read(const float* array, std::span<float> into) = 0;
   virtual void write(std::span<const float> from, float* array) = 0;
+  /// A `read` for another thread. It sees all that was queued before this call, and runs beside
+  /// later work, which must not change what it reads.
+  using Reader = std::function<void(const float* array, std::span<float> into)>;
+  virtual Reader concurrent_reader() = 0;
 
   /// As block_square_sums; on a device the sums may be rounded in another way, always the same.
   virtual void square_sums(std::span<const FlatBlock> blocks, const float* gradients,

@@ -8,8 +8,8 @@
 #include "teson/base/check.h"
 #include "teson/base/log.h"
 #include "teson/quorum/deal.h"
+#include "teson/train/recovery/donor.h"
 #include "teson/train/recovery/open_column.h"
-#include "teson/train/recovery/state_transfer.h"
 #include "teson/train/step/memory_peak.h"
 
 namespace teson::train {
@@ -33,13 +33,15 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
       ledger_(replica),
       reducer_(replica, membership),
       voter_(replica, membership, options_),
-      checkpointer_(replica, membership, options_) {
+      checkpointer_(replica, membership, options_),
+      joiner_(replica, membership, options_.to_donors) {
   if (!options_.inject) options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
   TESON_CHECK(options_.connect);
   if (!group().leads()) options_.events = {};  // the leader tells for all
 }
 
 Result<void> Trainer::run() {
+  TESON_TRY_VOID(joiner_.follow());
   while (true) {
     membership_.set_phase(Phase::idle);
     TESON_TRY(const auto order, membership_.wait_start());
@@ -86,23 +88,20 @@ Result<void> Trainer::settle(const quorum::StartOrder& order) {
 // Connects to the peers, and brings learners level.
 Result<void> Trainer::enter(const quorum::StartOrder& order) {
   const auto& record = order.record;
-  std::vector<int> donors, learners;
-  for (std::size_t rank = 0; rank < record.members.size(); ++rank) {
-    (record.members[rank].learner ? learners : donors).push_back(static_cast<int>(rank));
-  }
+  Donor* const donor = options_.donor;
+  if (donor != nullptr) order.learner ? donor->withdraw() : donor->offer();
   TESON_TRY_VOID(open_column(column_, order, options_.connect, replica_, membership_));
   TESON_TRY_VOID(membership_.check());
-  if (learners.empty()) return {};
-  if (donors.empty()) return fail(ErrorKind::aborted, "nobody in this epoch has the state");
+  if (!has_learners(record)) return {};
   voter_.state_copied(record.base_step);
-
-  TESON_TRY_VOID(
-      group().agree(transfer_state(column_, donors, learners, replica_.arrays(), replica_.state(),
-                                   [this] { membership_.add_progress(); })));
+  TESON_TRY_VOID(joiner_.level(column_, order));
   if (!order.learner) return {};
   TESON_TRY_VOID(replica_.store().weights_changed());
   gradients_.clear();
-  return membership_.set_level(record.epoch, replica_.state().step, replica_.state().chain);
+  TESON_TRY_VOID(
+      membership_.set_level(record.epoch, replica_.state().step, replica_.state().chain));
+  if (donor != nullptr) donor->offer();
+  return {};
 }
 
 // `epoch` is a copy, since its members' lanes change where one of them is slow.
@@ -149,6 +148,9 @@ Result<void> Trainer::run_step(Epoch& epoch) {
   if (computes || ledger_.line().step != step) ledger_.close(epoch, rank, gradients_);
 
   membership_.set_phase(Phase::waiting_for_peers);
+  // A learner of this epoch may still need its donors.
+  const bool has_learner = step == epoch.base_step + 1 && has_learners(epoch);
+  const Donor::Hold hold(has_learner ? nullptr : options_.donor);
   options_.inject(step, job::FaultPhase::reduce);
   TESON_TRY_VOID(group().agree(reducer_.reduce(column_, epoch, gradients_)));
 
@@ -206,12 +208,12 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
   options_.inject(replica_.state().step + 1, job::FaultPhase::apply);
   auto& state = replica_.state();
   is_whole_ = false;
+  if (options_.donor != nullptr) options_.donor->before_update();
   TESON_TRY(const auto applied,
             replica_.optimizer().apply(reducer_.sum(), voter_.sum_of_squares(), step_tokens_));
   state.chain = quorum::chain_next(state.chain, outcome);
   is_whole_ = true;
   TESON_CHECK(state.step == outcome.step, state.step, outcome.step);
-  gradients_.clear();
 
   if (outcome.stop) ended_ = job::EndKind::stopped;
   const int limit = replica_.config().train.nan_limit;
@@ -223,6 +225,11 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
         "optimizer.learning_rate or with data.skip_batches",
         state.skipped_in_a_row, state.step - state.skipped_in_a_row + 1);
   }
+  if (options_.donor != nullptr) {
+    const bool is_last = ended_ || state.step == replica_.config().train.steps;
+    options_.donor->after_update(reducer_.sum(), applied.update, is_last);
+  }
+  gradients_.clear();
   if (!options_.events.committed) return {};
   const double seconds = to_seconds(now() - step_began_);
   job::StepReport report{.replica = options_.replica,

@@ -9,6 +9,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/train/recovery/checkpointer.h"
+#include "teson/train/recovery/joiner.h"
 #include "teson/train/replica.h"
 #include "teson/train/step/gradient_reducer.h"
 #include "teson/train/step/voter.h"
@@ -74,6 +75,7 @@ class Trainer {
   Duration apply_time_{};    ///< from committed_ on, until it began to compute
 
   Checkpointer checkpointer_;
+  Joiner joiner_;
   Column column_;  ///< destroyed before the buffers of an all-reduce that it may still be running
   std::optional<Epoch> spoke_in_;  ///< of a rank that failed while it spoke for the job
   bool is_whole_ = true;           ///< no update broke off half-way

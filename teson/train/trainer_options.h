@@ -3,11 +3,13 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 
 #include "teson/base/error.h"
 #include "teson/comm/communicator.h"
 #include "teson/job/inject.h"
 #include "teson/job/reports.h"
+#include "teson/net/channel.h"
 #include "teson/quorum/record.h"
 
 namespace teson::checkpoint {
@@ -15,6 +17,8 @@ class AsyncWriter;
 }  // namespace teson::checkpoint
 
 namespace teson::train {
+
+class Donor;
 
 /// Builds the communicator of an epoch; ends early, with `aborted`, when the epoch is fenced.
 /// A rank found dead is reported to the membership by whoever makes this function.
@@ -50,6 +54,8 @@ struct TrainerOptions {
   int replica = 0;
   Connect connect;
   checkpoint::AsyncWriter* checkpoints = nullptr;  ///< null: none are written
+  Donor* donor = nullptr;                          ///< null: nobody can follow this rank
+  std::optional<net::ChannelOptions> to_donors{};  ///< none: it follows nobody
   TrainerEvents events;
   InjectFault inject;
 };

@@ -29,6 +29,7 @@
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
 #include "teson/net/own_host.h"
+#include "teson/train/recovery/donor.h"
 #include "teson/train/recovery/links.h"
 #include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/train/replica.h"
@@ -56,6 +57,8 @@ struct Rank {
   train::StartingPoint start;
   std::unique_ptr<train::Links> links;
   std::unique_ptr<train::Replica> replica;
+  net::ChannelOptions catch_up;
+  std::unique_ptr<train::Donor> donor;  ///< null with fixed membership
   checkpoint::SystemDisk own_disk;
   checkpoint::Disk* disk = &own_disk;
   std::unique_ptr<checkpoint::Store> store;
@@ -70,8 +73,6 @@ struct Newest {
 };
 
 Result<Newest> find_newest_checkpoint(const Rank& rank, const Observer& observer) {
-  if (const auto cleaned = rank.store->clean_stale(); !cleaned)
-    log_warning("checkpoint", "{}", cleaned.error().message);
   TESON_TRY(const auto entries, rank.store->list());
   TESON_TRY(const auto newest, rank.store->newest_complete());
   for (const auto& skipped : newest.skipped) {
@@ -128,6 +129,7 @@ Result<void> open_links(Rank& rank, const Observer& observer, ControlState& cont
                              .shard = rank.order.shard,
                              .instance = rank.order.instance};
   TESON_TRY(options.secret, job::read_secret(rank.paths.secret()));
+  rank.catch_up = train::catch_up_channel(options.job, options.secret);
   TESON_TRY(options.data_address, listen_address(rank.order, "data"));
   if (rank.config.cluster.shards > 1) {
     TESON_TRY(options.group_address, listen_address(rank.order, "group"));
@@ -179,8 +181,15 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
   for (const auto& entry : rank.replica->engine().layout().entries)
     rank.origin.parameters += entry.averaged ? 0 : entry.elements;
   rank.origin.execution_class = rank.replica->engine().execution_class();
-  TESON_TRY_VOID(load_newest_checkpoint(rank, observer));
-  if (rank.origin.checkpoint.empty()) TESON_TRY_VOID(begin_history(rank));
+  if (rank.links->group().leads()) {
+    if (const auto cleaned = rank.store->clean_stale(); !cleaned)
+      log_warning("checkpoint", "{}", cleaned.error().message);
+  }
+  rank.start.has_state = !rank.order.others_train;
+  if (rank.start.has_state) {
+    TESON_TRY_VOID(load_newest_checkpoint(rank, observer));
+    if (rank.origin.checkpoint.empty()) TESON_TRY_VOID(begin_history(rank));
+  }
   ::malloc_trim(0);  // a first model was read into it
   // The leader of several ranks shows no progress while it waits for the slowest one's lane.
   rank.start.work_ns = trial.duration.count() *
@@ -211,7 +220,10 @@ Result<void> join(Rank& rank, net::Loop& loop) {
   TESON_TRY(const auto lighthouse, net::Address::parse(rank.order.lighthouse));
   const auto mode =
       rank.config.train.mode == job::Mode::elastic ? quorum::Mode::elastic : quorum::Mode::exact;
-  return rank.links->join_quorum(loop, lighthouse, mode, waves, rank.start);
+  TESON_TRY(const auto text, listen_address(rank.order, "state"));
+  TESON_TRY(const auto address, net::Address::parse(text));
+  TESON_TRY(rank.donor, train::Donor::listen(address, rank.catch_up, *rank.replica));
+  return rank.links->join_quorum(loop, lighthouse, mode, waves, rank.start, rank.donor->address());
 }
 
 void tell_failure(Rank& rank, actor::Proc& proc, const Error& error) {
@@ -251,6 +263,8 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
   train::TrainerOptions options;
   options.replica = rank.order.replica;
   options.checkpoints = rank.writer.get();
+  options.donor = rank.donor.get();
+  options.to_donors = rank.catch_up;
   options.connect = [&rank](const quorum::EpochRecord& record, int own_rank) {
     return rank.links->connect(record, own_rank);
   };

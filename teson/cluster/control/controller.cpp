@@ -467,6 +467,7 @@ void Controller::give_order(int replica) {
   order.lighthouse = lighthouse_address_;
   order.faults = job::to_texts(faults_);
   order.observer = observer_;
+  order.others_train = any_trains(static_cast<std::size_t>(replica));
   for (std::size_t shard = 0; shard < shards(); ++shard) {
     order.shard = static_cast<std::int32_t>(shard);
     // If it has ended already, its exit says why and what follows.

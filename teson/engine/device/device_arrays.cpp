@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cmath>
 #include <cstring>
+#include <memory>
+#include <optional>
 #include <stdexcept>
 #include <utility>
 #include <vector>
@@ -16,6 +18,8 @@
 #include <ATen/ops/scalar_tensor.h>
 #include <ATen/ops/sqrt.h>
 #include <ATen/ops/sub.h>
+#include <c10/core/Event.h>
+#include <c10/core/StreamGuard.h>
 
 #include "teson/base/random.h"
 #include "teson/engine/device/choose_transport.h"
@@ -138,6 +142,17 @@ class DeviceArrays final : public train::Arrays {
   void write(std::span<const float> from, float* array) override {
     in_few_words([&] { of(array, from.size()).copy_(host_view(from)); });
   }
+  Reader concurrent_reader() override {
+    const c10::impl::VirtualGuardImpl streams(device_.type());
+    if (!reader_stream_) reader_stream_ = streams.getStreamFromGlobalPool(device_);
+    const auto queued = std::make_shared<c10::Event>(device_.type());
+    queued->record(streams.getStream(device_));
+    return [this, queued, stream = *reader_stream_](const float* array, std::span<float> into) {
+      const c10::StreamGuard on_own_stream(stream);
+      queued->block(stream);
+      read(array, into);
+    };
+  }
 
   void square_sums(std::span<const FlatBlock> blocks, const float* gradients,
                    std::span<double> sums) override;
@@ -173,6 +188,7 @@ class DeviceArrays final : public train::Arrays {
   c10::Device device_;
   std::int64_t at_once_;
   at::Tensor workspace_, keys_;
+  std::optional<c10::Stream> reader_stream_;
 };
 
 // Piece i goes to row i of [n, flat_block], padded with zeros. One kernel copies all whole blocks

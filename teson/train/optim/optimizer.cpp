@@ -59,6 +59,9 @@ struct Optimizer::Step {
   float gradient_scale;
   float passes;
 
+  static Step of(const float* sum, const UpdateScalars& scalars) {
+    return {sum, scalars.uses, scalars.learning_rate, scalars.gradient_scale, scalars.passes};
+  }
   bool has_gradient(std::size_t entry) const { return uses.empty() || uses[entry] > 0; }
 };
 
@@ -87,7 +90,7 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
   const Totals totals = state_.buffer().read_totals(sum);
   // Without a target there is no loss, and the gradient is zero.
   const double targets = totals.targets > 0 ? static_cast<double>(totals.targets) : 1;
-  const StepOutcome outcome{
+  StepOutcome outcome{
       .loss = totals.targets > 0 ? static_cast<double>(totals.loss) / targets
                                  : std::numeric_limits<double>::quiet_NaN(),
       .gradient_norm = std::sqrt(sum_of_squares) / targets,
@@ -103,8 +106,9 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
   const std::int64_t passes =
       tokens / (std::int64_t{config_.batch.sequences} * config_.batch.sequence_length);
   const double scale = clip_factor(outcome.gradient_norm, config_.optimizer.clip_norm) / targets;
-  const Step step{sum, totals.uses, outcome.learning_rate, static_cast<float>(scale),
-                  static_cast<float>(passes)};
+  outcome.update = {outcome.learning_rate, static_cast<float>(scale), static_cast<float>(passes),
+                    totals.uses};
+  const Step step = Step::of(sum, *outcome.update);
   for (std::size_t entry = 0; entry < totals.uses.size(); ++entry) {
     if (!step.has_gradient(entry) && !state_.layout().entries[entry].averaged)
       ++training.missed_updates[entry];
@@ -121,6 +125,14 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
   }
   TESON_TRY_VOID(state_.store().weights_changed());
   return outcome;
+}
+
+Result<void> Optimizer::replay(const UpdateScalars& scalars, std::size_t entry,
+                               const Shards::Piece& piece, const float* gradient) {
+  const std::span<const FlatBlock> blocks = state_.blocks_of(piece);
+  const auto first = static_cast<std::size_t>(blocks.data() - state_.blocks().data());
+  return update(Step::of(gradient - piece.place, scalars), piece, entry,
+                std::span(blocks_).subspan(first, blocks.size()));
 }
 
 std::int64_t Optimizer::missed_updates(std::size_t entry) const {

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -10,13 +11,22 @@
 
 namespace teson::train {
 
+/// What an update depends on, besides the gradient and the counters of the TrainingState.
+struct UpdateScalars {
+  double learning_rate = 0;
+  float gradient_scale = 0;
+  float passes = 0;
+  std::vector<float> uses;  ///< as of Totals
+};
+
 /// What one committed step did.
 struct StepOutcome {
   double loss = 0;           ///< mean per target, in nats; NaN if all targets are masked
   double gradient_norm = 0;  ///< of the mean gradient, before clipping
   double learning_rate = 0;
   std::int64_t tokens = 0;
-  bool skipped = false;  ///< non-finite: the step counts, the weights stay
+  bool skipped = false;                   ///< non-finite: the step counts, the weights stay
+  std::optional<UpdateScalars> update{};  ///< unless it was skipped
 };
 
 /// How one parameter is updated.
@@ -47,6 +57,10 @@ class Optimizer {
   /// Updates the weights and counts the step. `tokens` includes masked ones. If the loss or the
   /// norm is not finite, the step counts and the weights stay.
   Result<StepOutcome> apply(const float* sum, double sum_of_squares, std::int64_t tokens);
+  /// Repeats another replica's update for a piece of one parameter, with the same bits. The
+  /// counters must be those after that update. This is no collective.
+  Result<void> replay(const UpdateScalars& scalars, std::size_t entry, const Shards::Piece& piece,
+                      const float* gradient);
 
  private:
   struct Step;

@@ -7,26 +7,17 @@
 #include <utility>
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include "teson/base/host_name.h"
 #include "teson/net/address.h"
 #include "teson/quorum/deal.h"
+#include "teson/train/recovery/member_addresses.h"
 
 namespace teson::train {
 namespace {
 
 // Far beyond any lane: a peer that never comes is found otherwise.
 constexpr Duration peers_wait_max = std::chrono::hours(24);
-// To the quorum a member's address is a text that it hands on: here one line a shard.
-constexpr char between_shards = '\n';
-
-std::string address_of_shard(const std::string& lines, int shard) {
-  std::size_t begin = 0;
-  for (int i = 0; i < shard; ++i)
-    begin = lines.find(between_shards, begin) + 1;
-  return lines.substr(begin, lines.find(between_shards, begin) - begin);
-}
 
 Result<std::unique_ptr<comm::HostTransport>> listen_at(const std::string& address,
                                                        const LinkOptions& options) {
@@ -149,8 +140,10 @@ Result<void> Links::compare(const StartingPoint& start) const {
 }
 
 Result<void> Links::join_quorum(net::Loop& loop, const net::Address& lighthouse, quorum::Mode mode,
-                                int waves, const StartingPoint& start) {
+                                int waves, const StartingPoint& start,
+                                const std::string& donor_address) {
   TESON_TRY_VOID(compare(start));
+  TESON_TRY(const auto donors, group_->gather_texts(donor_address));
   std::unique_ptr<Membership> leader;
   if (group_->leads()) {
     quorum::MemberOptions options;
@@ -159,12 +152,12 @@ Result<void> Links::join_quorum(net::Loop& loop, const net::Address& lighthouse,
     options.secret = options_.secret;
     options.instance = options_.instance;
     options.replica = options_.replica;
-    options.data_address =
-        fmt::format("{}", fmt::join(place_.data_addresses, std::string_view(&between_shards, 1)));
+    options.data_address = join_addresses(place_.data_addresses, donors);
+    options.follows = !donor_address.empty();
     options.plan_hash = start.plan_hash;
     options.lanes_total = waves;
     options.mode = mode;
-    options.has_state = true;
+    options.has_state = start.has_state;
     options.step = start.step;
     options.chain = start.chain;
     options.incarnation = start.incarnation;
@@ -195,8 +188,7 @@ Result<void> Links::join_fixed(const std::vector<job::GroupPlace>& groups, int w
   for (std::size_t replica = 0; replica < groups.size(); ++replica) {
     quorum::Member member;
     member.id = {groups[replica].instance, static_cast<std::int32_t>(replica), 0};
-    member.data_address = fmt::format(
-        "{}", fmt::join(groups[replica].data_addresses, std::string_view(&between_shards, 1)));
+    member.data_address = join_addresses(groups[replica].data_addresses);
     member.lanes = weights[replica];
     record.members.push_back(std::move(member));
   }
@@ -215,8 +207,7 @@ Result<std::unique_ptr<comm::Communicator>> Links::connect(const quorum::EpochRe
   group.epoch = static_cast<std::uint64_t>(record.epoch);
   group.rank = rank;
   for (const auto& member : record.members) {
-    TESON_TRY(auto address,
-              net::Address::parse(address_of_shard(member.data_address, options_.shard)));
+    TESON_TRY(auto address, net::Address::parse(communicator_address(member, options_.shard)));
     group.addresses.push_back(std::move(address));
     group.instances.push_back(member.id.instance);
   }

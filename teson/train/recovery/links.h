@@ -39,6 +39,7 @@ struct StartingPoint {
   std::uint64_t chain = 0;
   std::uint64_t incarnation = 0;  ///< of the checkpoint that the state came from; 0: fresh
   std::int64_t work_ns = 0;       ///< what a microbatch took when it was tried
+  bool has_state = true;          ///< false: it expects the state from others
 };
 
 /// A rank's connections: to the others of its group, to the same shard of other groups (a new
@@ -66,8 +67,10 @@ class Links {
 
   /// Takes part in the epochs of a lighthouse. `waves`: leaves of the tree over which groups
   /// reduce. `invalid` where the ranks of the group differ in `start`. The loop outlives this.
+  /// With the address of its Donor, a rank also follows before it enters.
   Result<void> join_quorum(net::Loop& loop, const net::Address& lighthouse, quorum::Mode mode,
-                           int waves, const StartingPoint& start);
+                           int waves, const StartingPoint& start,
+                           const std::string& donor_address = "");
   /// One epoch of all groups, given by replica, without a lighthouse.
   Result<void> join_fixed(const std::vector<job::GroupPlace>& groups, int waves,
                           const StartingPoint& start);

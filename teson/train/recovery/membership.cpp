@@ -16,6 +16,8 @@ class QuorumMembership final : public Membership {
  public:
   explicit QuorumMembership(quorum::MemberClient& client) : client_(client) {}
 
+  Result<std::optional<quorum::Donors>> wait_donors() override { return client_.wait_donors(); }
+  void ask_to_enter(const std::string& notice) override { client_.ask_to_enter(notice); }
   Result<quorum::StartOrder> wait_start() override {
     // Ended by an order, a refusal, or the close that the worker's control actor and its parent's
     // death bring about.
@@ -67,6 +69,12 @@ class GroupMembership final : public Membership {
     TESON_CHECK(group.leads() == (leader_ != nullptr));
   }
 
+  Result<std::optional<quorum::Donors>> wait_donors() override {
+    return group_.from_leader(leader_ ? leader_->wait_donors() : Membership::wait_donors());
+  }
+  void ask_to_enter(const std::string& notice) override {
+    if (leader_) leader_->ask_to_enter(notice);
+  }
   Result<quorum::StartOrder> wait_start() override {
     TESON_TRY(const auto lost, group_.all_gather(take_lost()));
     for (const Lost& peer : lost) {

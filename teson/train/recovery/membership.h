@@ -26,6 +26,10 @@ class Membership {
  public:
   virtual ~Membership() = default;
 
+  /// Nothing: this rank does not follow, or no longer.
+  virtual Result<std::optional<quorum::Donors>> wait_donors() { return std::nullopt; }
+  virtual void ask_to_enter(const std::string& /*notice*/) {}
+
   /// Blocks until there is an epoch to enter. `aborted`: this rank is to end; `invalid`: it was
   /// refused, for good.
   virtual Result<quorum::StartOrder> wait_start() = 0;

@@ -1,6 +1,5 @@
 #include "teson/train/recovery/open_column.h"
 
-#include <algorithm>
 #include <chrono>
 #include <memory>
 #include <utility>
@@ -10,7 +9,7 @@ namespace {
 
 Result<void> connect_devices(Column& column, const quorum::StartOrder& order, Arrays& arrays,
                              Membership& membership) {
-  const bool has_learners = std::ranges::any_of(order.record.members, &quorum::Member::learner);
+  const bool has_learners = quorum::has_learners(order.record);
   TransportOptions options;
   options.on_progress = [&membership] { membership.add_progress(); };
   options.on_broken = [&membership, has_learners, epoch = order.record.epoch](const Error& error,

@@ -1,0 +1,159 @@
+#include "teson/train/recovery/joiner.h"
+
+#include <algorithm>
+#include <chrono>
+#include <map>
+#include <span>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <fmt/format.h>
+
+#include "teson/train/recovery/follower.h"
+#include "teson/train/recovery/member_addresses.h"
+#include "teson/train/recovery/state_transfer.h"
+
+namespace teson::train {
+namespace {
+
+/// A follower without a donor for so long enters, and the epoch finds out whose fault that is.
+constexpr Duration without_donors_max = std::chrono::seconds(10);
+/// Shorter pauses are not announced.
+constexpr double pause_seconds_min = 1;
+
+}  // namespace
+
+struct Joiner::Progress {
+  bool has_advanced = false;  ///< any rank
+  bool has_donors = true;     ///< all ranks, as the next two
+  bool is_level = true;
+  bool is_ready = true;
+  bool is_stalled = false;  ///< any rank
+  double missing = 0;       ///< the largest fraction of a rank's state
+  double seconds = 0;       ///< that the slowest rank needs for it
+  double bandwidth = 0;     ///< of that rank, in bytes a second
+
+  std::string notice() const {
+    if (!is_stalled || seconds < pause_seconds_min) return "";
+    return fmt::format(
+        "cannot catch up beside training, since its link ({:.0f} MB/s) carries less than one "
+        "gradient a step. Training pauses for up to about {:.1f} s while it copies the rest",
+        bandwidth / 1e6, seconds);
+  }
+};
+
+Joiner::Joiner(Replica& replica, Membership& membership, std::optional<net::ChannelOptions> channel)
+    : replica_(replica), membership_(membership), channel_(std::move(channel)) {}
+
+Joiner::~Joiner() = default;
+
+Result<void> Joiner::follow() {
+  Instant had_donors{};
+  bool has_asked = false;
+  while (channel_) {
+    TESON_TRY(const auto donors, membership_.wait_donors());
+    if (!donors) break;
+    if (!follower_ || donors->incarnation != incarnation_) {
+      follower_ = std::make_unique<Follower>(replica_, *channel_);
+      incarnation_ = donors->incarnation;
+      had_donors = now();
+    }
+    use_donors(donors->members);
+    follower_->connect();
+    TESON_TRY(const Progress progress, advance(nullptr));
+    membership_.add_progress();
+    if (progress.has_donors) had_donors = now();
+    const bool enters = progress.is_ready || now() - had_donors > without_donors_max;
+    if (enters && !std::exchange(has_asked, true)) membership_.ask_to_enter(progress.notice());
+  }
+  // A member connects to the new epoch only when its running wave is done.
+  if (follower_) follower_->request_gradients();
+  return {};
+}
+
+Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
+  const Result<bool> advanced = attempt([this] { return follower_->advance(); });
+  TESON_TRY_VOID(replica_.group().agree(advanced ? Result<void>() : Failure(advanced.error())));
+  const CatchUpSchedule& schedule = follower_->schedule();
+  const auto missing_bytes = static_cast<double>(schedule.missing_bytes());
+  const Progress own{
+      .has_advanced = *advanced,
+      .has_donors = follower_->has_donors(),
+      .is_level =
+          target != nullptr && follower_->take_counters(target->base_step, target->base_chain),
+      .is_ready = schedule.advice() != CatchUpSchedule::Advice::follow,
+      .is_stalled = schedule.advice() == CatchUpSchedule::Advice::stalled,
+      .missing = missing_bytes / std::max(1.0, static_cast<double>(schedule.state_bytes())),
+      .seconds = schedule.bandwidth() > 0 ? missing_bytes / schedule.bandwidth() : 0,
+      .bandwidth = schedule.bandwidth()};
+  TESON_TRY(const auto ranks, replica_.group().all_gather(own));
+  Progress all = *std::ranges::max_element(ranks, {}, &Progress::seconds);
+  for (const Progress& rank : ranks) {
+    all.has_advanced |= rank.has_advanced;
+    all.has_donors &= rank.has_donors;
+    all.is_level &= rank.is_level;
+    all.is_ready &= rank.is_ready;
+    all.is_stalled |= rank.is_stalled;
+    all.missing = std::max(all.missing, rank.missing);
+  }
+  return all;
+}
+
+void Joiner::use_donors(const std::vector<quorum::Member>& members) {
+  std::map<std::uint64_t, std::string> addresses;
+  for (const quorum::Member& member : members) {
+    if (member.learner) continue;
+    addresses[member.id.instance] =
+        donor_address(member, replica_.group().rank(), replica_.group().size());
+  }
+  follower_->set_donors(addresses);
+}
+
+Result<void> Joiner::level(const Column& column, const quorum::StartOrder& order) {
+  const quorum::EpochRecord& record = order.record;
+  std::vector<int> donors, learners;
+  for (std::size_t rank = 0; rank < record.members.size(); ++rank)
+    (record.members[rank].learner ? learners : donors).push_back(static_cast<int>(rank));
+  if (donors.empty()) return fail(ErrorKind::aborted, "nobody in this epoch has the state");
+
+  std::uint8_t needs_transfer = 0;
+  if (order.learner) {
+    TESON_TRY(const bool finishes, can_finish(column, record));
+    needs_transfer = finishes ? 0 : 1;
+  }
+  std::vector<std::uint8_t> needs(record.members.size());
+  TESON_TRY_VOID(
+      replica_.group().agree(column.communicator
+                                 ->all_gather(std::as_bytes(std::span(&needs_transfer, 1)),
+                                              std::as_writable_bytes(std::span(needs)))
+                                 .wait()));
+  if (std::ranges::count(needs, 1) == 0) return order.learner ? finish(record) : Result<void>();
+  follower_.reset();
+  return replica_.group().agree(transfer_state(column, donors, learners, replica_.arrays(),
+                                               replica_.state(),
+                                               [this] { membership_.add_progress(); }));
+}
+
+Result<bool> Joiner::can_finish(const Column& column, const quorum::EpochRecord& record) {
+  if (!follower_ || record.incarnation != incarnation_) return false;
+  use_donors(record.members);
+  TESON_TRY(const Progress progress, advance(nullptr));
+  // A device's transport moves the whole state sooner than sockets move half of it.
+  return progress.has_donors && (!column.transport || progress.missing <= 0.5);
+}
+
+// Nobody can commit without this replica, so the donors stay at the base step. If they are lost,
+// the lighthouse begins another epoch.
+Result<void> Joiner::finish(const quorum::EpochRecord& record) {
+  while (true) {
+    TESON_TRY_VOID(membership_.check());
+    TESON_TRY(const Progress progress, advance(&record));
+    if (progress.is_level) break;
+    if (progress.has_advanced) membership_.add_progress();
+  }
+  follower_.reset();
+  return {};
+}
+
+}  // namespace teson::train

@@ -269,9 +269,10 @@ void RunJournal::committed(const job::StepReport& report) {
     steps_lost_ = std::max<std::int64_t>(0, newest_before_ - (step.step - 1));
   } else {
     tokens_here_ += step.tokens - tokens_;
-    const double seconds = to_seconds(at - *last_commit_);
-    const double now = seconds > 0 ? static_cast<double>(step.tokens - tokens_) / seconds : rate_;
-    rate_ = rate_ == 0 ? now : 0.9 * rate_ + 0.1 * now;
+    // Reports may arrive in bursts, so times are averaged rather than rates.
+    const double now = std::max(to_seconds(at - *last_commit_), step.seconds) /
+                       static_cast<double>(std::max<std::int64_t>(step.tokens - tokens_, 1));
+    if (now > 0) rate_ = 1 / (rate_ == 0 ? now : 0.9 / rate_ + 0.1 * now);
   }
   last_commit_ = at;
   step_start_ = StepStart{at, step.epoch};

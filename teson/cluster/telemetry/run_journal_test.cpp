@@ -170,5 +170,20 @@ TEST_F(Journal, a_later_session_counts_the_failures_and_losses_of_the_run) {
   EXPECT_TRUE(summary.failures.empty()) << "none in this session";
 }
 
+TEST_F(Journal, reports_that_arrive_in_a_burst_do_not_inflate_the_live_rate) {
+  for (std::int64_t step = 1; step <= 9; ++step) {
+    clock.advance(step == 9 ? 2s : 1us);
+    job::StepReport report;
+    report.committed = now();
+    report.incarnation = 1;
+    report.step = {.step = step, .tokens = 10 * step, .seconds = 2, .epoch = 1};
+    journal->committed(report);
+  }
+  clock.advance(1min);
+  journal->tick();
+  EXPECT_THAT(testing::internal::GetCapturedStderr(), HasSubstr(" 5 tok/s"));
+  testing::internal::CaptureStderr();
+}
+
 }  // namespace
 }  // namespace teson::cluster

@@ -57,15 +57,16 @@ class Life:
 class Job:
     """`with_torchft`: else plain data parallel, which nothing survives. A context manager: leaving it ends all processes."""
 
-    def __init__(self, groups, with_torchft=True, tuned=False):
+    def __init__(self, groups, with_torchft=True, tuned=False, python=sys.executable, shape=None):
         self.groups, self.with_torchft, self.tuned = groups, with_torchft, tuned
+        self.python, self.shape = python, shape or {}  # shape: numbers of model.py by name
         self.unexpected_exits = 0
 
     def __enter__(self):
         self._folder = tempfile.TemporaryDirectory(prefix="teson-peer-")
         port = free_port()
         self._environment = {**os.environ, "OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port),
-                             "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}
+                             "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}", "MODEL_SHAPE": json.dumps(self.shape)}
         self._lighthouse = self._start_lighthouse(port) if self.with_torchft else None
         self._count = 0
         self.lives = [self.spawn(group) for group in range(self.groups)]
@@ -80,7 +81,7 @@ class Job:
         self._folder.cleanup()
 
     def _start_lighthouse(self, port):
-        command = [pathlib.Path(sys.executable).with_name("torchft_lighthouse"), "--bind", f"127.0.0.1:{port}", "--min_replicas", "1"]
+        command = [pathlib.Path(self.python).with_name("torchft_lighthouse"), "--bind", f"127.0.0.1:{port}", "--min_replicas", "1"]
         with open(f"{self._folder.name}/lighthouse.log", "w", encoding="utf-8") as log:
             process = subprocess.Popen(["setpriv", "--pdeathsig", "KILL", *command, *(LIGHTHOUSE_TUNED if self.tuned else [])],
                                        stdout=log, stderr=log)
@@ -97,7 +98,7 @@ class Job:
     def spawn(self, group):
         self._count += 1
         mode = ["with", str(group), *(["--tuned"] if self.tuned else [])] if self.with_torchft else ["without", str(group), str(self.groups)]
-        return Life([sys.executable, str(HERE / "train.py"), *mode], f"{self._folder.name}/{self._count}.log", self._environment)
+        return Life([self.python, str(HERE / "train.py"), *mode], f"{self._folder.name}/{self._count}.log", self._environment)
 
     def replace_ended(self):
         """A group that ended by itself is started again, as after a kill."""

@@ -8,6 +8,7 @@
 
 import datetime
 import json
+import os
 import sys
 import time
 
@@ -23,6 +24,7 @@ TUNED = {"timeout": 5, "quorum_timeout": 10, "connect_timeout": 5, "heartbeat_in
 def make():
     torch.set_num_threads(1)
     torch.manual_seed(7)
+    vars(work).update(json.loads(os.environ.get("MODEL_SHAPE", "{}")))
     model = work.Model()
     # The numbers of bench/train_run.h and the defaults of the configuration; `fused` is the quickest that torch has.
     adam = torch.optim.AdamW(model.parameters(), lr=1e-3, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1, fused=True)

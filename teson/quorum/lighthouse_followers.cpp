@@ -15,11 +15,15 @@ constexpr std::size_t donors_max = 8;
 
 }  // namespace
 
-void LighthouseState::handle(Link link, const Enter& enter) {
-  Peer* peer = peer_at(link);
-  if (peer == nullptr || !std::exchange(peer->hello.follows, false) || enter.notice.empty()) return;
+void LighthouseState::handle(Link link, const Enter&) {
+  if (Peer* peer = peer_at(link)) peer->hello.follows = false;
+}
+
+void LighthouseState::handle(Link link, const Notice& notice) {
+  const Peer* peer = peer_at(link);
+  if (peer == nullptr) return;
   Event event = event_of(EventKind::trouble, *peer);
-  event.text = fmt::format("replica {} {}", peer->hello.id.replica, enter.notice);
+  event.text = fmt::format("replica {} {}", peer->hello.id.replica, notice.text);
   push(std::move(event));
 }
 

@@ -158,6 +158,7 @@ class LighthouseState {
 
   // Followers (lighthouse_followers.cpp).
   void handle(Link link, const Enter& enter);
+  void handle(Link link, const Notice& notice);
   bool is_following(const Peer& peer) const;
   void tell_donors();
   void watch_followers();

@@ -53,6 +53,7 @@ class LighthouseStateTest : public testing::Test {
     hello.chain = state.chain();
     hello.active = state.active();
     hello.promised = state.promised();
+    hello.follows = follows_;
     feed(state_->on_message(link, hello, now_));
   }
 
@@ -69,6 +70,11 @@ class LighthouseStateTest : public testing::Test {
         if (rank == ranks_.end()) continue;
         if (const auto* start = std::get_if<Start>(&send->message)) {
           ASSERT_TRUE(rank->second.state.on_start(start->record));
+        }
+        if (const auto* donors = std::get_if<Donors>(&send->message)) {
+          donors_[send->link].clear();
+          for (const Member& member : donors->members)
+            donors_[send->link].push_back(member.id.instance);
         }
         if (const auto* refused = std::get_if<Refused>(&send->message))
           refused_[send->link] = *refused;
@@ -109,6 +115,8 @@ class LighthouseStateTest : public testing::Test {
   Instant now_{std::chrono::seconds(100)};
   Duration work_{};
   std::uint64_t incarnation_ = 0;
+  bool follows_ = false;
+  std::map<Link, std::vector<std::uint64_t>> donors_;
   std::optional<LighthouseState> state_;
   std::map<Link, Rank> ranks_;
   std::map<Link, Refused> refused_;
@@ -127,6 +135,56 @@ TEST_F(LighthouseStateTest, waits_for_all_expected_or_for_the_grace_with_the_min
   EXPECT_EQ(members(), 0U);
   pass(milliseconds(200), {a, b});
   EXPECT_EQ(members(), 2U) << "after 50 heartbeats";
+}
+
+TEST_F(LighthouseStateTest, a_follower_is_in_no_epoch_before_it_asks) {
+  follows_ = true;
+  make(3);
+  const Link a = join(1, 0), b = join(2, 1);
+  join(3, 2);
+  feed(state_->on_message(agent_link, ReportDead{3, Cause::process_ended, 0, "SIGKILL"}, now_));
+  const Link follower = join(4, 2, /*has_state=*/false);
+  pass(std::chrono::seconds(60), {a, b, follower});
+  EXPECT_THAT(donors_[follower], testing::ElementsAre(1, 2));
+  EXPECT_EQ(members(), 2U);
+  feed(state_->on_message(agent_link, ReportDead{1, Cause::process_ended, 0, "SIGKILL"}, now_));
+  EXPECT_EQ(members(), 1U) << "it has no part in the interrupted step";
+  EXPECT_THAT(donors_[follower], testing::ElementsAre(2));
+  feed(state_->on_message(follower, Enter{}, now_));
+  feed(state_->on_message(follower, Notice{"is too slow"}, now_));
+  pass(milliseconds(200), {b, follower});
+  ASSERT_EQ(members(), 2U);
+  EXPECT_TRUE(state_->record()->members[1].learner);
+  EXPECT_EQ(std::ranges::count(events_, "replica 2 is too slow", &Event::text), 1);
+}
+
+TEST_F(LighthouseStateTest, followers_take_turns_and_one_that_hangs_is_expelled) {
+  follows_ = true;
+  make(1);
+  const Link member = join(1, 0);
+  const Link first = join(2, 1, false), second = join(3, 2, false);
+  for (int beats = 0; beats < 700; ++beats) {
+    EXPECT_EQ(donors_.contains(second), !expulsions().empty()) << "one member feeds one follower";
+    feed(state_->on_message(first, Beat{}, now_));
+    pass(milliseconds(50), {member, second});
+  }
+  EXPECT_THAT(expulsions(), testing::ElementsAre(Cause::hang));
+  EXPECT_THAT(donors_[second], testing::ElementsAre(1));
+}
+
+TEST_F(LighthouseStateTest, nobody_follows_members_that_wait_or_are_at_its_own_step) {
+  follows_ = true;
+  make(2, 2);
+  const Link a = join(1, 0);
+  join(2, 1);
+  feed(state_->on_message(agent_link, ReportDead{2, Cause::process_ended, 0, "SIGKILL"}, now_));
+  const Link b = join(3, 1, /*has_state=*/false);
+  EXPECT_EQ(rank_of(*state_->record(), 3), 1);
+  ASSERT_TRUE(ranks_.at(b).state.set_level(state_->record()->epoch, 0, 9));
+  pass(milliseconds(100), {a, b});
+  join(4, 2, /*has_state=*/true);
+  EXPECT_EQ(members(), 3U);
+  EXPECT_TRUE(donors_.empty());
 }
 
 TEST_F(LighthouseStateTest, with_less_than_the_minimum_left_training_waits_for_others) {

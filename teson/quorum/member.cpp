@@ -75,12 +75,12 @@ std::optional<Donors> MemberClient::wait_donors() {
   return donors_;
 }
 
-void MemberClient::ask_to_enter(const std::string& notice) {
+void MemberClient::ask_to_enter() {
   {
     const std::lock_guard lock(mutex_);
     has_asked_to_enter_ = true;
   }
-  uplink_.send(Enter{notice});
+  uplink_.send(Enter{});
 }
 
 Result<StartOrder> MemberClient::wait_start(Duration timeout) {

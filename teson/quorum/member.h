@@ -94,8 +94,10 @@ class MemberClient {
   /// Blocks until a follower has donors, and returns the present ones; from then on it has no
   /// state. Returns nothing once it was proposed for an epoch or has ended: wait_start is next.
   std::optional<Donors> wait_donors();
-  /// A follower asks to be proposed. `notice`: as of Enter.
-  void ask_to_enter(const std::string& notice);
+  /// A follower asks to be proposed.
+  void ask_to_enter();
+  /// Sends a Notice, if the lighthouse is reachable.
+  void announce(const std::string& text) { uplink_.send(Notice{text}); }
 
   /// Blocks until there is an order newer than the last one returned which no FENCE has overtaken.
   /// Errors: `invalid`: the lighthouse refused this process for good, or expelled it (the message

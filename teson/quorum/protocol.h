@@ -59,8 +59,11 @@ struct MemberHello {
 };
 
 /// A follower is ready to become a learner.
-struct Enter {
-  std::string notice;  ///< for people, if the members will have to wait for it
+struct Enter {};
+
+/// For people; the lighthouse puts "replica N" before it.
+struct Notice {
+  std::string text;
 };
 
 /// Every heartbeat interval, and at once when has_state changes.
@@ -216,8 +219,8 @@ struct RecordNews {
   std::optional<EpochRecord> record;
 };
 
-using ToLighthouse =
-    std::variant<MemberHello, Beat, Status, PeerLost, Mismatch, Leave, Observe, ReportDead, Enter>;
+using ToLighthouse = std::variant<MemberHello, Beat, Status, PeerLost, Mismatch, Leave, Observe,
+                                  ReportDead, Enter, Notice>;
 using FromLighthouse =
     std::variant<Welcome, Refused, Fence, Start, Pulse, Event, RecordNews, Donors>;
 

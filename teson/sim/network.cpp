@@ -160,6 +160,7 @@ void Network::read(Connection& connection, std::size_t from, Instant now) {
       return;
     }
     Piece piece{.due = out.last_due, .bytes = {room_.get(), room_.get() + got}};
+    if (tap_) tap_(connection.ends[from].process, connection.ends[1 - from].process, piece.bytes);
     if (connection.between_hosts() && options_.damage_share > 0 &&
         random_.uniform() < options_.damage_share) {
       damage(out, std::move(piece));

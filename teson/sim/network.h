@@ -4,9 +4,11 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <list>
 #include <map>
 #include <memory>
+#include <span>
 #include <utility>
 #include <vector>
 
@@ -57,6 +59,10 @@ class Network {
   /// Of one host, without a word: what it has sent is lost, and its connections carry nothing any
   /// more, even if it is started again.
   void silence(int host);
+
+  /// Shows what processes send from now on, by their numbers. An empty function ends that.
+  using Tap = std::function<void(int from, int to, std::span<const std::byte> bytes)>;
+  void tap(Tap tap) { tap_ = std::move(tap); }
 
   /// Readable when a step would find something new.
   int ready() const { return epoll_.get(); }
@@ -109,6 +115,7 @@ class Network {
   const Fd epoll_;
   std::vector<epoll_event> events_;
   std::list<Connection> connections_;
+  Tap tap_;
   std::map<std::pair<int, int>, Instant> holds_;  ///< from one host to another
 };
 

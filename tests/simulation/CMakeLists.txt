@@ -1,6 +1,6 @@
 # Whole jobs in simulations, a seed each: some in every test run, half an hour of fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
-add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
+add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
 set(seeds 100)
@@ -19,6 +19,9 @@ list(APPEND seeds 719300450266)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()
+add_test(NAME jobs_simulated.16_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 16)
+add_test(NAME jobs_simulated_256_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 256)
+set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 7200 SKIP_RETURN_CODE 77)
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --minutes 30)
 add_test(NAME jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR})
 set_tests_properties(jobs_simulated_soak jobs_planted_bugs PROPERTIES LABELS soak TIMEOUT 7200 ENVIRONMENT "PYTHONDONTWRITEBYTECODE=1")

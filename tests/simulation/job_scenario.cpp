@@ -97,17 +97,21 @@ void unlock(const std::vector<std::filesystem::path>& paths) {
 }  // namespace
 
 JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
-                         std::filesystem::path folder)
+                         std::filesystem::path folder, int replicas)
     : scheduler_(scheduler),
       random_({seed, 1}),
       size_random_({seed, 0x5ca1e}),
-      is_resized_(seed % 3 == 1),
+      is_resized_(replicas == 0 && seed % 3 == 1),
       folder_(std::move(folder)),
-      hosts_(random_.below(2) == 0 ? 0 : 2 + static_cast<int>(random_.below(2))),
+      is_large_(replicas > 0),
+      donor_random_({seed, 7}),
+      hosts_(is_large_ || random_.below(2) == 0 ? 0 : 2 + static_cast<int>(random_.below(2))),
       spares_(hosts_ == 0 ? 0 : static_cast<int>(random_.below(3))),
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
-      disk_(random_) {}
+      disk_(random_) {
+  if (is_large_) enlarge(replicas);
+}
 
 void JobScenario::run() {
   const std::string workers = config_.model.python;
@@ -119,7 +123,7 @@ void JobScenario::run() {
                                           {lighthouse, [this] { run_lighthouse(); }}});
   Thread resizer;
   if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
-  disturb();
+  is_large_ ? count_traffic() : disturb();
   heal();
   is_healed_ = true;
   const Instant limit = now() + finish_max;
@@ -293,9 +297,10 @@ void JobScenario::keep_going() {
 std::string JobScenario::summary() const {
   const auto& wanted = config_.cluster;
   return fmt::format(
-      "{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} resizes, {} sessions", hosts_,
-      broken_hosts_.size(), wanted.replicas, wanted.shards, config_.train.steps, strikes_, resizes_,
-      sessions_);
+             "{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} resizes, {} sessions",
+             hosts_, broken_hosts_.size(), wanted.replicas, wanted.shards, config_.train.steps,
+             strikes_, resizes_, sessions_) +
+         traffic_;
 }
 
 void JobScenario::tell(const std::string& line) {

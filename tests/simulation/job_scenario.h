@@ -28,7 +28,9 @@ namespace teson::simulation {
 class JobScenario {
  public:
   /// `folder`: an empty one, for all files. What the run is like follows from the seed.
-  JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder);
+  /// With `replicas` it is a job of that size without faults, and the summary tells its traffic.
+  JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder,
+              int replicas = 0);
 
   /// The body of the simulation.
   void run();
@@ -59,6 +61,7 @@ class JobScenario {
   void strike_process();
   void strike_in_a_row();
   void strike_while_one_joins();
+  void strike_donor();
   void kill_workers();
   void strike_host();
   /// From now on no worker can start or compute on a host, for as long as there are spares.
@@ -76,6 +79,11 @@ class JobScenario {
   /// Whoever runs the job has a controller and agents going.
   void keep_going();
 
+  // A large job.
+  static constexpr int large_steps = 5;
+  void enlarge(int replicas);
+  void count_traffic();
+
   void tell(const std::string& line);
   void fault(std::string text);
 
@@ -84,6 +92,9 @@ class JobScenario {
   CounterRandom size_random_;
   const bool is_resized_;
   const std::filesystem::path folder_;
+  const bool is_large_;
+  CounterRandom donor_random_;
+  std::string traffic_;
   const int hosts_;  ///< beside the controller's; 0: all is on that one
   const int spares_;
   job::Config config_;

@@ -41,6 +41,10 @@ BUGS = {
     # Steps, and groups of several ranks.
     "a new rank gets no momentum": [
         ("teson/train/recovery/state_transfer.cpp", "array : state.arrays)", "array : std::span(state.arrays).first(1))")],
+    "a follower does not apply gradients": [
+        ("teson/train/recovery/follower.cpp", "  if (arrays == 0) return true;", "  if (is_gradient) return true;")],
+    "a follower keeps waiting for a donor that has died": [
+        ("teson/train/recovery/catch_up_schedule.cpp", "if (slices_[slice].donor == donor) forget(slice);", "")],
     "each rank of a group resumes with the moments of the first": [
         ("teson/train/recovery/replica_checkpoint.cpp", "checkpoint.read(array_names[i], offset", "checkpoint.read(array_names[i], i > 0 ? 0 : offset")],
     # The all-reduce beside the backward pass.

@@ -1,5 +1,6 @@
 // simulated_jobs, with options as of run_seeds: whole jobs in simulations, a seed each
-// (job_scenario.h). --verbose: shows what processes say.
+// (job_scenario.h). --verbose: shows what processes say. --replicas N: a job of that size without
+// faults, whose messages and bytes are printed.
 #include <filesystem>
 #include <string>
 
@@ -27,30 +28,44 @@ void be_silent() {
   if (nowhere >= 0) ::dup2(nowhere, STDERR_FILENO);
 }
 
-sim::testing::Outcome simulate(std::uint64_t seed, bool verbose) {
+sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas) {
   const TestFolder folder(folders());
-  return sim::testing::outcome_of([&] {
-    if (!verbose) be_silent();
-    sim::Scheduler scheduler(seed);
-    // What a simulation leaves that has failed stands still: it cannot be ended, but with its
-    // process.
-    auto& scenario = *new simulation::JobScenario(scheduler, seed, folder.path());
-    const auto stuck = scheduler.run([&] { scenario.run(); }, std::chrono::hours(1));
-    const bool good = scenario.faults().empty() && !stuck;
-    std::string text = fmt::format("{}{:016x}: {}, {} turns, {:.1f} s", good ? "+" : "-",
-                                   scheduler.fingerprint(), scenario.summary(), scheduler.turns(),
-                                   to_seconds(scheduler.now().time_since_epoch()) - 3600);
-    for (const auto& fault : scenario.faults())
-      text += "\n  " + fault;
-    if (stuck) text += "\n  " + *stuck;
-    if (!good || verbose) text += "\n" + scenario.story();
-    return text;
-  });
+  return sim::testing::outcome_of(
+      [&] {
+        if (!verbose) be_silent();
+        sim::Scheduler scheduler(seed);
+        // What a simulation leaves that has failed stands still: it cannot be ended, but with its
+        // process.
+        auto& scenario = *new simulation::JobScenario(scheduler, seed, folder.path(), replicas);
+        const auto stuck = scheduler.run([&] { scenario.run(); }, std::chrono::hours(1));
+        const bool good = scenario.faults().empty() && !stuck;
+        std::string text =
+            fmt::format("{}{:016x}: {}, {} turns, {:.1f} s", good ? "+" : "-",
+                        scheduler.fingerprint(), scenario.summary(), scheduler.turns(),
+                        to_seconds(scheduler.now().time_since_epoch()) - 3600);
+        for (const auto& fault : scenario.faults())
+          text += "\n  " + fault;
+        if (stuck) text += "\n  " + *stuck;
+        if (!good || verbose) text += "\n" + scenario.story();
+        return text;
+      },
+      replicas > 0 ? std::chrono::seconds(7000) : sim::testing::seed_time_max);
 }
 
 }  // namespace
 
 int main(int argc, char** argv) {
   cluster::raise_open_files_limit();
-  return sim::testing::run_seeds(argc, argv, simulate);
+  const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
+  // Each pair of replicas has a connection, and each of its ends is a pair of sockets here.
+  if (const long needed = 2L * replicas * (replicas + 20); needed > ::sysconf(_SC_OPEN_MAX)) {
+    fmt::print("skipped: simulating {} replicas takes {} open files, and ulimit -Hn allows {}\n",
+               replicas, needed, ::sysconf(_SC_OPEN_MAX));
+    return 77;
+  }
+  return sim::testing::run_seeds(argc, argv, [&](std::uint64_t seed, bool verbose) {
+    auto outcome = simulate(seed, verbose, replicas);
+    if (replicas > 0 && outcome.good && !verbose) fmt::print("{}\n", outcome.summary);
+    return outcome;
+  });
 }

@@ -30,6 +30,7 @@ constexpr Duration row_interval = 20ms;
 /// Passes that a worker tries before it joins, and how long it then takes.
 constexpr int trials_of_start = 2;
 constexpr Duration joining_max = 10ms;
+constexpr Duration following_max = 60ms;
 constexpr Duration hold_max = 4s;
 constexpr Duration disk_trouble_max = 2s;
 
@@ -38,6 +39,7 @@ constexpr Duration disk_trouble_max = 2s;
 void JobScenario::disturb() {
   if (random_.below(4) == 0) break_host(1);
   keep_going();
+  if (config_.cluster.replicas > 2 && donor_random_.below(3) == 0) strike_donor();
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
     sleep_for(sim::draw(random_, strike_interval));
@@ -155,6 +157,20 @@ void JobScenario::strike_while_one_joins() {
   const std::set<int> joining = std::exchange(workers_, before);
   kill_workers();
   workers_.insert(joining.begin(), joining.end());
+}
+
+// A worker is killed, and then one of those from which its replacement copies the state.
+void JobScenario::strike_donor() {
+  const int ranks = config_.cluster.replicas * config_.cluster.shards;
+  for (const Instant limit = now() + hold_max; passes_ - trials_ < ranks && now() < limit;)
+    sleep_for(row_interval);
+  expected_.failures.reset();
+  const std::set<int> before = workers_;
+  tell("a worker is killed, and another one while the new one follows");
+  cluster_->signal(choose(before), SIGKILL);
+  wait_until_after(trials_, trials_of_start * config_.cluster.shards, following_max);
+  cluster_->signal(choose(before), SIGKILL);
+  cluster_->wake_kernel();
 }
 
 void JobScenario::signal_run() {

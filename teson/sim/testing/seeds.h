@@ -20,10 +20,13 @@ struct Outcome {
   bool good = false;
 };
 
+inline constexpr std::chrono::seconds seed_time_max{120};
+
 /// Runs a simulation in a process of its own. What it returns begins with "+", or with "-" if
 /// something was wrong.
-inline Outcome outcome_of(const std::function<std::string()>& simulation) {
-  const auto text = run_apart(simulation, std::chrono::seconds(120));
+inline Outcome outcome_of(const std::function<std::string()>& simulation,
+                          std::chrono::seconds time_max = seed_time_max) {
+  const auto text = run_apart(simulation, time_max);
   if (!text) return {text.error().describe(), false};
   return {text->substr(1), text->front() == '+'};
 }

@@ -104,9 +104,9 @@ std::size_t CatchUpSchedule::bytes_at(std::int64_t step) const {
   return bytes;
 }
 
-std::size_t CatchUpSchedule::missing_bytes() const {
-  const std::size_t behind = bytes_at(newest_step_ - 1);
-  return behind + 3 * (total_bytes_ - behind - bytes_at(newest_step_));
+std::size_t CatchUpSchedule::missing_bytes(std::int64_t step) const {
+  const std::size_t behind = bytes_at(step - 1);
+  return behind + 3 * (total_bytes_ - behind - bytes_at(step));
 }
 
 double CatchUpSchedule::bandwidth() const {

@@ -46,8 +46,8 @@ class CatchUpSchedule {
   /// Once it is not `follow`, it stays.
   Advice advice() const { return advice_; }
   bool is_level(std::int64_t step) const;
-  /// What has to be received to be level at the newest step.
-  std::size_t missing_bytes() const;
+  /// What has to be received to be level at `step`.
+  std::size_t missing_bytes(std::int64_t step) const;
   std::size_t state_bytes() const { return 3 * total_bytes_; }
   /// In bytes a second, while answers were due; 0 if there were none.
   double bandwidth() const;

@@ -19,6 +19,8 @@ namespace {
 
 /// A follower without a donor for so long enters, and the epoch finds out whose fault that is.
 constexpr Duration without_donors_max = std::chrono::seconds(10);
+/// The last gradient is a third of the state. More is missing only after a stall.
+constexpr double missing_usual = 0.4;
 /// Shorter pauses are not announced.
 constexpr double pause_seconds_min = 1;
 
@@ -29,18 +31,9 @@ struct Joiner::Progress {
   bool has_donors = true;     ///< all ranks, as the next two
   bool is_level = true;
   bool is_ready = true;
-  bool is_stalled = false;  ///< any rank
-  double missing = 0;       ///< the largest fraction of a rank's state
-  double seconds = 0;       ///< that the slowest rank needs for it
-  double bandwidth = 0;     ///< of that rank, in bytes a second
-
-  std::string notice() const {
-    if (!is_stalled || seconds < pause_seconds_min) return "";
-    return fmt::format(
-        "cannot catch up beside training, since its link ({:.0f} MB/s) carries less than one "
-        "gradient a step. Training pauses for up to about {:.1f} s while it copies the rest",
-        bandwidth / 1e6, seconds);
-  }
+  double missing = 0;    ///< the largest fraction of a rank's state; a gradient is a third
+  double seconds = 0;    ///< that the slowest rank needs for it
+  double bandwidth = 0;  ///< of that rank, in bytes a second
 };
 
 Joiner::Joiner(Replica& replica, Membership& membership, std::optional<net::ChannelOptions> channel)
@@ -65,7 +58,7 @@ Result<void> Joiner::follow() {
     membership_.add_progress();
     if (progress.has_donors) had_donors = now();
     const bool enters = progress.is_ready || now() - had_donors > without_donors_max;
-    if (enters && !std::exchange(has_asked, true)) membership_.ask_to_enter(progress.notice());
+    if (enters && !std::exchange(has_asked, true)) membership_.ask_to_enter();
   }
   // A member connects to the new epoch only when its running wave is done.
   if (follower_) follower_->request_gradients();
@@ -76,14 +69,14 @@ Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
   const Result<bool> advanced = attempt([this] { return follower_->advance(); });
   TESON_TRY_VOID(replica_.group().agree(advanced ? Result<void>() : Failure(advanced.error())));
   const CatchUpSchedule& schedule = follower_->schedule();
-  const auto missing_bytes = static_cast<double>(schedule.missing_bytes());
+  const auto missing_bytes =
+      static_cast<double>(target != nullptr ? schedule.missing_bytes(target->base_step) : 0);
   const Progress own{
       .has_advanced = *advanced,
       .has_donors = follower_->has_donors(),
       .is_level =
           target != nullptr && follower_->take_counters(target->base_step, target->base_chain),
       .is_ready = schedule.advice() != CatchUpSchedule::Advice::follow,
-      .is_stalled = schedule.advice() == CatchUpSchedule::Advice::stalled,
       .missing = missing_bytes / std::max(1.0, static_cast<double>(schedule.state_bytes())),
       .seconds = schedule.bandwidth() > 0 ? missing_bytes / schedule.bandwidth() : 0,
       .bandwidth = schedule.bandwidth()};
@@ -94,7 +87,6 @@ Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
     all.has_donors &= rank.has_donors;
     all.is_level &= rank.is_level;
     all.is_ready &= rank.is_ready;
-    all.is_stalled |= rank.is_stalled;
     all.missing = std::max(all.missing, rank.missing);
   }
   return all;
@@ -138,7 +130,13 @@ Result<void> Joiner::level(const Column& column, const quorum::StartOrder& order
 Result<bool> Joiner::can_finish(const Column& column, const quorum::EpochRecord& record) {
   if (!follower_ || record.incarnation != incarnation_) return false;
   use_donors(record.members);
-  TESON_TRY(const Progress progress, advance(nullptr));
+  TESON_TRY(const Progress progress, advance(&record));
+  if (progress.missing > missing_usual && progress.seconds >= pause_seconds_min) {
+    membership_.announce(fmt::format(
+        "cannot catch up beside training: its link ({:.3g} MB/s) carries less than one gradient "
+        "per step. Training pauses for about {:.1f} s while it copies the rest",
+        progress.bandwidth / 1e6, progress.seconds));
+  }
   // A device's transport moves the whole state sooner than sockets move half of it.
   return progress.has_donors && (!column.transport || progress.missing <= 0.5);
 }

@@ -17,7 +17,8 @@ class QuorumMembership final : public Membership {
   explicit QuorumMembership(quorum::MemberClient& client) : client_(client) {}
 
   Result<std::optional<quorum::Donors>> wait_donors() override { return client_.wait_donors(); }
-  void ask_to_enter(const std::string& notice) override { client_.ask_to_enter(notice); }
+  void ask_to_enter() override { client_.ask_to_enter(); }
+  void announce(const std::string& text) override { client_.announce(text); }
   Result<quorum::StartOrder> wait_start() override {
     // Ended by an order, a refusal, or the close that the worker's control actor and its parent's
     // death bring about.
@@ -72,8 +73,11 @@ class GroupMembership final : public Membership {
   Result<std::optional<quorum::Donors>> wait_donors() override {
     return group_.from_leader(leader_ ? leader_->wait_donors() : Membership::wait_donors());
   }
-  void ask_to_enter(const std::string& notice) override {
-    if (leader_) leader_->ask_to_enter(notice);
+  void ask_to_enter() override {
+    if (leader_) leader_->ask_to_enter();
+  }
+  void announce(const std::string& text) override {
+    if (leader_) leader_->announce(text);
   }
   Result<quorum::StartOrder> wait_start() override {
     TESON_TRY(const auto lost, group_.all_gather(take_lost()));

@@ -28,7 +28,8 @@ class Membership {
 
   /// Nothing: this rank does not follow, or no longer.
   virtual Result<std::optional<quorum::Donors>> wait_donors() { return std::nullopt; }
-  virtual void ask_to_enter(const std::string& /*notice*/) {}
+  virtual void ask_to_enter() {}
+  virtual void announce(const std::string& /*text*/) {}
 
   /// Blocks until there is an epoch to enter. `aborted`: this rank is to end; `invalid`: it was
   /// refused, for good.

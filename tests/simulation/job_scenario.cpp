@@ -297,10 +297,9 @@ void JobScenario::keep_going() {
 std::string JobScenario::summary() const {
   const auto& wanted = config_.cluster;
   return fmt::format(
-             "{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} resizes, {} sessions",
-             hosts_, broken_hosts_.size(), wanted.replicas, wanted.shards, config_.train.steps,
-             strikes_, resizes_, sessions_) +
-         traffic_;
+      "{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} resizes, {} sessions", hosts_,
+      broken_hosts_.size(), wanted.replicas, wanted.shards, config_.train.steps, strikes_, resizes_,
+      sessions_);
 }
 
 void JobScenario::tell(const std::string& line) {

@@ -28,7 +28,7 @@ namespace teson::simulation {
 class JobScenario {
  public:
   /// `folder`: an empty one, for all files. What the run is like follows from the seed.
-  /// With `replicas` it is a job of that size without faults, and the summary tells its traffic.
+  /// With `replicas` it is a job of that size without faults, whose traffic is counted.
   JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder,
               int replicas = 0);
 
@@ -39,6 +39,8 @@ class JobScenario {
   const std::vector<std::string>& faults() const { return faults_; }
   /// What the run was like, in a line.
   std::string summary() const;
+  /// Of a large job, in lines that each begin with a newline.
+  const std::string& traffic() const { return traffic_; }
   /// What was done to it, a line each.
   const std::string& story() const { return story_; }
 

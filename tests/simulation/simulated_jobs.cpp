@@ -43,6 +43,7 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas) {
             fmt::format("{}{:016x}: {}, {} turns, {:.1f} s", good ? "+" : "-",
                         scheduler.fingerprint(), scenario.summary(), scheduler.turns(),
                         to_seconds(scheduler.now().time_since_epoch()) - 3600);
+        text += scenario.traffic();
         for (const auto& fault : scenario.faults())
           text += "\n  " + fault;
         if (stuck) text += "\n  " + *stuck;

@@ -171,6 +171,8 @@ void JobScenario::strike_donor() {
   wait_until_after(trials_, trials_of_start * config_.cluster.shards, following_max);
   cluster_->signal(choose(before), SIGKILL);
   cluster_->wake_kernel();
+  ++strikes_;
+  struck_ = now();
 }
 
 void JobScenario::signal_run() {

@@ -75,6 +75,8 @@ class Bench:
     """A turn starts one side anew. It gives the seconds of a step, the seconds from the launch to
     the end of the first step, and the peak memory of the largest process."""
 
+    layout: tuple[str, ...] = ()  # overrides of JOB
+
     def __init__(self, case, asked, peer_python):
         self.case, self.asked, self.peer_python = case, asked, peer_python
         self.job = case.folder / "job.toml"
@@ -96,6 +98,7 @@ class Bench:
                 "env": {"TESON_SSH": str(cluster.ssh)},
             }
         sets = [f"batch.sequences={sequences}", f"train.steps={WARM_STEPS + self.asked.steps}"]
+        sets += self.layout
         name = f"run-{len(self.case.runs)}"
         began = time.monotonic()
         run = self.case.start(name, config=self.job, program=TESON.resolve(), sets=sets, **where)
@@ -151,15 +154,18 @@ class Bench:
         found = json.loads(answer)
         return found | {"first_step_s": found["first_step_at"] - began}
 
+    def own_sides(self, cluster):
+        return [OWN, *([OWN_ON_ONE_HOST] if cluster else [])]
+
     def compare(self, sequences, rounds, cluster=None):
         """Returns each side's turns. Each round begins with another side."""
-        sides = [OWN, *([OWN_ON_ONE_HOST] if cluster else [])]
+        sides = self.own_sides(cluster)
         sides += self.asked.peers if self.peer_python else []
         found = {side: [] for side in sides}
         for number in range(rounds):
             first = number % len(sides)
             for side in sides[first:] + sides[:first]:
-                if side in PEERS:
+                if side in self.asked.peers:
                     turn = self.peer_turn(side, sequences, cluster)
                 else:
                     turn = self.own_turn(sequences, cluster if side == OWN else None)
@@ -173,6 +179,11 @@ class Bench:
                 )
         return found
 
+    def compare_at_1gbit(self):
+        with Cluster(RANKS, self.case.folder) as cluster:
+            cluster.limit("1gbit")
+            return self.compare(self.asked.sequences, self.asked.rounds, cluster)
+
 
 def median(turns, key):
     return statistics.median(turn[key] for turn in turns)
@@ -182,9 +193,9 @@ def ratio(own, other, key):
     return statistics.median(mine[key] / theirs[key] for mine, theirs in zip(own, other))
 
 
-def figure(name, unit, found, key, peer):
+def figure(name, unit, found, key, peer, group="fsdp"):
     """The median of our turns, beside those of a peer if there is one."""
-    line = {"name": f"fsdp.{name}", "value": median(found[OWN], key), "unit": unit}
+    line = {"name": f"{group}.{name}", "value": median(found[OWN], key), "unit": unit}
     if peer:
         line |= {"peer": f"pytorch {peer}", "peer_value": median(found[peer], key)}
         line["ratio"] = ratio(found[OWN], found[peer], key)
@@ -213,9 +224,7 @@ def figures(bench):
     if "one_sequence" in asked.settings:
         yield from beside_best_and_fsdp2("one_sequence", bench.compare(1, 1), "peak_bytes")
     if "1gbit" in asked.settings:
-        with Cluster(RANKS, bench.case.folder) as cluster:
-            cluster.limit("1gbit")
-            found = bench.compare(asked.sequences, asked.rounds, cluster)
+        found = bench.compare_at_1gbit()
         yield from beside_best_and_fsdp2("1gbit", found, "tokens_per_s")
         share = ratio(found[OWN], found[OWN_ON_ONE_HOST], "tokens_per_s")
         yield {"name": "fsdp.1gbit.of_loopback", "value": share, "unit": ""}
@@ -250,8 +259,7 @@ def parse_arguments():
     return asked
 
 
-def main():
-    asked = parse_arguments()
+def report(asked, make_bench, figures):
     setup = subprocess.run(
         [HERE / "peers/setup", "fsdp"], stdout=subprocess.PIPE, text=True, check=False
     )
@@ -259,7 +267,7 @@ def main():
     case = Case(folder)
     try:
         for line in figures(
-            Bench(case, asked, setup.stdout.strip() if setup.returncode == 0 else None)
+            make_bench(case, asked, setup.stdout.strip() if setup.returncode == 0 else None)
         ):
             beside = (
                 f"   {line['peer']} {line['peer_value']:.4g} (ratio {line['ratio']:.3f})"
@@ -280,4 +288,4 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    report(parse_arguments(), Bench, figures)

@@ -26,6 +26,11 @@ def full() -> LlamaForCausalLM:
     return _llama(hidden=768, layers=14, feed_forward=2048, vocabulary=16384)
 
 
+def small() -> LlamaForCausalLM:
+    """25 million parameters, for bench_ddp.py."""
+    return _llama(hidden=384, layers=8, feed_forward=1024, vocabulary=16384)
+
+
 def tiny() -> LlamaForCausalLM:
     """For trying the benchmark itself."""
     return _llama(hidden=192, layers=2, feed_forward=256, vocabulary=16384)

@@ -1,4 +1,4 @@
-"""A rank that trains the model of bench_fsdp.py in PyTorch, with one thread.
+"""A rank that trains the model of bench_fsdp.py or bench_ddp.py in PyTorch, with one thread.
 
     run.py WAY SIZE SEQUENCES LENGTH WARM_STEPS STEPS
 
@@ -32,9 +32,14 @@ def loss_of(model):
     return lambda tokens: model(input_ids=tokens, labels=tokens).loss
 
 
-def ddp(model, _):
-    options = {"gradient_as_bucket_view": True, "forward_sync_buffers": False}
+def ddp(model, _, **options):
+    options |= {"gradient_as_bucket_view": True, "forward_sync_buffers": False}
     return model, loss_of(torch.nn.parallel.DistributedDataParallel(model, **options))
+
+
+def ddp_small_buckets(model, mesh):
+    """A slow link idles less between buckets of 4 MiB than between the default ones of 25."""
+    return ddp(model, mesh, bucket_cap_mb=4)
 
 
 def fsdp2(model, mesh):
@@ -77,7 +82,10 @@ def graph_trainer(model, mesh):
     return model, titan.TracedStep(model, loss_of(model), blocks_as_buckets(model), RANKS)
 
 
-WAYS = {way.__name__: way for way in (ddp, fsdp2, fsdp2_compiled, simple_fsdp, graph_trainer)}
+WAYS = {
+    way.__name__: way
+    for way in (ddp, ddp_small_buckets, fsdp2, fsdp2_compiled, simple_fsdp, graph_trainer)
+}
 
 
 def peak_memory():

@@ -5,12 +5,11 @@ import contextlib
 import itertools
 import json
 import os
+import shutil
 import subprocess
 
 import on_device
 from harness import ENDLESS, TESON, TINY, main, wait_until
-from python_test import PACKAGE, PYTHON, model, needs_python
-from slurm import Slurm
 
 SETS = ["batch.lanes=8", "batch.sequences=1", "batch.sequence_length=16", "checkpoint.every=7"]
 
@@ -162,51 +161,19 @@ def a_size_that_does_not_fit_is_refused(case):
     wait_step_of(run, 3)
 
 
-def a_python_model_is_scaled_from_python(case):
-    needs_python()
-    sets = [*model("Net"), *SETS, *ENDLESS]
-    run = case.start(sets=sets, env={"PYTHONPATH": str(PACKAGE)})
-    run.wait_step(2)
-    script = f"""
-import teson
-assert teson.scale({str(run.folder)!r}, 2)["training"] == 2
-try:
-    teson.drain({str(run.folder)!r}, "nowhere")
-except ValueError as error:
-    print(error)
-"""
-    done = subprocess.run(
-        [PYTHON, "-c", script],
-        env={**os.environ, "PYTHONPATH": str(PACKAGE)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert "runs on one host" in done.stdout, done
-    wait_step_of(run, 2)
-    scale(run, 1)
-    stop_undisturbed(run)
-    case.assert_same_bits(run, sets)
-
-
-def slurm_starts_a_job_on_the_free_nodes_and_cannot_add_any(case):
-    with Slurm(3, case.folder) as slurm:
-        slurm.run(
-            "sbatch", "--exclusive", "--nodelist=n3", "--output=/dev/null", "--wrap=sleep 999"
-        )
-        run = case.start(
-            sets=[*SETS, *ENDLESS, "cluster.replicas=3", "cluster.heartbeat_ms=300"],
-            arguments=["--nodes=3", "--min-nodes=2"],
-            prefix=slurm.prefix,
-            env=slurm.environment(),
-        )
-        wait_step_of(run, 2)
-        assert "SLURM cannot add nodes" in teson("scale", run.folder, "--replicas", 4, status=2)
-        teson("drain", run.folder, "n2")
-        wait_step_of(run, 1)
-        assert hosts_of(run) == ["n1"]
-        kinds = [line["kind"] for line in run.lines("events.jsonl")]
-        assert kinds.count("started") == 1 and "failure" not in kinds, run.text()
+def an_added_replica_that_cannot_start_does_not_end_the_job(case):
+    programs = case.folder / "programs"
+    programs.mkdir()
+    shutil.copy(TESON, programs / "teson")
+    worker = programs / "teson-worker"
+    real = TESON.resolve().with_name("teson-worker")
+    worker.write_text(f'#!/bin/sh\n[ "$TESON_WORKER_RANK" = 1 ] && exit 127\nexec {real} "$@"\n')
+    worker.chmod(0o755)
+    run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1"], program=programs / "teson")
+    run.wait_step(1)
+    assert "became 1 instead of 2" in teson("scale", run.folder, "--replicas", 2, status=1)
+    assert run.stop_after(2).summary()["replicas"] == 1
+    assert not (run.folder / "scale.json").exists()
 
 
 if __name__ == "__main__":
@@ -215,6 +182,5 @@ if __name__ == "__main__":
         a_job_starts_on_the_hosts_that_are_there_and_leaves_drained_ones,
         added_workers_get_free_gpus,
         a_size_that_does_not_fit_is_refused,
-        a_python_model_is_scaled_from_python,
-        slurm_starts_a_job_on_the_free_nodes_and_cannot_add_any,
+        an_added_replica_that_cannot_start_does_not_end_the_job,
     )

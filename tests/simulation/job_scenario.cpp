@@ -102,6 +102,7 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       random_({seed, 1}),
       size_random_({seed, 0x5ca1e}),
       is_resized_(replicas == 0 && seed % 3 == 1),
+      is_only_resized_(is_resized_ && seed % 9 == 4),
       folder_(std::move(folder)),
       is_large_(replicas > 0),
       donor_random_({seed, 7}),
@@ -123,9 +124,8 @@ void JobScenario::run() {
                                           {lighthouse, [this] { run_lighthouse(); }}});
   Thread resizer;
   if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
-  is_large_ ? count_traffic() : disturb();
+  if (!is_only_resized_) is_large_ ? count_traffic() : disturb();
   heal();
-  is_healed_ = true;
   const Instant limit = now() + finish_max;
   while (!end_ && now() < limit) {
     keep_going();

@@ -93,6 +93,7 @@ class JobScenario {
   CounterRandom random_;
   CounterRandom size_random_;
   const bool is_resized_;
+  const bool is_only_resized_;  ///< and never struck, so that check_resizes can be strict
   const std::filesystem::path folder_;
   const bool is_large_;
   CounterRandom donor_random_;
@@ -107,7 +108,6 @@ class JobScenario {
   std::function<void(const cluster::SizeRequest&)> resize_run_;
   std::vector<std::string> drained_;
   int resizes_ = 0;
-  bool is_healed_ = false;
   bool controller_stands_still_ = false;
   std::vector<int> agents_;  ///< by host: the last one's process
   Instant next_controller_{};

@@ -20,9 +20,10 @@ constexpr Duration resize_interval = std::chrono::milliseconds(400);
 
 void JobScenario::resize_at_random() {
   using enum cluster::SizeRequest::What;
+  const Instant limit = now() + std::chrono::minutes(1);
   for (std::uint64_t left = 1 + size_random_.below(resizes_max); left > 0 && !end_;) {
     sleep_for(sim::draw(size_random_, resize_interval));
-    if (is_healed_ && now() > struck_ + std::chrono::minutes(1)) return;
+    if (now() > limit) return;
     const auto living = cluster_->living();
     if (!resize_run_ || std::ranges::find(living, controller_) == living.end()) continue;
     --left;

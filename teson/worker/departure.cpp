@@ -12,9 +12,9 @@ namespace teson::worker {
 void Departure::operator()(const quorum::EpochRecord& epoch, std::int64_t step) const {
   using namespace std::chrono_literals;
   // The controller may not know yet that some of those who stay have died.
-  const auto holders = std::ranges::count_if(control.staying(), [&](std::uint64_t instance) {
-    return quorum::rank_of(epoch, instance) >= 0;
-  });
+  const auto staying = control.staying();
+  const auto holders = std::ranges::count_if(
+      staying, [&](std::uint64_t instance) { return quorum::rank_of(epoch, instance) >= 0; });
   if (holders < min_replicas || !links.leave_quorum(job::planned_leave, 200ms)) return;
   // The others go on while a checkpoint is finished here.
   while (!control.stopping()) {

@@ -73,7 +73,7 @@ BUGS = {
     "a replica that is still starting counts as a holder of the state": [
         ("teson/cluster/control/scaling.cpp", "if (slots[slot].state == training) commands.holders", "commands.holders"),
         ("teson/cluster/control/scaling.cpp", "if (!awaits_successors) remove(slot);", "remove(slot);"),
-        ("teson/worker/departure.cpp", "holders < min_replicas ||", "control.staying().empty() ||")],
+        ("teson/worker/departure.cpp", "holders < min_replicas ||", "staying.empty() ||")],
 }
 
 

@@ -24,6 +24,8 @@ namespace {
 constexpr std::uint64_t free_bytes_spare = 1U << 20;
 /// How often a folder that others change is listed again.
 constexpr int list_attempts_max = 5;
+/// An empty file in a checkpoint that a later audit has found clean.
+constexpr const char* audited_file_name = "audited";
 
 /// Everybody's value, by rank. Returns well on all of the team or on none.
 template <typename T>
@@ -194,10 +196,13 @@ struct Candidate {
   std::uint64_t bytes = 0;         ///< of its arrays
   std::int64_t steps_skipped = 0;  ///< from the first step on, up to it
   bool last_skipped = false;       ///< whether its own step was
+  std::int64_t audited_step = 0;
+
+  std::int64_t step() const { return static_cast<std::int64_t>(entry.id.step); }
 };
 
 Candidate candidate_of(const Entry& entry, const Reader& reader) {
-  Candidate candidate{.entry = entry};
+  Candidate candidate{.entry = entry, .audited_step = reader.audited_step()};
   for (const auto& section : reader.section_names())
     candidate.bytes += reader.section_bytes(section).value_or(0);
   const auto& meta = reader.meta();
@@ -230,6 +235,25 @@ std::size_t before_skips(const std::vector<Candidate>& candidates, std::size_t a
          candidates[at].steps_skipped > candidates[at + 1].steps_skipped)
     ++at;
   return at;
+}
+
+/// Where a failed audit would roll back to; candidates.size() if that is step 0.
+std::size_t newest_audited(const std::vector<Candidate>& candidates) {
+  std::size_t at = 0;
+  while (at < candidates.size() && candidates[at].step() > candidates.front().audited_step)
+    ++at;
+  return at;
+}
+
+/// A run that resumes from this one must not roll back further, since older ones are about to go.
+Result<void> mark_audited(Disk& disk, const Candidate& candidate) {
+  if (candidate.audited_step == candidate.step()) return {};
+  const fs::path mark = candidate.entry.path / audited_file_name;
+  // Another writer may have been quicker, here or in removing the checkpoint.
+  const auto made = disk.create(mark);
+  if (made) return disk.sync_folder(candidate.entry.path);
+  if (is_gone(mark) && !is_gone(candidate.entry.path)) return fail(made.error());
+  return {};
 }
 
 /// False if another writer was quicker.
@@ -321,6 +345,13 @@ const fs::path& Reader::path() const {
 }
 const Meta& Reader::meta() const {
   return manifest_->meta;
+}
+
+std::int64_t Reader::audited_step() const {
+  const auto step = static_cast<std::int64_t>(meta().step);
+  const auto found = meta().counters.find(audited_step_counter);
+  if (found == meta().counters.end() || !is_gone(path_ / audited_file_name)) return step;
+  return std::clamp<std::int64_t>(found->second, 0, step);
 }
 
 std::vector<std::string> Reader::section_names() const {
@@ -531,9 +562,11 @@ Result<std::vector<fs::path>> Store::remove_old(std::size_t keep) const {
     return fail(ErrorKind::invalid, "keep must be at least 1: the newest checkpoint always stays");
   TESON_TRY(const auto candidates, candidates_in(*this, true));
   const std::size_t before_trouble = before_skips(candidates, keep - 1);
+  const std::size_t audited = newest_audited(candidates);
+  if (audited < candidates.size()) TESON_TRY_VOID(mark_audited(disk_, candidates[audited]));
   std::vector<fs::path> removed;
   for (std::size_t i = keep; i < candidates.size(); ++i) {
-    if (i == before_trouble) continue;
+    if (i == before_trouble || i == audited) continue;
     const fs::path& path = candidates[i].entry.path;
     TESON_TRY(const bool discarded, discard(disk_, path));
     if (discarded) removed.push_back(path);
@@ -554,8 +587,13 @@ Result<std::vector<fs::path>> Store::make_room(std::uint64_t bytes) const {
   if (free_at_most < needed) return removed;
   // Counted instead of asked for: some file systems tell of freed room late.
   while (free < needed) {
+    const auto worth = [&](std::size_t at) {
+      return std::pair(at == newest_audited(candidates), at == before_skips(candidates, 0));
+    };
     std::size_t oldest = candidates.size() - 1;
-    if (oldest > 1 && before_skips(candidates, 0) == oldest) --oldest;
+    for (std::size_t at = oldest; at > 0; --at) {
+      if (worth(at) < worth(oldest)) oldest = at;
+    }
     const Candidate doomed = candidates[oldest];
     candidates.erase(candidates.begin() + static_cast<std::ptrdiff_t>(oldest));
     TESON_TRY_VOID(discard(disk_, doomed.entry.path).map([](bool) {}));

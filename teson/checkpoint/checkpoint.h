@@ -71,6 +71,9 @@ struct Skipped {
   std::string reason;
 };
 
+/// In Meta::counters of a run with audits: the step of the last clean one.
+inline constexpr const char* audited_step_counter = "audited_step";
+
 struct Manifest;
 struct PartialFolder;
 
@@ -88,6 +91,9 @@ class Reader {
 
   const std::filesystem::path& path() const;
   const Meta& meta() const;
+  /// The step up to which its history is trusted: that of the last clean audit before it, or its
+  /// own if the run has no audits or Store::remove_old has seen a later one.
+  std::int64_t audited_step() const;
   std::vector<std::string> section_names() const;
   /// nothing if there is no such section.
   std::optional<std::uint64_t> section_bytes(std::string_view name) const;
@@ -169,12 +175,13 @@ class Store {
   /// Removes all but the newest `keep` (at least 1) complete ones. Before it removes anything, the
   /// newest kept one is verified in every byte; damaged ones count for nothing, and stay. Where
   /// steps were skipped, the newest one from before them stays too, until `keep` in a row have been
-  /// written without another skip. Returns what was removed.
+  /// written without another skip. So does the newest one up to the last clean audit. Returns
+  /// what was removed.
   Result<std::vector<std::filesystem::path>> remove_old(std::size_t keep) const;
 
   /// Before a write of arrays of `bytes`: where the room is short, removes the oldest complete ones
-  /// until it will do, that from before skipped steps last and the newest never. Removes none where
-  /// all would not do. Returns what was removed.
+  /// until it will do, that from before skipped steps and then the audited one last, and the
+  /// newest never. Removes none where all would not do. Returns what was removed.
   Result<std::vector<std::filesystem::path>> make_room(std::uint64_t bytes) const;
 
   /// The newest complete one that no skipped steps led to: the state to go back to. None where all

@@ -460,6 +460,43 @@ TEST_F(CheckpointRoomTest, one_from_before_skipped_steps_goes_last) {
   EXPECT_EQ(steps(), (Steps{50, 40}));
 }
 
+SmallState audited_state(std::uint64_t step, std::int64_t audited_step) {
+  SmallState state = large_state(step);
+  state.meta.counters["audited_step"] = audited_step;
+  return state;
+}
+
+TEST_F(CheckpointRoomTest, the_newest_one_up_to_the_last_clean_audit_stays) {
+  const struct {
+    std::uint64_t step;
+    std::int64_t audited;
+    Steps left;
+  } saves[] = {{10, 0, {10}},      {20, 0, {20}},      {30, 25, {30, 20}},
+               {40, 25, {40, 20}}, {50, 45, {50, 40}}, {60, 60, {60}}};
+  for (const auto& each : saves) {
+    save(audited_state(each.step, each.audited), 1);
+    EXPECT_EQ(steps(), each.left) << "after step " << each.step;
+  }
+}
+
+TEST_F(CheckpointRoomTest, a_checkpoint_that_a_later_audit_covers_is_trusted_after_a_rollback) {
+  save(audited_state(20, 5), 1);
+  const fs::path path = large.list()->front().path;
+  EXPECT_EQ(Reader::open(path)->audited_step(), 5);
+  save(audited_state(30, 25), 1);
+  EXPECT_EQ(Reader::open(path)->audited_step(), 20);
+  save(large_state(40), 1);
+  EXPECT_EQ(Reader::open(large.list()->front().path)->audited_step(), 40);
+}
+
+TEST_F(CheckpointRoomTest, the_audited_one_goes_last_where_room_is_short) {
+  for (const std::uint64_t step : {10, 20, 30})
+    save(audited_state(step, 10), 2);
+  disk.capacity = 14'000'000;
+  save(audited_state(40, 10), 2);
+  EXPECT_EQ(steps(), (Steps{40, 30, 10}));
+}
+
 TEST_F(CheckpointTest, a_flipped_byte_in_the_newest_saves_the_older_from_removal) {
   write(SmallState(1));
   const auto path = write(SmallState(2)) / "weights-00000.bin";

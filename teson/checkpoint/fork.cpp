@@ -32,6 +32,8 @@ Result<void> fork_checkpoint(Disk& disk, const fs::path& source, const fs::path&
   TESON_TRY(Manifest manifest, decode_manifest(before));
   manifest.meta.incarnation = incarnation;
   manifest.meta.config_text = std::move(config_text);
+  // No rollback may go back past it, to other settings.
+  manifest.meta.counters.erase(audited_step_counter);
   TESON_TRY(const std::string after, encode_manifest(manifest));
   const Id id{incarnation, manifest.meta.step};
   // After an error, Store::clean_stale removes this folder.

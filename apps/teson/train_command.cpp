@@ -211,7 +211,7 @@ void add_train(CLI::App& app, int& status) {
           "--inject", arguments->session.faults,
           "Inject a fault: KIND:replica=R,step=S[,phase=compute|reduce|vote|apply|checkpoint] or "
           "KIND:every=DURATION,seed=N[,count=N]; KIND: kill, stop, segfault, exception, hang, nan, "
-          "bitflip. Repeatable")
+          "bitflip, miscompute. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
   add_debugging(*command, *arguments);

@@ -441,6 +441,9 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.grace_seconds", free, above(0, 3600), FIELD(cluster.grace_seconds),
           "Grace period after SIGTERM to finish the step and checkpoint. The default grows with "
           "their measured time; any other value is a fixed limit."),
+      key("cluster.audit_cost", plan, real(0, 1), FIELD(cluster.audit_cost),
+          "Fraction of step time spent on audits, which recompute sampled lanes on all replicas to "
+          "detect silent data corruption; 0 disables them."),
       key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
           "Steps between checkpoints, and so between validation losses; 0: none by steps."),
       key("checkpoint.interval", free, length(1, 32), FIELD(checkpoint.interval),

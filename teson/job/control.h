@@ -27,6 +27,7 @@ class RunObserver {
   /// The last checkpoint is about to be written, and nothing else goes on until it is.
   virtual void saving(std::int64_t step) = 0;
   virtual void states_differ(const StateReport& report) = 0;
+  virtual void audited(const AuditReport& report) = 0;
   virtual void slow(const SlowReport& report) = 0;
   virtual void checkpoint_damaged(const DamagedCheckpoint& report) = 0;
   virtual void starting(const StartReport& report) = 0;
@@ -42,7 +43,7 @@ class RunObserver {
                        &RunObserver::saving, &RunObserver::states_differ, &RunObserver::slow,
                        &RunObserver::checkpoint_damaged, &RunObserver::starting,
                        &RunObserver::listening, &RunObserver::entered, &RunObserver::finished,
-                       &RunObserver::failed, &RunObserver::left>;
+                       &RunObserver::failed, &RunObserver::left, &RunObserver::audited>;
 };
 
 /// Where the ranks of a replica group listen, by shard.

@@ -95,8 +95,9 @@ Result<Fault> fault_of(std::string_view text, FaultKind kind, const Arguments& a
     if (name == "seed" || name == "count")
       return wrong(text, fmt::format("\"{}\" goes with every=, not with step=", name));
   }
-  if (kind == FaultKind::nan && fault.phase != FaultPhase::compute) {
-    return wrong(text, "nan happens in phase compute only");
+  if ((kind == FaultKind::nan || kind == FaultKind::miscompute) &&
+      fault.phase != FaultPhase::compute) {
+    return wrong(text, fmt::format("{} happens in phase compute only", to_string(kind)));
   }
   return fault;
 }

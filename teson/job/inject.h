@@ -14,13 +14,14 @@
 namespace teson::job {
 
 enum class FaultKind : std::uint8_t {
-  kill,       ///< SIGKILL
-  stop,       ///< SIGSTOP: the process freezes, its sockets stay open
-  segfault,   ///< a crash in native code
-  exception,  ///< the step loop throws
-  hang,       ///< the step loop stops making progress, heartbeats go on
-  nan,        ///< the lane gradients of the step become NaN
-  bitflip,    ///< a bit of the weights or the optimizer's state changes
+  kill,        ///< SIGKILL
+  stop,        ///< SIGSTOP: the process freezes, its sockets stay open
+  segfault,    ///< a crash in native code
+  exception,   ///< the step loop throws
+  hang,        ///< the step loop stops making progress, heartbeats go on
+  nan,         ///< the lane gradients of the step become NaN
+  bitflip,     ///< a bit of the weights or the optimizer's state changes
+  miscompute,  ///< the host computes wrong gradients from this step on
 };
 enum class FaultPhase : std::uint8_t { compute, reduce, vote, apply, checkpoint };
 std::string_view to_string(FaultKind kind);
@@ -68,7 +69,7 @@ struct FaultPlan {
 
 /// From `--inject` texts: "kill:replica=1,step=20" with phase=compute|reduce|vote|apply|checkpoint,
 /// or "kill:every=15s,seed=7" with count=n. Kinds: kill, stop, segfault, exception,
-/// hang, nan, bitflip.
+/// hang, nan, bitflip, miscompute.
 /// Durations: ms, s, m. `invalid`, naming the part that is wrong.
 Result<FaultPlan> parse_faults(const std::vector<std::string>& texts);
 /// The texts again, for a worker's order; parse_faults gives the same plan.

@@ -107,6 +107,7 @@ std::string to_json(const EventRecord& record) {
   put(json, "commit_ms", record.commit_ms);
   put(json, "rejoin_ms", record.rejoin_ms);
   put(json, "loss", record.loss);
+  put(json, "audit_ms", record.audit_ms);
   return dump_json(json);
 }
 
@@ -165,6 +166,7 @@ Result<EventRecord> parse_event_record(std::string_view line) {
   record.commit_ms = fields.optional_real("commit_ms");
   record.rejoin_ms = fields.optional_real("rejoin_ms");
   record.loss = fields.optional_real("loss");
+  record.audit_ms = fields.optional_real("audit_ms");
   TESON_TRY_VOID(fields.check());
   return record;
 }

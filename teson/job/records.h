@@ -52,6 +52,7 @@ enum class EventKind : std::uint8_t {
   action,
   finished,
   rewound,
+  audit,
 };
 
 /// One line of events.jsonl. Fields that are not set are left out of the line.
@@ -68,6 +69,7 @@ struct EventRecord {
   std::optional<double> detect_ms, fence_ms, reconfigure_ms, commit_ms,
       rejoin_ms;               ///< see FailureLedger
   std::optional<double> loss;  ///< of an evaluation
+  std::optional<double> audit_ms;
 };
 
 /// Who computed a lane of a committed step, from which samples.

@@ -72,6 +72,22 @@ struct StateReport {
   std::vector<std::int32_t> replicas;  ///< those that differ from most; none if that is not known
 };
 
+/// An audit, in which all replicas computed the same wave (train/step/auditor.h).
+struct AuditReport {
+  struct Computed {
+    std::int32_t replica = 0;
+    std::uint64_t instance = 0;  ///< of its group's life
+    std::string host;            ///< of its first worker
+    std::uint64_t digest = 0;
+    std::uint64_t repeated = 0;  ///< the digest when it computed the wave a second time
+  };
+  std::uint64_t incarnation = 0;
+  std::int64_t step = 0;        ///< after which it took place
+  std::int64_t clean_step = 0;  ///< that of the last clean audit before it
+  Duration duration{};
+  std::vector<Computed> mismatch;  ///< of all replicas; empty if they agree
+};
+
 /// A damaged checkpoint that a rank passed over when it looked for the newest.
 struct DamagedCheckpoint {
   std::string path;

@@ -114,6 +114,21 @@ Json rewinds_of(const Run& run) {
   return rewinds;
 }
 
+Json audits_of(const Run& run) {
+  std::int64_t clean = 0;
+  Json failed = Json::array();
+  for (const auto& event : run.events) {
+    if (event.kind != job::EventKind::audit || !event.step) continue;
+    if (event.cause == "clean") {
+      ++clean;
+    } else {
+      failed.push_back(
+          {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"found", event.cause}});
+    }
+  }
+  return {{"clean", clean}, {"failed", std::move(failed)}};
+}
+
 // Over the steps for which it is known.
 Json median_of(const Run& run, double job::StepRecord::* field) {
   std::vector<double> values;
@@ -204,6 +219,7 @@ Json run_json(const Run& run, std::size_t points) {
   json["tflops"] = median_of(run, &job::StepRecord::tflops);
   json["mfu"] = median_of(run, &job::StepRecord::mfu);
   json["rewinds"] = rewinds_of(run);
+  json["audits"] = audits_of(run);
   json["time"] = time_of(run);
   return json;
 }

@@ -33,6 +33,7 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
       ledger_(replica),
       reducer_(replica, membership),
       voter_(replica, membership, options_),
+      auditor_(replica, membership, options_, gradients_, voter_),
       checkpointer_(replica, membership, options_),
       joiner_(replica, membership, options_.to_donors) {
   if (!options_.inject) options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
@@ -107,6 +108,8 @@ Result<void> Trainer::enter(const quorum::StartOrder& order) {
 // `epoch` is a copy, since its members' lanes change where one of them is slow.
 Result<void> Trainer::train_steps(Epoch epoch) {
   voter_.begin_epoch();
+  TESON_TRY_VOID(auditor_.begin_epoch(*column_.communicator, epoch, is_at_end()));
+  TESON_TRY_VOID(audit_if_due(epoch));
   const auto& state = replica_.state();
   const auto& train = replica_.config().train;
   // Whether the checkpoint of the base step is still to be written must be decided alike on all
@@ -168,6 +171,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
                       .apply_time = apply_time_};
   TESON_TRY(const auto outcome, voter_.vote(*column_.communicator, epoch, ballot));
   TESON_TRY_VOID(apply(outcome, epoch));
+  TESON_TRY_VOID(audit_if_due(epoch));
   after_step(epoch, outcome.checkpoint);
   return {};
 }
@@ -179,9 +183,11 @@ Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::i
     TESON_TRY_VOID(membership_.hold_lane(epoch.epoch, wave));
     const bool poison = options_.inject(replica_.state().step + 1, job::FaultPhase::compute);
     float* buffer = gradients_.begin_lane();
-    const bool overlaps = !poison && std::ranges::all_of(waves, [&](std::int32_t other) {
-      return other == wave || gradients_.holds(other);
-    });
+    const bool distort = options_.miscomputes(replica_.state().step + 1);
+    const bool overlaps =
+        !poison && !distort && std::ranges::all_of(waves, [&](std::int32_t other) {
+          return other == wave || gradients_.holds(other);
+        });
     TESON_TRY(auto* const listener,
               overlaps ? reducer_.overlap(column_, epoch, gradients_, wave) : nullptr);
     // Fenced or not, the wave is this group's to finish: it stays in the deal of the next epoch.
@@ -194,6 +200,7 @@ Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::i
     if (!membership_.votes() && stop_requested_) computed->totals.stops = 1;
     replica_.shard().buffer().write_totals(computed->totals, buffer);
     if (poison) replica_.shard().buffer().poison(buffer);
+    if (distort) replica_.shard().buffer().distort(buffer);
     gradients_.finish_lane(wave);
     ledger_.add_wave(wave, computed->lanes);
     membership_.add_progress();
@@ -251,6 +258,14 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
   record.epoch = static_cast<std::uint64_t>(epoch.epoch);
   record.skipped = applied.skipped;
   options_.events.committed(report);
+  return {};
+}
+
+Result<void> Trainer::audit_if_due(const Epoch& epoch) {
+  const Instant began = now();
+  TESON_TRY_VOID(auditor_.audit_if_due(*column_.communicator, epoch, is_at_end()));
+  membership_.set_phase(Phase::applying);
+  committed_ += now() - began;  // stragglers are judged by their steps alone
   return {};
 }
 

@@ -11,6 +11,7 @@
 #include "teson/train/recovery/checkpointer.h"
 #include "teson/train/recovery/joiner.h"
 #include "teson/train/replica.h"
+#include "teson/train/step/auditor.h"
 #include "teson/train/step/gradient_reducer.h"
 #include "teson/train/step/voter.h"
 #include "teson/train/trainer_options.h"
@@ -52,6 +53,10 @@ class Trainer {
   Result<void> run_step(Epoch& epoch);
   Result<void> compute_waves(const Epoch& epoch, const std::vector<std::int32_t>& waves);
   Result<void> apply(const quorum::Outcome& outcome, const Epoch& epoch);
+  Result<void> audit_if_due(const Epoch& epoch);
+  bool is_at_end() const {
+    return ended_ || replica_.state().step >= replica_.config().train.steps;
+  }
   void after_step(const Epoch& epoch, bool checkpoint_wanted);
   Result<void> finish(const Epoch& epoch);
   Result<void> write_final_checkpoint(const Epoch& epoch);
@@ -68,6 +73,7 @@ class Trainer {
   StepLedger ledger_;
   GradientReducer reducer_;
   Voter voter_;
+  Auditor auditor_;
   std::int64_t step_tokens_ = 0;  ///< that the sum covers
   Instant step_began_{};
   Instant committed_{};      ///< the step before

@@ -38,6 +38,9 @@ struct TrainerEvents {
   /// Weights or moments of some replicas are not those of the others. The epoch ends; whoever runs
   /// the job takes all of them back to a state from before.
   std::function<void(const job::StateReport&)> states_differ;
+  /// A clean audit, from the rank that speaks for the job; a mismatch, from every replica and again
+  /// in each later epoch, until the job is rolled back.
+  std::function<void(const job::AuditReport&)> audited;
   /// The others wait for a replica; from the rank that speaks for the job, again and again.
   std::function<void(const job::SlowReport&)> slow;
   /// The last checkpoint is about to be written, and nothing else goes on until it is.
@@ -58,6 +61,8 @@ struct TrainerOptions {
   std::optional<net::ChannelOptions> to_donors{};  ///< none: it follows nobody
   TrainerEvents events;
   InjectFault inject;
+  /// Whether an injected fault distorts the gradients that this rank computes in or after a step.
+  std::function<bool(std::int64_t step)> miscomputes = [](std::int64_t) { return false; };
 };
 
 }  // namespace teson::train

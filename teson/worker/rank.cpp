@@ -271,8 +271,11 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
   options.events = report_to(observer, rank.order, rank.origin);
   options.events.at_boundary = Departure{
       rank.order, rank.config.cluster.min_replicas, control, *rank.links, *rank.writer, observer};
-  options.inject = FaultInjector(std::move(plan), rank.paths.faults(), rank.order.replica,
-                                 [&rank](std::uint64_t key) { flip_bit(*rank.replica, key); });
+  const FaultInjector injector(std::move(plan), rank.paths.faults(), rank.order.replica,
+                               rank.order.socket_folder.empty(),
+                               [&rank](std::uint64_t key) { flip_bit(*rank.replica, key); });
+  options.inject = injector;
+  options.miscomputes = [injector](std::int64_t step) { return injector.miscomputes(step); };
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));
   control.begin(trainer, *rank.links);
   Result<void> ended;

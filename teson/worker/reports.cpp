@@ -26,6 +26,9 @@ train::TrainerEvents report_to(const actor::Actor<job::RunObserver>& observer,
   events.states_differ = [=](const job::StateReport& found) {
     (void)observer.cast<&job::RunObserver::states_differ>(found);
   };
+  events.audited = [=](const job::AuditReport& found) {
+    (void)observer.cast<&job::RunObserver::audited>(found);
+  };
   events.slow = [=](const job::SlowReport& found) {
     (void)observer.cast<&job::RunObserver::slow>(found);
   };

@@ -1,6 +1,6 @@
 # Whole jobs in simulations, a seed each: some in every test run, half an hour of fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
-add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
+add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp miscomputing.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
 set(seeds 100)

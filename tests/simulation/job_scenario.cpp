@@ -111,7 +111,7 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
-  if (is_large_) enlarge(replicas);
+  is_large_ ? enlarge(replicas) : plan_audits(seed);
 }
 
 void JobScenario::run() {
@@ -231,7 +231,9 @@ void JobScenario::run_worker() {
                                   std::size_t) -> Result<std::unique_ptr<train::Engine>> {
     const auto broken = broken_hosts_.find(scheduler_.process().host);
     if (broken != broken_hosts_.end() && broken->second) return fail(ErrorKind::invalid, "no GPU");
-    return std::make_unique<SmallEngine>([this](std::uint64_t steps) { compute(steps); });
+    return std::make_unique<SmallEngine>(
+        [this](std::uint64_t steps) { compute(steps); },
+        [this](std::uint64_t steps) { return miscomputes(steps); });
   };
   Duration& work = work_[scheduler_.process().number];
   exit_at_once(worker::run_rank(make_engine, &disk_, [&work] { return work; }));
@@ -297,9 +299,10 @@ void JobScenario::keep_going() {
 std::string JobScenario::summary() const {
   const auto& wanted = config_.cluster;
   return fmt::format(
-      "{} hosts, {} broken, {} x {} ranks, {} steps, {} strikes, {} resizes, {} sessions", hosts_,
-      broken_hosts_.size(), wanted.replicas, wanted.shards, config_.train.steps, strikes_, resizes_,
-      sessions_);
+      "{} hosts, {} broken, {} miscomputing, {} x {} ranks, {} steps, {} strikes, {} resizes, {} "
+      "sessions",
+      hosts_, broken_hosts_.size(), miscomputing_ ? 1 : 0, wanted.replicas, wanted.shards,
+      config_.train.steps, strikes_, resizes_, sessions_);
 }
 
 void JobScenario::tell(const std::string& line) {

@@ -78,6 +78,12 @@ class JobScenario {
   void resize_at_random();
   void undrain_if_needed();
   void check_resizes();
+  /// Decides whether the run has audits, and a host that miscomputes.
+  void plan_audits(std::uint64_t seed);
+  /// Whether the calling worker gets a pass wrong, which follows so many steps.
+  bool miscomputes(std::uint64_t steps);
+  /// Until the run knows who miscomputes. A strike before that might hide the host from audits.
+  void wait_for_verdict();
   /// Whoever runs the job has a controller and agents going.
   void keep_going();
 
@@ -118,6 +124,12 @@ class JobScenario {
   std::set<int> sick_hosts_;
   /// They never heal. Their workers report an invalid start if this is true, and else crash.
   std::map<int, bool> broken_hosts_;
+  struct Miscomputing {
+    std::uint64_t from_step = 0;
+    std::uint64_t passes_left = 0;  ///< of that step and later ones, before the victim's
+    std::optional<int> victim;      ///< a host, or a process if there is only one host
+  };
+  std::optional<Miscomputing> miscomputing_;
   int passes_ = 0;
   int trials_ = 0;                ///< passes before the first step of a worker
   std::map<int, Duration> work_;  ///< of each worker: the time of its passes

@@ -58,6 +58,15 @@ BUGS = {
          "replica.state().step = static_cast<std::int64_t>(meta.step) + 1;")],
     "a damaged checkpoint is not passed over": [
         ("teson/checkpoint/checkpoint.cpp", "      if (!is_damage(reader.error())) return", "      return")],
+    # Audits.
+    "the last steps are not audited": [
+        ("teson/train/step/auditor.cpp", "is_last || job_ends_ ? 1 : ", "")],
+    "a failed audit rolls back to the newest checkpoint": [
+        ("teson/cluster/control/controller_rollbacks.cpp", "begin_rollback(report.clean_step);", "begin_rollback(report.step);")],
+    "a host that miscomputes is used again": [
+        ("teson/cluster/control/controller_rollbacks.cpp", "if (has_others) system_->cordon_host(host);", "")],
+    "the checkpoint of the last clean audit is removed": [
+        ("teson/checkpoint/checkpoint.cpp", " || i == audited) continue;", ") continue;")],
     # Restarts.
     "nobody says that the workers of a dead controller are dead": [
         ("teson/cluster/control/controller_failures.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],

@@ -110,8 +110,11 @@ class Checks {
     const auto events = job::read_event_records(paths_.events());
     if (!events) return fault(events.error().message);
     std::vector<std::string> causes;
-    for (const auto& event : *events)
+    for (const auto& event : *events) {
       if (event.kind == job::EventKind::failure) causes.push_back(event.cause);
+      if (event.kind == job::EventKind::audit && event.cause != "clean" && expected_.audits_pass)
+        fault("an audit of healthy hosts has failed: " + event.cause);
+    }
     const auto forbid = [&](quorum::Cause cause) {
       if (std::count(causes.begin(), causes.end(), quorum::to_string(cause)) > 0)
         fault(fmt::format("a worker has failed for the cause {}, which nobody gave",

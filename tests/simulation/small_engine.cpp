@@ -23,7 +23,8 @@ std::int64_t slope(std::uint64_t sample, std::int64_t place, float weight) {
 
 }  // namespace
 
-SmallEngine::SmallEngine(Work work) : work_(std::move(work)) {
+SmallEngine::SmallEngine(Work work, Miscomputes miscomputes)
+    : work_(std::move(work)), miscomputes_(std::move(miscomputes)) {
   // Three blocks, so that ranks of a group have shards of their own. By name in another order.
   layout_.add("c", {4, 5}, false);
   layout_.add("a", {7}, false);
@@ -43,6 +44,8 @@ void SmallEngine::add_to(const train::FlatEntry& entry, const data::Batch& batch
       gradient[i] += static_cast<float>(slope(sample.index, i, weight));
     }
   }
+  const bool may_be_wrong = &entry == &layout_.entries[batch.step % layout_.entries.size()];
+  if (may_be_wrong && miscomputes_ && miscomputes_(batch.step)) gradient[entry.offset] += 1;
 }
 
 Result<float> SmallEngine::add_gradient(const data::Batch& batch, float* gradient) {

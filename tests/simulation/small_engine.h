@@ -17,7 +17,9 @@ class SmallEngine final : public train::Engine {
   /// `work`: called in each pass, with the number of steps before its own. Takes the time that a
   /// pass takes.
   using Work = std::function<void(std::uint64_t steps)>;
-  explicit SmallEngine(Work work);
+  /// `miscomputes`: called likewise; whether the pass gets its gradient wrong.
+  using Miscomputes = std::function<bool(std::uint64_t steps)>;
+  explicit SmallEngine(Work work, Miscomputes miscomputes = {});
 
   std::string execution_class() const override { return "small"; }
   const train::FlatLayout& layout() const override { return layout_; }
@@ -38,6 +40,7 @@ class SmallEngine final : public train::Engine {
   void add_to(const train::FlatEntry& entry, const data::Batch& batch, float* gradient) const;
 
   Work work_;
+  Miscomputes miscomputes_;
   train::FlatLayout layout_;
   std::vector<float> weights_;
 };

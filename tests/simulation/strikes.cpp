@@ -39,6 +39,7 @@ constexpr Duration disk_trouble_max = 2s;
 void JobScenario::disturb() {
   if (random_.below(4) == 0) break_host(1);
   keep_going();
+  if (miscomputing_) wait_for_verdict();
   if (config_.cluster.replicas > 2 && donor_random_.below(3) == 0) strike_donor();
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
@@ -217,7 +218,7 @@ void JobScenario::strike_host() {
 }
 
 void JobScenario::break_host(int host) {
-  if (std::ssize(broken_hosts_) >= spares_) return;
+  if (std::ssize(broken_hosts_) >= spares_ || miscomputing_) return;
   tell(fmt::format("host {} breaks for good", host));
   broken_hosts_.emplace(host, random_.below(2) == 0);
   count_healthy_hosts();
@@ -249,11 +250,11 @@ void JobScenario::strike_disk() {
   }
 }
 
-// Once, and not the only one.
+// Once, and not the only one, which it may be after a rollback.
 void JobScenario::damage_checkpoint() {
   checkpoint::SystemDisk disk;
   const auto entries = checkpoint::Store(job::checkpoint_dir(config_), disk).list();
-  if (damaged_ || !entries || entries->size() < 2) return;
+  if (damaged_ || miscomputing_ || !entries || entries->size() < 2) return;
   damaged_ = true;
   std::vector<std::filesystem::path> files;
   for (const auto& file : std::filesystem::directory_iterator(entries->front().path))

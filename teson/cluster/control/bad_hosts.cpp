@@ -78,6 +78,12 @@ Result<void> BadHosts::acquit_suspects(std::int64_t step) {
   return acquitted > 0 ? save() : Result<void>();
 }
 
+Result<void> BadHosts::acquit(const std::set<std::string>& hosts) {
+  reload();
+  std::erase_if(entries_, [&](const auto& entry) { return hosts.contains(entry.first); });
+  return save();
+}
+
 Result<void> BadHosts::save() {
   std::string text;
   for (const auto& [host, entry] : entries_)

@@ -36,6 +36,7 @@ class BadHosts {
   int suspects(std::int64_t step) const;
   /// It was the job's.
   Result<void> acquit_suspects(std::int64_t step);
+  Result<void> acquit(const std::set<std::string>& hosts);
 
  private:
   Result<void> save();

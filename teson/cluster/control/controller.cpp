@@ -57,6 +57,9 @@ class Controller::Observer final : public job::RunObserver {
   void states_differ(const job::StateReport& report) override {
     post([report](Controller& controller) { controller.on_states_differ(report); });
   }
+  void audited(const job::AuditReport& report) override {
+    post([report](Controller& controller) { controller.on_audit(report); });
+  }
   void slow(const job::SlowReport& report) override {
     post([report](Controller& controller) { controller.on_slow(report); });
   }
@@ -121,6 +124,7 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
       restarts_(config, hosts.count) {
   for (std::size_t replica = 0; replica < groups_.size(); ++replica)
     take_planned_fault(replica);
+  recall_rollback();
 }
 
 Controller::Group Controller::new_group() const {
@@ -218,6 +222,7 @@ job::RunEnd Controller::run() {
     hosts_->wait_for_copies();
     queue_.run_until(now());  // what is to be said of them
   }
+  if (mesh_) (void)finish_rollback();  // or else the next session does
   refuse_futile_requeue();
   settle_bad_hosts();
   if (end_->kind == job::EndKind::completed) measure_last_weights();
@@ -407,7 +412,10 @@ Result<void> Controller::start_workers() {
     }
     if (!joined) return {};
     hosts = std::move(*joined);
+    // A worker of the last session may still be writing a doubtful checkpoint.
+    if (clean_step_ && now() < began_ + orphans_end) return {};
   }
+  TESON_TRY_VOID(finish_rollback());
   TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder()));
   if (config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <chrono>
 #include <cstdint>
 #include <deque>
 #include <map>
@@ -17,6 +18,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
+#include "teson/cluster/control/audit_verdict.h"
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
@@ -80,6 +82,11 @@ class Controller {
   Result<JobSize> resize(const SizeRequest& request);
 
  private:
+  /// What is out of reach ends by itself after five heartbeats of a host's agent, and a while.
+  static constexpr Duration orphans_end = 6 * actor::default_heartbeat;
+  /// In a day. More failed audits end the run.
+  static constexpr std::size_t audit_rollbacks_max = 3;
+
   class Observer;
   /// A replica group: one process, or cluster.shards of them, which live and die together.
   struct Group {
@@ -151,6 +158,16 @@ class Controller {
   void on_listening(const job::ListeningReport& report);
   void on_entered(const job::EnteredReport& report);
   void on_states_differ(const job::StateReport& report);
+  void on_audit(const job::AuditReport& report);
+  std::vector<AuditEvidence> audit_evidence(const job::AuditReport& report) const;
+  void blame_hosts(const AuditVerdict& verdict, const std::string& reason);
+  void fail_for_audits(const std::string& reason);
+  /// No worker starts until finish_rollback has set the checkpoints after this step aside.
+  void begin_rollback(std::int64_t clean_step);
+  /// One that an earlier session left unfinished.
+  void recall_rollback();
+  /// Only while no worker lives.
+  Result<void> finish_rollback();
   void on_slow(const job::SlowReport& report);
   void on_lighthouse_unreachable(const Error& error);
   void on_lighthouse_reached();
@@ -243,7 +260,7 @@ class Controller {
   EventQueue& queue_;
   Scheduler* const scheduler_;
   const std::int64_t committed_before_;
-  const std::int64_t saved_before_;  ///< the step of the newest checkpoint at the start
+  std::int64_t saved_before_;  ///< the step of the newest checkpoint at the start, or a rollback
 
   std::shared_ptr<actor::detail::Launcher> launcher_;
   const Instant began_ = now();
@@ -262,6 +279,10 @@ class Controller {
   Instant look_at_sick_{};                     ///< next, for groups to move
   BadHosts bad_hosts_;
   FirstStart first_start_{config_.cluster.replicas, hosts_wanted_.count};
+  std::set<std::string> miscomputing_;    ///< hosts that audits have found faulty
+  std::set<std::string> audit_suspects_;  ///< those of the last failed audit, if it was undecided
+  actor::RestartBudget audit_rollbacks_{
+      {.restarts_max = audit_rollbacks_max, .window = std::chrono::hours(24)}};
   Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected
   Instant look_for_hosts_{};  ///< next
   Instant ask_scheduler_{};   ///< next, for hosts

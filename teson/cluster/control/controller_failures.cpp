@@ -20,8 +20,6 @@ constexpr int start_idle_limits_max = 30;
 constexpr int start_ratio_max = 10;
 // Whoever slept cannot say that others did nothing meanwhile.
 constexpr Duration idle_between_looks_max = std::chrono::seconds(1);
-// What is out of reach ends by itself after five heartbeats of a host's agent, and a while.
-constexpr Duration orphans_end = 6 * actor::default_heartbeat;
 
 std::string ends_often() {
   return fmt::format("its workers ended {} times within an hour", GroupRestarts::ends_on_host_max);
@@ -365,7 +363,7 @@ void Controller::on_states_differ(const job::StateReport& report) {
     tell(replica, ReplicaLifecycle::Dismissed{differs ? "its state differs from the others'"
                                                       : "goes back with the others"});
   }
-  clean_step_ = std::max(std::exchange(resumed_step_, 0), report.clean_step);
+  begin_rollback(std::max(std::exchange(resumed_step_, 0), report.clean_step));
   kill_all_groups();
 }
 

@@ -8,7 +8,6 @@
 
 #include "teson/base/random.h"
 #include "teson/cluster/control/controller.h"
-#include "teson/cluster/resume.h"
 
 namespace teson::cluster {
 namespace {
@@ -44,9 +43,7 @@ void Controller::restart_due_groups() {
           return group.life.phase() != ReplicaLifecycle::Phase::ended;
         }))
       return;
-    if (const auto kept = set_aside_after(config_, *std::exchange(clean_step_, {})); !kept)
-      return give_up("setting doubtful checkpoints aside: " + kept.error().message);
-    if (hosts_) hosts_->set_right();
+    if (const auto done = finish_rollback(); !done) return give_up(done.error().message);
   }
   if (auto restored = restore_sockets(); !restored)
     return give_up("starting a process again: " + restored.error().message);

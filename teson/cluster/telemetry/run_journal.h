@@ -74,6 +74,8 @@ class RunJournal {
   void placed(const std::string& host, const std::set<int>& replicas);
   /// A machine seems to be sick, or a replica on it hangs.
   void evidence(const std::string& host, std::optional<int> replica, const std::string& reason);
+  /// `outcome`: "clean", or what was found.
+  void audited(const job::AuditReport& report, const std::string& outcome);
   /// The others wait for a replica, which is on this machine.
   void slow(const job::SlowReport& report, const std::string& host);
   /// What shall be done about a replica group on this machine, or what was done: it begins there.

@@ -33,6 +33,14 @@ void RunJournal::evidence(const std::string& host, std::optional<int> replica,
                         : fmt::format("machine '{}' seems to be sick: {}", host, reason));
 }
 
+void RunJournal::audited(const job::AuditReport& report, const std::string& outcome) {
+  auto record = event(job::EventKind::audit);
+  record.step = report.step;
+  record.cause = outcome;
+  record.audit_ms = to_ms(report.duration);
+  write(record);
+}
+
 void RunJournal::slow(const job::SlowReport& report, const std::string& host) {
   const std::string how = fmt::format(
       "slow: its steps take {:.1f} times as long as those of the others, most of it in "

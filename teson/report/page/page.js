@@ -213,6 +213,15 @@ function rewindTable() {
   return rows.length ? make('section', {}, make('h2', {textContent: 'Rewinds'}), make('table', {}, ...rows)) : null;
 }
 
+function auditTable() {
+  const rows = runs.flatMap((run, index) => run.audits.failed.map(audit => make('tr', {},
+    make('td', {title: audit.time}, several ? dot(index) : null, `after step ${audit.step.toLocaleString('en')}`),
+    make('td', {className: 'left wide', textContent: audit.found}))));
+  const audits = runs.reduce((sum, run) => sum + run.audits.clean, rows.length);
+  const title = `Silent data corruption: ${rows.length} of ${audits.toLocaleString('en')} audits failed`;
+  return rows.length ? make('section', {}, make('h2', {textContent: title}), make('table', {}, ...rows)) : null;
+}
+
 function configuration() {
   if (!several) {
     return make('section', {}, make('details', {}, make('summary', {textContent: 'Configuration'}), make('pre', {textContent: data.configuration})));
@@ -244,6 +253,7 @@ document.querySelector('main').append(...[
   several ? timeSection() : null,
   make('section', {}, make('h2', {textContent: 'Replicas'}), ...runs.map(replicas)),
   rewindTable(),
+  auditTable(),
   failureTable(),
   configuration(),
 ].filter(part => part));

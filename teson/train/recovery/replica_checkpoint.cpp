@@ -34,6 +34,8 @@ checkpoint::Meta checkpoint_meta(const Replica& replica) {
   meta.counters = {{"tokens", replica.state().tokens},
                    {"updates", replica.state().updates},
                    {"skipped_in_a_row", replica.state().skipped_in_a_row}};
+  if (const auto audited = replica.state().audited_step)
+    meta.counters[checkpoint::audited_step_counter] = *audited;
   for (const auto& entry : replica.engine().layout().entries) {
     meta.parameters.push_back({entry.name, static_cast<std::uint64_t>(entry.offset),
                                static_cast<std::uint64_t>(entry.elements), entry.shape});
@@ -174,6 +176,7 @@ Result<void> load_checkpoint(Replica& replica, const checkpoint::Reader& checkpo
   TESON_TRY(replica.state().tokens, counter_of(checkpoint, "tokens"));
   TESON_TRY(replica.state().updates, counter_of(checkpoint, "updates"));
   TESON_TRY(replica.state().skipped_in_a_row, counter_of(checkpoint, "skipped_in_a_row"));
+  replica.state().audited_step = checkpoint.audited_step();
   return {};
 }
 

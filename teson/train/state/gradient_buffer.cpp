@@ -35,4 +35,12 @@ void GradientBuffer::poison(float* buffer) const {
   if (shard_elements_ > 0) arrays_.write({&nan, 1}, buffer);
 }
 
+void GradientBuffer::distort(float* buffer) const {
+  if (shard_elements_ == 0) return;
+  float value = 0;
+  arrays_.read(buffer, {&value, 1});
+  value += 1;
+  arrays_.write({&value, 1}, buffer);
+}
+
 }  // namespace teson::train

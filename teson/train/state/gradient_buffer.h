@@ -27,6 +27,8 @@ class GradientBuffer {
   void write_totals(const Totals& totals, float* buffer) const;
   /// Makes the gradient non-finite, unless the shard is empty.
   void poison(float* buffer) const;
+  /// Makes the gradient wrong, as faulty hardware would, unless the shard is empty.
+  void distort(float* buffer) const;
 
  private:
   Arrays& arrays_;

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -22,6 +23,9 @@ struct TrainingState {
   /// For each entry of Engine::used, the updates in which it had no gradient. AdamW's bias
   /// correction counts only the others.
   std::vector<std::int64_t> missed_updates;
+  /// The step of the last clean audit, up to which the history is trusted; unset without audits.
+  /// Joiners get it from Auditor::begin_epoch.
+  std::optional<std::int64_t> audited_step;
 };
 
 }  // namespace teson::train

@@ -41,7 +41,7 @@ class Voter {
 
   /// Also moves lanes away from stragglers, in `epoch`.
   Result<quorum::Outcome> vote(comm::Communicator& column, Epoch& epoch, const Ballot& ballot);
-  /// Compares the state after the last step, which no vote covers.
+  /// Compares the whole state after the latest step, which no vote has covered yet.
   Result<void> compare_last_states(comm::Communicator& column, const Epoch& epoch);
 
   /// Of the last ballot's sum. It is computed while the votes travel.

@@ -1,0 +1,147 @@
+#include "teson/train/step/auditor.h"
+
+#include <algorithm>
+#include <bit>
+#include <functional>
+#include <span>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/base/clock.h"
+#include "teson/base/hash.h"
+#include "teson/base/random.h"
+#include "teson/quorum/deal.h"
+#include "teson/train/step/audit_schedule.h"
+
+namespace teson::train {
+
+template <typename T>
+Result<std::vector<T>> Auditor::from_members(comm::Communicator& column, const T& own) const {
+  membership_.set_phase(quorum::Phase::waiting_for_peers);
+  Result<std::vector<T>> all = std::vector<T>(static_cast<std::size_t>(column.size()));
+  if (replica_.group().leads()) {
+    const auto gathered =
+        column
+            .all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(*all)))
+            .wait();
+    if (!gathered) all = Failure(gathered.error());
+  }
+  return replica_.group().from_leader(std::move(all));
+}
+
+bool Auditor::is_on(const Epoch& epoch) const {
+  return replica_.config().cluster.audit_cost > 0 && membership_.votes() &&
+         (epoch.replicas_expected > 1 || epoch.members.size() > 1 || has_audited_);
+}
+
+Result<void> Auditor::begin_epoch(comm::Communicator& column, const Epoch& epoch, bool is_last) {
+  if (mismatch_) return report_mismatch();
+  TrainingState& state = replica_.state();
+  if (!is_on(epoch)) {
+    state.audited_step.reset();
+    return {};
+  }
+  struct Known {
+    std::int64_t audited_step = -1;
+    std::int32_t has_audited = 0;
+    std::int32_t job_ends = 0;
+  };
+  TESON_TRY(const auto members,
+            from_members(column, Known{.audited_step = state.audited_step.value_or(-1),
+                                       .has_audited = has_audited_ ? 1 : 0,
+                                       .job_ends = is_last ? 1 : 0}));
+  const auto audited = std::ranges::max(members, {}, &Known::audited_step).audited_step;
+  // What was trained without audits is trusted.
+  state.audited_step = audited < 0 ? state.step : std::min(audited, state.step);
+  has_audited_ = std::ranges::any_of(members, &Known::has_audited);
+  job_ends_ = std::ranges::any_of(members, &Known::job_ends);
+  return {};
+}
+
+Result<void> Auditor::audit_if_due(comm::Communicator& column, const Epoch& epoch, bool is_last) {
+  const TrainingState& state = replica_.state();
+  // The gradient buffers of an interrupted step are in use.
+  if (!is_on(epoch) || epoch.members.size() < 2 || quorum::is_interrupted(epoch, state.step + 1))
+    return {};
+  const std::int64_t interval =
+      is_last || job_ends_ ? 1 : audit_interval(replica_.config().cluster.audit_cost, epoch);
+  if (has_audited_ && state.step - state.audited_step.value_or(0) < interval) return {};
+  return audit(column, epoch);
+}
+
+Result<void> Auditor::audit(comm::Communicator& column, const Epoch& epoch) {
+  TrainingState& state = replica_.state();
+  const Instant began = now();
+  TESON_TRY(const auto found, digests(column));
+  job::AuditReport report{.incarnation = epoch.incarnation,
+                          .step = state.step,
+                          .clean_step = state.audited_step.value_or(0),
+                          .duration = now() - began};
+  if (std::ranges::adjacent_find(found, std::not_equal_to()) == found.end()) {
+    has_audited_ = true;
+    state.audited_step = state.step;
+    if (column.rank() == 0 && options_.events.audited) options_.events.audited(report);
+    return {};
+  }
+  for (std::size_t rank = 0; rank < found.size(); ++rank) {
+    const quorum::Member& member = epoch.members[rank];
+    report.mismatch.push_back({.replica = member.id.replica,
+                               .instance = member.id.instance,
+                               .host = member.host,
+                               .digest = found[rank],
+                               .repeated = found[rank]});
+  }
+  mismatch_ = std::move(report);
+  // The mismatch is reported even if the faulty replica does not survive its examination.
+  const auto examined = examine_mismatch(column, epoch);
+  const auto reported = report_mismatch();
+  return examined ? reported : examined;
+}
+
+Result<void> Auditor::examine_mismatch(comm::Communicator& column, const Epoch& epoch) {
+  // A bit flip in the weights also changes the gradient. Its report goes first, and so counts.
+  TESON_TRY_VOID(voter_.compare_last_states(column, epoch));
+  TESON_TRY(const auto repeated, digests(column));
+  for (std::size_t rank = 0; mismatch_ && rank < repeated.size(); ++rank)
+    mismatch_->mismatch[rank].repeated = repeated[rank];
+  return {};
+}
+
+Result<void> Auditor::report_mismatch() const {
+  if (mismatch_ && options_.events.audited) options_.events.audited(*mismatch_);
+  return fail(ErrorKind::aborted, "the replicas computed different gradients in an audit");
+}
+
+Result<std::vector<std::uint64_t>> Auditor::digests(comm::Communicator& column) {
+  membership_.set_phase(quorum::Phase::compute);
+  const auto own = own_digest(gradients_.begin_lane());
+  gradients_.drop_lane();
+  TESON_TRY_VOID(own);
+  TESON_TRY(const auto shards, replica_.group().all_gather(*own));
+  return from_members(column, hash64(std::as_bytes(std::span(shards))));
+}
+
+// It takes the samples of the step just committed, since there may be none after the last step.
+Result<std::uint64_t> Auditor::own_digest(float* gradient) const {
+  const job::Config& config = replica_.config();
+  const Group& group = replica_.group();
+  const std::int64_t step = std::max<std::int64_t>(replica_.state().step, 1);
+  const int lane =
+      audited_wave(config.train.seed, step, replica_.waves()) * group.size() + group.rank();
+  const int microbatches = config.batch.microbatches;
+  std::uint64_t losses = 0;
+  for (int microbatch = 0; microbatch < microbatches; ++microbatch) {
+    TESON_TRY(const auto batch, replica_.samples().read(step - 1, lane, microbatch));
+    const auto loss = replica_.store().add_gradient(
+        {.batch = batch, .first = microbatch == 0, .last = microbatch + 1 == microbatches},
+        gradient);
+    if (!loss) return fail(loss.error().in(fmt::format("lane {} of step {}", lane, step)));
+    losses = mix({losses, std::bit_cast<std::uint32_t>(*loss)});
+    membership_.add_progress();
+  }
+  if (options_.miscomputes(replica_.state().step)) replica_.shard().buffer().distort(gradient);
+  return mix({losses, digest_of(replica_.arrays(), {gradient, replica_.shard().elements()})});
+}
+
+}  // namespace teson::train

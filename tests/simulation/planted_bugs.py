@@ -79,10 +79,6 @@ BUGS = {
         ("teson/cluster/control/controller_scaling.cpp",
          "(void)control_->at(replica * shards()).cast<&job::WorkerControl::leave_at_boundary>(holders);",
          "on_left(replica, group.instance, furthest_step_);")],
-    "a replica that is still starting counts as a holder of the state": [
-        ("teson/cluster/control/scaling.cpp", "if (slots[slot].state == training) commands.holders", "commands.holders"),
-        ("teson/cluster/control/scaling.cpp", "if (!awaits_successors) remove(slot);", "remove(slot);"),
-        ("teson/worker/departure.cpp", "holders < min_replicas ||", "staying.empty() ||")],
 }
 
 

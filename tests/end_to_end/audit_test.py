@@ -56,11 +56,13 @@ def bad_hosts(run):
 def the_run_goes_back_to_the_checkpoint_before_the_last_clean_audit(case):
     run = case.train(sets=SETS + THREE, inject=FAULT)
     wrong = f"replica 1 on '{events(run, 'placed')[0]['host']}' computed a wrong gradient"
-    # The workers audit again when they have restarted from step 4.
+    # The checkpoint of step 4 is skipped if that of step 2 is still being written.
+    first = [line for line in events(run, "checkpoint") if "inc-000001-" in line["cause"]]
+    back = max((line["step"] for line in first if line["step"] <= 5), default=0)
     assert audits(run) == [
         *((step, "clean") for step in (0, 5)),
         (10, wrong),
-        *((step, "clean") for step in (4, 9, 14, 18)),
+        *((step, "clean") for step in (*range(back, 18, 5), 18)),
     ]
     assert wrong in run.text()
     assert json.dumps(wrong) in (run.folder / "report.html").read_text()

@@ -163,7 +163,6 @@ struct ClusterSection {
       true;  ///< false: fixed membership, no quorum, no vote, no fencing; a failure ends the run
   double grace_seconds = 10;  ///< from SIGTERM to the end of all, at most
   double audit_cost = 0.005;  ///< fraction of step time spent recomputing waves; 0: no audits
-  int max_replicas = 0;       ///< the most that the job may grow to; 0: no limit
 };
 
 struct CheckpointSection {

@@ -137,7 +137,7 @@ class Engine:
         with torch.autograd.set_multithreading_enabled(False):
             if self.sharding:
                 self.sharding.begin_backward(loss)
-            if listener and count:
+            if listener and count and self.has_route:
                 report = partial(self.library.teson_report_final, ctypes.c_void_p(listener))
                 reporting_backward(loss, self.weights.trained, self.gradients, lambda index: report(ctypes.c_size_t(index)))
             else:

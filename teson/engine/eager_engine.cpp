@@ -5,7 +5,6 @@
 #include <ATen/core/grad_mode.h>
 
 #include "teson/engine/device/device_store.h"
-#include "teson/engine/watched_backward.h"
 
 namespace teson::engine {
 namespace {
@@ -17,17 +16,16 @@ class EagerEngine final : public TorchEngine {
       : TorchEngine(settings, std::move(parameters)), loss_sum_(std::move(loss_sum)) {}
 
   Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
-    return run(batch, gradient, [](const at::Tensor& loss) { loss.backward(); });
-  }
-
-  Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
-                                        train::GradientListener& listener) override {
-    return run(batch, gradient, [&](const at::Tensor& loss) {
-      watched_backward(loss, parameters(), [&](std::size_t entry) {
-        parameters().collect_gradient(entry);
-        listener.on_final_entry(layout(), entry);
-      });
-    });
+    try {
+      seed(batch);
+      parameters().bind_gradients(gradient);
+      const at::Tensor loss = loss_sum_(input_of(batch).to(device()), true);
+      loss.backward();
+      parameters().collect_gradients();
+      return loss.item<float>();
+    } catch (const std::exception& error) {
+      return from_torch("forward and backward pass", error);
+    }
   }
 
   Result<float> loss(const data::Batch& batch) override {
@@ -46,20 +44,6 @@ class EagerEngine final : public TorchEngine {
   }
 
  private:
-  Result<float> run(const data::Batch& batch, float* gradient,
-                    const std::function<void(const at::Tensor& loss)>& backward) {
-    try {
-      seed(batch);
-      parameters().bind_gradients(gradient);
-      const at::Tensor loss = loss_sum_(input_of(batch).to(device()), true);
-      backward(loss);
-      parameters().collect_gradients();
-      return loss.item<float>();
-    } catch (const std::exception& error) {
-      return from_torch("forward and backward pass", error);
-    }
-  }
-
   LossSum loss_sum_;
 };
 

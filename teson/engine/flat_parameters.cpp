@@ -137,23 +137,19 @@ void FlatParameters::bind_gradients(float* buffer) {
 }
 
 void FlatParameters::collect_gradients() {
-  for (std::size_t entry = 0; entry < parameters_.size(); ++entry)
-    collect_gradient(entry);
-}
-
-void FlatParameters::collect_gradient(std::size_t entry) {
   TESON_CHECK(gradients_.size() == parameters_.size());
   at::NoGradGuard no_grad;
-  at::Tensor& gradient = parameters_[entry].mutable_grad();
-  if (compute_ == at::kFloat) {
-    // Autograd adds in place to a gradient that is there; were it ever to replace one, the buffer
-    // would stay empty unnoticed.
-    TESON_CHECK(
-        gradient.defined() && gradient.const_data_ptr() == gradients_[entry].const_data_ptr(),
-        layout_.entries[entry].name);
-  } else if (gradient.defined()) {
-    gradients_[entry].add_(gradient);
-    gradient.reset();
+  for (std::size_t i = 0; i < parameters_.size(); ++i) {
+    at::Tensor& gradient = parameters_[i].mutable_grad();
+    if (compute_ == at::kFloat) {
+      // Autograd adds in place to a gradient that is there; were it ever to replace one, the buffer
+      // would stay empty unnoticed.
+      TESON_CHECK(gradient.defined() && gradient.const_data_ptr() == gradients_[i].const_data_ptr(),
+                  layout_.entries[i].name);
+    } else if (gradient.defined()) {
+      gradients_[i].add_(gradient);
+      gradient.reset();
+    }
   }
 }
 

@@ -79,10 +79,6 @@ class FlatParameters {
   void bind_gradients(float* buffer);
   /// Call after every backward(). Also makes sure that the gradients are where they belong.
   void collect_gradients();
-  /// The same for one entry of the layout, whose gradient is final before backward() returns.
-  void collect_gradient(std::size_t entry);
-  /// The module's leaves, by entry of the layout.
-  const std::vector<at::Tensor>& leaves() const { return parameters_; }
 
  private:
   FlatParameters() = default;

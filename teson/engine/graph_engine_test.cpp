@@ -219,28 +219,26 @@ struct Reports final : train::GradientListener {
   bool was_first_layer_zero_at_last_layer = false;
 };
 
-TEST(GraphEngine, and_the_eager_one_report_each_gradient_once_it_is_final) {
+TEST(GraphEngine, reports_each_gradient_once_it_is_final) {
   const data::Batch batch = batch_of(2, 17, 1);
-  for (const auto kind : {job::EngineKind::graph, job::EngineKind::eager}) {
-    for (const bool tied : {false, true}) {
-      job::Config config;
-      config.model.layers = 2;
-      config.model.tied_head = tied;
-      config.train.compute = tied ? job::Compute::bf16 : job::Compute::fp32;
-      const auto engine = make(config, kind);
-      std::vector<float> expected = zeros(*engine);
-      const float loss = engine->add_gradient(batch, expected.data()).value();
-      Reports reports(*engine);
-      const auto* const first = engine->layout().find("model.layers.0.mlp.up_proj.weight");
-      const auto* const last = engine->layout().find("model.layers.1.mlp.up_proj.weight");
-      reports.first_layer = static_cast<std::size_t>(first->offset);
-      reports.last_layer_end = static_cast<std::size_t>(last->offset + last->elements);
-      EXPECT_EQ(engine->add_and_report_gradient(batch, reports.running.data(), reports).value(),
-                loss);
-      EXPECT_EQ(reports.taken, expected);
-      EXPECT_NE(expected[reports.first_layer], 0);
-      EXPECT_TRUE(reports.was_first_layer_zero_at_last_layer);
-    }
+  for (const bool tied : {false, true}) {
+    job::Config config;
+    config.model.layers = 2;
+    config.model.tied_head = tied;
+    config.train.compute = tied ? job::Compute::bf16 : job::Compute::fp32;
+    const auto engine = make(config, job::EngineKind::graph);
+    std::vector<float> expected = zeros(*engine);
+    const float loss = engine->add_gradient(batch, expected.data()).value();
+    Reports reports(*engine);
+    const auto* const first = engine->layout().find("model.layers.0.mlp.up_proj.weight");
+    const auto* const last = engine->layout().find("model.layers.1.mlp.up_proj.weight");
+    reports.first_layer = static_cast<std::size_t>(first->offset);
+    reports.last_layer_end = static_cast<std::size_t>(last->offset + last->elements);
+    EXPECT_EQ(engine->add_and_report_gradient(batch, reports.running.data(), reports).value(),
+              loss);
+    EXPECT_EQ(reports.taken, expected);
+    EXPECT_NE(expected[reports.first_layer], 0);
+    EXPECT_TRUE(reports.was_first_layer_zero_at_last_layer);
   }
 }
 

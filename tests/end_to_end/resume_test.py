@@ -223,9 +223,10 @@ def a_run_ends_when_its_time_is_over(case):
     sets = SETS + ["optimizer.warmup_steps=0"]
     # The limit holds however little was done. The rest needs a session that has trained a while.
     for seconds in (4, 16, 64):
+        began = time.monotonic()  # --time counts from the start of the command, the summary from the end of its preparations
         run = case.train(sets=sets, arguments=["--steps", "100000", "--time", f"{seconds}s"])
         summary = run.summary()
-        assert summary["status"] == "stopped" and "--time" in summary["reason"] and summary["seconds"] >= seconds, summary
+        assert summary["status"] == "stopped" and "--time" in summary["reason"] and time.monotonic() - began >= seconds, summary
         if "steps that are left" in run.text():
             break
     assert 0 < summary["steps"] < 100000, summary

@@ -69,6 +69,11 @@ void Controller::on_actor_failure(const actor::ActorFailure& failure) {
   // Without its observer the run would go on, and nobody would hear of its end. A worker without
   // its control actor trains on, but cannot be asked to stop.
   if (failure.proc == 0) return end({.kind = job::EndKind::failed, .reason = text});
+  // Such a worker never gets its order, and would wait forever.
+  if (failure.name == "control" && failure.error.kind == ErrorKind::invalid) {
+    return give_up(text + ". Rebuild the worker program against this version of Tesón",
+                   /*users_mistake=*/true);
+  }
   journal_.warning(text);
 }
 

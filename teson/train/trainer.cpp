@@ -42,7 +42,7 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
 }
 
 Result<void> Trainer::run() {
-  TESON_TRY_VOID(joiner_.follow());
+  TESON_TRY_VOID(joiner_.follow(options_.events.following));
   while (true) {
     membership_.set_phase(Phase::idle);
     TESON_TRY(const auto order, membership_.wait_start());
@@ -234,7 +234,8 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
   }
   if (options_.donor != nullptr) {
     const bool is_last = ended_ || state.step == replica_.config().train.steps;
-    options_.donor->after_update(reducer_.sum(), applied.update, is_last);
+    options_.donor->after_update(reducer_.sum(), applied.update, is_last,
+                                 [this] { membership_.add_progress(); });
   }
   gradients_.clear();
   if (!options_.events.committed) return {};

@@ -32,6 +32,8 @@ struct TrainerEvents {
   std::function<void(const job::StepReport&)> committed;
   /// All members have committed this step, and the next one is about to begin.
   std::function<void(const quorum::EpochRecord&, std::int64_t step)> at_boundary;
+  /// This rank follows the members, who have committed this step. Called again and again.
+  std::function<void(std::int64_t step)> following;
   /// This rank has the state and is about to work in this epoch.
   std::function<void(std::int64_t epoch, bool was_learner)> entered;
   std::function<void(std::int64_t step, const Error& error)> checkpoint_skipped;

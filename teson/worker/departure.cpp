@@ -10,12 +10,20 @@
 namespace teson::worker {
 
 void Departure::operator()(const quorum::EpochRecord& epoch, std::int64_t step) const {
-  using namespace std::chrono_literals;
   // The controller may not know yet that some of those who stay have died.
   const auto staying = control.staying();
   const auto holders = std::ranges::count_if(
       staying, [&](std::uint64_t instance) { return quorum::rank_of(epoch, instance) >= 0; });
-  if (holders < min_replicas || !links.leave_quorum(job::planned_leave, 200ms)) return;
+  if (holders >= min_replicas) leave(step);
+}
+
+void Departure::operator()(std::int64_t step) const {
+  if (!control.staying().empty()) leave(step);
+}
+
+void Departure::leave(std::int64_t step) const {
+  using namespace std::chrono_literals;
+  if (!links.leave_quorum(job::planned_leave, 200ms)) return;
   // The others go on while a checkpoint is finished here.
   while (!control.stopping()) {
     const auto waited = writer.wait(100ms);

@@ -23,6 +23,11 @@ struct Departure {
 
   /// All members of `epoch` have committed `step`. If the replica leaves, this ends the process.
   void operator()(const quorum::EpochRecord& epoch, std::int64_t step) const;
+  /// The same for a follower, which nobody needs.
+  void operator()(std::int64_t step) const;
+
+ private:
+  void leave(std::int64_t step) const;
 };
 
 }  // namespace teson::worker

@@ -269,8 +269,10 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
     return rank.links->connect(record, own_rank);
   };
   options.events = report_to(observer, rank.order, rank.origin);
-  options.events.at_boundary = Departure{
+  const Departure departure{
       rank.order, rank.config.cluster.min_replicas, control, *rank.links, *rank.writer, observer};
+  options.events.at_boundary = departure;
+  options.events.following = departure;
   const FaultInjector injector(std::move(plan), rank.paths.faults(), rank.order.replica,
                                rank.order.socket_folder.empty(),
                                [&rank](std::uint64_t key) { flip_bit(*rank.replica, key); });

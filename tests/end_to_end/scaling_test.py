@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import shutil
+import signal
 import subprocess
 
 import on_device
@@ -161,6 +162,20 @@ def a_size_that_does_not_fit_is_refused(case):
     wait_step_of(run, 3)
 
 
+def a_replica_that_is_no_longer_wanted_leaves_without_entering(case):
+    run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1", "cluster.heartbeat_ms=10000"])
+    run.wait_step(1)
+    (member,) = (pid for pid, name in run.processes().items() if name == "teson-worker")
+    # The new replica cannot enter before the member's next step, and by then it is not wanted.
+    os.kill(member, signal.SIGSTOP)
+    teson("scale", run.folder, "--replicas", 2, "--no-wait")
+    run.wait_text("replica 1 is starting")
+    teson("scale", run.folder, "--replicas", 1, "--no-wait")
+    os.kill(member, signal.SIGCONT)
+    run.wait_text("replica 1 left")
+    assert {line["replicas"] for line in run.stop_after(2).lines("metrics.jsonl")} == {1}
+
+
 def an_added_replica_that_cannot_start_does_not_end_the_job(case):
     programs = case.folder / "programs"
     programs.mkdir()
@@ -182,5 +197,6 @@ if __name__ == "__main__":
         a_job_starts_on_the_hosts_that_are_there_and_leaves_drained_ones,
         added_workers_get_free_gpus,
         a_size_that_does_not_fit_is_refused,
+        a_replica_that_is_no_longer_wanted_leaves_without_entering,
         an_added_replica_that_cannot_start_does_not_end_the_job,
     )

@@ -37,9 +37,13 @@ bool is_seen(const GroupEnd& end) {
   return end.exit.signal != 0 || end.exit.exit_code >= 0;
 }
 
+bool lost_donors(const GroupEnd& end) {
+  return end.expelled == quorum::Cause::no_state;
+}
+
 /// Whether its machine may be to blame: nobody else ended it, and the machine is there.
 bool is_its_own(const GroupEnd& end, const job::FailureLedger& failures) {
-  return is_seen(end) && failures.tries_alike(end.replica) > 0 &&
+  return is_seen(end) && !lost_donors(end) && failures.tries_alike(end.replica) > 0 &&
          (end.trained ? tries_max_of(end) > 0 : !end.hung);
 }
 
@@ -67,6 +71,8 @@ GroupRestarts::GroupRestarts(const job::Config& config, int machines)
       give_up_max_(std::max(1, machines / machines_for_each_given_up)) {}
 
 GroupRestarts::Diagnosis GroupRestarts::diagnose_start(const GroupEnd& end) {
+  // The others' deaths were counted, and its next life loads the checkpoint.
+  if (lost_donors(end)) return {};
   if (end.is_hopeless) {
     return {.fails_alike = true,
             .may_be_host = true,

@@ -185,6 +185,17 @@ TEST_F(Restarts, a_machine_on_which_three_groups_end_within_an_hour_is_sick) {
   EXPECT_FALSE(host_is_sick) << "that was long ago";
 }
 
+TEST_F(Restarts, a_follower_whose_donors_died_is_restarted_at_once_and_blames_no_host) {
+  for (std::int64_t step = 1; step <= 10; ++step) {
+    commit(step);
+    GroupEnd end = end_of(0);
+    end.exit.exit_code = 1;
+    end.expelled = quorum::Cause::no_state;
+    EXPECT_EQ(next(end).value(), 0s);
+    EXPECT_FALSE(host_is_sick);
+  }
+}
+
 TEST_F(Restarts, a_machine_is_not_sick_for_what_others_do) {
   for (std::int64_t step = 1; step <= 10; ++step) {
     commit(step);

@@ -82,7 +82,9 @@ bool CatchUpSchedule::on_answer(std::uint64_t donor, std::size_t slice, bool is_
 }
 
 void CatchUpSchedule::on_lost(std::uint64_t donor) {
-  sources_.erase(donor);
+  if (sources_.erase(donor) == 0) return;
+  // What is fetched again is a gain, too.
+  if (std::ranges::count(slices_, donor, &Place::donor) > 0) best_bytes_ = 0;
   for (std::size_t slice = 0; slice < slices_.size(); ++slice) {
     if (slices_[slice].donor == donor) forget(slice);
   }

@@ -45,6 +45,7 @@ class CatchUpSchedule {
 
   /// Once it is not `follow`, it stays.
   Advice advice() const { return advice_; }
+  std::int64_t newest_step() const { return newest_step_; }
   bool is_level(std::int64_t step) const;
   /// What has to be received to be level at `step`.
   std::size_t missing_bytes(std::int64_t step) const;

@@ -98,6 +98,25 @@ TEST(CatchUpSchedule, a_lost_donors_slices_are_fetched_from_another) {
   EXPECT_TRUE(schedule.is_level(7));
 }
 
+TEST(CatchUpSchedule, fetching_a_lost_donors_slices_again_is_no_stall) {
+  CatchUpSchedule schedule(std::vector<std::size_t>(10, 4));
+  const auto fetch = [&](std::uint64_t donor, int slices) {
+    for (int i = 0; i < slices; ++i)
+      ASSERT_TRUE(
+          schedule.on_answer(donor, schedule.next_request(donor, false).value(), false, {}));
+  };
+  schedule.on_step(1, 0, false, {});
+  fetch(1, 9);
+  schedule.on_step(1, 1, false, {});
+  schedule.on_lost(1);
+  for (int step = 1; step <= 10; ++step) {
+    schedule.on_step(2, step, false, {});
+    fetch(2, step);
+  }
+  schedule.on_step(2, 11, false, {});
+  EXPECT_EQ(schedule.advice(), Advice::enter);
+}
+
 TEST(CatchUpSchedule, nobody_enters_after_the_last_step) {
   CatchUpSchedule schedule({4});
   schedule.on_step(1, 7, false, {});

@@ -76,8 +76,8 @@ void Donor::before_update() {
   is_updating_ = true;
 }
 
-void Donor::after_update(const float* sum, const std::optional<UpdateScalars>& update,
-                         bool is_last) {
+void Donor::after_update(const float* sum, const std::optional<UpdateScalars>& update, bool is_last,
+                         const std::function<void()>& on_progress) {
   const std::lock_guard lock(mutex_);
   std::map<std::size_t, net::Payload> copies;  // shared by all followers
   for (Session& session : sessions_) {
@@ -88,6 +88,7 @@ void Donor::after_update(const float* sum, const std::optional<UpdateScalars>& u
         net::Buffer gradient(slices_[index].gradient_bytes());
         replica_.arrays().read(sum + slices_[index].piece.place, floats_in(gradient));
         copy->second = net::Payload(std::move(gradient));
+        on_progress();
       }
       session.gradients.insert(*copy);
     }

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <list>
 #include <map>
 #include <memory>
@@ -24,7 +25,7 @@ namespace teson::train {
 /// memory that a follower costs is the newest gradient of the slices that it got here, until it has
 /// fetched that.
 ///
-/// The step loop makes all calls, and waits at most for the copy of one slice.
+/// The step loop makes all calls, and waits for that thread at most one slice long.
 class Donor {
  public:
   /// The replica outlives this. Nothing is served before `offer`.
@@ -52,7 +53,9 @@ class Donor {
   };
   /// Surround an optimizer step with the gradient `sum`.
   void before_update();
-  void after_update(const float* sum, const std::optional<UpdateScalars>& update, bool is_last);
+  /// Copies the gradient of the slices that followers have, and calls `on_progress` for each.
+  void after_update(const float* sum, const std::optional<UpdateScalars>& update, bool is_last,
+                    const std::function<void()>& on_progress);
 
  private:
   struct Session {

@@ -59,7 +59,7 @@ class FollowerTest : public ::testing::Test {
       member.donor->before_update();
       const StepOutcome outcome = replica.optimizer().apply(sum.data(), squares, 4096).value();
       replica.state().chain = 100 + static_cast<std::uint64_t>(replica.state().step);
-      member.donor->after_update(sum.data(), outcome.update, false);
+      member.donor->after_update(sum.data(), outcome.update, false, [] {});
     }
   }
 

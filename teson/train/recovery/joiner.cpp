@@ -41,7 +41,7 @@ Joiner::Joiner(Replica& replica, Membership& membership, std::optional<net::Chan
 
 Joiner::~Joiner() = default;
 
-Result<void> Joiner::follow() {
+Result<void> Joiner::follow(const std::function<void(std::int64_t step)>& on_following) {
   Instant had_donors{};
   bool has_asked = false;
   while (channel_) {
@@ -56,6 +56,7 @@ Result<void> Joiner::follow() {
     follower_->connect();
     TESON_TRY(const Progress progress, advance(nullptr));
     membership_.add_progress();
+    if (on_following) on_following(std::max<std::int64_t>(follower_->schedule().newest_step(), 0));
     if (progress.has_donors) had_donors = now();
     const bool enters = progress.is_ready || now() - had_donors > without_donors_max;
     if (enters && !std::exchange(has_asked, true)) membership_.ask_to_enter();
@@ -146,6 +147,7 @@ Result<bool> Joiner::can_finish(const Column& column, const quorum::EpochRecord&
 Result<void> Joiner::finish(const quorum::EpochRecord& record) {
   while (true) {
     TESON_TRY_VOID(membership_.check());
+    if (!follower_->has_donors()) follower_->connect();
     TESON_TRY(const Progress progress, advance(&record));
     if (progress.is_level) break;
     if (progress.has_advanced) membership_.add_progress();

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 
@@ -26,8 +27,9 @@ class Joiner {
   Joiner(Replica& replica, Membership& membership, std::optional<net::ChannelOptions> channel);
   ~Joiner();
 
-  /// Returns when the lighthouse has proposed this replica for an epoch.
-  Result<void> follow();
+  /// Returns when the lighthouse has proposed this replica for an epoch. Meanwhile it keeps
+  /// calling `on_following`, which may be empty, with the members' step.
+  Result<void> follow(const std::function<void(std::int64_t step)>& on_following);
   /// A collective of the column, in an epoch that has learners. Returns on a learner when it has
   /// the state of the epoch's base step.
   Result<void> level(const Column& column, const quorum::StartOrder& order);

@@ -5,6 +5,7 @@
 #include <limits>
 #include <numeric>
 #include <set>
+#include <tuple>
 
 #include "teson/base/check.h"
 
@@ -73,10 +74,13 @@ class OrphanDeal {
   void place(TreeNode block) {
     const int size = size_of(block, lanes_);
     if (size == 0) return;
+    // Each tree node that a member holds costs a gradient on the wire.
+    const auto cost = [&](std::size_t rank) {
+      return std::tuple(loads_[rank], !holds(rank, sibling_of(block)), !dealt_[rank].empty());
+    };
     std::size_t best = 0;
     for (std::size_t rank = 1; rank < loads_.size(); ++rank) {
-      const bool is_sibling = holds(rank, sibling_of(block)) && !holds(best, sibling_of(block));
-      if (loads_[rank] < loads_[best] || (loads_[rank] == loads_[best] && is_sibling)) best = rank;
+      if (cost(rank) < cost(best)) best = rank;
     }
     if (size > 1 && loads_[best] + size > fair_share_) {
       blocks_.push_back(left_child_of(block));

@@ -171,6 +171,13 @@ TEST(Deal, learner_counts_as_busy_as_the_busiest) {
   EXPECT_THAT(lanes_by_member(record, 1), ElementsAre(Lanes{0, 1, 2, 3, 4, 5}, Lanes{6, 7}));
 }
 
+TEST(Deal, a_learner_that_enters_at_a_boundary_leaves_each_member_one_node) {
+  EpochRecord record = record_of(8, 2, Verdict::go_on);
+  record.members[0].lanes_held = {0};
+  record.members[1].learner = true;
+  EXPECT_THAT(lanes_by_member(record, 1), ElementsAre(Lanes{0, 1, 2, 3}, Lanes{4, 5, 6, 7}));
+}
+
 TEST(Deal, elastic_replicas_compute_their_own_slices_only) {
   EpochRecord record = record_of(8, 3);
   record.mode = Mode::elastic;

@@ -93,6 +93,8 @@ Result<void> Trainer::enter(const quorum::StartOrder& order) {
   if (donor != nullptr) order.learner ? donor->withdraw() : donor->offer();
   TESON_TRY_VOID(open_column(column_, order, options_.connect, replica_, membership_));
   TESON_TRY_VOID(membership_.check());
+  // No collective follows `level`, so members compute while a learner fetches its last gradient.
+  TESON_TRY_VOID(auditor_.begin_epoch(*column_.communicator, record, is_at_end()));
   if (!has_learners(record)) return {};
   voter_.state_copied(record.base_step);
   TESON_TRY_VOID(joiner_.level(column_, order));
@@ -108,7 +110,6 @@ Result<void> Trainer::enter(const quorum::StartOrder& order) {
 // `epoch` is a copy, since its members' lanes change where one of them is slow.
 Result<void> Trainer::train_steps(Epoch epoch) {
   voter_.begin_epoch();
-  TESON_TRY_VOID(auditor_.begin_epoch(*column_.communicator, epoch, is_at_end()));
   TESON_TRY_VOID(audit_if_due(epoch));
   const auto& state = replica_.state();
   const auto& train = replica_.config().train;
@@ -121,6 +122,7 @@ Result<void> Trainer::train_steps(Epoch epoch) {
     TESON_TRY_VOID(run_step(epoch));
     if (options_.events.at_boundary && !ended_ && state.step < train.steps)
       options_.events.at_boundary(epoch, state.step);
+    if (options_.donor != nullptr) options_.donor->wait_for_entry();
   }
   if (!ended_) ended_ = job::EndKind::completed;
   return finish(epoch);

@@ -31,11 +31,13 @@ std::vector<Slice> slices_of(const ShardedState& shard, const std::vector<Update
 
 /// The kind of a message. Its epoch field holds the index of a slice.
 enum class CatchUpMessage : std::uint16_t {
-  fetch,     ///< from the follower; the others are from the donor
+  fetch,     ///< from the follower
   step,      ///< a StepNote, which holds for the answers that follow it
   state,     ///< answers a fetch
   gradient,  ///< the same, if this donor sent the slice one step earlier; empty for a skipped step
   heartbeat,
+  level,     ///< from the follower, which will ask to enter when the running step ends
+  entering,  ///< from the follower: the members have been fenced for it
 };
 
 /// A donor's counters after a step, and how that step changed its arrays.

@@ -1,6 +1,7 @@
 #include "teson/train/recovery/donor.h"
 
 #include <algorithm>
+#include <chrono>
 #include <mutex>
 #include <span>
 #include <utility>
@@ -12,6 +13,9 @@
 
 namespace teson::train {
 namespace {
+
+/// A fence takes a millisecond, or a default heartbeat if the lighthouse expects more joiners.
+constexpr Duration entry_wait_max = std::chrono::milliseconds(150);
 
 std::span<float> floats_in(net::Buffer& buffer) {
   return {reinterpret_cast<float*>(buffer.room().data()), buffer.size() / sizeof(float)};
@@ -81,6 +85,7 @@ void Donor::after_update(const float* sum, const std::optional<UpdateScalars>& u
   const std::lock_guard lock(mutex_);
   std::map<std::size_t, net::Payload> copies;  // shared by all followers
   for (Session& session : sessions_) {
+    session.enters_now = std::exchange(session.is_level, false) && !is_last;
     session.gradients.clear();
     for (const std::size_t index : std::exchange(session.current, {})) {
       const auto [copy, is_new] = copies.try_emplace(index);
@@ -95,6 +100,12 @@ void Donor::after_update(const float* sum, const std::optional<UpdateScalars>& u
   }
   is_updating_ = false;
   publish(update, is_last);
+}
+
+void Donor::wait_for_entry() {
+  std::unique_lock lock(mutex_);
+  entered_.wait_for(lock, entry_wait_max,
+                    [this] { return std::ranges::none_of(sessions_, &Session::enters_now); });
 }
 
 void Donor::publish(const std::optional<UpdateScalars>& update, bool is_last) {
@@ -139,6 +150,13 @@ void Donor::accept(std::unique_ptr<net::Channel> channel) {
 }
 
 void Donor::on_request(Session& session, const net::Message& message) {
+  const bool is_level = message.kind == static_cast<std::uint16_t>(CatchUpMessage::level);
+  if (is_level || message.kind == static_cast<std::uint16_t>(CatchUpMessage::entering)) {
+    const std::lock_guard lock(mutex_);
+    session.is_level = is_level;
+    session.enters_now = false;
+    return entered_.notify_all();
+  }
   const bool is_fetch = message.kind == static_cast<std::uint16_t>(CatchUpMessage::fetch);
   if (!is_fetch || message.epoch >= slices_.size() || session.requests.size() >= slices_.size())
     return session.channel->close();
@@ -154,6 +172,7 @@ void Donor::on_closed(const Session* session) {
         sessions_, [session](const Session& each) { return &each == session; });
     if (found != sessions_.end()) ended.splice(ended.end(), sessions_, found);
   }
+  entered_.notify_all();
   ended.clear();
   ::malloc_trim(0);
 }

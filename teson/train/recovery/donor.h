@@ -57,10 +57,16 @@ class Donor {
   void after_update(const float* sum, const std::optional<UpdateScalars>& update, bool is_last,
                     const std::function<void()>& on_progress);
 
+  /// At a step boundary: gives a level follower a moment to end the epoch. A wave that had begun
+  /// would keep it waiting to connect.
+  void wait_for_entry();
+
  private:
   struct Session {
     std::unique_ptr<net::Channel> channel;
     std::deque<std::size_t> requests;
+    bool is_level = false;
+    bool enters_now = false;                        ///< it was level before the newest step
     std::vector<std::size_t> current;               ///< slices that were sent at this step
     std::map<std::size_t, net::Payload> gradients;  ///< of those that were sent a step earlier
   };
@@ -84,6 +90,7 @@ class Donor {
   std::atomic<bool> is_held_ = false;
 
   Mutex mutex_;
+  Condition entered_;
   std::optional<StepNote> note_;  ///< none: there is no state to serve
   bool is_updating_ = false;
   Arrays::Reader read_;

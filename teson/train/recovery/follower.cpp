@@ -198,6 +198,12 @@ void Follower::request(bool is_urgent) {
   }
 }
 
+void Follower::tell_donors(CatchUpMessage kind) {
+  for (auto& [donor, connection] : connections_) {
+    if (connection.channel) connection.channel->send_note(static_cast<std::uint16_t>(kind), {});
+  }
+}
+
 void Follower::drop(std::uint64_t donor, Connection& connection) {
   schedule_.on_lost(donor);
   connection = {.address = std::move(connection.address), .retry_at = now() + advance_max};

@@ -38,6 +38,9 @@ class Follower {
   /// Requests all gradients that are due, so that they arrive while the caller does other things.
   void request_gradients() { request(/*is_urgent=*/true); }
 
+  /// Sends a message without a payload to all donors.
+  void tell_donors(CatchUpMessage kind);
+
   const CatchUpSchedule& schedule() const { return schedule_; }
   /// If all slices are those after `step` of this history, completes the replica's state.
   bool take_counters(std::int64_t step, std::uint64_t chain);

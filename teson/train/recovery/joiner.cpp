@@ -43,7 +43,7 @@ Joiner::~Joiner() = default;
 
 Result<void> Joiner::follow(const std::function<void(std::int64_t step)>& on_following) {
   Instant had_donors{};
-  bool has_asked = false;
+  bool was_level = false, has_asked = false;
   while (channel_) {
     TESON_TRY(const auto donors, membership_.wait_donors());
     if (!donors) break;
@@ -58,11 +58,14 @@ Result<void> Joiner::follow(const std::function<void(std::int64_t step)>& on_fol
     membership_.add_progress();
     if (on_following) on_following(std::max<std::int64_t>(follower_->schedule().newest_step(), 0));
     if (progress.has_donors) had_donors = now();
+    if (progress.is_level && !has_asked && !std::exchange(was_level, true))
+      follower_->tell_donors(CatchUpMessage::level);
     const bool enters = progress.is_ready || now() - had_donors > without_donors_max;
     if (enters && !std::exchange(has_asked, true)) membership_.ask_to_enter();
   }
-  // A member connects to the new epoch only when its running wave is done.
-  if (follower_) follower_->request_gradients();
+  if (!follower_) return {};
+  follower_->tell_donors(CatchUpMessage::entering);
+  follower_->request_gradients();  // they arrive while the epoch is being connected
   return {};
 }
 
@@ -75,8 +78,9 @@ Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
   const Progress own{
       .has_advanced = *advanced,
       .has_donors = follower_->has_donors(),
-      .is_level =
-          target != nullptr && follower_->take_counters(target->base_step, target->base_chain),
+      .is_level = target != nullptr
+                      ? follower_->take_counters(target->base_step, target->base_chain)
+                      : schedule.newest_step() >= 0 && schedule.is_level(schedule.newest_step()),
       .is_ready = schedule.advice() != CatchUpSchedule::Advice::follow,
       .missing = missing_bytes / std::max(1.0, static_cast<double>(schedule.state_bytes())),
       .seconds = schedule.bandwidth() > 0 ? missing_bytes / schedule.bandwidth() : 0,

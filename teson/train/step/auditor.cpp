@@ -53,7 +53,7 @@ Result<void> Auditor::begin_epoch(comm::Communicator& column, const Epoch& epoch
                                        .job_ends = is_last ? 1 : 0}));
   const auto audited = std::ranges::max(members, {}, &Known::audited_step).audited_step;
   // What was trained without audits is trusted.
-  state.audited_step = audited < 0 ? state.step : std::min(audited, state.step);
+  state.audited_step = audited < 0 ? epoch.base_step : std::min(audited, epoch.base_step);
   has_audited_ = std::ranges::any_of(members, &Known::has_audited);
   job_ends_ = std::ranges::any_of(members, &Known::job_ends);
   return {};

@@ -184,7 +184,10 @@ def main() -> None:
     if setup.returncode != 0:
         sys.exit(setup.returncode)
     intervals, period = ((15,), 30) if asked.quick else (INTERVALS, PERIOD)
-    starts = {"Tesón": teson, "torchft, tuned": lambda: torchft(setup.stdout.decode().strip())}
+    starts: dict[str, Callable[[], contextlib.AbstractContextManager[Side]]] = {
+        "Tesón": teson,
+        "torchft, tuned": lambda: torchft(setup.stdout.decode().strip()),
+    }
     found: dict[str, list[tuple[float, Point]]] = {name: [] for name in starts}
     for interval in intervals:
         for name, start in starts.items():

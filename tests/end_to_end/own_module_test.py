@@ -17,5 +17,13 @@ def a_module_in_cpp_survives_a_kill(case):
     assert plain["loss_last"] < plain["loss_first"] - 1, plain
 
 
+def a_program_that_cannot_take_its_order_ends_the_run(case):
+    program = harness.TESON.absolute().with_name("teson_actor_test_child")
+    if not program.exists():
+        raise Skip(f"no {program}")
+    run = case.train(sets=[f"model.module={program}"], status=2)
+    assert "Rebuild the worker program" in run.summary()["reason"], run.text()
+
+
 if __name__ == "__main__":
-    main(a_module_in_cpp_survives_a_kill)
+    main(a_module_in_cpp_survives_a_kill, a_program_that_cannot_take_its_order_ends_the_run)

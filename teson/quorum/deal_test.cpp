@@ -168,7 +168,7 @@ TEST(Deal, learner_counts_as_busy_as_the_busiest) {
   EpochRecord record = record_of(8, 2, Verdict::go_on);
   record.members[0].lanes_held = {0, 1, 2, 3};
   record.members[1].learner = true;
-  EXPECT_THAT(lanes_by_member(record, 1), ElementsAre(Lanes{0, 1, 2, 3, 4, 5}, Lanes{6, 7}));
+  EXPECT_THAT(lanes_by_member(record, 1), ElementsAre(Lanes{0, 1, 2, 3, 6, 7}, Lanes{4, 5}));
 }
 
 TEST(Deal, a_learner_that_enters_at_a_boundary_leaves_each_member_one_node) {

@@ -67,10 +67,11 @@ Result<void> print_dry_run(const std::string& config_text, const std::string& fo
     for (const auto& [name, share, shards] :
          {std::tuple("local", job::Share::update, 1), std::tuple("resident", job::Share::update, 2),
           std::tuple("sharded", job::Share::weights, 2)}) {
+      job::Config mesh = config;
+      mesh.cluster.share = share;
+      mesh.cluster.shards = shards;
       found[std::string(job::to_string(recompute))][name] =
-          pass_bytes(graph, engine::sharding_of(share, shards, config.batch.microbatches,
-                                                training.layout.buckets(config.cluster.buckets),
-                                                training.frozen.buckets(config.cluster.buckets)));
+          pass_bytes(graph, engine::sharding_of(mesh, training.layout, training.frozen));
     }
   }
   TESON_TRY(found["evaluation"], evaluation_bytes(config, folder));

@@ -54,9 +54,7 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
     fmt::print("After the pass {} ({:.1f} ms): {} calls.\n", report.name, report.milliseconds,
                report.nodes);
   }
-  const auto sharding =
-      engine::sharding_of(config.cluster.share, config.cluster.shards, config.batch.microbatches,
-                          captured.layout.buckets(config.cluster.buckets));
+  const auto sharding = engine::sharding_of(config, captured.layout);
   if (on_gpu && sharding) graph::insert_collectives(graph, *sharding);
   fmt::print("Planned memory: {:.1f} MB.\n\n{}",
              1e-6 * static_cast<double>(graph::dry_run(graph).arena_bytes),

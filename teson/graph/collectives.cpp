@@ -7,6 +7,7 @@
 #include "teson/base/check.h"
 #include "teson/graph/buckets.h"
 #include "teson/graph/memory_plan.h"
+#include "teson/plan/buckets.h"
 
 namespace teson::graph {
 namespace {
@@ -14,7 +15,10 @@ namespace {
 class CollectiveSchedule {
  public:
   CollectiveSchedule(Graph& graph, const Sharding& sharding)
-      : graph_(graph), sharding_(sharding), buckets_(sharding.cuts.size() - 1) {
+      : graph_(graph),
+        sharding_(sharding),
+        buckets_(sharding.cuts.size() - 1),
+        window_(plan::prefetch_window(sharding.cuts, sharding.prefetch)) {
     std::vector<bool> gathered(buckets_.size());
     for (const BucketEvent& event : bucket_events(graph, sharding.cuts)) {
       const bool gathers = event.kind == BucketEvent::Kind::gather;
@@ -25,8 +29,6 @@ class CollectiveSchedule {
       gathered[event.bucket] = true;
       to_gather_.push_back(event.bucket);
     }
-    for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
-      largest_ = std::max(largest_, elements(bucket));
     for (const Value& value : graph.values) {
       const Place place = graph.storages[static_cast<std::size_t>(value.storage)].place;
       if (place == Place::parameter && !weight_type_) weight_type_ = value.dtype;
@@ -81,7 +83,7 @@ class CollectiveSchedule {
     if (gathering_.empty()) start_next_gather();
     TESON_CHECK(gathering_.front().bucket == bucket, bucket);
     buckets_[bucket].weights = await(Kind::wait_all_gather, gathering_);
-    while (sharding_.prefetch && !to_gather_.empty() && elements(gathering_) < largest_)
+    while (!to_gather_.empty() && elements(gathering_) < window_)
       start_next_gather();
   }
 
@@ -98,7 +100,7 @@ class CollectiveSchedule {
     if (slot) return false;
     slot = make_slot(bucket, sharding_.transient_gradients, at::kFloat);
     if (slot->value == no_value) return true;
-    while (scattering_.size() > 1 && elements(scattering_) > largest_)
+    while (scattering_.size() > 1 && elements(scattering_) > window_)
       await(Kind::wait_reduce_scatter, scattering_);
     add(Kind::zero_gradient, *slot);
     return true;
@@ -107,6 +109,7 @@ class CollectiveSchedule {
   void scatter(std::size_t bucket) {
     scattering_.push_back(buckets_[bucket].gradient.value());
     add(Kind::reduce_scatter, scattering_.back());
+    if (window_ == 0) await(Kind::wait_reduce_scatter, scattering_);
   }
 
   Slot await(Kind kind, std::deque<Slot>& in_flight) {
@@ -155,7 +158,7 @@ class CollectiveSchedule {
   Graph& graph_;
   const Sharding& sharding_;
   std::vector<Bucket> buckets_;
-  std::int64_t largest_ = 0;
+  std::int64_t window_;
   std::optional<at::ScalarType> weight_type_;
   bool has_gradients_ = false;
 

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <vector>
 
 #include "teson/graph/graph.h"
@@ -17,7 +18,9 @@ struct Sharding {
   bool transient_weights = false;
   /// A bucket's gradient exists only until it is reduced. Otherwise there is a whole array.
   bool transient_gradients = false;
-  bool prefetch = true;
+  /// Another collective starts while fewer elements than this are in flight; unset: those of the
+  /// largest bucket. With 0, each is awaited at once.
+  std::optional<std::int64_t> prefetch{};
   /// So many buckets at the end have no gradient.
   std::size_t frozen_buckets = 0;
 };
@@ -26,8 +29,8 @@ struct Sharding {
 /// keep. Transient buckets become values, so the memory plan places them among the activations.
 ///
 /// All-gathers start ahead of their use, and reduce-scatters are awaited late, so both overlap with
-/// compute (Zhang et al., 2024, SimpleFSDP). The size of the largest bucket limits how much is in
-/// flight before another starts. Each kind is awaited in the order in which it was started.
+/// compute (Zhang et al., 2024, SimpleFSDP). Each kind is awaited in the order in which it was
+/// started.
 void insert_collectives(Graph& graph, const Sharding& sharding);
 
 }  // namespace teson::graph

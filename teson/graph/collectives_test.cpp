@@ -10,7 +10,7 @@ namespace teson::graph {
 namespace {
 
 // A chain of linear layers, each a bucket. The last bucket is not used.
-Graph sharded_chain(std::size_t layers, bool transient) {
+Graph sharded_chain(std::size_t layers, bool transient, std::optional<std::int64_t> prefetch = {}) {
   const Model chain = [](const at::Tensor& input, const Weights& weights) {
     at::Tensor x = input;
     for (std::size_t i = 0; i + 1 < weights.size(); ++i)
@@ -21,7 +21,10 @@ Graph sharded_chain(std::size_t layers, bool transient) {
   Graph graph = trained.captured(at::zeros({1, 128})).value();
   graph.target = Target::gpu;
   EXPECT_TRUE(run_passes(graph));
-  Sharding sharding{.cuts = {0}, .transient_weights = transient, .transient_gradients = transient};
+  Sharding sharding{.cuts = {0},
+                    .transient_weights = transient,
+                    .transient_gradients = transient,
+                    .prefetch = prefetch};
   while (sharding.cuts.back() < trained.flat.numel())
     sharding.cuts.push_back(sharding.cuts.back() + 128 * 128);
   insert_collectives(graph, sharding);
@@ -43,6 +46,18 @@ TEST(Collectives, overlap_the_gemms_of_neighbouring_buckets) {
   EXPECT_EQ(schedule_of(sharded_chain(3, true)),
             "G0 g0 G1 * r0 g1 G2 * r1 g2 G1 * "
             "* * r2 z2 S2 * g1 * r1 z1 S1 * s2 z0 S0 s1 z3 S3 s0 s3 ");
+}
+
+TEST(Collectives, are_awaited_at_once_without_prefetch) {
+  EXPECT_EQ(schedule_of(sharded_chain(3, true, 0)),
+            "G0 g0 * r0 G1 g1 * r1 G2 g2 * "
+            "* * r2 z2 S2 s2 * G1 g1 * r1 z1 S1 s1 * z0 S0 s0 z3 S3 s3 ");
+}
+
+TEST(Collectives, run_further_ahead_with_a_larger_window) {
+  EXPECT_EQ(schedule_of(sharded_chain(3, true, 2 * 128 * 128)),
+            "G0 g0 G1 G2 * r0 g1 G1 * r1 g2 * "
+            "* * r2 z2 S2 * g1 * r1 z1 S1 * z0 S0 s2 z3 S3 s1 s0 s3 ");
 }
 
 TEST(Collectives, gather_resident_weights_once) {

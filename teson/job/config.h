@@ -163,6 +163,10 @@ struct ClusterSection {
       true;  ///< false: fixed membership, no quorum, no vote, no fencing; a failure ends the run
   double grace_seconds = 10;  ///< from SIGTERM to the end of all, at most
   double audit_cost = 0.005;  ///< fraction of step time spent recomputing waves; 0: no audits
+  /// In MiB of fp32 parameters: up to which size blocks are merged into a bucket, and how much may
+  /// be in flight beside the compute. The controller fills in unset ones (plan/bucket_choice.h).
+  std::optional<double> bucket_mb{}, prefetch_mb{};
+  std::optional<double> link_gbps{};  ///< of a worker, between hosts; unset: measured or nominal
 };
 
 struct CheckpointSection {

@@ -370,7 +370,8 @@ std::vector<ConfigKey> throughput_keys() {
           "FLOPs of the forward and backward pass per token, for TFLOP/s and MFU.",
           "counted, except for a model.module"),
       key("train.peak_tflops", free, above(0, 1e6), FIELD(train.peak_tflops),
-          "Peak TFLOP/s of one worker's device, for MFU.", "known for common GPUs"),
+          "Peak TFLOP/s of one worker's device, for MFU and automatic buckets.",
+          "known for common GPUs"),
   };
 }
 
@@ -423,7 +424,18 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.buckets", plan, length(0, 256), FIELD(cluster.buckets),
           "Name patterns of modules to all-gather and reduce-scatter as one bucket, such as "
           "\"*.mlp\".",
-          "submodules of blocks; small blocks are merged"),
+          "by cluster.bucket_mb"),
+      key("cluster.bucket_mb", plan, real(0, 1e9), FIELD(cluster.bucket_mb),
+          "Bucket size in MiB of fp32 parameters: smaller blocks are merged up to it, and larger "
+          "ones are split between their submodules.",
+          "automatic"),
+      key("cluster.prefetch_mb", plan, real(0, 1e9), FIELD(cluster.prefetch_mb),
+          "MiB of fp32 parameters whose all-gathers, and whose reduce-scatters, may be in flight "
+          "when another starts. 0: collectives do not overlap compute.",
+          "automatic"),
+      key("cluster.link_gbps", free, real(0.001, 1e6), FIELD(cluster.link_gbps),
+          "A worker's bandwidth to other hosts in Gbit/s, for automatic buckets and teson plan.",
+          "measured for CPUs, nominal for GPUs"),
       key("cluster.min_replicas", free, whole(1, 4096), FIELD(cluster.min_replicas),
           "Training pauses below this many live replicas. At most cluster.replicas."),
       key("cluster.lighthouse", free, length(0, 256), FIELD(cluster.lighthouse),

@@ -298,6 +298,10 @@ void check_cluster(const Config& config, Problems& out) {
                    fmt::format("expected at most cluster.replicas = {}, found {}", cluster.replicas,
                                cluster.min_replicas)});
   }
+  if (cluster.bucket_mb && !cluster.buckets.empty()) {
+    out.push_back({{"cluster.bucket_mb", "cluster.buckets"},
+                   "cluster.bucket_mb and cluster.buckets both define the buckets; set only one"});
+  }
   if (!cluster.lighthouse.empty()) {
     if (const auto address = net::Address::parse(cluster.lighthouse); !address) {
       out.push_back({{"cluster.lighthouse"}, address.error().message});

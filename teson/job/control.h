@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -66,6 +67,8 @@ struct WorkerOrder {
   std::vector<std::string> faults;  ///< as after --inject
   actor::ActorRef<RunObserver> observer;
   bool others_train = false;  ///< it will copy their state, and so loads no checkpoint
+  /// The session's cluster.bucket_mb and cluster.prefetch_mb, if the controller has chosen them.
+  std::optional<double> bucket_mb{}, prefetch_mb{};
 };
 
 /// The worker's side, one an actor proc.

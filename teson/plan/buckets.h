@@ -1,8 +1,10 @@
 #pragma once
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
 #include <iterator>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -12,27 +14,43 @@
 
 namespace teson::plan {
 
-/// A transfer of so many parameters takes far longer than what it costs to begin one, on any
-/// network.
-inline constexpr std::int64_t bucket_parameters_min = 1 << 20;
+/// The bucket size where none is given or chosen.
+inline constexpr double default_bucket_mb = 4;
+/// cluster.bucket_mb and cluster.prefetch_mb count a parameter as fp32, whatever is sent.
+inline constexpr double parameters_per_mb = 1 << 18;
+
+inline std::optional<std::int64_t> parameters_in(std::optional<double> mb) {
+  if (!mb) return std::nullopt;
+  return static_cast<std::int64_t>(std::ceil(*mb * parameters_per_mb));
+}
+
+/// The parameters that may be in flight: `prefetch`, or else those of the largest bucket.
+inline std::int64_t prefetch_window(const std::vector<std::int64_t>& cuts,
+                                    std::optional<std::int64_t> prefetch) {
+  std::int64_t largest = 0;
+  for (std::size_t i = 1; i < cuts.size(); ++i)
+    largest = std::max(largest, cuts[i] - cuts[i - 1]);
+  return prefetch.value_or(largest);
+}
 
 /// Makes buckets out of a model's modules. Module i has the parameters from modules[i] up to
-/// modules[i + 1], and its parts begin at some of `parts`. Small modules are joined. A large one is
-/// cut into its parts: a pass waits for its first and its last transfer, so these should be short.
+/// modules[i + 1], and its parts begin at some of `parts`. Modules are merged while they fit `cap`
+/// parameters. A larger one is split between its parts, which are merged likewise.
 inline std::vector<std::int64_t> cut_buckets(const std::vector<std::int64_t>& modules,
-                                             const std::vector<std::int64_t>& parts) {
+                                             const std::vector<std::int64_t>& parts,
+                                             std::int64_t cap) {
   std::vector<std::int64_t> cuts{modules.front()};
   const auto cut = [&](std::int64_t place) {
     if (place > cuts.back()) cuts.push_back(place);
   };
   auto part = parts.begin();
   for (auto begin = modules.begin(), end = begin + 1; end != modules.end(); begin = end++) {
-    const bool is_large = *end - *begin >= bucket_parameters_min;
-    if (is_large || *begin - cuts.back() >= bucket_parameters_min) cut(*begin);
+    const bool is_large = *end - *begin > cap;
+    if (*end - cuts.back() > cap) cut(*begin);
     for (; part != parts.end() && *part < *end; ++part) {
       const std::int64_t part_end =
           std::next(part) == parts.end() ? *end : std::min(*std::next(part), *end);
-      if (is_large && part_end - cuts.back() >= bucket_parameters_min) cut(*part);
+      if (is_large && part_end - cuts.back() > cap) cut(*part);
     }
     if (is_large) cut(*end);
   }
@@ -57,20 +75,25 @@ std::vector<std::int64_t> cut_between(const Entries& entries, std::int64_t eleme
   return cuts;
 }
 
-/// The buckets of such entries for cluster.buckets: see train::FlatLayout::buckets.
+/// The block that holds a module, or else the module itself.
+inline std::string_view block_or_self(std::string_view module) {
+  return block_of(module).empty() ? module : block_of(module);
+}
+/// The same for a block's direct submodule, such as its attention.
+inline std::string_view part_or_self(std::string_view module) {
+  const std::string_view block = block_of(module);
+  return block.empty() ? module : module.substr(0, module.find('.', block.size() + 1));
+}
+
+/// The buckets of such entries: see train::FlatLayout::buckets.
 template <typename Entries>
 std::vector<std::int64_t> cut_by_name(const Entries& entries, std::int64_t elements,
-                                      const std::vector<std::string>& patterns) {
-  const auto block = [](std::string_view own) {
-    return block_of(own).empty() ? own : block_of(own);
-  };
-  // The attention of a block, for instance.
-  const auto part_of_block = [](std::string_view own) {
-    return block_of(own).empty() ? own : own.substr(0, own.find('.', block_of(own).size() + 1));
-  };
+                                      const std::vector<std::string>& patterns,
+                                      std::optional<double> bucket_mb) {
   if (patterns.empty()) {
-    return cut_buckets(cut_between(entries, elements, block),
-                       cut_between(entries, elements, part_of_block));
+    return cut_buckets(cut_between(entries, elements, block_or_self),
+                       cut_between(entries, elements, part_or_self),
+                       parameters_in(bucket_mb.value_or(default_bucket_mb)).value());
   }
   return cut_between(entries, elements, [&](std::string_view own) {
     for (std::size_t end = 0; (end = own.find('.', end)) != std::string_view::npos; ++end) {

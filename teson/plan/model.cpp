@@ -31,7 +31,8 @@ Buckets llama_buckets(const job::ModelShape& shape) {
   }
   modules.push_back(all - head);
   if (head > 0) modules.push_back(all);
-  const std::vector<std::int64_t> cuts = cut_buckets(modules, parts);
+  const std::vector<std::int64_t> cuts =
+      cut_buckets(modules, parts, parameters_in(default_bucket_mb).value());
   // The first bucket stays if the head is there, and the backward pass looks up no table.
   return Buckets::between(cuts, !shape.tied_head && cuts[1] > table);
 }
@@ -54,7 +55,8 @@ std::pair<std::int64_t, Buckets> table_buckets(const job::Config& config,
     placed.push_back({row.name, elements});
     elements += elements_of(row);
   }
-  return {elements, Buckets::between(cut_by_name(placed, elements, config.cluster.buckets),
+  return {elements, Buckets::between(cut_by_name(placed, elements, config.cluster.buckets,
+                                                 config.cluster.bucket_mb),
                                      /*reads_first_again=*/false)};
 }
 

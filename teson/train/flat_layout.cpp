@@ -30,8 +30,9 @@ void FlatLayout::append(FlatEntry entry) {
   entries.push_back(std::move(entry));
 }
 
-std::vector<std::int64_t> FlatLayout::buckets(const std::vector<std::string>& modules) const {
-  return plan::cut_by_name(entries, elements, modules);
+std::vector<std::int64_t> FlatLayout::buckets(const std::vector<std::string>& modules,
+                                              std::optional<double> bucket_mb) const {
+  return plan::cut_by_name(entries, elements, modules, bucket_mb);
 }
 
 const FlatEntry* FlatLayout::find(const std::string& name) const {

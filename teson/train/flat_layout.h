@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -52,9 +53,10 @@ struct FlatLayout {
   void add_averaged(std::string name, std::vector<std::int64_t> shape);
   /// Cuts the storage into buckets, bucket i being elements [cut[i], cut[i + 1]): neighbours that
   /// belong to one module. That is the outermost one that fits one of the patterns; other
-  /// parameters belong to their own module. Without patterns they are the parts of blocks, such as
-  /// "model.layers.3.mlp", or several blocks where these are small (plan::cut_buckets).
-  std::vector<std::int64_t> buckets(const std::vector<std::string>& modules) const;
+  /// parameters belong to their own module. Without patterns a bucket is as many blocks as fit
+  /// `bucket_mb`, or parts of a larger one, such as "model.layers.3.mlp" (plan::cut_buckets).
+  std::vector<std::int64_t> buckets(const std::vector<std::string>& modules,
+                                    std::optional<double> bucket_mb = std::nullopt) const;
   /// The entry of that name, or null.
   const FlatEntry* find(const std::string& name) const;
 

@@ -1,5 +1,7 @@
 #include "teson/train/flat_layout.h"
 
+#include <numeric>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -38,16 +40,23 @@ TEST(FlatLayout, a_bucket_is_a_part_of_a_block_or_a_module_that_is_named) {
             (Names{"embed.weight", "layers.0.attention.q", "norm.weight", "scale"}));
 }
 
-// Until they have 2^20 parameters.
-TEST(FlatLayout, small_blocks_are_joined_to_a_bucket) {
+// By default a bucket has up to 1,024 Ki parameters.
+TEST(FlatLayout, blocks_are_merged_and_split_by_the_bucket_size) {
   FlatLayout layout;
   layout.add("embed.weight", {4 << 20}, true);
   for (const char* name : {"layers.0.up.weight", "layers.1.up.weight", "layers.2.up.weight",
                            "layers.2.down.weight", "layers.3.up.weight"})
     layout.add(name, {400 << 10}, true);
   layout.add("norm.weight", {512}, true);
-  EXPECT_EQ(layout.buckets({}), (std::vector<std::int64_t>{0, 4 << 20, (4 << 20) + (1600 << 10),
-                                                           (4 << 20) + (2000 << 10) + 512}));
+  const auto sizes = [&](std::optional<double> bucket_mb) {
+    std::vector<std::int64_t> cuts = layout.buckets({}, bucket_mb);
+    std::adjacent_difference(cuts.begin(), cuts.end(), cuts.begin());
+    return std::vector(cuts.begin() + 1, cuts.end());
+  };
+  using Sizes = std::vector<std::int64_t>;
+  EXPECT_EQ(sizes({}), (Sizes{4 << 20, 800 << 10, 800 << 10, (400 << 10) + 512}));
+  EXPECT_EQ(sizes(8), (Sizes{4 << 20, (2000 << 10) + 512}));
+  EXPECT_EQ(sizes(0), (Sizes{4 << 20, 400 << 10, 400 << 10, 400 << 10, 400 << 10, 400 << 10, 512}));
   EXPECT_EQ(layout.buckets({"layers.*"}).size(), 7);
 }
 

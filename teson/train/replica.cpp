@@ -2,6 +2,8 @@
 
 #include <utility>
 
+#include "teson/plan/buckets.h"
+
 namespace teson::train {
 namespace {
 
@@ -10,7 +12,7 @@ std::vector<std::int64_t> shared_buckets(const job::ClusterSection& cluster, con
                                          const Arrays& arrays, const FlatLayout& layout) {
   if (group.size() == 1 || (cluster.share == job::Share::update && !arrays.on_device()))
     return {0, layout.elements};
-  return layout.buckets(cluster.buckets);
+  return layout.buckets(cluster.buckets, cluster.bucket_mb);
 }
 
 }  // namespace
@@ -31,7 +33,8 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
                          .engine = *replica->engine_,
                          .arrays = *replica->arrays_,
                          .shards = replica->shards_,
-                         .frozen_shards = frozen_shards ? &*frozen_shards : nullptr};
+                         .frozen_shards = frozen_shards ? &*frozen_shards : nullptr,
+                         .prefetch = plan::parameters_in(config.cluster.prefetch_mb)};
   TESON_TRY(replica->store_, replica->engine_->make_store(parts));
   replica->shard_ = std::make_unique<ShardedState>(parts, *replica->store_);
   replica->optimizer_ =
@@ -52,7 +55,8 @@ Replica::Replica(const job::Config& config, Samples samples, std::unique_ptr<Eng
               group.size()) {
   const FrozenWeights* const frozen = engine_->frozen();
   if (frozen != nullptr && group.size() > 1 && config.cluster.share == job::Share::weights)
-    frozen_shards_.emplace(frozen->layout, frozen->layout.buckets(config.cluster.buckets),
+    frozen_shards_.emplace(frozen->layout,
+                           frozen->layout.buckets(config.cluster.buckets, config.cluster.bucket_mb),
                            group.size());
 }
 

@@ -156,6 +156,8 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
                    ControlState& control) {
   rank.paths.dir = rank.order.run_dir;
   TESON_TRY(rank.config, job::load_config(rank.paths.config()));
+  if (rank.order.bucket_mb) rank.config.cluster.bucket_mb = rank.order.bucket_mb;
+  if (rank.order.prefetch_mb) rank.config.cluster.prefetch_mb = rank.order.prefetch_mb;
   TESON_TRY_VOID(open_links(rank, observer, control));
   // Ranks that share weights exchange what their engines need, which must be the same.
   const auto make_alike = [&](const job::Config& config,

@@ -8,6 +8,7 @@
 
 #include "teson/base/check.h"
 #include "teson/graph/memory_plan.h"
+#include "teson/plan/buckets.h"
 
 namespace teson::python {
 namespace {
@@ -22,10 +23,11 @@ struct BelowPython {
 DeviceBuckets::DeviceBuckets(const PythonModule& module, c10::Device device,
                              const graph::Sharding& sharding,
                              const engine::DevicePass::OnCollective& on_collective)
-    : module_(module), device_(device), sharding_(sharding), on_collective_(on_collective) {
-  for (std::size_t bucket = 0; bucket + 1 < sharding.cuts.size(); ++bucket)
-    largest_ = std::max(largest_, elements(bucket));
-}
+    : module_(module),
+      device_(device),
+      sharding_(sharding),
+      on_collective_(on_collective),
+      window_(plan::prefetch_window(sharding.cuts, sharding.prefetch)) {}
 
 Result<void> DeviceBuckets::gather(std::span<const std::size_t> buckets,
                                    const std::optional<train::Lookup>&) {
@@ -39,14 +41,14 @@ Result<void> DeviceBuckets::gather(std::span<const std::size_t> buckets,
     point_storages(module_, sharding_.cuts[bucket], sharding_.cuts[bucket + 1],
                    slot.memory.const_data_ptr(), device_);
   }
-  while (1 + gathering_.size() < buckets.size() && elements(gathering_) < largest_)
+  while (1 + gathering_.size() < buckets.size() && elements(gathering_) < window_)
     TESON_TRY_VOID(start_gather(buckets[1 + gathering_.size()]));
   return {};
 }
 
 Result<float*> DeviceBuckets::open_gradient(std::size_t bucket) {
   const BelowPython below;
-  while (scattering_.size() > 1 && elements(scattering_) > largest_)
+  while (scattering_.size() > 1 && elements(scattering_) > window_)
     TESON_TRY_VOID(await(Kind::wait_reduce_scatter, scattering_));
   gradient_ = allocate(bucket, at::kFloat).zero_();
   return gradient_.mutable_data_ptr<float>();
@@ -55,7 +57,8 @@ Result<float*> DeviceBuckets::open_gradient(std::size_t bucket) {
 Result<void> DeviceBuckets::scatter(std::size_t bucket) {
   const BelowPython below;
   scattering_.push_back({bucket, std::exchange(gradient_, {})});
-  return carry_out(Kind::reduce_scatter, scattering_.back());
+  TESON_TRY_VOID(carry_out(Kind::reduce_scatter, scattering_.back()));
+  return window_ == 0 ? finish() : Result<void>();
 }
 
 Result<void> DeviceBuckets::finish() {

@@ -50,7 +50,7 @@ class DeviceBuckets final : public train::PassBuckets {
   c10::Device device_;
   const graph::Sharding& sharding_;
   const engine::DevicePass::OnCollective& on_collective_;
-  std::int64_t largest_ = 0;
+  std::int64_t window_;
   std::deque<Slot> gathering_, scattering_;
   std::map<std::size_t, at::Tensor> gathered_;
   at::Tensor gradient_;

@@ -146,7 +146,7 @@ Result<std::unique_ptr<train::ParameterStore>> DeviceEngine::make_store(
     }
   }
   auto sharding = engine::sharding_of(parts.share, parts.group.size(), microbatches_,
-                                      parts.shards.buckets(), frozen_cuts);
+                                      parts.shards.buckets(), frozen_cuts, parts.prefetch);
   return engine::device_store(
       parts, *this,
       std::make_unique<TrainingPass>(*module_, device(), std::move(sharding),

@@ -29,7 +29,7 @@ class DeviceEngine final : public TorchEngine {
     std::span<const std::int64_t> frozen_cuts;
     if (parts.frozen_shards != nullptr) frozen_cuts = parts.frozen_shards->buckets();
     auto sharding = sharding_of(parts.share, parts.group.size(), microbatches_,
-                                parts.shards.buckets(), frozen_cuts);
+                                parts.shards.buckets(), frozen_cuts, parts.prefetch);
     return device_store(
         parts, *this,
         std::make_unique<DeviceGraph>(*this, /*training=*/true, compiler(/*training=*/true),

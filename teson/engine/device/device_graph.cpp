@@ -5,24 +5,37 @@
 #include <c10/core/DeviceGuard.h>
 
 #include "teson/engine/streamed_weights.h"
+#include "teson/plan/buckets.h"
 
 namespace teson::engine {
 
 std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int microbatches,
                                            std::vector<std::int64_t> cuts,
-                                           std::span<const std::int64_t> frozen_cuts) {
+                                           std::span<const std::int64_t> frozen_cuts,
+                                           std::optional<std::int64_t> prefetch) {
   if (shards == 1) return std::nullopt;
   const std::size_t trained = cuts.size();
   graph::Sharding sharding{.cuts = std::move(cuts),
                            .transient_weights = share == job::Share::weights,
-                           .transient_gradients = microbatches == 1};
+                           .transient_gradients = microbatches == 1,
+                           .prefetch = prefetch};
   if (sharding.transient_weights) sharding.cuts = train::join_buckets(sharding.cuts, frozen_cuts);
   sharding.frozen_buckets = sharding.cuts.size() - trained;
   return sharding;
 }
 
+std::optional<graph::Sharding> sharding_of(const job::Config& config,
+                                           const train::FlatLayout& layout,
+                                           const train::FlatLayout& frozen) {
+  const job::ClusterSection& cluster = config.cluster;
+  return sharding_of(cluster.share, cluster.shards, config.batch.microbatches,
+                     layout.buckets(cluster.buckets, cluster.bucket_mb),
+                     frozen.buckets(cluster.buckets, cluster.bucket_mb),
+                     plan::parameters_in(cluster.prefetch_mb));
+}
+
 graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatLayout& frozen) {
-  return {.cuts = streamed_buckets(layout, frozen), .transient_weights = true, .prefetch = false};
+  return {.cuts = streamed_buckets(layout, frozen), .transient_weights = true, .prefetch = 0};
 }
 
 Result<at::Tensor> DeviceGraph::run(const data::Batch& batch, const void* weights, float* gradient,

@@ -21,7 +21,12 @@ namespace teson::engine {
 /// `frozen_cuts`: the buckets of the frozen weights, if there are any.
 std::optional<graph::Sharding> sharding_of(job::Share share, int shards, int microbatches,
                                            std::vector<std::int64_t> cuts,
-                                           std::span<const std::int64_t> frozen_cuts = {});
+                                           std::span<const std::int64_t> frozen_cuts,
+                                           std::optional<std::int64_t> prefetch);
+/// The same for a mesh that is only planned.
+std::optional<graph::Sharding> sharding_of(const job::Config& config,
+                                           const train::FlatLayout& layout,
+                                           const train::FlatLayout& frozen = {});
 /// The same for an evaluator, which reads one bucket at a time.
 graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatLayout& frozen = {});
 

@@ -5,20 +5,19 @@
 
 #include "teson/base/check.h"
 #include "teson/base/pages.h"
+#include "teson/plan/buckets.h"
 
 namespace teson::train {
 
-BucketTransfers::BucketTransfers(const Group& group, const Shards& shards)
-    : group_(group), shards_(shards) {
-  for (std::size_t bucket = 0; bucket + 1 < shards.buckets().size(); ++bucket)
-    largest_ = std::max(largest_, elements(bucket));
-}
+BucketTransfers::BucketTransfers(const Group& group, const Shards& shards,
+                                 std::optional<std::int64_t> prefetch)
+    : group_(group), shards_(shards), window_(plan::prefetch_window(shards.buckets(), prefetch)) {}
 
 bool BucketTransfers::has_room() const {
   std::int64_t sum = 0;
   for (const Transfer& transfer : transfers_)
     sum += elements(transfer.bucket);
-  return sum <= largest_;
+  return overlaps() && sum <= window_;
 }
 
 void BucketTransfers::add(std::size_t bucket, comm::Work work) {
@@ -40,13 +39,14 @@ void BucketTransfers::abort() {
   transfers_.clear();
 }
 
-BucketGatherer::BucketGatherer(const Group& group, const Shards& shards, bool keeps)
+BucketGatherer::BucketGatherer(const Group& group, const Shards& shards, bool keeps,
+                               std::optional<std::int64_t> prefetch)
     : group_(group),
       shards_(shards),
       keeps_(keeps),
       pieces_(shards.pieces(group.rank())),
       here_(pieces_.size(), Here::own_piece),
-      in_flight_(group, shards) {}
+      in_flight_(group, shards, prefetch) {}
 
 Result<std::optional<TableRows>> BucketGatherer::gather(std::span<std::byte> array,
                                                         std::span<const std::size_t> wanted,

@@ -18,14 +18,16 @@ namespace teson::train {
 /// Collectives on buckets that are in flight, oldest first. The group and the shards outlive this.
 class BucketTransfers {
  public:
-  BucketTransfers(const Group& group, const Shards& shards);
+  /// `prefetch`: see StoreParts.
+  BucketTransfers(const Group& group, const Shards& shards, std::optional<std::int64_t> prefetch);
   ~BucketTransfers() { abort(); }
   BucketTransfers(const BucketTransfers&) = delete;
   BucketTransfers& operator=(const BucketTransfers&) = delete;
 
   bool empty() const { return transfers_.empty(); }
   std::size_t size() const { return transfers_.size(); }
-  /// Another may start while those in flight are no larger than the largest bucket.
+  bool overlaps() const { return window_ > 0; }
+  /// Whether another may start beside the compute: those in flight do not exceed `prefetch`.
   bool has_room() const;
   bool is_oldest_done() const { return transfers_.front().work.done(); }
 
@@ -46,7 +48,7 @@ class BucketTransfers {
 
   const Group& group_;
   const Shards& shards_;
-  std::int64_t largest_ = 0;
+  std::int64_t window_ = 0;
   std::deque<Transfer> transfers_;
 };
 
@@ -55,7 +57,8 @@ class BucketTransfers {
 class BucketGatherer {
  public:
   /// `keeps`: a bucket stays until invalidate(), whatever is dropped.
-  BucketGatherer(const Group& group, const Shards& shards, bool keeps);
+  BucketGatherer(const Group& group, const Shards& shards, bool keeps,
+                 std::optional<std::int64_t> prefetch);
 
   /// See PassBuckets::gather. Returns the rows that all ranks look up, if it has exchanged them.
   Result<std::optional<TableRows>> gather(std::span<std::byte> array,

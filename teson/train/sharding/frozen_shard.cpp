@@ -13,7 +13,7 @@ Result<std::unique_ptr<FrozenShard>> FrozenShard::load(const StoreParts& parts,
   if (file) {
     TESON_TRY_VOID(put_group_memory(file, 0, pages, {}));
   } else {
-    shard->gatherer_.emplace(parts.group, *parts.frozen_shards, /*keeps=*/false);
+    shard->gatherer_.emplace(parts.group, *parts.frozen_shards, /*keeps=*/false, parts.prefetch);
   }
   // No rank reads a mapped shard before its owner has loaded it.
   TESON_TRY_VOID(

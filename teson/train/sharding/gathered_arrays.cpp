@@ -15,8 +15,8 @@ class GatheredArrays final : public SharedArrays {
   explicit GatheredArrays(const Parts& of)
       : SharedArrays(of),
         gradient_(of.arrays.allocate(elements())),
-        gatherer_(of.group, of.shards, /*keeps=*/of.share == job::Share::gradients),
-        leaving_(of.group, of.shards) {
+        gatherer_(of.group, of.shards, /*keeps=*/of.share == job::Share::gradients, of.prefetch),
+        leaving_(of.group, of.shards, of.prefetch) {
     clear_gradient(0, elements());
   }
 
@@ -96,7 +96,7 @@ Result<void> GatheredArrays::give(std::size_t bucket) {
     TESON_TRY_VOID(finish_oldest_given());
   const auto [begin, end] = range(bucket);
   leaving_.add(bucket, take()(begin, {gradient_.get() + begin, end - begin}));
-  return {};
+  return leaving_.overlaps() ? Result<void>() : finish_oldest_given();
 }
 
 Result<void> GatheredArrays::end_lane() {

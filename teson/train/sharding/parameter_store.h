@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 
 #include "teson/base/error.h"
@@ -23,6 +24,8 @@ struct StoreParts {
   Arrays& arrays;  ///< the engine's
   const Shards& shards;
   const Shards* frozen_shards = nullptr;  ///< null: every rank holds all frozen weights
+  /// cluster.prefetch_mb in elements; unset: those of the largest bucket.
+  std::optional<std::int64_t> prefetch{};
 };
 
 /// A batch and its place in a lane.

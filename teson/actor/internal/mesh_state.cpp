@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <csignal>
+#include <span>
 #include <utility>
 
 #include <fmt/format.h>
@@ -103,11 +104,14 @@ Result<std::vector<std::shared_ptr<HostLink>>> MeshState::places_for(std::size_t
     return fail(ErrorKind::disconnected, "there is no other host");
   }
   Load load = this->load();
-  for (std::size_t i = 0; i < count; ++i) {
-    auto host = host_for(first + i, load, where);
+  for (std::size_t i = 0; i < count;) {
+    const std::size_t part =
+        std::min(count - i, placement_.together - (first + i) % placement_.together);
+    const auto host = host_for(first + i, part, load, where);
     if (!host) return fail(in_rank(host.error(), first + i));
-    places[i] = std::move(*host);
-    ++load[places[i].get()];
+    std::ranges::fill(std::span(places).subspan(i, part), *host);
+    load[host->get()] += part;
+    i += part;
   }
   return places;
 }
@@ -116,8 +120,8 @@ Error MeshState::in_rank(const Error& error, std::size_t rank) const {
   return error.in(fmt::format("rank {} of mesh '{}'", rank, options_.name));
 }
 
-Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, Load& load,
-                                                      Where where) const {
+Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, std::size_t count,
+                                                      Load& load, Where where) const {
   std::vector<std::shared_ptr<HostLink>> hosts;
   for (const auto& host : placement_.hosts)
     hosts.push_back(runtime_.hosts.latest(host));
@@ -128,9 +132,9 @@ Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, Load& lo
   const auto why = own ? own->gone() : std::nullopt;
   const bool may_stay = where == Where::best && own && !why && !runtime_.hosts.is_cordoned(*own);
   if (may_stay && !placement_.keeps_room) return own;
-  const std::size_t room = room_;
+  const auto has_room = [&](const HostLink* host) { return load[host] + count <= room_; };
   if (placement_.keeps_room) {
-    if (may_stay && load[own.get()] < room && !runtime_.hosts.is_avoided(*own)) return own;
+    if (may_stay && has_room(own.get()) && !runtime_.hosts.is_avoided(*own)) return own;
     hosts = runtime_.hosts.all();
   }
   const auto moved = where == Where::elsewhere ? proc(rank) : nullptr;
@@ -140,9 +144,9 @@ Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, Load& lo
   for (const auto& host : hosts) {
     const auto ranks = static_cast<std::int64_t>(load[host.get()]);
     const bool is_avoided = runtime_.hosts.is_avoided(*host);
-    if (!runtime_.hosts.takes_procs(*host) || load[host.get()] >= room) continue;
+    if (!runtime_.hosts.takes_procs(*host) || !has_room(host.get())) continue;
     if (left && (host.get() == left || is_avoided)) continue;
-    // Where there is room for a whole part, its ranks come together again.
+    // Filling hosts up keeps the ranks of a row on few of them.
     const std::pair cost(is_avoided, placement_.keeps_room ? -ranks : ranks);
     if (best && cost >= least) continue;
     best = host;

@@ -114,7 +114,9 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   /// A host for each of these ranks, null for this one.
   Result<std::vector<std::shared_ptr<HostLink>>> places_for(std::size_t first, std::size_t count,
                                                             Where where) const;
-  Result<std::shared_ptr<HostLink>> host_for(std::size_t rank, Load& load, Where where) const;
+  /// One host for `count` ranks from `rank` on.
+  Result<std::shared_ptr<HostLink>> host_for(std::size_t rank, std::size_t count, Load& load,
+                                             Where where) const;
   /// Its actors are spawned there, too. The process that it takes the place of.
   std::shared_ptr<RemoteProc> put(std::size_t rank, std::shared_ptr<RemoteProc> proc);
   /// Ends those that still run, and lets go of all.

@@ -252,6 +252,26 @@ TEST_F(HostTest, a_host_is_used_once_that_is_allowed_and_its_agent_serves_actors
   EXPECT_TRUE(careful.wait_hosts(1, in(10s)));
 }
 
+TEST_F(HostTest, a_row_is_not_split_over_the_places_of_single_dead_ranks) {
+  auto lost = agent();
+  ASSERT_TRUE(system.wait_hosts(1, in(20s)));
+  const auto second = agent(), third = agent();
+  const auto hosts = system.wait_hosts(3, in(20s));
+  ASSERT_TRUE(hosts) << hosts.error().describe();
+  auto mesh = hosts->spread_procs({{"group", 3}, {"shard", 2}}, on_host());
+  ASSERT_TRUE(mesh) << mesh.error().describe();
+  mesh->on_failure([&](const ProcExit& exit) { exits.add(exit); });
+  ASSERT_TRUE(mesh->wait_attached(in(10s)));
+  lost.reset();
+  hosts_lost.wait(1);
+  ASSERT_TRUE(mesh->kill(2, SIGKILL));
+  ASSERT_TRUE(mesh->kill(4, SIGKILL));
+  exits.wait(4);
+  EXPECT_FALSE(mesh->replace(0, 2)) << "each of the two hosts has room for one rank";
+  EXPECT_TRUE(mesh->replace(2, 2));
+  EXPECT_TRUE(mesh->replace(4, 2));
+}
+
 TEST_F(HostTest, ranks_that_are_replaced_together_start_all_or_not_at_all) {
   auto one = agent();
   ASSERT_TRUE(system.wait_hosts(1, in(20s)));

@@ -37,6 +37,13 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
               (operations.backward + again)};
 }
 
+// Whether a pass tells which gradients are final before it ends.
+bool reports_gradients(const job::Config& config, const Model& model) {
+  if (config.train.engine == job::EngineKind::debug) return false;
+  return model.has_hooks ? config.train.route.has_value()
+                         : config.train.engine != job::EngineKind::eager;
+}
+
 // How much of the all-reduce across replicas the last backward pass can hide. The gradient of the
 // first bucket is final only at its end.
 double overlapped_s(double all_reduce_s, const Model& model, const ComputeTime& compute) {
@@ -132,8 +139,7 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
   Traffic sent = near ? Traffic() : traffic_within(config, model, placement, mesh);
   sent.alone += bytes_between(model, mesh);
   const ComputeTime compute = compute_time(config, model, device, mesh);
-  const bool overlaps =
-      (mesh.shards == 1 || placement.gradients) && config.train.engine != job::EngineKind::debug;
+  const bool overlaps = mesh.shards == 1 ? reports_gradients(config, model) : placement.gradients;
   const double all_reduce_s = 8 * bytes_between(model, mesh) / device.link_bits;
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   const double beside_s = 8 * sent.beside_passes / device.link_bits + hidden_s;
@@ -188,8 +194,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const double all_reduce = bytes_between(model, mesh);
   const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
   const ComputeTime compute = compute_time(config, model, device, mesh);
-  const bool overlaps =
-      mesh.shards == 1 && !model.has_hooks && config.train.engine != job::EngineKind::eager;
+  const bool overlaps = mesh.shards == 1 && !model.has_hooks && reports_gradients(config, model);
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   return {
       .placement = placement,

@@ -166,6 +166,13 @@ TEST(Plan, hides_the_all_reduce_behind_the_last_backward_pass_but_for_the_embedd
               1e6);
 }
 
+TEST(Plan, exposes_the_whole_all_reduce_of_the_eager_engine) {
+  const Plan plan =
+      plan_of("", small_model({"cluster.replicas=2", "batch.lanes=2", "batch.sequences=1024",
+                               "batch.sequence_length=8", "train.engine=eager"}));
+  EXPECT_NEAR(plan.worker.exposed_communication_s * devices().front().link_bits / 8, 127e6, 1e6);
+}
+
 // Llama 3.1 405B took 30.84 million hours of H100 for 15.6 thousand billion tokens (Meta's model
 // card).
 TEST(Plan, expects_the_speed_that_was_published) {

@@ -7,7 +7,6 @@
 #include <string_view>
 #include <utility>
 
-#include <ATen/Parallel.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/bitwise_not.h>
 #include <ATen/ops/cross_entropy_loss.h>
@@ -17,7 +16,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
-#include "teson/base/random.h"
+#include "teson/model/initial_values.h"
 #include "teson/model/key_value_cache.h"
 #include "teson/model/llama.h"
 
@@ -25,8 +24,6 @@ namespace teson::model {
 namespace {
 
 constexpr double weight_deviation = 0.02;
-constexpr std::int64_t initial_block =
-    64 * 1024;  // part of what the initial values are a function of
 
 // Projections into the residual stream are drawn smaller, so that its variance does not grow with
 // depth (Radford et al., 2019).
@@ -34,22 +31,6 @@ double initial_deviation(const job::ModelShape& shape, std::string_view name) {
   const bool residual = name.ends_with("o_proj.weight") || name.ends_with("down_proj.weight");
   return residual ? weight_deviation / std::sqrt(2.0 * static_cast<double>(shape.layers))
                   : weight_deviation;
-}
-
-// From block `first_block` on.
-void draw_normal(std::span<float> values, std::int64_t first_block, std::uint64_t seed,
-                 std::string_view name, double deviation) {
-  const std::uint64_t name_key = hash64(name);
-  const auto count = static_cast<std::int64_t>(values.size());
-  const std::int64_t blocks = (count + initial_block - 1) / initial_block;
-  at::parallel_for(0, blocks, 1, [&](std::int64_t first, std::int64_t last) {
-    for (std::int64_t block = first; block < last; ++block) {
-      CounterRandom random({seed, name_key, static_cast<std::uint64_t>(first_block + block)});
-      const std::int64_t end = std::min(count, (block + 1) * initial_block);
-      for (std::int64_t i = block * initial_block; i < end; ++i)
-        values[static_cast<std::size_t>(i)] = static_cast<float>(deviation * random.normal());
-    }
-  });
 }
 
 // On whatever device, in whatever type.
@@ -108,7 +89,7 @@ void LanguageModel::draw(std::size_t parameter, std::int64_t first, std::span<fl
   if (drawn.tensor.dim() == 1) {
     std::ranges::fill(values, drawn.name.ends_with(".bias") ? 0.0F : 1.0F);
   } else {
-    draw_normal(values, first / initial_block, seed_, drawn.name,
+    draw_normal(values, first / initial_block, seed_, hash64(drawn.name),
                 initial_deviation(shape_, drawn.name));
   }
 }

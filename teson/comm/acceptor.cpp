@@ -63,7 +63,8 @@ Result<std::unique_ptr<Acceptor>> Acceptor::start(const HostTransportOptions& op
                                   .body = net::encode(RankHello{.instance = options.instance})};
   TESON_TRY(acceptor->listener_,
             net::AuthenticatedListener::listen(
-                acceptor->loop_, options.address, {.handshake = std::move(handshake)},
+                acceptor->loop_, options.address,
+                {.handshake = std::move(handshake), .expected_peers = options.expected_peers},
                 [self = acceptor.get()](net::AuthenticatedSocket peer) {
                   self->arrive(std::move(peer));
                 }));
@@ -72,7 +73,7 @@ Result<std::unique_ptr<Acceptor>> Acceptor::start(const HostTransportOptions& op
 
 Acceptor::Acceptor(const HostTransportOptions& options, Fd arrived)
     : held_time_max_(options.held_time_max),
-      held_connections_max_(options.held_connections_max),
+      held_connections_max_(options.held_connections_max + options.expected_peers),
       arrived_(std::move(arrived)) {}
 
 Acceptor::~Acceptor() {

@@ -25,6 +25,9 @@ struct HostTransportOptions {
   /// yet) wait this long, and this many.
   Duration held_time_max = std::chrono::seconds(60);
   std::size_t held_connections_max = 256;
+  /// The size of the largest group, whose ranks all connect at once. Every limit on connections is
+  /// raised by it.
+  std::size_t expected_peers = 0;
 };
 
 /// One epoch's group, as every member is told it.

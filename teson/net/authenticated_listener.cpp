@@ -39,7 +39,9 @@ class AuthenticatedListener::State : public std::enable_shared_from_this<State> 
                                const AuthenticatedListenerOptions& options) {
     const bool has_secret = !options.handshake.secret.empty() || options.tls;
     if (address.encrypted() && !has_secret) return fail(without_secret(address));
-    return Listener::listen(address, {.has_secret = has_secret});
+    ListenOptions listening{.has_secret = has_secret};
+    listening.backlog += static_cast<int>(options.expected_peers);
+    return Listener::listen(address, listening);
   }
 
   const Address& address() const { return address_; }
@@ -102,7 +104,8 @@ class AuthenticatedListener::State : public std::enable_shared_from_this<State> 
   Result<void> authenticate(Socket socket) {
     TESON_TRY(socket, encrypt(std::move(socket), HandshakeRole::acceptor, options_.handshake.secret,
                               Instant(), -1, options_.tls));
-    if (pending_.size() >= unauthenticated_max) pending_.erase(one_to_make_room());
+    if (pending_.size() >= unauthenticated_max + options_.expected_peers)
+      pending_.erase(one_to_make_room());
     pending_.emplace_back(loop_, std::move(socket), options_.handshake);
     const auto place = std::prev(pending_.end());
     place->start(options_.handshake_deadline, [this, place](Result<AuthenticatedSocket> peer) {

@@ -26,7 +26,8 @@ Result<std::unique_ptr<comm::HostTransport>> listen_at(const std::string& addres
                                       .job_id = options.job,
                                       .secret = options.secret,
                                       .instance = options.instance,
-                                      .held_time_max = peers_wait_max});
+                                      .held_time_max = peers_wait_max,
+                                      .expected_peers = options.expected_peers});
 }
 
 }  // namespace

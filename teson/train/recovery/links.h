@@ -26,10 +26,11 @@ struct LinkOptions {
   std::string job;
   std::string secret;  ///< of the job
   int replica = 0;
-  int shard = 0;                ///< rank in the group
-  std::uint64_t instance = 0;   ///< of the group's present life
-  std::string data_address;     ///< for the same shard's ranks of other groups
-  std::string group_address{};  ///< for the other ranks of the group; empty: there are none
+  int shard = 0;                   ///< rank in the group
+  std::uint64_t instance = 0;      ///< of the group's present life
+  std::string data_address;        ///< for the same shard's ranks of other groups
+  std::string group_address{};     ///< for the other ranks of the group; empty: there are none
+  std::size_t expected_peers = 0;  ///< at either address, however the job is scaled
 };
 
 /// What a rank has to know before it takes part, the same on all ranks of a group.

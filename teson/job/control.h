@@ -69,6 +69,7 @@ struct WorkerOrder {
   bool others_train = false;  ///< it will copy their state, and so loads no checkpoint
   /// The session's cluster.bucket_mb and cluster.prefetch_mb, if the controller has chosen them.
   std::optional<double> bucket_mb{}, prefetch_mb{};
+  std::int64_t pass_ns = 0;   ///< as of StartReport, the longest in this session
 };
 
 /// The worker's side, one an actor proc.

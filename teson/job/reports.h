@@ -43,6 +43,7 @@ struct StartReport {
   std::int32_t shard = 0;
   std::uint64_t instance = 0;  ///< of its group's life
   bool has_joined = false;     ///< from here on they, or the lighthouse, notice if it hangs
+  std::int64_t pass_ns = 0;    ///< what a microbatch took in its trial; 0 before that
 };
 
 /// The rank has the state and works in this epoch.

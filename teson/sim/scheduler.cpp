@@ -22,6 +22,8 @@ constexpr std::uint64_t pass_one_in = 4;
 /// In one of so many turns it is looked whether descriptors are ready, and before the clock jumps:
 /// to look costs as much as a turn.
 constexpr std::uint64_t poll_one_in = 4;
+/// More descriptors than these cost more turns.
+constexpr std::uint64_t polled_per_turn = 128;
 
 }  // namespace
 
@@ -265,7 +267,8 @@ Scheduler::Task* Scheduler::choose() {
   std::erase_if(living_, [](const Task* task) {
     return task->state == Task::State::ended || task->process.dead;
   });
-  bool polled = turns_ % poll_one_in == 0;
+  bool polled =
+      turns_ % std::max<std::uint64_t>(poll_one_in, polled_.size() / polled_per_turn) == 0;
   if (polled) poll_waiting();
   while (true) {
     ready_.clear();

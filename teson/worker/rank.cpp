@@ -64,6 +64,7 @@ struct Rank {
   std::unique_ptr<checkpoint::Store> store;
   std::unique_ptr<checkpoint::AsyncWriter> writer;
   std::function<Duration()> work;
+  Duration pass{};    ///< of its trial
   bool told = false;  ///< why it has failed
 };
 
@@ -128,6 +129,8 @@ Result<void> open_links(Rank& rank, const Observer& observer, ControlState& cont
                              .replica = rank.order.replica,
                              .shard = rank.order.shard,
                              .instance = rank.order.instance};
+  // A job has at most one rank for each lane.
+  options.expected_peers = static_cast<std::size_t>(rank.config.batch.lanes);
   TESON_TRY(options.secret, job::read_secret(rank.paths.secret()));
   rank.catch_up = train::catch_up_channel(options.job, options.secret);
   TESON_TRY(options.data_address, listen_address(rank.order, "data"));
@@ -168,7 +171,9 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
   };
   TESON_TRY(rank.replica, train::Replica::create(rank.config, rank.order.prepared, make_alike,
                                                  rank.links->group()));
-  TESON_TRY(const auto trial, rank.replica->lanes().trial());
+  TESON_TRY(const auto trial, rank.replica->lanes().trial(
+                                  Duration(rank.order.others_train ? rank.order.pass_ns : 0)));
+  rank.pass = trial.duration;
   // Large arrays of the beginning were freed between small things that stay.
   ::malloc_trim(0);
   const auto* corpus = rank.replica->samples().corpus();
@@ -246,14 +251,14 @@ void tell_failure(Rank& rank, actor::Proc& proc, const Error& error) {
 // Until it has joined the others, the controller alone can notice that it hangs.
 Result<void> start(Rank& rank, const train::MakeEngine& make_engine, const Observer& observer,
                    net::Loop& loop, ControlState& control) {
-  const auto tell = [&](bool has_joined) {
-    (void)observer.cast<&job::RunObserver::starting>(
-        job::StartReport{rank.order.replica, rank.order.shard, rank.order.instance, has_joined});
+  const auto tell = [&](bool has_joined, Duration pass) {
+    (void)observer.cast<&job::RunObserver::starting>(job::StartReport{
+        rank.order.replica, rank.order.shard, rank.order.instance, has_joined, pass.count()});
   };
-  const StartReports reports(loop, rank.work, [&] { tell(false); });
+  const StartReports reports(loop, rank.work, [&] { tell(false, {}); });
   TESON_TRY_VOID(build(rank, make_engine, observer, control));
   TESON_TRY_VOID(join(rank, loop));
-  tell(true);
+  tell(true, rank.pass);
   return {};
 }
 

@@ -476,6 +476,7 @@ void Controller::give_order(int replica) {
   order.faults = job::to_texts(faults_);
   order.observer = observer_;
   order.others_train = any_trains(static_cast<std::size_t>(replica));
+  order.pass_ns = slowest_pass_ns_;
   for (std::size_t shard = 0; shard < shards(); ++shard) {
     order.shard = static_cast<std::int32_t>(shard);
     // If it has ended already, its exit says why and what follows.

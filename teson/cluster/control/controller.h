@@ -289,6 +289,7 @@ class Controller {
   std::optional<Instant> stalled_since_;   ///< see NodeShortage::stalled
   bool has_trained_before_ = false;        ///< in an earlier session
   std::optional<Duration> slowest_start_;  ///< of the replicas that have started in this session
+  std::int64_t slowest_pass_ns_ = 0;       ///< in their trials
   std::int64_t furthest_step_ = 0;         ///< of this session
   std::set<std::string> faults_seen_;      ///< planned ones that have fired
   Instant looked_at_idle_{};               ///< the last time

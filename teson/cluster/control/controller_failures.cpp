@@ -192,6 +192,7 @@ bool Controller::signal_group(std::size_t replica, int signal) {
 
 void Controller::on_starting(const job::StartReport& report) {
   const auto replica = static_cast<std::size_t>(report.replica);
+  slowest_pass_ns_ = std::max(slowest_pass_ns_, report.pass_ns);
   if (report.instance == groups_[replica].instance)
     tell(replica, ReplicaLifecycle::Progress{report.shard, report.has_joined});
 }

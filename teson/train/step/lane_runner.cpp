@@ -29,12 +29,14 @@ Result<std::vector<std::uint64_t>> LaneRunner::digests_of(const data::Batch& bat
   return digests;
 }
 
-Result<LaneRunner::Trial> LaneRunner::trial() const {
+Result<LaneRunner::Trial> LaneRunner::trial(Duration known) const {
   TESON_TRY(const auto batch, samples_.trial());
   TESON_TRY(const auto first, digests_of(batch));
+  const std::uint64_t digest = hash64(std::as_bytes(std::span(first)));
+  if (known > Duration()) return Trial{digest, known};
   const Instant began = now();
   TESON_TRY(const auto second, digests_of(batch));
-  if (first == second) return Trial{hash64(std::as_bytes(std::span(first))), now() - began};
+  if (first == second) return Trial{digest, now() - began};
   const auto index =
       static_cast<std::size_t>(std::ranges::mismatch(first, second).in1 - first.begin());
   return fail(

@@ -33,8 +33,9 @@ class LaneRunner {
     Duration duration{};
   };
   /// Runs one microbatch twice, which also warms up kernels and connections. `invalid` if the model
-  /// is nondeterministic or its loss is not finite.
-  Result<Trial> trial() const;
+  /// is nondeterministic or its loss is not finite. Whoever will compare the digest with that
+  /// of ranks that have passed runs it once, and takes the duration from them as `known`.
+  Result<Trial> trial(Duration known = {}) const;
 
   struct Wave {
     Totals totals;

@@ -1,8 +1,11 @@
 # Whole jobs in simulations, a seed each: some in every test run, half an hour of fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
-add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp miscomputing.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
+add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
+foreach(call accept4 close epoll_ctl getsockopt poll readv recv send sendmsg)
+  target_link_options(teson_simulated_jobs PRIVATE "LINKER:--wrap=${call}")  # memory_sockets.h
+endforeach()
 set(seeds 100)
 if(TESON_SANITIZE)
   set(seeds 10)
@@ -16,12 +19,14 @@ set(seeds 256668316468373 256668316469043)
 list(APPEND seeds 233536255951653 233536255952126)
 # The only spare is unhealthy.
 list(APPEND seeds 719300450266)
+# A replacement is placed while another replica is half dead.
+list(APPEND seeds 208445799858395)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()
 add_test(NAME jobs_simulated.16_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 16)
 add_test(NAME jobs_simulated_256_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 256)
-set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 7200 SKIP_RETURN_CODE 77)
+set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 7200)
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --minutes 30)
 add_test(NAME jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR})
 set_tests_properties(jobs_simulated_soak jobs_planted_bugs PROPERTIES LABELS soak TIMEOUT 7200 ENVIRONMENT "PYTHONDONTWRITEBYTECODE=1")

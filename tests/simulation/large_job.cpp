@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <chrono>
 #include <cstddef>
+#include <filesystem>
 #include <map>
 #include <span>
 #include <string>
@@ -11,6 +12,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/net/frame.h"
 #include "tests/simulation/job_scenario.h"
+#include "tests/simulation/memory_sockets.h"
 
 namespace teson::simulation {
 namespace {
@@ -50,18 +52,24 @@ void JobScenario::count_traffic() {
     while (passes_ - trials_ < replicas * (step - 1) && !end_ && now() < limit)
       sleep_for(std::chrono::microseconds(100));
   };
+  connect_in_memory(scheduler_, [](const std::string& address) {
+    return std::filesystem::path(address).filename().string().starts_with("data");
+  });
   keep_going();
   wait_for_step(2);
   std::map<int, Sent> to_peers;
   Sent to_controller;
-  cluster_->network().tap([&](int from, int to, std::span<const std::byte> bytes) {
+  const auto count = [&](int from, int to, std::span<const std::byte> bytes) {
     if (!workers_.contains(from) || lighthouses_.contains(to)) return;
     Sent& sent = workers_.contains(to) ? to_peers[from] : to_controller;
     sent.messages += frames_in(bytes);
     sent.bytes += static_cast<double>(bytes.size());
-  });
+  };
+  cluster_->network().tap(count);
+  tap_memory_sockets(count);
   wait_for_step(large_steps);
   cluster_->network().tap({});
+  tap_memory_sockets({});
 
   const double steps = large_steps - 2;
   Sent all, most;

@@ -58,12 +58,6 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas) {
 int main(int argc, char** argv) {
   cluster::raise_open_files_limit();
   const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
-  // Each pair of replicas has a connection, and each of its ends is a pair of sockets here.
-  if (const long needed = 2L * replicas * (replicas + 20); needed > ::sysconf(_SC_OPEN_MAX)) {
-    fmt::print("skipped: simulating {} replicas takes {} open files, and ulimit -Hn allows {}\n",
-               replicas, needed, ::sysconf(_SC_OPEN_MAX));
-    return 77;
-  }
   return sim::testing::run_seeds(argc, argv, [&](std::uint64_t seed, bool verbose) {
     auto outcome = simulate(seed, verbose, replicas);
     if (replicas > 0 && outcome.good && !verbose) fmt::print("{}\n", outcome.summary);

@@ -10,6 +10,7 @@
 #include "teson/net/channel.h"
 #include "teson/train/optim/optimizer.h"
 #include "teson/train/state/shards.h"
+#include "teson/train/state/training_state.h"
 
 /// What a Follower and its Donors say to each other: docs/formats/frame.md.
 namespace teson::train {
@@ -42,11 +43,7 @@ enum class CatchUpMessage : std::uint16_t {
 
 /// A donor's counters after a step, and how that step changed its arrays.
 struct StepNote {
-  std::int64_t step = 0;
-  std::uint64_t chain = 0;
-  std::int64_t tokens = 0;
-  std::int64_t updates = 0;
-  std::int64_t skipped_in_a_row = 0;
+  StateCounters counters;
   std::vector<std::int64_t> missed_updates;
   std::optional<UpdateScalars> update;  ///< none: the step was skipped, or not applied here
   bool is_last = false;                 ///< the job ends after it

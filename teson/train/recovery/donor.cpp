@@ -110,11 +110,7 @@ void Donor::wait_for_entry() {
 
 void Donor::publish(const std::optional<UpdateScalars>& update, bool is_last) {
   const TrainingState& state = replica_.state();
-  note_ = StepNote{.step = state.step,
-                   .chain = state.chain,
-                   .tokens = state.tokens,
-                   .updates = state.updates,
-                   .skipped_in_a_row = state.skipped_in_a_row,
+  note_ = StepNote{.counters = static_cast<const StateCounters&>(state),
                    .missed_updates = state.missed_updates,
                    .update = update,
                    .is_last = is_last};

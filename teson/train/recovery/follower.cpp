@@ -134,8 +134,8 @@ Result<bool> Follower::handle(const Arrival& arrival, Connection& connection) {
   if (!note || note->missed_updates.size() != counted ||
       (note->update && note->update->uses.size() != counted))
     return false;
-  schedule_.on_step(arrival.donor, note->step, note->is_last, arrival.at);
-  if (!newest_ || note->step > newest_->step) newest_ = *note;
+  schedule_.on_step(arrival.donor, note->counters.step, note->is_last, arrival.at);
+  if (!newest_ || note->counters.step > newest_->counters.step) newest_ = *note;
   connection.note = std::move(*note);
   return true;
 }
@@ -170,16 +170,13 @@ Result<bool> Follower::apply(const Arrival& arrival, const StepNote& note) {
 
 void Follower::set_counters(const StepNote& note) {
   TrainingState& state = replica_.state();
-  state.step = note.step;
-  state.chain = note.chain;
-  state.tokens = note.tokens;
-  state.updates = note.updates;
-  state.skipped_in_a_row = note.skipped_in_a_row;
+  static_cast<StateCounters&>(state) = note.counters;
   state.missed_updates = note.missed_updates;
 }
 
 bool Follower::take_counters(std::int64_t step, std::uint64_t chain) {
-  if (!newest_ || newest_->step != step || newest_->chain != chain || !schedule_.is_level(step))
+  if (!newest_ || newest_->counters.step != step || newest_->counters.chain != chain ||
+      !schedule_.is_level(step))
     return false;
   set_counters(*newest_);
   return true;

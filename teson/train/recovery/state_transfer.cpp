@@ -24,11 +24,7 @@ constexpr std::uint32_t array_tag = 2;
 constexpr std::uint32_t missed_tag = 3;
 
 struct Header {
-  std::int64_t step;
-  std::uint64_t chain;
-  std::int64_t tokens;
-  std::int64_t updates;
-  std::int64_t skipped_in_a_row;
+  StateCounters counters;
   std::uint64_t digest;  // of the donor's shares of all arrays, one after the other
 };
 
@@ -117,11 +113,7 @@ Result<void> send_shares(const Column& column, std::size_t donor, std::size_t do
                          Arrays& arrays, const std::function<void()>& on_progress) {
   comm::Communicator& communicator = *column.communicator;
   const auto pieces = pieces_of(state, arrays, donor, donors);
-  const Header header{state.step,
-                      state.chain,
-                      state.tokens,
-                      state.updates,
-                      state.skipped_in_a_row,
+  const Header header{static_cast<const StateCounters&>(state),
                       digest_pieces(arrays, pieces, on_progress)};
   Transfers transfers(on_progress);
   for (const int learner : learners)
@@ -159,24 +151,22 @@ Result<void> receive_shares(const Column& column, const std::vector<int>& donors
   const auto missed = std::as_writable_bytes(std::span(state.missed_updates));
   if (!missed.empty()) transfers.add(communicator.recv(missed, donors.front(), missed_tag));
   TESON_TRY_VOID(move_pieces(column, rounds, transfers, on_progress));
+  const StateCounters& first = headers[0].counters;
   for (std::size_t donor = 0; donor < donors.size(); ++donor) {
-    if (headers[donor].step != headers[0].step || headers[donor].chain != headers[0].chain) {
-      return fail(ErrorKind::failed,
-                  fmt::format("donors differ: rank {} is at step {} (chain {:016x}), rank {} at "
-                              "step {} (chain {:016x})",
-                              donors[0], headers[0].step, headers[0].chain, donors[donor],
-                              headers[donor].step, headers[donor].chain));
+    const StateCounters& other = headers[donor].counters;
+    if (other.step != first.step || other.chain != first.chain) {
+      return fail(
+          ErrorKind::failed,
+          fmt::format("donors differ: rank {} is at step {} (chain {:016x}), rank {} at "
+                      "step {} (chain {:016x})",
+                      donors[0], first.step, first.chain, donors[donor], other.step, other.chain));
     }
     if (digest_pieces(arrays, pieces[donor], on_progress) != headers[donor].digest) {
       return fail(ErrorKind::failed,
                   fmt::format("the state from rank {} was damaged on the way", donors[donor]));
     }
   }
-  state.step = headers[0].step;
-  state.chain = headers[0].chain;
-  state.tokens = headers[0].tokens;
-  state.updates = headers[0].updates;
-  state.skipped_in_a_row = headers[0].skipped_in_a_row;
+  static_cast<StateCounters&>(state) = first;
   return {};
 }
 

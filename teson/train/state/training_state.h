@@ -7,10 +7,8 @@
 
 namespace teson::train {
 
-/// What a rank has after `step` committed steps: everything that the next step depends on besides
-/// data and configuration. The arrays belong to the trainer, and each has the same length on every
-/// rank.
-struct TrainingState {
+/// The part of a TrainingState that is a few numbers.
+struct StateCounters {
   std::int64_t step = 0;
   std::uint64_t chain = 0;  ///< H_step: agrees on all ranks with the same history
   std::int64_t tokens = 0;  ///< trained on so far
@@ -18,6 +16,12 @@ struct TrainingState {
   /// began with their moments.
   std::int64_t updates = 0;
   std::int64_t skipped_in_a_row = 0;  ///< steps skipped since the last update
+};
+
+/// What a rank has after `step` committed steps: everything that the next step depends on besides
+/// data and configuration. The arrays belong to the trainer, and each has the same length on every
+/// rank.
+struct TrainingState : StateCounters {
   /// Of Arrays: of each piece of the rank's shard the weights and the optimizer's two moments.
   std::vector<std::span<float>> arrays;
   /// For each entry of Engine::used, the updates in which it had no gradient. AdamW's bias

@@ -120,6 +120,7 @@ def measure(case: Any, setting: Setting, steps: int, kill_at: float) -> dict[str
         "usual_step_s": usual,
         "step_alone_s": alone,
         "interrupted_step_to_usual": interrupted / usual,
+        "interrupted_step_to_alone": interrupted / alone,
         "longest_step_to_usual": max(interrupted, *joining) / usual,
         "longest_following_step_to_alone": max(joining[:-1], default=alone) / alone,
         "entering_step_to_alone": joining[-1] / alone,

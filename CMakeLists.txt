@@ -30,6 +30,7 @@ include(Runtime)
 if(NOT PROJECT_IS_TOP_LEVEL)
   return()  # another project uses the runtime
 endif()
+add_subdirectory(teson/profile)
 add_subdirectory(teson/comm)
 add_subdirectory(teson/quorum)
 add_subdirectory(teson/console)

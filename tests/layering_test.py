@@ -6,7 +6,7 @@ import re
 import sys
 
 ROOT = pathlib.Path(sys.argv[1] if len(sys.argv) > 1 else ".").resolve()
-ORDER = ["base", "net", "actor", "comm", "quorum", "console", "job", "plan", "torchft", "http", "sim",
+ORDER = ["base", "net", "actor", "profile", "comm", "quorum", "console", "job", "plan", "torchft", "http", "sim",
          "data", "checkpoint", "reliability", "report", "weights", "cluster", "train", "worker", "graph", "shard", "model", "engine"]
 TORCH_FOLDERS = {"graph", "shard", "model", "engine"}
 # The two programs, and who may use what: `teson` never loads libtorch, `teson-worker` never gRPC or protobuf.

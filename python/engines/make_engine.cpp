@@ -1,6 +1,9 @@
 #include "python/engines/make_engine.h"
 
+#include <string>
+
 #include "python/engines/host_engine.h"
+#include "teson/profile/recorder.h"
 
 /// The torch release that rank_torch.so was built for, or an empty text if it was not built.
 TESON_EXPORT const char* teson_torch_version() {
@@ -12,6 +15,16 @@ namespace teson::python {
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config, std::size_t,
                                                    const TesonModule& module) {
   return host_engine(config, module);
+}
+
+std::shared_ptr<void> record_operators(profile::Recorder& recorder, const PythonModule&) {
+  const std::string version = TESON_TORCH_VERSION;
+  recorder.note(
+      "the Python model's operators are not recorded, and count as time between operators: that "
+      "needs " +
+      (version.empty() ? "a build of Tesón with libtorch"
+                       : "torch " + version + ", which Tesón was built for"));
+  return nullptr;
 }
 
 }  // namespace teson::python

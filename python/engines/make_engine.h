@@ -5,14 +5,18 @@
 
 #include "python/engines/python_module.h"
 #include "teson/job/config.h"
+#include "teson/profile/scope.h"
 #include "teson/train/engine.h"
 
 namespace teson::python {
 
-/// The engine of a Python worker. rank.so and rank_torch.so differ only in this function, and
+/// The engine of a Python worker. rank.so and rank_torch.so differ only in these functions, and
 /// cluster::worker_program says which of them a job needs.
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    std::size_t vocabulary,
                                                    const TesonModule& module);
+
+/// Records the module's operators for as long as the result lives, or notes why it cannot.
+std::shared_ptr<void> record_operators(profile::Recorder& recorder, const PythonModule& module);
 
 }  // namespace teson::python

@@ -2,7 +2,9 @@
 
 #include <nlohmann/json.hpp>
 
+#include "python/engines/make_engine.h"
 #include "teson/data/batch.h"
+#include "teson/profile/scope.h"
 
 namespace teson::python {
 namespace {
@@ -95,6 +97,8 @@ Result<float> PythonModule::run(const data::Batch& batch, bool training, float* 
                  .targets = 0,
                  .used = used_.data(),
                  .listener = listener};
+  profile::Recorder* const recorder = profile::current();
+  const auto recording = recorder == nullptr ? nullptr : record_operators(*recorder, *this);
   const bool succeeded = calls_.run(&pass);
   // The loss of another rank is no fault of the model's, whatever Python has made of it.
   if (buckets != nullptr && buckets->error) return fail(*buckets->error);
@@ -113,6 +117,14 @@ Result<void> PythonModule::orthogonalize(float* matrix, std::int64_t rows,
 
 TESON_EXPORT void teson_report_final(const TesonListener* to, std::size_t entry) {
   to->listener.on_final_entry(to->layout, entry);
+}
+
+/// Brackets the making of a batch, so that a profile does not count its operators as the model's.
+TESON_EXPORT void teson_set_loading(bool is_loading) {
+  using namespace teson::profile;
+  static Scope loading;
+  loading =
+      is_loading ? Scope(Label{.name = "data loading", .style = Label::Style::opaque}) : Scope();
 }
 
 // These return 1 for success. See train::PassBuckets and TesonBuckets.

@@ -54,6 +54,7 @@ def train(
     on_step: Callable[[dict[str, Any]], object] | None = None,
     rewind: int | str | None = None,
     debug: bool = False,
+    profile: bool | range = False,
 ) -> dict[str, Any]:
     """Trains a model in worker processes, and returns the run's summary.json as a dictionary.
 
@@ -86,6 +87,7 @@ def train(
         on_step: Called with each line of metrics.jsonl as it comes: {"step": 1, "loss": 6.2, …}.
         rewind: A checkpoint's step, or "latest": as `teson train --rewind`.
         debug: Runs the job eagerly in this process, for `breakpoint()`, and saves nothing.
+        profile: Records three steps, or a range of steps, as `teson train --profile` does.
 
     Raises:
         TypeError, ValueError: The arguments are wrong, and nothing has started.
@@ -119,7 +121,7 @@ def train(
         keys.update(keywords.batch_keys(batch_size, _check(file, keys), keys))
     checked = _check(file, keys)
 
-    flags = ["--start-anew"] * start_anew
+    flags = ["--start-anew"] * start_anew + keywords.profile_flags(profile, debug)
     for flag, value in (("--rewind", rewind), ("--nodes", nodes), ("--hosts", hosts and ",".join(hosts))):
         flags += [] if value is None else [flag, str(value)]
     environment = dict(os.environ)

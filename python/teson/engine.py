@@ -105,7 +105,11 @@ class Engine:
         seed_all(call.seed)
         if self.device != CPU:
             torch.manual_seed(call.seed)
-        batch = self.batch_of(call)
+        self.library.teson_set_loading(True)
+        try:
+            batch = self.batch_of(call)
+        finally:
+            self.library.teson_set_loading(False)
         if self.device != CPU:
             batch = tree_map(lambda part: part.to(self.device) if hasattr(part, "to") else part, batch)
         with torch.no_grad():

@@ -14,6 +14,7 @@ from typing import Any
 from teson.naming import name_of
 
 _DEFAULT_LANES = 4  # job::BatchSection
+_PROFILE_STEPS_MAX = 100  # cluster::parse_step_range
 
 
 def split_first_argument(
@@ -93,6 +94,23 @@ def data_keys(data: object, collate: object, validation: object) -> dict[str, An
     elif validation is not None:
         keys["data.validation_dataset"] = _dataset_name(validation, "validation", "(index)")
     return keys
+
+
+def profile_flags(profile: object, debug: bool) -> list[str]:
+    if profile is False:
+        return []
+    if debug:
+        raise ValueError("give profile or debug, not both")
+    if profile is True:
+        return ["--profile"]
+    if not isinstance(profile, range):
+        raise TypeError(f"profile: expected True or a range of steps, found {profile!r}")
+    if profile.step != 1 or profile.start < 1 or not 0 < len(profile) <= _PROFILE_STEPS_MAX:
+        raise ValueError(
+            f"profile: expected up to {_PROFILE_STEPS_MAX} consecutive steps, counted from 1, such "
+            f"as range(50, 55); found {profile!r}"
+        )
+    return ["--profile-steps", f"{profile[0]}-{profile[-1]}"]
 
 
 def defaults_without_file(keys: Mapping[str, Any], nodes: int) -> dict[str, Any]:

@@ -155,6 +155,18 @@ Result<job::RunFolderOptions> choose_start(const job::Config& config, const Sess
   return folder_options;
 }
 
+// A requeued job repeats its command line, so steps that are over are no error.
+Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
+                                                     const SessionOptions& options) {
+  if (!options.profile) return std::nullopt;
+  const std::int64_t done = newest_checkpoint_step(config);
+  TESON_TRY(const auto steps, steps_to_profile(*options.profile, done, config.train.steps));
+  if (!steps)
+    console::tell(
+        fmt::format("teson: nothing is profiled, since the run is already at step {}\n", done));
+  return steps;
+}
+
 // --time counts from `began`. Sets `wants_requeue` if the run is to go on in another allocation.
 Result<ExitStatus> train(job::Config config, const SessionOptions& options, SignalTarget& target,
                          Instant began, bool& wants_requeue) {
@@ -199,6 +211,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   if (before && folder.existed()) tell_other_length(*before, config);
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));
   TESON_TRY_VOID(check_checkpoints(config, *journal, stop));
+  TESON_TRY(const auto profiled, choose_profile(config, options));
   if (const auto summary = finished_before(config, folder)) {
     tell_finished(config, folder.paths(), *summary, faults);
     return ExitStatus::done;
@@ -216,6 +229,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
                           journal->committed_before(), scheduler.get());
     target.controller = &controller;
     controller.check_sizes_with(sizes);
+    if (profiled) controller.profile(*profiled);
     if (options.time) controller.end_after(began + *options.time);
     end = controller.run();
     time_is_over = controller.time_is_over();

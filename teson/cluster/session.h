@@ -10,6 +10,7 @@
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/rewind.h"
+#include "teson/cluster/telemetry/profile_collector.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
@@ -25,6 +26,7 @@ struct SessionOptions {
   /// From the call on; then the run ends at the next step boundary, with a checkpoint.
   std::optional<Duration> time;
   std::optional<Rewind> rewind;
+  std::optional<ProfileWanted> profile;
 };
 
 /// One session of a run on this machine or others, as `teson train` is one: prepares the corpus,

@@ -61,6 +61,11 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
   if (options.hosts.encrypt) words.emplace_back("--encrypt");
   words.insert(words.end(), {"--health", std::string(enum_name(options.hosts.health))});
   if (options.time) words.insert(words.end(), {"--time", fmt::format("{}ms", *options.time / 1ms)});
+  if (options.profile) {
+    const auto steps = options.profile->steps;
+    words.push_back(steps ? fmt::format("--profile-steps={}-{}", steps->first, steps->last)
+                          : "--profile");
+  }
   return words;
 }
 

@@ -45,7 +45,8 @@ Result<fs::path> model_python(const job::Config& config, const fs::path& program
   return find_program(name, "model.python");
 }
 
-Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& programs) {
+Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& programs,
+                                     bool is_profiled) {
   // The kernels' threads are a setting of the job, not of the shell it was started from.
   std::map<std::string, std::string> environment{
       {"OMP_NUM_THREADS", fmt::format("{}", config.train.threads)}};
@@ -66,7 +67,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
   }
   WorkerProgram python{{}, {"-m", "teson.worker"}, std::move(environment)};
   const bool has_hooks = config.cluster.shards > 1 && config.cluster.share != job::Share::update;
-  if (has_hooks || config.train.device == job::DeviceKind::cuda)
+  if (has_hooks || is_profiled || config.train.device == job::DeviceKind::cuda)
     python.arguments.emplace_back("--libtorch");
   python.environment["PYTHONUNBUFFERED"] = "1";
   if (is_compiled) python.arguments = {"-m", "teson.models.compiled_worker"};

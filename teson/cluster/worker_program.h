@@ -26,7 +26,8 @@ Result<std::filesystem::path> model_python(const job::Config& config,
 /// model in Python, the configuration's Python with the package `teson`: that of the same build, if
 /// it lies beside `programs`. `invalid` if there is no such program.
 Result<WorkerProgram> worker_program(const job::Config& config,
-                                     const std::filesystem::path& programs);
+                                     const std::filesystem::path& programs,
+                                     bool is_profiled = false);
 
 /// What workers on GPUs also get: the user's NCCL_* and RCCL_* variables, and the limits that
 /// keep NCCL, which has neither authentication nor TLS, off networks where it is not wanted.

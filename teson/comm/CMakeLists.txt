@@ -1,2 +1,2 @@
-teson_folder(comm DEPENDS teson_net)
+teson_folder(comm DEPENDS teson_net teson_profile)
 teson_unity_group(second transport_test.cpp)

@@ -36,6 +36,12 @@ Work CommandQueue::push(Command command) {
     }
     ++*unfinished_;
     command.work->unfinished = unfinished_;
+    command.work->name = command.name;
+    command.work->in_flight = profile::Scope({.kind = profile::Kind::collective,
+                                              .name = command.name,
+                                              .bytes = static_cast<std::int64_t>(command.bytes),
+                                              .style = profile::Label::Style::background},
+                                             profile::current());
     commands_.push_back(std::move(command));
     wakes = !std::exchange(wake_pending_, true);
   }

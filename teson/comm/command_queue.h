@@ -26,6 +26,8 @@ struct Command {
   std::span<const std::byte> source;  ///< send
   std::span<std::byte> target;        ///< receive
   std::shared_ptr<Work::State> work;
+  const char* name = "";  ///< for profiles, as is the size of its data
+  std::size_t bytes = 0;
 };
 
 /// The only thing that callers and the communicator's thread share: commands, the error that ended

@@ -49,25 +49,29 @@ void Communicator::wake() {
   queue_->notify();
 }
 
-Work Communicator::run(std::unique_ptr<Operation> operation) {
+Work Communicator::run(const char* name, std::size_t bytes, std::unique_ptr<Operation> operation) {
   Command command;
+  command.name = name;
+  command.bytes = bytes;
   command.operation = std::move(operation);
   return queue_->push(std::move(command));
 }
 
-Work Communicator::reduce(ReduceJob job) {
-  return run(std::make_unique<TiledReduce>(std::move(job), *staging_, queue_->interrupted()));
+Work Communicator::reduce(const char* name, std::size_t elements, ReduceJob job) {
+  return run(name, elements * sizeof(float),
+             std::make_unique<TiledReduce>(std::move(job), *staging_, queue_->interrupted()));
 }
 
 Work Communicator::reduce_scatter(std::span<const float> in, std::span<const std::size_t> cuts,
                                   std::span<float> out) {
   auto job = reduce_scatter_job(rank_, size_, in, cuts, out);
-  return job ? reduce(std::move(*job)) : ended_work(fail(job.error()));
+  return job ? reduce("reduce-scatter", in.size(), std::move(*job)) : ended_work(fail(job.error()));
 }
 
 Work Communicator::reduce_parts(ReduceParts parts) {
+  const std::size_t elements = parts.elements;
   auto job = reduce_parts_job(rank_, size_, std::move(parts));
-  return job ? reduce(std::move(*job)) : ended_work(fail(job.error()));
+  return job ? reduce("all-reduce", elements, std::move(*job)) : ended_work(fail(job.error()));
 }
 
 Work Communicator::all_gather(std::span<const std::byte> in, std::span<std::byte> out) {
@@ -80,7 +84,7 @@ Work Communicator::all_gather(std::span<const std::byte> in, std::span<std::byte
   for (std::size_t peer = 0; peer < static_cast<std::size_t>(size_); ++peer) {
     transfers.push_back({in, out.subspan(peer * in.size(), in.size())});
   }
-  return run(std::make_unique<Exchange>(rank_, std::move(transfers)));
+  return run("all-gather", out.size(), std::make_unique<Exchange>(rank_, std::move(transfers)));
 }
 
 Work Communicator::all_gather_shares(std::span<std::byte> data, std::span<const std::size_t> cuts) {
@@ -93,7 +97,7 @@ Work Communicator::all_gather_shares(std::span<std::byte> data, std::span<const 
   std::vector<Transfer> transfers;
   for (int peer = 0; peer < size_; ++peer)
     transfers.push_back({share_of(rank_), share_of(peer)});
-  return run(std::make_unique<Exchange>(rank_, std::move(transfers)));
+  return run("all-gather", data.size(), std::make_unique<Exchange>(rank_, std::move(transfers)));
 }
 
 Work Communicator::broadcast(std::span<std::byte> data, int root) {
@@ -106,13 +110,14 @@ Work Communicator::broadcast(std::span<std::byte> data, int root) {
   } else {
     transfers[static_cast<std::size_t>(root)].from = data;
   }
-  return run(std::make_unique<Exchange>(rank_, std::move(transfers)));
+  return run("broadcast", data.size(), std::make_unique<Exchange>(rank_, std::move(transfers)));
 }
 
 Work Communicator::barrier() {
   const Transfer nothing{std::span<const std::byte>{}, std::span<std::byte>{}};
-  return run(std::make_unique<Exchange>(
-      rank_, std::vector<Transfer>(static_cast<std::size_t>(size_), nothing)));
+  return run("barrier", 0,
+             std::make_unique<Exchange>(
+                 rank_, std::vector<Transfer>(static_cast<std::size_t>(size_), nothing)));
 }
 
 Work Communicator::message(Command command) {
@@ -134,6 +139,8 @@ Work Communicator::send(std::span<const std::byte> data, int to, std::uint32_t t
   command.peer = to;
   command.tag = tag;
   command.source = data;
+  command.name = "send";
+  command.bytes = data.size();
   return message(std::move(command));
 }
 
@@ -143,6 +150,8 @@ Work Communicator::recv(std::span<std::byte> data, int from, std::uint32_t tag) 
   command.peer = from;
   command.tag = tag;
   command.target = data;
+  command.name = "receive";
+  command.bytes = data.size();
   return message(std::move(command));
 }
 

@@ -120,8 +120,8 @@ class Communicator {
 
  private:
   Communicator(EngineOptions options, std::shared_ptr<CommandQueue> queue);
-  Work run(std::unique_ptr<Operation> operation);
-  Work reduce(ReduceJob job);
+  Work run(const char* name, std::size_t bytes, std::unique_ptr<Operation> operation);
+  Work reduce(const char* name, std::size_t elements, ReduceJob job);
   Work message(Command command);
 
   int rank_;

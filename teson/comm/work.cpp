@@ -9,6 +9,7 @@ void Work::State::finish(Result<void> outcome) {
     const std::lock_guard lock(mutex);
     if (result) return;
     result = std::move(outcome);
+    in_flight.end();
     if (unfinished) --*unfinished;
   }
   ended.notify_all();
@@ -16,6 +17,8 @@ void Work::State::finish(Result<void> outcome) {
 
 Result<void> Work::wait() const {
   std::unique_lock lock(state_->mutex);
+  const profile::Scope waiting({.kind = profile::Kind::wait, .name = state_->name},
+                               state_->result ? nullptr : profile::current());
   state_->ended.wait(lock, [this] { return state_->result.has_value(); });
   return *state_->result;
 }

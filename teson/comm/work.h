@@ -7,6 +7,7 @@
 
 #include "teson/base/thread.h"
 #include "teson/comm/communicator.h"
+#include "teson/profile/scope.h"
 
 namespace teson::comm {
 
@@ -16,7 +17,9 @@ struct Work::State {
   mutable Condition ended;
   std::optional<Result<void>> result;
   std::shared_ptr<std::atomic<std::size_t>>
-      unfinished;  ///< counts one less when this ends; may be null
+      unfinished;         ///< counts one less when this ends; may be null
+  const char* name = "";  ///< for profiles
+  profile::Scope in_flight;
 
   /// The first result stays.
   void finish(Result<void> outcome);

@@ -5,6 +5,8 @@ if(TESON_BUILD_TESTS)
   target_link_libraries(teson_engine_test PRIVATE teson_test_device)
   target_compile_definitions(teson_engine_test PRIVATE TESON_TEST_DEVICE="$<TARGET_FILE:teson_test_device>")
 endif()
+# Without NDEBUG, RecordFunction::inputs() asserts a flag that a release build of libtorch never sets.
+set_source_files_properties(eager_profile.cpp PROPERTIES COMPILE_DEFINITIONS NDEBUG)
 teson_unity_group(second graph_engine_test.cpp)
 teson_unity_group(third packed_documents_test.cpp)
 teson_unity_group(device device/*.cpp)

@@ -5,6 +5,7 @@
 #include <ATen/core/grad_mode.h>
 
 #include "teson/engine/device/device_store.h"
+#include "teson/engine/eager_profile.h"
 
 namespace teson::engine {
 namespace {
@@ -19,6 +20,7 @@ class EagerEngine final : public TorchEngine {
     try {
       seed(batch);
       parameters().bind_gradients(gradient);
+      const auto recording = EagerProfile::of(parameters());
       const at::Tensor loss = loss_sum_(input_of(batch).to(device()), true);
       loss.backward();
       parameters().collect_gradients();

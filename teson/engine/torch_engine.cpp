@@ -25,6 +25,7 @@
 #include "teson/engine/eager_engine.h"
 #include "teson/engine/graph_engine.h"
 #include "teson/graph/first_line.h"
+#include "teson/profile/scope.h"
 
 namespace teson::engine {
 namespace {
@@ -68,6 +69,7 @@ void TorchEngine::seed(const data::Batch& batch) const {
 Result<at::Tensor> TorchEngine::input(const data::Batch& batch, bool training) {
   try {
     if (!make_input_) return input_of(batch);
+    const profile::Scope scope(profile::Label{.name = "data loading"});
     random_state_.reset();
     seed(batch);
     TESON_TRY(Input made, make_input_(batch, training));

@@ -22,7 +22,9 @@
 #include "teson/graph/internal/call_plan.h"
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/memory_plan.h"
+#include "teson/graph/shapes_text.h"
 #include "teson/graph/verify.h"
+#include "teson/profile/scope.h"
 
 namespace teson::graph {
 namespace {
@@ -51,6 +53,7 @@ struct Call : PlannedCall {
   Stack arguments;                     // of the operator
   std::vector<std::size_t> last_uses;  // storages that nobody needs after it
   std::vector<std::size_t> in_slot;    // of a collective: its bucket's parameters or gradients
+  std::string name, shapes;            // for profiles; empty until the first one
 };
 
 // Strides of dimensions of size 1 mean nothing.
@@ -96,8 +99,10 @@ class Executor::Impl {
     const at::AutoDispatchBelowADInplaceOrView below_autograd;
     bind(const_cast<void*>(input), gradient);  // NOLINT(*-const-cast): it is only read
     if (options_.fill_free_memory) std::memset(memory_.get(), 0xff, size(plan_.bytes));
-    for (const Call& call : calls_) {
+    profile::Recorder* const recorder = profile::current();
+    for (Call& call : calls_) {
       current_ = call.node;
+      profile::Scope scope = recorder == nullptr ? profile::Scope() : scope_of(call);
       if (call.op) {
         stack_.assign(call.arguments.begin(), call.arguments.end());
         call.op->callBoxed(stack_);
@@ -107,6 +112,7 @@ class Executor::Impl {
       } else {
         run_kernel(graph_.nodes[call.node]);
       }
+      scope.end();
       if (observer) TESON_TRY_VOID(observer(graph_.nodes[call.node]));
       for (const std::size_t storage : call.last_uses)
         release(storage);
@@ -122,6 +128,27 @@ class Executor::Impl {
 
  private:
   static std::size_t size(std::int64_t number) { return static_cast<std::size_t>(number); }
+
+  // The observer carries out collectives, and records them.
+  profile::Scope scope_of(Call& call) const {
+    const Node& node = graph_.nodes[call.node];
+    if (node.collective && node.collective->kind != Collective::Kind::zero_gradient) return {};
+    if (call.name.empty()) {
+      call.name = node.op ? node.op->operator_name().name : node.name();
+      std::vector<Value> inputs;
+      for (const Argument& argument : node.arguments) {
+        for (const ValueId value : argument.values)
+          if (value != no_value) inputs.push_back(graph_.at(value));
+      }
+      call.shapes = shapes_text(inputs);
+    }
+    const bool is_forward = node.phase == Phase::forward && !node.collective;
+    return profile::Scope(
+        profile::Label{.kind = is_forward ? profile::Kind::forward : profile::Kind::backward,
+                       .name = call.name,
+                       .module = node.module,
+                       .shapes = call.shapes});
+  }
 
   void place_storages(const void* weights) {
     const Executor* const other = options_.shares_with;

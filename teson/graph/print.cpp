@@ -1,9 +1,11 @@
+#include <algorithm>
 #include <sstream>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
 #include "teson/graph/graph.h"
+#include "teson/graph/shapes_text.h"
 
 namespace teson::graph {
 namespace {
@@ -120,6 +122,15 @@ std::string to_string(const Graph& graph, std::string_view module) {
     previous = &node;
   }
   return text;
+}
+
+std::string shapes_text(std::span<const Value> values) {
+  constexpr std::size_t shown_max = 4;
+  std::vector<std::string> shapes;
+  for (const Value& value : values.first(std::min(values.size(), shown_max)))
+    shapes.push_back(fmt::format("{}[{}]", short_name(value.dtype), fmt::join(value.sizes, ", ")));
+  if (values.size() > shown_max) shapes.emplace_back("…");
+  return fmt::format("{}", fmt::join(shapes, " "));
 }
 
 }  // namespace teson::graph

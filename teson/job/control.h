@@ -9,6 +9,7 @@
 #include "teson/actor/actor_ref.h"
 #include "teson/actor/endpoints.h"
 #include "teson/base/error.h"
+#include "teson/job/profile.h"
 #include "teson/job/reports.h"
 
 namespace teson::job {
@@ -69,7 +70,8 @@ struct WorkerOrder {
   bool others_train = false;  ///< it will copy their state, and so loads no checkpoint
   /// The session's cluster.bucket_mb and cluster.prefetch_mb, if the controller has chosen them.
   std::optional<double> bucket_mb{}, prefetch_mb{};
-  std::int64_t pass_ns = 0;   ///< as of StartReport, the longest in this session
+  std::int64_t pass_ns = 0;  ///< as of StartReport, the longest in this session
+  std::optional<ProfileOrder> profile;
 };
 
 /// The worker's side, one an actor proc.

@@ -35,6 +35,7 @@ struct ListeningReport {
   std::uint64_t instance = 0;  ///< of its group's life
   std::string data_address;
   std::string group_address;
+  std::int32_t cores = 0;  ///< that it may use of its host; 0: not known
 };
 
 /// A rank that starts is at work, or has just joined the others.

@@ -23,6 +23,8 @@ struct RunPaths {
   std::filesystem::path ledger() const { return dir / "ledger.jsonl"; }
   std::filesystem::path summary() const { return dir / "summary.json"; }
   std::filesystem::path report() const { return dir / "report.html"; }
+  std::filesystem::path profile_trace() const { return dir / "profile.json"; }
+  std::filesystem::path profile_tables() const { return dir / "profile.txt"; }
   std::filesystem::path checkpoints() const { return dir / "checkpoints"; }
   std::filesystem::path logs() const { return dir / "logs"; }
   std::filesystem::path worker_log(int replica) const;

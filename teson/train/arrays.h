@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/profile/device_clock.h"
 #include "teson/train/flat_layout.h"
 #include "teson/train/parallel/side_stream.h"
 #include "teson/train/parallel/transport.h"
@@ -56,6 +57,8 @@ class Arrays {
   }
   /// Null for host memory.
   virtual std::unique_ptr<SideStream> open_side_stream() { return nullptr; }
+  /// For a profile of one step. Null for host memory.
+  virtual std::unique_ptr<profile::DeviceClock> open_clock() { return nullptr; }
   /// Ordinary memory from which and to which copies are quick; null if the arrays lie in such
   /// memory themselves, and need no copies.
   virtual Array allocate_copy(std::size_t elements) = 0;

@@ -7,6 +7,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/log.h"
+#include "teson/profile/scope.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/recovery/donor.h"
 #include "teson/train/recovery/open_column.h"
@@ -119,7 +120,8 @@ Result<void> Trainer::train_steps(Epoch epoch) {
   if (!ended_ && !base_is_over && state.step > 0 && state.step < train.steps)
     after_step(epoch, false);
   while (!ended_ && state.step < train.steps) {
-    TESON_TRY_VOID(run_step(epoch));
+    TESON_TRY_VOID(options_.around_step(state.step + 1, static_cast<int>(epoch.members.size()),
+                                        [&] { return run_step(epoch); }));
     if (options_.events.at_boundary && !ended_ && state.step < train.steps)
       options_.events.at_boundary(epoch, state.step);
     if (options_.donor != nullptr) options_.donor->wait_for_entry();
@@ -157,7 +159,9 @@ Result<void> Trainer::run_step(Epoch& epoch) {
   const bool has_learner = step == epoch.base_step + 1 && has_learners(epoch);
   const Donor::Hold hold(has_learner ? nullptr : options_.donor);
   options_.inject(step, job::FaultPhase::reduce);
-  TESON_TRY_VOID(group().agree(reducer_.reduce(column_, epoch, gradients_)));
+  TESON_TRY_VOID(profile::in_phase("gradient reduction", [&] {
+    return group().agree(reducer_.reduce(column_, epoch, gradients_));
+  }));
 
   // Without votes the wish travels in the sum, which is the same on all ranks.
   const bool stop = membership_.votes()
@@ -171,7 +175,9 @@ Result<void> Trainer::run_step(Epoch& epoch) {
                       .checkpoint = checkpoint_requested_,
                       .compute_time = compute_time_,
                       .apply_time = apply_time_};
-  TESON_TRY(const auto outcome, voter_.vote(*column_.communicator, epoch, ballot));
+  TESON_TRY(const auto outcome, profile::in_phase("vote", [&] {
+              return voter_.vote(*column_.communicator, epoch, ballot);
+            }));
   TESON_TRY_VOID(apply(outcome, epoch));
   TESON_TRY_VOID(audit_if_due(epoch));
   after_step(epoch, outcome.checkpoint);
@@ -179,6 +185,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
 }
 
 Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::int32_t>& waves) {
+  const profile::Scope scope(profile::Label{.name = "gradient accumulation"});
   membership_.set_phase(Phase::compute);
   for (const std::int32_t wave : waves) {
     if (gradients_.holds(wave)) continue;
@@ -212,6 +219,7 @@ Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::i
 }
 
 Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) {
+  const profile::Scope scope(profile::Label{.name = "optimizer"});
   committed_ = now();
   membership_.set_phase(Phase::applying);
   options_.inject(replica_.state().step + 1, job::FaultPhase::apply);
@@ -278,7 +286,8 @@ void Trainer::after_step(const Epoch& epoch, bool checkpoint_wanted) {
   const std::int64_t step = replica_.state().step;
   if (ended_ || step == config.train.steps) return;
   const bool due = config.checkpoint.every > 0 && step % config.checkpoint.every == 0;
-  if ((due || checkpoint_wanted) && speaks_for_job()) checkpointer_.start(epoch);
+  if ((due || checkpoint_wanted) && speaks_for_job())
+    profile::in_phase("checkpoint", [&] { checkpointer_.start(epoch); });
   if (checkpoint_wanted) checkpoint_requested_ = false;
 }
 

@@ -6,6 +6,7 @@
 #include <exception>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -41,6 +42,7 @@
 #include "teson/worker/first_state.h"
 #include "teson/worker/reports.h"
 #include "teson/worker/stack.h"
+#include "teson/worker/step_profiler.h"
 
 namespace teson::worker {
 namespace {
@@ -265,6 +267,8 @@ Result<void> start(Rank& rank, const train::MakeEngine& make_engine, const Obser
 Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc& proc,
                    ControlState& control) {
   const Observer observer = proc.actor(rank.order.observer);
+  std::optional<StepProfiler> profiler;
+  if (rank.order.profile) profiler.emplace(proc, rank.order);
   TESON_TRY_VOID(start(rank, make_engine, observer, proc.loop(), control));
   TESON_TRY(auto plan, job::parse_faults(rank.order.faults));
   train::TrainerOptions options;
@@ -285,6 +289,11 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
                                [&rank](std::uint64_t key) { flip_bit(*rank.replica, key); });
   options.inject = injector;
   options.miscomputes = [injector](std::int64_t step) { return injector.miscomputes(step); };
+  if (profiler) {
+    options.around_step = [&](std::int64_t step, int replicas, const auto& attempt) {
+      return profiler->run(step, replicas, rank.replica->arrays(), attempt);
+    };
+  }
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));
   control.begin(trainer, *rank.links);
   Result<void> ended;

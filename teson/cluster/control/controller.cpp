@@ -135,6 +135,7 @@ Controller::Group Controller::new_group() const {
 void Controller::on_committed(const job::StepReport& report) {
   const job::StepRecord& step = report.step;
   journal_.committed(report);
+  if (profile_) profile_->committed(step.step);
   if (!first_commit_) first_commit();
   stalled_since_.reset();
   furthest_step_ = std::max(furthest_step_, step.step);
@@ -195,6 +196,7 @@ job::RunEnd Controller::run() {
     look_at_time_limit();
     look_at_allocation_end();
     if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
+    if (profile_ && profile_->is_due()) finish_profile();
     journal_.tick();
     if (!folder_.is_in_place()) {
       end({.kind = job::EndKind::failed,
@@ -217,6 +219,7 @@ job::RunEnd Controller::run() {
     }
   }
   ending_ = true;
+  if (profile_) finish_profile();
   if (mesh_) mesh_->stop();
   if (hosts_) {
     hosts_->wait_for_copies();
@@ -227,6 +230,11 @@ job::RunEnd Controller::run() {
   settle_bad_hosts();
   if (end_->kind == job::EndKind::completed) measure_last_weights();
   return *end_;
+}
+
+void Controller::finish_profile() {
+  journal_.show(profile_->finish());
+  profile_.reset();
 }
 
 // The workers have ended, so it has the processors.
@@ -275,6 +283,7 @@ Result<void> Controller::start() {
                                   std::move(events)));
   }
   observer_ = system_->host<job::RunObserver>("observer", std::make_unique<Observer>(*this));
+  if (profile_) profile_->serve(*system_);
   if (job::has_validation(config_))
     evaluation_.emplace(config_, folder_.paths(), prepared_, journal_, [this] {
       const bool needs_gpu = config_.train.device == job::DeviceKind::cuda;
@@ -416,7 +425,7 @@ Result<void> Controller::start_workers() {
     if (clean_step_ && now() < began_ + orphans_end) return {};
   }
   TESON_TRY_VOID(finish_rollback());
-  TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder()));
+  TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder(), profile_.has_value()));
   if (config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
   if (!hosts_wanted_.interface.empty())
@@ -475,6 +484,7 @@ void Controller::give_order(int replica) {
   order.lighthouse = lighthouse_address_;
   order.faults = job::to_texts(faults_);
   order.observer = observer_;
+  if (profile_) order.profile = profile_->order();
   order.others_train = any_trains(static_cast<std::size_t>(replica));
   order.pass_ns = slowest_pass_ns_;
   for (std::size_t shard = 0; shard < shards(); ++shard) {

@@ -32,6 +32,7 @@
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/scheduler.h"
+#include "teson/cluster/telemetry/profile_collector.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/console/retry_notice.h"
 #include "teson/job/config.h"
@@ -72,6 +73,9 @@ class Controller {
   bool time_is_over() const { return time_is_over_; }
   /// Whether it was stopped in order to go on in another allocation.
   bool wants_requeue() const { return stops_for_allocation_end_ || !stop_reason_.empty(); }
+
+  /// Has the workers record these steps. Before run().
+  void profile(job::StepRange steps) { profile_.emplace(config_, folder_.paths(), steps); }
 
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);
@@ -130,6 +134,7 @@ class Controller {
   /// Passes an event to a replica's life cycle, and carries out the commands.
   void tell(std::size_t replica, const ReplicaLifecycle::Event& event);
   void measure_last_weights();
+  void finish_profile();
   void on_committed(const job::StepReport& report);
   void on_checkpoint(const job::CheckpointReport& report);
   Result<void> start();
@@ -327,6 +332,7 @@ class Controller {
   std::optional<actor::ActorMesh<job::WorkerControl>> control_;
   CheckpointTimer checkpoint_timer_{config_};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
+  std::optional<ProfileCollector> profile_;
 };
 
 }  // namespace teson::cluster

@@ -337,6 +337,13 @@ void RunJournal::warning(std::string_view text) {
   live_.message(fmt::format("teson: {}", text));
 }
 
+void RunJournal::show(std::string_view lines) {
+  for (std::size_t end = 0; (end = lines.find('\n')) != std::string_view::npos;) {
+    live_.message(lines.substr(0, end));
+    lines.remove_prefix(end + 1);
+  }
+}
+
 void RunJournal::refused(std::string_view text) {
   auto record = event(job::EventKind::refused);
   record.cause = text;

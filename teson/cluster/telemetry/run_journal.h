@@ -92,6 +92,8 @@ class RunJournal {
   /// Nothing is started in the place of this replica.
   void vacated(int replica);
   void warning(std::string_view text);
+  /// Shows lines to people, without an event.
+  void show(std::string_view lines);
   /// The lighthouse has refused a process of this run; as an event, since the run says why it ends.
   void refused(std::string_view text);
   /// The newest step that an earlier session committed; 0: none.

@@ -10,8 +10,23 @@
 #include "teson/base/log.h"
 #include "teson/engine/devices.h"
 #include "teson/plan/device_buffers.h"
+#include "teson/profile/scope.h"
 
 namespace teson::engine {
+namespace {
+
+// On the compute stream. Without NCCL, it also stands still while a collective is being started.
+profile::Scope waiting_for(const char* collective) {
+  return profile::Scope(profile::Label{.kind = profile::Kind::wait, .name = collective});
+}
+
+profile::Scope carrying(const char* collective, const at::Tensor& data) {
+  return profile::Scope(profile::Label{.kind = profile::Kind::collective,
+                                       .name = collective,
+                                       .bytes = static_cast<std::int64_t>(data.nbytes())});
+}
+
+}  // namespace
 
 Result<std::unique_ptr<CollectiveStream>> CollectiveStream::open(const train::StoreParts& parts,
                                                                  c10::Device device) {
@@ -48,8 +63,10 @@ Result<void> CollectiveStream::all_gather(const at::Tensor& data, std::size_t be
 Result<void> CollectiveStream::all_gather(const at::Tensor& data, std::vector<std::size_t> cuts,
                                           const at::Tensor& own) {
   RECORD_USER_SCOPE("teson::all_gather");
+  const profile::Scope starting = waiting_for("all-gather");
   follow_compute();
   const c10::StreamGuard on_own_stream(stream_);
+  const profile::Scope scope = carrying("all-gather", data);
   if (own.defined()) own_part(data, cuts).copy_(own);
   for (std::size_t& cut : cuts) {
     TESON_CHECK(cut * data.itemsize() % sizeof(float) == 0, cut);
@@ -62,14 +79,17 @@ Result<void> CollectiveStream::all_gather(const at::Tensor& data, std::vector<st
 
 void CollectiveStream::wait_all_gather() {
   RECORD_USER_SCOPE("teson::wait_all_gather");
+  const profile::Scope scope = waiting_for("all-gather");
   wait_oldest(gathers_);
 }
 
 Result<void> CollectiveStream::reduce_scatter(const at::Tensor& data, std::size_t begin,
                                               const at::Tensor& sum) {
   RECORD_USER_SCOPE("teson::reduce_scatter");
+  const profile::Scope starting = waiting_for("reduce-scatter");
   follow_compute();
   const c10::StreamGuard on_own_stream(stream_);
+  const profile::Scope scope = carrying("reduce-scatter", data);
   const auto cuts = shards_.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
   TESON_TRY_VOID(collectives_.reduce_scatter(data.mutable_data_ptr<float>(), cuts));
   if (sum.defined()) sum.copy_(own_part(data, cuts));
@@ -79,6 +99,7 @@ Result<void> CollectiveStream::reduce_scatter(const at::Tensor& data, std::size_
 
 void CollectiveStream::wait_reduce_scatter() {
   RECORD_USER_SCOPE("teson::wait_reduce_scatter");
+  const profile::Scope scope = waiting_for("reduce-scatter");
   wait_oldest(scatters_);
 }
 

@@ -23,6 +23,7 @@
 
 #include "teson/base/random.h"
 #include "teson/engine/device/choose_transport.h"
+#include "teson/engine/device/event_clock.h"
 #include "teson/engine/device/side_stream.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/plan/device_buffers.h"
@@ -127,6 +128,9 @@ class DeviceArrays final : public train::Arrays {
   }
   std::unique_ptr<train::SideStream> open_side_stream() override {
     return in_few_words([&] { return side_stream(device_); });
+  }
+  std::unique_ptr<profile::DeviceClock> open_clock() override {
+    return in_few_words([&] { return event_clock(device_); });
   }
   train::Array allocate_copy(std::size_t elements) override {
     return in_few_words([&] {

@@ -1,26 +1,9 @@
 #include "teson/graph/internal/modules.h"
 
-#include <algorithm>
-#include <string_view>
+#include "teson/graph/module_names.h"
 
 namespace teson::graph {
 namespace {
-
-// "a.b" of "a.b.weight".
-std::string outer(std::string_view name) {
-  const std::size_t dot = name.rfind('.');
-  return std::string(dot == std::string_view::npos ? "" : name.substr(0, dot));
-}
-
-std::string common(std::string_view a, std::string_view b) {
-  std::size_t end = 0;
-  for (std::size_t i = 0; i <= std::min(a.size(), b.size()); ++i) {
-    const bool a_ends = i == a.size() || a[i] == '.', b_ends = i == b.size() || b[i] == '.';
-    if (a_ends && b_ends) end = i;
-    if (i == a.size() || i == b.size() || a[i] != b[i]) break;
-  }
-  return std::string(a.substr(0, end));
-}
 
 const Storage* parameter_of(const Graph& graph, const Node& node) {
   for (const Argument& argument : node.arguments) {
@@ -42,9 +25,9 @@ void name_modules(Graph& graph, const std::vector<std::int64_t>& origins) {
   for (std::size_t i = 0; i < nodes.size() && nodes[i].phase == Phase::forward; ++i) {
     const Storage* const parameter = parameter_of(graph, nodes[i]);
     if (parameter == nullptr) continue;
-    const std::string next = outer(parameter->name);
+    const std::string next = module_of(parameter->name);
     for (; last < i; ++last)
-      nodes[last].module = common(module, next);
+      nodes[last].module = common_module(module, next);
     nodes[i].module = module = next;
     last = i + 1;
   }
@@ -52,7 +35,7 @@ void name_modules(Graph& graph, const std::vector<std::int64_t>& origins) {
     Node& node = nodes[i];
     if (node.phase == Phase::forward) continue;
     if (!node.adds_to.empty()) {
-      node.module = outer(graph.storage_of(node.adds_to.front()).name);
+      node.module = module_of(graph.storage_of(node.adds_to.front()).name);
     } else if (origins[i] >= 0) {
       node.module = nodes[static_cast<std::size_t>(origins[i])].module;
     } else if (i > 0 && nodes[i - 1].phase == Phase::backward) {

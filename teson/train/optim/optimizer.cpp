@@ -9,6 +9,7 @@
 
 #include "teson/base/check.h"
 #include "teson/job/parameter_groups.h"
+#include "teson/profile/scope.h"
 #include "teson/train/optim/adamw.h"
 #include "teson/train/optim/gradient_norm.h"
 #include "teson/train/optim/muon.h"
@@ -78,6 +79,7 @@ Optimizer::Optimizer(const job::Config& config, ShardedState& state, std::vector
 }
 
 Result<double> Optimizer::sum_of_squares(const float* sum) const {
+  const profile::Scope scope(profile::Label{.name = "gradient norm"});
   std::vector<double> own(blocks_.size());
   state_.arrays().square_sums(blocks_, sum, own);
   TESON_TRY(const auto all, state_.gather_by_block(own));

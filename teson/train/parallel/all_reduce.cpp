@@ -6,6 +6,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/thread.h"
+#include "teson/profile/scope.h"
 #include "teson/train/parallel/tree_sum.h"
 
 namespace teson::train {
@@ -59,6 +60,7 @@ void DeviceAllReduce::enqueue_released() {
 
 void DeviceAllReduce::drain() {
   if (released_ == 0) return;
+  const profile::Scope scope(profile::Label{.kind = profile::Kind::wait, .name = "all-reduce"});
   // The host is ahead of the device, which may still have most of the backward pass to run.
   stream_->mark();
   while (outcome_ && !stream_->has_passed_marks()) {
@@ -85,6 +87,11 @@ Result<void> DeviceAllReduce::finish() {
 
 // Rank r adds the r-th slice of the elements, and sends its sum to all.
 Result<void> DeviceAllReduce::run_round(std::size_t begin, std::size_t end, bool waits) {
+  const profile::Scope scope(
+      profile::Label{.kind = profile::Kind::collective,
+                     .name = "all-reduce",
+                     .bytes = static_cast<std::int64_t>((end - begin) * sizeof(float))},
+      column_.transport ? profile::current() : nullptr);
   const std::size_t unit = job_.held.size() * slice_alignment;
   const std::size_t slice_elements = (end - begin + unit - 1) / unit * slice_alignment;
   const auto slice = [&](float* array, int rank) {

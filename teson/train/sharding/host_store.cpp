@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "teson/base/hash.h"
+#include "teson/profile/scope.h"
 
 namespace teson::train {
 
@@ -25,7 +26,8 @@ Result<void> HostStore::visit(const FlatEntry& entry, const Visit& show) {
 }
 
 Result<float> HostStore::add_gradient(const Microbatch& microbatch, float* shard) {
-  if (microbatch.first) parts_.arrays.clear(shard, elements());
+  if (microbatch.first)
+    profile::in_phase("zeroing gradients", [&] { parts_.arrays.clear(shard, elements()); });
   if (microbatch.listener == nullptr) return parts_.engine.add_gradient(microbatch.batch, shard);
   return parts_.engine.add_and_report_gradient(microbatch.batch, shard, *microbatch.listener);
 }

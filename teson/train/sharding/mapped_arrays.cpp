@@ -7,6 +7,7 @@
 #include "teson/base/pages.h"
 #include "teson/comm/merge_plan.h"
 #include "teson/comm/work.h"
+#include "teson/profile/scope.h"
 #include "teson/train/sharding/group_memory.h"
 
 namespace teson::train {
@@ -35,6 +36,10 @@ class MappedArrays final : public SharedArrays {
   Take sum_into(std::span<float> shard) const override {
     return [this, shard](std::size_t begin, std::span<const float> part) {
       const Shards::Piece own = shards().piece(group().rank(), begin, begin + part.size());
+      const profile::Scope scope(
+          profile::Label{.kind = profile::Kind::collective,
+                         .name = "reduce-scatter",
+                         .bytes = static_cast<std::int64_t>(part.size_bytes())});
       if (own.elements > 0) add(own.begin - begin, shard.subspan(own.place, own.elements));
       return comm::ended_work({});
     };

@@ -11,6 +11,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
+#include "teson/profile/scope.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/step/audit_schedule.h"
 
@@ -67,6 +68,8 @@ Result<void> Auditor::audit_if_due(comm::Communicator& column, const Epoch& epoc
   const std::int64_t interval =
       is_last || job_ends_ ? 1 : audit_interval(replica_.config().cluster.audit_cost, epoch);
   if (has_audited_ && state.step - state.audited_step.value_or(0) < interval) return {};
+  const profile::Scope scope(
+      profile::Label{.name = "audit", .style = profile::Label::Style::opaque});
   return audit(column, epoch);
 }
 

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/hash.h"
+#include "teson/profile/scope.h"
 #include "teson/train/state/parameter_use.h"
 
 namespace teson::train {
@@ -62,7 +63,10 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   ParameterUse use(state_.training().missed_updates.size());
   std::vector<data::SampleId> ids;
   for (int microbatch = 0; microbatch < batch_.microbatches; ++microbatch) {
-    TESON_TRY(const auto batch, samples_.read(step, lane, microbatch));
+    TESON_TRY(const auto batch, profile::in_phase("data loading", [&] {
+                return samples_.read(step, lane, microbatch);
+              }));
+    const profile::Scope scope(profile::Label{.name = "forward and backward"});
     const bool last = microbatch + 1 == batch_.microbatches;
     const auto loss = state_.store().add_gradient({.batch = batch,
                                                    .first = microbatch == 0,

@@ -9,6 +9,7 @@
 
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
+#include "teson/profile/scope.h"
 #include "teson/train/step/memory_peak.h"
 
 namespace teson::train {
@@ -19,7 +20,9 @@ Result<quorum::Vote> Voter::own_vote(const Epoch& epoch, const Ballot& ballot) {
     std::uint64_t state = 0;
     std::int64_t memory_peak = 0;
   };
-  const Shard own{ballot.sum_digest, replica_.shard().digest(follows_checkpoint()),
+  const Shard own{ballot.sum_digest,
+                  profile::in_phase("state digest",
+                                    [&] { return replica_.shard().digest(follows_checkpoint()); }),
                   memory_peak(replica_.store().own_common_bytes())};
   TESON_TRY(const auto shards, replica_.group().all_gather(own));
   quorum::Vote vote;

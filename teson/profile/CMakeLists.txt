@@ -1,0 +1,1 @@
+teson_folder(profile DEPENDS teson_base)

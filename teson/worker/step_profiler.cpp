@@ -1,0 +1,111 @@
+#include "teson/worker/step_profiler.h"
+
+#include <chrono>
+#include <memory>
+#include <string>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/base/host_name.h"
+#include "teson/profile/recorder.h"
+#include "teson/train/arrays.h"
+
+namespace teson::worker {
+namespace {
+
+constexpr int clock_samples = 8;
+constexpr Duration clock_patience_at_start = std::chrono::seconds(2);
+constexpr Duration clock_patience_between_steps = std::chrono::milliseconds(100);
+// Quartz clocks drift apart by up to 100 ppm.
+constexpr std::int64_t clock_drift_ratio = 10'000;
+// At the end of a step the device still has the optimizer to run. After a failure it may be stuck,
+// and the recovery must not wait for it.
+constexpr Duration device_patience = std::chrono::seconds(2);
+constexpr Duration device_patience_after_failure = std::chrono::milliseconds(20);
+
+void add_recovery(profile::Recording& recording, Instant begin, Instant end) {
+  recording.spans.insert(recording.spans.begin(),
+                         {.begin_ns = begin.time_since_epoch().count(),
+                          .end_ns = end.time_since_epoch().count(),
+                          .name = static_cast<std::uint32_t>(recording.texts.size())});
+  recording.texts.emplace_back("recovery");
+}
+
+}  // namespace
+
+StepProfiler::StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order)
+    : order_(order),
+      sink_(proc.actor(order.profile->sink)),
+      clock_(proc.actor(order.profile->clock)) {
+  compare_clocks(clock_patience_at_start);
+}
+
+// Cristian's algorithm: the controller has read its clock somewhere within the round trip.
+void StepProfiler::compare_clocks(Duration patience) {
+  if (!order_.socket_folder.empty()) {
+    offset_.emplace();  // all processes are on the controller's host
+    return;
+  }
+  const Instant began = now();
+  if (offset_) offset_->error += (began - compared_) / clock_drift_ratio;
+  compared_ = began;
+  for (int sample = 0; sample < clock_samples && now() < began + patience; ++sample) {
+    const Instant asked = now();
+    const auto there =
+        clock_.within(began + patience - asked).call<&job::ControllerClock::read>().wait();
+    const Duration half = (now() - asked) / 2;
+    if (there && (!offset_ || half < offset_->error))
+      offset_ = job::ClockOffset{.offset = *there - (asked + half), .error = half};
+  }
+}
+
+Result<void> StepProfiler::run(std::int64_t step, int replicas, train::Arrays& arrays,
+                               const std::function<Result<void>()>& attempt) {
+  const job::StepRange steps = order_.profile->steps;
+  // One step early, the round trips do not show in the recording.
+  if (steps.contains(step + 1) && !std::exchange(has_prepared_, true))
+    compare_clocks(clock_patience_between_steps);
+  if (!steps.contains(step)) return attempt();
+
+  const Instant began = now();
+  const auto recorder = std::make_shared<profile::Recorder>(arrays.open_clock());
+  Result<void> outcome;
+  {
+    const profile::Recorder::Use use(*recorder);
+    const std::string name = fmt::format("step {}", step);
+    const profile::Scope scope(profile::Label{.kind = profile::Kind::step, .name = name});
+    outcome = attempt();
+  }
+  const auto broke = std::exchange(interrupted_, outcome ? std::nullopt : std::optional(now()));
+  job::ProfileReport report{
+      .step = step,
+      .replicas = replicas,
+      .is_complete = outcome.has_value(),
+      .follows_break = broke.has_value(),
+      .recording = recorder->finish(outcome ? device_patience : device_patience_after_failure)};
+  if (broke) add_recovery(report.recording, *broke, began);
+  send(std::move(report));
+  return outcome;
+}
+
+void StepProfiler::send(job::ProfileReport report) {
+  report.replica = order_.replica;
+  report.shard = order_.shard;
+  report.instance = order_.instance;
+  report.host = host_name();
+  report.clock = offset_;
+  report.totals = profile::add_up(report.recording);
+  profile::add_module_track(report.recording);
+  if (profile::keep_longest(report.recording, order_.profile->spans_max) > 0) {
+    report.recording.notes.push_back(
+        fmt::format("the trace shows only the {} longest spans of each worker and step; the "
+                    "tables count all",
+                    order_.profile->spans_max));
+  }
+  report.sent = now();
+  // Unlike a cast, a call that fails does not end the sink, and with it the run.
+  (void)sink_.call<&job::ProfileSink::add>(report);
+}
+
+}  // namespace teson::worker

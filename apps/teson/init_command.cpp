@@ -1,7 +1,10 @@
+#include <algorithm>
 #include <filesystem>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include <CLI/CLI.hpp>
@@ -9,7 +12,14 @@
 
 #include "apps/teson/commands.h"
 #include "teson/base/file.h"
+#include "teson/cluster/choose_device.h"
+#include "teson/cluster/choose_workers.h"
+#include "teson/cluster/gpu_preflight.h"
+#include "teson/cluster/pretrained.h"
+#include "teson/cluster/python_plan.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/resources.h"
+#include "teson/plan/device.h"
 
 namespace teson::apps {
 namespace {
@@ -19,16 +29,16 @@ constexpr std::string_view common_settings =
 
 [run]
 # Records and checkpoints go to runs/NAME. The same `teson train` command resumes from there.
-name = {}
+name = {name}
 
 [data]
 # Files, folders or patterns: text, JSON Lines, CSV, Parquet. "builtin:tiny" is a toy text.
-corpus = {}
-{}
+corpus = {corpus}
+{settings}
 [cluster]
-replicas = 2            # data-parallel replicas; any of them may fail
-shards = 1              # workers per replica, a power of two
-share = "update"        # what they shard: "update" (ZeRO-1), "gradients" (ZeRO-2), "weights" (FSDP)
+replicas = {replicas:<12} # data-parallel replicas; any of them may fail
+shards = {shards:<14} # workers per replica, a power of two
+share = {share:<15} # what they shard: "update" (ZeRO-1), "gradients" (ZeRO-2), "weights" (FSDP)
 
 [checkpoint]
 # every = 500           # steps; by default checkpoints are timed, at under 2 % of the run
@@ -42,7 +52,7 @@ constexpr std::string_view pretraining_settings =
 preset = "tiny"         # a Llama; `teson config --explain model` lists the sizes
 
 [batch]                 # tokens per step: the product of these four
-lanes = 4               # fixed slices of the global batch; at least replicas x shards
+lanes = {lanes:<15} # fixed slices of the global batch; at least replicas x shards
 microbatches = 1        # gradient accumulation steps per lane
 sequences = 4           # microbatch size
 sequence_length = 64
@@ -50,6 +60,7 @@ sequence_length = 64
 [train]
 steps = 200
 compute = "auto"        # bf16 mixed precision where the hardware has it, else fp32
+threads = {threads:<13} # CPU threads per worker; they affect rounding, so a run keeps its number
 
 [optimizer]             # AdamW with a cosine schedule
 learning_rate = 3e-3    # lower it for larger models: 3e-4 at 8B parameters
@@ -62,16 +73,17 @@ constexpr std::string_view fine_tuning_settings =
 # validation = "valid.jsonl"            # by default 5 % of the corpus is held out
 
 [batch]                 # tokens per step: the product of these four
-lanes = 2               # fixed slices of the global batch; at least replicas x shards
+lanes = {lanes:<15} # fixed slices of the global batch; at least replicas x shards
 microbatches = 1        # gradient accumulation steps per lane
 sequences = 1           # microbatch size
 sequence_length = 512   # `teson prepare` counts the conversations that do not fit
 
 [train]
 # Any causal language model on the Hugging Face Hub or in a folder, or a run.
-init_from = {}
+init_from = {model}
 epochs = 1
 compute = "auto"        # bf16 mixed precision where the hardware has it, else fp32
+threads = {threads:<13} # CPU threads per worker; they affect rounding, so a run keeps its number
 
 [optimizer]             # AdamW with a cosine schedule
 learning_rate = 2e-5
@@ -88,6 +100,74 @@ struct InitArguments {
   std::vector<std::string> corpus = {"builtin:tiny"};
 };
 
+std::string job_text(const InitArguments& arguments, const cluster::WorkerChoice& choice) {
+  const std::string settings = fmt::format(
+      fmt::runtime(arguments.model.empty() ? pretraining_settings : fine_tuning_settings),
+      fmt::arg("model", job::toml_value(arguments.model)), fmt::arg("lanes", choice.lanes),
+      fmt::arg("threads", choice.threads));
+  return fmt::format(
+      fmt::runtime(common_settings),
+      fmt::arg("name", job::toml_value(std::filesystem::path(arguments.file).stem().string())),
+      fmt::arg("corpus", job::toml_value(arguments.corpus)), fmt::arg("settings", settings),
+      fmt::arg("replicas", choice.replicas), fmt::arg("shards", choice.shards),
+      fmt::arg("share", choice.shards > 1 ? R"("weights")" : R"("update")"));
+}
+
+// Also settles the device and the dtype in `config`.
+cluster::Hardware find_hardware(job::Config& config) {
+  cluster::Hardware hardware{.cores = job::usable_cores(), .memory_bytes = job::usable_memory()};
+  const std::string gpus = cluster::choose_device(config, /*over_hosts=*/false).value_or("");
+  while (gpus.find(fmt::format("GPU {}: ", hardware.gpus)) != std::string::npos)
+    ++hardware.gpus;
+  const auto smallest_known =
+      std::ranges::min(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);
+  hardware.gpu_bytes =
+      cluster::gpu_bytes_per_worker(gpus, hardware.gpus).value_or(smallest_known.capacity_bytes);
+  config.train.compute = job::choose_compute(config.train.compute, hardware.gpus > 0);
+  return hardware;
+}
+
+Result<plan::Model> find_model(job::Config& config) {
+  TESON_TRY_VOID(cluster::find_pretrained(config, cluster::Needs::shape, /*start_anew=*/true));
+  if (job::is_python_model(config)) {
+    TESON_TRY(auto python, cluster::plan_python_model(config));
+    return std::move(python.model);
+  }
+  TESON_TRY(const auto shape, job::model_shape(config));
+  return plan::describe_llama(config, shape);
+}
+
+std::string counted(int count, std::string_view noun) {
+  return fmt::format("{} {}{}", count, noun, count == 1 ? "" : "s");
+}
+
+// The file gets plain numbers, so that it means the same run on every machine.
+cluster::WorkerChoice fit_to_machine(job::Config config) {
+  const cluster::Hardware hardware = find_hardware(config);
+  auto model = find_model(config);
+  if (!model) {
+    fmt::print(
+        stderr,
+        "warning: the model's size is not known, so check the memory with `teson plan`: {}\n",
+        model.error().message);
+  }
+  const auto choice = cluster::choose_workers(
+      config, model ? std::optional(std::move(*model)) : std::nullopt, hardware);
+  fmt::print("for {}: {} of {}{}\n",
+             hardware.gpus > 0
+                 ? counted(hardware.gpus, "GPU")
+                 : fmt::format("{} and {:.1f} GB", counted(hardware.cores, "CPU core"),
+                               1e-9 * static_cast<double>(hardware.memory_bytes)),
+             counted(choice.replicas, "replica"), counted(choice.shards, "worker"),
+             hardware.gpus > 0 ? "" : " with " + counted(choice.threads, "thread"));
+  if (!choice.fits) {
+    fmt::print(stderr,
+               "warning: this model probably needs more memory than this machine has. Set "
+               "lora.rank, or see `teson plan` for a layout on more machines\n");
+  }
+  return choice;
+}
+
 Result<void> write_job(const InitArguments& arguments) {
   const std::filesystem::path path = arguments.file;
   std::error_code code;
@@ -96,11 +176,9 @@ Result<void> write_job(const InitArguments& arguments) {
         ErrorKind::invalid,
         fmt::format("'{}' exists already; name another file: teson init FILE", arguments.file));
   }
-  const std::string text = fmt::format(
-      common_settings, job::toml_value(path.stem().string()), job::toml_value(arguments.corpus),
-      arguments.model.empty()
-          ? std::string(pretraining_settings)
-          : fmt::format(fine_tuning_settings, job::toml_value(arguments.model)));
+  const cluster::WorkerChoice least{.lanes = arguments.model.empty() ? 4 : 2};
+  TESON_TRY(const auto config, job::parse_config(job_text(arguments, least), arguments.file));
+  const std::string text = job_text(arguments, fit_to_machine(config));
   TESON_TRY_VOID(job::parse_config(text, arguments.file));
   if (path.has_parent_path()) TESON_TRY_VOID(make_folders(path.parent_path()));
   TESON_TRY_VOID(write_file_atomic(std::filesystem::absolute(path), text));
@@ -116,7 +194,9 @@ Result<void> write_job(const InitArguments& arguments) {
 void add_init(CLI::App& app, int& status) {
   auto arguments = std::make_shared<InitArguments>();
   auto* command = app.add_subcommand(
-      "init", "Write a commented starting configuration, for pretraining or fine-tuning");
+      "init",
+      "Write a commented starting configuration for pretraining or fine-tuning, with "
+      "workers and threads for this machine");
   command->add_option("file", arguments->file, "The TOML file to write")->capture_default_str();
   command->add_option("--from", arguments->model,
                       "Fine-tune this model: a name on the Hugging Face Hub, a folder or a run");

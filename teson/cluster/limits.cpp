@@ -1,12 +1,7 @@
 #include "teson/cluster/limits.h"
 
-#include <algorithm>
-#include <filesystem>
-#include <fstream>
-
 #include <fmt/format.h>
 #include <sys/resource.h>
-#include <unistd.h>
 
 namespace teson::cluster {
 namespace {
@@ -35,23 +30,6 @@ Result<void> check_open_files(int workers, std::size_t token_shards) {
       fmt::format("a process of this run has up to {} open files, and {} are allowed: raise "
                   "the limit (ulimit -n {}, or LimitNOFILE of a service)",
                   needed, limit.rlim_cur, needed));
-}
-
-std::int64_t machine_memory() {
-  namespace fs = std::filesystem;
-  std::int64_t bytes = std::int64_t{::sysconf(_SC_PHYS_PAGES)} * ::sysconf(_SC_PAGESIZE);
-  const fs::path root = "/sys/fs/cgroup";
-  std::ifstream groups("/proc/self/cgroup");
-  for (std::string line; std::getline(groups, line);) {
-    if (!line.starts_with("0::/")) continue;  // of cgroup v1
-    // A limit holds for all groups below it. Where there is none, the file says "max".
-    for (fs::path group = root / line.substr(4); group != root.parent_path();
-         group = group.parent_path()) {
-      std::int64_t limit = 0;
-      if (std::ifstream(group / "memory.max") >> limit) bytes = std::min(bytes, limit);
-    }
-  }
-  return bytes;
 }
 
 std::string memory_limit_advice() {

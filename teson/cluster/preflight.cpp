@@ -9,8 +9,8 @@
 
 #include "teson/base/pages.h"
 #include "teson/checkpoint/checkpoint.h"
-#include "teson/cluster/limits.h"
 #include "teson/console/output.h"
+#include "teson/job/resources.h"
 #include "teson/plan/plan.h"
 #include "teson/quorum/deal.h"
 
@@ -140,7 +140,7 @@ Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model
   const bool near =
       plan::is_near(config, std::max(hosts, 1)) && (hosts > 0 || !may_refuse_common_memory());
   const int workers = config.cluster.replicas * config.cluster.shards;
-  const std::int64_t memory = machine_memory();
+  const std::int64_t memory = job::usable_memory();
   double most = std::numeric_limits<double>::infinity();
   std::string limit;
   if (const auto budget = config.train.memory_budget) {

@@ -26,6 +26,7 @@
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/job/config.h"
 #include "teson/job/control.h"
+#include "teson/job/resources.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
@@ -140,9 +141,9 @@ Result<void> open_links(Rank& rank, const Observer& observer, ControlState& cont
     TESON_TRY(options.group_address, listen_address(rank.order, "group"));
   }
   TESON_TRY(rank.links, train::Links::listen(std::move(options)));
-  (void)observer.cast<&job::RunObserver::listening>(
-      job::ListeningReport{rank.order.replica, rank.order.shard, rank.order.instance,
-                           rank.links->data_address(), rank.links->group_address()});
+  (void)observer.cast<&job::RunObserver::listening>(job::ListeningReport{
+      rank.order.replica, rank.order.shard, rank.order.instance, rank.links->data_address(),
+      rank.links->group_address(), World::current() == nullptr ? job::usable_cores() : 0});
   auto groups = control.wait_groups();
   if (!groups) return fail(ErrorKind::aborted, "asked to stop");
   rank.groups = std::move(*groups);

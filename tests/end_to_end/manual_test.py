@@ -63,7 +63,8 @@ def the_readme_works_outside_a_checkout(case):
 
 
 def a_trial_of_two_steps_reports_its_mfu(case):
-    shell(case, "teson init")
+    # On one core, the job has two workers and 1,024 tokens a step on any machine.
+    shell(case, f"taskset -c {min(os.sched_getaffinity(0))} teson init")
     figures = "--set train.flops_per_token=4e6 --set train.peak_tflops=0.5"
     assert "MFU" in shell(case, f"teson train job.toml --steps 2 {figures}")
     step = json.loads((case.folder / "runs/job/metrics.jsonl").read_text().splitlines()[1])

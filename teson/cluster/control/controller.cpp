@@ -390,6 +390,7 @@ void Controller::first_commit() {
   replicas.erase("");  // vacant
   for (const auto& [host, placed] : replicas)
     journal_.placed(host, placed);
+  warn_of_idle_cores();
 }
 
 void Controller::on_lighthouse_exit(const actor::ProcExit& exit) {

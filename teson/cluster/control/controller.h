@@ -220,6 +220,7 @@ class Controller {
   /// At the end: fails a job that would repeat the same steps after every requeue.
   void refuse_futile_requeue();
   void first_commit();
+  void warn_of_idle_cores();
   /// The others save what they have at the next step boundary, if they come to one in the grace
   /// time; then the run has failed.
   void give_up(std::string reason, bool users_mistake = false);

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/cluster/choose_workers.h"
 #include "teson/cluster/control/controller.h"
 #include "teson/cluster/control/node_shortage.h"
 
@@ -225,6 +226,24 @@ void Controller::settle_bad_hosts() {
   if (scheduler_ == nullptr) return;
   bad_hosts_.reload();
   scheduler_->exclude(bad_hosts_.names());
+}
+
+void Controller::warn_of_idle_cores() {
+  std::map<std::string, HostLoad> by_name;
+  for (std::size_t rank = 0; rank < groups_.size() * shards(); ++rank) {
+    const std::string host = mesh_->host(rank);
+    if (host.empty()) continue;  // vacant
+    HostLoad& load = by_name[host];
+    ++load.workers;
+    for (const auto& [shard, told] : groups_[rank / shards()].listening)
+      if (static_cast<std::size_t>(shard) == rank % shards())
+        load.cores = std::max(load.cores, told.cores);
+  }
+  std::vector<HostLoad> loads;
+  for (const auto& [host, load] : by_name)
+    loads.push_back(load);
+  const std::string warning = idle_cores_warning(config_, replicas_in_use(), loads);
+  if (!warning.empty()) journal_.warning(warning);
 }
 
 }  // namespace teson::cluster

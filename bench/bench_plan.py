@@ -74,6 +74,9 @@ def measure(settings: dict[str, object], nodes: int) -> tuple[int, int]:
     """Returns the planned and the resident bytes."""
     options = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
     plan = json.loads(run([TESON, "plan", TINY, *options, "--nodes", str(nodes), "--json"]))
+    # A run on one host does not choose its buckets.
+    for key in ("bucket_mb", "prefetch_mb"):
+        options += ["--set", f"cluster.{key}={plan[key]}"] if plan[key] is not None else []
     with tempfile.TemporaryDirectory(prefix="teson-bench-") as folder:
         prefix = APART if nodes > 1 else []
         run([*prefix, TESON, "train", TINY, *options, "--run-dir", f"{folder}/run"])

@@ -48,7 +48,7 @@ int run(const PlanArguments& arguments) {
                found.error().message);
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
   config->train.compute = job::choose_compute(config->train.compute, device.is_gpu());
-  if (arguments.link) device.link_bits = 1e9 * *arguments.link;
+  if (arguments.link) config->cluster.link_gbps = arguments.link;
   const auto made = plan_job(*config, device, arguments.nodes);
   if (!made) return report(made.error());
   fmt::print("{}", arguments.json ? plan::to_json(*made) : plan::to_text(*made));
@@ -70,8 +70,9 @@ void add_plan(CLI::App& app, int& status) {
       ->check(CLI::IsMember(names))
       ->capture_default_str();
   command
-      ->add_option("--link", arguments->link,
-                   "Inter-node bandwidth per worker in Gbit/s; the default depends on --device")
+      ->add_option(
+          "--link", arguments->link,
+          "Inter-node bandwidth per worker in Gbit/s; default: cluster.link_gbps, else by --device")
       ->check(number_from(0.001, 1e6));
   command->add_option("--nodes", arguments->nodes, "Number of nodes; at least one per 8 GPUs")
       ->check(number_from(1, 1'000'000))

@@ -101,8 +101,11 @@ TEST_F(GpuPlan, sends_in_two_stages) {
                                 .worker;
   EXPECT_EQ(worker.intra_node_bytes, 10 * parameters * 7 / 8);
   EXPECT_EQ(worker.sent_bytes - worker.intra_node_bytes, (10 + 4) * parameters / 16);
-  // The embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms.
-  EXPECT_NEAR(worker.exposed_communication_s, 0.057, 0.0005);
+  // The embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms. A device also
+  // awaits the head's two reduce-scatters (13.4 ms) early, since the norm's exceed the window.
+  // Latencies and the first block, whose 2.18 GB queue beside the embedding, add at most 2 + 7 ms.
+  EXPECT_GT(worker.exposed_communication_s, 0.070);
+  EXPECT_LT(worker.exposed_communication_s, 0.080);
 }
 
 }  // namespace

@@ -1,8 +1,11 @@
 #include "teson/plan/memory.h"
 
 #include <algorithm>
+#include <numeric>
 #include <vector>
 
+#include "teson/plan/bucket_choice.h"
+#include "teson/plan/buckets.h"
 #include "teson/plan/lane_sums.h"
 
 namespace teson::plan {
@@ -39,14 +42,28 @@ struct Passing {
   std::int64_t total() const { return weights + gradients; }
 };
 
+std::int64_t window_of(const job::Config& config, const std::vector<std::int64_t>& buckets) {
+  return parameters_in(config.cluster.prefetch_mb).value_or(std::ranges::max(buckets));
+}
+
 // What is prefetched while the backward pass reads bucket `used`, down to bucket `first`.
-std::int64_t prefetched(const std::vector<std::int64_t>& buckets, std::size_t used,
-                        std::size_t first) {
-  const std::int64_t largest = std::ranges::max(buckets);
+std::int64_t prefetched(const job::Config& config, const std::vector<std::int64_t>& buckets,
+                        std::size_t used, std::size_t first) {
+  const std::int64_t window = window_of(config, buckets);
   std::int64_t coming = 0;
-  for (std::size_t i = used; i > first && coming <= largest; --i)
+  for (std::size_t i = used; i > first && window > 0 && coming <= window; --i)
     coming += buckets[i - 1];
   return coming;
+}
+
+// The gradients that are being reduced meanwhile: the last one, and more in a wider window.
+std::int64_t being_reduced(const job::Config& config, const std::vector<std::int64_t>& buckets,
+                           std::size_t used) {
+  const std::int64_t window = window_of(config, buckets);
+  if (window == 0 || used + 1 == buckets.size()) return 0;
+  const auto later = buckets.begin() + static_cast<std::ptrdiff_t>(used) + 1;
+  return std::min(std::accumulate(later, buckets.end(), std::int64_t{0}),
+                  *later + std::max<std::int64_t>(0, window - std::ranges::max(buckets)));
 }
 
 // The most that a worker has of other workers' frozen weights, between machines.
@@ -54,7 +71,7 @@ std::int64_t passing_frozen(const job::Config& config, const Model& model, const
   const std::vector<std::int64_t>& buckets = model.frozen_buckets.parameters;
   std::int64_t most = 0;
   for (std::size_t used = 0; used < buckets.size(); ++used)
-    most = std::max(most, buckets[used] + prefetched(buckets, used, 0));
+    most = std::max(most, buckets[used] + prefetched(config, buckets, used, 0));
   return compute_bytes(config) * most * (mesh.shards - 1) / mesh.shards;
 }
 
@@ -77,11 +94,11 @@ Passing passing_of(const job::Config& config, const Model& model, const Placemen
   Passing most;
   for (std::size_t used = 0; used < buckets.size(); ++used) {
     const bool is_first = used == 0;
-    const std::int64_t leaving = near || used + 1 == buckets.size() ? 0 : buckets[used + 1];
+    const std::int64_t leaving = near ? 0 : being_reduced(config, buckets, used);
     Passing now{.gradients = master_bytes * ((is_first ? 0 : table) + buckets[used] + leaving)};
     if (placement.weights && !near) {
       const std::int64_t read = (is_first ? 0 : read_again) + buckets[used] +
-                                prefetched(buckets, used, read_again > 0 ? 1 : 0);
+                                prefetched(config, buckets, used, read_again > 0 ? 1 : 0);
       now.weights = weight_bytes(config, model) * read * (mesh.shards - 1) / mesh.shards;
     }
     if (now.total() > most.total()) most = now;
@@ -165,7 +182,7 @@ std::int64_t frozen_bytes(const job::Config& config, const Model& model,
 
 Memory memory_of(const job::Config& config, const Placement& placement, PassMemoryCache& passes,
                  bool near) {
-  const Model& model = passes.model();
+  const Model& model = passes.model(config);
   const Mesh mesh(config, placement);
   const std::int64_t whole = master_bytes * model.trained;
   const std::int64_t share = whole / mesh.shards;
@@ -186,8 +203,10 @@ Memory memory_of(const job::Config& config, const Placement& placement, PassMemo
   // Near each other, others see two parts of it at a time.
   if (near) memory.gradients += 2 * std::min(window_bytes, passing.largest);
   memory.optimizer = 2 * share;
-  memory.activations = model.llama ? activation_bytes(config, model)
-                                   : passes.of(config).with(config.train.recompute).local;
+  // Buckets lie outside a CPU's arena, so one dry run serves them all.
+  memory.activations =
+      model.llama ? activation_bytes(config, model)
+                  : passes.of(BucketSizes().applied_to(config)).with(config.train.recompute).local;
   memory.buffers = staged(mesh, share, near);
   // Checkpoints are written from a copy, but for the last one.
   if (config.checkpoint.interval != "off" ||

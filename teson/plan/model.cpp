@@ -5,7 +5,6 @@
 #include <map>
 #include <numeric>
 #include <string_view>
-#include <tuple>
 #include <utility>
 
 #include "teson/base/module_name.h"
@@ -16,48 +15,46 @@
 namespace teson::plan {
 namespace {
 
-// The embedding, parts of blocks, the norm and the head, with small ones joined.
-Buckets llama_buckets(const job::ModelShape& shape) {
-  const std::int64_t all = job::parameter_count(shape);
-  const std::int64_t table = shape.vocabulary * shape.dimension;
-  const std::int64_t head = shape.tied_head ? 0 : table;
-  const std::int64_t block = (all - table - head - shape.dimension) / shape.layers;
-  const std::int64_t feed_forward = 3 * shape.dimension * shape.feed_forward;
-  const std::int64_t norms = 2 * shape.dimension;
-  std::vector<std::int64_t> modules{0, table}, parts;
-  for (std::int64_t layer = 0; layer < shape.layers; ++layer) {
-    modules.push_back(modules.back() + block);
-    parts.insert(parts.end(), {modules.back() - norms - feed_forward, modules.back() - norms});
-  }
-  modules.push_back(all - head);
-  if (head > 0) modules.push_back(all);
-  const std::vector<std::int64_t> cuts =
-      cut_buckets(modules, parts, parameters_in(default_bucket_mb).value());
-  // The first bucket stays if the head is there, and the backward pass looks up no table.
-  return Buckets::between(cuts, !shape.tied_head && cuts[1] > table);
-}
-
-std::int64_t elements_of(const ParameterTable::Row& row) {
-  return std::accumulate(row.shape.begin(), row.shape.end(), std::int64_t{1}, std::multiplies());
-}
-
-// Returns the number of parameters of one kind, and their buckets.
-std::pair<std::int64_t, Buckets> table_buckets(const job::Config& config,
-                                               const ParameterTable& table, bool frozen) {
-  struct Placed {
-    std::string name;
-    std::int64_t offset;
+// The parameters of teson/model/llama.cpp.
+std::vector<ParameterTable::Row> llama_rows(const job::ModelShape& shape) {
+  const std::int64_t hidden = shape.dimension, head = shape.head_size();
+  std::vector<ParameterTable::Row> rows;
+  const auto add = [&](const std::string& module, std::vector<std::int64_t> sizes,
+                       bool has_bias = false) {
+    const std::int64_t outputs = sizes.front();
+    rows.push_back({module + ".weight", std::move(sizes)});
+    if (has_bias) rows.push_back({module + ".bias", {outputs}});
   };
-  std::vector<Placed> placed;
-  std::int64_t elements = 0;
-  for (const ParameterTable::Row& row : table.rows) {
-    if (row.frozen != frozen) continue;
-    placed.push_back({row.name, elements});
-    elements += elements_of(row);
+  add("model.embed_tokens", {shape.vocabulary, hidden});
+  for (std::int64_t layer = 0; layer < shape.layers; ++layer) {
+    const std::string block = "model.layers." + std::to_string(layer);
+    add(block + ".self_attn.q_proj", {shape.heads * head, hidden}, shape.attention_bias);
+    add(block + ".self_attn.k_proj", {shape.kv_heads * head, hidden}, shape.attention_bias);
+    add(block + ".self_attn.v_proj", {shape.kv_heads * head, hidden}, shape.attention_bias);
+    add(block + ".self_attn.o_proj", {hidden, shape.heads * head});
+    if (shape.query_key_norm) {
+      add(block + ".self_attn.q_norm", {head});
+      add(block + ".self_attn.k_norm", {head});
+    }
+    add(block + ".mlp.gate_proj", {shape.feed_forward, hidden});
+    add(block + ".mlp.up_proj", {shape.feed_forward, hidden});
+    add(block + ".mlp.down_proj", {hidden, shape.feed_forward});
+    add(block + ".input_layernorm", {hidden});
+    add(block + ".post_attention_layernorm", {hidden});
   }
-  return {elements, Buckets::between(cut_by_name(placed, elements, config.cluster.buckets,
-                                                 config.cluster.bucket_mb),
-                                     /*reads_first_again=*/false)};
+  add("model.norm", {hidden});
+  if (!shape.tied_head) add("lm_head", {shape.vocabulary, hidden});
+  return rows;
+}
+
+void place_parameters(const std::vector<ParameterTable::Row>& rows, Model& model) {
+  for (const ParameterTable::Row& row : rows) {
+    std::int64_t& end = row.frozen ? model.frozen : model.trained;
+    const std::int64_t elements =
+        std::accumulate(row.shape.begin(), row.shape.end(), std::int64_t{1}, std::multiplies());
+    model.parameters.push_back({row.name, end, elements, row.frozen, row.shape.size() > 1});
+    end += elements;
+  }
 }
 
 // Takes the model for a transformer: an embedding first, and matrices that each token meets once.
@@ -96,22 +93,44 @@ std::int64_t Buckets::largest() const {
   return parameters.empty() ? 0 : std::ranges::max(parameters);
 }
 
+std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std::string>& patterns,
+                                      std::optional<double> bucket_mb, bool frozen) {
+  struct Entry {
+    std::string_view name;
+    std::int64_t offset;
+  };
+  std::vector<Entry> entries;
+  for (const PlacedParameter& parameter : model.parameters)
+    if (parameter.frozen == frozen) entries.push_back({parameter.name, parameter.offset});
+  return cut_by_name(entries, frozen ? model.frozen : model.trained, patterns, bucket_mb);
+}
+
+Model with_buckets(Model model, const job::ClusterSection& cluster) {
+  const auto cuts = bucket_cuts(model, cluster.buckets, cluster.bucket_mb, /*frozen=*/false);
+  // The first bucket stays if the head is there, and the backward pass looks up no table.
+  model.buckets = Buckets::between(
+      cuts, model.llama && !model.tied_head && cuts[1] > model.vocabulary * model.dimension);
+  model.frozen_buckets =
+      Buckets::between(bucket_cuts(model, cluster.buckets, cluster.bucket_mb, /*frozen=*/true),
+                       /*reads_first_again=*/false);
+  return model;
+}
+
 Model describe_llama(const job::Config& config, const job::ModelShape& shape) {
-  return {.trained = job::parameter_count(shape),
-          .buckets = llama_buckets(shape),
-          .operations = operations_per_token(config, shape),
-          .constant_bytes = 2 * master_bytes * shape.context_length * shape.head_size(),
-          .vocabulary = shape.vocabulary,
-          .dimension = shape.dimension,
-          .tied_head = shape.tied_head,
-          .block_width = 4 * shape.dimension + 3 * shape.feed_forward,
-          .llama = shape};
+  Model model{.operations = operations_per_token(config, shape),
+              .constant_bytes = 2 * master_bytes * shape.context_length * shape.head_size(),
+              .vocabulary = shape.vocabulary,
+              .dimension = shape.dimension,
+              .tied_head = shape.tied_head,
+              .block_width = 4 * shape.dimension + 3 * shape.feed_forward,
+              .llama = shape};
+  place_parameters(llama_rows(shape), model);
+  return with_buckets(std::move(model), config.cluster);
 }
 
 Model describe_table(const job::Config& config, const ParameterTable& table) {
   Model model{.has_hooks = table.has_hooks, .runs_python = table.has_hooks || !table.reads_tokens};
-  std::tie(model.trained, model.buckets) = table_buckets(config, table, /*frozen=*/false);
-  std::tie(model.frozen, model.frozen_buckets) = table_buckets(config, table, /*frozen=*/true);
+  place_parameters(table.rows, model);
   if (table.reads_tokens) guess_transformer(table, model);
 
   const double tokens = static_cast<double>(config.batch.sequences) * config.batch.sequence_length;
@@ -123,7 +142,7 @@ Model describe_table(const job::Config& config, const ParameterTable& table) {
     backward = forward * (1 + static_cast<double>(model.trained) / all);
   }
   model.operations = {std::max(0.0, forward - head), std::min(forward, head), backward};
-  return model;
+  return with_buckets(std::move(model), config.cluster);
 }
 
 }  // namespace teson::plan

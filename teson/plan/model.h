@@ -30,9 +30,17 @@ struct Operations {
   double total() const { return blocks + head + backward; }
 };
 
+/// A parameter and its place among those of its kind, trained or frozen.
+struct PlacedParameter {
+  std::string name;
+  std::int64_t offset = 0, elements = 0;
+  bool frozen = false, is_matrix = false;
+};
+
 /// What the planner knows of a model, built in or from Python. Sizes are in elements.
 struct Model {
   std::int64_t trained = 0, frozen = 0;
+  std::vector<PlacedParameter> parameters;  ///< in the model's order
   Buckets buckets, frozen_buckets;
   Operations operations;
   std::int64_t constant_bytes = 0;
@@ -56,7 +64,13 @@ struct Model {
   }
 };
 
-/// The built-in model. Its buckets ignore cluster.buckets.
+/// The cuts of the trained or the frozen parameters: see cut_by_name.
+std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std::string>& patterns,
+                                      std::optional<double> bucket_mb, bool frozen);
+/// The model with the buckets that `cluster` asks for.
+Model with_buckets(Model model, const job::ClusterSection& cluster);
+
+/// The built-in model.
 Model describe_llama(const job::Config& config, const job::ModelShape& shape);
 
 /// What looking at a Python model has shown.

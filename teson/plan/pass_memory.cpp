@@ -5,6 +5,7 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/json.h"
+#include "teson/plan/buckets.h"
 #include "teson/plan/memory.h"
 
 namespace teson::plan {
@@ -18,6 +19,11 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
   const std::int64_t bucket = model.buckets.largest();
   const std::int64_t gathered_bytes =
       std::max(weight_bytes(config, model) * bucket, width * model.frozen_buckets.largest());
+  const std::optional<std::int64_t> window = parameters_in(config.cluster.prefetch_mb);
+  const std::int64_t prefetched_bytes =
+      window ? weight_bytes(config, model) * std::min(*window, 2 * (model.trained + model.frozen))
+             : gathered_bytes;
+  const std::int64_t leaving = std::min(window.value_or(bucket), model.trained);
   const std::int64_t logits =
       master_bytes * std::min(tokens, gpu_loss_chunk_tokens) * model.vocabulary;
   const auto with = [&](job::Recompute recompute) -> PassMemory::BySharding {
@@ -26,8 +32,8 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
     if (config.train.engine == job::EngineKind::eager) return {kept, kept, kept};
     // One bucket is in use while others are in flight: see graph/collectives.h.
     const std::int64_t local = kept + (model.llama ? logits : 0);
-    const std::int64_t resident = local + 2 * master_bytes * bucket;
-    return {local, resident, resident + 3 * gathered_bytes};
+    const std::int64_t resident = local + master_bytes * (bucket + leaving);
+    return {local, resident, resident + 2 * gathered_bytes + prefetched_bytes};
   };
   const std::int64_t in_block = tokens * width * model.block_width;
   return {.selective = with(job::Recompute::selective),
@@ -54,13 +60,21 @@ Result<PassMemory> parse_dry_run(const std::string& output) {
 
 }  // namespace
 
+const Model& PassMemoryCache::model(const job::Config& config) {
+  const auto [entry, is_new] = by_bucket_size_.try_emplace(config.cluster.bucket_mb);
+  if (is_new) entry->second = with_buckets(model_, config.cluster);
+  return entry->second;
+}
+
 const PassMemory& PassMemoryCache::of(const job::Config& config) {
   const auto [entry, is_new] =
       known_.try_emplace({config.batch.sequences, config.batch.microbatches > 1,
-                          config.train.engine == job::EngineKind::eager});
+                          config.train.engine == job::EngineKind::eager, config.cluster.bucket_mb,
+                          config.cluster.prefetch_mb});
   if (is_new) {
     const auto measured = measure(config);
-    entry->second = measured ? *measured : estimate_pass(config, model_, measured.error().message);
+    entry->second =
+        measured ? *measured : estimate_pass(config, model(config), measured.error().message);
   }
   return entry->second;
 }

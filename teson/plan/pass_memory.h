@@ -42,14 +42,17 @@ struct PassMemory {
 /// Returns what `teson-worker dry-run` prints for a configuration.
 using DryRun = std::function<Result<std::string>(const job::Config&)>;
 
-/// The pass memory of one job under different layouts. Each shape of microbatch gets one dry run.
-/// Without `dry_run`, if it fails, or without a graph, a closed form takes its place.
+/// The pass memory of one job under different layouts. Each shape of microbatch and choice of
+/// buckets gets one dry run. Without `dry_run`, if it fails, or without a graph, a closed form
+/// takes its place.
 class PassMemoryCache {
  public:
   PassMemoryCache(Model model, DryRun dry_run)
       : model_(std::move(model)), dry_run_(std::move(dry_run)) {}
 
   const Model& model() const { return model_; }
+  /// The same with the buckets of `config`. The result lives as long as this.
+  const Model& model(const job::Config& config);
   /// train.compute must be settled. The result lives as long as this.
   const PassMemory& of(const job::Config& config);
 
@@ -58,7 +61,9 @@ class PassMemoryCache {
 
   Model model_;
   DryRun dry_run_;
-  std::map<std::tuple<int, bool, bool>, PassMemory> known_;
+  using Mb = std::optional<double>;
+  std::map<Mb, Model> by_bucket_size_;
+  std::map<std::tuple<int, bool, bool, Mb, Mb>, PassMemory> known_;
 };
 
 }  // namespace teson::plan

@@ -14,6 +14,16 @@ constexpr double fp32_bytes = 4;
 // AdamW reads weight, gradient and both moments, and writes all but the gradient.
 constexpr double update_bytes = 7 * fp32_bytes;
 
+// The fixed costs of a collective. A CPU's launch is measured, as the CPU time that one more
+// bucket takes over TCP. The others are assumed.
+constexpr double cpu_latency_s = 200e-6, cpu_launch_s = 100e-6;
+constexpr double node_latency_s = 15e-6, network_latency_s = 50e-6, gpu_launch_s = 5e-6;
+
+double flop_seconds(const job::Config& config, const Device& device) {
+  const bool is_bf16 = config.train.compute == job::Compute::bf16;
+  return 1 / (reached_operations * (is_bf16 ? device.bf16_operations : device.fp32_operations));
+}
+
 struct ComputeTime {
   double all_s, recompute_s;
   double backward_s;  ///< of one microbatch
@@ -24,9 +34,7 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
   const auto& batch = config.batch;
   const double tokens = static_cast<double>(mesh.waves) * batch.microbatches * batch.sequences *
                         batch.sequence_length;
-  const double speed =
-      config.train.compute == job::Compute::bf16 ? device.bf16_operations : device.fp32_operations;
-  const double token_s = 1 / (reached_operations * speed);
+  const double token_s = flop_seconds(config, device);
   const Operations& operations = model.operations;
   const double again = config.train.recompute == job::Recompute::full ? operations.blocks : 0;
   const double updated = static_cast<double>(model.trained) / mesh.shards;
@@ -129,12 +137,42 @@ double bytes_between(const Model& model, const Mesh& mesh) {
   return (nodes + 1) * to_others(share, mesh.replicas);
 }
 
+WorkerSpeed cpu_speed(const job::Config& config, const Device& device) {
+  return {.flop_s = flop_seconds(config, device),
+          .byte_s = to_others(8 / device.link_bits, config.cluster.shards),
+          .latency_s = cpu_latency_s,
+          .launch_s = cpu_launch_s};
+}
+
+// The parts of a collective's size that a GPU sends. It has a stage within the node, and one among
+// equal local ranks of different nodes.
+struct GpuRoute {
+  double inside, outside;
+  bool one_node;  ///< holds the whole job
+};
+
+GpuRoute gpu_route(const Mesh& mesh, int machines) {
+  const int workers = mesh.replicas * mesh.shards;
+  const int per_node = std::min(gpus_per_node, (workers + machines - 1) / machines);
+  const int local =
+      std::min(mesh.shards, static_cast<int>(std::bit_floor(static_cast<unsigned>(per_node))));
+  return {to_others(1, local), to_others(1.0 / local, mesh.shards / local), workers == per_node};
+}
+
+WorkerSpeed gpu_speed(const job::Config& config, const Device& device, const GpuRoute& route) {
+  return {.flop_s = flop_seconds(config, device),
+          .byte_s = route.inside / device.intra_node_bytes + 8 * route.outside / device.link_bits,
+          .latency_s = node_latency_s + (route.outside > 0 ? network_latency_s : 0),
+          .launch_s = gpu_launch_s,
+          .on_device = true};
+}
+
 WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
                            const Placement& placement, bool near) {
   config.train.recompute = choose_recompute(
       config, placement, passes, near,
       config.train.memory_budget.value_or(std::numeric_limits<double>::infinity()));
-  const Model& model = passes.model();
+  const Model& model = passes.model(config);
   const Mesh mesh(config, placement);
   Traffic sent = near ? Traffic() : traffic_within(config, model, placement, mesh);
   sent.alone += bytes_between(model, mesh);
@@ -143,34 +181,39 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
   const double all_reduce_s = 8 * bytes_between(model, mesh) / device.link_bits;
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   const double beside_s = 8 * sent.beside_passes / device.link_bits + hidden_s;
+  double exposed_s =
+      8 * sent.alone / device.link_bits - hidden_s + std::max(0.0, beside_s - compute.all_s);
+  std::optional<BucketCost> cost;
+  if (!near && placement.gradients) {
+    cost = BucketModel(config, model, placement, cpu_speed(config, device))
+               .cost(BucketSizes::of(config));
+    // The closed form counts that both kinds of traffic share the link.
+    exposed_s = std::max(exposed_s, cost->exposed_s + all_reduce_s - hidden_s);
+  }
   return {.placement = placement,
           .recompute = *config.train.recompute,
           .memory = memory_of(config, placement, passes, near),
           .buckets = bucket_count(cpu_buckets(model, placement), model, placement),
+          .sizes = BucketSizes::of(config),
+          .bucket_cost = cost,
           .sent_bytes = static_cast<std::int64_t>(sent.beside_passes + sent.alone),
           .compute_s = compute.all_s,
           .recompute_s = compute.recompute_s,
-          .exposed_communication_s = 8 * sent.alone / device.link_bits - hidden_s +
-                                     std::max(0.0, beside_s - compute.all_s)};
+          .exposed_communication_s = exposed_s};
 }
 
-// The full size of what a replica's GPUs all-gather and reduce-scatter in a step. The first bucket
-// is gathered before compute can start, and reduced after it has ended.
-Traffic gpu_collectives(const job::Config& config, const Model& model, const Placement& placement,
-                        const Mesh& mesh) {
+// The full size of what a replica's GPUs all-gather and reduce-scatter in a step.
+double gpu_collectives(const job::Config& config, const Model& model, const Placement& placement,
+                       const Mesh& mesh) {
   const Buckets& buckets = model.buckets;
-  const auto all = static_cast<double>(model.trained);
-  const double first = config.train.engine == job::EngineKind::eager
-                           ? all
-                           : static_cast<double>(buckets.parameters.front());
+  const auto fetched =
+      static_cast<double>(placement.weights ? buckets.first() + buckets.fetched : model.trained);
   const double gathers =
       placement.weights ? static_cast<double>(mesh.waves) * config.batch.microbatches : 1;
-  const double gathered = gathers * static_cast<double>(weight_bytes(config, model));
-  const double reduced = mesh.waves * fp32_bytes;
-  const double later = placement.weights ? static_cast<double>(buckets.fetched) : all - first;
   const Traffic frozen = frozen_gathers(config, model, placement, mesh);
-  return {.beside_passes = gathered * later + reduced * (all - first) + frozen.beside_passes,
-          .alone = (gathered + reduced) * first + frozen.alone};
+  return gathers * static_cast<double>(weight_bytes(config, model)) * fetched +
+         mesh.waves * fp32_bytes * static_cast<double>(model.trained) + frozen.beside_passes +
+         frozen.alone;
 }
 
 WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
@@ -178,36 +221,80 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const GpuMemory memory = gpu_memory_of(
       config, placement, passes, config.train.memory_budget.value_or(device.capacity_bytes));
   config.train.recompute = memory.recompute;
-  const Model& model = passes.model();
+  const Model& model = passes.model(config);
   const Mesh mesh(config, placement);
-  const int workers = mesh.replicas * mesh.shards;
-  const int per_node = std::min(gpus_per_node, (workers + machines - 1) / machines);
-  const int local =
-      std::min(mesh.shards, static_cast<int>(std::bit_floor(static_cast<unsigned>(per_node))));
-  // A collective has a stage within the node, and one among equal local ranks of different nodes.
-  const double inside = to_others(1, local), outside = to_others(1.0 / local, mesh.shards / local);
+  const GpuRoute route = gpu_route(mesh, machines);
+  const auto [inside, outside, one_node] = route;
+  const WorkerSpeed speed = gpu_speed(config, device, route);
   const double network_bytes = device.link_bits / 8;
-  const double byte_s = inside / device.intra_node_bytes + outside / network_bytes;
-  const Traffic sizes = gpu_collectives(config, model, placement, mesh);
-  const double size = sizes.beside_passes + sizes.alone;
-  const bool one_node = workers == per_node;
+  const double size = gpu_collectives(config, model, placement, mesh);
   const double all_reduce = bytes_between(model, mesh);
   const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
   const ComputeTime compute = compute_time(config, model, device, mesh);
   const bool overlaps = mesh.shards == 1 && !model.has_hooks && reports_gradients(config, model);
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
+  std::optional<BucketCost> cost;
+  // Under ZeRO-1, an eager pass lies between its all-gathers and its reduce-scatters.
+  if (mesh.shards > 1 &&
+      (model.has_hooks ? placement.gradients : config.train.engine != job::EngineKind::eager))
+    cost = BucketModel(config, model, placement, speed).cost(BucketSizes::of(config));
   return {
       .placement = placement,
       .recompute = memory.recompute,
       .memory = memory.device,
       .gpu = memory,
       .buckets = mesh.shards == 1 ? 1 : bucket_count(model.buckets, model, placement),
+      .sizes = BucketSizes::of(config),
+      .bucket_cost = cost,
       .sent_bytes = static_cast<std::int64_t>((inside + outside) * size + all_reduce),
       .intra_node_bytes = static_cast<std::int64_t>(inside * size + (one_node ? all_reduce : 0)),
       .compute_s = compute.all_s,
       .recompute_s = compute.recompute_s,
-      .exposed_communication_s = all_reduce_s - hidden_s + byte_s * sizes.alone +
-                                 std::max(0.0, byte_s * sizes.beside_passes - compute.all_s)};
+      .exposed_communication_s =
+          all_reduce_s - hidden_s + (cost ? cost->exposed_s : speed.byte_s * size)};
+}
+
+WorkerPlan plan_placed_worker(job::Config config, PassMemoryCache& passes, const Device& device,
+                              const Placement& placement, int machines) {
+  const auto plan_with = [&](const job::Config& tried) {
+    return device.is_gpu()
+               ? plan_gpu_worker(tried, passes, device, placement, machines)
+               : plan_cpu_worker(tried, passes, device, placement, is_near(tried, machines));
+  };
+  const auto spare_bytes = [&](const WorkerPlan& worker) {
+    if (const auto& gpu = worker.gpu)
+      return gpu->capacity - runtime_reserve(gpu->capacity) -
+             static_cast<double>(gpu->recovery_peak);
+    return config.train.memory_budget.value_or(std::numeric_limits<double>::infinity()) -
+           static_cast<double>(worker.memory.total());
+  };
+  const WorkerPlan given = plan_with(config);
+  if (!given.bucket_cost || spare_bytes(given) < 0) return given;
+  config.train.recompute = given.recompute;
+  const WorkerSpeed speed =
+      device.is_gpu() ? gpu_speed(config, device, gpu_route(Mesh(config, placement), machines))
+                      : cpu_speed(config, device);
+  // Without activations, the limit is the same with and without a dry run.
+  const auto state_bytes = static_cast<double>(given.memory.total() - given.memory.activations);
+  const double extra_bytes = std::min(spare_bytes(given), automatic_memory_share * state_bytes);
+  const BucketSizes sizes =
+      BucketModel(config, passes.model(), placement, speed).choose(extra_bytes);
+  if (sizes == given.sizes) return given;
+  // The cost model knows nothing of activations or of gaps in an arena.
+  const WorkerPlan chosen = plan_with(sizes.applied_to(config));
+  return spare_bytes(chosen) >= 0 ? chosen : given;
+}
+
+// One worker's share of the hardware, with what the job says about it.
+Device as_configured(Device device, const job::Config& config) {
+  if (!device.is_gpu()) {
+    for (double* speed : {&device.fp32_operations, &device.bf16_operations, &device.memory_bytes})
+      *speed *= config.train.threads;
+  }
+  if (const auto peak = config.train.peak_tflops)
+    device.fp32_operations = device.bf16_operations = 1e12 * *peak;
+  if (const auto link = config.cluster.link_gbps) device.link_bits = 1e9 * *link;
+  return device;
 }
 
 ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
@@ -217,7 +304,7 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
   const int hosts =
       gpu ? std::max(machines, (cluster.replicas * cluster.shards - 1) / gpus_per_node + 1)
           : machines;
-  job::Config fewer = plan.config;
+  job::Config fewer = plan.worker.sizes.applied_to(plan.config);
   fewer.train.recompute = plan.worker.recompute;
   --fewer.cluster.replicas;
   // The survivors stay where they are.
@@ -241,6 +328,12 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
 
 }  // namespace
 
+WorkerPlan plan_worker(const job::Config& config, PassMemoryCache& passes, const Device& device,
+                       int machines) {
+  return plan_placed_worker(config, passes, as_configured(device, config), placement_of(config),
+                            machines);
+}
+
 Result<Plan> make_plan(const job::Config& config, Device device, int machines,
                        const DryRun& dry_run, bool is_resumed) {
   if (!config.model.module.empty()) {
@@ -255,20 +348,12 @@ Result<Plan> make_plan(const job::Config& config, Device device, int machines,
 Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device, int machines,
                bool is_resumed) {
   const Model& model = passes.model();
-  if (!device.is_gpu()) {
-    for (double* speed : {&device.fp32_operations, &device.bf16_operations, &device.memory_bytes})
-      *speed *= config.train.threads;
-  }
-  const auto plan_worker = [&](const Placement& placement) {
-    return device.is_gpu()
-               ? plan_gpu_worker(config, passes, device, placement, machines)
-               : plan_cpu_worker(config, passes, device, placement, is_near(config, machines));
-  };
+  device = as_configured(device, config);
   Plan plan{.config = config,
             .device = device,
             .parameters = model.trained + model.frozen,
             .frozen = model.frozen,
-            .worker = plan_worker(placement_of(config))};
+            .worker = plan_placed_worker(config, passes, device, placement_of(config), machines)};
   const auto& gpu = plan.worker.gpu;
   if (gpu || !model.llama) plan.source = passes.of(config).source;
   if (gpu && !gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
@@ -278,7 +363,7 @@ Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device,
     if (device.is_gpu() && placement.gradients && config.train.engine == job::EngineKind::eager)
       continue;
     if (placement.shared != plan.worker.placement.shared)
-      plan.others.push_back(plan_worker(placement));
+      plan.others.push_back(plan_placed_worker(config, passes, device, placement, machines));
   }
   return plan;
 }

@@ -7,6 +7,7 @@
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/plan/bucket_choice.h"
 #include "teson/plan/device.h"
 #include "teson/plan/gpu_memory.h"
 #include "teson/plan/layout.h"
@@ -23,6 +24,9 @@ struct WorkerPlan {
   Memory memory;  ///< on the device that computes
   std::optional<GpuMemory> gpu;
   std::int64_t buckets = 1;
+  BucketSizes sizes{};
+  /// Unset where no collectives of a replica can overlap its passes.
+  std::optional<BucketCost> bucket_cost{};
   std::int64_t sent_bytes = 0;         ///< to other workers
   std::int64_t intra_node_bytes = 0;   ///< the part of it that NVLink or xGMI carries
   double compute_s = 0;                ///< passes and update
@@ -52,6 +56,13 @@ Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device,
 Result<Plan> make_plan(const job::Config& config, Device device, int machines = 1,
                        const DryRun& dry_run = {}, bool is_resumed = false);
 
+/// Only Plan::worker. Unset bucket sizes are chosen by BucketModel, and may take
+/// `automatic_memory_share` of the memory without activations in addition, if that fits
+/// train.memory_budget or the GPU.
+WorkerPlan plan_worker(const job::Config& config, PassMemoryCache& passes, const Device& device,
+                       int machines);
+inline constexpr double automatic_memory_share = 0.1;
+
 /// For people: a few lines and a table.
 std::string to_text(const Plan& plan);
 /// One line of JSON (docs/memory.md).
@@ -63,6 +74,8 @@ std::string to_text(const Memory& memory);
 std::string to_text(const GpuMemory& memory);
 /// The result of find_layout, as `--set` options.
 std::string to_text(const std::optional<Layout>& layout);
+/// The number of buckets and their settings; nothing without WorkerPlan::bucket_cost.
+std::string buckets_note(const WorkerPlan& worker, const job::Config& config);
 /// Each of these returns a line, or nothing if it does not apply.
 std::string estimate_note(const PassSource& source);
 std::string evaluation_warning(const GpuMemory& memory);

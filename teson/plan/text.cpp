@@ -10,6 +10,7 @@
 
 #include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
+#include "teson/plan/buckets.h"
 #include "teson/plan/plan.h"
 
 namespace teson::plan {
@@ -33,8 +34,21 @@ std::string strategy_name(const Placement& placement) {
   return placement.update ? "ZeRO-1" : "DDP";
 }
 
+// Each is unset where it has no effect on a worker's collectives.
+std::optional<double> bucket_mb(const WorkerPlan& worker, const job::Config& config) {
+  if (!worker.bucket_cost || !config.cluster.buckets.empty()) return std::nullopt;
+  return worker.sizes.bucket_mb.value_or(default_bucket_mb);
+}
+std::optional<double> prefetch_mb(const WorkerPlan& worker) {
+  return worker.bucket_cost ? std::optional(worker.bucket_cost->window_mb) : std::nullopt;
+}
+
+std::string mebibytes(std::optional<double> mb) {
+  return mb ? fmt::format("{:g}", std::ceil(10 * *mb) / 10) : "-";
+}
+
 // A row a number, a column a plan.
-Table table_of(const std::vector<WorkerPlan>& workers) {
+Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config) {
   Table table;
   const auto add = [&](std::string name, auto cell) {
     std::vector<std::string> row{std::move(name)};
@@ -63,6 +77,11 @@ Table table_of(const std::vector<WorkerPlan>& workers) {
         [](const WorkerPlan& worker) { return gigabytes(worker.gpu->host_peak()); });
   }
   add("buckets", [](const WorkerPlan& worker) { return fmt::format("{}", worker.buckets); });
+  if (std::ranges::any_of(workers, [](const auto& each) { return each.bucket_cost.has_value(); })) {
+    add("bucket size, MiB",
+        [&](const WorkerPlan& worker) { return mebibytes(bucket_mb(worker, config)); });
+    add("prefetch, MiB", [](const WorkerPlan& worker) { return mebibytes(prefetch_mb(worker)); });
+  }
   add("sent per worker, GB", [](const WorkerPlan& worker) { return gigabytes(worker.sent_bytes); });
   if (on_gpu) {
     add("of that inter-node, GB", [](const WorkerPlan& worker) {
@@ -78,7 +97,8 @@ Table table_of(const std::vector<WorkerPlan>& workers) {
   return table;
 }
 
-nlohmann::ordered_json json_of(const WorkerPlan& worker, std::optional<double> budget) {
+nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& config) {
+  const std::optional<double> budget = config.train.memory_budget;
   nlohmann::ordered_json held_by;
   for (const auto& [name, bytes] : holders(worker.memory))
     held_by[std::string(name)] = bytes;
@@ -91,6 +111,9 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, std::optional<double> b
                                  {"sent_bytes_per_rank", worker.sent_bytes},
                                  {"exposed_communication_s", worker.exposed_communication_s},
                                  {"step_s", worker.step_s()}};
+  for (const auto& [name, mb] : {std::pair("bucket_mb", bucket_mb(worker, config)),
+                                 std::pair("prefetch_mb", prefetch_mb(worker))})
+    json[name] = mb ? nlohmann::ordered_json(*mb) : nlohmann::ordered_json();
   const auto& gpu = worker.gpu;
   json["device_peak_bytes"] = gpu ? gpu->device.total() : 0;
   json["host_peak_bytes"] = gpu ? gpu->host_peak() : worker.memory.total();
@@ -205,6 +228,14 @@ std::string to_text(const std::optional<Layout>& layout) {
       fmt::join(layout->overrides, " --set "));
 }
 
+std::string buckets_note(const WorkerPlan& worker, const job::Config& config) {
+  if (!worker.bucket_cost) return "";
+  const auto size = bucket_mb(worker, config);
+  return fmt::format("{} ({}, cluster.prefetch_mb = {})", worker.buckets,
+                     size ? "cluster.bucket_mb = " + mebibytes(size) : "by cluster.buckets",
+                     mebibytes(prefetch_mb(worker)));
+}
+
 std::string estimate_note(const PassSource& source) {
   if (source.kind == PassSource::Kind::dry_run) return "";
   return fmt::format("Activations are {}: {}\n",
@@ -236,7 +267,8 @@ std::string to_text(const Plan& plan) {
       fmt::group_digits(plan.parameters), trained,
       fmt::group_digits(job::tokens_per_step(plan.config)), cluster.replicas,
       cluster.replicas == 1 ? "" : "s", cluster.shards, cluster.replicas * cluster.shards,
-      plan.device.name, 1e-9 * plan.device.link_bits, console::format_table(table_of(workers), 1));
+      plan.device.name, 1e-9 * plan.device.link_bits,
+      console::format_table(table_of(workers, plan.config), 1));
   if (!plan.others.empty()) text += "\nThe first column is this run.\n";
   const std::string note = plan.source ? estimate_note(*plan.source) : "";
   if (const auto& gpu = plan.worker.gpu) {
@@ -259,7 +291,7 @@ std::string to_json(const Plan& plan) {
       {"device", plan.device.name},
       {"device_trains", true},
       {"plan_hash", fmt::format("{:016x}", job::plan_hash(plan.config))}};
-  json.update(json_of(plan.worker, plan.config.train.memory_budget));
+  json.update(json_of(plan.worker, plan.config));
   if (const auto& source = plan.source) {
     constexpr std::array names = {"dry_run", "estimate", "unknown"};
     json["activations_from"] = names[static_cast<std::size_t>(source->kind)];
@@ -278,7 +310,7 @@ std::string to_json(const Plan& plan) {
   json["lost_replica"] = plan.loss ? json_of(*plan.loss) : nullptr;
   auto& others = json["others"] = nlohmann::ordered_json::array();
   for (const WorkerPlan& worker : plan.others)
-    others.push_back(json_of(worker, plan.config.train.memory_budget));
+    others.push_back(json_of(worker, plan.config));
   return dump_json(json) + "\n";
 }
 

@@ -84,7 +84,8 @@ def workers_send_as_much_as_was_planned(case):
     sets = ["model.preset=small-3m", "cluster.replicas=2", "cluster.shards=2", "batch.lanes=8", "batch.sequences=1", "batch.sequence_length=16",
             "optimizer.warmup_steps=0"]
     for name, share, prefix in (("near", "weights", []), ("update", "update", APART), ("weights", "weights", APART)):
-        shared = [*sets, f"cluster.share={share}"]
+        # The run has one host, and so would not choose the buckets that the plan chooses for four.
+        shared = [*sets, f"cluster.share={share}", "cluster.bucket_mb=4"]
         counted = sent_by_a_worker(case, name, shared, prefix)
         planned = plan(shared, machines=4 if prefix else 1)["sent_bytes_per_rank"]
         assert abs(planned / counted - 1) < 0.02, (name, planned, counted)

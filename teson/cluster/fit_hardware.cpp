@@ -52,6 +52,7 @@ Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck& che
                             hosts.gpus_per_node, gpus));
   }
   if (!hosts.from_here) check.capacity = gpu_bytes_per_worker(gpus, trains_here ? per_node : 1);
+  check.product = plan::find_product(gpus);
   TESON_TRY(const std::string notes, fit_gpu_memory(config, check));
   console::tell(notes);
   return {};

@@ -18,9 +18,10 @@ namespace {
 
 constexpr Duration dry_run_max = std::chrono::minutes(5);
 
-// Whether the job would fit even if a pass took twice its estimate. The estimate ignores
-// cluster.buckets, with which the weights can be there twice and the gradient whole.
-bool fits_by_far(job::Config config, const plan::Model& model, double capacity) {
+}  // namespace
+
+// With cluster.buckets, the weights can be there twice and the gradient whole.
+bool fits_gpu_by_far(job::Config config, const plan::Model& model, double capacity) {
   if (model.block_width == 0) return false;
   const std::int64_t buckets =
       config.cluster.buckets.empty() ? 0 : 12 * (model.trained + model.frozen);
@@ -30,8 +31,6 @@ bool fits_by_far(job::Config config, const plan::Model& model, double capacity) 
   return memory.has_room_for(memory.recovery_peak + memory.device.activations +
                              2 * memory.evaluation + buckets);
 }
-
-}  // namespace
 
 Result<std::string> dry_run_in_worker(const job::Config& config) {
   TESON_TRY(const auto command, worker_command({"dry-run", job::to_toml(config)}));
@@ -74,7 +73,7 @@ Result<std::string> fit_gpu_memory(job::Config& config, const plan::Model& model
   const auto gpus =
       std::ranges::minmax(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);
   const double least = known.value_or(gpus.min.capacity_bytes);
-  const bool is_clear = fits_by_far(config, model, least);
+  const bool is_clear = fits_gpu_by_far(config, model, least);
   plan::PassMemoryCache passes(model, is_clear ? plan::DryRun() : check.dry_run);
   auto memory = plan::gpu_memory_of(config, plan::placement_of(config), passes, least);
   memory.capacity = known.value_or(gpus.max.capacity_bytes);

@@ -8,6 +8,7 @@
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/plan/device.h"
 #include "teson/plan/pass_memory.h"
 
 namespace teson::cluster {
@@ -27,7 +28,12 @@ struct GpuCheck {
   std::optional<std::uint64_t> vocabulary;  ///< of the job's tokenizer, if it brings one
   bool is_resumed = false;
   plan::DryRun dry_run = dry_run_in_worker;
+  const plan::Device* product = nullptr;  ///< null unless the GPUs here are of a known kind
 };
+
+/// Whether the job would fit a GPU even if a pass took twice its estimate, so that it needs no dry
+/// run.
+bool fits_gpu_by_far(job::Config config, const plan::Model& model, double capacity);
 
 /// Checks a model against train.memory_budget, else against `capacity`, else against the
 /// largest known GPU. It fails with `invalid` and names a layout that fits. Otherwise it settles

@@ -77,12 +77,16 @@ Result<PythonPlan> plan_python_model(const job::Config& config, const std::stop_
   return plan_from(config, std::make_shared<PlanExports>(stop));
 }
 
+Result<PythonPlan> plan_prepared_model(const job::Config& config, const std::stop_token& stop) {
+  auto exports = std::make_shared<PlanExports>(stop);
+  exports->add(config, job::model_dir(config));
+  return plan_from(config, std::move(exports));
+}
+
 Result<void> fit_python_model(job::Config& config, int hosts, GpuCheck check,
                               const std::stop_token& stop) {
   if (!job::is_python_model(config) || !config.train.route) return {};
-  auto exports = std::make_shared<PlanExports>(stop);
-  exports->add(config, job::model_dir(config));
-  TESON_TRY(const auto python, plan_from(config, std::move(exports)));
+  TESON_TRY(const auto python, plan_prepared_model(config, stop));
   if (config.train.device != job::DeviceKind::cuda)
     return fit_memory(config, hosts, python.model, python.dry_run);
   check.dry_run = python.dry_run;

@@ -22,6 +22,9 @@ struct PythonPlan {
 /// settled.
 Result<PythonPlan> plan_python_model(const job::Config& config, const std::stop_token& stop = {});
 
+/// For a run's Python model with a train.route, after prepare_python_model.
+Result<PythonPlan> plan_prepared_model(const job::Config& config, const std::stop_token& stop);
+
 /// fit_memory or fit_gpu_memory for a run's Python model, after prepare_python_model. It does
 /// nothing for other models, or without a train.route.
 Result<void> fit_python_model(job::Config& config, int hosts, GpuCheck check,

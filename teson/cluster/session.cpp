@@ -14,6 +14,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
 #include "teson/base/random.h"
+#include "teson/cluster/choose_buckets.h"
 #include "teson/cluster/choose_hosts.h"
 #include "teson/cluster/control/controller.h"
 #include "teson/cluster/event_queue.h"
@@ -167,6 +168,22 @@ Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
   return steps;
 }
 
+struct Sizing {
+  SizeCheck check_size;
+  ChooseBuckets choose_buckets;
+};
+
+// Automatic buckets stay when the job is resized, but must not be why --min-nodes is refused.
+Result<Sizing> prepare_sizing(const job::Config& config, const HostsWanted& hosts,
+                              const GpuCheck& check, const std::stop_token& stop) {
+  TESON_TRY(const auto buckets, automatic_buckets(config, hosts.count, check, stop));
+  Sizing sizing{size_check(buckets.planned.applied_to(config), hosts, check, stop), buckets.choose};
+  if (check_min_nodes(config, hosts, sizing.check_size)) return sizing;
+  sizing = {size_check(config, hosts, check, stop), {}};
+  TESON_TRY_VOID(check_min_nodes(config, hosts, sizing.check_size));
+  return sizing;
+}
+
 // --time counts from `began`. Sets `wants_requeue` if the run is to go on in another allocation.
 Result<ExitStatus> train(job::Config config, const SessionOptions& options, SignalTarget& target,
                          Instant began, bool& wants_requeue) {
@@ -201,8 +218,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   const std::filesystem::path prepared = job::prepared_dir(config);
   TESON_TRY_VOID(prepare_data(config, std::exchange(pretrained, {}), folder.paths(), stop));
   TESON_TRY_VOID(fit_python_model(config, hosts.count, check, stop));
-  const SizeCheck sizes = size_check(config, hosts, check, stop);
-  TESON_TRY_VOID(check_min_nodes(config, hosts, sizes));
+  TESON_TRY(const Sizing sizing, prepare_sizing(config, hosts, check, stop));
   TESON_TRY_VOID(write_file_atomic(folder.paths().config(), job::to_toml(config)));
   TESON_TRY_VOID(job::check_faults(faults, config));
   console::tell(fmt::format("run:    '{}', {} replica{}\n", config.run.dir, config.cluster.replicas,
@@ -228,7 +244,8 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
     Controller controller(config, folder, prepared, faults, hosts, *journal, target.queue,
                           journal->committed_before(), scheduler.get());
     target.controller = &controller;
-    controller.check_sizes_with(sizes);
+    controller.check_sizes_with(sizing.check_size);
+    controller.choose_buckets_with(sizing.choose_buckets);
     if (profiled) controller.profile(*profiled);
     if (options.time) controller.end_after(began + *options.time);
     end = controller.run();

@@ -192,9 +192,9 @@ exec $disk ip netns exec {self.prefix}$1 unshare --uts sh -c 'hostname "$0"; mou
         """The start of a command that runs there."""
         return ["ip", "netns", "exec", self.prefix + host]
 
-    def limit(self, rate):
+    def limit(self, rate, hosts=None):
         """What each host sends, such as "1gbit"."""
-        for name in self.hosts:
+        for name in hosts or self.hosts:
             run("tc", "-n", self.prefix + name, "qdisc", "replace", "dev", "line", "root", "tbf", "rate", rate, "burst", "512kb", "latency", "20ms")
 
     def cut(self, host):

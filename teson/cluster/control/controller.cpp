@@ -426,6 +426,7 @@ Result<void> Controller::start_workers() {
     if (clean_step_ && now() < began_ + orphans_end) return {};
   }
   TESON_TRY_VOID(finish_rollback());
+  if (choose_buckets_) buckets_ = std::exchange(choose_buckets_, {})(hosts);
   TESON_TRY(WorkerProgram worker, worker_program(config_, program_folder(), profile_.has_value()));
   if (config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
@@ -486,6 +487,8 @@ void Controller::give_order(int replica) {
   order.faults = job::to_texts(faults_);
   order.observer = observer_;
   if (profile_) order.profile = profile_->order();
+  order.bucket_mb = buckets_.bucket_mb;
+  order.prefetch_mb = buckets_.prefetch_mb;
   order.others_train = any_trains(static_cast<std::size_t>(replica));
   order.pass_ns = slowest_pass_ns_;
   for (std::size_t shard = 0; shard < shards(); ++shard) {

@@ -18,6 +18,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
+#include "teson/cluster/choose_buckets.h"
 #include "teson/cluster/control/audit_verdict.h"
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/checkpoint_timer.h"
@@ -82,6 +83,8 @@ class Controller {
 
   /// Without one, any size is taken to fit. Before run().
   void check_sizes_with(SizeCheck check) { size_check_ = std::move(check); }
+  /// Without one, workers take the job's sizes or the defaults. Before run().
+  void choose_buckets_with(ChooseBuckets choose) { choose_buckets_ = std::move(choose); }
   /// From the queue: begins what `teson scale` or `teson drain` asks for, without that check.
   Result<JobSize> resize(const SizeRequest& request);
 
@@ -277,6 +280,8 @@ class Controller {
   std::deque<Group> groups_;  ///< by replica, vacant ones too
   Scaling scaling_{config_, hosts_wanted_.count, hosts_wanted_.gpus_per_node};
   SizeCheck size_check_;
+  ChooseBuckets choose_buckets_;
+  plan::BucketSizes buckets_;                  ///< of all workers of this session
   std::optional<Instant> enough_hosts_since_;  ///< see HostsWanted::count_min
   Instant ask_for_growth_{};                   ///< next
   std::map<std::size_t, Starting> starting_;   ///< by replica

@@ -22,6 +22,27 @@ constexpr Duration comparison_interval = std::chrono::seconds(1);
 
 }  // namespace
 
+std::optional<Bandwidth> measure_bandwidth(const actor::Actor<MachineHealth>& agent,
+                                           const std::atomic<bool>& ending) {
+  Bandwidth found;
+  std::string probe(probe_bytes_min, 'x');
+  for (int full = 0; full < full_probes;) {
+    const Instant began = now();
+    if (ending || !agent.within(probe_max).call<&MachineHealth::echo>(probe).wait())
+      return std::nullopt;
+    const Duration took = std::max(now() - began, Duration(1));
+    const double rate = 2 * static_cast<double>(probe.size()) / to_seconds(took);
+    found.peak = std::max(found.peak, rate);
+    if (took < round_trip_enough && probe.size() < probe_bytes_max) {
+      probe.resize(2 * probe.size(), 'x');
+    } else {
+      found.sustained = std::max(found.sustained, rate);
+      ++full;
+    }
+  }
+  return found;
+}
+
 BandwidthCheck::BandwidthCheck(std::function<void(const std::string& line)> say)
     : say_(std::move(say)) {
   thread_ = Thread("teson-bandwidth", [this] {
@@ -41,29 +62,16 @@ BandwidthCheck::~BandwidthCheck() {
 void BandwidthCheck::add(const std::string& host, const actor::Actor<MachineHealth>& agent) {
   queue_.post([this, host, agent] {
     survey_.forget(host);
-    agents_.insert_or_assign(host, agent.within(probe_max));
+    agents_.insert_or_assign(host, agent);
     if (const auto rate = measure(host)) survey_.measured(host, *rate);
   });
 }
 
 std::optional<double> BandwidthCheck::measure(const std::string& host) {
-  double best = 0;
-  std::string probe(probe_bytes_min, 'x');
-  for (int full = 0; full < full_probes;) {
-    const Instant began = now();
-    if (ending_ || !agents_.at(host).call<&MachineHealth::echo>(probe).wait()) {
-      survey_.forget(host);
-      return std::nullopt;
-    }
-    const Duration took = std::max(now() - began, Duration(1));
-    best = std::max(best, 2 * static_cast<double>(probe.size()) / to_seconds(took));
-    if (took < round_trip_enough && probe.size() < probe_bytes_max) {
-      probe.resize(2 * probe.size(), 'x');
-    } else {
-      ++full;
-    }
-  }
-  return best;
+  const auto found = measure_bandwidth(agents_.at(host), ending_);
+  if (found) return found->peak;
+  survey_.forget(host);
+  return std::nullopt;
 }
 
 void BandwidthCheck::compare(const LinkSurvey::Comparison& hosts) {

@@ -14,6 +14,17 @@
 
 namespace teson::cluster {
 
+/// In bytes per second, each way.
+struct Bandwidth {
+  double peak = 0;       ///< of any message, even one that fits a traffic shaper's burst
+  double sustained = 0;  ///< of the largest ones
+};
+
+/// Times some round trips to an agent, which takes a fraction of a second. Unset if it does not
+/// answer within seconds, or once `ending` is set.
+std::optional<Bandwidth> measure_bandwidth(const actor::Actor<MachineHealth>& agent,
+                                           const std::atomic<bool>& ending = false);
+
 /// Measures the bandwidth between the controller and each admitted host, one host at a time and
 /// while the workers start, and warns of a link that is clearly slower than the others. It rejects
 /// no host, since load can look the same. Threads: any.

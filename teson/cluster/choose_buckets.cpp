@@ -1,0 +1,87 @@
+#include "teson/cluster/choose_buckets.h"
+
+#include <algorithm>
+#include <cstddef>
+#include <memory>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/cluster/hosts/bandwidth_check.h"
+#include "teson/cluster/python_plan.h"
+#include "teson/console/output.h"
+#include "teson/plan/plan.h"
+
+namespace teson::cluster {
+namespace {
+
+// A worker's share of the slower of two hosts' links, since one may be the controller's own.
+std::optional<double> measure_link_gbps(const actor::HostMesh& hosts, int workers) {
+  std::optional<double> slowest;
+  for (std::size_t rank = 0; rank < std::min<std::size_t>(2, hosts.size()); ++rank) {
+    const auto found = measure_bandwidth(hosts.host(rank).spawn<MachineHealth>("link"));
+    if (!found) return std::nullopt;
+    slowest = std::min(slowest.value_or(found->sustained), found->sustained);
+  }
+  if (!slowest) return std::nullopt;
+  return 8e-9 * *slowest / std::max(1.0, workers / static_cast<double>(hosts.size()));
+}
+
+// GPUs of an unknown kind count as H100s.
+plan::Device planned_device(const job::Config& config, const GpuCheck& check) {
+  if (config.train.device != job::DeviceKind::cuda) return plan::devices().front();
+  const bool is_known = check.product != nullptr && !check.product->name.empty();
+  plan::Device device = is_known ? *check.product : *plan::find_product("H100");
+  device.capacity_bytes = check.capacity.value_or(device.capacity_bytes);
+  return device;
+}
+
+Result<PythonPlan> planned_model(const job::Config& config, const GpuCheck& check,
+                                 const std::stop_token& stop) {
+  if (job::is_python_model(config)) return plan_prepared_model(config, stop);
+  TESON_TRY(const auto shape, job::model_shape(config, check.vocabulary));
+  return PythonPlan{plan::describe_llama(config, shape), check.dry_run};
+}
+
+}  // namespace
+
+Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
+                                           const GpuCheck& check, const std::stop_token& stop) {
+  const job::ClusterSection& cluster = config.cluster;
+  const AutomaticBuckets as_given{plan::BucketSizes::of(config), {}};
+  const plan::Device device = planned_device(config, check);
+  const int machines = std::max(hosts, 1);
+  const bool is_manual = cluster.prefetch_mb && (cluster.bucket_mb || !cluster.buckets.empty());
+  const bool is_described =
+      config.model.module.empty() || (job::is_python_model(config) && config.train.route);
+  if (cluster.shards == 1 || is_manual || !is_described) return as_given;
+  if (!device.is_gpu() && plan::is_near(config, machines)) return as_given;
+
+  TESON_TRY(auto described, planned_model(config, check, stop));
+  const auto budget = config.train.memory_budget;
+  const bool is_tight = device.is_gpu() ? !fits_gpu_by_far(config, described.model,
+                                                           budget.value_or(device.capacity_bytes))
+                                        : budget.has_value();
+  const auto passes = std::make_shared<plan::PassMemoryCache>(
+      std::move(described.model), is_tight ? described.dry_run : plan::DryRun());
+  const plan::WorkerPlan planned = plan::plan_worker(config, *passes, device, machines);
+  if (!planned.bucket_cost) return as_given;
+
+  const auto choose = [=](const std::optional<actor::HostMesh>& joined) {
+    job::Config measured = config;
+    std::optional<double>& link = measured.cluster.link_gbps;
+    // The controller's TCP says nothing about NCCL's fabric.
+    const bool measures = !link && joined && !device.is_gpu();
+    if (measures)
+      link = measure_link_gbps(*joined, config.cluster.replicas * config.cluster.shards);
+    const plan::WorkerPlan worker =
+        measures ? plan::plan_worker(measured, *passes, device, machines) : planned;
+    console::tell(fmt::format(
+        "buckets: {}{}\n", plan::buckets_note(worker, config),
+        measures && link ? fmt::format(", for a measured {:.3g} Gbit/s per worker", *link) : ""));
+    return worker.sizes;
+  };
+  return AutomaticBuckets{planned.sizes, choose};
+}
+
+}  // namespace teson::cluster

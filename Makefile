@@ -67,9 +67,9 @@ bench-actors: build ## runs the benchmark of the actor runtime beside Monarch
 bench-training: build ## runs the benchmark of training beside PyTorch, eager and compiled
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_train
 
-bench-fsdp: build ## trains a Hugging Face Llama sharded, beside DDP, FSDP2 and SimpleFSDP
+bench-fsdp: build ## trains sharded beside DDP, FSDP2 and SimpleFSDP, and compares bucket settings (PARTS=fsdp or buckets)
 	@tools/setup --test-tools
-	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_fsdp
+	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) $(addprefix bench_,$(or $(PARTS),fsdp buckets))
 
 bench-ddp: build ## trains a Hugging Face Llama on two replicas at 1 Gbit/s, beside DDP
 	@tools/setup --test-tools

@@ -83,6 +83,17 @@ TEST(Recording, self_times_add_up_to_the_step_and_layers_are_merged) {
                                    Pair("all-gather@pass", 17)));
 }
 
+TEST(Recording, numbered_blocks_are_merged_but_not_the_leaves_of_a_sequential) {
+  Recording recording{.texts = {""}, .tracks = {"step loop"}};
+  add(recording, Kind::step, "step", 0, 10);
+  add(recording, Kind::forward, "add", 0, 1, "blocks.0");
+  add(recording, Kind::forward, "mm", 1, 3, "blocks.0.mlp.0");
+  add(recording, Kind::forward, "mm", 3, 10, "blocks.0.mlp.2");
+  EXPECT_THAT(self_times(recording),
+              UnorderedElementsAre(Pair("step@", 0), Pair("add@blocks.*", 1),
+                                   Pair("mm@blocks.*.mlp.0", 2), Pair("mm@blocks.*.mlp.2", 7)));
+}
+
 TEST(Recording, modules_span_their_consecutive_operators) {
   Recording recording = small_step();
   add_module_track(recording);

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <functional>
 #include <map>
+#include <set>
 #include <string_view>
 #include <tuple>
 #include <utility>
@@ -10,15 +11,15 @@
 namespace teson::profile {
 namespace {
 
-// "layers.*.mlp" of "layers.3.mlp".
-std::string without_numbers(std::string_view module) {
+// "layers.*.mlp" of "layers.3.mlp". The leaves of a Sequential keep their numbers, since nothing
+// else tells them apart.
+std::string without_numbers(std::string_view module, bool is_leaf) {
   std::string pattern;
   for (std::size_t begin = 0; begin < module.size();) {
     const std::size_t end = std::min(module.find('.', begin), module.size());
     const std::string_view part = module.substr(begin, end - begin);
     const bool is_number = part.find_first_not_of("0123456789") == std::string_view::npos;
-    // The children of a Sequential have nothing but their numbers to tell them apart.
-    pattern += is_number && end < module.size() ? "*" : part;
+    pattern += is_number && (end < module.size() || !is_leaf) ? "*" : part;
     if (end < module.size()) pattern += '.';
     begin = end + 1;
   }
@@ -38,9 +39,15 @@ class Totals {
 
   std::vector<Total> merged() const {
     std::map<std::tuple<Kind, std::uint32_t, std::string, std::uint32_t>, Total> by_pattern;
+    const std::set<std::string_view> sorted(texts_.begin(), texts_.end());
+    const auto is_leaf = [&](const std::string& module) {
+      const auto next = sorted.lower_bound(module + '.');
+      return next == sorted.end() || !next->starts_with(module + '.');
+    };
     for (const auto& [key, part] : by_index_) {
       const auto& [kind, name, module, shapes] = key;
-      Total& total = by_pattern[{kind, name, without_numbers(texts_[module]), shapes}];
+      Total& total = by_pattern[{kind, name,
+                                 without_numbers(texts_[module], is_leaf(texts_[module])), shapes}];
       total.calls += part.calls;
       total.ns += part.ns;
       total.bytes += part.bytes;

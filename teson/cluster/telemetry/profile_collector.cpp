@@ -82,8 +82,8 @@ class ProfileCollector::Files {
     const std::lock_guard lock(files_mutex_);
     is_finished_ = true;
     if (spans_ == 0) {
-      return fmt::format("profile: nothing was recorded of steps {} to {}\n", wanted.first,
-                         wanted.last);
+      return newest == 0 ? fmt::format("profile: the run stopped before step {}\n", wanted.first)
+                         : "profile: no worker has reported its recording\n";
     }
     const std::vector<std::string> notes = all_notes(wanted, newest);
     std::string ending = "\n";

@@ -31,7 +31,7 @@ namespace teson::engine {
 namespace {
 
 // Of our own operations and their order. Raise it with every change that gives other bits.
-constexpr int arithmetic_version = 6;
+constexpr int arithmetic_version = 7;
 
 // What libtorch chooses its products by, besides the vector instructions that it names itself.
 std::string processor_class(job::Compute compute) {

@@ -44,7 +44,7 @@ bool chunk_loss(Graph& graph);
 bool gradients(Graph& graph);
 
 /// Products of matrices become ours, on processors where libtorch's are slower: in fp32 on those of
-/// AMD without AVX-512, in bf16 on those with AMX. There they add to fp32 gradients, too.
+/// AMD, in bf16 on those with AMX. There they add to fp32 gradients, too.
 bool products(Graph& graph);
 
 /// Libtorch's causal attention, forward and backward, becomes ours, which is quicker. It computes

@@ -17,6 +17,8 @@ namespace {
 
 // With fewer rows most time would go into packing the right matrix.
 constexpr std::int64_t rows_min = 32;
+// Threads get multiples of so many rows or columns, which are whole panels.
+constexpr std::int64_t split_unit = 32;
 // Multiplications that are worth a thread.
 constexpr std::int64_t thread_work = 1 << 20;
 
@@ -66,7 +68,9 @@ class Product final : public Kernel {
     const std::int64_t grain = std::max<std::int64_t>(
         64, thread_work /
                 std::max<std::int64_t>(1, shape_.rows * shape_.columns * shape_.inner / count));
-    at::parallel_for(0, count, grain, [&](std::int64_t begin, std::int64_t end) {
+    const std::int64_t units = (count + split_unit - 1) / split_unit;
+    at::parallel_for(0, units, grain / split_unit, [&](std::int64_t first, std::int64_t last) {
+      const std::int64_t begin = first * split_unit, end = std::min(count, last * split_unit);
       ProductShape part = shape_;
       (by_rows ? part.rows : part.columns) = end - begin;
       multiply_(part, left + (by_rows ? begin * shape_.left.row * bytes_ : 0),
@@ -115,7 +119,7 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
     const bool is_narrow = left.dtype == at::kBFloat16;
     if (is_narrow ? own.bf16 == nullptr : own.fp32 == nullptr || left.dtype != at::kFloat) continue;
     if (!fits(left) || !fits(right) || !graph.at(to).contiguous() || left.sizes[0] < rows_min ||
-        left.sizes[1] == 0)
+        left.sizes[1] == 0 || right.sizes[1] == 0)
       continue;
     // Libtorch's products of bf16 cannot add to a gradient, which is fp32.
     if (const ValueId gradient = is_narrow ? take_from_sum(graph, to) : no_value;
@@ -135,9 +139,7 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
 }
 
 bool products(Graph& graph) {
-  const Loops* const fast = loops();
-  const bool is_faster = fast != nullptr && fast->multiply != nullptr && is_from_amd();
-  return put_in_products(graph, {is_faster ? fast : nullptr, bf16_loops()});
+  return put_in_products(graph, {is_from_amd() ? loops() : nullptr, bf16_loops()});
 }
 
 }  // namespace teson::graph

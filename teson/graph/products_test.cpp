@@ -17,7 +17,6 @@ MatrixStrides strides_of(const at::Tensor& matrix) {
 TEST(Products, agree_with_float64) {
   at::manual_seed(1);
   for (const Loops* loops : loops_here()) {
-    if (loops->multiply == nullptr) continue;
     std::vector<float> memory(static_cast<std::size_t>(loops->multiply_memory));
     for (const std::vector<std::int64_t>& size :
          std::vector<std::vector<std::int64_t>>{{1, 1, 1},

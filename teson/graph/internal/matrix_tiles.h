@@ -12,35 +12,33 @@ namespace {
 constexpr long panel = 2 * width;  // columns of a tile
 constexpr long tile_rows = 6;
 
-/// `width` rows of as many numbers -> columns, `panel` apart.
+/// The side of the squares that are transposed in registers.
+constexpr long square = 8;
+
+/// `square` rows of as many numbers -> columns, `panel` apart.
 inline void transpose(const float* from, long stride, float* to) {
-#if defined(__AVX512F__)
-  for (long row = 0; row < width; ++row) {
-    for (long column = 0; column < width; ++column)
-      to[column * panel + row] = from[row * stride + column];
-  }
-#else
+  using Row [[gnu::vector_size(square * 4)]] = float;
   // Pairs of rows, then of pairs, then of halves.
-  Vector a[8], b[8];
+  Row a[8], b[8];
   for (long i = 0; i < 8; ++i)
-    a[i] = load(from + i * stride);
+    __builtin_memcpy(&a[i], from + i * stride, sizeof(Row));
   for (long i = 0; i < 8; i += 2) {
     b[i] = __builtin_shufflevector(a[i], a[i + 1], 0, 8, 1, 9, 4, 12, 5, 13);
     b[i + 1] = __builtin_shufflevector(a[i], a[i + 1], 2, 10, 3, 11, 6, 14, 7, 15);
   }
   for (long i = 0; i < 8; i += 4) {
     for (long j = 0; j < 2; ++j) {
-      const Vector left = b[i + j], right = b[i + j + 2];
+      const Row left = b[i + j], right = b[i + j + 2];
       a[i + 2 * j] = __builtin_shufflevector(left, right, 0, 1, 8, 9, 4, 5, 12, 13);
       a[i + 2 * j + 1] = __builtin_shufflevector(left, right, 2, 3, 10, 11, 6, 7, 14, 15);
     }
   }
   for (long i = 0; i < 4; ++i) {
-    store(to + i * panel, __builtin_shufflevector(a[i], a[i + 4], 0, 1, 2, 3, 8, 9, 10, 11));
-    store(to + (i + 4) * panel,
-          __builtin_shufflevector(a[i], a[i + 4], 4, 5, 6, 7, 12, 13, 14, 15));
+    const Row low = __builtin_shufflevector(a[i], a[i + 4], 0, 1, 2, 3, 8, 9, 10, 11);
+    const Row high = __builtin_shufflevector(a[i], a[i + 4], 4, 5, 6, 7, 12, 13, 14, 15);
+    __builtin_memcpy(to + i * panel, &low, sizeof(Row));
+    __builtin_memcpy(to + (i + 4) * panel, &high, sizeof(Row));
   }
-#endif
 }
 
 /// rows × columns -> panels of `panel` columns, each [rows, panel]; the last one filled with zeros.
@@ -65,10 +63,9 @@ inline void pack_transposed(const float* from, long stride, long rows, long colu
   for (long first = 0; first < rows; first += panel, to += columns * panel) {
     const bool whole = first + panel <= rows;
     long column = 0;
-    for (; whole && column + width <= columns; column += width) {
-      const float* source = from + first * stride + column;
-      transpose(source, stride, to + column * panel);
-      transpose(source + width * stride, stride, to + column * panel + width);
+    for (; whole && column + square <= columns; column += square) {
+      for (long i = 0; i < panel; i += square)
+        transpose(from + (first + i) * stride + column, stride, to + column * panel + i);
     }
     for (; column < columns; ++column) {
       for (long i = 0; i < panel; ++i)
@@ -95,6 +92,7 @@ inline void multiply_tile(Left left, const float* right, long from, long to, flo
   Vector sums[Rows][2] = {};
   const float* a = left.at + from * left.column;
   const float* b = right + from * panel;
+#pragma GCC unroll 4
   for (long k = from; k < to; ++k, a += left.column, b += panel) {
     const Vector first = load(b), second = load(b + width);
 #pragma GCC unroll 8

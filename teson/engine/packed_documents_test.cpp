@@ -113,6 +113,14 @@ TEST(PackedDocuments, keep_the_sliding_window_and_the_padding_token) {
   expect_equal_to_documents(config, job::Compute::fp32, 200);
 }
 
+// From 512 positions on, several tasks share a head of keys and values.
+TEST(PackedDocuments, keep_the_sliding_window_in_long_sequences) {
+  job::Config config;
+  config.model.layers = 1;
+  config.model.sliding_window = 150;
+  expect_equal_to_documents(config, job::Compute::fp32, 600);
+}
+
 TEST(PackedDocuments, without_targets_give_no_loss_and_no_gradient) {
   data::Batch batch = Packed(0, 33).batch;
   for (std::int64_t& token : batch.tokens)

@@ -1,4 +1,5 @@
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <iterator>
 #include <memory>
@@ -18,7 +19,17 @@
 namespace teson::graph {
 namespace {
 
-// One head of keys and values over one document. An unpacked sequence is a single document.
+// How many tasks share one head of keys and values. Grouped-query attention on a small batch has
+// too few heads for many threads, or an odd number. It depends on the sizes alone, like the bits.
+std::int64_t parts_of(const Value& keys) {
+  constexpr std::int64_t tasks_wanted = 16, parts_max = 8, queries_min = 256;
+  const std::int64_t parts =
+      std::min(tasks_wanted / (keys.sizes[0] * keys.sizes[1]), keys.sizes[2] / queries_min);
+  return static_cast<std::int64_t>(
+      std::bit_floor(static_cast<std::uint64_t>(std::clamp<std::int64_t>(parts, 1, parts_max))));
+}
+
+// A part of one key/value head over one document. An unpacked sequence is a single document.
 struct Task {
   std::int64_t sequence, head, query_head;
   std::int64_t begin;  // the document's offset in the sequence
@@ -46,7 +57,7 @@ struct Heads {
   }
 };
 
-// What both directions share: the cut into tasks, each for one head of keys and values.
+// What both directions share: the cut into tasks, each for a part of a head of keys and values.
 class AttentionKernel : public Kernel {
  public:
   AttentionKernel(const Loops& loops, const Value& queries, const Value& keys,
@@ -60,6 +71,7 @@ class AttentionKernel : public Kernel {
     shape_.group = queries.sizes[1] / kv_heads_;
     shape_.scale = static_cast<float>(options.scale);
     shape_.window = options.window;
+    shape_.parts = parts_of(keys);
   }
 
  protected:
@@ -67,18 +79,20 @@ class AttentionKernel : public Kernel {
   template <typename Work>
   void each_task(bool backward, std::span<const void* const> from, Work work) const {
     const std::int64_t floats = loops_.attention_memory(shape_, backward);
-    at::parallel_for(0, batch_ * kv_heads_, 1, [&](std::int64_t begin, std::int64_t end) {
-      auto* const memory = reinterpret_cast<float*>(
-          working_memory(static_cast<std::size_t>(floats) * sizeof(float)));
-      for (std::int64_t index = begin; index < end; ++index) {
-        const std::int64_t head = index % kv_heads_;
-        Task task{index / kv_heads_, head, head * shape_.group, 0, shape_, memory};
-        for (; task.begin < shape_.length; task.begin += task.shape.length) {
-          task.shape.length = document_end(task, from) - task.begin;
-          work(task);
-        }
-      }
-    });
+    at::parallel_for(0, batch_ * kv_heads_ * shape_.parts, 1,
+                     [&](std::int64_t begin, std::int64_t end) {
+                       auto* const memory = reinterpret_cast<float*>(
+                           working_memory(static_cast<std::size_t>(floats) * sizeof(float)));
+                       for (std::int64_t index = begin; index < end; ++index) {
+                         const std::int64_t whole = index / shape_.parts, head = whole % kv_heads_;
+                         Task task{whole / kv_heads_, head, head * shape_.group, 0, shape_, memory};
+                         task.shape.part = index % shape_.parts;
+                         for (; task.begin < shape_.length; task.begin += task.shape.length) {
+                           task.shape.length = document_end(task, from) - task.begin;
+                           work(task);
+                         }
+                       }
+                     });
   }
 
   std::int64_t document_end(const Task& task, std::span<const void* const> from) const {
@@ -141,6 +155,7 @@ class ForwardKernel final : public AttentionKernel {
 };
 
 // (gradient of mixed, queries, keys, values, mixed, log sums) -> gradients of queries, keys, values
+// With several parts, two scratch results follow: the partial gradients of keys and of values.
 class BackwardKernel final : public AttentionKernel {
  public:
   BackwardKernel(const Loops& loops, const Graph& graph, std::span<const ValueId> from,
@@ -157,8 +172,8 @@ class BackwardKernel final : public AttentionKernel {
     shape_.mixed = from_[4].strides;
     shape_.log_sums = from_[5].strides;
     shape_.query_gradient = to_[0].strides;
-    shape_.key_gradient = to_[1].strides;
-    shape_.value_gradient = to_[2].strides;
+    shape_.key_gradient = to_[to_.size() - 2].strides;
+    shape_.value_gradient = to_.back().strides;
   }
   std::string name() const override { return "attention_backward"; }
 
@@ -170,16 +185,39 @@ class BackwardKernel final : public AttentionKernel {
       const auto write = [&](std::size_t i, std::int64_t which) {
         return to_[i].at(output(to, i), task, which);
       };
+      const std::int64_t part = task.head * shape_.parts + task.shape.part;
       loops_.attention_backward(
           task.shape,
           {read(0, task.query_head), read(1, task.query_head), read(2, task.head),
            read(3, task.head), read(4, task.query_head), read(5, task.query_head),
-           write(0, task.query_head), write(1, task.head), write(2, task.head)},
+           write(0, task.query_head), write(to.size() - 2, part), write(to.size() - 1, part)},
           task.memory);
     });
+    if (shape_.parts == 1) return;
+    add_parts(to, 3, 1);
+    add_parts(to, 4, 2);
   }
 
  private:
+  void add_parts(std::span<void* const> to, std::size_t parts, std::size_t sum) const {
+    constexpr std::int64_t rows_min = 256;
+    const std::int64_t length = shape_.length, size = shape_.size;
+    const auto add_rows = [&](std::int64_t begin, std::int64_t end) {
+      for (std::int64_t row = begin; row < end; ++row) {
+        const std::int64_t head = row / length % kv_heads_;
+        const Task task{.sequence = row / length / kv_heads_, .begin = row % length};
+        float* const total = to_[sum].at(output(to, sum), task, head);
+        std::fill_n(total, size, 0.0F);
+        for (std::int64_t part = 0; part < shape_.parts; ++part) {
+          const float* term = to_[parts].at(output(to, parts), task, head * shape_.parts + part);
+          for (std::int64_t i = 0; i < size; ++i)
+            total[i] += term[i];
+        }
+      }
+    };
+    at::parallel_for(0, batch_ * kv_heads_ * length, rows_min, add_rows);
+  }
+
   std::vector<Heads> from_, to_;
 };
 
@@ -320,6 +358,12 @@ bool attention(Graph& graph) {
     if (forward) {
       kernel = std::make_shared<ForwardKernel>(*fast, graph, ours.from, ours.to, options);
     } else {
+      std::vector<std::int64_t> sizes = graph.at(ours.from[2]).sizes;
+      if (const std::int64_t parts = parts_of(graph.at(ours.from[2])); parts > 1) {
+        sizes[1] *= parts;
+        ours.to.push_back(graph.add_value(sizes, at::kFloat));
+        ours.to.push_back(graph.add_value(sizes, at::kFloat));
+      }
       kernel = std::make_shared<BackwardKernel>(*fast, graph, ours.from, ours.to, options);
     }
     std::move(ours).put(std::move(kernel), nodes);

@@ -104,6 +104,29 @@ TEST(Fuse, a_block_in_bf16_adds_to_fp32_gradients_and_has_our_attention) {
 }
 #endif
 
+// Three query heads on one head of keys and values, whose work is cut into four parts.
+TEST(Fuse, threads_share_a_long_attention_head_without_changing_bits) {
+  at::manual_seed(3);
+  const Model model = [](const at::Tensor& x, const Weights& w) {
+    const auto head = [&](const at::Tensor& weight) {
+      return (x.narrow(2, 0, 8) * weight).view({2, 1030, 1, 8}).transpose(1, 2);
+    };
+    const at::Tensor queries = (x * w[0]).view({2, 1030, 3, 8}).transpose(1, 2);
+    return at::scaled_dot_product_attention(queries, head(w[1]), head(w[2]), {}, 0, true, {}, true)
+        .transpose(1, 2)
+        .reshape({2, 1030, 24})
+        .square()
+        .sum({0, 1, 2});
+  };
+  const Trained trained(model, {{24}, {8}, {8}});
+  const at::Tensor input = at::randn({2, 1030, 24});
+  const Graph graph = expect_right(trained, input);
+  const std::vector<float> alone = run(trained, graph, input);
+  at::set_num_threads(3);
+  EXPECT_EQ(run(trained, graph, input), alone);
+  at::set_num_threads(1);
+}
+
 // Without products, whose bits MKL lets depend on the number of threads.
 TEST(Fuse, bits_do_not_depend_on_the_number_of_threads) {
   at::manual_seed(2);

@@ -19,6 +19,9 @@ struct AttentionShape {
   long group = 0;   ///< query heads
   long window = 0;  ///< a query attends to at most this many keys; 0: no limit
   float scale = 0;  ///< of a score
+  /// A call handles every `parts`-th block of queries, so that threads can share a head. The
+  /// gradients of keys and values are then partial sums.
+  long part = 0, parts = 1;
   HeadStrides queries, keys, values, mixed, log_sums;
   HeadStrides query_gradient, key_gradient, value_gradient, mixed_gradient;
 };
@@ -98,7 +101,7 @@ struct Loops {
   void (*attention_forward)(const AttentionShape& shape, const AttentionForward& at, float* memory);
   void (*attention_backward)(const AttentionShape& shape, const AttentionBackward& at,
                              float* memory);
-  /// Null where libtorch's products are as quick. `memory`: multiply_memory floats.
+  /// `memory`: multiply_memory floats. No size of the shape is 0.
   void (*multiply)(const ProductShape& shape, const float* left, const float* right, float* result,
                    float* memory);
   long multiply_memory;

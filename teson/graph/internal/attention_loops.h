@@ -22,6 +22,11 @@ struct Block {
   }
 };
 
+/// The first query of a call's part. Later blocks cost more, so the parts take turns at being last.
+inline long first_query(const AttentionShape& shape, long head) {
+  return (shape.part + head) % shape.parts * query_block;
+}
+
 /// Where the key blocks start for the query block at `query`: shortly before its sliding window,
 /// so that every query of the block attends to a key of the first one.
 inline long first_key(const AttentionShape& shape, long query) {
@@ -141,7 +146,8 @@ void attention_forward(const AttentionShape& shape, const AttentionForward& at, 
   pack_transposed(at.keys, shape.keys.position, shape.length, size, work.keys);
   pack(at.values, shape.values.position, shape.length, size, work.values);
   for (long head = 0; head < shape.group; ++head) {
-    for (long query = 0; query < shape.length; query += query_block) {
+    for (long query = first_query(shape, head); query < shape.length;
+         query += shape.parts * query_block) {
       const long rest = shape.length - query, queries = rest < query_block ? rest : query_block;
       const Left left{at.queries + head * shape.queries.head + query * shape.queries.position,
                       shape.queries.position, 1};
@@ -228,7 +234,8 @@ void attention_backward(const AttentionShape& shape, const AttentionBackward& at
   for (long i = 0; i < shape.length * stride; ++i)
     work.key_gradient[i] = work.value_gradient[i] = 0.0F;
   for (long head = 0; head < shape.group; ++head) {
-    for (long query = 0; query < shape.length; query += query_block) {
+    for (long query = first_query(shape, head); query < shape.length;
+         query += shape.parts * query_block) {
       const long rest = shape.length - query, queries = rest < query_block ? rest : query_block;
       const float* q = at.queries + head * shape.queries.head + query * shape.queries.position;
       const float* gradient = at.mixed_gradient + head * shape.mixed_gradient.head +

@@ -21,11 +21,17 @@ class HostArrays final : public Arrays {
     const auto pages = allocate_pages(elements * sizeof(float));
     return {reinterpret_cast<float*>(pages.get()), [pages](float*) {}};
   }
-  void clear(float* array, std::size_t elements) override { std::fill_n(array, elements, 0.0F); }
+  void clear(float* array, std::size_t elements) override {
+    share_elements(elements, [&](std::size_t begin, std::size_t end) {
+      std::fill(array + begin, array + end, 0.0F);
+    });
+  }
   void copy(std::span<const float> from, float* to) override { write(from, to); }
   void add(float* left, const float* right, std::size_t elements) override {
-    for (std::size_t i = 0; i < elements; ++i)
-      left[i] = left[i] + right[i];
+    share_elements(elements, [=](std::size_t begin, std::size_t end) {
+      for (std::size_t i = begin; i < end; ++i)
+        left[i] = left[i] + right[i];
+    });
   }
 
   bool on_device() const override { return false; }
@@ -87,6 +93,15 @@ class HostArrays final : public Arrays {
         static_cast<std::int64_t>(blocks), [&](std::int64_t first, std::int64_t last) {
           work(static_cast<std::size_t>(first), static_cast<std::size_t>(last - first));
         });
+  }
+
+  // Calls work(begin, end) for parts of an array, on the engine's threads.
+  template <typename Work>
+  void share_elements(std::size_t elements, const Work& work) {
+    constexpr auto block = static_cast<std::size_t>(flat_block);
+    share((elements + block - 1) / block, [&](std::size_t first, std::size_t count) {
+      work(first * block, std::min(elements, (first + count) * block));
+    });
   }
 
   Engine& engine_;

@@ -23,8 +23,12 @@ namespace {
 // Logits of a chunk in fp32. They are there twice, with their gradient. Each chunk reads the head
 // and the gradient of its weights once more: with half of this a pass took 3 % longer.
 constexpr std::int64_t chunk_bytes = 16 << 20;
-// With fewer rows products would be slower.
-constexpr std::int64_t rows_min = 128, gpu_rows_min = 2048;
+
+// A large vocabulary leaves so few rows that the GEMMs would wait for memory. On CPUs, half of all
+// tokens is the compromise for small batches. plan/memory.cpp has the same rule.
+std::int64_t rows_min(Target target, std::int64_t tokens) {
+  return target == Target::gpu ? 2048 : std::clamp<std::int64_t>((tokens + 1) / 2, 128, 512);
+}
 
 Node make_node(const char* name, const char* overload, std::vector<Argument> arguments,
                ValueId result) {
@@ -45,7 +49,7 @@ class Head {
   bool chunk() {
     if (!find()) return false;
     const std::int64_t tokens = graph_.at(hidden_).sizes[0];
-    const std::int64_t rows_max = std::max(graph_.target == Target::gpu ? gpu_rows_min : rows_min,
+    const std::int64_t rows_max = std::max(rows_min(graph_.target, tokens),
                                            chunk_bytes / (columns_ * std::int64_t{sizeof(float)}));
     const std::int64_t chunks = (tokens + rows_max - 1) / rows_max;
     if (chunks < 2) return false;

@@ -15,9 +15,8 @@ namespace {
 constexpr std::int64_t staging_bytes = 4 << 20;
 // What workers of a replica see of each other's gradients (train/mapped_arrays.cpp).
 constexpr std::int64_t window_bytes = 64 << 20;
-// Of logits that are there at once, in fp32; and the fewest tokens that they are of
-// (graph/chunk_loss.cpp).
-constexpr std::int64_t chunk_bytes = 16 << 20, chunk_rows_min = 128;
+// Of logits that are there at once, in fp32, unless that leaves few tokens (graph/chunk_loss.cpp).
+constexpr std::int64_t chunk_bytes = 16 << 20;
 // That passes work in (graph/executor.cpp).
 constexpr std::int64_t huge_page = 2 << 20;
 // Measured: half are pages of libtorch and our own code, half what libtorch notes of its operators.
@@ -132,8 +131,8 @@ std::int64_t llama_activations(const job::Config& config, const job::ModelShape&
   // Beside that, the most is there at the loss, or in the last block's SwiGLU. Gradients of
   // matrices are added to the lane's at once in fp32, else made first.
   const std::int64_t made = narrow < wide ? narrow * shape.dimension : 0;
-  const std::int64_t rows_max =
-      std::max(chunk_rows_min, chunk_bytes / (master_bytes * shape.vocabulary));
+  const std::int64_t rows_max = std::max(std::clamp<std::int64_t>((tokens + 1) / 2, 128, 512),
+                                         chunk_bytes / (master_bytes * shape.vocabulary));
   const std::int64_t chunks = at_once ? 1 : (tokens + rows_max - 1) / rows_max;
   const std::int64_t logits = (tokens + chunks - 1) / chunks * narrow * shape.vocabulary;
   // Autograd has them a third time.

@@ -39,7 +39,7 @@ Outcome AsyncWriter::State::write(const std::stop_token& token) {
   const Instant begin = now();
   std::uint64_t bytes = 0;
   for (const Section& section : copy.sections)
-    bytes += section.bytes.size();
+    bytes += section.size();
   const bool leads = team.rank == 0;
   // Where this fails the write does too, and says why. All of a team have about as much.
   const auto room = leads ? store.make_room(bytes * static_cast<std::uint64_t>(team.size))

@@ -55,8 +55,8 @@ std::vector<Part> parts_of(std::span<const Section> sections) {
     std::uint64_t bytes = 0;
     for (const Piece& piece : section.pieces)
       bytes += piece.bytes;
-    TESON_CHECK(section.pieces.empty() || bytes == section.bytes.size(), section.name, bytes);
-    parts.push_back({section.bytes.size(), section.pieces});
+    TESON_CHECK(section.pieces.empty() || bytes == section.size(), section.name, bytes);
+    parts.push_back({section.size(), section.pieces});
   }
   return parts;
 }
@@ -111,6 +111,22 @@ Result<void> check_room(Disk& disk, const fs::path& root, const Manifest& manife
 /// What a rank has written: the checksums of its files, section by section.
 using Written = std::vector<std::vector<std::uint64_t>>;
 
+/// Writes one file with a section's bytes from `offset` on.
+Result<std::uint64_t> write_file_of(Disk& disk, const fs::path& path, const ShardHeader& header,
+                                    const Section& section, std::uint64_t offset,
+                                    const std::stop_token& stop) {
+  if (!section.source)
+    return write_shard(disk, path, header, section.bytes.subspan(offset, header.payload_bytes),
+                       stop);
+  std::vector<std::byte> block;
+  const auto copy = [&](std::uint64_t at, std::size_t bytes) -> Result<std::span<const std::byte>> {
+    block.resize(bytes);
+    TESON_TRY_VOID(section.source->read(offset + at, block));
+    return std::span<const std::byte>(block);
+  };
+  return write_shard(disk, path, header, copy, stop);
+}
+
 /// Writes the files that hold this rank's parts.
 Result<Written> write_parts(Disk& disk, const fs::path& folder, const Manifest& manifest,
                             std::span<const Section> sections,
@@ -122,15 +138,14 @@ Result<Written> write_parts(Disk& disk, const fs::path& folder, const Manifest& 
     std::uint64_t begin = 0;
     for (int before = 0; before < rank; ++before)
       begin += parts[static_cast<std::size_t>(before)][number].bytes;
-    const std::uint64_t end = begin + sections[number].bytes.size();
+    const std::uint64_t end = begin + sections[number].size();
     for (std::uint32_t index = 0; index < section.shards.size(); ++index) {
       const auto& shard = section.shards[index];
       if (shard.offset < begin || shard.offset >= end) continue;
-      TESON_TRY(
-          const std::uint64_t checksum,
-          write_shard(disk, folder / shard_file_name(section.name, index),
-                      expected_header(manifest, section, index),
-                      sections[number].bytes.subspan(shard.offset - begin, shard.bytes), stop));
+      TESON_TRY(const std::uint64_t checksum,
+                write_file_of(disk, folder / shard_file_name(section.name, index),
+                              expected_header(manifest, section, index), sections[number],
+                              shard.offset - begin, stop));
       written[number].push_back(checksum);
     }
   }

@@ -15,6 +15,7 @@
 #include "teson/base/error.h"
 #include "teson/checkpoint/disk.h"
 #include "teson/checkpoint/meta.h"
+#include "teson/checkpoint/source.h"
 #include "teson/checkpoint/write_team.h"
 
 namespace teson::checkpoint {
@@ -27,6 +28,10 @@ struct Section {
   /// Which pieces of the array these are, one after the other. None: all of it or, where several
   /// processes write together, what follows the parts of the ranks before.
   std::vector<Piece> pieces = {};
+  /// If set, it takes the place of `bytes`.
+  std::optional<Source> source = {};
+
+  std::uint64_t size() const { return source ? source->bytes : bytes.size(); }
 };
 
 /// Sections, most of them in memory of their own.

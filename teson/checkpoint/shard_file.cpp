@@ -134,17 +134,27 @@ Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
                                   const ShardHeader& header, std::span<const std::byte> payload,
                                   std::stop_token stop) {
   TESON_CHECK(payload.size() == header.payload_bytes, payload.size(), header.payload_bytes);
+  const auto block = [&](std::uint64_t at,
+                         std::size_t bytes) -> Result<std::span<const std::byte>> {
+    return payload.subspan(at, bytes);
+  };
+  return write_shard(disk, path, header, block, stop);
+}
+
+Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
+                                  const ShardHeader& header, const PayloadBlock& payload,
+                                  const std::stop_token& stop) {
   const auto page = encode_shard_header(header);
   TESON_TRY(const Fd file, disk.create(path));
   TESON_TRY_VOID(disk.write(file.get(), page, path));
   std::vector<std::uint64_t> table;
   table.reserve(shard_blocks(header));
-  for (std::size_t at = 0; at < payload.size(); at += header.block_bytes) {
+  for (std::uint64_t at = 0; at < header.payload_bytes; at += header.block_bytes) {
     if (stop.stop_requested()) {
       return fail(ErrorKind::aborted, fmt::format("writing '{}' was cancelled", path.string()));
     }
-    const auto block =
-        payload.subspan(at, std::min<std::size_t>(header.block_bytes, payload.size() - at));
+    TESON_TRY(const auto block,
+              payload(at, std::min<std::size_t>(header.block_bytes, header.payload_bytes - at)));
     table.push_back(hash64(block));
     TESON_TRY_VOID(disk.write(file.get(), block, path));
   }

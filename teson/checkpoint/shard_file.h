@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
+#include <functional>
 #include <span>
 #include <stop_token>
 #include <string>
@@ -53,6 +54,12 @@ std::uint64_t shard_file_bytes(const ShardHeader& header);
 Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
                                   const ShardHeader& header, std::span<const std::byte> payload,
                                   std::stop_token stop);
+/// Gives a part of the payload, which is valid until the next call.
+using PayloadBlock =
+    std::function<Result<std::span<const std::byte>>(std::uint64_t offset, std::size_t bytes)>;
+Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
+                                  const ShardHeader& header, const PayloadBlock& payload,
+                                  const std::stop_token& stop);
 
 /// `invalid` if a file of a checkpoint is not there: that is damage. That it cannot be opened is
 /// not.

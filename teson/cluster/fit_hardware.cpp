@@ -69,9 +69,7 @@ SizeCheck size_check(const job::Config& config, const HostsWanted& hosts, GpuChe
     others.count = nodes;
     GpuCheck again = check;
     TESON_TRY_VOID(fit_hardware(tried, others, again));
-    TESON_TRY_VOID(fit_python_model(tried, nodes, again, stop));
-    if (tried.checkpoint.interval == config.checkpoint.interval) return {};
-    return fail(ErrorKind::invalid, "a worker would have no memory left for timed checkpoints");
+    return fit_python_model(tried, nodes, again, stop);
   };
   const bool on_gpu = config.train.device == job::DeviceKind::cuda;
   return [=, fewest = config.cluster.min_replicas](const SizeChange& change) -> Result<void> {

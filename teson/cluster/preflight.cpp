@@ -90,33 +90,6 @@ std::string schedule_warning(const job::Config& config) {
       optimizer.warmup_steps, optimizer.decay_steps, config.train.steps);
 }
 
-// A default must not be the reason why a job is refused.
-void keep_timed_checkpoints_if_they_fit(job::Config& config, plan::PassMemoryCache& passes,
-                                        bool near, double bytes) {
-  if (config.checkpoint.interval != "auto") return;
-  const auto fits = [&](const char* interval, std::optional<job::Recompute> recompute) {
-    const plan::Placement& placement = plan::placement_of(config);
-    job::Config tried = config;
-    tried.checkpoint.interval = interval;
-    tried.train.recompute =
-        recompute.value_or(plan::choose_recompute(tried, placement, passes, near, bytes));
-    return static_cast<double>(plan::memory_of(tried, placement, passes, near).total()) <= bytes;
-  };
-  if (fits("auto", {})) {
-    const auto wanted = config.train.recompute.value_or(job::Recompute::selective);
-    if (!fits("auto", wanted) && fits("off", wanted))
-      console::tell(
-          "teson: timed checkpoints leave too little memory for activations; checkpoint.interval = "
-          "\"off\" would train faster\n");
-    return;
-  }
-  config.checkpoint.interval = "off";
-  if (!fits("off", {})) return;
-  console::tell(
-      "teson: no checkpoint is written before the end, since a worker has no memory for a "
-      "copy of its state; raise cluster.shards or train.memory_budget\n");
-}
-
 // Whether a dry run is not worth its time: the job fits even if a pass takes thrice its estimate.
 bool fits_by_far(const job::Config& config, const plan::Model& model, bool near, double bytes) {
   plan::PassMemoryCache estimates(model, {});
@@ -155,7 +128,6 @@ Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model
   }
   plan::PassMemoryCache passes(model,
                                fits_by_far(config, model, near, most) ? plan::DryRun() : dry_run);
-  keep_timed_checkpoints_if_they_fit(config, passes, near, most);
   const bool is_free = !config.train.recompute;
   config.train.recompute = plan::choose_recompute(config, placement, passes, near, most);
   const plan::Memory needed = plan::memory_of(config, placement, passes, near);

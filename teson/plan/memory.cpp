@@ -6,6 +6,7 @@
 
 #include "teson/plan/bucket_choice.h"
 #include "teson/plan/buckets.h"
+#include "teson/plan/checkpoint_staging.h"
 #include "teson/plan/lane_sums.h"
 
 namespace teson::plan {
@@ -207,10 +208,7 @@ Memory memory_of(const job::Config& config, const Placement& placement, PassMemo
       model.llama ? activation_bytes(config, model)
                   : passes.of(BucketSizes().applied_to(config)).with(config.train.recompute).local;
   memory.buffers = staged(mesh, share, near);
-  // Checkpoints are written from a copy, but for the last one.
-  if (config.checkpoint.interval != "off" ||
-      (config.checkpoint.every > 0 && config.checkpoint.every < config.train.steps))
-    memory.buffers += 3 * share;
+  if (stages_checkpoints(config)) memory.buffers += 3 * share;
   memory.program = program_resident_bytes(model);
   return memory;
 }

@@ -88,6 +88,17 @@ TEST(Plan, needs_less_if_no_checkpoint_is_written_beside_passes) {
   EXPECT_NEAR(static_cast<double>(beside.total() - after.total()), 4 * 3 * 31.6e6 / 2, 1e5);
 }
 
+TEST(Plan, counts_a_staging_copy_for_a_fixed_interval_but_not_for_the_automatic_timer) {
+  const auto peak_with = [](const char* interval) {
+    std::vector<std::string> settings = small_model({interval});
+    settings.emplace_back("checkpoint.every=0");
+    return static_cast<double>(plan_of("", settings).worker.memory.total());
+  };
+  EXPECT_EQ(peak_with("checkpoint.interval=auto"), peak_with("checkpoint.interval=off"));
+  EXPECT_NEAR(peak_with("checkpoint.interval=10m") - peak_with("checkpoint.interval=auto"),
+              4 * 3 * 31.6e6, 2e5);
+}
+
 // On one machine the workers of a replica have all weights once, and each a lane's gradient.
 TEST(Plan, counts_what_is_in_common_memory_once) {
   const auto config = job::load_config("", small_model({"cluster.replicas=2", "cluster.shards=4",

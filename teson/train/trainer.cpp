@@ -90,6 +90,7 @@ Result<void> Trainer::settle(const quorum::StartOrder& order) {
 // Connects to the peers, and brings learners level.
 Result<void> Trainer::enter(const quorum::StartOrder& order) {
   const auto& record = order.record;
+  if (order.learner) checkpointer_.recall_state();
   Donor* const donor = options_.donor;
   if (donor != nullptr) order.learner ? donor->withdraw() : donor->offer();
   TESON_TRY_VOID(open_column(column_, order, options_.connect, replica_, membership_));
@@ -153,6 +154,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
     apply_time_ = began - committed_;
   }
   if (computes || ledger_.line().step != step) ledger_.close(epoch, rank, gradients_);
+  TESON_TRY_VOID(checkpointer_.reclaim_state());
 
   membership_.set_phase(Phase::waiting_for_peers);
   // A learner of this epoch may still need its donors.
@@ -291,7 +293,7 @@ void Trainer::after_step(const Epoch& epoch, bool checkpoint_wanted) {
   if (checkpoint_wanted) checkpoint_requested_ = false;
 }
 
-// Nobody trains any more. The copy of the weights takes the place of gradients.
+// Nobody trains any more, so the evaluator can have the memory of the gradients.
 Result<void> Trainer::write_final_checkpoint(const Epoch& epoch) {
   gradients_.free();
   reducer_.free();

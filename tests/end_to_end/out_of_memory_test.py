@@ -23,7 +23,7 @@ def a_worker_for_which_memory_ran_out_is_told_so(case):
         ) from None
     try:
         (group / "memory.limit_in_bytes").write_text("64K")
-        run = case.start(sets=harness.ENDLESS)
+        run = case.start(sets=[*harness.ENDLESS, "checkpoint.interval=1h"])
         run.wait_step(5)
         worker = subprocess.run(
             [harness.TESON, "ps", run.folder, "--json"], capture_output=True, text=True, check=True

@@ -6,7 +6,7 @@ import shutil
 import signal
 
 from checkpoint_file import newest
-from harness import main, wait_until
+from harness import APART, ENDLESS, main, wait_until
 
 # A constant rate of 0.003 after the warm-up, and a checkpoint after each session.
 SETS = [
@@ -125,6 +125,24 @@ def timed_checkpoints_outlive_the_loss_of_every_process(case):
     assert f"resumed from step {saved} " in again.text(), again.text()
 
 
+def a_checkpoint_of_the_live_state_resumes_with_the_same_bits(case):
+    sets = [*ENDLESS, "checkpoint.every=0", "checkpoint.interval=auto"]
+    sharded = ["cluster.replicas=1", "cluster.shards=2", "cluster.share=weights"]
+    for mesh, prefix in (([], []), (sharded, []), (sharded, APART)):
+        saved = len(events(case.runs[-1], "checkpoint")) if case.runs else 0
+        run = case.start(sets=sets + mesh, prefix=prefix)
+        run.wait_step(run.step() + 3)
+        run.process.send_signal(signal.SIGUSR1)
+        wait_until(lambda r=run, n=saved: len(events(r, "checkpoint")) > n, 120, run.text)
+        run.signal_all(signal.SIGKILL)
+        wait_until(lambda r=run: not r.processes(), 60, run.text)
+        run.wait()
+    step = newest(run.folder / "checkpoints")[0]["step"]
+    again = case.train(sets=[*sets, f"train.steps={step + 10}"])
+    assert f"resumed from step {step} " in again.text(), again.text()
+    case.assert_same_bits(again, [])
+
+
 if __name__ == "__main__":
     main(
         a_run_continues_with_another_rate_at_the_right_batch,
@@ -133,4 +151,5 @@ if __name__ == "__main__":
         a_rewind_that_broke_off_is_completed,
         a_refused_rewind_changes_nothing,
         timed_checkpoints_outlive_the_loss_of_every_process,
+        a_checkpoint_of_the_live_state_resumes_with_the_same_bits,
     )

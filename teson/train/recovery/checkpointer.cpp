@@ -1,9 +1,13 @@
 #include "teson/train/recovery/checkpointer.h"
 
 #include <chrono>
+#include <cstdint>
+#include <numeric>
 #include <utility>
 
+#include "teson/base/thread.h"
 #include "teson/checkpoint/async_writer.h"
+#include "teson/plan/checkpoint_staging.h"
 #include "teson/train/recovery/replica_checkpoint.h"
 
 namespace teson::train {
@@ -17,6 +21,33 @@ void Checkpointer::start(const quorum::EpochRecord& epoch) {
   });
   if (!started && options_.events.checkpoint_skipped)
     options_.events.checkpoint_skipped(replica_.state().step, started.error());
+}
+
+Result<void> Checkpointer::reclaim_state() {
+  // Polls are counted instead of time, so that all ranks of the group give up together.
+  constexpr auto poll = std::chrono::milliseconds(10);
+  constexpr auto idle_polls_max = std::chrono::minutes(2) / poll;
+  if (!loan_) return {};
+  membership_.set_phase(quorum::Phase::checkpointing);
+  checkpoint::AsyncWriter& writer = *options_.checkpoints;
+  std::uint64_t unread = 0;
+  for (std::int64_t idle_polls = 0; idle_polls < idle_polls_max; ++idle_polls) {
+    const std::uint64_t own = writer.is_free() ? 0 : loan_->unread_bytes();
+    TESON_TRY(const auto by_rank, replica_.group().all_gather(own));
+    const std::uint64_t all = std::reduce(by_rank.begin(), by_rank.end());
+    if (all == 0) break;
+    if (std::exchange(unread, all) != all) idle_polls = 0;
+    TESON_TRY_VOID(membership_.check());
+    membership_.add_progress();
+    sleep_for(poll);
+  }
+  recall_state();
+  return {};
+}
+
+void Checkpointer::recall_state() {
+  if (loan_) loan_->recall();
+  loan_.reset();
 }
 
 Result<void> Checkpointer::write_final(const quorum::EpochRecord& epoch) {
@@ -47,7 +78,11 @@ Result<void> Checkpointer::start_write(const quorum::EpochRecord& epoch, bool is
   auto meta = checkpoint_meta(replica_);
   meta.incarnation = epoch.incarnation;
   meta.epoch = static_cast<std::uint64_t>(epoch.epoch);
-  return writer.start(std::move(meta), checkpoint_state(replica_, writer.take_memory(), is_last));
+  loan_.reset();
+  if (!replica_.arrays().on_device() && (is_last || !plan::stages_checkpoints(replica_.config())))
+    loan_.emplace();
+  return writer.start(std::move(meta),
+                      checkpoint_state(replica_, writer.take_memory(), loan_ ? &*loan_ : nullptr));
 }
 
 }  // namespace teson::train

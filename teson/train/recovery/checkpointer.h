@@ -1,8 +1,11 @@
 #pragma once
 
+#include <optional>
+
 #include "teson/base/error.h"
 #include "teson/quorum/record.h"
 #include "teson/train/recovery/membership.h"
+#include "teson/train/recovery/state_loan.h"
 #include "teson/train/replica.h"
 #include "teson/train/trainer_options.h"
 
@@ -15,8 +18,14 @@ class Checkpointer {
   Checkpointer(const Replica& replica, Membership& membership, const TrainerOptions& options)
       : replica_(replica), membership_(membership), options_(options) {}
 
-  /// Starts an asynchronous checkpoint, or reports that it was skipped.
+  /// Starts an asynchronous checkpoint, or reports that it was skipped. The writer may read the
+  /// live state, which must not change before reclaim_state() has succeeded, or recall_state().
   void start(const quorum::EpochRecord& epoch);
+  /// Waits until the writer has read the live state. If the storage stalls, the checkpoint is given
+  /// up instead. The end of the epoch ends the wait.
+  Result<void> reclaim_state();
+  /// Gives up a checkpoint that still needs the live state.
+  void recall_state();
   /// Writes the last checkpoint and waits for it.
   Result<void> write_final(const quorum::EpochRecord& epoch);
   /// Waits for a running write, and shows progress meanwhile: a replacement for this rank would
@@ -29,6 +38,7 @@ class Checkpointer {
   const Replica& replica_;
   Membership& membership_;
   const TrainerOptions& options_;
+  std::optional<StateLoan> loan_;
 };
 
 }  // namespace teson::train

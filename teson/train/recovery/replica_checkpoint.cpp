@@ -44,18 +44,19 @@ checkpoint::Meta checkpoint_meta(const Replica& replica) {
 }
 
 checkpoint::StateCopy checkpoint_state(const Replica& replica, checkpoint::StateCopy copy,
-                                       bool is_last) {
+                                       StateLoan* loan) {
   const ShardedState& shard = replica.shard();
   std::vector<checkpoint::Piece> pieces;
   for (const Shards::Piece& piece : shard.pieces()) {
     if (piece.elements > 0)
       pieces.push_back({piece.begin * sizeof(float), piece.elements * sizeof(float)});
   }
-  const bool moments_stay = is_last && !shard.arrays().on_device();
   for (std::size_t i = 0; i < std::size(array_names); ++i) {
-    if (moments_stay && i > 0) {
-      const std::span moments(shard.places_of(shard.pieces().front())[i], shard.elements());
-      copy.add({array_names[i], std::as_bytes(moments), pieces});
+    if (loan != nullptr) {
+      std::vector<std::span<const std::byte>> parts;
+      for (const Shards::Piece& piece : shard.pieces())
+        parts.push_back(std::as_bytes(std::span(shard.places_of(piece)[i], piece.elements)));
+      copy.add({.name = array_names[i], .pieces = pieces, .source = loan->lend(std::move(parts))});
       continue;
     }
     const auto bytes = copy.add(array_names[i], shard.elements() * sizeof(float), pieces);

@@ -1,0 +1,58 @@
+#include "teson/train/recovery/state_loan.h"
+
+#include <algorithm>
+#include <mutex>
+#include <utility>
+
+#include "teson/base/check.h"
+#include "teson/base/thread.h"
+
+namespace teson::train {
+
+struct StateLoan::Shared {
+  Mutex mutex;
+  std::uint64_t unread_bytes = 0;
+  bool is_recalled = false;
+};
+
+StateLoan::StateLoan() : shared_(std::make_shared<Shared>()) {}
+
+checkpoint::Source StateLoan::lend(std::vector<std::span<const std::byte>> parts) {
+  std::uint64_t bytes = 0;
+  for (const auto& part : parts)
+    bytes += part.size();
+  const std::lock_guard lock(shared_->mutex);
+  shared_->unread_bytes += bytes;
+  auto read = [shared = shared_, parts = std::move(parts)](
+                  std::uint64_t offset, std::span<std::byte> into) -> Result<void> {
+    const std::lock_guard reading(shared->mutex);
+    if (shared->is_recalled) {
+      return fail(ErrorKind::failed,
+                  "training went on before the storage had taken the state; with slow storage, set "
+                  "checkpoint.interval to a duration, which writes from a copy in memory");
+    }
+    shared->unread_bytes -= into.size();
+    for (const auto& part : parts) {
+      const std::size_t skipped = std::min<std::uint64_t>(offset, part.size());
+      const std::size_t count = std::min(part.size() - skipped, into.size());
+      std::ranges::copy(part.subspan(skipped, count), into.begin());
+      offset -= skipped;
+      into = into.subspan(count);
+    }
+    TESON_CHECK(into.empty(), into.size());
+    return {};
+  };
+  return {bytes, std::move(read)};
+}
+
+std::uint64_t StateLoan::unread_bytes() const {
+  const std::lock_guard lock(shared_->mutex);
+  return shared_->unread_bytes;
+}
+
+void StateLoan::recall() {
+  const std::lock_guard lock(shared_->mutex);
+  shared_->is_recalled = true;
+}
+
+}  // namespace teson::train

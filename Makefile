@@ -65,7 +65,8 @@ bench-actors: build ## runs the benchmark of the actor runtime beside Monarch
 	@tools/bench $(BUILD)/bin build/bench --peers $(if $(QUICK),--quick) bench_actor bench_python_actors
 
 bench-training: build ## runs the benchmark of training beside PyTorch, eager and compiled
-	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_train
+	@tools/setup --test-tools
+	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_smollm bench_train
 
 bench-fsdp: build ## trains sharded beside DDP, FSDP2 and SimpleFSDP, and compares bucket settings (PARTS=fsdp or buckets)
 	@tools/setup --test-tools

@@ -3,8 +3,11 @@
 // compiling takes a minute. Each round is begun by the other side, so that a machine that drifts
 // favours neither. Before, five steps from the same weights on the same tokens must give the same
 // losses.
+//   bench_train [--json] [--quick] [--rounds N] [--job NAME]…
 
+#include <algorithm>
 #include <array>
+#include <charconv>
 #include <cmath>
 #include <csignal>
 #include <cstdio>
@@ -13,9 +16,11 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 #include <sys/wait.h>
 
@@ -78,6 +83,7 @@ class Comparison {
   bool run(bool json, const Way& way, int rounds) {
     std::vector<std::unique_ptr<PeerProcess>> peers;
     for (const std::string& peer : python_ ? way.peers : std::vector<std::string>()) {
+      fmt::print(stderr, "{}: warming up PyTorch, {}\n", way.name, peer);
       peers.push_back(start(peer));
       if (!peers.back()->ask("time 3")) return false;  // compiles
       if (way.module.empty() && !peer.ends_with("limit") && !same_losses(way, *peers.back()))
@@ -101,6 +107,10 @@ class Comparison {
       }
       for (std::size_t i = 0; i < peers.size(); ++i)
         ratios[i].push_back(ours.back() / theirs[i].back());
+      std::string rates = fmt::format("Tesón {:.0f}", ours.back());
+      for (std::size_t i = 0; i < peers.size(); ++i)
+        rates += fmt::format(", {} {:.0f}", way.peers[i], theirs[i].back());
+      fmt::print(stderr, "{}: round {} of {}: {} tokens/s\n", way.name, round + 1, rounds, rates);
     }
     print(json, way, ours, theirs, ratios);
     return true;
@@ -131,6 +141,8 @@ class Comparison {
     } else {
       print_beside(json, name, quantile_of(ours, 0.5), "tokens/s", "pytorch " + way.peers[best],
                    quantile_of(theirs[best], 0.5), quantile_of(ratios[best], 0.5));
+      print_figure(json, way.name + ".ratio_min", std::ranges::min(ratios[best]), "");
+      print_figure(json, way.name + ".ratio_max", std::ranges::max(ratios[best]), "");
     }
   }
 
@@ -230,11 +242,49 @@ bool multiplies_bf16() {
 #endif
 }
 
+std::string cpu_name() {
+  std::ifstream file("/proc/cpuinfo");
+  for (std::string line; std::getline(file, line);) {
+    if (line.starts_with("model name")) return line.substr(line.find(':') + 1);
+  }
+  return " unknown";
+}
+
+struct Selection {
+  Options options;
+  int rounds = 0;  // 0: the default
+  std::vector<std::string> jobs;
+};
+
+Selection parse_selection(int argc, char** argv) {
+  const std::array jobs = {"fp32", "bf16", "module.eager", "module.compiled"};
+  Selection chosen;
+  for (int i = 1; i < argc; ++i) {
+    const std::string_view word = argv[i], value = i + 1 < argc ? argv[i + 1] : "";
+    if (word == "--json" || word == "--quick") {
+      (word == "--json" ? chosen.options.json : chosen.options.quick) = true;
+    } else if (word == "--job" && std::ranges::count(jobs, value) > 0) {
+      chosen.jobs.push_back(fmt::format("train.{}", argv[++i]));
+    } else if (word == "--rounds" &&
+               std::from_chars(value.begin(), value.end(), chosen.rounds).ptr == value.end() &&
+               chosen.rounds > 0) {
+      ++i;
+    } else {
+      give_up(
+          fmt::format("usage: [--json] [--quick] [--rounds N] [--job {}]…", fmt::join(jobs, "|")));
+    }
+  }
+  if (chosen.rounds == 0) chosen.rounds = chosen.options.quick ? 3 : 9;
+  return chosen;
+}
+
 }  // namespace
 
 int main(int argc, char** argv) {
   std::signal(SIGPIPE, SIG_IGN);  // of a peer that has died
-  const auto [json, quick] = Options::parse(argc, argv);
+  const Selection chosen = parse_selection(argc, argv);
+  const auto [json, quick] = chosen.options;
+  fmt::print(stderr, "CPU:{}\n", cpu_name());
   // Without the torch package of Python our figures stand alone.
   const auto python = output_of(fmt::format("'{}/setup' pytorch", TESON_BENCH_PEERS));
   const TrainRun shared;
@@ -243,9 +293,10 @@ int main(int argc, char** argv) {
                          Way{"train.bf16", "bf16", "", {"bf16", "bf16+compile", "bf16+limit"}},
                          Way{"train.module.eager", "fp32", "eager", {"fp32"}},
                          Way{"train.module.compiled", "fp32", "compiled", {"fp32+compile"}}}) {
+    if (!chosen.jobs.empty() && std::ranges::count(chosen.jobs, way.name) == 0) continue;
     if (!way.module.empty() && !python) break;
     if (way.number == "bf16" && !multiplies_bf16()) continue;
-    if (!comparison.run(json, way, quick ? 3 : 9)) return 1;
+    if (!comparison.run(json, way, chosen.rounds)) return 1;
   }
   return 0;
 }

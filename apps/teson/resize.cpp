@@ -24,7 +24,7 @@ Result<cluster::JobSize> ask_size(const std::string& run, const cluster::SizeReq
 }
 
 std::string size_text(const cluster::JobSize& size) {
-  std::string text = fmt::format("{} replica{}: {} training", size.replicas,
+  std::string text = fmt::format("{} replica{} wanted: {} training", size.replicas,
                                  size.replicas == 1 ? "" : "s", size.training);
   if (size.starting > 0) text += fmt::format(", {} starting", size.starting);
   if (size.leaving > 0) text += fmt::format(", {} leaving", size.leaving);
@@ -38,18 +38,25 @@ Result<void> change_size(const ResizeArguments& arguments) {
   if (!first && first.error().kind == ErrorKind::disconnected) {
     return fail(
         ErrorKind::invalid,
-        fmt::format("no job is running in '{}' on this host; run this command on the host of "
-                    "its controller, once it has started its workers",
+        fmt::format("no job is running in '{}' on this host. If it has not ended, run this command "
+                    "on the host of its controller, once it has started its workers",
                     arguments.run));
   }
   TESON_TRY(cluster::JobSize size, std::move(first));
   const int wanted = size.replicas;
+  const bool drains = arguments.request.what == cluster::SizeRequest::What::drain;
+  const std::size_t drained = drains ? size.drained.size() : 0;
   for (std::string told; !arguments.no_wait && size.starting + size.leaving > 0;) {
     if (size_text(size) != told && !arguments.json) console::tell(told = size_text(size));
     std::this_thread::sleep_for(resize_poll_interval);
     TESON_TRY(size, ask_size(arguments.run, {}));
   }
   fmt::print("{}", arguments.json ? *cluster::size_response(size) + "\n" : size_text(size));
+  if (size.drained.size() < drained) {
+    return fail(ErrorKind::failed,
+                "the drain was cancelled: a successor could not start, or it was undone. The job's "
+                "output says which");
+  }
   if (size.replicas == wanted) return {};
   return fail(
       ErrorKind::failed,

@@ -17,9 +17,6 @@ namespace teson::job {
 /// What the controller and a worker say to each other. The step loop is never on this path: the
 /// worker's actor posts to it, and the controller only listens.
 
-/// The reason that a replica gives the lighthouse when it obeys WorkerControl::leave_at_boundary.
-inline constexpr const char* planned_leave = "it was asked to leave";
-
 /// The controller's side. Hosted by the controller; workers cast to it.
 class RunObserver {
  public:

@@ -259,6 +259,8 @@ std::vector<Output> LighthouseState::on_persisted(const EpochRecord& durable, In
   event.incarnation = durable.incarnation;
   if (record_ && durable.base_step > trouble_step_) unreachable_rounds_ = mismatch_rounds_ = 0;
   record_ = durable;
+  const auto missing = rules_.replicas_expected - static_cast<std::int32_t>(durable.members.size());
+  retired_ = std::clamp(missing, 0, retired_);
   incarnation_forming_ = durable.incarnation;
   stage_ = Stage::running;
   round_.reset();
@@ -327,7 +329,7 @@ bool LighthouseState::forming_is_ready() {
     return false;
   }
   if (!forming_since_) forming_since_ = now_;
-  return present >= rules_.replicas_expected ||
+  return present >= rules_.replicas_expected - retired_ ||
          now_ - *forming_since_ >= rules_.bounds.forming_grace();
 }
 

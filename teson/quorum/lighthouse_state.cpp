@@ -339,6 +339,7 @@ void LighthouseState::handle(Link link, const Leave& leave) {
   event.cause = Cause::left;
   event.text = leave.why;
   push(std::move(event));
+  if (leave.why == planned_leave) ++retired_;
   if (leave.finished && peer->member) finished_.insert(instance);
   mark_gone(instance, Gone::left);
 }

@@ -197,6 +197,7 @@ class LighthouseState {
   std::optional<std::pair<std::string, std::int64_t>>
       wanted_;  ///< why a round must begin, and the evidence's instant
   std::optional<Instant> forming_since_;
+  std::int32_t retired_ = 0;  ///< expected replicas that have left for good, and are not waited for
   std::optional<Instant> joining_since_;
   std::set<std::pair<std::uint64_t, std::uint64_t>>
       unreachable_;  ///< (reporter, peer) in this epoch

@@ -137,6 +137,17 @@ TEST_F(LighthouseStateTest, waits_for_all_expected_or_for_the_grace_with_the_min
   EXPECT_EQ(members(), 2U) << "after 50 heartbeats";
 }
 
+TEST_F(LighthouseStateTest, a_job_that_was_scaled_down_restarts_without_waiting_for_the_rest) {
+  make(2);
+  join(1, 0);
+  feed(state_->on_message(join(2, 1), Leave{.why = planned_leave}, now_));
+  ASSERT_EQ(members(), 1U);
+  feed(state_->on_message(agent_link, ReportDead{1, Cause::process_ended, 0, "SIGKILL"}, now_));
+  pass(milliseconds(200), {join(3, 0)});
+  ASSERT_EQ(members(), 1U);
+  EXPECT_EQ(state_->record()->members[0].id.instance, 3U);
+}
+
 TEST_F(LighthouseStateTest, a_follower_is_in_no_epoch_before_it_asks) {
   follows_ = true;
   make(3);

@@ -103,6 +103,9 @@ struct Mismatch {
   std::vector<std::uint64_t> instances;  ///< those that differ from the largest group
 };
 
+/// The reason that a replica gives when the job is scaled down, or its host is drained.
+inline constexpr const char* planned_leave = "it was asked to leave";
+
 struct Leave {
   bool finished =
       false;  ///< the job's last step is committed: nobody needs to go on without this member

@@ -22,7 +22,8 @@ struct Vote {
   std::int32_t lanes_computed = 0;  ///< how many lanes sample_hash is over
   std::uint8_t stop_requested = 0;  ///< this rank was asked to stop after this step
   std::uint8_t checkpoint_requested = 0;
-  std::uint16_t reserved = 0;
+  std::uint8_t audit_requested = 0;  ///< this rank is about to leave the job
+  std::uint8_t reserved = 0;
   /// How long this rank computed its lanes, and before that applied the step before. This decides
   /// nothing about the step, but who computes how many lanes of later ones (lane_balance.h).
   std::int64_t compute_ns = 0;

@@ -123,8 +123,8 @@ Result<void> Trainer::train_steps(Epoch epoch) {
   while (!ended_ && state.step < train.steps) {
     TESON_TRY_VOID(options_.around_step(state.step + 1, static_cast<int>(epoch.members.size()),
                                         [&] { return run_step(epoch); }));
-    if (options_.events.at_boundary && !ended_ && state.step < train.steps)
-      options_.events.at_boundary(epoch, state.step);
+    if (!is_at_end() && wants_to_leave(epoch) && !auditor_.has_unaudited_steps(epoch))
+      options_.events.may_leave(state.step);
     if (options_.donor != nullptr) options_.donor->wait_for_entry();
   }
   if (!ended_) ended_ = job::EndKind::completed;
@@ -175,6 +175,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
                       .has_computed = computes,
                       .stop = stop,
                       .checkpoint = checkpoint_requested_,
+                      .audit = wants_to_leave(epoch),
                       .compute_time = compute_time_,
                       .apply_time = apply_time_};
   TESON_TRY(const auto outcome, profile::in_phase("vote", [&] {

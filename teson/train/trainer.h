@@ -53,6 +53,9 @@ class Trainer {
   Result<void> run_step(Epoch& epoch);
   Result<void> compute_waves(const Epoch& epoch, const std::vector<std::int32_t>& waves);
   Result<void> apply(const quorum::Outcome& outcome, const Epoch& epoch);
+  bool wants_to_leave(const Epoch& epoch) const {
+    return options_.events.wants_to_leave && options_.events.wants_to_leave(epoch);
+  }
   Result<void> audit_if_due(const Epoch& epoch);
   bool is_at_end() const {
     return ended_ || replica_.state().step >= replica_.config().train.steps;

@@ -30,8 +30,10 @@ using Connect = std::function<Result<std::unique_ptr<comm::Communicator>>(
 struct TrainerEvents {
   /// A step that was committed and applied here.
   std::function<void(const job::StepReport&)> committed;
-  /// All members have committed this step, and the next one is about to begin.
-  std::function<void(const quorum::EpochRecord&, std::int64_t step)> at_boundary;
+  /// Whether this replica wants to leave the epoch after the running step.
+  std::function<bool(const quorum::EpochRecord&)> wants_to_leave;
+  /// It may leave now: all members have committed this step, and audited it if they can.
+  std::function<void(std::int64_t step)> may_leave;
   /// This rank follows the members, who have committed this step. Called again and again.
   std::function<void(std::int64_t step)> following;
   /// This rank has the state and is about to work in this epoch.

@@ -9,21 +9,17 @@
 
 namespace teson::worker {
 
-void Departure::operator()(const quorum::EpochRecord& epoch, std::int64_t step) const {
+bool Departure::is_due(const quorum::EpochRecord& epoch) const {
   // The controller may not know yet that some of those who stay have died.
   const auto staying = control.staying();
   const auto holders = std::ranges::count_if(
       staying, [&](std::uint64_t instance) { return quorum::rank_of(epoch, instance) >= 0; });
-  if (holders >= min_replicas) leave(step);
+  return holders >= min_replicas;
 }
 
-void Departure::operator()(std::int64_t step) const {
-  if (!control.staying().empty()) leave(step);
-}
-
-void Departure::leave(std::int64_t step) const {
+void Departure::leave_if_asked(std::int64_t step) const {
   using namespace std::chrono_literals;
-  if (!links.leave_quorum(job::planned_leave, 200ms)) return;
+  if (control.staying().empty() || !links.leave_quorum(quorum::planned_leave, 200ms)) return;
   // The others go on while a checkpoint is finished here.
   while (!control.stopping()) {
     const auto waited = writer.wait(100ms);

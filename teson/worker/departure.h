@@ -21,13 +21,11 @@ struct Departure {
   checkpoint::AsyncWriter& writer;
   actor::Actor<job::RunObserver> observer;
 
-  /// All members of `epoch` have committed `step`. If the replica leaves, this ends the process.
-  void operator()(const quorum::EpochRecord& epoch, std::int64_t step) const;
-  /// The same for a follower, which nobody needs.
-  void operator()(std::int64_t step) const;
-
- private:
-  void leave(std::int64_t step) const;
+  /// Whether it was asked to leave, and enough of those who stay are members of `epoch`.
+  bool is_due(const quorum::EpochRecord& epoch) const;
+  /// The members have committed `step`. If the replica was asked to leave and can, this ends the
+  /// process.
+  void leave_if_asked(std::int64_t step) const;
 };
 
 }  // namespace teson::worker

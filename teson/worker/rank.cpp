@@ -283,8 +283,9 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
   options.events = report_to(observer, rank.order, rank.origin);
   const Departure departure{
       rank.order, rank.config.cluster.min_replicas, control, *rank.links, *rank.writer, observer};
-  options.events.at_boundary = departure;
-  options.events.following = departure;
+  options.events.wants_to_leave = std::bind_front(&Departure::is_due, departure);
+  options.events.may_leave = std::bind_front(&Departure::leave_if_asked, departure);
+  options.events.following = options.events.may_leave;
   const FaultInjector injector(std::move(plan), rank.paths.faults(), rank.order.replica,
                                rank.order.socket_folder.empty(),
                                [&rank](std::uint64_t key) { flip_bit(*rank.replica, key); });

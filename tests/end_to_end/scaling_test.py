@@ -56,14 +56,14 @@ def hosts_of(run):
 
 
 @contextlib.contextmanager
-def agents_of(run):
+def agents_of(run, program=TESON):
     """Yields a function that starts an agent on this machine, under a name of its own."""
     started = []
 
     def join(name):
         started.append(
             subprocess.Popen(
-                [TESON, "host", "--join", run.folder],
+                [program, "host", "--join", run.folder],
                 env={**os.environ, "SLURMD_NODENAME": name},
                 stdout=subprocess.DEVNULL,
             )
@@ -130,6 +130,43 @@ def a_job_starts_on_the_hosts_that_are_there_and_leaves_drained_ones(case):
     case.assert_same_bits(run, SETS)
 
 
+def a_replica_is_audited_before_it_leaves(case):
+    sets = [*SETS, *ENDLESS, "cluster.replicas=2", "cluster.audit_cost=0.000001"]
+    run = case.start(sets=sets, inject=["miscompute:replica=1,step=3"])
+    run.wait_step(5)
+    teson("scale", run.folder, "--replicas", 1)
+    run.wait_text("silent data corruption")
+    wait_step_of(run, 1)
+    run.stop_after(2)
+    assert "were not audited, which takes two replicas" in run.text()
+    case.assert_same_bits(run, SETS)
+
+
+def a_rollback_says_that_the_steps_of_a_single_replica_were_never_audited(case):
+    sets = [*SETS, *ENDLESS, "cluster.replicas=1"]
+    run = case.start(sets=sets, inject=["miscompute:replica=0,step=3"])
+    run.wait_step(5)
+    teson("scale", run.folder, "--replicas", 2, "--no-wait")
+    run.wait_text("No audit has covered the steps up to")
+
+
+def a_drain_whose_successor_cannot_start_is_cancelled(case):
+    program = programs_whose_rank_1_cannot_start(case)
+    run = case.start(
+        sets=[*SETS, *ENDLESS, "cluster.replicas=1", "cluster.heartbeat_ms=300"],
+        arguments=["--nodes=1", "--listen=tcp:127.0.0.1:0", "--health=ignore"],
+        program=program,
+    )
+    with agents_of(run, program) as join:
+        join("a")
+        wait_step_of(run, 1)
+        join("b")
+        wait_until(lambda: "host b" in teson("ps", run.folder), 60, run.text)
+        assert "the drain was cancelled" in teson("drain", run.folder, "a", status=1)
+        assert hosts_of(run) == ["a"]
+        assert run.stop_after(2).summary()["steps_lost"] == 0
+
+
 def added_workers_get_free_gpus(case):
     counters = case.folder / "counters"
     counters.mkdir()
@@ -176,7 +213,7 @@ def a_replica_that_is_no_longer_wanted_leaves_without_entering(case):
     assert {line["replicas"] for line in run.stop_after(2).lines("metrics.jsonl")} == {1}
 
 
-def an_added_replica_that_cannot_start_does_not_end_the_job(case):
+def programs_whose_rank_1_cannot_start(case):
     programs = case.folder / "programs"
     programs.mkdir()
     shutil.copy(TESON, programs / "teson")
@@ -184,7 +221,12 @@ def an_added_replica_that_cannot_start_does_not_end_the_job(case):
     real = TESON.resolve().with_name("teson-worker")
     worker.write_text(f'#!/bin/sh\n[ "$TESON_WORKER_RANK" = 1 ] && exit 127\nexec {real} "$@"\n')
     worker.chmod(0o755)
-    run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1"], program=programs / "teson")
+    return programs / "teson"
+
+
+def an_added_replica_that_cannot_start_does_not_end_the_job(case):
+    program = programs_whose_rank_1_cannot_start(case)
+    run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1"], program=program)
     run.wait_step(1)
     assert "became 1 instead of 2" in teson("scale", run.folder, "--replicas", 2, status=1)
     assert run.stop_after(2).summary()["replicas"] == 1
@@ -195,6 +237,9 @@ if __name__ == "__main__":
     main(
         one_then_four_then_two_replicas_give_one_hash,
         a_job_starts_on_the_hosts_that_are_there_and_leaves_drained_ones,
+        a_replica_is_audited_before_it_leaves,
+        a_rollback_says_that_the_steps_of_a_single_replica_were_never_audited,
+        a_drain_whose_successor_cannot_start_is_cancelled,
         added_workers_get_free_gpus,
         a_size_that_does_not_fit_is_refused,
         a_replica_that_is_no_longer_wanted_leaves_without_entering,

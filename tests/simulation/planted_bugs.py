@@ -60,11 +60,11 @@ BUGS = {
         ("teson/checkpoint/checkpoint.cpp", "      if (!is_damage(reader.error())) return", "      return")],
     # Audits.
     "the last steps are not audited": [
-        ("teson/train/step/auditor.cpp", "is_last || job_ends_ ? 1 : ", "")],
+        ("teson/train/step/auditor.cpp", "is_urgent = is_last || job_ends_ || ", "is_urgent = ")],
     "a failed audit rolls back to the newest checkpoint": [
         ("teson/cluster/control/controller_rollbacks.cpp", "begin_rollback(report.clean_step);", "begin_rollback(report.step);")],
     "a host that miscomputes is used again": [
-        ("teson/cluster/control/controller_rollbacks.cpp", "if (has_others) system_->cordon_host(host);", "")],
+        ("teson/cluster/control/controller_rollbacks.cpp", "    system_->cordon_host(host);", "")],
     "the checkpoint of the last clean audit is removed": [
         ("teson/checkpoint/checkpoint.cpp", " || i == audited) continue;", ") continue;")],
     # Restarts.

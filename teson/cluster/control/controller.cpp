@@ -226,6 +226,7 @@ job::RunEnd Controller::run() {
     queue_.run_until(now());  // what is to be said of them
   }
   if (mesh_) (void)finish_rollback();  // or else the next session does
+  warn_of_unaudited_end();
   refuse_futile_requeue();
   settle_bad_hosts();
   if (end_->kind == job::EndKind::completed) measure_last_weights();

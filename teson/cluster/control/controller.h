@@ -169,6 +169,7 @@ class Controller {
   void on_audit(const job::AuditReport& report);
   std::vector<AuditEvidence> audit_evidence(const job::AuditReport& report) const;
   void blame_hosts(const AuditVerdict& verdict, const std::string& reason);
+  void warn_of_unaudited_end();
   void fail_for_audits(const std::string& reason);
   /// No worker starts until finish_rollback has set the checkpoints after this step aside.
   void begin_rollback(std::int64_t clean_step);
@@ -259,6 +260,9 @@ class Controller {
   void on_left(std::size_t replica, std::uint64_t instance, std::int64_t step);
   /// Whether the job goes on without an added replica that cannot start.
   bool forgo_added(std::size_t replica, const std::string& why);
+  /// Of the hosts whose replicas still wait for successors; false if there are none.
+  bool cancel_drains(const std::string& why);
+  void mark_drained(const std::string& host, bool is_drained);
 
   const job::Config& config_;
   job::RunFolder& folder_;
@@ -290,8 +294,10 @@ class Controller {
   Instant look_at_sick_{};                     ///< next, for groups to move
   BadHosts bad_hosts_;
   FirstStart first_start_{config_.cluster.replicas, hosts_wanted_.count};
-  std::set<std::string> miscomputing_;    ///< hosts that audits have found faulty
+  std::set<std::string> miscomputing_;        ///< hosts that audits have found faulty
+  std::set<std::string> cordoned_by_audits_;  ///< all of them, unless no other host was left
   std::set<std::string> audit_suspects_;  ///< those of the last failed audit, if it was undecided
+  std::optional<std::int64_t> audited_step_;  ///< of the last clean audit of this session
   actor::RestartBudget audit_rollbacks_{
       {.restarts_max = audit_rollbacks_max, .window = std::chrono::hours(24)}};
   Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected

@@ -116,6 +116,8 @@ GroupEnd Controller::describe_end(std::size_t replica) {
   ended.step = furthest_step_;
   ended.is_intended =
       take_planned_fault(replica) || groups_[replica].injected || life.was_planned();
+  ended.is_planned = life.was_planned();
+  ended.is_added = groups_[replica].is_added && any_trains();
   ended.blame = blame();
   ended.spans_hosts = config_.cluster.replicas < hosts_wanted_.count;
   ended.can_renew = scheduler_ != nullptr && scheduler_->renewal() != Scheduler::Renewal::none;
@@ -125,7 +127,7 @@ GroupEnd Controller::describe_end(std::size_t replica) {
 
 void Controller::on_group_end(std::size_t replica) {
   if (const Group& group = groups_[replica]; group.has_left) {
-    report_end(group.instance, job::planned_leave, *group.life.exit());
+    report_end(group.instance, quorum::planned_leave, *group.life.exit());
     vacate(replica);
     if (stop_requested_) end_if_nobody_lives();
     return;
@@ -252,7 +254,7 @@ void Controller::on_quorum_event(const quorum::Event& event) {
     case quorum::EventKind::left: {
       // A rank that ends itself for an error says so before it does; its exit follows.
       const auto group = find(event.id.instance);
-      if (group == groups_.end() || stop_requested_ || event.text == job::planned_leave) break;
+      if (group == groups_.end() || stop_requested_ || event.text == quorum::planned_leave) break;
       journal_.died(event.id.replica, event.text, instant_of(event.at_ns));
       break;
     }

@@ -12,6 +12,7 @@
 #include "teson/cluster/control/audit_verdict.h"
 #include "teson/cluster/control/controller.h"
 #include "teson/cluster/resume.h"
+#include "teson/job/records.h"
 
 namespace teson::cluster {
 namespace {
@@ -19,6 +20,21 @@ namespace {
 // Holds the clean step until later checkpoints are set aside, so that a controller that dies
 // meanwhile does not resume from one of them.
 constexpr const char* rollback_marker = "rollback.unfinished";
+
+// Workers trust what was trained without audits, so their clean step need not have had one.
+std::string clean_step_text(const job::RunPaths& paths, std::int64_t step) {
+  const auto events = job::read_event_records(paths.events());
+  const auto is_its_audit = [step](const job::EventRecord& event) {
+    return event.kind == job::EventKind::audit && event.cause == "clean" && event.step == step;
+  };
+  if (events && std::ranges::any_of(*events, is_its_audit))
+    return fmt::format("The last clean audit was after step {}", step);
+  if (step == 0) return "No audit has been clean since step 0";
+  return fmt::format(
+      "No audit has covered the steps up to {}, so they may be corrupt too (--rewind goes back "
+      "further)",
+      step);
+}
 
 }  // namespace
 
@@ -41,7 +57,10 @@ std::vector<AuditEvidence> Controller::audit_evidence(const job::AuditReport& re
 
 void Controller::on_audit(const job::AuditReport& report) {
   if (ending_ || end_ || report.incarnation <= incarnation_given_up_) return;  // all replicas tell
-  if (report.mismatch.empty()) return journal_.audited(report, "clean");
+  if (report.mismatch.empty()) {
+    audited_step_ = report.step;
+    return journal_.audited(report, "clean");
+  }
   incarnation_given_up_ = report.incarnation;
   const AuditVerdict verdict = judge_audit(audit_evidence(report), audit_suspects_);
   const std::string found =
@@ -53,10 +72,9 @@ void Controller::on_audit(const job::AuditReport& report) {
   resumed_step_ = 0;
   begin_rollback(report.clean_step);
   journal_.audited(report, verdict.text);
-  journal_.warning(fmt::format(
-      "silent data corruption: {}. The last clean audit was after step {}; rolling back to "
-      "a checkpoint no later than that",
-      found, report.clean_step));
+  journal_.warning(
+      fmt::format("silent data corruption: {}. {}; rolling back to a checkpoint no later than that",
+                  found, clean_step_text(folder_.paths(), report.clean_step)));
   if (!audit_rollbacks_.next(0)) {
     return fail_for_audits(fmt::format(
         "{} audits failed within a day; {}. If events.jsonl names the same hosts each time, resume "
@@ -90,8 +108,18 @@ void Controller::blame_hosts(const AuditVerdict& verdict, const std::string& rea
   for (const std::string& host : verdict.hosts) {
     miscomputing_.insert(host);
     remember_bad_host(host, reason);
-    if (has_others) system_->cordon_host(host);
+    if (!has_others) continue;
+    cordoned_by_audits_.insert(host);
+    system_->cordon_host(host);
   }
+}
+
+void Controller::warn_of_unaudited_end() {
+  if (!end_ || end_->kind == job::EndKind::failed ||
+      end_->step <= audited_step_.value_or(end_->step))
+    return;
+  journal_.warning(fmt::format("steps {} to {} were not audited, which takes two replicas",
+                               *audited_step_ + 1, end_->step));
 }
 
 // The hosts that audits have blamed may be healthy, so later sessions give them another chance.

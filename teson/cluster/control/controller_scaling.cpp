@@ -28,7 +28,7 @@ void Controller::restore_size() {
       scaling_ = std::move(scaled);
       journal_.resized(*saved);
     } else {
-      journal_.warning(fmt::format("the {} replicas that teson scale had set are not restored: {}",
+      journal_.warning(fmt::format("the size that teson scale had set, {}, is not restored: {}",
                                    *saved, valid.error().message));
     }
   }
@@ -62,9 +62,15 @@ bool Controller::is_unhealthy(const std::string& host) const {
 
 Scaling::Fleet Controller::fleet() const {
   const bool is_scheduled = scheduler_ != nullptr && hosts_wanted_.names.empty();
+  std::set<std::string> unusable;
+  for (const auto& [host, is_order] : sick_)
+    if (hosts_wanted_.health == HealthMode::act) unusable.insert(host);
+  for (std::size_t rank = 0; !unusable.empty() && rank < groups_.size() * shards(); ++rank)
+    if (is_training(groups_[rank / shards()])) unusable.erase(mesh_->host(rank));
   return {.hosts = system_->host_names(),
           .is_slurm_job = hosts_wanted_.from_here ||
-                          (is_scheduled && scheduler_->renewal() != Scheduler::Renewal::grow)};
+                          (is_scheduled && scheduler_->renewal() != Scheduler::Renewal::grow),
+          .unusable = std::move(unusable)};
 }
 
 Result<Scaling> Controller::scaling_after(const SizeRequest& request) const {
@@ -97,14 +103,17 @@ Result<JobSize> Controller::resize(const SizeRequest& request) {
   for (const Scaling* each : {&before, &std::as_const(scaling_)}) {
     for (const std::string& host : each->drained()) {
       const bool is_drained = scaling_.drained().contains(host);
-      if (is_drained == before.drained().contains(host)) continue;
-      system_->cordon_host(host, is_drained);
-      journal_.drained(host, is_drained);
+      if (is_drained != before.drained().contains(host)) mark_drained(host, is_drained);
     }
   }
   ask_for_growth_ = {};
   steer_size();
   return scaling_.size_of(slots());
+}
+
+void Controller::mark_drained(const std::string& host, bool is_drained) {
+  system_->cordon_host(host, is_drained || cordoned_by_audits_.contains(host));
+  journal_.drained(host, is_drained);
 }
 
 std::vector<Scaling::Slot> Controller::slots() const {
@@ -136,6 +145,10 @@ std::vector<Scaling::Slot> Controller::slots() const {
 void Controller::steer_size() {
   if (!mesh_ || stop_requested_ || end_ || clean_step_ || !check_scalable(config_)) return;
   if (blame() == Blame::undecided) return;  // FirstStart judges the first replicas
+  if (!scaling_.drained().empty()) {
+    for (const std::string& pod : scaling_.drain_newcomers(fleet()))
+      mark_drained(pod, true);
+  }
   if (hosts_) mesh_->set_ranks_per_host(static_cast<std::size_t>(scaling_.workers_per_host()));
   const bool is_short = replicas_in_use() < scaling_.replicas() || !scaling_.drained().empty();
   const auto commands = scaling_.next(slots(), is_short ? mesh_->free_places() : 0);
@@ -182,12 +195,28 @@ void Controller::on_left(std::size_t replica, std::uint64_t instance, std::int64
   if (ending_ || groups_[replica].instance != instance) return;
   journal_.left(static_cast<int>(replica), mesh_->host(replica * shards()), step);
   groups_[replica].has_left = true;
-  tell(replica, ReplicaLifecycle::Dismissed{job::planned_leave, /*is_planned=*/true});
+  tell(replica, ReplicaLifecycle::Dismissed{quorum::planned_leave, /*is_planned=*/true});
+}
+
+bool Controller::cancel_drains(const std::string& why) {
+  bool any = false;
+  for (std::size_t rank = 0; rank < groups_.size() * shards(); ++rank) {
+    const Group& group = groups_[rank / shards()];
+    if (!is_training(group) || group.is_leaving() || !scaling_.undrain(mesh_->host(rank))) continue;
+    mark_drained(mesh_->host(rank), false);
+    any = true;
+  }
+  if (any) journal_.warning("a successor cannot start, so the drain is cancelled: " + why);
+  return any;
 }
 
 bool Controller::forgo_added(std::size_t replica, const std::string& why) {
-  const int fewest = config_.cluster.min_replicas;
-  if (!groups_[replica].is_added || std::min(scaling_.replicas(), replicas_in_use()) <= fewest)
+  if (!groups_[replica].is_added) return false;
+  if (cancel_drains(why)) {
+    vacate(replica);
+    return true;
+  }
+  if (std::min(scaling_.replicas(), replicas_in_use()) <= config_.cluster.min_replicas)
     return false;
   vacate(replica);
   scaling_.forgo_one();

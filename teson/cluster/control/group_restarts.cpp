@@ -137,11 +137,13 @@ Result<Restart> GroupRestarts::next(const GroupEnd& end, std::int64_t committed_
       on_host_.try_emplace(end.exit.host, in_an_hour(ends_on_host_max - 1)).first->second;
   const bool ends_again_and_again = is_its_own(end, failures_) && !on_host.next(0);
   const bool is_stranded = found.may_be_host && end.blame != Blame::job;
+  if (end.is_added && found.cannot_start && !is_stranded)
+    return fail(ErrorKind::failed, found.problem);
   reliability::Situation situation{.others = end.others, .has_spare = end.has_spare};
   situation.machine_is_lost = !is_seen(end);
   situation.machine_is_sick =
       end.host_is_sick || ends_again_and_again || (is_stranded && end.blame == Blame::host);
-  situation.may_restart = all_.next(0).has_value();
+  situation.may_restart = end.is_planned || all_.next(0).has_value();
   situation.fails_alike = found.fails_alike && !is_stranded;
   situation.cannot_start =
       is_stranded ? end.others == reliability::Others::elsewhere : found.cannot_start;

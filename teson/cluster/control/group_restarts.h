@@ -41,6 +41,8 @@ struct GroupEnd {
   std::optional<quorum::Cause> expelled;                     ///< from the quorum, before it ended
   std::int64_t step = 0;     ///< the furthest that this session has committed
   bool is_intended = false;  ///< by an injected fault, or by the controller
+  bool is_planned = false;   ///< by the controller, so it costs no restart
+  bool is_added = false;     ///< by scaling or a drain, and the job can do without it
   Blame blame = Blame::job;
   bool spans_hosts = false;   ///< then it is not known on which of them it hung
   bool can_renew = false;     ///< the scheduler would replace a bad host

@@ -269,6 +269,25 @@ TEST_F(Restarts, repeated_crashes_at_one_step_get_a_new_node_if_all_were_on_one)
   EXPECT_FALSE(next(end));
 }
 
+TEST_F(Restarts, a_rollback_spends_none_of_the_budget) {
+  config.cluster.restarts_max = 3;
+  for (int replica = 0; replica < 8; ++replica) {
+    GroupEnd end = end_of(replica);
+    end.trained = end.is_planned = is_injected = true;
+    EXPECT_TRUE(next(end)) << replica;
+  }
+}
+
+TEST_F(Restarts, an_added_replica_that_keeps_crashing_is_given_up_if_no_host_can_be_blamed) {
+  GroupEnd end = end_of(1);
+  end.exit.exit_code = 1;
+  end.others = reliability::Others::elsewhere;
+  end.is_added = true;
+  for (int tries = 0; tries < 5; ++tries)
+    EXPECT_TRUE(next(end));
+  EXPECT_THAT(next(end).error().message, HasSubstr("ended 6 times before it trained"));
+}
+
 TEST_F(Restarts, all_groups_share_the_budget_of_the_run) {
   config.cluster.restarts_max = 3;
   config.cluster.restart_window_s = 600;

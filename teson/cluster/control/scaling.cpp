@@ -84,8 +84,9 @@ int Scaling::first_replicas(int nodes) const {
 
 int Scaling::replicas_on(const Fleet& fleet) const {
   if (nodes_ == 0) return replicas_;
-  const auto hosts = std::ranges::count_if(
-      fleet.hosts, [this](const std::string& host) { return !drained_.contains(host); });
+  const auto hosts = std::ranges::count_if(fleet.hosts, [&](const std::string& host) {
+    return !drained_.contains(host) && !fleet.unusable.contains(host);
+  });
   return std::min(replicas_,
                   static_cast<int>(hosts) * workers_per_host() / config_->cluster.shards);
 }
@@ -147,18 +148,31 @@ Result<void> Scaling::drain(const std::string& host, const Fleet& fleet) {
   const int needed = config_->cluster.min_replicas;
   if (const int fit = after.replicas_on(fleet); fit < needed) {
     return fail(ErrorKind::invalid,
-                fmt::format("without '{}' there is room for {}; add a host first, with `teson host "
-                            "--join RUN`",
+                fmt::format("without '{}' there is room for {}; add a healthy host of another name "
+                            "first, with `teson host --join RUN`",
                             host,
                             fit == 0 ? "no replica"
                                      : fmt::format("only {} of cluster.min_replicas = {} replicas",
                                                    fit, needed)));
   }
   drained_ = std::move(after.drained_);
+  drained_names_.insert(host);
   return {};
 }
 
+std::vector<std::string> Scaling::drain_newcomers(const Fleet& fleet) {
+  std::vector<std::string> newcomers;
+  for (const std::string& host : fleet.hosts) {
+    if (drained_names_.contains(host.substr(0, host.find('/'))) && drained_.insert(host).second)
+      newcomers.push_back(host);
+  }
+  return newcomers;
+}
+
 Result<void> Scaling::undrain(const std::string& host) {
+  std::erase_if(drained_names_, [&](const std::string& each) {
+    return names_host(host, each) || names_host(each, host);
+  });
   if (std::erase_if(drained_, [&](const std::string& each) { return names_host(host, each); }) > 0)
     return {};
   return fail(ErrorKind::invalid, fmt::format("host '{}' is not drained; drained hosts: {}",

@@ -24,8 +24,9 @@ class Scaling {
  public:
   /// The hosts that workers may be started on.
   struct Fleet {
-    std::vector<std::string> hosts;  ///< one name for each agent, drained ones too
-    bool is_slurm_job = false;       ///< so no more are going to come by themselves
+    std::vector<std::string> hosts;    ///< one name for each agent, drained ones too
+    bool is_slurm_job = false;         ///< so no more are going to come by themselves
+    std::set<std::string> unusable{};  ///< unhealthy hosts that have no replica and get none
   };
   struct Slot {
     enum class State : std::uint8_t {
@@ -61,13 +62,15 @@ class Scaling {
   int nodes_for(int replicas) const;
   /// How many replicas a session starts with on so many nodes. The others are added.
   int first_replicas(int nodes) const;
-  /// How many of the wanted replicas fit on the hosts that are not drained.
+  /// How many of the wanted replicas fit on the hosts that are usable and not drained.
   int replicas_on(const Fleet& fleet) const;
 
   /// These change nothing if they fail, with `invalid`.
   Result<void> scale(int replicas, const Fleet& fleet);
   /// On Kubernetes, where a host is "NODE/POD", the name of a node stands for all its pods.
   Result<void> drain(const std::string& host, const Fleet& fleet);
+  /// Drains the pods that have come to a drained node, and returns them.
+  std::vector<std::string> drain_newcomers(const Fleet& fleet);
   Result<void> undrain(const std::string& host);
   /// An added replica cannot start, so the job does without it.
   void forgo_one();
@@ -84,6 +87,7 @@ class Scaling {
   int gpus_per_node_;
   int replicas_;
   std::set<std::string> drained_;
+  std::set<std::string> drained_names_;  ///< as they were given
 };
 
 }  // namespace teson::cluster

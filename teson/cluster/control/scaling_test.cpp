@@ -88,6 +88,16 @@ TEST_F(ScalingTest, a_kubernetes_node_stands_for_its_pods) {
   Scaling scaling = make(3, 3);
   ASSERT_TRUE(scaling.drain("n1", {.hosts = {"n1/job-0", "n1/job-1", "n10/job-2"}}));
   EXPECT_THAT(scaling.drained(), ElementsAre("n1/job-0", "n1/job-1"));
+  EXPECT_THAT(scaling.drain_newcomers({.hosts = {"n1/job-0", "n1/job-3", "n10/job-4"}}),
+              ElementsAre("n1/job-3"));
+  ASSERT_TRUE(scaling.undrain("n1"));
+  EXPECT_THAT(scaling.drain_newcomers({.hosts = {"n1/job-5"}}), IsEmpty());
+}
+
+TEST_F(ScalingTest, an_unhealthy_spare_is_no_room) {
+  const Scaling::Fleet fleet{.hosts = {"a", "b"}, .is_slurm_job = true, .unusable = {"b"}};
+  EXPECT_THAT(refusal(make(1, 1).drain("a", fleet)), HasSubstr("room for no replica"));
+  EXPECT_THAT(refusal(make(1, 1).scale(2, fleet)), HasSubstr("room for 1 replica"));
 }
 
 TEST_F(ScalingTest, hosts_take_more_workers_only_on_free_gpus) {

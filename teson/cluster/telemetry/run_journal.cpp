@@ -367,7 +367,9 @@ console::Progress RunJournal::progress() const {
     progress.seconds_left = left / rate_;
   }
   if (!coming_back_.empty())
-    progress.note = fmt::format("replica {} is coming back", fmt::join(coming_back_, ", "));
+    progress.note = coming_back_.size() == 1
+                        ? fmt::format("replica {} is coming back", *coming_back_.begin())
+                        : fmt::format("replicas {} are coming back", fmt::join(coming_back_, ", "));
   return progress;
 }
 

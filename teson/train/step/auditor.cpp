@@ -65,12 +65,18 @@ Result<void> Auditor::audit_if_due(comm::Communicator& column, const Epoch& epoc
   // The gradient buffers of an interrupted step are in use.
   if (!is_on(epoch) || epoch.members.size() < 2 || quorum::is_interrupted(epoch, state.step + 1))
     return {};
+  const bool is_urgent = is_last || job_ends_ || voter_.is_audit_requested();
   const std::int64_t interval =
-      is_last || job_ends_ ? 1 : audit_interval(replica_.config().cluster.audit_cost, epoch);
+      is_urgent ? 1 : audit_interval(replica_.config().cluster.audit_cost, epoch);
   if (has_audited_ && state.step - state.audited_step.value_or(0) < interval) return {};
   const profile::Scope scope(
       profile::Label{.name = "audit", .style = profile::Label::Style::opaque});
   return audit(column, epoch);
+}
+
+bool Auditor::has_unaudited_steps(const Epoch& epoch) const {
+  const TrainingState& state = replica_.state();
+  return is_on(epoch) && epoch.members.size() > 1 && state.audited_step != state.step;
 }
 
 Result<void> Auditor::audit(comm::Communicator& column, const Epoch& epoch) {

@@ -41,6 +41,7 @@ Result<quorum::Vote> Voter::own_vote(const Epoch& epoch, const Ballot& ballot) {
   }
   vote.stop_requested = ballot.stop ? 1 : 0;
   vote.checkpoint_requested = ballot.checkpoint ? 1 : 0;
+  vote.audit_requested = ballot.audit ? 1 : 0;
   vote.compute_ns = ballot.compute_time.count();
   vote.apply_ns = ballot.apply_time.count();
   return vote;
@@ -74,6 +75,7 @@ Result<quorum::Outcome> Voter::vote(comm::Communicator& column, Epoch& epoch,
   TESON_TRY_VOID(membership_.commit(epoch.epoch, agreed.outcome));
   for (std::size_t rank = 0; rank < agreed.lanes.size(); ++rank)
     epoch.members[rank].lanes = agreed.lanes[rank];
+  is_audit_requested_ = agreed.audit;
   return agreed.outcome;
 }
 
@@ -103,7 +105,8 @@ Result<Voter::Decided> Voter::decide(const Epoch& epoch, const std::vector<quoru
                           .ratio = slow.ratio,
                           .phase = std::string(quorum::to_string(slow.phase))});
   }
-  return Decided{result.outcome, std::move(judgement.lanes)};
+  return Decided{result.outcome, std::move(judgement.lanes),
+                 std::ranges::any_of(votes, &quorum::Vote::audit_requested)};
 }
 
 // The vote after a checkpoint compares the whole state that it holds.

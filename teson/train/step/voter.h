@@ -21,7 +21,7 @@ struct Ballot {
   std::uint64_t sum_digest;  ///< of this rank's shard
   const StepLedger& ledger;
   bool has_computed;  ///< in this epoch; otherwise the votes say nothing about samples
-  bool stop, checkpoint;
+  bool stop, checkpoint, audit;
   Duration compute_time, apply_time;
 };
 
@@ -35,7 +35,10 @@ class Voter {
   Voter(const Replica& replica, Membership& membership, const TrainerOptions& options)
       : replica_(replica), membership_(membership), options_(options) {}
 
-  void begin_epoch() { balance_ = {}; }
+  void begin_epoch() {
+    balance_ = {};
+    is_audit_requested_ = false;
+  }
   /// A learner copies the state after this step, and with it any damage.
   void state_copied(std::int64_t step) { copied_step_ = step; }
 
@@ -48,12 +51,15 @@ class Voter {
   double sum_of_squares() const { return sum_of_squares_; }
   /// In bytes, by rank of the group, as of the last vote.
   const std::vector<std::int64_t>& memory_peaks() const { return memory_peaks_; }
+  /// Whether any replica asked for an audit in the last vote.
+  bool is_audit_requested() const { return is_audit_requested_; }
 
  private:
   /// What the leader tells the other ranks of its group.
   struct Decided {
     quorum::Outcome outcome;
     std::vector<std::int32_t> lanes;  ///< as of LaneBalance::Judgement
+    bool audit = false;
   };
   Result<quorum::Vote> own_vote(const Epoch& epoch, const Ballot& ballot);
   Result<Decided> decide(const Epoch& epoch, const std::vector<quorum::Vote>& votes,
@@ -67,6 +73,7 @@ class Voter {
   quorum::LaneBalance balance_;
   double sum_of_squares_ = 0;
   std::vector<std::int64_t> memory_peaks_;
+  bool is_audit_requested_ = false;
   std::int64_t verified_step_ = -1;  ///< after which all of the state was found equal
   std::int64_t copied_step_ = -1;
 };

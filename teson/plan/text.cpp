@@ -160,20 +160,23 @@ std::string loss_text(const Plan& plan) {
       "and a step takes {:.2f} s.\n",
       loss.count.with_one_lost(), loss.count.waves, loss.count.with_all(),
       100 * loss.count.slowdown(), loss.step_s);
-  text += loss.link_load < 1
-              ? fmt::format("Its replacement catches up in {:.2f} s while they train.\n",
-                            loss.transfer_s / (1 - loss.link_load))
-              : fmt::format(
-                    "The link cannot carry one gradient per step, so they pause for {:.2f} s while "
-                    "its replacement copies the state.\n",
-                    loss.transfer_s);
+  text +=
+      loss.link_load < 1
+          ? fmt::format("Once started, its replacement catches up in {:.2f} s while they train.\n",
+                        loss.transfer_s / (1 - loss.link_load))
+          : fmt::format(
+                "The link cannot carry one gradient per step, so they pause for {:.2f} s while "
+                "its replacement copies the state.\n",
+                loss.transfer_s);
   if (const auto& better = loss.better) {
     const bool keeps_size = better->tokens_per_step == job::tokens_per_step(plan.config);
     text += fmt::format(
-        "In a new run, this layout loses only {:.3g} %, with {}:\n  --set {}\n",
+        "In a new run, the following layout loses only {:.3g} %, with {}:\n  --set {}\n",
         100 * better->count.slowdown(),
         keeps_size ? "the same global batch size"
-                   : fmt::format("{} tokens a step", fmt::group_digits(better->tokens_per_step)),
+                   : fmt::format("{} tokens a step instead of {}",
+                                 fmt::group_digits(better->tokens_per_step),
+                                 fmt::group_digits(job::tokens_per_step(plan.config))),
         fmt::join(better->overrides, " --set "));
   }
   return text + fmt::format("Goodput: teson simulate {}\n", simulate_options(loss));

@@ -12,7 +12,7 @@
 namespace teson::model {
 namespace {
 
-/// Ten times the relative error that vectorized log, sqrt and cos (1 ULP each) and libm's add up to.
+/// Several times the relative error of log, sqrt and cos (1 ULP each), vectorized and in libm.
 constexpr double vector_error = 1e-14;
 
 // CounterRandom::normal() with vectorized functions. Returns false if their error might change how

@@ -21,7 +21,7 @@ struct AuthenticatedListenerOptions {
   Duration handshake_deadline = std::chrono::seconds(5);
   /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
   std::shared_ptr<Tls> tls{};
-  /// So many may connect at the same instant, on top of `unauthenticated_max` and the usual backlog.
+  /// So many may connect at once, on top of `unauthenticated_max` and the usual backlog.
   std::size_t expected_peers = 0;
 };
 

@@ -5,7 +5,6 @@
 
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/Context.h>
-#include <ATen/Parallel.h>
 #include <ATen/TensorOperators.h>
 #include <ATen/Version.h>
 #include <ATen/core/grad_mode.h>
@@ -25,6 +24,7 @@
 #include "teson/engine/eager_engine.h"
 #include "teson/engine/graph_engine.h"
 #include "teson/graph/first_line.h"
+#include "teson/graph/parallel_for.h"
 #include "teson/profile/scope.h"
 
 namespace teson::engine {
@@ -120,7 +120,7 @@ Result<void> TorchEngine::orthogonalize(float* matrix, std::int64_t rows, std::i
 
 void TorchEngine::parallel_for(std::int64_t count,
                                const std::function<void(std::int64_t, std::int64_t)>& work) {
-  at::parallel_for(0, count, 1, work);
+  graph::parallel_for(count, 1, work);
 }
 
 std::unique_ptr<train::Arrays> TorchEngine::make_arrays() {

@@ -1,4 +1,4 @@
-teson_folder(graph TORCH DEPENDS teson_base teson_profile teson::torch)
+teson_folder(graph TORCH DEPENDS teson_base teson_profile teson::torch ${CMAKE_DL_LIBS})
 # The inner loops of our own kernels, once for each instruction set; loops.cpp chooses at run time.
 set(loops -O3 -ffp-contract=fast -fno-math-errno)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")

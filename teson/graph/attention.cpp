@@ -8,12 +8,11 @@
 #include <utility>
 #include <vector>
 
-#include <ATen/Parallel.h>
-
 #include "teson/base/check.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/working_memory.h"
 #include "teson/graph/loops.h"
+#include "teson/graph/parallel_for.h"
 #include "teson/graph/passes.h"
 
 namespace teson::graph {
@@ -79,20 +78,19 @@ class AttentionKernel : public Kernel {
   template <typename Work>
   void each_task(bool backward, std::span<const void* const> from, Work work) const {
     const std::int64_t floats = loops_.attention_memory(shape_, backward);
-    at::parallel_for(0, batch_ * kv_heads_ * shape_.parts, 1,
-                     [&](std::int64_t begin, std::int64_t end) {
-                       auto* const memory = reinterpret_cast<float*>(
-                           working_memory(static_cast<std::size_t>(floats) * sizeof(float)));
-                       for (std::int64_t index = begin; index < end; ++index) {
-                         const std::int64_t whole = index / shape_.parts, head = whole % kv_heads_;
-                         Task task{whole / kv_heads_, head, head * shape_.group, 0, shape_, memory};
-                         task.shape.part = index % shape_.parts;
-                         for (; task.begin < shape_.length; task.begin += task.shape.length) {
-                           task.shape.length = document_end(task, from) - task.begin;
-                           work(task);
-                         }
-                       }
-                     });
+    parallel_for(batch_ * kv_heads_ * shape_.parts, 1, [&](std::int64_t begin, std::int64_t end) {
+      auto* const memory = reinterpret_cast<float*>(
+          working_memory(static_cast<std::size_t>(floats) * sizeof(float)));
+      for (std::int64_t index = begin; index < end; ++index) {
+        const std::int64_t whole = index / shape_.parts, head = whole % kv_heads_;
+        Task task{whole / kv_heads_, head, head * shape_.group, 0, shape_, memory};
+        task.shape.part = index % shape_.parts;
+        for (; task.begin < shape_.length; task.begin += task.shape.length) {
+          task.shape.length = document_end(task, from) - task.begin;
+          work(task);
+        }
+      }
+    });
   }
 
   std::int64_t document_end(const Task& task, std::span<const void* const> from) const {
@@ -215,7 +213,7 @@ class BackwardKernel final : public AttentionKernel {
         }
       }
     };
-    at::parallel_for(0, batch_ * kv_heads_ * length, rows_min, add_rows);
+    parallel_for(batch_ * kv_heads_ * length, rows_min, add_rows);
   }
 
   std::vector<Heads> from_, to_;

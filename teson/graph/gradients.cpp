@@ -2,10 +2,9 @@
 #include <memory>
 #include <utility>
 
-#include <ATen/Parallel.h>
-
 #include "teson/graph/graph.h"
 #include "teson/graph/loops.h"
+#include "teson/graph/parallel_for.h"
 #include "teson/graph/passes.h"
 
 namespace teson::graph {
@@ -26,7 +25,7 @@ class EmbeddingGradient final : public Kernel {
     const std::int64_t count = tokens_.elements();
     // Each thread has columns of its own, so rows are added in their order.
     const std::int64_t grain = std::max<std::int64_t>(64, 32768 / std::max<std::int64_t>(count, 1));
-    at::parallel_for(0, width_, grain, [&](std::int64_t begin, std::int64_t end) {
+    parallel_for(width_, grain, [&](std::int64_t begin, std::int64_t end) {
       for (std::int64_t row = 0; row < count; ++row) {
         const std::int64_t token = tokens[offset_of(row)];
         if (token == padding_) continue;

@@ -76,7 +76,7 @@ class Kernel {
   /// For people: "attention".
   virtual std::string name() const = 0;
   /// `arguments` and `results`: the first element of each value of the node, in the node's order.
-  /// Results never overlap arguments, and begin with arbitrary contents. May use at::parallel_for.
+  /// Results never overlap arguments, and begin with arbitrary contents. May use parallel_for.h.
   virtual void run(std::span<const void* const> arguments, std::span<void* const> results) = 0;
 };
 

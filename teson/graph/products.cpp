@@ -4,12 +4,11 @@
 #include <memory>
 #include <utility>
 
-#include <ATen/Parallel.h>
-
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/own_products.h"
 #include "teson/graph/internal/working_memory.h"
 #include "teson/graph/loops.h"
+#include "teson/graph/parallel_for.h"
 #include "teson/graph/passes.h"
 
 namespace teson::graph {
@@ -69,7 +68,7 @@ class Product final : public Kernel {
         64, thread_work /
                 std::max<std::int64_t>(1, shape_.rows * shape_.columns * shape_.inner / count));
     const std::int64_t units = (count + split_unit - 1) / split_unit;
-    at::parallel_for(0, units, grain / split_unit, [&](std::int64_t first, std::int64_t last) {
+    parallel_for(units, grain / split_unit, [&](std::int64_t first, std::int64_t last) {
       const std::int64_t begin = first * split_unit, end = std::min(count, last * split_unit);
       ProductShape part = shape_;
       (by_rows ? part.rows : part.columns) = end - begin;

@@ -3,11 +3,10 @@
 #include <algorithm>
 #include <utility>
 
-#include <ATen/Parallel.h>
-
 #include "teson/base/check.h"
 #include "teson/graph/internal/round_up.h"
 #include "teson/graph/internal/working_memory.h"
+#include "teson/graph/parallel_for.h"
 
 namespace teson::graph {
 namespace {
@@ -254,8 +253,8 @@ void Region::run(std::span<const void* const> arguments, std::span<void* const> 
   const Pointers pointers{arguments, results};
   const std::int64_t grain =
       std::max<std::int64_t>(1, thread_elements / (plan_.chunk_rows_ * plan_.columns_));
-  at::parallel_for(0, chunk_count_, grain,
-                   [&](std::int64_t begin, std::int64_t end) { run_chunks(begin, end, pointers); });
+  parallel_for(chunk_count_, grain,
+               [&](std::int64_t begin, std::int64_t end) { run_chunks(begin, end, pointers); });
   if (!plan_.sums_.empty()) join_sums(pointers);
 }
 

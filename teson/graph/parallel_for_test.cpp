@@ -1,0 +1,35 @@
+#include "teson/graph/parallel_for.h"
+
+#include <atomic>
+#include <chrono>
+#include <stdexcept>
+#include <thread>
+#include <vector>
+
+#include <ATen/Parallel.h>
+#include <gtest/gtest.h>
+
+namespace teson::graph {
+namespace {
+
+// Each range waits for the other, so one thread alone cannot pass.
+TEST(ParallelFor, runs_ranges_at_the_same_time_and_each_item_once) {
+  at::set_num_threads(2);
+  std::atomic<int> begun = 0;
+  std::vector<int> visits(7);
+  parallel_for(7, 1, [&](std::int64_t begin, std::int64_t end) {
+    const auto deadline = std::chrono::steady_clock::now() + std::chrono::minutes(1);
+    for (++begun; begun < 2 && std::chrono::steady_clock::now() < deadline;)
+      std::this_thread::yield();
+    EXPECT_EQ(begun, 2);
+    for (std::int64_t i = begin; i < end; ++i)
+      ++visits[static_cast<std::size_t>(i)];
+  });
+  EXPECT_EQ(visits, std::vector<int>(7, 1));
+  EXPECT_THROW(parallel_for(2, 1, [](auto, auto) { throw std::runtime_error("in a range"); }),
+               std::runtime_error);
+  at::set_num_threads(1);
+}
+
+}  // namespace
+}  // namespace teson::graph

@@ -4,10 +4,10 @@
 #include <cstddef>
 #include <numbers>
 
-#include <ATen/Parallel.h>
 #include <ATen/ops/empty.h>
 
 #include "teson/base/random.h"
+#include "teson/graph/parallel_for.h"
 
 namespace teson::model {
 namespace {
@@ -42,7 +42,7 @@ void draw_normal(std::span<float> values, std::int64_t first_block, std::uint64_
                  std::uint64_t name_key, double deviation) {
   constexpr auto size = static_cast<std::size_t>(initial_block);
   const std::int64_t blocks = (std::ssize(values) + initial_block - 1) / initial_block;
-  at::parallel_for(0, blocks, 1, [&](std::int64_t first, std::int64_t last) {
+  graph::parallel_for(blocks, 1, [&](std::int64_t first, std::int64_t last) {
     for (std::int64_t index = first; index < last; ++index) {
       const std::span rest = values.subspan(static_cast<std::size_t>(index) * size);
       const std::span block = rest.first(std::min(size, rest.size()));

@@ -36,7 +36,9 @@ class Auditor {
 
   /// Agrees on the last clean audit, which a joiner does not know. `is_last`: see audit_if_due.
   Result<void> begin_epoch(comm::Communicator& column, const Epoch& epoch, bool is_last);
-  /// Audits before the members' first step, at every audit_interval, when a vote asks for it, and after their last step (`is_last`). An audit waits for a second replica, and for the end of an interrupted step.
+  /// Audits before the members' first step, at every audit_interval, when a vote asks for it, and
+  /// after their last step (`is_last`). An audit waits for a second replica, and for the end
+  /// of an interrupted step.
   Result<void> audit_if_due(comm::Communicator& column, const Epoch& epoch, bool is_last);
   /// Whether the epoch could audit steps that no audit has covered yet.
   bool has_unaudited_steps(const Epoch& epoch) const;

@@ -151,8 +151,8 @@ cluster::WorkerChoice fit_to_machine(job::Config config) {
         "warning: the model's size is not known, so check the memory with `teson plan`: {}\n",
         model.error().message);
   }
-  const auto choice = cluster::choose_workers(
-      config, model ? std::optional(std::move(*model)) : std::nullopt, hardware);
+  const auto choice =
+      cluster::choose_workers(config, model ? std::optional(*model) : std::nullopt, hardware);
   fmt::print("for {}: {} of {}{}\n",
              hardware.gpus > 0
                  ? counted(hardware.gpus, "GPU")

@@ -21,6 +21,8 @@ list(APPEND seeds 233536255951653 233536255952126)
 list(APPEND seeds 719300450266)
 # A replacement is placed while another replica is half dead.
 list(APPEND seeds 208445799858395)
+# A drain is accepted while a lost host is still counted.
+list(APPEND seeds 81593977668256)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

@@ -40,10 +40,12 @@ void JobScenario::resize_at_random() {
   }
 }
 
-// Whoever drains the hosts that work gives them back in the end.
+// Whoever drains the hosts that work gives them back in the end. A drain can also leave too few
+// for a replica that spans all hosts, since the job counts a lost one until it misses it.
 void JobScenario::undrain_if_needed() {
   const auto living = cluster_->living();
-  if (broken_hosts_.empty() || !resize_run_ ||
+  const bool are_too_few = config_.cluster.replicas < hosts_ && std::ssize(drained_) > spares_;
+  if ((broken_hosts_.empty() && !are_too_few) || !resize_run_ ||
       std::ranges::find(living, controller_) == living.end())
     return;
   for (const std::string& host : std::exchange(drained_, {}))

@@ -113,8 +113,11 @@ void Controller::on_not_started(std::size_t replica, const Error& error) {
     return give_up(fmt::format("starting replica {} again: {}", replica, error.message));
   }
   // No host has room for it until a lost one comes back, or another joins. The others train on.
-  if (next.stranded != Stranded::no_host)
-    journal_.warning(fmt::format("replica {} waits for another machine", replica));
+  if (next.stranded != Stranded::no_host) {
+    journal_.warning(
+        fmt::format("replica {} waits for another machine{}", replica,
+                    scaling_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`"));
+  }
   tell(replica, ReplicaLifecycle::Scheduled{now() + host_again, next.action, Stranded::no_host});
   if (stop_requested_) end_if_nobody_lives();
 }

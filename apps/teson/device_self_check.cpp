@@ -10,6 +10,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/choose_device.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/worker_program.h"
@@ -97,9 +98,7 @@ Result<void> check_devices() {
   TESON_TRY(const std::string devices, ask_worker({"devices"}));
   fmt::print("teson {}\n{}\n\n", TESON_VERSION, devices);
   std::fflush(stdout);
-  unsigned gpus = 0;
-  while (devices.find(fmt::format("GPU {}: ", gpus)) != std::string::npos)
-    ++gpus;
+  const auto gpus = static_cast<unsigned>(cluster::count_gpus(devices));
   if (gpus == 0) return fail(ErrorKind::invalid, "there is no GPU to test; see docs/gpu.md");
   const unsigned ranks = std::bit_floor(std::clamp(gpus, 2U, check_ranks_max));
 

@@ -117,8 +117,7 @@ std::string job_text(const InitArguments& arguments, const cluster::WorkerChoice
 cluster::Hardware find_hardware(job::Config& config) {
   cluster::Hardware hardware{.cores = job::usable_cores(), .memory_bytes = job::usable_memory()};
   const std::string gpus = cluster::choose_device(config, /*over_hosts=*/false).value_or("");
-  while (gpus.find(fmt::format("GPU {}: ", hardware.gpus)) != std::string::npos)
-    ++hardware.gpus;
+  hardware.gpus = cluster::count_gpus(gpus);
   const auto smallest_known =
       std::ranges::min(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);
   hardware.gpu_bytes =

@@ -117,4 +117,11 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
     train.engine = before && before->train.engine.value_or(eager) == eager ? eager : graph;
 }
 
+int count_gpus(const std::string& devices) {
+  int gpus = 0;
+  while (devices.find(fmt::format("GPU {}: ", gpus)) != std::string::npos)
+    ++gpus;
+  return gpus;
+}
+
 }  // namespace teson::cluster

@@ -29,4 +29,7 @@ Result<std::string> choose_device(job::Config& config, bool over_hosts);
 /// unset as long as train.device is "auto".
 void choose_engine(job::Config& config, const std::optional<job::Config>& before);
 
+/// The number of GPUs in what `teson-worker devices` prints.
+int count_gpus(const std::string& devices);
+
 }  // namespace teson::cluster

@@ -90,12 +90,9 @@ WorkerChoice choose_workers(const job::Config& config, const std::optional<plan:
   const auto load = [&](const WorkerChoice& choice) {
     return memory_load(tried, choice, *model, hardware);
   };
-  // A run that is short of memory gives these up by itself, in this order.
-  using enum job::Recompute;
-  for (const auto& [recompute, interval] :
-       {std::pair(selective, "auto"), std::pair(full, "auto"), std::pair(full, "off")}) {
+  // A run that is short of memory turns to full activation checkpointing by itself.
+  for (const auto recompute : {job::Recompute::selective, job::Recompute::full}) {
     tried.train.recompute = recompute;
-    tried.checkpoint.interval = interval;
     for (const WorkerChoice& choice : choices)
       if (load(choice) <= 1) return choice;
   }

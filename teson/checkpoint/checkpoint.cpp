@@ -88,6 +88,7 @@ Result<Manifest> plan(const Meta& meta, std::span<const Section> sections,
       sizes.push_back(of_rank.at(number).bytes);
     manifest.sections.push_back(plan_section(sections[number].name, sizes, options.shard_bytes));
     manifest.sections.back().pieces = order_of(parts, number);
+    manifest.sections.back().blocked = sections[number].blocked;
   }
   TESON_TRY_VOID(validate(manifest));
   return manifest;
@@ -300,6 +301,24 @@ Result<void> read_stored(const fs::path& folder, const Manifest& manifest,
   return {};
 }
 
+Result<void> read_pieces(const fs::path& folder, const Manifest& manifest,
+                         const ManifestSection& section, std::uint64_t offset,
+                         std::span<std::byte> into) {
+  if (section.pieces.empty()) return read_stored(folder, manifest, section, offset, into);
+  std::uint64_t stored = 0;
+  for (const Piece& piece : section.pieces) {
+    const std::uint64_t end = piece.offset + piece.bytes;
+    const std::uint64_t first = std::clamp(offset, piece.offset, end);
+    const std::uint64_t last = std::clamp(offset + into.size(), piece.offset, end);
+    if (first < last) {
+      TESON_TRY_VOID(read_stored(folder, manifest, section, stored + first - piece.offset,
+                                 into.subspan(first - offset, last - first)));
+    }
+    stored += piece.bytes;
+  }
+  return {};
+}
+
 Failure all_damaged(const fs::path& root, const std::vector<Skipped>& skipped) {
   const auto& newest = skipped.front();
   return fail(
@@ -406,19 +425,10 @@ Result<void> Reader::read(std::string_view name, std::uint64_t offset,
                 fmt::format("'{}': section '{}' has {} bytes, {}+{} were asked for", path_.string(),
                             name, section->bytes, offset, into.size()));
   }
-  if (section->pieces.empty()) return read_stored(path_, *manifest_, *section, offset, into);
-  std::uint64_t stored = 0;
-  for (const Piece& piece : section->pieces) {
-    const std::uint64_t end = piece.offset + piece.bytes;
-    const std::uint64_t first = std::clamp(offset, piece.offset, end);
-    const std::uint64_t last = std::clamp(offset + into.size(), piece.offset, end);
-    if (first < last) {
-      TESON_TRY_VOID(read_stored(path_, *manifest_, *section, stored + first - piece.offset,
-                                 into.subspan(first - offset, last - first)));
-    }
-    stored += piece.bytes;
-  }
-  return {};
+  return read_unblocked(section->blocked, offset, into,
+                        [&](std::uint64_t first, std::span<std::byte> part) {
+                          return read_pieces(path_, *manifest_, *section, first, part);
+                        });
 }
 
 Result<void> Reader::read_floats(std::string_view section, std::span<float> into) const {

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/checkpoint/blocked_matrix.h"
 #include "teson/checkpoint/disk.h"
 #include "teson/checkpoint/meta.h"
 #include "teson/checkpoint/source.h"
@@ -30,6 +31,8 @@ struct Section {
   std::vector<Piece> pieces = {};
   /// If set, it takes the place of `bytes`.
   std::optional<Source> source = {};
+  /// `pieces` are ranges of the array with these in blocks. All writers give the same.
+  std::vector<BlockedMatrix> blocked = {};
 
   std::uint64_t size() const { return source ? source->bytes : bytes.size(); }
 };

@@ -17,7 +17,7 @@ using Json = nlohmann::json;
 using OrderedJson = nlohmann::ordered_json;
 
 // Who knows the first one alone would take sections in pieces for arrays in their order.
-constexpr std::uint32_t format_version = 1, format_with_pieces = 2;
+constexpr std::uint32_t format_version = 1, format_with_pieces = 2, format_with_blocks = 3;
 constexpr std::string_view prefix = R"({"checkpoint":)";
 constexpr std::string_view middle = R"(,"checksum":")";
 constexpr std::string_view suffix = "\"}\n";
@@ -92,6 +92,27 @@ Meta decode_meta(const Json& json, JsonFields& manifest) {
   return meta;
 }
 
+std::vector<BlockedMatrix> decode_blocked(JsonFields& section, std::size_t index) {
+  std::vector<BlockedMatrix> matrices;
+  for (const Json& item : section.list("blocked", parameters_max)) {
+    JsonFields fields(item, section,
+                      fmt::format("sections[{}].blocked[{}].", index, matrices.size()));
+    matrices.push_back({fields.whole<std::uint64_t>("offset"), fields.whole<std::uint64_t>("rows"),
+                        fields.whole<std::uint64_t>("blocks"),
+                        fields.whole<std::uint64_t>("bytes")});
+  }
+  return matrices;
+}
+
+std::uint32_t format_of(const Manifest& manifest) {
+  std::uint32_t format = format_version;
+  for (const ManifestSection& section : manifest.sections) {
+    if (!section.blocked.empty()) return format_with_blocks;
+    if (!section.pieces.empty()) format = format_with_pieces;
+  }
+  return format;
+}
+
 ManifestSection decode_section(const Json& json, std::size_t index, JsonFields& manifest) {
   JsonFields fields(json, manifest, fmt::format("sections[{}].", index));
   ManifestSection section{
@@ -109,6 +130,7 @@ ManifestSection decode_section(const Json& json, std::size_t index, JsonFields& 
                               .checksum = file.hash("checksum")});
     ++number;
   }
+  if (fields.is_set("blocked")) section.blocked = decode_blocked(fields, index);
   if (!fields.is_set("pieces")) return section;
   for (const Json& item : fields.list("pieces", pieces_per_section_max)) {
     JsonFields piece(item, fields,
@@ -151,6 +173,9 @@ Result<void> validate_section(const ManifestSection& section) {
                            section.name, section.shards.size(), shards_per_section_max));
   }
   TESON_TRY_VOID(validate_tiles(section, section.shards, "file"));
+  if (!lie_within(section.blocked, section.bytes))
+    return bad(
+        fmt::format("section '{}': its blocked matrices overlap or exceed it", section.name));
   if (section.pieces.empty()) return {};
   if (section.pieces.size() > pieces_per_section_max) {
     return bad(
@@ -264,10 +289,12 @@ Result<std::string> encode_manifest(const Manifest& manifest) {
         {{"name", section.name}, {"bytes", section.bytes}, {"files", std::move(files)}});
     for (const Piece& piece : section.pieces)
       sections.back()["pieces"].push_back({{"offset", piece.offset}, {"bytes", piece.bytes}});
+    for (const auto& [offset, rows, blocks, bytes] : section.blocked) {
+      sections.back()["blocked"].push_back(
+          {{"offset", offset}, {"rows", rows}, {"blocks", blocks}, {"bytes", bytes}});
+    }
   }
-  const bool has_pieces = std::ranges::any_of(
-      manifest.sections, [](const auto& section) { return !section.pieces.empty(); });
-  const OrderedJson body = {{"format", has_pieces ? format_with_pieces : format_version},
+  const OrderedJson body = {{"format", format_of(manifest)},
                             {"block_bytes", manifest.block_bytes},
                             {"meta", encode_meta(manifest.meta)},
                             {"sections", std::move(sections)}};
@@ -306,9 +333,9 @@ Result<Manifest> decode_manifest_body(std::string_view json) {
   if (body.is_discarded()) return bad("not JSON");
   JsonFields fields(body);
   const auto format = fields.whole<std::uint32_t>("format");
-  if (fields.check() && format != format_version && format != format_with_pieces)
-    return bad(fmt::format("format {}, this program reads {} and {}", format, format_version,
-                           format_with_pieces));
+  if (fields.check() && (format < format_version || format > format_with_blocks))
+    return bad(fmt::format("format {}, this program reads {} to {}", format, format_version,
+                           format_with_blocks));
   Manifest manifest;
   manifest.block_bytes = fields.whole<std::uint32_t>("block_bytes");
   manifest.meta = decode_meta(fields.object("meta"), fields);

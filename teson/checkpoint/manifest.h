@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/checkpoint/blocked_matrix.h"
 #include "teson/checkpoint/meta.h"
 #include "teson/checkpoint/shard_file.h"
 
@@ -32,6 +33,7 @@ struct ManifestSection {
   std::vector<ManifestShard> shards;
   /// Which pieces of the array follow each other in the files. None: these are as the array is.
   std::vector<Piece> pieces = {};
+  std::vector<BlockedMatrix> blocked = {};  ///< see Section
   bool operator==(const ManifestSection&) const = default;
 };
 

@@ -21,4 +21,8 @@ def newest(folder):
     for piece in section.get("pieces", [{"offset": 0, "bytes": len(stored)}]):
         weights[piece["offset"]:piece["offset"] + piece["bytes"]] = stored[at:at + piece["bytes"]]
         at += piece["bytes"]
+    for matrix in section.get("blocked", []):
+        first, rows, blocks, size = (matrix[key] for key in ("offset", "rows", "blocks", "bytes"))
+        starts = [first + (block * rows + row) * size for row in range(rows) for block in range(blocks)]
+        weights[first:first + rows * blocks * size] = b"".join(weights[start:start + size] for start in starts)
     return body["meta"], bytes(weights)

@@ -52,6 +52,9 @@ struct ProcOptions {
   /// If it is larger than the shape's first dimension, the mesh gets this size there. The further
   /// ranks are vacant: they have no process until ProcMesh::replace starts one.
   std::size_t rows_max = 0;
+  /// For HostMesh::spread_procs: so many neighbouring ranks stay on one host even if their row
+  /// does not. It divides the ranks of a row.
+  std::size_t ranks_together = 1;
 };
 
 /// The end of one process of a mesh.

@@ -183,7 +183,9 @@ Result<ProcMesh> HostMesh::spread_procs(const Shape& shape, ProcOptions options)
   TESON_TRY_VOID(shape.validate());
   detail::Placement placement{.hosts = selected(), .keeps_room = true};
   const std::size_t rows = shape.dimensions.front().size;
-  if (rows >= size()) placement.together = shape.ranks() / rows;
+  if (options.ranks_together == 0 || shape.ranks() / rows % options.ranks_together != 0)
+    return fail(ErrorKind::invalid, "ranks_together must divide the ranks of a row");
+  placement.together = rows >= size() ? shape.ranks() / rows : options.ranks_together;
   return detail::MeshState::make(*system_->runtime_, shape, std::move(options),
                                  std::move(placement));
 }

@@ -1,4 +1,4 @@
-teson_folder(graph TORCH DEPENDS teson_base teson_profile teson::torch ${CMAKE_DL_LIBS})
+teson_folder(graph TORCH PARTS parallel DEPENDS teson_base teson_profile teson::torch ${CMAKE_DL_LIBS})
 # The inner loops of our own kernels, once for each instruction set; loops.cpp chooses at run time.
 set(loops -O3 -ffp-contract=fast -fno-math-errno)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
@@ -9,4 +9,5 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
       "${loops};-mavx512f;-mavx512bw;-mavx512dq;-mavx512vl;-mfma;-mprfchw;-mamx-tile;-mamx-bf16")
 endif()
 teson_unity_group(second chunk_loss.cpp attention.cpp chunk_loss_test.cpp attention_test.cpp)
+teson_unity_group(parallel parallel/*.cpp)
 teson_unity_group(third bf16_products_test.cpp)

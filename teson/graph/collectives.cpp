@@ -100,7 +100,7 @@ class CollectiveSchedule {
     if (slot) return false;
     slot = make_slot(bucket, sharding_.transient_gradients, at::kFloat);
     if (slot->value == no_value) return true;
-    while (scattering_.size() > 1 && elements(scattering_) > window_)
+    while (scattering_.size() > 1 && plan::exceeds_window(elements(scattering_), window_))
       await(Kind::wait_reduce_scatter, scattering_);
     add(Kind::zero_gradient, *slot);
     return true;

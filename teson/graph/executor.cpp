@@ -109,8 +109,11 @@ class Executor::Impl {
         if (call.allocates) keep_results(graph_.nodes[call.node]);
       } else if (const auto& collective = graph_.nodes[call.node].collective) {
         bind_slot(*collective, call.in_slot);
+      } else if (const Node& node = graph_.nodes[call.node]; node.kernel) {
+        run_kernel(node);
       } else {
-        run_kernel(graph_.nodes[call.node]);
+        TESON_TRY_VOID(options_.communicate(node, tensor(node.arguments[0].values[0]),
+                                            tensor(node.results[0])));
       }
       scope.end();
       if (observer) TESON_TRY_VOID(observer(graph_.nodes[call.node]));
@@ -119,6 +122,12 @@ class Executor::Impl {
     }
     stack_.clear();
     return tensors_[size(graph_.outputs.front().value)];
+  }
+
+  void bind_saved(std::span<std::byte> memory) {
+    saved_ = memory;
+    for (const std::size_t i : saved_storages_)
+      point(i, memory.data() + graph_.storages[i].position);
   }
 
   const Graph& graph() const { return graph_; }
@@ -163,6 +172,7 @@ class Executor::Impl {
       }
       storages_.push_back(empty_storage(size(storage.bytes), options_.device));
       if (storage.place == Place::parameter || storage.place == Place::gradient) flat_.push_back(i);
+      if (storage.place == Place::saved) saved_storages_.push_back(i);
       if (plan_.offsets[i] >= 0) {
         point(i, memory_.get() + plan_.offsets[i]);
       } else if (storage.place == Place::input) {
@@ -299,11 +309,16 @@ class Executor::Impl {
       if (tensor.sizes() != at::IntArrayRef(value.sizes) || tensor.scalar_type() != value.dtype)
         throw std::runtime_error(fmt::format("returned {}, expected {}",
                                              to_string(geometry_of(tensor)), to_string(value)));
+      if (graph_.storage_of(result).place == Place::saved) {
+        tensors_[size(result)].copy_(tensor);
+        return;
+      }
       // It may have given back an argument, whose memory is another's soon.
       const auto* const data = static_cast<const std::byte*>(tensor.storage().data());
       const auto frozen = options_.frozen;
       const bool ours = (data >= memory_.get() && data < memory_.get() + plan_.bytes) ||
                         (data >= weights_ && data < weights_ + weight_bytes_) ||
+                        (data >= saved_.data() && data < saved_.data() + saved_.size()) ||
                         (data >= frozen.data() && data < frozen.data() + frozen.size());
       if (ours || !has_layout(tensor, value)) {
         at::Tensor copy = at::empty_strided(value.sizes, value.strides, tensor.options());
@@ -357,6 +372,8 @@ class Executor::Impl {
   std::vector<at::Tensor> tensors_;     // by value
   std::vector<at::Tensor> kept_;        // libtorch's own results, by storage
   std::vector<std::size_t> flat_;       // the storages of parameters and gradients
+  std::vector<std::size_t> saved_storages_;
+  std::span<std::byte> saved_;
   c10::Storage host_input_;
   at::Tensor device_input_;  // undefined on a CPU
   float* gradient_ = nullptr;
@@ -402,6 +419,10 @@ Result<at::Tensor> Executor::enqueue(const void* input, float* gradient, const O
                 fmt::format("{} of {}: {}", node.name(),
                             node.module.empty() ? "the model" : node.module, first_line(error)));
   }
+}
+
+void Executor::bind_saved(std::span<std::byte> memory) {
+  impl_->bind_saved(memory);
 }
 
 const Graph& Executor::graph() const {

@@ -26,6 +26,9 @@ struct ExecutorOptions {
   /// If not empty, the parameters from byte `frozen_position` on lie in this array of their own.
   std::span<const std::byte> frozen;
   std::int64_t frozen_position = 0;
+  /// Carries out a mesh::all_gather or mesh::all_to_all (parallel/mesh_operators.h).
+  std::function<Result<void>(const Node& node, const at::Tensor& input, const at::Tensor& result)>
+      communicate{};
 };
 
 /// Runs a graph again and again, in memory that is planned once: almost no call allocates. Views
@@ -47,6 +50,9 @@ class Executor {
   Result<float> run(const void* input, float* gradient, const Observer& observer = {});
   /// The same without waiting for the device. The loss is valid until the next run.
   Result<at::Tensor> enqueue(const void* input, float* gradient, const Observer& observer);
+
+  /// Where the storages of Place::saved lie in the following runs.
+  void bind_saved(std::span<std::byte> memory);
 
   const Graph& graph() const;
   /// A value of the node that an Observer is called for.

@@ -8,6 +8,7 @@
 
 #include "teson/base/check.h"
 #include "teson/graph/internal/index.h"
+#include "teson/graph/parallel/mesh_operators.h"
 
 namespace teson::graph {
 namespace {
@@ -32,7 +33,7 @@ std::vector<std::vector<std::size_t>> needs(const Graph& graph) {
       const auto [last, first] = last_adder.try_emplace(graph.at(gradient).storage, here);
       if (!first) need(std::exchange(last->second, here));
     }
-    if (node.random) need(std::exchange(last_random, here));
+    if (node.random || communicates(node)) need(std::exchange(last_random, here));
   }
   return before;
 }

@@ -29,13 +29,14 @@ enum class Place : std::uint8_t {
   parameter,  ///< a view of the weights
   gradient,   ///< of a parameter: a view of the lane's buffer, to which nodes add
   constant,   ///< a tensor that the capture met, such as rotary tables
+  saved,      ///< a microbatch's own, in a pipeline stage: it outlives the run
 };
 
 /// Memory that one or several values are views of.
 struct Storage {
   Place place = Place::plan;
   std::int64_t bytes = 0;
-  std::int64_t position = 0;  ///< of a parameter or gradient: bytes from the flat array's start
+  std::int64_t position = 0;  ///< bytes from the start of the flat array, or of saved memory
   std::string name;           ///< of an input, parameter or gradient
   at::Tensor constant;        ///< of a constant: the tensor itself, kept alive by this
 };

@@ -172,11 +172,13 @@ class LightWork {
  private:
   using Sources = std::vector<ValueId>;
 
-  static bool is_light(const Node& node) {
+  bool is_light(const Node& node) const {
     if (!node.op || node.random || !node.adds_to.empty() || node.results.size() != 1 ||
         node.results[0] == no_value)
       return false;
     const std::string_view name = node.op->operator_name().name;
+    // Sequence parallelism saves memory only if the gathered matrix is not kept.
+    if (name == "mesh::all_gather") return graph_.at(node.arguments[0].values[0]).sizes.size() > 1;
     return node.op->hasTag(at::Tag::pointwise) || name == "aten::_to_copy" || name == "aten::roll";
   }
 

@@ -69,8 +69,9 @@ class Verifier {
     for (const ValueId result : node.results) {
       if (result == no_value) continue;
       if (!known(result)) return "an unknown result";
-      const bool outside = graph_.storage_of(result).place != Place::plan;
-      if (outside && !view) return "it writes to memory outside the plan";
+      const Place place = graph_.storage_of(result).place;
+      const bool outside = place != Place::plan;
+      if (outside && !view && place != Place::saved) return "it writes to memory outside the plan";
       if (!outside && made_[static_cast<std::size_t>(result)]) return "a result is made twice";
       made_[static_cast<std::size_t>(result)] = true;
     }

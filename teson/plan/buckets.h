@@ -33,6 +33,12 @@ inline std::int64_t prefetch_window(const std::vector<std::int64_t>& cuts,
   return prefetch.value_or(largest);
 }
 
+/// Whether a device must wait for reduce-scatters of so many parameters before it starts another
+/// gradient. A norm beside the largest bucket is too small to be worth that wait.
+inline bool exceeds_window(std::int64_t parameters, std::int64_t window) {
+  return parameters > window + window / 64;
+}
+
 /// Makes buckets out of a model's modules. Module i has the parameters from modules[i] up to
 /// modules[i + 1], and its parts begin at some of `parts`. Modules are merged while they fit `cap`
 /// parameters. A larger one is split between its parts, which are merged likewise.

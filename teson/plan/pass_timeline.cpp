@@ -4,6 +4,8 @@
 #include <cstddef>
 #include <deque>
 
+#include "teson/plan/buckets.h"
+
 namespace teson::plan {
 namespace {
 
@@ -142,7 +144,8 @@ class PassReplay {
 
   // A device makes room before a gradient is allocated, and a host before it is sent.
   void open_gradients(std::int64_t parameters) {
-    while (pass_.on_device && leaving_.size() > 1 && leaving_parameters_ > pass_.window)
+    while (pass_.on_device && leaving_.size() > 1 &&
+           exceeds_window(leaving_parameters_, pass_.window))
       finish_scatter();
     gradients_ += parameters;
     result_.gradients = std::max(result_.gradients, gradients_);

@@ -6,13 +6,14 @@
 #include "teson/graph/calls.h"
 #include "teson/graph/internal/functional.h"
 #include "teson/graph/internal/index.h"
+#include "teson/graph/parallel/mesh_operators.h"
 
 namespace teson::graph {
 namespace {
 
 PlannedCall plan_call(const Node& node, std::size_t place) {
   PlannedCall call{.node = place};
-  if (!node.op) return call;
+  if (!node.op || communicates(node)) return call;
   if (!node.adds_to.empty()) {
     call.op = node.op;
   } else if (copied_argument(node)) {

@@ -6,7 +6,7 @@ CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAK
 SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
 # Many tests mostly wait, so one more runs than there are cores.
 RUN_TESTS = tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
-.PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-ddp soak fuzz clean
+.PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -71,6 +71,10 @@ bench-training: build ## runs the benchmark of training beside PyTorch, eager an
 bench-fsdp: build ## trains sharded beside DDP, FSDP2 and SimpleFSDP, and compares bucket settings (PARTS=fsdp or buckets)
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) $(addprefix bench_,$(or $(PARTS),fsdp buckets))
+
+bench-parallel: build ## trains with tensor and pipeline parallelism, beside PyTorch's
+	@tools/setup --test-tools
+	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_parallel
 
 bench-ddp: build ## trains a Hugging Face Llama on two replicas at 1 Gbit/s, beside DDP
 	@tools/setup --test-tools

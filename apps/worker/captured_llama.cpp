@@ -9,14 +9,14 @@
 
 namespace teson::apps {
 
-Result<CapturedLlama> capture_llama(const job::Config& config, graph::Target target,
-                                    bool training) {
+Result<engine::CapturedModel> capture_llama(const job::Config& config, graph::Target target,
+                                            bool training) {
   TESON_TRY(const auto shape, job::model_shape(config));
   TESON_TRY(const auto model,
             model::LanguageModel::create(
                 shape, {.has_values = false, .for_gpu = target == graph::Target::gpu}));
   const bool bf16 = config.train.compute == job::Compute::bf16;
-  TESON_TRY(const auto parameters,
+  TESON_TRY(auto parameters,
             engine::FlatParameters::create(model->parameters(), bf16 ? at::kBFloat16 : at::kFloat,
                                            /*draw=*/[](auto...) {}));
   std::vector<std::int64_t> sizes{config.batch.sequences, config.batch.sequence_length + 1};
@@ -25,7 +25,7 @@ Result<CapturedLlama> capture_llama(const job::Config& config, graph::Target tar
   TESON_TRY(auto graph,
             graph::capture(parameters->captured(), at::empty(sizes, at::kLong), loss, training));
   graph.target = target;
-  return CapturedLlama{std::move(graph), parameters->layout()};
+  return engine::CapturedModel{std::move(graph), std::move(parameters), plan::llama_tensor_plan()};
 }
 
 }  // namespace teson::apps

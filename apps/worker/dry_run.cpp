@@ -1,5 +1,6 @@
 #include "apps/worker/dry_run.h"
 
+#include <algorithm>
 #include <filesystem>
 #include <set>
 #include <tuple>
@@ -13,6 +14,7 @@
 #include "teson/engine/device/device_graph.h"
 #include "teson/engine/exported/exported_engine.h"
 #include "teson/engine/graph_engine.h"
+#include "teson/engine/parallel/model_split.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/model/flash_attention.h"
@@ -20,28 +22,27 @@
 namespace teson::apps {
 namespace {
 
-std::int64_t pass_bytes(graph::Graph graph, const std::optional<graph::Sharding>& sharding) {
-  if (sharding) graph::insert_collectives(graph, *sharding);
-  return graph::dry_run(graph).bytes();
+Result<engine::CapturedModel> capture_pass(const job::Config& config, const std::string& folder,
+                                           bool training) {
+  if (folder.empty()) return capture_llama(config, graph::Target::gpu, training);
+  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
+  return engine::capture_exported(config, folder, on_gpu ? graph::Target::gpu : graph::Target::cpu,
+                                  training);
 }
 
-struct DryRunPass {
-  graph::Graph graph;
-  train::FlatLayout layout, frozen;
-};
-
-Result<DryRunPass> capture_pass(const job::Config& config, const std::string& folder,
-                                bool training) {
-  if (folder.empty()) {
-    TESON_TRY(auto llama, capture_llama(config, graph::Target::gpu, training));
-    return DryRunPass{std::move(llama.graph), std::move(llama.layout), {}};
-  }
-  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
-  TESON_TRY(auto exported,
-            engine::capture_exported(config, folder,
-                                     on_gpu ? graph::Target::gpu : graph::Target::cpu, training));
-  return DryRunPass{std::move(exported.graph), exported.parameters->layout(),
-                    exported.parameters->frozen_layout()};
+// The two halves of a stage share an arena if the backward one's is large enough.
+std::int64_t stage_bytes(graph::StageGraphs rank, int in_flight,
+                         const std::optional<graph::Sharding>& sharding) {
+  const auto run = [&](graph::Graph& graph) {
+    if (sharding) graph::insert_collectives(graph, *sharding);
+    return graph::dry_run(graph);
+  };
+  const graph::DryRun backward = run(rank.backward);
+  const graph::DryRun forward = rank.forward ? run(*rank.forward) : graph::DryRun();
+  return backward.arena_bytes +
+         (forward.arena_bytes > backward.arena_bytes ? forward.arena_bytes : 0) +
+         std::max(forward.allocated_bytes, backward.allocated_bytes) + forward.constant_bytes +
+         backward.constant_bytes + in_flight * rank.transfers.saved_bytes;
 }
 
 // Only a GPU's evaluator is planned. A Python model may have nothing to evaluate.
@@ -52,26 +53,53 @@ Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::stri
     return 0;
   TESON_TRY(auto forward, capture_pass(config, folder, /*training=*/false));
   TESON_TRY_VOID(graph::run_passes(forward.graph));
-  return pass_bytes(std::move(forward.graph), engine::streaming_of(forward.layout, forward.frozen));
+  const engine::FlatParameters& parameters = *forward.parameters;
+  graph::insert_collectives(forward.graph,
+                            engine::streaming_of(parameters.layout(), parameters.frozen_layout()));
+  return graph::dry_run(forward.graph).bytes();
+}
+
+// Notes the most that any stage needs. The graph is the same for any number of shards above one.
+void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
+                const engine::FlatParameters& parameters, nlohmann::json& found) {
+  const int in_flight =
+      std::min(config.cluster.pipeline_parallel - stage, config.batch.microbatches);
+  config.cluster.context_parallel = 1;
+  for (const auto& [name, share, shards] :
+       {std::tuple("local", job::Share::update, 1), std::tuple("resident", job::Share::update, 2),
+        std::tuple("sharded", job::Share::weights, 2)}) {
+    config.cluster.share = share;
+    config.cluster.shards = shards;
+    const auto sharding =
+        engine::sharding_of(config, parameters.layout(), parameters.frozen_layout());
+    const std::int64_t before = found.contains(name) ? found[name].get<std::int64_t>() : 0;
+    found[name] = std::max(before, stage_bytes(graphs, in_flight, sharding));
+  }
 }
 
 Result<void> print_dry_run(const std::string& config_text, const std::string& folder) {
   TESON_TRY(auto config, job::parse_config(config_text, "the configuration"));
-  TESON_TRY(const auto training, capture_pass(config, folder, /*training=*/true));
+  TESON_TRY(auto model, capture_pass(config, folder, /*training=*/true));
+  std::optional<engine::ModelSplit> split;
+  if (config.cluster.workers_per_lane() > 1) {
+    TESON_TRY(split, engine::ModelSplit::create(config, model.tensor_plan, *model.parameters,
+                                                graph::key_value_heads(model.graph)));
+    TESON_TRY(model.graph, split->split_layers(std::move(model.graph), 0, 0));
+  }
   nlohmann::json found;
   for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
     config.train.recompute = recompute;
-    graph::Graph graph = training.graph;
-    TESON_TRY_VOID(graph::run_passes(graph, engine::passes_left_out(config.train)));
-    // The graph is the same for any number of shards above one.
-    for (const auto& [name, share, shards] :
-         {std::tuple("local", job::Share::update, 1), std::tuple("resident", job::Share::update, 2),
-          std::tuple("sharded", job::Share::weights, 2)}) {
-      job::Config mesh = config;
-      mesh.cluster.share = share;
-      mesh.cluster.shards = shards;
-      found[std::string(job::to_string(recompute))][name] =
-          pass_bytes(graph, engine::sharding_of(mesh, training.layout, training.frozen));
+    const std::vector<std::string> without = engine::passes_left_out(config.train);
+    nlohmann::json& bytes = found[std::string(job::to_string(recompute))];
+    if (!split) {
+      graph::StageGraphs whole{.backward = model.graph};
+      TESON_TRY_VOID(graph::run_passes(whole.backward, without));
+      note_stage(config, 0, whole, *model.parameters, bytes);
+    }
+    for (int stage = 0; split && stage < config.cluster.pipeline_parallel; ++stage) {
+      TESON_TRY(const auto own, split->parameters(stage, 0));
+      TESON_TRY(const auto graphs, split->compile_stage(model.graph, stage, *own, without));
+      note_stage(config, stage, graphs, *own, bytes);
     }
   }
   TESON_TRY(found["evaluation"], evaluation_bytes(config, folder));

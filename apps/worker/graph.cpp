@@ -13,6 +13,7 @@
 #include "teson/base/error.h"
 #include "teson/engine/device/device_graph.h"
 #include "teson/engine/graph_engine.h"
+#include "teson/engine/parallel/model_split.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/job/config.h"
@@ -40,6 +41,13 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
   TESON_TRY(auto captured,
             capture_llama(config, on_gpu ? graph::Target::gpu : graph::Target::cpu, true));
   graph::Graph& graph = captured.graph;
+  // It shows the first rank's part of the layers of all stages.
+  config.cluster.pipeline_parallel = 1;
+  if (config.cluster.workers_per_lane() > 1) {
+    TESON_TRY(const auto split,
+              engine::ModelSplit::create(config, captured.tensor_plan, *captured.parameters));
+    TESON_TRY(graph, split.split_layers(std::move(graph), 0, 0));
+  }
   const std::int64_t rows = config.batch.sequences, length = config.batch.sequence_length;
   const std::string before = graph::to_string(graph, module);
   if (before.empty())
@@ -54,7 +62,7 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
     fmt::print("After the pass {} ({:.1f} ms): {} calls.\n", report.name, report.milliseconds,
                report.nodes);
   }
-  const auto sharding = engine::sharding_of(config, captured.layout);
+  const auto sharding = engine::sharding_of(config, captured.parameters->layout());
   if (on_gpu && sharding) graph::insert_collectives(graph, *sharding);
   fmt::print("Planned memory: {:.1f} MB.\n\n{}",
              1e-6 * static_cast<double>(graph::dry_run(graph).arena_bytes),

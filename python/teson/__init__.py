@@ -55,6 +55,9 @@ def train(
     rewind: int | str | None = None,
     debug: bool = False,
     profile: bool | range = False,
+    tensor_parallel: int | None = None,
+    context_parallel: int | None = None,
+    pipeline_parallel: int | None = None,
 ) -> dict[str, Any]:
     """Trains a model in worker processes, and returns the run's summary.json as a dictionary.
 
@@ -81,6 +84,8 @@ def train(
         sequence_length: Tokens per sample.
         learning_rate: The schedule's peak.
         shards: Workers over which parameters, gradients and optimizer state are sharded (FSDP).
+        tensor_parallel, context_parallel, pipeline_parallel: Workers that split each layer, each
+            sequence, or the list of blocks. A replica has their product times `shards`.
         replicas: Data-parallel copies of these; a failed one recovers from the others.
         nodes, hosts: As `teson train --nodes` and `--hosts`.
         run_dir: The run's folder. An earlier run in it is resumed, or with `start_anew` moved aside.
@@ -108,6 +113,9 @@ def train(
         "batch.sequence_length": sequence_length,
         "optimizer.learning_rate": learning_rate,
         "cluster.shards": shards,
+        "cluster.tensor_parallel": tensor_parallel,
+        "cluster.context_parallel": context_parallel,
+        "cluster.pipeline_parallel": pipeline_parallel,
         "cluster.replicas": replicas,
     }
     keys = {"model.python": sys.executable, **keywords.merge(given, settings or {})}

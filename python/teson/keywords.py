@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import math
 import os
 import pathlib
 import re
@@ -39,12 +40,13 @@ def merge(given: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, An
     for key in keys:
         if settings.get(key, keys[key]) != keys[key]:
             raise ValueError(f"{key} is set by a keyword and in settings; leave one out")
-    if not isinstance(keys.get("cluster.shards", 1), int):
-        raise TypeError(f"shards: expected an int, found {keys['cluster.shards']!r}")
+    for name in ("shards", "tensor_parallel", "context_parallel", "pipeline_parallel"):
+        if not isinstance(degree := keys.get(f"cluster.{name}", 1), int):
+            raise TypeError(f"{name}: expected an int, found {degree!r}")
     implied = {}
     if "model.module" in keys:
         implied["train.route"] = "auto"
-    if keys.get("cluster.shards", 1) > 1:
+    if keys.get("cluster.shards", 1) * keys.get("cluster.context_parallel", 1) > 1:
         implied["cluster.share"] = "weights"
     return {**implied, **settings, **keys}
 
@@ -116,9 +118,12 @@ def profile_flags(profile: object, debug: bool) -> list[str]:
 def defaults_without_file(keys: Mapping[str, Any], nodes: int) -> dict[str, Any]:
     """What a call without a TOML file means where it says nothing."""
     script = getattr(sys.modules["__main__"], "__file__", None) or ""
+    # Tensor-parallel ranks share a node.
+    spread = ("cluster.shards", "cluster.context_parallel", "cluster.pipeline_parallel")
+    nodes_per_replica = math.prod(keys.get(key, 1) for key in spread)
     defaults: dict[str, Any] = {
         "run.name": pathlib.Path(script).stem if os.path.isfile(script) else "run",
-        "cluster.replicas": max(1, -(-nodes // max(1, keys.get("cluster.shards", 1)))),
+        "cluster.replicas": max(1, -(-nodes // max(1, nodes_per_replica))),
     }
     if keys.get("data.dataset") or keys.get("data.function"):
         defaults["batch.sequence_length"] = 1  # so that tokens count samples

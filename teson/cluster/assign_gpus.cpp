@@ -17,24 +17,34 @@ Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request) {
   auto& cluster = config.cluster;
   const int nodes = request.nodes;
   const int gpus = nodes * request.gpus_per_node;
+  const int workers = cluster.workers_per_replica();
+  const bool is_split = cluster.workers_per_lane() > 1;
   if (!request.keeps_replicas) {
-    if (gpus % cluster.shards != 0) {
-      return fail(ErrorKind::invalid,
-                  fmt::format("{} GPUs cannot be divided into replicas of cluster.shards = {}; "
-                              "change that, --nodes or --gpus-per-node",
-                              gpus, cluster.shards));
+    if (gpus % workers != 0) {
+      return fail(
+          ErrorKind::invalid,
+          fmt::format("{} GPUs cannot be divided into replicas of {} = {}; "
+                      "change that, --nodes or --gpus-per-node",
+                      gpus, is_split ? "shards × tensor × context × pipeline" : "cluster.shards",
+                      workers));
     }
-    cluster.replicas = gpus / cluster.shards;
+    cluster.replicas = gpus / workers;
   }
   // A replica stays on one node, unless there are more nodes than replicas.
-  const int busiest = cluster.replicas >= nodes
-                          ? (cluster.replicas + nodes - 1) / nodes * cluster.shards
-                          : (cluster.replicas * cluster.shards + nodes - 1) / nodes;
+  const int together = cluster.replicas >= nodes ? workers : cluster.tensor_parallel;
+  const int busiest = (cluster.workers() / together + nodes - 1) / nodes * together;
+  if (request.gpus_per_node % cluster.tensor_parallel != 0 && busiest > request.gpus_per_node) {
+    return fail(ErrorKind::invalid,
+                fmt::format("cluster.tensor_parallel: its ranks share a node, so expected a "
+                            "divisor of a node's {} GPUs, found {}",
+                            request.gpus_per_node, cluster.tensor_parallel));
+  }
   if (busiest > request.gpus_per_node) {
     return fail(ErrorKind::invalid,
-                fmt::format("{} replicas of {} shards put {} workers on a node with {} GPUs; lower "
+                fmt::format("{} replicas of {} {} put {} workers on a node with {} GPUs; lower "
                             "cluster.replicas or cluster.shards, or add nodes",
-                            cluster.replicas, cluster.shards, busiest, request.gpus_per_node));
+                            cluster.replicas, workers, is_split ? "workers" : "shards", busiest,
+                            request.gpus_per_node));
   }
   TESON_TRY_VOID(job::parse_config(job::to_toml(config), fmt::format("the job on {} GPUs", gpus)));
   return config;

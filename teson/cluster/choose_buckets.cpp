@@ -54,7 +54,7 @@ Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
   const bool is_manual = cluster.prefetch_mb && (cluster.bucket_mb || !cluster.buckets.empty());
   const bool is_described =
       config.model.module.empty() || (job::is_python_model(config) && config.train.route);
-  if (cluster.shards == 1 || is_manual || !is_described) return as_given;
+  if (cluster.sharding_degree() == 1 || is_manual || !is_described) return as_given;
   if (!device.is_gpu() && plan::is_near(config, machines)) return as_given;
 
   TESON_TRY(auto described, planned_model(config, check, stop));
@@ -72,8 +72,7 @@ Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
     std::optional<double>& link = measured.cluster.link_gbps;
     // The controller's TCP says nothing about NCCL's fabric.
     const bool measures = !link && joined && !device.is_gpu();
-    if (measures)
-      link = measure_link_gbps(*joined, config.cluster.replicas * config.cluster.shards);
+    if (measures) link = measure_link_gbps(*joined, config.cluster.workers());
     const plan::WorkerPlan worker =
         measures ? plan::plan_worker(measured, *passes, device, machines) : planned;
     console::tell(fmt::format(

@@ -29,7 +29,7 @@ Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOpti
   if (before && is_open && before->train.device != job::DeviceKind::cuda)
     wanted.train.device = job::DeviceKind::cpu;
   const int nodes = std::max(hosts.count, 1);
-  const bool has_more = config.cluster.replicas * config.cluster.shards > nodes * gpus;
+  const bool has_more = config.cluster.workers() > nodes * gpus;
   auto assigned =
       assign_gpus(wanted, {nodes, gpus, options.keeps_replicas || (!is_asked && has_more)});
   if (!assigned && is_asked) return fail(assigned.error());
@@ -82,8 +82,9 @@ Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& con
                 "has sbatch and is outside an allocation");
   }
   auto& wanted = config.cluster;
-  if (wanted.replicas * wanted.shards < hosts.count) {
-    wanted.replicas = (hosts.count + wanted.shards - 1) / wanted.shards;
+  const int hosts_per_replica = wanted.workers_per_replica() / wanted.tensor_parallel;
+  if (wanted.replicas * hosts_per_replica < hosts.count) {
+    wanted.replicas = (hosts.count + hosts_per_replica - 1) / hosts_per_replica;
     console::tell(fmt::format("cluster.replicas = {}, so that each of {} machines has work\n",
                               wanted.replicas, hosts.count));
     // With so many other values may not fit.

@@ -69,6 +69,8 @@ Result<void> fill_debug_folder(job::Config config, const fs::path& folder,
   config.run.dir = folder.string();
   config.checkpoint.dir.clear();
   config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
+  config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
+  config.cluster.pipeline_parallel = 1;
   TESON_TRY_VOID(find_pretrained(config, Needs::shape, /*start_anew=*/true, stop));
   TESON_TRY_VOID(refuse_debugging(config));
   TESON_TRY(const auto pretrained,

@@ -112,7 +112,7 @@ Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model
   const plan::Placement& placement = plan::placement_of(config);
   const bool near =
       plan::is_near(config, std::max(hosts, 1)) && (hosts > 0 || !may_refuse_common_memory());
-  const int workers = config.cluster.replicas * config.cluster.shards;
+  const int workers = config.cluster.workers();
   const std::int64_t memory = job::usable_memory();
   double most = std::numeric_limits<double>::infinity();
   std::string limit;

@@ -117,9 +117,8 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
 
 Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus) {
   const auto& manifest = corpus.manifest();
-  TESON_TRY_VOID(
-      check_open_files(config.cluster.replicas * config.cluster.shards,
-                       manifest.train.shards.size() + manifest.validation.shards.size()));
+  TESON_TRY_VOID(check_open_files(
+      config.cluster.workers(), manifest.train.shards.size() + manifest.validation.shards.size()));
   TESON_TRY_VOID(check_masks(config, corpus));
   TESON_TRY(const auto sampler,
             data::Sampler::make(corpus.train(), data::sampler_options(config, corpus)));

@@ -15,6 +15,7 @@
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
 #include "teson/data/python_helper.h"
+#include "teson/job/parallel_rules.h"
 #include "teson/job/run_folder.h"
 #include "teson/weights/base_model.h"
 
@@ -64,12 +65,28 @@ Result<std::string> compile_problem(const job::Config& config,
   return output_of(command);
 }
 
+// Hooks cannot split a model, so there is nothing to fall back on.
+Result<nlohmann::json> check_split(const job::Config& config, const std::string& key,
+                                   const ExportRequest& request, nlohmann::json found) {
+  if (found.at("route") != "compiler") {
+    return fail(ErrorKind::invalid,
+                fmt::format("{} splits the model's graph, but it has none: {}. Change that, or use "
+                            "cluster.shards",
+                            key, found.at("reason").get<std::string>()));
+  }
+  TESON_TRY(const std::string problem, compile_problem(config, request.folder));
+  if (!problem.empty()) return fail(ErrorKind::invalid, problem);
+  return found;
+}
+
 // The answer's "route" is that of the files in the folder.
 Result<nlohmann::json> export_model(const job::Config& config, ExportRequest request,
                                     const std::stop_token& stop) {
   const bool tries = config.train.route && config.train.route != job::Route::hooks;
   if (tries) request.obstacle = obstacle_to_compiler(config);
   TESON_TRY(nlohmann::json found, run_export(config, request, stop));
+  if (const std::string key = job::model_parallel_key(config.cluster); !key.empty())
+    return check_split(config, key, request, std::move(found));
   // With train.route = "compiler" there is no choice, and the workers report what fails.
   if (found.at("route") == "compiler" && config.train.route == job::Route::automatic) {
     auto problem = compile_problem(config, request.folder);

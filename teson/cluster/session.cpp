@@ -194,7 +194,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   hosts.start_anew |= options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (config.model.module.empty()) TESON_TRY_VOID(torch_library_path(program_folder()));
-  TESON_TRY_VOID(check_open_files(config.cluster.replicas * config.cluster.shards, 0));
+  TESON_TRY_VOID(check_open_files(config.cluster.workers(), 0));
   TESON_TRY_VOID(make_absolute(config));
   const std::stop_token stop = target.preparation.get_token();
   if (options.dry_run) return print_dry_run(hosts, config, options, stop);

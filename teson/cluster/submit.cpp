@@ -121,7 +121,8 @@ Result<ExitStatus> print_dry_run(const HostsWanted& hosts, const job::Config& co
     fmt::print("{} <<'END'\n{}END\n", shell_command(job.command), job.script);
     return ExitStatus::done;
   }
-  fmt::print("# {} replicas of {} workers on {}\n", config.cluster.replicas, config.cluster.shards,
+  fmt::print("# {} replicas of {} workers on {}\n", config.cluster.replicas,
+             config.cluster.workers_per_replica(),
              hosts.count > 0 ? fmt::format("{} nodes", hosts.count) : "this host");
   if (hosts.count == 0) return ExitStatus::done;
   TESON_TRY_VOID(listen_address(hosts));

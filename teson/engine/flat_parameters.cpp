@@ -40,6 +40,7 @@ Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
   std::unique_ptr<FlatParameters> flat(new FlatParameters);
   flat->compute_ = compute;
   flat->draw_ = std::move(draw);
+  flat->given_ = parameters;
   const at::Device device = parameters.empty() ? at::kCPU : parameters.front().tensor.device();
   for (std::size_t number = 0; number < parameters.size(); ++number) {
     const model::NamedParameter& parameter = parameters[number];
@@ -105,6 +106,22 @@ void FlatParameters::copy_initial(std::int64_t begin, const at::Tensor& into) co
           {values.mutable_data_ptr<float>(), static_cast<std::size_t>(count)});
     into.narrow(0, first - begin, count).copy_(values);
   }
+}
+
+void FlatParameters::read_initial(std::size_t parameter, std::int64_t first,
+                                  std::span<float> into) const {
+  if (!draw_) {
+    std::copy_n(weights_ + layout_.find(given_[parameter].name)->offset + first, into.size(),
+                into.begin());
+    return;
+  }
+  constexpr std::int64_t block = train::flat_block;
+  const std::int64_t begin = first / block * block;
+  const std::int64_t end = std::min((first + std::ssize(into) + block - 1) / block * block,
+                                    given_[parameter].tensor.numel());
+  std::vector<float> blocks(static_cast<std::size_t>(end - begin));
+  draw_(parameter, begin, blocks);
+  std::copy_n(blocks.begin() + (first - begin), into.size(), into.begin());
 }
 
 std::vector<graph::Parameter> FlatParameters::captured() const {

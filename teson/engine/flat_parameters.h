@@ -11,6 +11,7 @@
 #include "teson/base/error.h"
 #include "teson/engine/frozen_parameters.h"
 #include "teson/graph/capture.h"
+#include "teson/model/language_model.h"
 #include "teson/train/flat_layout.h"
 
 namespace teson::engine {
@@ -62,6 +63,10 @@ class FlatParameters {
   /// Writes the first values from element `begin` on, whole blocks, to zeros on any device.
   void copy_initial(std::int64_t begin, const at::Tensor& into) const;
 
+  /// The parameters that create() was given, and the first values of one of them, from any element.
+  const std::vector<model::NamedParameter>& given() const { return given_; }
+  void read_initial(std::size_t parameter, std::int64_t first, std::span<float> into) const;
+
   /// For graph::capture: the module's leaves, and where each lies. Frozen ones follow elements().
   std::vector<graph::Parameter> captured() const;
   /// The flat array that the module's parameters are views of: weights(), or their bf16 copy.
@@ -86,6 +91,7 @@ class FlatParameters {
   train::FlatLayout layout_;
   at::ScalarType compute_ = at::kFloat;
   Draw draw_;
+  std::vector<model::NamedParameter> given_;
   std::vector<std::size_t> numbers_;  // of each entry of the layout, for draw_
   std::unique_ptr<FrozenParameters> frozen_;
   at::Tensor master_;                   // fp32, flat

@@ -15,6 +15,7 @@
 
 #include "teson/data/batch.h"
 #include "teson/engine/final_gradients.h"
+#include "teson/engine/parallel/model_part.h"
 #include "teson/engine/streamed_weights.h"
 #include "teson/graph/buckets.h"
 #include "teson/graph/capture.h"
@@ -22,6 +23,7 @@
 #include "teson/graph/find_not_finite.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/passes.h"
+#include "teson/train/sharding/parameter_store.h"
 
 namespace teson::engine {
 namespace {
@@ -47,13 +49,25 @@ class GraphEngine final : public TorchEngine {
   }
 
   Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
-    return run(batch, gradient);
+    return run(batch, PassKind::training, gradient);
   }
   Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
                                         train::GradientListener& listener) override {
-    return run(batch, gradient, &listener);
+    return run(batch, PassKind::training, gradient, &listener);
   }
-  Result<float> loss(const data::Batch& batch) override { return run(batch, nullptr); }
+  Result<void> forward(const data::Batch& batch) override {
+    return run(batch, PassKind::stage_forward).map([](float) {});
+  }
+  Result<float> loss(const data::Batch& batch) override { return run(batch, PassKind::evaluation); }
+
+  Result<void> parallelize(const job::Config& config, const train::ReplicaMesh& mesh) override {
+    return become_part(config, mesh, loss_sum_);
+  }
+  Result<std::unique_ptr<train::ParameterStore>> make_store(
+      const train::StoreParts& parts) override {
+    if (part() != nullptr) TESON_TRY_VOID(part()->connect(parts.arrays));
+    return Engine::make_store(parts);
+  }
 
   Result<std::span<std::byte>> share(std::vector<std::int64_t> cuts,
                                      train::PassBuckets& buckets) override {
@@ -79,12 +93,25 @@ class GraphEngine final : public TorchEngine {
     std::vector<std::size_t> gathered;
   };
 
-  // Without a gradient: the forward pass alone.
-  Result<float> run(const data::Batch& batch, float* gradient,
+  // NOLINTNEXTLINE(misc-no-recursion): once, for a stage's forward half
+  Result<float> run(const data::Batch& batch, PassKind kind, float* gradient = nullptr,
                     train::GradientListener* listener = nullptr) {
-    TESON_TRY(const at::Tensor input, TorchEngine::input(batch, gradient != nullptr));
-    TESON_TRY(const Pass* const pass, pass_for(input, gradient != nullptr));
+    if (kind == PassKind::training && part() != nullptr && part()->lacks_forward())
+      TESON_TRY_VOID(forward(batch));
+    TESON_TRY(const at::Tensor input, TorchEngine::input(batch, kind != PassKind::evaluation));
+    // The backward half comes first, since its memory can serve both.
+    if (kind == PassKind::stage_forward) TESON_TRY_VOID(pass_for(input, PassKind::training));
+    TESON_TRY(const Pass* const pass, pass_for(input, kind));
     seed(batch);
+    if (part() == nullptr) return execute(pass, input, gradient, listener);
+    TESON_TRY_VOID(part()->begin(input, kind, *pass->executor));
+    TESON_TRY(const float loss, execute(pass, input, gradient, listener));
+    TESON_TRY_VOID(part()->end(kind));
+    return loss;
+  }
+
+  Result<float> execute(const Pass* pass, const at::Tensor& input, float* gradient,
+                        train::GradientListener* listener) {
     if (debug_) return graph::run_checked(*pass->executor, input.const_data_ptr(), gradient);
     if (buckets_ != nullptr) return run_in_buckets(*pass, input.const_data_ptr(), gradient);
     if (listener == nullptr) return pass->executor->run(input.const_data_ptr(), gradient);
@@ -136,10 +163,10 @@ class GraphEngine final : public TorchEngine {
         .columns = static_cast<std::size_t>(graph.at(arguments[0].values[0]).sizes[1])};
   }
 
-  Result<const Pass*> pass_for(const at::Tensor& input, bool training) {
-    Pass& pass = passes_[{input.sizes().vec(), training}];
+  Result<const Pass*> pass_for(const at::Tensor& input, PassKind kind) {
+    Pass& pass = passes_[{input.sizes().vec(), kind}];
     if (pass.executor != nullptr) return &pass;
-    TESON_TRY(pass.executor, make_executor(input, training));
+    TESON_TRY(pass.executor, make_executor(input, kind));
     pass.finals.emplace(pass.executor->graph(), layout());
     if (buckets_ != nullptr) {
       pass.events = graph::bucket_events(pass.executor->graph(), cuts_);
@@ -149,10 +176,13 @@ class GraphEngine final : public TorchEngine {
     return &pass;
   }
 
-  Result<std::unique_ptr<graph::Executor>> make_executor(const at::Tensor& input, bool training) {
-    TESON_TRY(auto captured,
-              compile(settings(), parameters(), loss_sum_, input, training, graph::Target::cpu));
+  Result<std::unique_ptr<graph::Executor>> make_executor(const at::Tensor& input, PassKind kind) {
+    TESON_TRY(auto captured, part() != nullptr
+                                 ? part()->take_graph(input, kind)
+                                 : compile(settings(), parameters(), loss_sum_, input,
+                                           kind == PassKind::training, graph::Target::cpu));
     graph::ExecutorOptions options;
+    if (part() != nullptr) options.communicate = part()->communicator();
     if (frozen() != nullptr) {
       options.frozen = frozen()->pages;
       options.frozen_position = std::ssize(parameters().compute_weights());
@@ -170,8 +200,8 @@ class GraphEngine final : public TorchEngine {
   bool debug_;
   bool streams_;
   LossSum loss_sum_;
-  // By input shape and whether there is a backward pass. A job has two or three of them.
-  std::map<std::tuple<std::vector<std::int64_t>, bool>, Pass> passes_;
+  // By input shape and kind. A job has two or three of them.
+  std::map<std::tuple<std::vector<std::int64_t>, PassKind>, Pass> passes_;
   std::vector<std::int64_t> cuts_;
   train::PassBuckets* buckets_ = nullptr;
   std::optional<StreamedWeights> streamed_;
@@ -186,13 +216,19 @@ std::unique_ptr<train::Engine> graph_engine(const job::TrainSection& settings,
                                        streams);
 }
 
+Result<graph::Graph> capture_pass(const FlatParameters& parameters, const LossSum& loss_sum,
+                                  const at::Tensor& input, bool training, graph::Target target) {
+  const auto loss = [&](const at::Tensor& tokens) { return loss_sum(tokens, training); };
+  TESON_TRY(auto captured, graph::capture(parameters.captured(), input, loss, training));
+  captured.target = target;
+  return captured;
+}
+
 Result<graph::Graph> compile(const job::TrainSection& settings, const FlatParameters& parameters,
                              const LossSum& loss_sum, const at::Tensor& input, bool training,
                              graph::Target target) {
-  const auto loss = [&](const at::Tensor& tokens) { return loss_sum(tokens, training); };
   TESON_TRY(auto captured,
-            graph::capture(parameters.captured(), input, loss, training).map_error(suggest_eager));
-  captured.target = target;
+            capture_pass(parameters, loss_sum, input, training, target).map_error(suggest_eager));
   TESON_TRY_VOID(graph::run_passes(captured, passes_left_out(settings)).map_error(suggest_eager));
   // Memory in which operators were tried lies between small things that stay.
   ::malloc_trim(0);

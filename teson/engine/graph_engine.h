@@ -21,6 +21,9 @@ std::unique_ptr<train::Engine> graph_engine(const job::TrainSection& settings,
                                             std::unique_ptr<FlatParameters> parameters,
                                             LossSum loss_sum, bool streams = false);
 
+/// The pass as the model computes it.
+Result<graph::Graph> capture_pass(const FlatParameters& parameters, const LossSum& loss_sum,
+                                  const at::Tensor& input, bool training, graph::Target target);
 /// Captures a pass and runs the compiler's passes over it.
 Result<graph::Graph> compile(const job::TrainSection& settings, const FlatParameters& parameters,
                              const LossSum& loss_sum, const at::Tensor& input, bool training,

@@ -26,13 +26,16 @@ Result<std::unique_ptr<train::Engine>> llama_engine(const job::Config& config,
                                                    .has_values = false,
                                                    .for_gpu = !device.is_cpu()}));
     const std::shared_ptr<model::LanguageModel> model = std::move(created);
-    return make_engine(
-        config, model->parameters(),
-        [model](const at::Tensor& tokens, bool) { return model->loss_sum(tokens); },
-        [model](std::size_t parameter, std::int64_t first, std::span<float> values) {
-          model->draw(parameter, first, values);
-        },
-        device);
+    TESON_TRY(auto engine,
+              make_engine(
+                  config, model->parameters(),
+                  [model](const at::Tensor& tokens, bool) { return model->loss_sum(tokens); },
+                  [model](std::size_t parameter, std::int64_t first, std::span<float> values) {
+                    model->draw(parameter, first, values);
+                  },
+                  device));
+    dynamic_cast<TorchEngine&>(*engine).set_tensor_plan(plan::llama_tensor_plan());
+    return engine;
   } catch (const std::exception& error) {
     return from_torch("building the model", error);
   }

@@ -23,6 +23,7 @@
 #include "teson/engine/devices.h"
 #include "teson/engine/eager_engine.h"
 #include "teson/engine/graph_engine.h"
+#include "teson/engine/parallel/model_part.h"
 #include "teson/graph/first_line.h"
 #include "teson/graph/parallel_for.h"
 #include "teson/profile/scope.h"
@@ -51,6 +52,35 @@ std::string processor_class(job::Compute compute) {
 }
 
 }  // namespace
+
+TorchEngine::TorchEngine(const job::TrainSection& settings,
+                         std::unique_ptr<FlatParameters> parameters,
+                         std::optional<c10::Device> device)
+    : settings_(settings),
+      parameters_(std::move(parameters)),
+      device_(device.value_or(parameters_->device())) {}
+
+TorchEngine::~TorchEngine() = default;
+
+Result<void> TorchEngine::become_part(const job::Config& config, const train::ReplicaMesh& mesh,
+                                      LossSum loss_sum) {
+  TESON_TRY(ModelSplit split, ModelSplit::create(config, tensor_plan_, *parameters_));
+  TESON_TRY(auto own, split.parameters(mesh.pipeline().rank(), mesh.tensor().rank()));
+  const auto capture = [target = device_.is_cpu() ? graph::Target::cpu : graph::Target::gpu,
+                        loss = std::move(loss_sum)](const FlatParameters& whole,
+                                                    const at::Tensor& input) {
+    return capture_pass(whole, loss, input, /*training=*/true, target);
+  };
+  auto whole = std::exchange(parameters_, std::move(own));
+  part_ = std::make_unique<ModelPart>(std::move(whole), std::move(split), *parameters_, capture,
+                                      passes_left_out(settings_), mesh, device_);
+  if (used_) used_ = part_->used();
+  return {};
+}
+
+const train::Partition* TorchEngine::partition() const {
+  return part_ ? &part_->partition() : nullptr;
+}
 
 std::string TorchEngine::execution_class() const {
   if (!device_.is_cpu())
@@ -138,7 +168,9 @@ Result<std::unique_ptr<train::Engine>> make_engine(
   if (config.train.engine == job::EngineKind::eager || !flat->device().is_cpu())
     return eager_engine(config.train, std::move(flat), std::move(loss_sum));
   if (!device.is_cpu()) return device_engine(config, std::move(flat), std::move(loss_sum), device);
-  const bool is_sharded = config.cluster.shards > 1 && config.cluster.share == job::Share::weights;
+  const bool is_sharded =
+      config.cluster.workers_per_lane() > 1 ||
+      (config.cluster.shards > 1 && config.cluster.share == job::Share::weights);
   return graph_engine(config.train, std::move(flat), std::move(loss_sum), is_sharded);
 }
 

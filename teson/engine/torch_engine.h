@@ -18,9 +18,12 @@
 #include "teson/engine/flat_parameters.h"
 #include "teson/job/config.h"
 #include "teson/model/language_model.h"
+#include "teson/plan/model_split.h"
 #include "teson/train/engine.h"
 
 namespace teson::engine {
+
+class ModelPart;
 
 /// The sum of a batch's losses over all its targets, a tensor of one number that can be
 /// differentiated. `input`: see input_of. `training`: false for evaluation.
@@ -30,6 +33,8 @@ using LossSum = std::function<at::Tensor(const at::Tensor& input, bool training)
 /// exceptions end here as Errors.
 class TorchEngine : public train::Engine {
  public:
+  ~TorchEngine() override;
+
   std::string execution_class() const override;
   const train::FlatLayout& layout() const override { return parameters_->layout(); }
   float* weights() override { return parameters_->weights(); }
@@ -65,6 +70,12 @@ class TorchEngine : public train::Engine {
     return make_input_ ? targets_ : Engine::targets(batch);
   }
 
+  /// What tensor parallelism splits, unless the job says otherwise.
+  void set_tensor_plan(plan::TensorPlan plan) { tensor_plan_ = std::move(plan); }
+  /// Null without model parallelism.
+  ModelPart* part() const { return part_.get(); }
+  const train::Partition* partition() const override;
+
   FlatParameters& parameters() { return *parameters_; }
   c10::Device device() const { return device_; }
   /// Every pass begins with this: what it draws is a function of the batch's place.
@@ -73,10 +84,10 @@ class TorchEngine : public train::Engine {
  protected:
   /// `device`: where it computes, if not where the parameters lie.
   TorchEngine(const job::TrainSection& settings, std::unique_ptr<FlatParameters> parameters,
-              std::optional<c10::Device> device = {})
-      : settings_(settings),
-        parameters_(std::move(parameters)),
-        device_(device.value_or(parameters_->device())) {}
+              std::optional<c10::Device> device = {});
+  /// Engine::parallelize, for the engines that run a graph.
+  Result<void> become_part(const job::Config& config, const train::ReplicaMesh& mesh,
+                           LossSum loss_sum);
   const job::TrainSection& settings() const { return settings_; }
 
  private:
@@ -84,6 +95,8 @@ class TorchEngine : public train::Engine {
   std::unique_ptr<FlatParameters> parameters_;
   c10::Device device_;
   std::shared_ptr<const std::vector<std::uint8_t>> used_;
+  plan::TensorPlan tensor_plan_;
+  std::unique_ptr<ModelPart> part_;
   MakeInput make_input_;
   double targets_ = 0;       // of the last input
   at::Tensor random_state_;  // of the CPU's generator after it

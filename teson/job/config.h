@@ -36,6 +36,8 @@ struct ModelSection {
   std::optional<std::string> rope_scaling;  ///< for parse_rope_scaling
   std::optional<bool> tied_head, attention_bias, query_key_norm;
   std::optional<std::int64_t> sliding_window, padding_token;
+  /// Patterns of the modules that tensor parallelism splits; both empty: the model's own plan.
+  std::vector<std::string> column_parallel{}, row_parallel{};
 };
 
 struct DataSection {
@@ -167,6 +169,15 @@ struct ClusterSection {
   /// be in flight beside the compute. The controller fills in unset ones (plan/bucket_choice.h).
   std::optional<double> bucket_mb{}, prefetch_mb{};
   std::optional<double> link_gbps{};  ///< of a worker, between hosts; unset: measured or nominal
+  int tensor_parallel = 1, context_parallel = 1, pipeline_parallel = 1;
+
+  /// The workers that compute one lane together.
+  int workers_per_lane() const { return tensor_parallel * context_parallel * pipeline_parallel; }
+  int workers_per_replica() const { return shards * workers_per_lane(); }
+  int workers() const { return replicas * workers_per_replica(); }
+  /// Over how many workers `share` applies. Context-parallel ranks have the same parameters, so
+  /// they shard them too.
+  int sharding_degree() const { return shards * context_parallel; }
 };
 
 struct CheckpointSection {

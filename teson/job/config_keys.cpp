@@ -147,6 +147,13 @@ std::vector<ConfigKey> run_and_model_keys() {
       key("model.averaged", identity, length(0, 256), FIELD(model.averaged),
           "Name patterns of buffers that model.module may update in forward. Updates are averaged "
           "over a step's microbatches."),
+      key("model.column_parallel", identity, length(0, 256), FIELD(model.column_parallel),
+          "Name patterns of the linear layers that cluster.tensor_parallel splits by output "
+          "features, and of embeddings, such as \"*.up_proj\".",
+          "the model's own plan"),
+      key("model.row_parallel", identity, length(0, 256), FIELD(model.row_parallel),
+          "The same for layers that are split by input features, such as \"*.down_proj\".",
+          "the model's own plan"),
       preset,
       key("model.hidden", identity, whole(1, 1 << 20), FIELD(model.hidden), "Hidden size.", note),
       key("model.layers", identity, whole(1, 4096), FIELD(model.layers),
@@ -415,8 +422,16 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.replicas", free, whole(1, 4096), FIELD(cluster.replicas),
           "Data-parallel replicas, which fail and recover independently."),
       key("cluster.shards", plan, whole(1, 4096), FIELD(cluster.shards),
-          "Workers per replica (sharding degree): a power of two that divides batch.lanes. Must be "
-          "1 with Muon."),
+          "Sharding degree of a replica: a power of two that divides batch.lanes. Must be 1 with "
+          "Muon."),
+      key("cluster.tensor_parallel", identity, whole(1, 64), FIELD(cluster.tensor_parallel),
+          "Tensor-parallel degree: workers on one host that split each layer. It divides the "
+          "key/value heads. See docs/parallelism.md."),
+      key("cluster.context_parallel", identity, whole(1, 64), FIELD(cluster.context_parallel),
+          "Context-parallel degree: workers that split each sequence. A power of two that divides "
+          "the key/value heads of a tensor-parallel rank."),
+      key("cluster.pipeline_parallel", plan, whole(1, 64), FIELD(cluster.pipeline_parallel),
+          "Pipeline stages, through which a lane's batch.microbatches flow in a 1F1B schedule."),
       key("cluster.share", plan, any, FIELD(cluster.share),
           "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
           "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). The "
@@ -486,6 +501,7 @@ const std::vector<ConfigKey>& config_keys() {
     }
     for (ConfigKey& made : all) {
       made.amendable = made.name == "data.skip_batches" ||
+                       (made.name.ends_with("_parallel") && made.scope == KeyScope::identity) ||
                        (made.table() == "optimizer" && made.name != "optimizer.method");
     }
     return all;

@@ -9,6 +9,7 @@
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
 #include "teson/job/duration.h"
+#include "teson/job/parallel_rules.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/job/presets.h"
 #include "teson/job/skipped_batches.h"
@@ -246,6 +247,14 @@ void check_groups(const Config& config, Problems& out) {
                    fmt::format("expected 1 with muon, which needs whole matrices, found {}",
                                config.cluster.shards)});
   }
+  for (const auto& [key, degree] :
+       {std::pair("cluster.tensor_parallel", config.cluster.tensor_parallel),
+        std::pair("cluster.context_parallel", config.cluster.context_parallel)}) {
+    if (!muon || degree == 1) continue;
+    out.push_back(
+        {{key, "optimizer.method", "optimizer.groups"},
+         fmt::format("expected 1 with muon, which needs whole matrices, found {}", degree)});
+  }
 }
 
 // What rules out that an engine of `known` runs the passes; empty if one does.
@@ -334,6 +343,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_cluster(config, problems);
   check_share(config, problems);
   check_recompute(config, problems);
+  if (problems.empty()) return check_model_parallelism(config);
   return problems;
 }
 

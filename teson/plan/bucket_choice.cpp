@@ -102,7 +102,7 @@ BucketModel::BucketModel(const job::Config& config, const Model& model, const Pl
       waves_(Mesh(config, placement).waves),
       microbatches_(config.batch.microbatches),
       stages_(stages_of(config, model, speed.flop_s)) {
-  const int shards = cluster_.shards;
+  const int shards = cluster_.sharding_degree();
   const bool is_mostly_frozen = shards_weights_ && model.frozen > model.trained;
   const auto width =
       static_cast<double>(is_mostly_frozen ? compute_bytes(config) : weight_bytes(config, model));

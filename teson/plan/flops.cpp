@@ -37,7 +37,7 @@ Utilization::Utilization(const job::Config& config, std::int64_t parameters,
                          std::string_view device)
     : tflop_per_token_and_worker_(
           1e-12 * config.train.flops_per_token.value_or(flops_per_token(config, parameters)) /
-          (config.cluster.replicas * config.cluster.shards)),
+          config.cluster.workers()),
       peak_tflops_(config.train.peak_tflops.value_or(peak_tflops(device, config.train.compute))) {}
 
 }  // namespace teson::plan

@@ -37,7 +37,7 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
                         PassMemoryCache& passes, double capacity) {
   const Mesh mesh(config, placement);
   const PassMemory& pass = passes.of(config);
-  const Model& model = passes.model();
+  const Model& model = passes.model(config);
   const std::int64_t shard = master_bytes * model.trained / mesh.shards;
   const std::int64_t taken_over = shard * (lane_sums_in_recovery(config, mesh) - lane_sums(mesh));
   GpuMemory memory{.device = gpu_state(config, model, placement),

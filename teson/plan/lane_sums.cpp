@@ -59,13 +59,13 @@ int planned_survivors(const job::Config& config, const Mesh& mesh) {
   const job::ClusterSection& cluster = config.cluster;
   if (!cluster.fault_tolerance || config.train.mode == job::Mode::elastic) return mesh.replicas;
   if (cluster.min_replicas == 1) return (mesh.replicas + 1) / 2;
-  return cluster.min_replicas * (cluster.shards / mesh.shards);
+  return cluster.min_replicas * (mesh.replicas / cluster.replicas);
 }
 
 int lane_sums_in_recovery(const job::Config& config, const Mesh& mesh) {
   const int fewest = planned_survivors(config, mesh);
   if (fewest == mesh.replicas) return lane_sums(mesh);
-  const int lanes = config.batch.lanes / mesh.shards;
+  const int lanes = mesh.all_waves;
   const auto deal = quorum::buddy_deal(quorum::choose_weights(lanes, mesh.replicas));
   int peak = std::bit_width(static_cast<unsigned>((lanes + fewest - 1) / fewest));
   // A worker holds the most partial sums one lane before a power of two.

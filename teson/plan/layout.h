@@ -18,8 +18,8 @@ struct Layout {
 };
 
 /// Searches for a layout that fits `capacity`. It tries sharded weights first, then lanes in place
-/// of microbatches and sequences, full activation checkpointing, more shards, and last more GPUs.
-/// A resumed run keeps [batch].
+/// of microbatches and sequences, full activation checkpointing, more shards, tensor parallelism,
+/// pipeline stages, and last more GPUs. A resumed run keeps [batch] and the tensor-parallel degree.
 std::optional<Layout> find_layout(const job::Config& config, PassMemoryCache& passes,
                                   double capacity, bool is_resumed);
 

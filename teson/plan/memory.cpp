@@ -177,7 +177,8 @@ std::int64_t program_resident_bytes(const Model& model) {
 
 std::int64_t frozen_bytes(const job::Config& config, const Model& model,
                           const Placement& placement) {
-  return compute_bytes(config) * model.frozen / (placement.weights ? config.cluster.shards : 1);
+  return compute_bytes(config) * model.frozen /
+         (placement.weights ? config.cluster.sharding_degree() : 1);
 }
 
 Memory memory_of(const job::Config& config, const Placement& placement, PassMemoryCache& passes,

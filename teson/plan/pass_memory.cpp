@@ -7,6 +7,7 @@
 #include "teson/base/json.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/memory.h"
+#include "teson/plan/model_parallel.h"
 
 namespace teson::plan {
 namespace {
@@ -60,15 +61,21 @@ Result<PassMemory> parse_dry_run(const std::string& output) {
 
 }  // namespace
 
+PassMemoryCache::Split PassMemoryCache::split_of(const job::Config& config) {
+  const job::ClusterSection& cluster = config.cluster;
+  return {cluster.tensor_parallel, cluster.context_parallel, cluster.pipeline_parallel,
+          std::min(cluster.pipeline_parallel, config.batch.microbatches)};
+}
+
 const Model& PassMemoryCache::model(const job::Config& config) {
-  const auto [entry, is_new] = by_bucket_size_.try_emplace(config.cluster.bucket_mb);
-  if (is_new) entry->second = with_buckets(model_, config.cluster);
+  const auto [entry, is_new] = parts_.try_emplace({split_of(config), config.cluster.bucket_mb});
+  if (is_new) entry->second = with_buckets(worker_model(model_, config), config.cluster);
   return entry->second;
 }
 
 const PassMemory& PassMemoryCache::of(const job::Config& config) {
   const auto [entry, is_new] =
-      known_.try_emplace({config.batch.sequences, config.batch.microbatches > 1,
+      known_.try_emplace({split_of(config), config.batch.sequences, config.batch.microbatches > 1,
                           config.train.engine == job::EngineKind::eager, config.cluster.bucket_mb,
                           config.cluster.prefetch_mb});
   if (is_new) {

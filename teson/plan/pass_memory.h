@@ -1,5 +1,6 @@
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -23,7 +24,8 @@ struct PassSource {
 };
 
 /// The peak bytes of a forward and backward pass: activations, constants, and on a GPU gathered
-/// buckets and bucket gradients. They do not depend on the mesh.
+/// buckets and bucket gradients. Of the mesh they depend only on model parallelism, and are
+/// those of the pipeline stage that needs most.
 struct PassMemory {
   struct BySharding {
     std::int64_t local = 0;     ///< with one shard
@@ -51,7 +53,7 @@ class PassMemoryCache {
       : model_(std::move(model)), dry_run_(std::move(dry_run)) {}
 
   const Model& model() const { return model_; }
-  /// The same with the buckets of `config`. The result lives as long as this.
+  /// One worker's part of it, with the buckets of `config`. The result lives as long as this.
   const Model& model(const job::Config& config);
   /// train.compute must be settled. The result lives as long as this.
   const PassMemory& of(const job::Config& config);
@@ -62,8 +64,10 @@ class PassMemoryCache {
   Model model_;
   DryRun dry_run_;
   using Mb = std::optional<double>;
-  std::map<Mb, Model> by_bucket_size_;
-  std::map<std::tuple<int, bool, bool, Mb, Mb>, PassMemory> known_;
+  using Split = std::array<int, 4>;  // the three degrees, and the microbatches in flight
+  static Split split_of(const job::Config& config);
+  std::map<std::pair<Split, Mb>, Model> parts_;
+  std::map<std::tuple<Split, int, bool, bool, Mb, Mb>, PassMemory> known_;
 };
 
 }  // namespace teson::plan

@@ -25,7 +25,7 @@ inline constexpr std::array placements = {
 
 /// The one that a run of this configuration has.
 inline const Placement& placement_of(const job::Config& config) {
-  if (config.cluster.shards == 1) return placements.front();
+  if (config.cluster.sharding_degree() == 1) return placements.front();
   return placements[1 + static_cast<std::size_t>(config.cluster.share)];
 }
 
@@ -38,13 +38,15 @@ inline bool is_near(const job::Config& config, int machines) {
 /// The workers of a job. Without anything shared each of them is a replica.
 struct Mesh {
   Mesh(const job::Config& config, const Placement& placement)
-      : shards(placement.update ? config.cluster.shards : 1),
-        replicas(config.cluster.replicas * config.cluster.shards / shards),
-        waves((config.batch.lanes / shards + replicas - 1) / replicas) {}
+      : shards(placement.update ? config.cluster.sharding_degree() : 1),
+        replicas(config.cluster.replicas * (placement.update ? 1 : config.cluster.shards)),
+        all_waves(config.batch.lanes / (placement.update ? config.cluster.shards : 1)),
+        waves((all_waves + replicas - 1) / replicas) {}
 
-  int shards;    ///< workers of a replica
-  int replicas;  ///< while none is missing
-  int waves;     ///< lanes that a worker computes in a step, of the busiest replica
+  int shards;     ///< workers of a replica that share the same parameters
+  int replicas;   ///< while none is missing
+  int all_waves;  ///< of a step
+  int waves;      ///< lanes that a worker computes in a step, of the busiest replica
 };
 
 }  // namespace teson::plan

@@ -7,6 +7,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/plan/model_parallel.h"
+
 namespace teson::plan {
 namespace {
 
@@ -139,7 +141,7 @@ double bytes_between(const Model& model, const Mesh& mesh) {
 
 WorkerSpeed cpu_speed(const job::Config& config, const Device& device) {
   return {.flop_s = flop_seconds(config, device),
-          .byte_s = to_others(8 / device.link_bits, config.cluster.shards),
+          .byte_s = to_others(8 / device.link_bits, config.cluster.sharding_degree()),
           .latency_s = cpu_latency_s,
           .launch_s = cpu_launch_s};
 }
@@ -149,14 +151,16 @@ WorkerSpeed cpu_speed(const job::Config& config, const Device& device) {
 struct GpuRoute {
   double inside, outside;
   bool one_node;  ///< holds the whole job
+  int per_node;
 };
 
-GpuRoute gpu_route(const Mesh& mesh, int machines) {
-  const int workers = mesh.replicas * mesh.shards;
+GpuRoute gpu_route(const job::ClusterSection& cluster, const Mesh& mesh, int machines) {
+  const int workers = cluster.workers();
   const int per_node = std::min(gpus_per_node, (workers + machines - 1) / machines);
-  const int local =
-      std::min(mesh.shards, static_cast<int>(std::bit_floor(static_cast<unsigned>(per_node))));
-  return {to_others(1, local), to_others(1.0 / local, mesh.shards / local), workers == per_node};
+  const auto peers = static_cast<unsigned>(std::max(1, per_node / cluster.tensor_parallel));
+  const int local = std::min(mesh.shards, static_cast<int>(std::bit_floor(peers)));
+  return {to_others(1, local), to_others(1.0 / local, mesh.shards / local), workers == per_node,
+          per_node};
 }
 
 WorkerSpeed gpu_speed(const job::Config& config, const Device& device, const GpuRoute& route) {
@@ -165,6 +169,22 @@ WorkerSpeed gpu_speed(const job::Config& config, const Device& device, const Gpu
           .latency_s = node_latency_s + (route.outside > 0 ? network_latency_s : 0),
           .launch_s = gpu_launch_s,
           .on_device = true};
+}
+
+// In 1F1B, each wave leaves a stage idle for one microbatch of every other stage.
+WorkerPlan with_model_parallelism(WorkerPlan worker, const job::Config& config, const Model& whole,
+                                  const Device& device, int ranks_per_node) {
+  const double passes =
+      static_cast<double>(Mesh(config, worker.placement).waves) * config.batch.microbatches;
+  const ActivationTraffic traffic = activation_traffic(whole, config, device, ranks_per_node);
+  worker.activation_bytes = static_cast<std::int64_t>(passes * traffic.bytes);
+  worker.sent_bytes += worker.activation_bytes;
+  if (device.is_gpu())
+    worker.intra_node_bytes += static_cast<std::int64_t>(passes * traffic.intra_node_bytes);
+  worker.exposed_communication_s += passes * traffic.seconds;
+  worker.bubble_s = (worker.compute_s + passes * traffic.seconds) *
+                    (config.cluster.pipeline_parallel - 1) / config.batch.microbatches;
+  return worker;
 }
 
 WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
@@ -190,16 +210,19 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
     // The closed form counts that both kinds of traffic share the link.
     exposed_s = std::max(exposed_s, cost->exposed_s + all_reduce_s - hidden_s);
   }
-  return {.placement = placement,
-          .recompute = *config.train.recompute,
-          .memory = memory_of(config, placement, passes, near),
-          .buckets = bucket_count(cpu_buckets(model, placement), model, placement),
-          .sizes = BucketSizes::of(config),
-          .bucket_cost = cost,
-          .sent_bytes = static_cast<std::int64_t>(sent.beside_passes + sent.alone),
-          .compute_s = compute.all_s,
-          .recompute_s = compute.recompute_s,
-          .exposed_communication_s = exposed_s};
+  const WorkerPlan worker{.placement = placement,
+                          .recompute = *config.train.recompute,
+                          .memory = memory_of(config, placement, passes, near),
+                          .buckets = bucket_count(cpu_buckets(model, placement), model, placement),
+                          .sizes = BucketSizes::of(config),
+                          .bucket_cost = cost,
+                          .sent_bytes = static_cast<std::int64_t>(sent.beside_passes + sent.alone),
+                          .compute_s = compute.all_s,
+                          .recompute_s = compute.recompute_s,
+                          .exposed_communication_s = exposed_s};
+  return with_model_parallelism(
+      worker, config, passes.model(), device,
+      near ? config.cluster.workers_per_replica() : config.cluster.tensor_parallel);
 }
 
 // The full size of what a replica's GPUs all-gather and reduce-scatter in a step.
@@ -223,22 +246,23 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   config.train.recompute = memory.recompute;
   const Model& model = passes.model(config);
   const Mesh mesh(config, placement);
-  const GpuRoute route = gpu_route(mesh, machines);
-  const auto [inside, outside, one_node] = route;
+  const GpuRoute route = gpu_route(config.cluster, mesh, machines);
+  const auto [inside, outside, one_node, per_node] = route;
   const WorkerSpeed speed = gpu_speed(config, device, route);
   const double network_bytes = device.link_bits / 8;
   const double size = gpu_collectives(config, model, placement, mesh);
   const double all_reduce = bytes_between(model, mesh);
   const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
   const ComputeTime compute = compute_time(config, model, device, mesh);
-  const bool overlaps = mesh.shards == 1 && !model.has_hooks && reports_gradients(config, model);
+  const bool overlaps = mesh.shards * config.cluster.workers_per_lane() == 1 && !model.has_hooks &&
+                        reports_gradients(config, model);
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   std::optional<BucketCost> cost;
   // Under ZeRO-1, an eager pass lies between its all-gathers and its reduce-scatters.
   if (mesh.shards > 1 &&
       (model.has_hooks ? placement.gradients : config.train.engine != job::EngineKind::eager))
     cost = BucketModel(config, model, placement, speed).cost(BucketSizes::of(config));
-  return {
+  const WorkerPlan worker{
       .placement = placement,
       .recompute = memory.recompute,
       .memory = memory.device,
@@ -252,6 +276,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       .recompute_s = compute.recompute_s,
       .exposed_communication_s =
           all_reduce_s - hidden_s + (cost ? cost->exposed_s : speed.byte_s * size)};
+  return with_model_parallelism(worker, config, passes.model(), device, per_node);
 }
 
 WorkerPlan plan_placed_worker(job::Config config, PassMemoryCache& passes, const Device& device,
@@ -272,13 +297,14 @@ WorkerPlan plan_placed_worker(job::Config config, PassMemoryCache& passes, const
   if (!given.bucket_cost || spare_bytes(given) < 0) return given;
   config.train.recompute = given.recompute;
   const WorkerSpeed speed =
-      device.is_gpu() ? gpu_speed(config, device, gpu_route(Mesh(config, placement), machines))
-                      : cpu_speed(config, device);
+      device.is_gpu()
+          ? gpu_speed(config, device, gpu_route(config.cluster, Mesh(config, placement), machines))
+          : cpu_speed(config, device);
   // Without activations, the limit is the same with and without a dry run.
   const auto state_bytes = static_cast<double>(given.memory.total() - given.memory.activations);
   const double extra_bytes = std::min(spare_bytes(given), automatic_memory_share * state_bytes);
   const BucketSizes sizes =
-      BucketModel(config, passes.model(), placement, speed).choose(extra_bytes);
+      BucketModel(config, passes.model(config), placement, speed).choose(extra_bytes);
   if (sizes == given.sizes) return given;
   // The cost model knows nothing of activations or of gaps in an arena.
   const WorkerPlan chosen = plan_with(sizes.applied_to(config));
@@ -302,8 +328,7 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
   const Placement& placement = plan.worker.placement;
   const auto& gpu = plan.worker.gpu;
   const int hosts =
-      gpu ? std::max(machines, (cluster.replicas * cluster.shards - 1) / gpus_per_node + 1)
-          : machines;
+      gpu ? std::max(machines, (cluster.workers() - 1) / gpus_per_node + 1) : machines;
   job::Config fewer = plan.worker.sizes.applied_to(plan.config);
   fewer.train.recompute = plan.worker.recompute;
   --fewer.cluster.replicas;
@@ -313,8 +338,8 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
       (gpu ? plan_gpu_worker(fewer, passes, plan.device, placement, hosts_left)
            : plan_cpu_worker(fewer, passes, plan.device, placement, is_near(plan.config, machines)))
           .step_s();
-  const double shard_s = 8 * fp32_bytes * static_cast<double>(passes.model().trained) /
-                         cluster.shards / plan.device.link_bits;
+  const double shard_s = 8 * fp32_bytes * static_cast<double>(passes.model(plan.config).trained) /
+                         cluster.sharding_degree() / plan.device.link_bits;
   const auto fits = [&](const job::Config& tried) {
     return !gpu || gpu_memory_of(tried, placement, passes, gpu->capacity).fits();
   };
@@ -355,13 +380,14 @@ Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device,
             .frozen = model.frozen,
             .worker = plan_placed_worker(config, passes, device, placement_of(config), machines)};
   const auto& gpu = plan.worker.gpu;
-  if (gpu || !model.llama) plan.source = passes.of(config).source;
+  if (gpu || !passes.model(config).llama) plan.source = passes.of(config).source;
   if (gpu && !gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
   if (survives_loss(config)) plan.loss = plan_loss(plan, passes, machines);
-  if (config.cluster.shards == 1) return plan;
+  if (config.cluster.sharding_degree() == 1) return plan;
   for (const Placement& placement : placements) {
     if (device.is_gpu() && placement.gradients && config.train.engine == job::EngineKind::eager)
       continue;
+    if (!placement.update && config.cluster.context_parallel > 1) continue;
     if (placement.shared != plan.worker.placement.shared)
       plan.others.push_back(plan_placed_worker(config, passes, device, placement, machines));
   }

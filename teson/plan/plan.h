@@ -32,7 +32,9 @@ struct WorkerPlan {
   double compute_s = 0;                ///< passes and update
   double recompute_s = 0;              ///< a part of it: products that are computed again
   double exposed_communication_s = 0;  ///< meanwhile nothing is computed
-  double step_s() const { return compute_s + exposed_communication_s; }
+  std::int64_t activation_bytes = 0;   ///< the part of `sent_bytes` for model parallelism
+  double bubble_s = 0;                 ///< a pipeline stage waits for the others
+  double step_s() const { return compute_s + exposed_communication_s + bubble_s; }
 };
 
 /// A job before it has begun, worked out from its configuration alone.

@@ -35,10 +35,12 @@ std::vector<job::BatchSection> finer_batches(const job::Config& config) {
     if (lanes <= batch_lanes_max)
       batches.push_back({static_cast<int>(lanes), microbatches, sequences, given.sequence_length});
   };
-  for (int microbatches = given.microbatches / 2; microbatches >= 1; --microbatches)
+  // Fewer microbatches would widen a pipeline's bubble.
+  const int fewest = config.cluster.pipeline_parallel > 1 ? given.microbatches : 1;
+  for (int microbatches = given.microbatches / 2; microbatches >= fewest; --microbatches)
     if (given.microbatches % microbatches == 0) add(microbatches, given.sequences);
   for (int sequences = given.sequences / 2; sequences >= 1; --sequences)
-    if (given.sequences % sequences == 0) add(1, sequences);
+    if (given.sequences % sequences == 0) add(fewest, sequences);
   return batches;
 }
 

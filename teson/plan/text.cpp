@@ -88,6 +88,14 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
       return gigabytes(worker.sent_bytes - worker.intra_node_bytes);
     });
   }
+  if (config.cluster.workers_per_lane() > 1) {
+    add("of that activations, GB",
+        [](const WorkerPlan& worker) { return gigabytes(worker.activation_bytes); });
+  }
+  if (config.cluster.pipeline_parallel > 1) {
+    add("pipeline bubble, s",
+        [](const WorkerPlan& worker) { return fmt::format("{:.2f}", worker.bubble_s); });
+  }
   add("exposed communication, s", [](const WorkerPlan& worker) {
     return fmt::format("{:.2f}", worker.exposed_communication_s);
   });
@@ -110,6 +118,8 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
                                  {"buckets", worker.buckets},
                                  {"sent_bytes_per_rank", worker.sent_bytes},
                                  {"exposed_communication_s", worker.exposed_communication_s},
+                                 {"activation_bytes_per_rank", worker.activation_bytes},
+                                 {"bubble_s", worker.bubble_s},
                                  {"step_s", worker.step_s()}};
   for (const auto& [name, mb] : {std::pair("bucket_mb", bucket_mb(worker, config)),
                                  std::pair("prefetch_mb", prefetch_mb(worker))})
@@ -132,6 +142,16 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   json["evaluation_fits"] = gpu->evaluation_fits();
   json["inter_node_bytes_per_rank"] = worker.sent_bytes - worker.intra_node_bytes;
   return json;
+}
+
+std::string replica_text(const job::ClusterSection& cluster) {
+  std::string text = fmt::format("{}", cluster.shards);
+  if (cluster.workers_per_lane() > 1) text += cluster.shards == 1 ? " shard" : " shards";
+  for (const auto& [name, degree] : {std::pair("tensor", cluster.tensor_parallel),
+                                     std::pair("context", cluster.context_parallel),
+                                     std::pair("pipeline", cluster.pipeline_parallel)})
+    if (degree > 1) text += fmt::format(" × {} {}", degree, name);
+  return text;
 }
 
 std::string why_no_survivors(const job::Config& config) {
@@ -269,9 +289,8 @@ std::string to_text(const Plan& plan) {
       "each\n\n{}",
       fmt::group_digits(plan.parameters), trained,
       fmt::group_digits(job::tokens_per_step(plan.config)), cluster.replicas,
-      cluster.replicas == 1 ? "" : "s", cluster.shards, cluster.replicas * cluster.shards,
-      plan.device.name, 1e-9 * plan.device.link_bits,
-      console::format_table(table_of(workers, plan.config), 1));
+      cluster.replicas == 1 ? "" : "s", replica_text(cluster), cluster.workers(), plan.device.name,
+      1e-9 * plan.device.link_bits, console::format_table(table_of(workers, plan.config), 1));
   if (!plan.others.empty()) text += "\nThe first column is this run.\n";
   const std::string note = plan.source ? estimate_note(*plan.source) : "";
   if (const auto& gpu = plan.worker.gpu) {
@@ -290,6 +309,9 @@ std::string to_json(const Plan& plan) {
       {"frozen_parameters", plan.frozen},
       {"replicas", plan.config.cluster.replicas},
       {"shards", plan.config.cluster.shards},
+      {"tensor_parallel", plan.config.cluster.tensor_parallel},
+      {"context_parallel", plan.config.cluster.context_parallel},
+      {"pipeline_parallel", plan.config.cluster.pipeline_parallel},
       {"tokens_per_step", job::tokens_per_step(plan.config)},
       {"device", plan.device.name},
       {"device_trains", true},

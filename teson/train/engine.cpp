@@ -2,13 +2,28 @@
 
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
+#include "teson/job/parallel_rules.h"
 #include "teson/train/sharding/shared_arrays.h"
+#include "teson/train/state/partition.h"
 
 namespace teson::train {
 
 std::uint32_t random_seed(const data::Batch& batch, std::uint64_t seed) {
   // torch's generator for CPUs takes 32 bits.
   return static_cast<std::uint32_t>(mix({seed, batch.step, batch.lane, batch.microbatch}) >> 32);
+}
+
+Result<void> Engine::parallelize(const job::Config& config, const ReplicaMesh&) {
+  return fail(ErrorKind::invalid, job::model_parallel_key(config.cluster) +
+                                      ": expected 1 for a model that does not run as a graph");
+}
+
+const FlatLayout& Engine::whole_layout() const {
+  return partition() != nullptr ? partition()->whole() : layout();
+}
+
+Result<void> Engine::forward(const data::Batch&) {
+  return fail(ErrorKind::invalid, "this engine is no pipeline stage");
 }
 
 Result<void> Engine::draw(std::int64_t, std::int64_t) {

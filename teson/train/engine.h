@@ -19,9 +19,15 @@ namespace teson::data {
 struct Batch;
 }
 
+namespace teson::job {
+struct Config;
+}
+
 namespace teson::train {
 
 class ParameterStore;
+class Partition;
+class ReplicaMesh;
 struct StoreParts;
 
 /// What the random numbers of a pass begin with: a function of the run's seed and the batch's
@@ -66,6 +72,14 @@ class Engine {
 
   /// Where each parameter lies in the weights and in a gradient.
   virtual const FlatLayout& layout() const = 0;
+  /// From now on this engine is one rank's part of a model-parallel model: layout() has only its
+  /// parameters, and passes are collectives of the mesh, whose groups outlive this. It comes
+  /// before any other use. `invalid` if the model cannot be split like that.
+  virtual Result<void> parallelize(const job::Config& config, const ReplicaMesh& mesh);
+  /// Null before that.
+  virtual const Partition* partition() const { return nullptr; }
+  /// The layout of the whole model, as checkpoints have it.
+  const FlatLayout& whole_layout() const;
   /// The master weights: layout().elements floats, the engine's own, which make_arrays() can work
   /// on. Whoever changes elements [begin, end) calls publish(begin, end) before the next pass.
   virtual float* weights() = 0;
@@ -101,6 +115,9 @@ class Engine {
                                                 GradientListener& /*listener*/) {
     return add_gradient(batch, gradient);
   }
+  /// In a pipeline stage before the last: runs the forward half of a later add_gradient. Those
+  /// follow in the same order.
+  virtual Result<void> forward(const data::Batch& batch);
   /// Forward alone.
   virtual Result<float> loss(const data::Batch& batch) = 0;
   /// Prepares loss() for the weights that `read` gives, which stays valid until the next call. An

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <memory>
 #include <span>
@@ -64,6 +65,16 @@ class Group {
     for (std::size_t& cut : bytes)
       cut *= sizeof(T);
     return ranks_->all_gather_shares(std::as_writable_bytes(data), bytes).wait();
+  }
+
+  /// Everybody's values in a row, where rank r has [cuts[r], cuts[r + 1]).
+  template <typename T>
+  Result<std::vector<T>> concatenate(const std::vector<T>& own,
+                                     const std::vector<std::size_t>& cuts) const {
+    std::vector<T> all(cuts.back());
+    std::ranges::copy(own, all.data() + cuts[static_cast<std::size_t>(rank())]);
+    TESON_TRY_VOID(all_gather_shares(std::span(all), cuts));
+    return all;
   }
 
   /// Of several ranks: for operations that are waited for later.

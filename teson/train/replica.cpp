@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "teson/plan/buckets.h"
+#include "teson/train/state/partition.h"
 
 namespace teson::train {
 namespace {
@@ -20,11 +21,18 @@ std::vector<std::int64_t> shared_buckets(const job::ClusterSection& cluster, con
 Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
                                                  const std::filesystem::path& prepared,
                                                  const MakeEngine& make_engine,
-                                                 const Group& group) {
+                                                 const ReplicaMesh& mesh) {
+  const Group& group = mesh.sharding();
   TESON_TRY(auto samples, Samples::open(config, prepared));
   const data::PreparedCorpus* corpus = samples.corpus();
   TESON_TRY(auto engine, make_engine(config, corpus ? corpus->tokenizer().vocabulary_size() : 0));
   TESON_TRY(auto rules, update_rules(config.optimizer, engine->layout()));
+  if (mesh.is_model_parallel()) {
+    TESON_TRY_VOID(mesh.all().agree(engine->parallelize(config, mesh)));
+    rules.erase(rules.begin(),
+                rules.begin() + static_cast<std::ptrdiff_t>(engine->partition()->first_entry()));
+    rules.resize(engine->layout().entries.size());
+  }
   std::unique_ptr<Replica> replica(
       new Replica(config, std::move(samples), std::move(engine), group));
   const std::optional<Shards>& frozen_shards = replica->frozen_shards_;
@@ -36,7 +44,7 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
                          .frozen_shards = frozen_shards ? &*frozen_shards : nullptr,
                          .prefetch = plan::parameters_in(config.cluster.prefetch_mb)};
   TESON_TRY(replica->store_, replica->engine_->make_store(parts));
-  replica->shard_ = std::make_unique<ShardedState>(parts, *replica->store_);
+  replica->shard_ = std::make_unique<ShardedState>(parts, *replica->store_, mesh);
   replica->optimizer_ =
       std::make_unique<Optimizer>(replica->config_, *replica->shard_, std::move(rules));
   TESON_TRY_VOID(replica->store_->initialize());

@@ -23,10 +23,11 @@ using MakeEngine = std::function<Result<std::unique_ptr<Engine>>(const job::Conf
 /// Builds and owns one rank's part of a replica: data, engine, sharded state and optimizer.
 class Replica {
  public:
-  /// A collective of the group, which outlives this. `prepared`: see Samples::open.
+  /// A collective of the mesh, whose groups outlive this. `prepared`: see Samples::open.
   static Result<std::unique_ptr<Replica>> create(const job::Config& config,
                                                  const std::filesystem::path& prepared,
-                                                 const MakeEngine& make_engine, const Group& group);
+                                                 const MakeEngine& make_engine,
+                                                 const ReplicaMesh& mesh);
 
   const job::Config& config() const { return config_; }
   const Samples& samples() const { return samples_; }
@@ -34,14 +35,15 @@ class Replica {
   const std::string& tokenizer() const { return tokenizer_; }
   const Engine& engine() const { return *engine_; }
   Arrays& arrays() const { return *arrays_; }
-  const Group& group() const { return shard_->group(); }
+  const ReplicaMesh& mesh() const { return shard_->mesh(); }
+  const Group& group() const { return mesh().all(); }
   ParameterStore& store() const { return *store_; }
   ShardedState& shard() const { return *shard_; }
   TrainingState& state() const { return shard_->training(); }
   Optimizer& optimizer() const { return *optimizer_; }
   LaneRunner lanes() const { return {config_.batch, samples_, *engine_, *shard_}; }
   /// Waves of a step: the leaves of the tree over which gradients are reduced between groups.
-  int waves() const { return config_.batch.lanes / group().size(); }
+  int waves() const { return config_.batch.lanes / mesh().shards(); }
 
  private:
   Replica(const job::Config& config, Samples samples, std::unique_ptr<Engine> engine,

@@ -142,8 +142,8 @@ Result<void> Trainer::run_step(Epoch& epoch) {
   for (const auto& list : waves)
     waves_in_sum += list.size();
   const auto& batch = replica_.config().batch;
-  step_tokens_ = static_cast<std::int64_t>(waves_in_sum) * group().size() * batch.microbatches *
-                 batch.sequences * batch.sequence_length;
+  step_tokens_ = static_cast<std::int64_t>(waves_in_sum) * replica_.mesh().shards() *
+                 batch.microbatches * batch.sequences * batch.sequence_length;
 
   const int rank = column_.communicator->rank();
   const bool computes = !reducer_.is_final(epoch);
@@ -326,7 +326,8 @@ Result<void> Trainer::finish(const Epoch& epoch) {
     TESON_TRY(end.memory_peaks,
               group().all_gather(memory_peak(replica_.store().own_common_bytes())));
     // Where each has but a part of the weights, all take part.
-    if (options_.events.finished || replica_.store().replicated() == nullptr) {
+    if (options_.events.finished || replica_.store().replicated() == nullptr ||
+        replica_.mesh().is_model_parallel()) {
       TESON_TRY(end.weights_sha256,
                 replica_.shard().weights_sha256([this] { membership_.add_progress(); }));
     }

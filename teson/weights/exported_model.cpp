@@ -111,6 +111,17 @@ Result<ExportedModel> parse_exported_model(std::string_view text) {
     JsonFields parameter(one, fields, fmt::format("parameters[{}].", model.parameters.size()));
     model.parameters.push_back(parse_exported_parameter(parameter));
   }
+  plan::TensorPlan& plan = model.tensor_plan;
+  for (const auto& [name, patterns] :
+       {std::pair("column_parallel", &plan.column_parallel),
+        std::pair("row_parallel", &plan.row_parallel),
+        std::pair("vocabulary_parallel", &plan.vocabulary_parallel)}) {
+    if (!fields.is_set(name)) continue;
+    for (const nlohmann::json& pattern : fields.list(name, tensors_max)) {
+      if (!pattern.is_string()) fields.wrong(name, "patterns of names");
+      patterns->push_back(pattern.is_string() ? pattern.get<std::string>() : "");
+    }
+  }
   TESON_TRY_VOID(fields.check());
   return model;
 }

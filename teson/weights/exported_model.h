@@ -8,6 +8,7 @@
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/plan/model_split.h"
 
 namespace teson::weights {
 
@@ -30,6 +31,7 @@ struct ExportedModel {
   bool packed = false;                           ///< batches of the corpus have positions
   bool recomputes = false;                       ///< the model asks for activation checkpointing
   double forward_flops = 0, backward_flops = 0;  ///< of one microbatch
+  plan::TensorPlan tensor_plan{};                ///< that of transformers, if the model has one
 };
 
 /// An argument of an ExportedCall, as JSON has it. The operator's schema decides its type.

@@ -132,12 +132,13 @@ Result<void> open_links(Rank& rank, const Observer& observer, ControlState& cont
                              .replica = rank.order.replica,
                              .shard = rank.order.shard,
                              .instance = rank.order.instance};
-  // A job has at most one rank for each lane.
-  options.expected_peers = static_cast<std::size_t>(rank.config.batch.lanes);
+  // A job has at most so many ranks.
+  options.expected_peers = static_cast<std::size_t>(rank.config.batch.lanes) *
+                           static_cast<std::size_t>(rank.config.cluster.workers_per_lane());
   TESON_TRY(options.secret, job::read_secret(rank.paths.secret()));
   rank.catch_up = train::catch_up_channel(options.job, options.secret);
   TESON_TRY(options.data_address, listen_address(rank.order, "data"));
-  if (rank.config.cluster.shards > 1) {
+  if (rank.config.cluster.workers_per_replica() > 1) {
     TESON_TRY(options.group_address, listen_address(rank.order, "group"));
   }
   TESON_TRY(rank.links, train::Links::listen(std::move(options)));
@@ -147,8 +148,10 @@ Result<void> open_links(Rank& rank, const Observer& observer, ControlState& cont
   auto groups = control.wait_groups();
   if (!groups) return fail(ErrorKind::aborted, "asked to stop");
   rank.groups = std::move(*groups);
-  return rank.links->meet(rank.groups.at(
-      rank.order.lighthouse.empty() ? static_cast<std::size_t>(rank.order.replica) : 0));
+  return rank.links->meet(
+      rank.groups.at(rank.order.lighthouse.empty() ? static_cast<std::size_t>(rank.order.replica)
+                                                   : 0),
+      rank.config.cluster);
 }
 
 // The ranks of a group write its checkpoints together.
@@ -173,7 +176,7 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
     return engine;
   };
   TESON_TRY(rank.replica, train::Replica::create(rank.config, rank.order.prepared, make_alike,
-                                                 rank.links->group()));
+                                                 rank.links->mesh()));
   TESON_TRY(const auto trial, rank.replica->lanes().trial(
                                   Duration(rank.order.others_train ? rank.order.pass_ns : 0)));
   rank.pass = trial.duration;
@@ -188,7 +191,7 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
       *rank.store, static_cast<std::size_t>(rank.config.checkpoint.keep),
       [observer](const checkpoint::Outcome& outcome) { report_checkpoint(observer, outcome); },
       writers_of(*rank.links));
-  for (const auto& entry : rank.replica->engine().layout().entries)
+  for (const auto& entry : rank.replica->engine().whole_layout().entries)
     rank.origin.parameters += entry.averaged ? 0 : entry.elements;
   rank.origin.execution_class = rank.replica->engine().execution_class();
   if (rank.links->group().leads()) {
@@ -241,7 +244,7 @@ void tell_failure(Rank& rank, actor::Proc& proc, const Error& error) {
   if (error.kind == ErrorKind::disconnected) {
     // Another rank of the group has ended before, and its end tells why. The controller is about to
     // hear of it, and then ends this process, too.
-    if (rank.config.cluster.shards > 1) sleep_for(std::chrono::milliseconds(500));
+    if (rank.config.cluster.workers_per_replica() > 1) sleep_for(std::chrono::milliseconds(500));
     return;
   }
   const auto observer = proc.actor(rank.order.observer).within(std::chrono::seconds(1));

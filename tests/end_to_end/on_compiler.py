@@ -11,7 +11,7 @@ from python_test import PYTHON, needs_python
 
 ZOO = pathlib.Path(__file__).resolve().with_name("zoo.py")
 ELEVEN = "nanogpt llama qwen3 lora gpt2 gemma3 mixtral mamba t5 bert vit".split()
-TAKE_TARGETS = {"nanogpt", "t5", "bert", "vit", "Convolutional"}
+TAKE_TARGETS = {"nanogpt", "t5", "bert", "vit", "Convolutional", "WithoutDropout"}
 KILL = ["kill:replica=1,step=3"]
 ONE_STEP_OF_SGD = [
     "train.steps=1",

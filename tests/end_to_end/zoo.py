@@ -75,6 +75,13 @@ class NanoGpt(nn.Module):
         return F.cross_entropy(self.logits(inputs).flatten(0, 1), targets.flatten())
 
 
+class WithoutDropout(NanoGpt):
+    def __init__(self):
+        super().__init__()
+        for block in self.blocks:
+            block.mlp[-1].p = 0
+
+
 class Changeable(NanoGpt):
     def logits(self, inputs):
         logits = super().logits(inputs)

@@ -27,6 +27,7 @@ from .library import open_library
 from .program import Unsupported, encode
 from .state import WEIGHTS_FILE, State
 from .task import Task, build_module
+from .tensor_plan import tensor_plan
 from .trace import trace
 from .user_code import import_all
 
@@ -127,7 +128,8 @@ class _Exporter:
         elif not self._settings["describe"]:
             with _replacing(self._folder / WEIGHTS_FILE) as file:
                 self._state.write(table, file)
-        return {"route": "compiler", "reason": "", "parameters": table, **found}
+        plan = tensor_plan(self._task.module)
+        return {"route": "compiler", "reason": "", "parameters": table, **found, **plan}
 
     def _sample_batches(self) -> tuple[Any, list[Any]]:
         """Returns a training batch, and a validation batch of each shape."""

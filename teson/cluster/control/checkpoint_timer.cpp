@@ -29,7 +29,7 @@ double presumed_checkpoint_seconds(std::int64_t parameters, int shards) {
 CheckpointTimer::CheckpointTimer(const job::Config& config)
     : enabled_(config.checkpoint.interval != "off"),
       fixed_(job::parse_duration(config.checkpoint.interval)),
-      shards_(config.cluster.shards),
+      shards_(config.cluster.workers_per_replica()),
       validation_steps_(validation_steps(config)) {}
 
 void CheckpointTimer::entered(std::int64_t parameters) {

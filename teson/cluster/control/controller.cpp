@@ -128,8 +128,8 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
 }
 
 Controller::Group Controller::new_group() const {
-  return {
-      .life = {config_.cluster.shards, std::chrono::milliseconds(config_.cluster.heartbeat_ms)}};
+  return {.life = {config_.cluster.workers_per_replica(),
+                   std::chrono::milliseconds(config_.cluster.heartbeat_ms)}};
 }
 
 void Controller::on_committed(const job::StepReport& report) {
@@ -448,6 +448,7 @@ Result<void> Controller::start_workers() {
     return environment;
   };
   options.rows_max = scaling_.slots_max();
+  options.ranks_together = static_cast<std::size_t>(config_.cluster.tensor_parallel);
   const int nodes = hosts ? static_cast<int>(hosts->size()) : 0;
   groups_.resize(static_cast<std::size_t>(scaling_.first_replicas(nodes)), new_group());
   first_start_ = {static_cast<int>(groups_.size()), nodes};

@@ -156,7 +156,9 @@ class Controller {
   /// Sends a signal to all processes of a replica. Whether any was there to get it.
   bool signal_group(std::size_t replica, int signal);
   std::int64_t furthest_step() const;
-  std::size_t shards() const { return static_cast<std::size_t>(config_.cluster.shards); }
+  std::size_t shards() const {
+    return static_cast<std::size_t>(config_.cluster.workers_per_replica());
+  }
   void on_actor_failure(const actor::ActorFailure& failure);
   void on_quorum_event(const quorum::Event& event);
   void on_record(const quorum::RecordNews& news);

@@ -108,7 +108,7 @@ void Controller::on_left_exit(std::size_t replica, const actor::ProcExit& exit) 
       journal_.spawned(static_cast<int>(replica), now());
     }
   }
-  if (left.ended < config_.cluster.shards) return;
+  if (left.ended < config_.cluster.workers_per_replica()) return;
   report_end(left.instance, cause, exit);
   left_.erase(replica);
 }

@@ -63,8 +63,9 @@ std::size_t Scaling::slots_max() const {
 int Scaling::workers_per_host() const {
   const job::ClusterSection& cluster = config_->cluster;
   const int nodes = std::max(nodes_, 1);
-  const int together = cluster.replicas >= nodes ? cluster.shards : 1;
-  const int configured = ceil_div(cluster.replicas * cluster.shards / together, nodes) * together;
+  const int together =
+      cluster.replicas >= nodes ? cluster.workers_per_replica() : cluster.tensor_parallel;
+  const int configured = ceil_div(cluster.workers() / together, nodes) * together;
   if (replicas_ <= cluster.replicas && drained_.empty()) return configured;
   return std::max(configured, gpus_per_node_ / together * together);
 }
@@ -72,14 +73,14 @@ int Scaling::workers_per_host() const {
 int Scaling::nodes_for(int replicas) const {
   const job::ClusterSection& cluster = config_->cluster;
   if (nodes_ == 0 || replicas == cluster.replicas) return nodes_;
-  const int nodes = ceil_div(replicas * cluster.shards, workers_per_host());
+  const int nodes = ceil_div(replicas * cluster.workers_per_replica(), workers_per_host());
   return replicas < cluster.replicas ? nodes : std::max(nodes, nodes_);
 }
 
 int Scaling::first_replicas(int nodes) const {
   const int wanted = std::min(replicas_, config_->cluster.replicas);
   if (nodes >= nodes_for(wanted)) return wanted;
-  return std::min(wanted, nodes * workers_per_host() / config_->cluster.shards);
+  return std::min(wanted, nodes * workers_per_host() / config_->cluster.workers_per_replica());
 }
 
 int Scaling::replicas_on(const Fleet& fleet) const {
@@ -87,8 +88,8 @@ int Scaling::replicas_on(const Fleet& fleet) const {
   const auto hosts = std::ranges::count_if(fleet.hosts, [&](const std::string& host) {
     return !drained_.contains(host) && !fleet.unusable.contains(host);
   });
-  return std::min(replicas_,
-                  static_cast<int>(hosts) * workers_per_host() / config_->cluster.shards);
+  return std::min(replicas_, static_cast<int>(hosts) * workers_per_host() /
+                                 config_->cluster.workers_per_replica());
 }
 
 Result<void> Scaling::scale(int replicas, const Fleet& fleet) {
@@ -107,10 +108,10 @@ Result<void> Scaling::scale(int replicas, const Fleet& fleet) {
                     most, replicas, config_->batch.lanes, cluster.shards));
   }
   if (nodes_ == 0 && gpus_per_node_ > 0 && replicas > cluster.replicas &&
-      replicas * cluster.shards > gpus_per_node_) {
+      replicas * cluster.workers_per_replica() > gpus_per_node_) {
     return fail(ErrorKind::invalid,
                 fmt::format("{} replicas need {} GPUs, but the job has {} on its only host",
-                            replicas, replicas * cluster.shards, gpus_per_node_));
+                            replicas, replicas * cluster.workers_per_replica(), gpus_per_node_));
   }
   Scaling scaled = *this;
   scaled.replicas_ = replicas;
@@ -214,9 +215,10 @@ Scaling::Commands Scaling::next(std::span<const Slot> slots, std::size_t free_pl
   };
   // Replicas that are down keep their claim to a place, and those that leave keep their GPUs.
   const int present = static_cast<int>(staying.size());
-  const int room = nodes_ == 0 ? replicas_ - present - leaving
-                               : static_cast<int>(free_places) / config_->cluster.shards -
-                                     count(down) - count(spawning);
+  const int room = nodes_ == 0
+                       ? replicas_ - present - leaving
+                       : static_cast<int>(free_places) / config_->cluster.workers_per_replica() -
+                             count(down) - count(spawning);
   // Below the minimum, a replica that finds no host makes the controller ask for others.
   const int short_of_quorum =
       config_->cluster.min_replicas - present - leaving - static_cast<int>(evicted.size());

@@ -30,7 +30,8 @@ bool has_fixed_grace(const job::Config& config) {
 }  // namespace
 
 void StopBudget::entered(std::int64_t parameters) {
-  presumed_seconds_ = presumed_checkpoint_seconds(parameters, config_.cluster.shards);
+  presumed_seconds_ =
+      presumed_checkpoint_seconds(parameters, config_.cluster.workers_per_replica());
 }
 
 void StopBudget::committed(std::int64_t step, double seconds, Instant at) {
@@ -78,8 +79,9 @@ Duration expected_grace(const job::Config& config) {
       config.train.device == job::DeviceKind::cuda ? gpu_flops : core_flops * config.train.threads;
   const double step = 6.0 * static_cast<double>(parameters) *
                       static_cast<double>(job::tokens_per_step(config)) /
-                      (flops * config.cluster.replicas * config.cluster.shards);
-  const double checkpoint = presumed_checkpoint_seconds(parameters, config.cluster.shards);
+                      (flops * config.cluster.workers());
+  const double checkpoint =
+      presumed_checkpoint_seconds(parameters, config.cluster.workers_per_replica());
   return from_seconds(std::clamp(2 * (step + checkpoint), configured, 3600.0));
 }
 

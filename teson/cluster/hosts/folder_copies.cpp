@@ -93,7 +93,7 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
     machine.files.reset();
     return {};
   }
-  if (config_.cluster.shards > 1 && machines_wanted_ > config_.cluster.replicas) {
+  if (config_.cluster.workers_per_replica() > 1 && machines_wanted_ > config_.cluster.replicas) {
     return fail(ErrorKind::invalid,
                 fmt::format("'{}' is not shared with it, so that each group must have a machine of "
                             "its own: give at least as many replicas as machines",

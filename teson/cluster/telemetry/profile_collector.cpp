@@ -209,8 +209,8 @@ Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& want
 
 ProfileCollector::ProfileCollector(const job::Config& config, const job::RunPaths& paths,
                                    job::StepRange steps)
-    : files_(std::make_shared<Files>(paths, config.cluster.shards)) {
-  const std::int64_t reports = steps.size() * config.cluster.replicas * config.cluster.shards;
+    : files_(std::make_shared<Files>(paths, config.cluster.workers_per_replica())) {
+  const std::int64_t reports = steps.size() * config.cluster.workers();
   order_.steps = steps;
   order_.spans_max =
       static_cast<std::uint64_t>(std::max(trace_spans_planned / reports, report_spans_min));

@@ -5,6 +5,7 @@
 #include "teson/engine/device/device_graph.h"
 #include "teson/engine/device/device_store.h"
 #include "teson/engine/graph_engine.h"
+#include "teson/engine/parallel/model_part.h"
 
 namespace teson::engine {
 namespace {
@@ -24,8 +25,13 @@ class DeviceEngine final : public TorchEngine {
     return fail(ErrorKind::invalid, "a graph on a GPU trains through Engine::make_store");
   }
 
+  Result<void> parallelize(const job::Config& config, const train::ReplicaMesh& mesh) override {
+    return become_part(config, mesh, loss_sum_);
+  }
+
   Result<std::unique_ptr<train::ParameterStore>> make_store(
       const train::StoreParts& parts) override {
+    if (part() != nullptr) TESON_TRY_VOID(part()->connect(parts.arrays));
     std::span<const std::int64_t> frozen_cuts;
     if (parts.frozen_shards != nullptr) frozen_cuts = parts.frozen_shards->buckets();
     auto sharding = sharding_of(parts.share, parts.group.size(), microbatches_,

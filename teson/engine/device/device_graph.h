@@ -6,10 +6,12 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "teson/engine/device/device_pass.h"
 #include "teson/engine/final_gradients.h"
+#include "teson/engine/pass_kind.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/graph/collectives.h"
 #include "teson/graph/executor.h"
@@ -33,14 +35,15 @@ graph::Sharding streaming_of(const train::FlatLayout& layout, const train::FlatL
 /// A model's pass as a graph on a device, compiled at the first batch of each shape.
 class DeviceGraph final : public DevicePass {
  public:
-  /// Returns the graph for an input, without collectives.
+  /// Returns the graph for an input, without collectives. A ModelPart of the engine takes its
+  /// place.
   using Compile = std::function<Result<graph::Graph>(const at::Tensor& input)>;
 
   /// `engine` gives the device, inputs and seeds, and outlives this.
   DeviceGraph(TorchEngine& engine, bool training, Compile compile,
               std::optional<graph::Sharding> sharding)
       : engine_(engine),
-        training_(training),
+        kind_(training ? PassKind::training : PassKind::evaluation),
         compile_(std::move(compile)),
         sharding_(std::move(sharding)) {}
 
@@ -51,27 +54,35 @@ class DeviceGraph final : public DevicePass {
 
   Result<at::Tensor> enqueue(const data::Batch& batch, const void* weights, float* gradient,
                              const OnCollective& on_collective) override {
-    return run(batch, weights, gradient, on_collective, nullptr);
+    return run(batch, kind_, weights, gradient, on_collective, nullptr);
   }
   Result<at::Tensor> enqueue_and_report(const data::Batch& batch, const void* weights,
                                         float* gradient,
                                         train::GradientListener& listener) override {
-    return run(batch, weights, gradient, {}, &listener);
+    return run(batch, kind_, weights, gradient, {}, &listener);
   }
+  Result<void> enqueue_forward(const data::Batch& batch, const void* weights,
+                               const OnCollective& on_collective) override {
+    return run(batch, PassKind::stage_forward, weights, nullptr, on_collective, nullptr)
+        .map([](const at::Tensor&) {});
+  }
+  Result<void> drain() override;
 
  private:
   struct Compiled {
     std::unique_ptr<graph::Executor> executor;
     std::optional<FinalGradients> finals;
   };
-  Result<at::Tensor> run(const data::Batch& batch, const void* weights, float* gradient,
-                         const OnCollective& on_collective, train::GradientListener* listener);
+  Result<void> prepare(const at::Tensor& input, PassKind kind, const void* weights);
+  Result<at::Tensor> run(const data::Batch& batch, PassKind kind, const void* weights,
+                         float* gradient, const OnCollective& on_collective,
+                         train::GradientListener* listener);
 
   TorchEngine& engine_;
-  bool training_;
+  PassKind kind_;
   Compile compile_;
   std::optional<graph::Sharding> sharding_;
-  std::map<std::vector<std::int64_t>, Compiled> by_shape_;
+  std::map<std::pair<std::vector<std::int64_t>, PassKind>, Compiled> by_shape_;
   const graph::Executor* largest_ = nullptr;
 };
 

@@ -47,6 +47,13 @@ class DevicePass {
                                                 train::GradientListener& /*listener*/) {
     return enqueue(batch, weights, gradient, {});
   }
+  /// Queues train::Engine::forward.
+  virtual Result<void> enqueue_forward(const data::Batch& /*batch*/, const void* /*weights*/,
+                                       const OnCollective& /*on_collective*/) {
+    return fail(ErrorKind::invalid, "this pass is no pipeline stage");
+  }
+  /// train::Transport::wait for the transfers that the pass has queued by itself.
+  virtual Result<void> drain() { return {}; }
 };
 
 /// An evaluator's all-gather: fills the slot of the bucket that starts at element `begin`.

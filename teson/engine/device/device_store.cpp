@@ -29,6 +29,7 @@ class DeviceStore final : public train::ParameterStore {
   Result<float> add_gradient(const train::Microbatch& microbatch, float* shard) override {
     return run({microbatch, shard, {}});
   }
+  Result<void> forward(const data::Batch& batch) override;
   Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) override;
 
  private:
@@ -67,8 +68,8 @@ class DeviceStore final : public train::ParameterStore {
   std::vector<Piece> frozen_pieces_;          // by frozen bucket; none unless they are transient
   at::Tensor
       frozen_;  // the shard of the frozen weights, or the end of weights_ if that has them all
-  train::Array gradient_;  // whole, of the running lane; or null
-  bool is_stale_ = true;   // other ranks' parts of weights_
+  train::Array gradient_;       // whole, of the running lane; or null
+  std::vector<bool> is_stale_;  // by bucket: other ranks' parts of weights_
 };
 
 DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
@@ -78,7 +79,8 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
       engine_(engine),
       graph_(std::move(graph)),
       stream_(std::move(stream)),
-      pieces_(parts.shards.pieces(parts.group.rank())) {
+      pieces_(parts.shards.pieces(parts.group.rank())),
+      is_stale_(pieces_.size(), true) {
   if (stream_ && !(graph_ && graph_->has_transient_gradients()))
     gradient_ = parts.arrays.allocate(static_cast<std::size_t>(elements()));
   const at::Tensor& modules = engine.parameters().compute_tensor();
@@ -120,7 +122,7 @@ Result<void> DeviceStore::initialize() {
 }
 
 Result<void> DeviceStore::weights_changed() {
-  is_stale_ = true;
+  is_stale_.assign(pieces_.size(), true);
   if (!weights_.defined() || weights_.scalar_type() == at::kFloat) return {};
   for (const Piece& piece : pieces_) {
     const at::Tensor own = master_of(piece);
@@ -166,14 +168,25 @@ Result<float> DeviceStore::trial(const data::Batch& batch, std::span<std::uint64
   return loss;
 }
 
+Result<void> DeviceStore::forward(const data::Batch& batch) {
+  try {
+    RECORD_USER_SCOPE("teson::pass");
+    const Pass pass{{batch}, nullptr, {}};
+    return graph_->enqueue_forward(batch, weights_.defined() ? weights_.const_data_ptr() : nullptr,
+                                   [&](const graph::Collective& node, const at::Tensor& slot) {
+                                     return carry_out(pass, node.kind, node.bucket, slot);
+                                   });
+  } catch (const std::exception& error) {
+    return from_torch("forward pass", error);
+  }
+}
+
 Result<float> DeviceStore::run(const Pass& pass) {
   try {
     float* const gradient = stream_ ? gradient_.get() : pass.shard;
     if (gradient != nullptr && pass.microbatch.first)
       parts_.arrays.clear(gradient, static_cast<std::size_t>(elements()));
-    auto loss = graph_ ? run_graph(pass, gradient) : run_eagerly(pass, gradient);
-    is_stale_ = false;
-    return loss;
+    return graph_ ? run_graph(pass, gradient) : run_eagerly(pass, gradient);
   } catch (const std::exception& error) {
     return from_torch("forward and backward pass", error);
   }
@@ -194,6 +207,7 @@ Result<float> DeviceStore::run_graph(const Pass& pass, float* gradient) {
                            });
   };
   TESON_TRY(const at::Tensor loss, enqueue());
+  TESON_TRY_VOID(graph_->drain());
   if (stream_) TESON_TRY_VOID(stream_->drain());
   if (listener != nullptr) listener->on_queued();
   return loss.item<float>();
@@ -224,7 +238,7 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
   const std::int64_t count = parts_.shards.buckets()[bucket + 1] - first;
   const auto begin = static_cast<std::size_t>(first);
   const Piece& own = pieces_[bucket];
-  const bool gathers = slot.defined() || is_stale_, scatters = pass.microbatch.last;
+  const bool gathers = slot.defined() || is_stale_[bucket], scatters = pass.microbatch.last;
   if (kind == Kind::all_gather && gathers) {
     return slot.defined() ? stream_->all_gather(slot, begin, master_of(own))
                           : stream_->all_gather(weights_.narrow(0, first, count), begin, {});
@@ -239,6 +253,7 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
     return stream_->reduce_scatter(gradient, begin, {});
   }
   if (kind == Kind::wait_all_gather && gathers) stream_->wait_all_gather();
+  if (kind == Kind::wait_all_gather) is_stale_[bucket] = false;
   if (kind == Kind::wait_reduce_scatter && scatters) stream_->wait_reduce_scatter();
   return {};
 }

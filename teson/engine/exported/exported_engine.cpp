@@ -11,6 +11,7 @@
 #include "teson/engine/devices.h"
 #include "teson/engine/exported/exported_module.h"
 #include "teson/engine/graph_engine.h"
+#include "teson/engine/parallel/model_split.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
@@ -90,6 +91,17 @@ LossSum loss_sum_of(std::shared_ptr<const ExportedModule> module) {
   };
 }
 
+Result<void> check_split(const job::Config& config, const CapturedModel& model) {
+  TESON_TRY(const auto split, ModelSplit::create(config, model.tensor_plan, *model.parameters,
+                                                 graph::key_value_heads(model.graph)));
+  TESON_TRY(const auto layers, split.split_layers(model.graph, 0, 0));
+  for (int stage = 0; stage < config.cluster.pipeline_parallel; ++stage) {
+    TESON_TRY(const auto own, split.parameters(stage, 0));
+    TESON_TRY_VOID(split.compile_stage(layers, stage, *own, passes_left_out(config.train)));
+  }
+  return {};
+}
+
 }  // namespace
 
 Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config, PackBatch pack) {
@@ -103,8 +115,9 @@ Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config
     };
     TESON_TRY(auto engine, make_engine_that_reports_use(config, module->parameters(),
                                                         loss_sum_of(module), draw, device));
-    dynamic_cast<TorchEngine&>(*engine).make_inputs_with(
-        inputs_for(config, module, std::move(pack)));
+    auto& on_torch = dynamic_cast<TorchEngine&>(*engine);
+    on_torch.make_inputs_with(inputs_for(config, module, std::move(pack)));
+    on_torch.set_tensor_plan(module->model().tensor_plan);
     return engine;
   } catch (const std::exception& error) {
     return from_torch("loading the exported model", error);
@@ -125,12 +138,15 @@ Result<CapturedModel> capture_exported(const job::Config& config,
   TESON_TRY(auto graph, graph::capture(parameters->captured(),
                                        module->empty_input(config, training), loss, training));
   graph.target = target;
-  return CapturedModel{.graph = std::move(graph), .parameters = std::move(parameters)};
+  return CapturedModel{.graph = std::move(graph),
+                       .parameters = std::move(parameters),
+                       .tensor_plan = module->model().tensor_plan};
 }
 
 Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder) {
   const graph::Target target = target_of(config);
   TESON_TRY(auto captured, capture_exported(config, folder, target, /*training=*/true));
+  if (config.cluster.workers_per_lane() > 1) TESON_TRY_VOID(check_split(config, captured));
   TESON_TRY_VOID(graph::run_passes(captured.graph, passes_left_out(config.train)));
   for (const std::string& name : graph::dry_run(captured.graph).operators) {
     const bool is_for_cpus =

@@ -11,6 +11,7 @@
 #include "teson/engine/flat_parameters.h"
 #include "teson/graph/graph.h"
 #include "teson/job/config.h"
+#include "teson/plan/model_split.h"
 #include "teson/train/engine.h"
 
 namespace teson::engine {
@@ -30,6 +31,7 @@ Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config
 struct CapturedModel {
   graph::Graph graph;
   std::unique_ptr<FlatParameters> parameters;
+  plan::TensorPlan tensor_plan;
 };
 Result<CapturedModel> capture_exported(const job::Config& config,
                                        const std::filesystem::path& folder, graph::Target target,

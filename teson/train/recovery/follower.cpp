@@ -97,9 +97,9 @@ void Follower::enqueue(Arrival arrival) {
 
 std::optional<Follower::Arrival> Follower::dequeue(Instant deadline) {
   std::unique_lock lock(mutex_);
-  if (!arrived_.wait_until(lock, deadline, [this] { return !arrivals_.empty(); }))
-    return std::nullopt;
-  Arrival arrival = std::move(arrivals_.front());
+  std::optional<Arrival> arrival;
+  if (!arrived_.wait_until(lock, deadline, [this] { return !arrivals_.empty(); })) return arrival;
+  arrival.emplace(std::move(arrivals_.front()));
   arrivals_.pop_front();
   return arrival;
 }

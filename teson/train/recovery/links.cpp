@@ -49,30 +49,46 @@ std::string Links::group_address() const {
   return group_transport_ ? group_transport_->address().to_string() : "";
 }
 
-Result<void> Links::meet(job::GroupPlace place) {
-  place_ = std::move(place);
-  if (place_.data_addresses.size() == 1) {
-    group_ = std::make_unique<Group>();
-    writers_ = std::make_unique<Group>();
-    return {};
-  }
+// Connects the `size` ranks that lie `stride` apart and include this one.
+Result<std::unique_ptr<comm::Communicator>> Links::connect_line(int stride, int size) {
+  if (size == 1) return nullptr;
   comm::GroupOptions group;
-  group.rank = options_.shard;
-  for (const std::string& address : place_.group_addresses) {
-    TESON_TRY(auto parsed, net::Address::parse(address));
+  group.epoch = ++group_connections_;
+  group.rank = options_.shard / stride % size;
+  for (int member = 0; member < size; ++member) {
+    const int rank = options_.shard + (member - group.rank) * stride;
+    TESON_TRY(auto parsed,
+              net::Address::parse(place_.group_addresses.at(static_cast<std::size_t>(rank))));
     group.addresses.push_back(std::move(parsed));
     group.instances.push_back(place_.instance);
   }
   group.connect_timeout = peers_wait_max;
-  const auto connect = [&] {
-    ++group.epoch;
-    return group_transport_->connect(group);
-  };
-  TESON_TRY(auto ranks, connect());
+  return group_transport_->connect(std::move(group));
+}
+
+ReplicaMesh Links::mesh() const {
+  if (axes_.empty()) return *group_;
+  return {*group_, axes_[0], axes_[1], axes_[2], axes_[3]};
+}
+
+Result<void> Links::meet(job::GroupPlace place, const job::ClusterSection& cluster) {
+  place_ = std::move(place);
+  const int size = static_cast<int>(place_.data_addresses.size());
+  TESON_TRY(auto ranks, connect_line(1, size));
   group_ = std::make_unique<Group>(std::move(ranks));
-  TESON_TRY(auto writers, connect());
+  TESON_TRY(auto writers, connect_line(1, size));
   writers_ = std::make_unique<Group>(std::move(writers));
-  TESON_TRY(fences_, connect());
+  TESON_TRY(fences_, connect_line(1, size));
+  if (cluster.workers_per_lane() > 1) {
+    const int tensor = cluster.tensor_parallel, stage = size / cluster.pipeline_parallel;
+    for (const auto& [stride, count] :
+         {std::pair(tensor, cluster.sharding_degree()), std::pair(1, tensor),
+          std::pair(tensor, cluster.context_parallel),
+          std::pair(stage, cluster.pipeline_parallel)}) {
+      TESON_TRY(auto line, connect_line(stride, count));
+      axes_.emplace_back(std::move(line));
+    }
+  }
   if (options_.shard > 0) listener_ = Thread("teson-fences", [this] { hear_fences(); });
   return {};
 }

@@ -12,12 +12,14 @@
 #include "teson/base/thread.h"
 #include "teson/comm/communicator.h"
 #include "teson/comm/host_transport.h"
+#include "teson/job/config.h"
 #include "teson/job/control.h"
 #include "teson/net/loop.h"
 #include "teson/quorum/member.h"
 #include "teson/quorum/record.h"
 #include "teson/train/group.h"
 #include "teson/train/recovery/membership.h"
+#include "teson/train/replica_mesh.h"
 
 namespace teson::train {
 
@@ -56,9 +58,11 @@ class Links {
   std::string group_address() const;
 
   /// Connects the ranks of the group, which must all listen: blocks until all have come.
-  Result<void> meet(job::GroupPlace group);
+  /// Of `cluster`, only the degrees of model parallelism count.
+  Result<void> meet(job::GroupPlace group, const job::ClusterSection& cluster = {});
 
   const Group& group() const { return *group_; }
+  ReplicaMesh mesh() const;
   /// Together, before anything else that depends on what they compute with: `invalid`, naming both
   /// hosts, where two ranks of the group would round in different ways (Engine::execution_class).
   Result<void> compare_engines(const std::string& execution_class) const;
@@ -90,6 +94,7 @@ class Links {
 
  private:
   explicit Links(LinkOptions options) : options_(std::move(options)) {}
+  Result<std::unique_ptr<comm::Communicator>> connect_line(int stride, int size);
   Result<void> compare(const StartingPoint& start) const;
   void abort_below(std::int64_t epoch);
   void tell_fence(std::int64_t epoch);
@@ -98,7 +103,9 @@ class Links {
   LinkOptions options_;
   job::GroupPlace place_;
   std::unique_ptr<comm::HostTransport> group_transport_;
+  std::uint64_t group_connections_ = 0;
   std::unique_ptr<Group> group_, writers_;
+  std::vector<Group> axes_;  ///< as ReplicaMesh takes them; none without model parallelism
   std::unique_ptr<comm::HostTransport> transport_;
   /// From the leader to the others: the epochs below which nothing goes on.
   std::unique_ptr<comm::Communicator> fences_;

@@ -1,6 +1,7 @@
 #include "teson/train/recovery/replica_checkpoint.h"
 
 #include <algorithm>
+#include <array>
 #include <iterator>
 #include <string_view>
 #include <utility>
@@ -10,6 +11,7 @@
 
 #include "teson/base/hash.h"
 #include "teson/job/config_keys.h"
+#include "teson/train/recovery/stored_ranges.h"
 
 namespace teson::train {
 namespace {
@@ -17,6 +19,53 @@ namespace {
 // In a checkpoint, in the order of ShardedState::places_of.
 constexpr const char* array_names[] = {"weights", "adam_m", "adam_v"};
 constexpr const char* missed_section = "missed_updates";
+
+void add_array(const ShardedState& shard, std::size_t array, checkpoint::StateCopy& copy,
+               StateLoan* loan) {
+  static constexpr std::array<float, flat_alignment> zeros{};
+  const std::vector<StoredRange> ranges = stored_ranges(shard);
+  std::vector<checkpoint::Piece> pieces;
+  std::size_t elements = 0;
+  for (const StoredRange& range : ranges) {
+    if (pieces.empty() || pieces.back().offset + pieces.back().bytes != range.first * sizeof(float))
+      pieces.push_back({range.first * sizeof(float), 0});
+    pieces.back().bytes += range.elements * sizeof(float);
+    elements += range.elements;
+  }
+  if (loan != nullptr) {
+    std::vector<std::span<const std::byte>> parts;
+    for (const StoredRange& range : ranges) {
+      const float* const data = range.source ? shard.places_of(*range.source)[array] : zeros.data();
+      parts.push_back(std::as_bytes(std::span(data, range.elements)));
+    }
+    copy.add(
+        {.name = array_names[array], .pieces = pieces, .source = loan->lend(std::move(parts))});
+  } else {
+    auto* into = reinterpret_cast<float*>(
+        copy.add(array_names[array], elements * sizeof(float), pieces).data());
+    for (const StoredRange& range : ranges) {
+      if (range.source) {
+        shard.arrays().read(shard.places_of(*range.source)[array], {into, range.elements});
+      } else {
+        std::fill_n(into, range.elements, 0.0F);
+      }
+      into += range.elements;
+    }
+  }
+  copy.sections.back().blocked = blocked_matrices(shard);
+}
+
+// Stages follow each other in the order of ranks. None knows whether another has missed an update.
+void add_missed_updates(const Replica& replica, checkpoint::StateCopy& copy) {
+  const ReplicaMesh& mesh = replica.mesh();
+  const std::vector<std::int64_t>& missed = replica.state().missed_updates;
+  const auto is_positive = [](std::int64_t count) { return count > 0; };
+  if (missed.empty() || (mesh.pipeline().size() == 1 && std::ranges::none_of(missed, is_positive)))
+    return;
+  auto bytes = std::as_bytes(std::span(missed));
+  if (mesh.all().rank() != mesh.first_rank(mesh.pipeline().rank(), 0)) bytes = {};
+  std::ranges::copy(bytes, copy.add(missed_section, bytes.size()).begin());
+}
 
 }  // namespace
 
@@ -36,7 +85,7 @@ checkpoint::Meta checkpoint_meta(const Replica& replica) {
                    {"skipped_in_a_row", replica.state().skipped_in_a_row}};
   if (const auto audited = replica.state().audited_step)
     meta.counters[checkpoint::audited_step_counter] = *audited;
-  for (const auto& entry : replica.engine().layout().entries) {
+  for (const auto& entry : replica.engine().whole_layout().entries) {
     meta.parameters.push_back({entry.name, static_cast<std::uint64_t>(entry.offset),
                                static_cast<std::uint64_t>(entry.elements), entry.shape});
   }
@@ -45,25 +94,8 @@ checkpoint::Meta checkpoint_meta(const Replica& replica) {
 
 checkpoint::StateCopy checkpoint_state(const Replica& replica, checkpoint::StateCopy copy,
                                        StateLoan* loan) {
-  const ShardedState& shard = replica.shard();
-  std::vector<checkpoint::Piece> pieces;
-  for (const Shards::Piece& piece : shard.pieces()) {
-    if (piece.elements > 0)
-      pieces.push_back({piece.begin * sizeof(float), piece.elements * sizeof(float)});
-  }
-  for (std::size_t i = 0; i < std::size(array_names); ++i) {
-    if (loan != nullptr) {
-      std::vector<std::span<const std::byte>> parts;
-      for (const Shards::Piece& piece : shard.pieces())
-        parts.push_back(std::as_bytes(std::span(shard.places_of(piece)[i], piece.elements)));
-      copy.add({.name = array_names[i], .pieces = pieces, .source = loan->lend(std::move(parts))});
-      continue;
-    }
-    const auto bytes = copy.add(array_names[i], shard.elements() * sizeof(float), pieces);
-    const std::span into(reinterpret_cast<float*>(bytes.data()), shard.elements());
-    for (const Shards::Piece& piece : shard.pieces())
-      shard.arrays().read(shard.places_of(piece)[i], into.subspan(piece.place, piece.elements));
-  }
+  for (std::size_t array = 0; array < std::size(array_names); ++array)
+    add_array(replica.shard(), array, copy, loan);
   const auto add_once = [&](const char* section, const auto& values) {
     auto bytes = std::as_bytes(std::span(values));
     if (!replica.group().leads()) bytes = {};
@@ -72,9 +104,7 @@ checkpoint::StateCopy checkpoint_state(const Replica& replica, checkpoint::State
   add_once("tokenizer", replica.tokenizer());
   if (const std::string& settings = replica.samples().tokenizer_config(); !settings.empty())
     add_once(data::tokenizer_config_section, settings);
-  if (std::ranges::any_of(replica.state().missed_updates,
-                          [](std::int64_t count) { return count > 0; }))
-    add_once(missed_section, replica.state().missed_updates);
+  add_missed_updates(replica, copy);
   return copy;
 }
 
@@ -136,18 +166,24 @@ Result<void> check_same_model(const Replica& replica, const checkpoint::Reader& 
 
 Result<void> read_arrays(Replica& replica, const checkpoint::Reader& checkpoint) {
   const ShardedState& shard = replica.shard();
+  const Partition* const partition = shard.partition();
   for (const Shards::Piece& piece : shard.pieces()) {
     for (std::size_t i = 0; i < std::size(array_names); ++i) {
+      const auto whole = [&](std::size_t first, std::span<float> into) {
+        return checkpoint.read(array_names[i], first * sizeof(float), std::as_writable_bytes(into));
+      };
       const auto read = [&](std::size_t first, std::span<float> into) {
-        const std::size_t offset = (piece.begin + first) * sizeof(float);
-        return checkpoint.read(array_names[i], offset, std::as_writable_bytes(into));
+        return partition != nullptr ? partition->read(piece.begin + first, into, whole)
+                                    : whole(piece.begin + first, into);
       };
       TESON_TRY_VOID(fill(shard.arrays(), {shard.places_of(piece)[i], piece.elements}, read));
     }
   }
   if (checkpoint.section_bytes(missed_section)) {
-    TESON_TRY_VOID(checkpoint.read(
-        missed_section, 0, std::as_writable_bytes(std::span(replica.state().missed_updates))));
+    const std::size_t first = partition != nullptr ? partition->first_entry() : 0;
+    TESON_TRY_VOID(
+        checkpoint.read(missed_section, first * sizeof(std::int64_t),
+                        std::as_writable_bytes(std::span(replica.state().missed_updates))));
   }
   return replica.store().weights_changed();
 }
@@ -186,9 +222,11 @@ Result<void> begin_with(Replica& replica, const checkpoint::Reader& checkpoint) 
   const std::string name = fmt::format("'{}'", checkpoint.path().string());
   TESON_TRY(const auto theirs,
             job::parse_config(checkpoint.meta().config_text, name + ": its configuration"));
-  TESON_TRY(const auto rules, update_rules(theirs.optimizer, replica.engine().layout()));
+  TESON_TRY(const auto rules, update_rules(theirs.optimizer, replica.engine().whole_layout()));
+  TESON_TRY(const auto ours,
+            update_rules(replica.config().optimizer, replica.engine().whole_layout()));
   for (std::size_t entry = 0; entry < rules.size(); ++entry) {
-    if (rules[entry].method == replica.optimizer().rules()[entry].method) continue;
+    if (rules[entry].method == ours[entry].method) continue;
     return fail(
         ErrorKind::invalid,
         fmt::format("train.init_optimizer: {} was trained with another optimizer.method, or "

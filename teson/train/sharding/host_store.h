@@ -22,6 +22,7 @@ class HostStore : public ParameterStore {
   Result<void> weights_changed() override;
   Result<void> visit(const FlatEntry& entry, const Visit& show) override;
   Result<float> add_gradient(const Microbatch& microbatch, float* shard) override;
+  Result<void> forward(const data::Batch& batch) final { return parts_.engine.forward(batch); }
   Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) override;
 
  protected:

@@ -63,6 +63,8 @@ class ParameterStore {
   /// Runs forward and backward, and returns the loss. After a lane's last microbatch, `shard` holds
   /// this rank's shard of the sum of all ranks' lanes, added along the lane tree.
   virtual Result<float> add_gradient(const Microbatch& microbatch, float* shard) = 0;
+  /// See Engine::forward.
+  virtual Result<void> forward(const data::Batch& batch) = 0;
   /// Runs forward and backward, and keeps only a digest of this rank's gradient for each entry of
   /// the layout. `digests` are zero before.
   virtual Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) = 0;

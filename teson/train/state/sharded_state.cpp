@@ -1,13 +1,16 @@
 #include "teson/train/state/sharded_state.h"
 
 #include <algorithm>
+#include <numeric>
+#include <utility>
 
 #include "teson/base/hash.h"
 
 namespace teson::train {
 
-ShardedState::ShardedState(const StoreParts& parts, ParameterStore& store)
+ShardedState::ShardedState(const StoreParts& parts, ParameterStore& store, const ReplicaMesh& mesh)
     : parts_(parts),
+      mesh_(mesh),
       store_(store),
       pieces_(parts.shards.pieces(parts.group.rank())),
       blocks_(parts.shards.blocks(parts.group.rank())) {
@@ -36,13 +39,22 @@ std::span<const FlatBlock> ShardedState::blocks_of(const Shards::Piece& piece) c
 }
 
 Result<void> ShardedState::set_weights(const ReadParameter& read) {
-  for (const FlatEntry& entry : layout().entries) {
-    const Shards::Piece own = piece_of(entry);
-    if (own.elements == 0) TESON_TRY_VOID(read(entry, 0, {}));
+  const std::vector<FlatEntry>& entries = parts_.engine.whole_layout().entries;
+  const std::size_t first_own = partition() != nullptr ? partition()->first_entry() : 0;
+  for (std::size_t i = 0; i < entries.size(); ++i) {
+    const ReadFloats whole = std::bind_front(read, std::cref(entries[i]));
+    const bool is_here = i >= first_own && i - first_own < layout().entries.size();
+    const Shards::Piece own = is_here ? piece_of(layout().entries[i - first_own]) : Shards::Piece();
+    if (own.elements == 0) {
+      TESON_TRY_VOID(whole(0, {}));
+      continue;
+    }
+    const auto skipped =
+        own.begin - static_cast<std::size_t>(layout().entries[i - first_own].offset);
     TESON_TRY_VOID(fill(arrays(), {store_.master(own), own.elements},
                         [&](std::size_t first, std::span<float> into) {
-                          const auto offset = static_cast<std::size_t>(entry.offset);
-                          return read(entry, own.begin - offset + first, into);
+                          if (partition() == nullptr) return whole(skipped + first, into);
+                          return partition()->slice_of(i).read(skipped + first, into, whole);
                         }));
   }
   return store_.weights_changed();
@@ -91,16 +103,52 @@ Result<std::uint64_t> ShardedState::weights_hash(std::uint64_t seed) const {
 }
 
 Result<std::string> ShardedState::weights_sha256(const std::function<void()>& on_progress) const {
-  std::vector<FlatEntry> entries = layout().entries;
-  std::ranges::sort(entries, {}, &FlatEntry::name);
+  const std::vector<FlatEntry>& entries = parts_.engine.whole_layout().entries;
+  std::vector<std::size_t> order(entries.size());
+  std::iota(order.begin(), order.end(), 0);
+  std::ranges::sort(order, {},
+                    [&](std::size_t i) -> const std::string& { return entries[i].name; });
   Sha256 sha;
-  for (const FlatEntry& entry : entries) {
-    TESON_TRY_VOID(store_.visit(entry, [&](std::span<const float> values) {
-      sha.update(std::as_bytes(values));
-      on_progress();
-    }));
-  }
+  const auto show = [&](std::span<const float> values) {
+    sha.update(std::as_bytes(values));
+    on_progress();
+  };
+  for (const std::size_t i : order)
+    TESON_TRY_VOID(partition() != nullptr ? visit_whole(i, show) : store_.visit(entries[i], show));
   return sha.finish();
+}
+
+// The first shards of the parameter's stage collect their slices, and send them to the leader.
+Result<void> ShardedState::visit_whole(std::size_t entry, const ParameterStore::Visit& show) const {
+  constexpr std::uint32_t tag = 18;
+  const int stage = partition()->stage_of(entry);
+  const TensorSlice slice = partition()->slice_of(entry);
+  std::vector<std::vector<float>> slices(slice.parts);
+  if (stage == mesh_.pipeline().rank()) {
+    std::vector<float>& own = slices[slice.part];
+    TESON_TRY_VOID(store_.visit(layout().entries[entry - partition()->first_entry()],
+                                [&](std::span<const float> values) {
+                                  if (group().leads())
+                                    own.insert(own.end(), values.begin(), values.end());
+                                }));
+    if (!own.empty() && !mesh_.all().leads())
+      return mesh_.all().ranks().send(std::as_bytes(std::span(own)), 0, tag).wait();
+  }
+  if (!mesh_.all().leads()) return {};
+  for (std::size_t part = 0; part < slice.parts; ++part) {
+    if (!slices[part].empty()) continue;
+    slices[part].resize(slice.rows * slice.width);
+    const int holder = mesh_.first_rank(stage, 0) + static_cast<int>(part);
+    TESON_TRY_VOID(mesh_.all()
+                       .ranks()
+                       .recv(std::as_writable_bytes(std::span(slices[part])), holder, tag)
+                       .wait());
+  }
+  for (std::size_t row = 0; row < slice.rows; ++row) {
+    for (const std::vector<float>& values : slices)
+      show(std::span(values).subspan(row * slice.width, slice.width));
+  }
+  return {};
 }
 
 }  // namespace teson::train

@@ -134,21 +134,14 @@ Result<std::vector<std::uint64_t>> Auditor::digests(comm::Communicator& column) 
 // It takes the samples of the step just committed, since there may be none after the last step.
 Result<std::uint64_t> Auditor::own_digest(float* gradient) const {
   const job::Config& config = replica_.config();
-  const Group& group = replica_.group();
   const std::int64_t step = std::max<std::int64_t>(replica_.state().step, 1);
-  const int lane =
-      audited_wave(config.train.seed, step, replica_.waves()) * group.size() + group.rank();
-  const int microbatches = config.batch.microbatches;
+  const int wave = audited_wave(config.train.seed, step, replica_.waves());
   std::uint64_t losses = 0;
-  for (int microbatch = 0; microbatch < microbatches; ++microbatch) {
-    TESON_TRY(const auto batch, replica_.samples().read(step - 1, lane, microbatch));
-    const auto loss = replica_.store().add_gradient(
-        {.batch = batch, .first = microbatch == 0, .last = microbatch + 1 == microbatches},
-        gradient);
-    if (!loss) return fail(loss.error().in(fmt::format("lane {} of step {}", lane, step)));
-    losses = mix({losses, std::bit_cast<std::uint32_t>(*loss)});
-    membership_.add_progress();
-  }
+  TESON_TRY_VOID(
+      replica_.lanes().run(step - 1, wave, gradient, [&](const data::Batch&, float loss) {
+        losses = mix({losses, std::bit_cast<std::uint32_t>(loss)});
+        membership_.add_progress();
+      }));
   if (options_.miscomputes(replica_.state().step)) replica_.shard().buffer().distort(gradient);
   return mix({losses, digest_of(replica_.arrays(), {gradient, replica_.shard().elements()})});
 }

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <deque>
 
 #include <fmt/format.h>
 
@@ -30,10 +31,21 @@ Result<std::vector<std::uint64_t>> LaneRunner::digests_of(const data::Batch& bat
   return digests;
 }
 
+// The ranks of a lane compute different things, and are compared with other lanes' together.
+Result<std::uint64_t> LaneRunner::digest_of_lane(std::uint64_t own) const {
+  const ReplicaMesh& mesh = state_.mesh();
+  for (const Group* group : {&mesh.tensor(), &mesh.context(), &mesh.pipeline()}) {
+    if (group->size() == 1) continue;
+    TESON_TRY(const auto all, group->all_gather(own));
+    own = hash64(std::as_bytes(std::span(all)));
+  }
+  return own;
+}
+
 Result<LaneRunner::Trial> LaneRunner::trial(Duration known) const {
   TESON_TRY(const auto batch, samples_.trial());
   TESON_TRY(const auto first, digests_of(batch));
-  const std::uint64_t digest = hash64(std::as_bytes(std::span(first)));
+  TESON_TRY(const std::uint64_t digest, digest_of_lane(hash64(std::as_bytes(std::span(first)))));
   if (known > Duration()) return Trial{digest, known};
   const Instant began = now();
   TESON_TRY(const auto second, digests_of(batch));
@@ -48,6 +60,37 @@ Result<LaneRunner::Trial> LaneRunner::trial(Duration known) const {
                              : "the gradient of " + state_.layout().entries[index - 1].name));
 }
 
+// 1F1B (Narayanan et al., 2021): a stage's forward passes are as many microbatches ahead of its
+// backward passes as there are stages after it. Gradients are added in the order of microbatches.
+Result<void> LaneRunner::run(std::int64_t step, int wave, float* shard, const Done& done,
+                             GradientListener* listener) const {
+  const ReplicaMesh& mesh = state_.mesh();
+  const int lane = wave * mesh.shards() + mesh.shard();
+  const auto in_lane = [&](const Error& error) {
+    return error.in(fmt::format("lane {} of step {}", lane, step + 1));
+  };
+  std::deque<data::Batch> in_flight;
+  for (int microbatch = 0, next = 0; microbatch < batch_.microbatches; ++microbatch) {
+    for (; next < batch_.microbatches && next <= microbatch + mesh.later_stages(); ++next) {
+      TESON_TRY(in_flight.emplace_back(),
+                profile::in_phase("data loading", [&] { return samples_.read(step, lane, next); }));
+      if (mesh.later_stages() == 0) continue;
+      const profile::Scope scope(profile::Label{.name = "forward and backward"});
+      TESON_TRY_VOID(state_.store().forward(in_flight.back()).map_error(in_lane));
+    }
+    const profile::Scope scope(profile::Label{.name = "forward and backward"});
+    const bool last = microbatch + 1 == batch_.microbatches;
+    const Microbatch pass{.batch = in_flight.front(),
+                          .first = microbatch == 0,
+                          .last = last,
+                          .listener = last ? listener : nullptr};
+    TESON_TRY(const float loss, state_.store().add_gradient(pass, shard).map_error(in_lane));
+    done(in_flight.front(), loss);
+    in_flight.pop_front();
+  }
+  return {};
+}
+
 Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
                                              const std::function<void()>& on_progress,
                                              GradientListener* listener) const {
@@ -56,32 +99,25 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
     float targets = 0;
     LaneSamples samples;
   };
-  const Group& group = state_.group();
-  const std::int64_t step = state_.training().step;
-  const int lane = wave * group.size() + group.rank();
+  const ReplicaMesh& mesh = state_.mesh();
   Lane own;
   ParameterUse use(state_.training().missed_updates.size());
   std::vector<data::SampleId> ids;
-  for (int microbatch = 0; microbatch < batch_.microbatches; ++microbatch) {
-    TESON_TRY(const auto batch, profile::in_phase("data loading", [&] {
-                return samples_.read(step, lane, microbatch);
-              }));
-    const profile::Scope scope(profile::Label{.name = "forward and backward"});
-    const bool last = microbatch + 1 == batch_.microbatches;
-    const auto loss = state_.store().add_gradient({.batch = batch,
-                                                   .first = microbatch == 0,
-                                                   .last = last,
-                                                   .listener = last ? listener : nullptr},
-                                                  shard);
-    if (!loss) return fail(loss.error().in(fmt::format("lane {} of step {}", lane, step + 1)));
-    own.loss += *loss;
+  const auto count = [&](const data::Batch& batch, float loss) {
+    own.loss += loss;
     own.targets += static_cast<float>(engine_.targets(batch));
     use.add(engine_.used());
     ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
     on_progress();
-  }
+  };
+  TESON_TRY_VOID(run(state_.training().step, wave, shard, count, listener));
   own.samples = {static_cast<std::int64_t>(ids.size()), data::sample_hash(ids)};
-  TESON_TRY(auto lanes, group.all_gather(own));
+  TESON_TRY(const auto by_rank, mesh.all().all_gather(own));
+  std::vector<Lane> lanes(static_cast<std::size_t>(mesh.shards()));
+  for (std::size_t i = 0; i < lanes.size(); ++i) {
+    const int rank = mesh.first_rank(mesh.pipeline().size() - 1, static_cast<int>(i));
+    lanes[i] = by_rank[static_cast<std::size_t>(rank)];
+  }
   // Losses and targets follow the lane tree too; a group has 2^n ranks.
   for (std::size_t width = 1; width < lanes.size(); width *= 2) {
     for (std::size_t left = 0; left < lanes.size(); left += 2 * width) {
@@ -90,7 +126,7 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
     }
   }
   Wave result{.totals = {.loss = lanes.front().loss, .targets = lanes.front().targets}};
-  TESON_TRY(result.totals.uses, use.sum(group));
+  TESON_TRY(result.totals.uses, use.sum(mesh.sharding()));
   for (const Lane& each : lanes)
     result.lanes.push_back(each.samples);
   return result;

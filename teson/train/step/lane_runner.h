@@ -20,6 +20,7 @@ struct LaneSamples {
 
 /// Feeds a lane's microbatches to the model. The S ranks of a replica compute S neighbouring lanes
 /// at once, a *wave*. Their sum is a node of the lane tree, of which each rank keeps its shard.
+/// Under model parallelism, a lane is the work of several ranks.
 ///
 /// Calls that return a Result are collectives of the group. The arguments outlive it.
 class LaneRunner {
@@ -46,11 +47,17 @@ class LaneRunner {
   /// one, `listener` is told of final parts of `shard`.
   Result<Wave> compute(int wave, float* shard, const std::function<void()>& on_progress,
                        GradientListener* listener = nullptr) const;
+  /// The passes of `compute`, for any step (counted from 0). `done` hears of each microbatch in
+  /// order; only the last pipeline stage has its loss.
+  using Done = std::function<void(const data::Batch& batch, float loss)>;
+  Result<void> run(std::int64_t step, int wave, float* shard, const Done& done,
+                   GradientListener* listener = nullptr) const;
   /// The planned samples of a lane of any step.
   LaneSamples planned(std::int64_t step, int lane) const;
 
  private:
   Result<std::vector<std::uint64_t>> digests_of(const data::Batch& batch) const;
+  Result<std::uint64_t> digest_of_lane(std::uint64_t own) const;
 
   const job::BatchSection& batch_;
   const Samples& samples_;

@@ -12,7 +12,7 @@ void StepLedger::add_wave(int wave, std::span<const LaneSamples> lanes) {
 
 void StepLedger::close(const quorum::EpochRecord& epoch, int rank, const LaneGradients& gradients) {
   const std::int64_t step = replica_.state().step + 1;
-  const int shards = replica_.group().size();
+  const int shards = replica_.mesh().shards();
   const auto waves = quorum::lanes_by_member(epoch, step);
   line_ = {step, static_cast<std::uint64_t>(epoch.epoch), {}};
   planned_.assign(waves.size(), {});

@@ -1,0 +1,99 @@
+#include "teson/engine/parallel/model_part.h"
+
+#include <set>
+#include <utility>
+
+#include <ATen/ops/empty.h>
+
+#include "teson/base/check.h"
+
+namespace teson::engine {
+
+ModelPart::ModelPart(std::unique_ptr<FlatParameters> whole, ModelSplit split,
+                     const FlatParameters& own, Capture capture, std::vector<std::string> without,
+                     const train::ReplicaMesh& mesh, c10::Device device)
+    : whole_(std::move(whole)),
+      split_(std::move(split)),
+      own_(own),
+      capture_(std::move(capture)),
+      without_(std::move(without)),
+      mesh_(mesh),
+      device_(device),
+      partition_(split_.partition(mesh.pipeline().rank(), mesh.tensor().rank())),
+      used_(std::make_shared<std::vector<std::uint8_t>>(own.layout().entries.size())) {
+  TESON_CHECK(own.layout().entries == partition_.local().entries);
+}
+
+Result<void> ModelPart::connect(train::Arrays& arrays) {
+  TESON_TRY(transports_, MeshTransports::connect(mesh_, arrays));
+  return {};
+}
+
+Result<graph::StageGraphs> ModelPart::compile(const at::Tensor& input) {
+  TESON_TRY(graph::Graph captured, capture_(*whole_, input));
+  TESON_TRY(
+      const graph::Graph layers,
+      split_.split_layers(std::move(captured), mesh_.context().rank(), mesh_.tensor().rank()));
+  TESON_TRY(auto stage, split_.compile_stage(layers, mesh_.pipeline().rank(), own_, without_));
+  std::set<std::string> with_gradient;
+  for (const graph::Storage& storage : stage.backward.storages)
+    if (storage.place == graph::Place::gradient) with_gradient.insert(storage.name);
+  for (std::size_t i = 0; i < used_->size(); ++i)
+    (*used_)[i] = with_gradient.contains(own_.layout().entries[i].name) ? 1 : 0;
+  return stage;
+}
+
+Result<graph::Graph> ModelPart::take_graph(const at::Tensor& input, PassKind kind) {
+  if (kind == PassKind::evaluation)
+    return fail(ErrorKind::invalid, "a part of a model cannot be evaluated");
+  const std::vector<std::int64_t> shape = input.sizes().vec();
+  if (!by_shape_.contains(shape)) {
+    TESON_TRY(auto compiled, compile(input));
+    by_shape_.emplace(shape, std::move(compiled));
+  }
+  graph::StageGraphs& stage = by_shape_.at(shape);
+  return std::move(kind == PassKind::training ? stage.backward : stage.forward.value());
+}
+
+decltype(graph::ExecutorOptions::communicate) ModelPart::communicator() const {
+  return [this](const graph::Node& node, const at::Tensor& input, const at::Tensor& result) {
+    return transports_->communicate(node, input, result);
+  };
+}
+
+// A send may wait for its receive. So while the pipeline is full, a stage takes a gradient before
+// it sends the newest activations, which is the order in which the next stage offers and wants them.
+Result<void> ModelPart::begin(const at::Tensor& input, PassKind kind, graph::Executor& executor) {
+  if (kind == PassKind::training && mesh_.later_stages() > 0) {
+    const Microbatch& oldest = in_flight_.front();
+    executor.bind_saved(oldest.memory());
+    TESON_TRY_VOID(transports_->receive(1, oldest.memory(), oldest.transfers->gradients_in));
+    return std::ssize(in_flight_) > mesh_.later_stages() ? send_newest() : Result<void>();
+  }
+  const graph::StageTransfers& transfers = by_shape_.at(input.sizes().vec()).transfers;
+  std::erase_if(spare_,
+                [&](const at::Tensor& each) { return each.numel() < transfers.saved_bytes; });
+  if (spare_.empty())
+    spare_.push_back(at::empty({transfers.saved_bytes}, at::device(device_).dtype(at::kByte)));
+  const Microbatch& newest =
+      in_flight_.emplace_back(Microbatch{&transfers, std::move(spare_.back())});
+  spare_.pop_back();
+  executor.bind_saved(newest.memory());
+  return transports_->receive(-1, newest.memory(), transfers.activations_in);
+}
+
+Result<void> ModelPart::end(PassKind kind) {
+  if (kind == PassKind::stage_forward)
+    return std::ssize(in_flight_) > mesh_.later_stages() ? Result<void>() : send_newest();
+  const Microbatch oldest = std::move(in_flight_.front());
+  in_flight_.pop_front();
+  spare_.push_back(oldest.saved);
+  return transports_->send(-1, oldest.memory(), oldest.transfers->gradients_out);
+}
+
+Result<void> ModelPart::send_newest() const {
+  return transports_->send(1, in_flight_.back().memory(),
+                           in_flight_.back().transfers->activations_out);
+}
+
+}  // namespace teson::engine

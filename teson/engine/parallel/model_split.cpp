@@ -1,0 +1,147 @@
+#include "teson/engine/parallel/model_split.h"
+
+#include <algorithm>
+#include <numeric>
+#include <utility>
+
+#include <ATen/ops/empty.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <malloc.h>
+
+#include "teson/graph/passes.h"
+#include "teson/job/parallel_rules.h"
+
+namespace teson::engine {
+namespace {
+
+void place_parameters(graph::Graph& graph, const FlatParameters& own) {
+  std::map<std::string, graph::Parameter> by_name;
+  for (const graph::Parameter& parameter : own.captured())
+    by_name.emplace(parameter.name, parameter);
+  for (graph::Storage& storage : graph.storages) {
+    if (storage.place != graph::Place::parameter && storage.place != graph::Place::gradient)
+      continue;
+    const graph::Parameter& parameter = by_name.at(storage.name);
+    storage.position = parameter.position * (storage.place == graph::Place::gradient
+                                                 ? std::int64_t{sizeof(float)}
+                                                 : parameter.tensor.element_size());
+  }
+}
+
+}  // namespace
+
+Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::TensorPlan& own_plan,
+                                      const FlatParameters& whole, std::int64_t heads) {
+  std::vector<plan::NamedShape> shapes;
+  for (const model::NamedParameter& parameter : whole.given())
+    shapes.push_back({parameter.name, parameter.tensor.sizes().vec()});
+  TESON_TRY(const auto splits, plan::split_tensors(config, own_plan, shapes, heads));
+  TESON_TRY(const auto stages, plan::assign_stages(shapes, config.cluster.pipeline_parallel));
+  ModelSplit split(config, whole);
+  std::vector<bool> trains(static_cast<std::size_t>(config.cluster.pipeline_parallel));
+  for (std::size_t i = 0; i < shapes.size(); ++i) {
+    const model::NamedParameter& parameter = whole.given()[i];
+    split.splits_[parameter.name] = {splits[i].dimension, splits[i].is_planned};
+    split.stages_[parameter.name] = stages[i];
+    if (!parameter.frozen) trains[static_cast<std::size_t>(stages[i])] = true;
+  }
+  const auto idle = std::ranges::find(trains, false);
+  if (idle == trains.end()) return split;
+  return fail(ErrorKind::invalid,
+              fmt::format("cluster.pipeline_parallel: stage {} has only frozen parameters; use "
+                          "fewer stages, or cluster.shards",
+                          idle - trains.begin()));
+}
+
+train::Partition ModelSplit::partition(int stage, int tensor_rank) const {
+  std::vector<train::Partition::Placement> placements;
+  for (const train::FlatEntry& entry : whole_->layout().entries)
+    placements.push_back({stages_.at(entry.name), splits_.at(entry.name).dimension});
+  return {whole_->layout(), std::move(placements), stage, cluster_.tensor_parallel, tensor_rank};
+}
+
+Result<std::unique_ptr<FlatParameters>> ModelSplit::parameters(int stage, int tensor_rank) const {
+  const int parts = cluster_.tensor_parallel;
+  std::vector<model::NamedParameter> own;
+  std::vector<std::pair<std::size_t, train::TensorSlice>> sources;
+  for (std::size_t number = 0; number < whole_->given().size(); ++number) {
+    model::NamedParameter parameter = whole_->given()[number];
+    if (stages_.at(parameter.name) != stage) continue;
+    const int dimension = splits_.at(parameter.name).dimension;
+    std::vector<std::int64_t> shape = parameter.tensor.sizes().vec();
+    sources.emplace_back(number, train::TensorSlice::of(shape, dimension, parts, tensor_rank));
+    if (parts > 1) shape[static_cast<std::size_t>(dimension)] /= parts;
+    parameter.tensor = at::empty({}, at::kFloat).expand(shape).detach();
+    own.push_back(std::move(parameter));
+  }
+  const auto draw = [whole = whole_, sources](std::size_t parameter, std::int64_t first,
+                                              std::span<float> values) {
+    const auto& [number, slice] = sources[parameter];
+    (void)slice.read(static_cast<std::size_t>(first), values,
+                     [&, source = number](std::size_t element, std::span<float> into) {
+                       whole->read_initial(source, static_cast<std::int64_t>(element), into);
+                       return Result<void>();
+                     });
+  };
+  return FlatParameters::create(own, whole_->compute_tensor().scalar_type(), draw);
+}
+
+Result<void> ModelSplit::check_graph(const graph::Graph& captured) const {
+  const auto random = std::ranges::find_if(captured.nodes, &graph::Node::random);
+  if (random != captured.nodes.end()) {
+    return fail(ErrorKind::invalid,
+                fmt::format("{}: {} draws random numbers ({}), which cannot be split. Set its "
+                            "dropout to 0, or use cluster.shards",
+                            job::model_parallel_key(cluster_),
+                            random->module.empty() ? "the model" : random->module, random->name()));
+  }
+  const std::int64_t heads = graph::key_value_heads(captured);
+  if (heads % cluster_.tensor_parallel != 0) return {};  // the partitioner says where
+  const std::int64_t own_heads = heads / cluster_.tensor_parallel;
+  const std::int64_t common = std::gcd(own_heads, length_);
+  if (common % cluster_.context_parallel == 0) return {};
+  std::vector<int> fitting;
+  for (int degree = 1; common % degree == 0; degree *= 2)
+    fitting.push_back(degree);
+  return fail(
+      ErrorKind::invalid,
+      fmt::format("cluster.context_parallel: expected a divisor of batch.sequence_length = "
+                  "{} and of the {} key/value heads of a tensor-parallel rank, found {}; {} fit",
+                  length_, own_heads, cluster_.context_parallel, fmt::join(fitting, ", ")));
+}
+
+Result<graph::Graph> ModelSplit::split_layers(graph::Graph captured, int context_rank,
+                                              int tensor_rank) const {
+  const auto apply = [&](const char* key, const graph::MeshLine& line) -> Result<void> {
+    auto local = graph::partition(captured, line, splits_);
+    if (!local) return fail(local.error().in(key));
+    captured = std::move(*local);
+    return {};
+  };
+  graph::simplify(captured);
+  graph::sort_nodes(captured);
+  TESON_TRY_VOID(check_graph(captured));
+  if (const int parts = cluster_.context_parallel; parts > 1)
+    TESON_TRY_VOID(apply("cluster.context_parallel", {graph::Axis::context, parts, context_rank}));
+  if (const int parts = cluster_.tensor_parallel; parts > 1) {
+    // Afterwards the pass would not recognize the loss.
+    if (graph::chunk_loss(captured)) graph::sort_nodes(captured);
+    TESON_TRY_VOID(apply("cluster.tensor_parallel", {graph::Axis::tensor, parts, tensor_rank}));
+  }
+  return captured;
+}
+
+Result<graph::StageGraphs> ModelSplit::compile_stage(
+    const graph::Graph& layers, int stage, const FlatParameters& own,
+    const std::vector<std::string>& without) const {
+  const auto in_key = [](const Error& error) { return error.in("cluster.pipeline_parallel"); };
+  TESON_TRY(graph::Graph graph,
+            graph::cut_stage(layers, stages_, stage, cluster_.pipeline_parallel).map_error(in_key));
+  place_parameters(graph, own);
+  TESON_TRY_VOID(graph::run_passes(graph, without));
+  ::malloc_trim(0);
+  return graph::split_stage(std::move(graph)).map_error(in_key);
+}
+
+}  // namespace teson::engine

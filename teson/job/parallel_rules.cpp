@@ -1,0 +1,96 @@
+#include "teson/job/parallel_rules.h"
+
+#include <bit>
+#include <cstdint>
+#include <numeric>
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+namespace teson::job {
+namespace {
+
+constexpr std::int64_t workers_per_replica_max = 16384, workers_max = 1 << 24;
+
+std::vector<int> degrees_dividing(std::int64_t size, bool powers_of_two) {
+  std::vector<int> degrees;
+  for (int degree = 1; degree <= 64; degree += powers_of_two ? degree : 1)
+    if (size % degree == 0) degrees.push_back(degree);
+  return degrees;
+}
+
+std::vector<ConfigProblem> check_llama_degrees(const Config& config, const ModelShape& shape) {
+  const ClusterSection& cluster = config.cluster;
+  const std::int64_t common =
+      std::gcd(std::gcd(shape.kv_heads, shape.feed_forward),
+               std::gcd(shape.dimension, shape.query_key_norm ? shape.head_size() : 0));
+  if (common % cluster.tensor_parallel != 0) {
+    return {{{"cluster.tensor_parallel"},
+             fmt::format("expected a divisor of the model's {} key/value heads and of its widths, "
+                         "found {}; {} fit",
+                         shape.kv_heads, cluster.tensor_parallel,
+                         fmt::join(degrees_dividing(common, false), ", "))}};
+  }
+  const std::int64_t heads = shape.kv_heads / cluster.tensor_parallel;
+  const std::int64_t length = config.batch.sequence_length;
+  if (std::gcd(heads, length) % cluster.context_parallel != 0) {
+    return {{{"cluster.context_parallel"},
+             fmt::format("expected a divisor of batch.sequence_length = {} and of the {} key/value "
+                         "heads of a tensor-parallel rank, found {}; {} fit",
+                         length, heads, cluster.context_parallel,
+                         fmt::join(degrees_dividing(std::gcd(heads, length), true), ", "))}};
+  }
+  if (cluster.pipeline_parallel > shape.layers) {
+    return {{{"cluster.pipeline_parallel"},
+             fmt::format("expected at most one stage for each of the model's {} blocks, found {}",
+                         shape.layers, cluster.pipeline_parallel)}};
+  }
+  if (cluster.pipeline_parallel == 1 || !shape.tied_head) return {};
+  return {{{"cluster.pipeline_parallel", "model.tied_head"},
+           fmt::format("expected 1 for a model whose head is tied to its embedding, found {}. Set "
+                       "model.tied_head = false for a new model, or use cluster.shards",
+                       cluster.pipeline_parallel)}};
+}
+
+}  // namespace
+
+std::string model_parallel_key(const ClusterSection& cluster) {
+  if (cluster.tensor_parallel > 1) return "cluster.tensor_parallel";
+  if (cluster.context_parallel > 1) return "cluster.context_parallel";
+  return cluster.pipeline_parallel > 1 ? "cluster.pipeline_parallel" : "";
+}
+
+std::vector<ConfigProblem> check_model_parallelism(const Config& config) {
+  const ClusterSection& cluster = config.cluster;
+  const std::string key = model_parallel_key(cluster);
+  if (key.empty()) return {};
+  const std::int64_t workers = std::int64_t{cluster.shards} * cluster.workers_per_lane();
+  if (workers > workers_per_replica_max || workers * cluster.replicas > workers_max) {
+    return {
+        {{key, "cluster.shards"},
+         fmt::format("expected at most {} workers in a replica and {} in all, found {} and {}",
+                     workers_per_replica_max, workers_max, workers, workers * cluster.replicas)}};
+  }
+  if (!std::has_single_bit(static_cast<unsigned>(cluster.context_parallel))) {
+    return {{{"cluster.context_parallel"},
+             fmt::format("expected a power of two, found {}", cluster.context_parallel)}};
+  }
+  if (config.train.engine.value_or(EngineKind::graph) != EngineKind::graph) {
+    return {
+        {{key, "train.engine"},
+         fmt::format("{} splits the model's graph, so it needs train.engine = \"graph\"", key)}};
+  }
+  if (is_python_model(config) && config.train.route.value_or(Route::hooks) == Route::hooks) {
+    return {{{key, "train.route"},
+             fmt::format("{} splits the model's graph, so it needs train.route = \"auto\" or "
+                         "\"compiler\"",
+                         key)}};
+  }
+  // The shape of a pretrained model is not known yet.
+  if (!config.model.module.empty() || (!config.train.init_from.empty() && !config.model.layers))
+    return {};
+  const auto shape = model_shape(config);
+  return shape ? check_llama_degrees(config, *shape) : std::vector<ConfigProblem>();
+}
+
+}  // namespace teson::job

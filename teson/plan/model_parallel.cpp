@@ -1,0 +1,113 @@
+#include "teson/plan/model_parallel.h"
+
+#include <algorithm>
+#include <vector>
+
+#include "teson/base/module_name.h"
+#include "teson/plan/memory.h"
+#include "teson/plan/model_split.h"
+
+namespace teson::plan {
+namespace {
+
+constexpr double collective_s = 15e-6;  // assumed
+
+std::int64_t block_count(const Model& model) {
+  return model.llama ? model.llama->layers : model.blocks;
+}
+
+// `blocks`: the parameters of each stage's blocks.
+Operations slowest_stage(const Operations& all, const std::vector<double>& blocks, double ranks) {
+  double total = 0;
+  for (const double each : blocks)
+    total += each;
+  Operations slowest;
+  for (std::size_t stage = 0; stage < blocks.size(); ++stage) {
+    const Operations own{all.blocks * (total > 0 ? blocks[stage] / total : 1) / ranks,
+                         stage + 1 == blocks.size() ? all.head / ranks : 0};
+    if (own.total() > slowest.total()) slowest = own;
+  }
+  if (slowest.total() > 0)
+    slowest.backward = all.backward * slowest.total() / (all.blocks + all.head);
+  return slowest;
+}
+
+}  // namespace
+
+Model worker_model(const Model& whole, const job::Config& config) {
+  const job::ClusterSection& cluster = config.cluster;
+  if (cluster.workers_per_lane() == 1) return whole;
+  std::vector<NamedShape> shapes;
+  for (const PlacedParameter& parameter : whole.parameters)
+    shapes.push_back({parameter.name, {parameter.elements}});
+  // A model that cannot be cut is refused elsewhere.
+  const std::vector<int> stages =
+      assign_stages(shapes, cluster.pipeline_parallel).value_or(std::vector<int>(shapes.size()));
+  std::vector<double> all(static_cast<std::size_t>(stages.back()) + 1), in_blocks(all.size());
+  for (std::size_t i = 0; i < stages.size(); ++i) {
+    const auto elements = static_cast<double>(whole.parameters[i].elements);
+    all[static_cast<std::size_t>(stages[i])] += elements;
+    if (!block_of(shapes[i].name).empty())
+      in_blocks[static_cast<std::size_t>(stages[i])] += elements;
+  }
+  const auto largest = std::ranges::max_element(all) - all.begin();
+  const std::int64_t tensor = cluster.tensor_parallel, ranks = tensor * cluster.context_parallel;
+  // The first stage keeps the activations of so many microbatches.
+  const std::int64_t kept = std::min(cluster.pipeline_parallel, config.batch.microbatches);
+  const std::int64_t widths =
+      whole.llama ? block_count(whole) * whole.block_width : whole.all_widths;
+  Model own{.operations = slowest_stage(whole.operations, in_blocks, static_cast<double>(ranks)),
+            .constant_bytes = whole.constant_bytes,
+            .vocabulary = whole.vocabulary / tensor,
+            .dimension = whole.dimension,
+            .tied_head = whole.tied_head,
+            .block_width = (whole.block_width + ranks - 1) / ranks,
+            .all_widths = widths * kept / cluster.pipeline_parallel / ranks,
+            .blocks = (block_count(whole) * kept / cluster.pipeline_parallel + ranks - 1) / ranks,
+            .runs_python = whole.runs_python};
+  for (std::size_t i = 0; i < stages.size(); ++i) {
+    if (stages[i] != largest) continue;
+    PlacedParameter& parameter = own.parameters.emplace_back(whole.parameters[i]);
+    std::int64_t& end = parameter.frozen ? own.frozen : own.trained;
+    parameter.elements = (parameter.elements + tensor - 1) / tensor;
+    parameter.offset = end;
+    end += parameter.elements;
+  }
+  return own;
+}
+
+ActivationTraffic activation_traffic(const Model& whole, const job::Config& config,
+                                     const Device& device, int ranks_per_node) {
+  const job::ClusterSection& cluster = config.cluster;
+  const double tensor = cluster.tensor_parallel, context = cluster.context_parallel;
+  const bool recomputes = config.train.recompute == job::Recompute::full;
+  const double blocks = static_cast<double>(block_count(whole)) / cluster.pipeline_parallel;
+  const double column = static_cast<double>(compute_bytes(config)) * config.batch.sequences *
+                        config.batch.sequence_length / context;
+  const auto hidden = static_cast<double>(whole.dimension);
+  ActivationTraffic traffic;
+  const auto add = [&](double count, double bytes, int ranks) {
+    if (bytes == 0) return;
+    const bool is_inside = ranks <= ranks_per_node;
+    const double inside = device.is_gpu() ? device.intra_node_bytes : device.memory_bytes;
+    traffic.bytes += count * bytes;
+    traffic.intra_node_bytes += is_inside ? count * bytes : 0;
+    traffic.seconds += count * (collective_s + bytes / (is_inside ? inside : device.link_bits / 8));
+  };
+  // A block has two all-gathers and two reduce-scatters in each direction, and repeats two or three
+  // of them in the backward pass. Embedding and head have two each.
+  add(blocks * (recomputes ? 11 : 10) + 4.0 / cluster.pipeline_parallel,
+      column * hidden * (tensor - 1) / tensor, 1);
+  // Queries, keys, values and output, or their gradients.
+  const auto& llama = whole.llama;
+  const double heads =
+      llama ? static_cast<double>((llama->heads + llama->kv_heads) * llama->head_size()) / 2
+            : hidden;
+  add(4 * blocks * (recomputes ? 3 : 2), column * heads / tensor * (context - 1) / context,
+      cluster.tensor_parallel * cluster.context_parallel);
+  add(std::min(2, cluster.pipeline_parallel - 1),
+      cluster.pipeline_parallel > 1 ? column * hidden / tensor : 0, cluster.workers_per_replica());
+  return traffic;
+}
+
+}  // namespace teson::plan

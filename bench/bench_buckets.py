@@ -1,33 +1,39 @@
 #!/usr/bin/env python3
 """Trains with ZeRO-3 over a slow link, to show what bucketing, prefetch and their cost model give.
 
-Two workers of the built-in Llama run in network namespaces, which need root. The settings take
-turns. A figure is taken from the lower quartile of a setting's steps, since noise only adds time.
+Two workers of the built-in Llama run in network namespaces, which need root. All settings stay
+alive and take short turns, as in bench_smollm.py. A ratio is the median over the rounds.
 """
+
+# The harness has no type annotations.
+# mypy: allow-untyped-calls
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import functools
 import json
+import operator
 import pathlib
 import re
-import shutil
+import signal
 import statistics
 import sys
 import tempfile
 from collections.abc import Iterator
 from typing import Any
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "tests/end_to_end"))
-from harness import TESON, Case, Skip  # type: ignore[import-not-found]
+from bench_smollm import OwnRun, take_turns, tell
+from harness import Case, Skip  # type: ignore[import-not-found]
 from namespaces import Cluster  # type: ignore[import-not-found]
 
-WARM_STEPS, TOKENS = 1, 2 * 2 * 256
+TOKENS = 2 * 2 * 256
 # An embedding and a head of 8 MiB, and eight blocks of 2.8 MiB.
 JOB = """
 batch = {lanes = 2, sequences = 2, sequence_length = 256}
-train = {device = "cpu", threads = 1}
-cluster = {replicas = 1, shards = 2, share = "weights"}
+train = {device = "cpu", threads = 1, steps = 10000}
+cluster = {replicas = 1, shards = 2, share = "weights", heartbeat_ms = 60000}
 checkpoint = {interval = "off"}
 [model]
 hidden = 256
@@ -60,70 +66,74 @@ class Bench:
         self._case, self._cluster, self._asked = case, cluster, asked
         self._job = case.folder / "job.toml"
         self._job.write_text(JOB)
-        self._hashes: set[str] = set()
 
-    def _turn(self, name: str, sets: list[str]) -> list[float]:
-        run = self._case.train(
-            f"run-{len(self._case.runs)}",
-            config=self._job,
-            program=TESON.resolve(),
-            sets=[*sets, f"train.steps={WARM_STEPS + self._asked.steps}"],
+    def _start(self, stack: contextlib.ExitStack, name: str, sets: list[str]) -> OwnRun:
+        own = OwnRun(
+            stack,
+            self._case,
+            self._job,
+            sets,
             arguments=["--hosts", ",".join(self._cluster.hosts)],
             prefix=self._cluster.on_near(),
             env={"TESON_SSH": str(self._cluster.ssh)},
         )
-        summary = run.summary()
-        self._hashes.add(summary["weights_sha256"])
-        assert len(self._hashes) == 1, f"{name} has changed the weights"
-        seconds = [step["seconds"] for step in run.lines("metrics.jsonl")[WARM_STEPS:]]
-        report = f"{statistics.median(seconds):.3f} s, {max(summary['memory_peaks']) / 1e6:.0f} MB"
-        chosen = re.findall(r"buckets: .*", run.text())
-        print(f"{name}: {report}", *chosen, file=sys.stderr, flush=True)
-        shutil.rmtree(run.folder / "checkpoints")
-        return seconds
+        tell(" ".join([f"started {name}", *re.findall(r"buckets: .*", own.run.text())]))
+        return own
 
-    def compare(self, rate: str, sides: dict[str, list[str]]) -> dict[str, float]:
-        """Returns each side's tokens per second. Each round begins with another side."""
+    def _turn(self, own: OwnRun) -> float:
+        """The first step is not timed: while it was frozen, the link went on sending."""
+        own.turn(1 + self._asked.steps)
+        steps = own.run.lines("metrics.jsonl")[-self._asked.steps :]
+        return float(statistics.mean(step["seconds"] for step in steps))
+
+    def compare(self, rate: str, sides: dict[str, list[str]]) -> dict[str, list[float]]:
+        """Returns the seconds of each side's steps, by round."""
         self._cluster.limit(rate, ["login", *self._cluster.hosts])
-        names = list(sides)
-        seconds: dict[str, list[float]] = {name: [] for name in names}
-        for first in range(self._asked.rounds):
-            for name in names[first:] + names[:first]:
-                seconds[name] += self._turn(f"{rate} {name}", sides[name])
-        return {name: TOKENS / statistics.quantiles(each)[0] for name, each in seconds.items()}
+        with contextlib.ExitStack() as stack:
+            runs = {name: self._start(stack, name, sets) for name, sets in sides.items()}
+            turns = {name: functools.partial(self._turn, own) for name, own in runs.items()}
+            seconds = take_turns(rate, dict(turns), self._asked.rounds)
+            for steps in zip(*(own.run.lines("metrics.jsonl") for own in runs.values())):
+                assert len({step["loss"] for step in steps}) == 1, "a setting has changed the loss"
+            return seconds
 
 
 def figures(bench: Bench, rates: list[str]) -> Iterator[dict[str, Any]]:
     for rate in rates:
-        found = bench.compare(
+        seconds = bench.compare(
             rate, {**(PARTS if rate == rates[0] else {}), **MANUAL, AUTOMATIC: []}
         )
-        for name, value in found.items():
+        for name, each in seconds.items():
+            value = TOKENS / statistics.median(each)
             yield {"name": f"buckets.{rate}.{name}", "value": value, "unit": "tokens/s"}
-        ratio = found[AUTOMATIC] / max(found[name] for name in MANUAL)
+        ratio = min(
+            statistics.median(map(operator.truediv, seconds[name], seconds[AUTOMATIC]))
+            for name in MANUAL
+        )
         yield {"name": f"buckets.{rate}.automatic_to_best_manual", "value": ratio, "unit": ""}
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--quick", action="store_true", help="one round")
+    parser.add_argument("--quick", action="store_true", help="three rounds")
     parser.add_argument(
         "--rates",
         nargs="+",
         default=["1gbit", "4gbit"],
         help="as tc writes them; bucketing and reordering alone run only at the first",
     )
-    parser.add_argument("--rounds", type=int, default=4)
-    parser.add_argument("--steps", type=int, default=6, help="timed steps per turn, at least 2")
+    parser.add_argument("--rounds", type=int, default=24)
+    parser.add_argument("--steps", type=int, default=1, help="timed steps per turn")
     asked = parser.parse_args()
     if asked.quick:
-        asked.rounds = 1
+        asked.rounds = 3
     return asked
 
 
 def main() -> None:
     asked = parse_arguments()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # leave nothing frozen
     with tempfile.TemporaryDirectory(prefix="teson-bench-") as folder:
         case = Case(pathlib.Path(folder))
         try:

@@ -105,19 +105,25 @@ class OwnRun:
     """A run that has made its first step, and is frozen between turns."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, case: Any, config: pathlib.Path, sets: list[str]
+        self,
+        stack: contextlib.ExitStack,
+        case: Any,
+        config: pathlib.Path,
+        sets: list[str],
+        **launch: Any,
     ) -> None:
-        self.run = case.start(f"run-{len(case.runs)}", config, sets, program=TESON.resolve())
+        name = f"run-{len(case.runs):03}"  # processes are found by it, so none may begin another
+        self.run = case.start(name, config, sets, program=TESON.resolve(), **launch)
         stack.callback(self.run.signal_all, signal.SIGKILL)
         self.metrics = self.run.folder / "metrics.jsonl"
         self.steps = 0
         self.turn()
 
-    def turn(self) -> float:
+    def turn(self, steps: int = 1) -> float:
         """Returns the seconds for which it ran, per committed step."""
         self.run.signal_all(signal.SIGCONT)
         began, before = time.monotonic(), self.steps
-        while self.steps == before:
+        while self.steps < before + steps:
             if self.run.process.poll() is not None:
                 sys.exit(f"teson train failed:\n{self.run.text()[-3000:]}")
             time.sleep(0.005)

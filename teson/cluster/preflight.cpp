@@ -79,6 +79,16 @@ std::string idle_warning(const job::Config& config) {
           config.cluster.shards);
 }
 
+std::string bubble_warning(const job::Config& config) {
+  const int stages = config.cluster.pipeline_parallel, microbatches = config.batch.microbatches;
+  if (microbatches >= stages) return "";
+  return fmt::format(
+      "with batch.microbatches = {}, the {} pipeline stages idle {:.0f} % of the time. In a new "
+      "run, "
+      "use {} or more, with fewer batch.lanes or batch.sequences",
+      microbatches, stages, 100.0 * (stages - 1) / (stages - 1 + microbatches), 4 * stages);
+}
+
 std::string schedule_warning(const job::Config& config) {
   const job::OptimizerSection& optimizer = config.optimizer;
   if (optimizer.cooldown_steps > config.train.steps)
@@ -152,7 +162,7 @@ Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model
 
 std::vector<std::string> preflight_warnings(const job::Config& config) {
   std::vector<std::string> warnings = {room_warning(config), idle_warning(config),
-                                       schedule_warning(config)};
+                                       bubble_warning(config), schedule_warning(config)};
   std::erase(warnings, "");
   return warnings;
 }

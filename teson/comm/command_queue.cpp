@@ -81,6 +81,11 @@ bool CommandQueue::aborted() const {
   return abort_.has_value();
 }
 
+bool CommandQueue::has_ended() const {
+  const std::lock_guard lock(mutex_);
+  return ended_ || abort_;
+}
+
 CommandQueue::Taken CommandQueue::take(bool woken) {
   if (woken) {
     std::uint64_t count = 0;

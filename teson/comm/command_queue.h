@@ -53,6 +53,8 @@ class CommandQueue {
   /// True from the moment of abort or close: long work stops early.
   const std::atomic<bool>& interrupted() const { return interrupted_; }
   bool aborted() const;
+  /// Whether push answers with an error.
+  bool has_ended() const;
   /// Readable when take has something new.
   int fd() const { return wake_.get(); }
 

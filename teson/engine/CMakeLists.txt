@@ -1,4 +1,4 @@
-teson_folder(engine TORCH PARTS device exported parallel DEPENDS teson_worker teson_graph teson_model teson::torch)
+teson_folder(engine TORCH PARTS device exported parallel DEPENDS teson_worker teson_plan teson_graph teson_model teson::torch)
 if(TESON_BUILD_TESTS)
   add_subdirectory(test_device)
   target_sources(teson_engine_test PRIVATE test_device/test_device_test.cpp)

@@ -150,7 +150,7 @@ std::optional<Layout> find_layout(const job::Config& config, PassMemoryCache& pa
                             config.cluster.context_parallel;
   for (std::int64_t limit = config.cluster.workers(); limit < most; limit *= 2) {
     for (const job::Config& split : splits) {
-      // Replicas are rounded down, so a limit above the number of lanes can still give a valid mesh.
+      // Replicas are rounded down, so a limit above the number of lanes can still give a mesh.
       const std::int64_t lanes = limit / split.cluster.workers_per_lane();
       if (lanes >= 2 * std::int64_t{batches.back().lanes}) continue;
       const int least = config.cluster.workers_per_replica() / split.cluster.workers_per_lane();

@@ -23,7 +23,7 @@ const FlatLayout& Engine::whole_layout() const {
 }
 
 Result<void> Engine::forward(const data::Batch&) {
-  return fail(ErrorKind::invalid, "this engine is no pipeline stage");
+  return fail(ErrorKind::invalid, "this engine is not a pipeline stage");
 }
 
 Result<void> Engine::draw(std::int64_t, std::int64_t) {

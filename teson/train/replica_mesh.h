@@ -32,6 +32,8 @@ class ReplicaMesh {
   int shards() const { return sharding().size() / context().size(); }
   int shard() const { return sharding().rank() / context().size(); }
   bool is_model_parallel() const { return all().size() > shards(); }
+  /// Whether a collective along any axis has failed. The ranks are then out of step on all(), too.
+  bool is_broken() const;
   int later_stages() const { return pipeline().size() - 1 - pipeline().rank(); }
   /// The first of the context × tensor ranks that compute a lane in a stage.
   int first_rank(int stage, int shard) const {

@@ -51,7 +51,7 @@ Result<void> Trainer::run() {
     // After the job's end peers may still be at work: the connections stay until the next epoch.
     if (outcome && !membership_.votes()) return {};
     if (outcome) continue;
-    if (is_own(outcome.error())) {
+    if (is_own(outcome.error()) || replica_.mesh().is_broken()) {
       if (column_.communicator && speaks_for_job()) spoke_in_ = order.record;
       column_.close();
       return outcome;

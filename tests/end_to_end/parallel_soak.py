@@ -86,6 +86,8 @@ def garbage_and_freezes_between_ranks_keep_the_hash(case):
     for fault, degrees in (
         ("garbage:all_to_all:200:1", {"tensor": 2}),
         ("error:gather_activations:300:0", {"tensor": 2}),
+        ("error:all_gather:60:0", {"shards": 2, "tensor": 2}),
+        ("garbage:pipeline_forward:1:0", {"tensor": 2, "pipeline": 2}),  # in the trial pass
         ("garbage:pipeline_forward:9:0", {"tensor": 2, "pipeline": 2}),
         ("freeze:pipeline_backward:9:1", {"tensor": 2, "pipeline": 2}),
     ):
@@ -159,7 +161,7 @@ def an_own_module_is_split_by_patterns(case):
     for name, sets, words in (
         ("WithoutDropout", mesh(tensor=2), "name its layers in model.column_parallel"),
         ("WithoutDropout", mesh(tensor=3) + patterns, "4 key/value heads; 1, 2, 4 fit"),
-        ("WithoutDropout", mesh(pipeline=2), "tokens.weight is also used after"),
+        ("WithoutDropout", mesh(pipeline=2), "tokens.weight is used after"),
         ("nanogpt", mesh(context=2), "Set its dropout to 0"),
     ):
         refused = on_compiler.one_step(case, name, sets, status=2).text()

@@ -46,7 +46,7 @@
 namespace teson::cluster {
 
 /// Owns the processes of one run: a lighthouse on this host (unless an address is given) and the
-/// workers, cluster.shards for each replica, here or on the hosts that are wanted. Starts them,
+/// workers of each replica, here or on the hosts that are wanted. Starts them,
 /// replaces those that die, tells the lighthouse who is dead, puts in random faults, and brings all
 /// to an end. It is never on the path of a step. One thread runs it; other threads post to its
 /// queue.
@@ -95,7 +95,7 @@ class Controller {
   static constexpr std::size_t audit_rollbacks_max = 3;
 
   class Observer;
-  /// A replica group: one process, or cluster.shards of them, which live and die together.
+  /// A replica group: one process or several, which live and die together.
   struct Group {
     ReplicaLifecycle life;
     std::uint64_t instance = 0;
@@ -156,6 +156,7 @@ class Controller {
   /// Sends a signal to all processes of a replica. Whether any was there to get it.
   bool signal_group(std::size_t replica, int signal);
   std::int64_t furthest_step() const;
+  /// All workers of a replica, model-parallel ones included.
   std::size_t shards() const {
     return static_cast<std::size_t>(config_.cluster.workers_per_replica());
   }

@@ -37,6 +37,7 @@ class CollectiveStream {
 
   /// See train::Transport::wait.
   Result<void> drain() { return transport_->wait(); }
+  train::Transport& transport() const { return *transport_; }
   /// See train::ShardCollectives::scratch.
   std::span<float> scratch() const { return collectives_.scratch(); }
 

@@ -85,8 +85,8 @@ Result<at::Tensor> DeviceGraph::run(const data::Batch& batch, PassKind kind, con
   return loss;
 }
 
-Result<void> DeviceGraph::drain() {
-  return engine_.part() != nullptr ? engine_.part()->wait() : Result<void>();
+Result<void> DeviceGraph::drain(train::Transport* shards) {
+  return engine_.part() != nullptr ? engine_.part()->wait(shards) : DevicePass::drain(shards);
 }
 
 }  // namespace teson::engine

@@ -66,7 +66,7 @@ class DeviceGraph final : public DevicePass {
     return run(batch, PassKind::stage_forward, weights, nullptr, on_collective, nullptr)
         .map([](const at::Tensor&) {});
   }
-  Result<void> drain() override;
+  Result<void> drain(train::Transport* shards) override;
 
  private:
   struct Compiled {

@@ -50,10 +50,12 @@ class DevicePass {
   /// Queues train::Engine::forward.
   virtual Result<void> enqueue_forward(const data::Batch& /*batch*/, const void* /*weights*/,
                                        const OnCollective& /*on_collective*/) {
-    return fail(ErrorKind::invalid, "this pass is no pipeline stage");
+    return fail(ErrorKind::invalid, "this pass is not a pipeline stage");
   }
-  /// train::Transport::wait for the transfers that the pass has queued by itself.
-  virtual Result<void> drain() { return {}; }
+  /// train::Transport::wait for a pass that has transports of its own. `shards` may be null.
+  virtual Result<void> drain(train::Transport* shards) {
+    return shards != nullptr ? shards->wait() : Result<void>();
+  }
 };
 
 /// An evaluator's all-gather: fills the slot of the bucket that starts at element `begin`.

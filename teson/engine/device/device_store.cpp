@@ -207,8 +207,7 @@ Result<float> DeviceStore::run_graph(const Pass& pass, float* gradient) {
                            });
   };
   TESON_TRY(const at::Tensor loss, enqueue());
-  TESON_TRY_VOID(graph_->drain());
-  if (stream_) TESON_TRY_VOID(stream_->drain());
+  TESON_TRY_VOID(graph_->drain(stream_ ? &stream_->transport() : nullptr));
   if (listener != nullptr) listener->on_queued();
   return loss.item<float>();
 }

@@ -135,6 +135,8 @@ class NcclTransport final : public train::Transport {
     return poll([&] { return idle.query(); });
   }
 
+  Result<void> check() override { return ended_ ? fail(*ended_) : settle(NcclApi::success); }
+
  private:
   static bool is_error(int result) {
     return result != NcclApi::success && result != NcclApi::in_progress;

@@ -1,9 +1,14 @@
 #include "teson/engine/parallel/mesh_transports.h"
 
+#include <chrono>
 #include <cstdlib>
 #include <utility>
 
+#include <c10/core/Event.h>
+
 #include "teson/base/check.h"
+#include "teson/base/clock.h"
+#include "teson/engine/devices.h"
 #include "teson/graph/parallel/mesh_operators.h"
 #include "teson/profile/scope.h"
 #include "teson/train/parallel/socket_transport.h"
@@ -45,6 +50,7 @@ Result<void> MeshTransports::communicate(const graph::Node& node, const at::Tens
   const bool gathers = input.dim() < result.dim();
   const std::size_t parts = static_cast<std::size_t>(result.size(0));
   const std::span<float> from = floats_of(input), to = floats_of(result);
+  TESON_CHECK(to.size() % parts == 0, to.size(), parts);
   const std::size_t each = to.size() / parts;
   train::Exchange exchange{.name = gathers ? "teson::gather_activations" : "teson::all_to_all"};
   for (std::size_t peer = 0; peer < parts; ++peer) {
@@ -80,10 +86,18 @@ Result<void> MeshTransports::transfer(bool sends, int step, std::span<std::byte>
   return line.transport->run(exchange);
 }
 
-Result<void> MeshTransports::wait() const {
-  for (const Line& line : lines_)
-    if (line.transport) TESON_TRY_VOID(line.transport->wait());
-  return {};
+Result<void> MeshTransports::wait(c10::Device device, train::Transport* shards) const {
+  c10::Event idle(device.type());
+  idle.record(current_stream(device));
+  while (true) {
+    // A kernel that fails ends too, so errors are read afterwards.
+    const bool is_idle = idle.query();
+    for (const Line& line : lines_)
+      if (line.transport) TESON_TRY_VOID(line.transport->check());
+    if (shards != nullptr) TESON_TRY_VOID(shards->check());
+    if (is_idle) return {};
+    sleep_for(std::chrono::microseconds(100));
+  }
 }
 
 }  // namespace teson::engine

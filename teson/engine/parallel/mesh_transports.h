@@ -30,8 +30,9 @@ class MeshTransports {
   Result<void> send(int step, std::span<std::byte> saved, Ranges ranges) const;
   Result<void> receive(int step, std::span<std::byte> saved, Ranges ranges) const;
 
-  /// See train::Transport::wait.
-  Result<void> wait() const;
+  /// train::Transport::wait for these and `shards`, if it is not null. They all hold up one stream,
+  /// so the failure of any ends the wait.
+  Result<void> wait(c10::Device device, train::Transport* shards) const;
 
  private:
   struct Line {

@@ -62,7 +62,7 @@ decltype(graph::ExecutorOptions::communicate) ModelPart::communicator() const {
 }
 
 // A send may wait for its receive. So while the pipeline is full, a stage takes a gradient before
-// it sends the newest activations, which is the order in which the next stage offers and wants them.
+// it sends the newest activations, which is the order in which the next stage expects them.
 Result<void> ModelPart::begin(const at::Tensor& input, PassKind kind, graph::Executor& executor) {
   if (kind == PassKind::training && mesh_.later_stages() > 0) {
     const Microbatch& oldest = in_flight_.front();

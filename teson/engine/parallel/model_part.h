@@ -46,8 +46,8 @@ class ModelPart {
   /// These surround each run of an executor, and exchange its data with the neighbouring stages.
   Result<void> begin(const at::Tensor& input, PassKind kind, graph::Executor& executor);
   Result<void> end(PassKind kind);
-  /// See train::Transport::wait.
-  Result<void> wait() const { return transports_->wait(); }
+  /// See MeshTransports::wait.
+  Result<void> wait(train::Transport* shards) const { return transports_->wait(device_, shards); }
 
  private:
   struct Microbatch {

@@ -1,7 +1,6 @@
 #include "teson/engine/parallel/model_split.h"
 
 #include <algorithm>
-#include <numeric>
 #include <utility>
 
 #include <ATen/ops/empty.h>
@@ -34,8 +33,14 @@ void place_parameters(graph::Graph& graph, const FlatParameters& own) {
 Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::TensorPlan& own_plan,
                                       const FlatParameters& whole, std::int64_t heads) {
   std::vector<plan::NamedShape> shapes;
-  for (const model::NamedParameter& parameter : whole.given())
+  for (const model::NamedParameter& parameter : whole.given()) {
     shapes.push_back({parameter.name, parameter.tensor.sizes().vec()});
+    if (!parameter.averaged || config.cluster.pipeline_parallel == 1) continue;
+    return fail(ErrorKind::invalid,
+                fmt::format("cluster.pipeline_parallel: stages cannot update buffers such as {} "
+                            "(model.averaged); use cluster.shards",
+                            parameter.name));
+  }
   TESON_TRY(const auto splits, plan::split_tensors(config, own_plan, shapes, heads));
   TESON_TRY(const auto stages, plan::assign_stages(shapes, config.cluster.pipeline_parallel));
   ModelSplit split(config, whole);
@@ -99,22 +104,21 @@ Result<void> ModelSplit::check_graph(const graph::Graph& captured) const {
   const std::int64_t heads = graph::key_value_heads(captured);
   if (heads % cluster_.tensor_parallel != 0) return {};  // the partitioner says where
   const std::int64_t own_heads = heads / cluster_.tensor_parallel;
-  const std::int64_t common = std::gcd(own_heads, length_);
-  if (common % cluster_.context_parallel == 0) return {};
+  if (own_heads % cluster_.context_parallel == 0) return {};
   std::vector<int> fitting;
-  for (int degree = 1; common % degree == 0; degree *= 2)
+  for (int degree = 1; own_heads % degree == 0; degree *= 2)
     fitting.push_back(degree);
   return fail(
       ErrorKind::invalid,
-      fmt::format("cluster.context_parallel: expected a divisor of batch.sequence_length = "
-                  "{} and of the {} key/value heads of a tensor-parallel rank, found {}; {} fit",
-                  length_, own_heads, cluster_.context_parallel, fmt::join(fitting, ", ")));
+      fmt::format("cluster.context_parallel = {} does not divide the {} key/value heads of a "
+                  "tensor-parallel rank; {} fit",
+                  cluster_.context_parallel, own_heads, fmt::join(fitting, ", ")));
 }
 
 Result<graph::Graph> ModelSplit::split_layers(graph::Graph captured, int context_rank,
                                               int tensor_rank) const {
-  const auto apply = [&](const char* key, const graph::MeshLine& line) -> Result<void> {
-    auto local = graph::partition(captured, line, splits_);
+  const auto apply = [&](const char* key, const graph::Submesh& submesh) -> Result<void> {
+    auto local = graph::partition(captured, submesh, splits_);
     if (!local) return fail(local.error().in(key));
     captured = std::move(*local);
     return {};

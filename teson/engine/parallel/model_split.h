@@ -37,11 +37,10 @@ class ModelSplit {
 
  private:
   ModelSplit(const job::Config& config, const FlatParameters& whole)
-      : cluster_(config.cluster), length_(config.batch.sequence_length), whole_(&whole) {}
+      : cluster_(config.cluster), whole_(&whole) {}
   Result<void> check_graph(const graph::Graph& captured) const;
 
   job::ClusterSection cluster_;
-  std::int64_t length_;
   const FlatParameters* whole_;
   std::map<std::string, graph::ParameterSplit> splits_;
   std::map<std::string, int> stages_;

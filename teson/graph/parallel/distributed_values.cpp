@@ -14,11 +14,11 @@
 
 namespace teson::graph {
 
-DistributedValues::DistributedValues(const Graph& graph, const MeshLine& line,
+DistributedValues::DistributedValues(const Graph& graph, const Submesh& submesh,
                                      const std::map<std::string, ParameterSplit>& parameters,
                                      Recorder& recorder)
     : graph_(graph),
-      line_(line),
+      submesh_(submesh),
       parameters_(parameters),
       recorder_(recorder),
       makers_(makers(graph)),
@@ -39,11 +39,11 @@ void DistributedValues::add_given(ValueId value) {
   Value geometry = graph_.at(value);
   if (storage.place == Place::constant)
     return set(value, tensor_over(storage.constant.storage(), c10::DispatchKey::CPU, geometry), {});
-  const bool is_split = storage.place != Place::input && line_.axis == Axis::tensor;
+  const bool is_split = storage.place != Place::input && submesh_.axis == Axis::tensor;
   const ParameterSplit split = is_split ? parameters_.at(storage.name) : ParameterSplit();
   const Placement stored = is_split ? Placement::split(split.dimension) : Placement();
   if (is_split) {
-    geometry.sizes[index(split.dimension)] /= line_.parts;
+    geometry.sizes[index(split.dimension)] /= submesh_.parts;
     const auto strides = c10::contiguous_strides(geometry.sizes);
     geometry.strides.assign(strides.begin(), strides.end());
   }
@@ -54,7 +54,7 @@ void DistributedValues::add_given(ValueId value) {
                is_split ? stored : Placement::partial());
   }
   const Placement home = split.is_planned ? stored : Placement();
-  set(value, line_.redistribute(recorder_.stand_in(storage, like), stored, home), home);
+  set(value, submesh_.redistribute(recorder_.stand_in(storage, like), stored, home), home);
 }
 
 // NOLINTNEXTLINE(misc-no-recursion): through views
@@ -74,7 +74,7 @@ void DistributedValues::move_home(ValueId value, Placement placement) {
 at::Tensor DistributedValues::convert(ValueId value, Placement placement) {
   Forms& forms = forms_of(value);
   if (const auto found = forms.tensors.find({}); found != forms.tensors.end())
-    return line_.redistribute(found->second, {}, placement);
+    return submesh_.redistribute(found->second, {}, placement);
   // All views of a tensor share one all-gather.
   if (const std::int32_t maker = makers_[index(value)]; maker >= 0 && placement.is_replicated()) {
     const Node& node = graph_.nodes[index(maker)];
@@ -85,11 +85,17 @@ at::Tensor DistributedValues::convert(ValueId value, Placement placement) {
       if (home(source).is_split()) return call_with(node, {as(source, {})}).front();
     }
   }
-  return line_.redistribute(forms.tensors[forms.home], forms.home, placement);
+  return submesh_.redistribute(forms.tensors[forms.home], forms.home, placement);
 }
 
 std::vector<at::Tensor> call_with(const Node& node, const std::vector<at::Tensor>& operands,
                                   const std::vector<std::int64_t>* sizes) {
+  // These have demands on their operand's layout.
+  if (node.name() == "mesh::all_to_all") return {all_to_all(operands[0], axis_of(node))};
+  if (node.name() == "mesh::all_gather") {
+    const auto parts = static_cast<int>(node.arguments[2].constant.toInt());
+    return {all_gather(operands[0], axis_of(node), parts)};
+  }
   auto operand = operands.begin();
   torch::jit::Stack stack;
   for (std::size_t i = 0; i < node.arguments.size(); ++i) {

@@ -20,7 +20,7 @@ class Recorder;
 class DistributedValues {
  public:
   /// The arguments outlive this.
-  DistributedValues(const Graph& graph, const MeshLine& line,
+  DistributedValues(const Graph& graph, const Submesh& submesh,
                     const std::map<std::string, ParameterSplit>& parameters, Recorder& recorder);
 
   void set(ValueId value, at::Tensor tensor, Placement home);
@@ -40,7 +40,7 @@ class DistributedValues {
   at::Tensor convert(ValueId value, Placement placement);
 
   const Graph& graph_;
-  MeshLine line_;
+  Submesh submesh_;
   const std::map<std::string, ParameterSplit>& parameters_;
   Recorder& recorder_;
   std::vector<std::int32_t> makers_;

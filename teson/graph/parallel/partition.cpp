@@ -46,8 +46,8 @@ std::int64_t heads_of(const Graph& graph, const Node& attention) {
 // Replays the nodes of a graph on one rank's parts of their operands.
 class Partitioner {
  public:
-  Partitioner(const Graph& graph, const MeshLine& line, DistributedValues& values)
-      : graph_(graph), line_(line), values_(values) {}
+  Partitioner(const Graph& graph, const Submesh& submesh, DistributedValues& values)
+      : graph_(graph), submesh_(submesh), values_(values) {}
 
   void replay(const Node& node) {
     const std::vector<ValueId> operands = operands_of(node);
@@ -70,7 +70,8 @@ class Partitioner {
   const std::vector<std::int64_t>& sizes(ValueId value) const { return graph_.at(value).sizes; }
   std::vector<std::int64_t> local_sizes(ValueId value, Placement placement) const {
     std::vector<std::int64_t> local = sizes(value);
-    if (placement.is_split()) local[static_cast<std::size_t>(placement.dimension)] /= line_.parts;
+    if (placement.is_split())
+      local[static_cast<std::size_t>(placement.dimension)] /= submesh_.parts;
     return local;
   }
   void set_results(const Node& node, const std::vector<at::Tensor>& tensors, Placement placement) {
@@ -84,7 +85,7 @@ class Partitioner {
     call_with(node, {values_.at_home(gradient), term});
   }
 
-  // These read no numbers.
+  // These read only metadata.
   void make_like(const Node& node, const std::vector<ValueId>& operands) {
     const Placement home = values_.home(operands[0]);
     const bool is_split = home.is_split() && node.name().ends_with("_like");
@@ -92,7 +93,7 @@ class Partitioner {
                 is_split ? home : Placement());
   }
 
-  // These mean places in memory, so the first operand has to lie as it did.
+  // These address memory directly, so the first operand must keep its strides.
   void replay_strided(const Node& node, const std::vector<ValueId>& operands) {
     const Value &was = graph_.at(operands[0]), &result = graph_.at(node.results[0]);
     std::vector<at::Tensor> tensors = replicated(operands);
@@ -111,7 +112,7 @@ class Partitioner {
     if (result == no_value) return;
     Placement from = values_.home(operand), to = from;
     if (from.is_split()) {
-      to = line_.after_reshape(from, sizes(operand), sizes(result)).value_or(Placement());
+      to = submesh_.after_reshape(from, sizes(operand), sizes(result)).value_or(Placement());
       if (to.is_replicated()) from = to;
     }
     values_.set(result, values_.as(operand, from).reshape(local_sizes(result, to)), to);
@@ -141,13 +142,13 @@ class Partitioner {
     if (name == "aten::embedding" && values_.home(operands[0]) == rows) {
       const at::Tensor table = values_.at_home(operands[0]);
       split_tables_.insert(sizes(operands[0]));
-      set_results(node, {VocabularyPart(line_, table.size(0)).embedding(table, whole(1))},
+      set_results(node, {VocabularyPart(submesh_, table.size(0)).embedding(table, whole(1))},
                   Placement::partial());
       return true;
     }
     if (name == "aten::embedding_dense_backward" && !node.arguments[4].constant.toBool() &&
         split_tables_.contains(sizes(node.results[0]))) {
-      const VocabularyPart part(line_, number(2) / line_.parts);
+      const VocabularyPart part(submesh_, number(2) / submesh_.parts);
       const at::Tensor gradient = whole(0);
       set_results(node, {part.embedding_backward(gradient, whole(1), number(3))}, rows);
       return true;
@@ -160,7 +161,7 @@ class Partitioner {
         (is_loss ? !signature_of(graph_, node) : number(at + 1) % 2 == 0))
       return false;
     const at::Tensor logits = values_.at_home(operands[at]);
-    const VocabularyPart part(line_, logits.size(1));
+    const VocabularyPart part(submesh_, logits.size(1));
     if (!is_loss) {
       set_results(node,
                   {at == 0 ? part.log_softmax(logits)
@@ -195,7 +196,7 @@ class Partitioner {
         (name == "aten::cat" || (name == "aten::add.Tensor" && operands.size() == 2)) &&
         std::ranges::all_of(operands, is_partial);
     // Activations are reduced before they are widened.
-    const bool copies = line_.axis == Axis::context &&
+    const bool copies = submesh_.axis == Axis::context &&
                         (name == "aten::clone" || name == "aten::_to_copy") &&
                         c10::isFloatingType(graph_.at(node.results[0]).dtype);
     if (!scales && !adds && !copies && !is_permutation(node)) return false;
@@ -210,24 +211,24 @@ class Partitioner {
                                    const Signature& signature) {
     if (is_attention(node)) {
       const std::int64_t heads = heads_of(graph_, node);
-      if (heads % line_.parts != 0)
+      if (heads % submesh_.parts != 0)
         throw std::runtime_error(fmt::format("it has {} key/value heads", heads));
-      // Context-parallel ranks take turns, which leaves neighbouring heads to tensor parallelism.
-      return SplitLabel{1, line_.axis == Axis::context ? heads / line_.parts : 1};
+      // Context-parallel heads are interleaved, which leaves contiguous ones to tensor parallelism.
+      return SplitLabel{1, submesh_.axis == Axis::context ? heads / submesh_.parts : 1};
     }
-    if (line_.axis == Axis::context && node.name() == "aten::embedding") {
+    if (submesh_.axis == Axis::context && node.name() == "aten::embedding") {
       const std::vector<std::int64_t>& tokens = sizes(operands[1]);
-      if (tokens.size() > 1 && line_.can_split(tokens.back(), 1)) {
+      if (tokens.size() > 1 && submesh_.can_split(tokens.back(), 1)) {
         has_split_sequence_ = true;
         return SplitLabel{std::ssize(tokens) - 1};
       }
     }
     if (const auto label = inherited_label(operands, signature)) return label;
     for (const ValueId operand : operands) {
-      if (line_.axis != Axis::tensor || !values_.home(operand).is_partial()) continue;
+      if (submesh_.axis != Axis::tensor || !values_.home(operand).is_partial()) continue;
       const std::vector<std::int64_t>& all = sizes(operand);
       const auto rows =
-          std::ranges::find_if(all, [&](auto size) { return line_.can_split(size, 1); });
+          std::ranges::find_if(all, [&](auto size) { return submesh_.can_split(size, 1); });
       if (all.end() - rows > 1) values_.move_home(operand, Placement::split(rows - all.begin()));
     }
     return inherited_label(operands, signature);
@@ -272,7 +273,7 @@ class Partitioner {
     const std::vector<at::Tensor> results = call_with(node, tensors, &result_sizes);
     for (std::size_t i = 0; i < node.results.size(); ++i)
       values_.set(node.results[i], results[i], placement_of(i));
-    if (!is_attention(node) || line_.axis != Axis::context) return;
+    if (!is_attention(node) || submesh_.axis != Axis::context) return;
     const bool is_backward = node.results.size() == 3;
     const Placement sequence = values_.home(operands[is_backward ? 1 : 0]);
     for (std::size_t i = 0; i < (is_backward ? 3U : 1U); ++i)
@@ -291,7 +292,7 @@ class Partitioner {
   }
 
   const Graph& graph_;
-  MeshLine line_;
+  Submesh submesh_;
   DistributedValues& values_;
   std::set<std::vector<std::int64_t>> split_tables_;  // by their sizes
   bool has_split_sequence_ = false;
@@ -299,12 +300,12 @@ class Partitioner {
 
 }  // namespace
 
-Result<Graph> partition(const Graph& graph, const MeshLine& line,
+Result<Graph> partition(const Graph& graph, const Submesh& submesh,
                         const std::map<std::string, ParameterSplit>& parameters) {
   Graph local{.target = graph.target};
   Recorder recorder(local);
-  DistributedValues values(graph, line, parameters, recorder);
-  Partitioner partitioner(graph, line, values);
+  DistributedValues values(graph, submesh, parameters, recorder);
+  Partitioner partitioner(graph, submesh, values);
   const Output& loss = graph.outputs.front();
   const at::NoGradGuard no_gradients;
   const DispatchHook hook(recorder);
@@ -318,7 +319,7 @@ Result<Graph> partition(const Graph& graph, const MeshLine& line,
     } catch (const std::exception& error) {
       return fail(ErrorKind::invalid,
                   fmt::format("{} of {} cannot be split among {} ranks: {}", node.name(),
-                              node.module.empty() ? "the model" : node.module, line.parts,
+                              node.module.empty() ? "the model" : node.module, submesh.parts,
                               first_line(error)));
     }
     for (Node& made : std::span(local.nodes).subspan(first)) {
@@ -326,10 +327,10 @@ Result<Graph> partition(const Graph& graph, const MeshLine& line,
       made.source = node.source;
     }
   }
-  if (line.axis == Axis::context && !partitioner.has_split_sequence()) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("the model embeds no token sequences whose length {} divides", line.parts));
+  if (submesh.axis == Axis::context && !partitioner.has_split_sequence()) {
+    return fail(ErrorKind::invalid, fmt::format("the model embeds no token sequences whose length "
+                                                "{} divides; change the length, or the degree",
+                                                submesh.parts));
   }
   remove_unread(local);
   sort_nodes(local);

@@ -31,7 +31,7 @@ struct ParameterSplit {
 ///
 /// The graph has no Kernel and draws no random numbers. Positions of parameters are left as they
 /// are. `invalid` if it cannot be split.
-Result<Graph> partition(const Graph& graph, const MeshLine& line,
+Result<Graph> partition(const Graph& graph, const Submesh& submesh,
                         const std::map<std::string, ParameterSplit>& parameters = {});
 
 /// The greatest common divisor of the key/value heads of all attention; 0 without any.

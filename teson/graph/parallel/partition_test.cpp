@@ -203,6 +203,7 @@ TEST(Partition, operators_that_mix_positions_or_write_in_place_stay_right) {
     x.select(1, 0).mul_(2);
     x = at::cat({x.narrow(2, 0, 5).tanh(), x.narrow(2, 5, width - 5)}, 2) /
         x.detach().abs().sum().sqrt();
+    x = at::cat({at::empty({0}, x.options()), x}, -2);
     x = at::softmax(x.bmm(x.transpose(1, 2)), 1).bmm(x);
     return token_loss(at::linear(x, w[2]), tokens) / 3 + x.square().mean();
   };
@@ -281,7 +282,7 @@ TEST(Stages, a_tied_head_is_refused_by_name) {
     stage_of[trained.parameters[i].name] = i < 7 ? 0 : 1;
   const auto cut =
       cut_stage(trained.captured(at::zeros({2, 8}, at::kLong)).value(), stage_of, 0, 2);
-  EXPECT_TRUE(cut.error().message.starts_with("w0 is also used after")) << cut.error().message;
+  EXPECT_TRUE(cut.error().message.starts_with("w0 is used after")) << cut.error().message;
 }
 
 }  // namespace

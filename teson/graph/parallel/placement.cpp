@@ -25,9 +25,10 @@ at::Tensor sum_of(const at::Tensor& stack) {
 
 }  // namespace
 
-std::optional<Placement> MeshLine::after_reshape(Placement split, at::IntArrayRef from,
-                                                 at::IntArrayRef to) const {
-  // In row-major order, the ranks take turns so many times.
+std::optional<Placement> Submesh::after_reshape(Placement split, at::IntArrayRef from,
+                                                at::IntArrayRef to) const {
+  if (c10::multiply_integers(from) == 0) return std::nullopt;
+  // In row-major order, the ranks' parts are interleaved so many times.
   const std::int64_t turns = split.outer * c10::multiply_integers(from.slice(
                                                0, static_cast<std::size_t>(split.dimension)));
   std::int64_t before = 1;
@@ -39,7 +40,7 @@ std::optional<Placement> MeshLine::after_reshape(Placement split, at::IntArrayRe
 }
 
 // NOLINTNEXTLINE(misc-no-recursion): some conversions take two steps
-at::Tensor MeshLine::redistribute(const at::Tensor& local, Placement from, Placement to) const {
+at::Tensor Submesh::redistribute(const at::Tensor& local, Placement from, Placement to) const {
   if (from == to) return local;
   if (from.is_replicated()) {
     if (to.is_partial()) return local.div(parts);

@@ -31,7 +31,7 @@ struct Placement {
 };
 
 /// One rank's place along an axis.
-struct MeshLine {
+struct Submesh {
   Axis axis = Axis::tensor;
   int parts = 1, index = 0;
 

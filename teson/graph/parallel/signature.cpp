@@ -37,18 +37,18 @@ class SignatureRules {
     if (is({"aten::_softmax", "aten::_softmax_backward_data", "aten::_log_softmax",
             "aten::_log_softmax_backward_data", "aten::cat", "aten::cumsum", "aten::slice",
             "aten::slice_backward", "aten::split", "aten::split_with_sizes"}))
-      return except(dimensions("dim", rank(0)));
-    if (is({"aten::roll", "aten::flip"})) return except(dimensions("dims", rank(0)));
+      return except("dim");
+    if (is({"aten::roll", "aten::flip"})) return except("dims");
     if (is({"aten::sum", "aten::mean", "aten::linalg_vector_norm", "aten::amax", "aten::select"}))
       return reduction();
     if (is({"aten::native_layer_norm", "aten::native_layer_norm_backward"})) return layer_norm();
     if (is({"aten::embedding", "aten::embedding_dense_backward"})) return embedding();
     if (is({"aten::nll_loss_forward", "aten::nll_loss_backward"})) return loss();
-    if (is({"mesh::all_to_all"})) return except({0});
-    if (!is({"mesh::all_gather"})) return std::nullopt;
-    Labels stack = counting(rank(0));
-    stack.insert(stack.begin(), whole);
-    return Signature{{counting(rank(0))}, {stack}};
+    if (!is({"mesh::all_gather", "mesh::all_to_all"})) return std::nullopt;
+    const Labels part = counting(graph_.at(node_.results[0]).sizes.size() - 1);
+    Labels stack{whole};
+    stack.insert(stack.end(), part.begin(), part.end());
+    return Signature{{is({"mesh::all_gather"}) ? part : stack}, {stack}};
   }
 
  private:
@@ -97,12 +97,16 @@ class SignatureRules {
     return signature;
   }
 
-  std::optional<Signature> except(const std::vector<std::size_t>& fixed) const {
-    Labels labels = counting(rank(0));
-    for (const std::size_t dimension : fixed)
-      labels[dimension] = whole;
+  // All dimensions but those of an argument.
+  std::optional<Signature> except(const char* name) const {
+    // `cat` skips empty vectors, whatever the rank of the others.
     for (std::size_t operand = 0; operand < operands_.size(); ++operand)
-      if (rank(operand) != labels.size()) return std::nullopt;
+      if (rank(operand) != rank(0)) return std::nullopt;
+    Labels labels = counting(rank(0));
+    for (const std::size_t dimension : dimensions(name, rank(0))) {
+      if (dimension >= labels.size()) return std::nullopt;
+      labels[dimension] = whole;
+    }
     return Signature{std::vector(operands_.size(), labels),
                      std::vector(node_.results.size(), labels)};
   }

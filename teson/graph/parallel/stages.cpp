@@ -151,11 +151,13 @@ class StageAssignment {
   }
 
   static Failure out_of_order(const Node& node, const Bounds& bounds) {
-    return fail(ErrorKind::invalid,
-                fmt::format("{} is also used after the parameters of a later stage, as a head that "
-                            "is tied to the embedding is. Untie it, or use cluster.shards",
-                            bounds.parameter.empty() ? "an activation of " + node.module
-                                                     : bounds.parameter));
+    return fail(
+        ErrorKind::invalid,
+        fmt::format(
+            "{} is used after the parameters of a later stage, as a tied head is. Stages "
+            "follow the order in which modules are registered: untie it, register it later, or use "
+            "cluster.shards",
+            bounds.parameter.empty() ? "an activation of " + node.module : bounds.parameter));
   }
 
   const Graph& graph_;
@@ -262,7 +264,8 @@ Result<StageGraphs> split_stage(Graph stage) {
     save(storage);
     const auto offset = value.offset * static_cast<std::int64_t>(c10::elementSize(value.dtype));
     if (storage.place != Place::saved || offset % 4 != 0)
-      return fail(ErrorKind::invalid, "a copy of a parameter would have to cross between stages");
+      return fail(ErrorKind::invalid,
+                  "a copy of a parameter would cross between stages; use cluster.shards");
     auto& ranges = is_forward ? (sends ? transfers.activations_out : transfers.activations_in)
                               : (sends ? transfers.gradients_out : transfers.gradients_in);
     ranges.push_back({storage.position + offset,

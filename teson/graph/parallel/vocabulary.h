@@ -13,7 +13,7 @@ namespace teson::graph {
 /// (Shoeybi et al., 2019). Only a number for each row of the logits is exchanged.
 class VocabularyPart {
  public:
-  VocabularyPart(const MeshLine& line, std::int64_t size) : line_(line), size_(size) {}
+  VocabularyPart(const Submesh& submesh, std::int64_t size) : submesh_(submesh), size_(size) {}
 
   /// The result is partial.
   at::Tensor embedding(const at::Tensor& table, const at::Tensor& tokens) const;
@@ -33,7 +33,7 @@ class VocabularyPart {
   /// Returns tokens counted from this rank's first, and which of them belong to other ranks.
   std::tuple<at::Tensor, at::Tensor> locate(const at::Tensor& tokens) const;
 
-  MeshLine line_;
+  Submesh submesh_;
   std::int64_t size_;
 };
 

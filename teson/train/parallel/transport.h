@@ -49,6 +49,8 @@ class Transport {
   /// Returns when the current stream is idle, or no longer depends on a peer. Until then the host
   /// must not block on the device in any other way, since nothing could end that wait.
   virtual Result<void> wait() = 0;
+  /// The error that wait() would find now, for a caller that waits on several transports.
+  virtual Result<void> check() { return {}; }
 };
 
 /// The limit for each of the two phases of connecting. NCCL usually takes seconds, but 55 s have

@@ -15,7 +15,10 @@ namespace teson::train {
 // Of the loss, then of each parameter's gradient.
 Result<std::vector<std::uint64_t>> LaneRunner::digests_of(const data::Batch& batch) const {
   std::vector<std::uint64_t> digests(1 + state_.layout().entries.size());
-  const auto loss = state_.store().trial(batch, std::span(digests).subspan(1));
+  auto loss = state_.store().trial(batch, std::span(digests).subspan(1));
+  // A rank that has aborted may have sent garbage, which says nothing about the model.
+  if (loss && state_.mesh().is_model_parallel())
+    loss = state_.mesh().all().agree({}).map([&] { return *loss; });
   if (!loss) {
     // The loss of another rank says nothing about the model.
     const bool lost =

@@ -7,6 +7,7 @@
 #include <fmt/ranges.h>
 
 #include "apps/teson/commands.h"
+#include "teson/cluster/pretrained.h"
 
 namespace teson::apps {
 namespace {
@@ -19,12 +20,18 @@ struct GraphArguments {
 };
 
 int run(const GraphArguments& arguments) {
-  const auto config = load_job(arguments.file, arguments.overrides);
+  auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
-  std::vector<std::string> words = {"graph", arguments.file, arguments.module,
-                                    fmt::format("{}", fmt::join(arguments.without, ","))};
-  words.insert(words.end(), arguments.overrides.begin(), arguments.overrides.end());
-  return report(exec_worker(words));
+  if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
+    return report(found.error());
+  if (!config->model.module.empty()) {
+    const auto refusal =
+        fmt::format("{} trains {}: only the graph of a preset's Llama can be shown", arguments.file,
+                    config->model.module);
+    return report(fail(ErrorKind::invalid, refusal).value());
+  }
+  return report(exec_worker({"graph", job::to_toml(*config), arguments.module,
+                             fmt::format("{}", fmt::join(arguments.without, ","))}));
 }
 
 }  // namespace

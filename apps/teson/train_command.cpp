@@ -17,6 +17,7 @@
 #include "teson/cluster/debugging.h"
 #include "teson/cluster/session.h"
 #include "teson/job/duration.h"
+#include "teson/job/parallel_rules.h"
 
 namespace teson::apps {
 namespace {
@@ -59,7 +60,13 @@ int run(TrainArguments& arguments) {
   if (!config) return report(config.error());
   if (!arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
   if (arguments.debug || arguments.debug_folder) return debug_job(std::move(*config), arguments);
-  if (arguments.debug_graph) config->train.engine = job::EngineKind::debug;
+  if (arguments.debug_graph) {
+    if (const std::string key = job::model_parallel_key(config->cluster); !key.empty()) {
+      const auto refusal = fmt::format("--debug-graph runs the whole model: set {} = 1", key);
+      return report(fail(ErrorKind::invalid, refusal).value());
+    }
+    config->train.engine = job::EngineKind::debug;
+  }
   const auto status = cluster::run_session(std::move(*config), arguments.session);
   if (!status) return report(status.error());
   return *status;

@@ -31,13 +31,9 @@ std::vector<std::string> split(const std::string& text) {
 
 Result<void> print_graph(const std::vector<std::string>& arguments) {
   const std::string& module = arguments[1];
-  TESON_TRY(auto config, job::load_config(arguments[0], {arguments.begin() + 3, arguments.end()}));
+  TESON_TRY(auto config, job::parse_config(arguments[0], "the configuration"));
   const bool on_gpu = config.train.device == job::DeviceKind::cuda;
   config.train.compute = job::choose_compute(config.train.compute, on_gpu);
-  if (!config.model.module.empty())
-    return fail(ErrorKind::invalid, fmt::format("{} trains {}: only the graph of a preset's Llama "
-                                                "can be shown",
-                                                arguments[0], config.model.module));
   TESON_TRY(auto captured,
             capture_llama(config, on_gpu ? graph::Target::gpu : graph::Target::cpu, true));
   graph::Graph& graph = captured.graph;

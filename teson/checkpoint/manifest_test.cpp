@@ -73,7 +73,7 @@ TEST(Manifest, a_body_of_garbage_is_refused_with_the_field_named) {
       {{"\"step\":9900", "\"step\":-1"}, "meta.step"},
       {{"\"step\":9900", "\"step\":\"9900\""}, "meta.step"},
       {{"\"step\":9900", "\"stop\":9900"}, "meta.step"},
-      {{"\"format\":2", "\"format\":3"}, "format 3"},
+      {{"\"format\":2", "\"format\":4"}, "format 4"},
       {{"\"block_bytes\":64", "\"block_bytes\":0"}, "block_bytes"},
       {{"\"block_bytes\":64", "\"block_bytes\":18446744073709551615"}, "block_bytes"},
       {{"\"seed\":18446744073709551615", "\"seed\":1e300"}, "meta.seed"},

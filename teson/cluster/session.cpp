@@ -35,6 +35,7 @@
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/console/output.h"
 #include "teson/job/inject.h"
+#include "teson/job/parallel_rules.h"
 #include "teson/job/python_batches.h"
 #include "teson/job/run_folder.h"
 #include "teson/net/certificates.h"
@@ -221,8 +222,10 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY(const Sizing sizing, prepare_sizing(config, hosts, check, stop));
   TESON_TRY_VOID(write_file_atomic(folder.paths().config(), job::to_toml(config)));
   TESON_TRY_VOID(job::check_faults(faults, config));
-  console::tell(fmt::format("run:    '{}', {} replica{}\n", config.run.dir, config.cluster.replicas,
-                            config.cluster.replicas == 1 ? "" : "s"));
+  const bool is_split = config.cluster.workers_per_lane() > 1;
+  console::tell(fmt::format("run:    '{}', {} replica{}{}\n", config.run.dir,
+                            config.cluster.replicas, config.cluster.replicas == 1 ? "" : "s",
+                            is_split ? " of " + job::replica_text(config.cluster) : ""));
 
   if (before && folder.existed()) tell_other_length(*before, config);
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));

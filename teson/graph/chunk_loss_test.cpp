@@ -60,6 +60,29 @@ TEST(ChunkLoss, gives_the_same_without_the_logits_of_all_tokens) {
   }
 }
 
+TEST(ChunkLoss, a_target_that_is_no_class_is_refused_with_and_without_chunks) {
+  for (const std::int64_t classes : {vocabulary, std::int64_t{16}}) {
+    const Trained trained(
+        [classes](const at::Tensor& targets, const Weights& w) {
+          const at::Tensor x = at::embedding(w[0], targets.clamp(0, classes - 1));
+          return at::cross_entropy_loss(at::linear(x, w[1]).flatten(0, 1), targets.flatten(), {},
+                                        at::Reduction::Sum);
+        },
+        {{classes, width}, {classes, width}});
+    const at::Tensor targets = at::zeros({rows, length}, at::kLong);
+    Graph graph = trained.captured(targets).value();
+    ASSERT_TRUE(run_passes(graph));
+    const auto executor = Executor::create(std::move(graph), trained.flat.const_data_ptr()).value();
+    const at::Tensor gradient = at::zeros_like(trained.flat);
+    for (const std::int64_t target : {-100L, -1L, classes, classes - 1}) {
+      targets[1][7] = target;
+      const auto found =
+          executor->run(targets.const_data_ptr(), gradient.mutable_data_ptr<float>());
+      EXPECT_EQ(found.has_value(), target == -100 || target == classes - 1) << target;
+    }
+  }
+}
+
 TEST(ChunkLoss, takes_any_scale_that_is_known_before_the_loss) {
   if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
   at::manual_seed(1);

@@ -67,7 +67,7 @@ enum class Operation : std::uint8_t {
   row_sum,     ///< of each row, one number
   row_max,     ///< of each row, one number
   column_sum,  ///< adds the sum of all rows to the result's one row
-  pick,        ///< of each row the column b, an int64; 0 where there is no such column
+  pick,        ///< of each row the column b, an int64; 0 where b is `shift`; any other b is refused
   place,       ///< a in column b, an int64; 0 elsewhere
   from_bf16,
   to_bf16,
@@ -88,7 +88,7 @@ struct TileArray {
 
 struct Tile {
   long rows = 0, columns = 0;
-  long shift = 0;  ///< of `roll`: from 0 to columns - 1
+  long shift = 0;  ///< of `roll`: from 0 to columns - 1; of `pick`: the target to ignore
 };
 
 using TileFunction = void (*)(const Tile& tile, const TileArray& result, const TileArray* operands);
@@ -108,6 +108,9 @@ struct Loops {
 };
 
 extern const Loops avx2_loops, avx512_loops;
+
+/// Throws, as libtorch's loss does. It is not inline, so that the loops need no library header.
+[[noreturn]] void refuse_target(std::int64_t target);
 
 /// The best loops for this processor; null if it has none of the instruction sets.
 const Loops* loops();

@@ -191,11 +191,11 @@ TEST(Region, reads_slices_and_repeats_what_has_fewer_dimensions) {
 
 TEST(Region, picks_and_places_by_column) {
   for (const Loops* loops : loops_here()) {
-    const at::Tensor x = at::randn({5, 40}), which = at::tensor({0L, 39L, -100L, 17L, 40L});
+    const at::Tensor x = at::randn({5, 40}), which = at::tensor({0L, 39L, -100L, 17L, -100L});
     const at::Tensor picked = at::empty({5}), placed = at::empty({5, 40});
     OneRegion run(*loops, 5, 40);
     const Variable column = run.input(which.unsqueeze(1), at::IntArrayRef{5, 1});
-    const Variable value = run->apply(Operation::pick, {run.input(x, x.sizes()), column});
+    const Variable value = run->apply(Operation::pick, {run.input(x, x.sizes()), column}, -100);
     run.output(value, picked.unsqueeze(1));
     run.output(run->apply(Operation::place, {value, column}), placed);
     run.now();

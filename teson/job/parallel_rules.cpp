@@ -3,6 +3,7 @@
 #include <bit>
 #include <cstdint>
 #include <numeric>
+#include <utility>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -25,11 +26,14 @@ std::vector<ConfigProblem> check_llama_degrees(const Config& config, const Model
       std::gcd(std::gcd(shape.kv_heads, shape.feed_forward),
                std::gcd(shape.dimension, shape.query_key_norm ? shape.head_size() : 0));
   if (common % cluster.tensor_parallel != 0) {
-    return {{{"cluster.tensor_parallel"},
-             fmt::format("expected a divisor of the model's {} key/value heads and of its widths, "
-                         "found {}; {} fit",
-                         shape.kv_heads, cluster.tensor_parallel,
-                         fmt::join(degrees_dividing(common, false), ", "))}};
+    const auto head =
+        shape.query_key_norm ? fmt::format(", head_size = {}", shape.head_size()) : "";
+    return {
+        {{"cluster.tensor_parallel"},
+         fmt::format("expected a divisor of the model's {} key/value heads and of its widths "
+                     "(hidden = {}, feed_forward = {}{}), found {}; {} fit",
+                     shape.kv_heads, shape.dimension, shape.feed_forward, head,
+                     cluster.tensor_parallel, fmt::join(degrees_dividing(common, false), ", "))}};
   }
   const std::int64_t heads = shape.kv_heads / cluster.tensor_parallel;
   const std::int64_t length = config.batch.sequence_length;
@@ -47,9 +51,11 @@ std::vector<ConfigProblem> check_llama_degrees(const Config& config, const Model
   }
   if (cluster.pipeline_parallel == 1 || !shape.tied_head) return {};
   return {{{"cluster.pipeline_parallel", "model.tied_head"},
-           fmt::format("expected 1 for a model whose head is tied to its embedding, found {}. Set "
-                       "model.tied_head = false for a new model, or use cluster.shards",
-                       cluster.pipeline_parallel)}};
+           fmt::format("expected 1 for a model whose head is tied to its embedding, found {}. {}",
+                       cluster.pipeline_parallel,
+                       config.train.init_from.empty()
+                           ? "Set model.tied_head = false for a new model, or use cluster.shards"
+                           : "Use cluster.shards or cluster.tensor_parallel instead")}};
 }
 
 }  // namespace
@@ -58,6 +64,28 @@ std::string model_parallel_key(const ClusterSection& cluster) {
   if (cluster.tensor_parallel > 1) return "cluster.tensor_parallel";
   if (cluster.context_parallel > 1) return "cluster.context_parallel";
   return cluster.pipeline_parallel > 1 ? "cluster.pipeline_parallel" : "";
+}
+
+std::string replica_text(const ClusterSection& cluster) {
+  std::string text = fmt::format("{}", cluster.shards);
+  if (cluster.workers_per_lane() > 1) text += cluster.shards == 1 ? " shard" : " shards";
+  for (const auto& [name, degree] : {std::pair("tensor", cluster.tensor_parallel),
+                                     std::pair("context", cluster.context_parallel),
+                                     std::pair("pipeline", cluster.pipeline_parallel)})
+    if (degree > 1) text += fmt::format(" × {} {}", degree, name);
+  return text;
+}
+
+std::string rank_text(const ClusterSection& cluster, int rank) {
+  std::string text;
+  for (const auto& [name, degree] :
+       {std::pair("tensor", cluster.tensor_parallel),
+        std::pair("context", cluster.context_parallel), std::pair("shard", cluster.shards),
+        std::pair("stage", cluster.pipeline_parallel)}) {
+    if (degree > 1) text = fmt::format(" {} {}{}", name, rank % degree, text);
+    rank /= degree;
+  }
+  return text;
 }
 
 std::vector<ConfigProblem> check_model_parallelism(const Config& config) {

@@ -14,4 +14,9 @@ std::vector<ConfigProblem> check_model_parallelism(const Config& config);
 /// "cluster.tensor_parallel": the first of the three keys that is not 1, or empty.
 std::string model_parallel_key(const ClusterSection& cluster);
 
+/// "2 shards × 8 tensor": the workers of a replica. Without model parallelism, only the number.
+std::string replica_text(const ClusterSection& cluster);
+/// " stage 1 tensor 0": where a rank of a replica is, on each axis that has several.
+std::string rank_text(const ClusterSection& cluster, int rank);
+
 }  // namespace teson::job

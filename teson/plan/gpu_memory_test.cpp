@@ -77,10 +77,10 @@ TEST_F(GpuPlan, names_a_layout_with_the_same_global_batch) {
   EXPECT_EQ(dry_runs_, 2);
   EXPECT_THAT(with(accumulating, /*is_resumed=*/true).layout.value().overrides,
               ElementsAre("cluster.share=weights", "train.recompute=full"));
-  // 70B needs 40 bytes per parameter on 8 GPUs, 32 on 32 (71 GB), and 28 on 64 (31 GB).
+  // The state and one gradient of 70B take 16 bytes per parameter: 71 GB on 16 GPUs, and 35 on 32.
   const Plan large =
       with({"model.preset=llama3-70b", "cluster.replicas=1", "cluster.min_replicas=1"});
-  EXPECT_EQ(large.layout.value().workers, 64);
+  EXPECT_EQ(large.layout.value().workers, 32);
   EXPECT_THAT(to_text(with({"train.memory_budget=8e9"})), testing::HasSubstr("No layout"));
 }
 
@@ -101,11 +101,10 @@ TEST_F(GpuPlan, sends_in_two_stages) {
                                 .worker;
   EXPECT_EQ(worker.intra_node_bytes, 10 * parameters * 7 / 8);
   EXPECT_EQ(worker.sent_bytes - worker.intra_node_bytes, (10 + 4) * parameters / 16);
-  // The embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms. A device also
-  // awaits the head's two reduce-scatters (13.4 ms) early, since the norm's exceed the window.
+  // The embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms.
   // Latencies and the first block, whose 2.18 GB queue beside the embedding, add at most 2 + 7 ms.
-  EXPECT_GT(worker.exposed_communication_s, 0.070);
-  EXPECT_LT(worker.exposed_communication_s, 0.080);
+  EXPECT_GT(worker.exposed_communication_s, 0.057);
+  EXPECT_LT(worker.exposed_communication_s, 0.066);
 }
 
 }  // namespace

@@ -50,7 +50,7 @@ TEST(Plan, has_the_published_parameters_on_as_many_workers_as_the_file_says) {
         std::tuple("llama3_405b.toml", 405'853'388'800, 2048)}) {
     const Plan plan = plan_of(file, {});
     EXPECT_EQ(plan.parameters, parameters);
-    EXPECT_EQ(plan.config.cluster.replicas * plan.config.cluster.shards, workers);
+    EXPECT_EQ(plan.config.cluster.workers(), workers);
   }
 }
 

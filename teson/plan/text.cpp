@@ -10,6 +10,7 @@
 
 #include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
+#include "teson/job/parallel_rules.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/plan.h"
 
@@ -89,7 +90,7 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
     });
   }
   if (config.cluster.workers_per_lane() > 1) {
-    add("of that activations, GB",
+    add("activations sent, GB",
         [](const WorkerPlan& worker) { return gigabytes(worker.activation_bytes); });
   }
   if (config.cluster.pipeline_parallel > 1) {
@@ -142,16 +143,6 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   json["evaluation_fits"] = gpu->evaluation_fits();
   json["inter_node_bytes_per_rank"] = worker.sent_bytes - worker.intra_node_bytes;
   return json;
-}
-
-std::string replica_text(const job::ClusterSection& cluster) {
-  std::string text = fmt::format("{}", cluster.shards);
-  if (cluster.workers_per_lane() > 1) text += cluster.shards == 1 ? " shard" : " shards";
-  for (const auto& [name, degree] : {std::pair("tensor", cluster.tensor_parallel),
-                                     std::pair("context", cluster.context_parallel),
-                                     std::pair("pipeline", cluster.pipeline_parallel)})
-    if (degree > 1) text += fmt::format(" × {} {}", degree, name);
-  return text;
 }
 
 std::string why_no_survivors(const job::Config& config) {
@@ -289,8 +280,9 @@ std::string to_text(const Plan& plan) {
       "each\n\n{}",
       fmt::group_digits(plan.parameters), trained,
       fmt::group_digits(job::tokens_per_step(plan.config)), cluster.replicas,
-      cluster.replicas == 1 ? "" : "s", replica_text(cluster), cluster.workers(), plan.device.name,
-      1e-9 * plan.device.link_bits, console::format_table(table_of(workers, plan.config), 1));
+      cluster.replicas == 1 ? "" : "s", job::replica_text(cluster), cluster.workers(),
+      plan.device.name, 1e-9 * plan.device.link_bits,
+      console::format_table(table_of(workers, plan.config), 1));
   if (!plan.others.empty()) text += "\nThe first column is this run.\n";
   const std::string note = plan.source ? estimate_note(*plan.source) : "";
   if (const auto& gpu = plan.worker.gpu) {

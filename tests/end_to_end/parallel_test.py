@@ -26,7 +26,10 @@ def tensor_and_context_parallelism_have_the_gradients_of_one_worker(case):
 
 def eight_ranks_have_the_hash_of_two(case):
     expected = sha_of(on_cpus(case, mesh(tensor=2)))
-    assert sha_of(on_cpus(case, mesh(shards=2, tensor=2, pipeline=2))) == expected
+    run = on_cpus(case, mesh(shards=2, tensor=2, pipeline=2), arguments=["--profile-steps", "2-3"])
+    assert sha_of(run) == expected
+    assert "1 replica of 2 shards × 2 tensor × 2 pipeline" in run.text()
+    assert "replica 0 stage 1 shard 0 tensor 1" in run.text()
 
 
 def eight_ranks_on_the_device_have_the_hash_of_two(case):

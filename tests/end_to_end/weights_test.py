@@ -16,6 +16,12 @@ def teson(*arguments, status=0):
     return done
 
 
+def the_graph_is_that_of_the_initial_model(case):
+    first = case.train("first", sets=["train.steps=1", "cluster.replicas=1", "model.hidden=48"])
+    shown = teson("graph", SOURCE / "configs/tiny.toml", "--set", f"train.init_from={first.folder}").stdout
+    assert ", 48]" in shown and ", 96]" not in shown, shown
+
+
 def a_run_goes_on_from_the_weights_of_another(case):
     first = case.train("first", sets=SETS)
     teson("export", first.folder, case.folder / "hf")
@@ -72,4 +78,4 @@ def what_does_not_fit_the_first_weights_is_named(case):
 
 
 if __name__ == "__main__":
-    main(a_run_goes_on_from_the_weights_of_another, with_the_optimizers_state_a_run_goes_on_as_if_it_had_not_ended, what_does_not_fit_the_first_weights_is_named)
+    main(the_graph_is_that_of_the_initial_model, a_run_goes_on_from_the_weights_of_another, with_the_optimizers_state_a_run_goes_on_as_if_it_had_not_ended, what_does_not_fit_the_first_weights_is_named)

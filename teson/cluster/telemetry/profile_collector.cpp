@@ -41,8 +41,11 @@ class MonotonicClock final : public job::ControllerClock {
 // Threads: add() from the sink's, the rest from the controller's.
 class ProfileCollector::Files {
  public:
-  Files(job::RunPaths paths, int shards)
-      : paths_(std::move(paths)), shards_(shards), trace_(shards, now()), summary_(shards) {}
+  Files(job::RunPaths paths, const job::ClusterSection& cluster)
+      : paths_(std::move(paths)),
+        shards_(cluster.workers_per_replica()),
+        trace_(cluster, now()),
+        summary_(cluster) {}
 
   void add(const job::ProfileReport& report) {
     const Instant arrived = now();
@@ -209,7 +212,7 @@ Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& want
 
 ProfileCollector::ProfileCollector(const job::Config& config, const job::RunPaths& paths,
                                    job::StepRange steps)
-    : files_(std::make_shared<Files>(paths, config.cluster.workers_per_replica())) {
+    : files_(std::make_shared<Files>(paths, config.cluster)) {
   const std::int64_t reports = steps.size() * config.cluster.workers();
   order_.steps = steps;
   order_.spans_max =

@@ -133,7 +133,7 @@ std::string ProfileSummary::workers_table(std::size_t rows_max) const {
   for (const auto* entry : heaviest_first(workers_, busy_ms)) {
     if (rows.size() > rows_max) break;
     const auto& [place, worker] = *entry;
-    rows.push_back({worker_name(place.first, place.second, shards_), worker.host,
+    rows.push_back({worker_name(place.first, place.second, cluster_), worker.host,
                     fmt::format("{:.2f}", busy_ms(worker)),
                     fmt::format("{:.2f}", mean_ms(worker.waiting_ns, worker.steps))});
   }

@@ -8,6 +8,7 @@
 #include <utility>
 #include <vector>
 
+#include "teson/job/config.h"
 #include "teson/job/profile.h"
 
 namespace teson::cluster {
@@ -16,7 +17,7 @@ namespace teson::cluster {
 /// around a failure are left out, since they have more or less work than a step.
 class ProfileSummary {
  public:
-  explicit ProfileSummary(int shards) : shards_(shards) {}
+  explicit ProfileSummary(job::ClusterSection cluster) : cluster_(std::move(cluster)) {}
 
   void add(const job::ProfileReport& report);
 
@@ -46,7 +47,7 @@ class ProfileSummary {
                               std::size_t rows_max) const;
   std::string collectives_table() const;
 
-  int shards_;
+  job::ClusterSection cluster_;
   std::map<std::pair<int, int>, Worker> workers_;  ///< by replica and shard
   std::set<std::int64_t> steps_;
   std::int64_t reports_ = 0, ns_ = 0;

@@ -8,6 +8,7 @@
 
 #include "teson/base/enum_name.h"
 #include "teson/base/json.h"
+#include "teson/job/parallel_rules.h"
 
 namespace teson::cluster {
 namespace {
@@ -25,9 +26,8 @@ double trace_time(std::int64_t ns) {
 
 }  // namespace
 
-std::string worker_name(int replica, int shard, int shards) {
-  return shards == 1 ? fmt::format("replica {}", replica)
-                     : fmt::format("replica {} shard {}", replica, shard);
+std::string worker_name(int replica, int rank, const job::ClusterSection& cluster) {
+  return fmt::format("replica {}{}", replica, job::rank_text(cluster, rank));
 }
 
 std::string ProfileTrace::opening() {
@@ -44,9 +44,9 @@ int ProfileTrace::pid_of(const job::ProfileReport& report, std::string& out) {
   if (!is_new) return place->second;
   const bool is_restarted = lives_[{report.replica, report.shard}]++ > 0;
   place->second = is_restarted ? later_pids + static_cast<int>(pids_.size())
-                               : 1 + report.replica * shards_ + report.shard;
+                               : 1 + report.replica * cluster_.workers_per_replica() + report.shard;
   const std::string name =
-      fmt::format("{}{} on {}", worker_name(report.replica, report.shard, shards_),
+      fmt::format("{}{} on {}", worker_name(report.replica, report.shard, cluster_),
                   is_restarted ? ", restarted," : "", report.host);
   out += is_first_event ? "\n" : ",\n";
   out += fmt::format(R"({{"ph":"M","name":"process_name","pid":{},"args":{{"name":{}}}}})",

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "teson/base/clock.h"
+#include "teson/job/config.h"
 #include "teson/job/profile.h"
 
 namespace teson::cluster {
@@ -17,7 +18,8 @@ namespace teson::cluster {
 class ProfileTrace {
  public:
   /// Times count from `origin`, by the controller's clock.
-  ProfileTrace(int shards, Instant origin) : shards_(shards), origin_(origin) {}
+  ProfileTrace(job::ClusterSection cluster, Instant origin)
+      : cluster_(std::move(cluster)), origin_(origin) {}
 
   static std::string opening();
   /// `offset` turns the worker's times into the controller's.
@@ -28,7 +30,7 @@ class ProfileTrace {
   int pid_of(const job::ProfileReport& report, std::string& out);
   int tid_of(int pid, const std::string& track, std::string& out);
 
-  int shards_;
+  job::ClusterSection cluster_;
   Instant origin_;
   std::map<std::tuple<int, int, std::uint64_t>, int> pids_;  ///< by replica, shard and instance
   std::map<std::pair<int, int>, int> lives_;                 ///< by replica and shard
@@ -36,6 +38,6 @@ class ProfileTrace {
 };
 
 /// "replica 1", or "replica 1 shard 0" where a replica has several.
-std::string worker_name(int replica, int shard, int shards);
+std::string worker_name(int replica, int rank, const job::ClusterSection& cluster);
 
 }  // namespace teson::cluster

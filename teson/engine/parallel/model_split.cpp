@@ -95,11 +95,13 @@ Result<std::unique_ptr<FlatParameters>> ModelSplit::parameters(int stage, int te
 Result<void> ModelSplit::check_graph(const graph::Graph& captured) const {
   const auto random = std::ranges::find_if(captured.nodes, &graph::Node::random);
   if (random != captured.nodes.end()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("{}: {} draws random numbers ({}), which cannot be split. Set its "
-                            "dropout to 0, or use cluster.shards",
-                            job::model_parallel_key(cluster_),
-                            random->module.empty() ? "the model" : random->module, random->name()));
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("{}: {} draws random numbers ({}), which cannot be split. Set its "
+                    "dropout to 0, or use cluster.shards",
+                    job::model_parallel_key(cluster_),
+                    random->module.empty() ? "the model" : "module '" + random->module + "'",
+                    random->name()));
   }
   const std::int64_t heads = graph::key_value_heads(captured);
   if (heads % cluster_.tensor_parallel != 0) return {};  // the partitioner says where

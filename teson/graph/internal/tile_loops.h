@@ -184,8 +184,9 @@ void pick(const Tile& tile, const TileArray& result, const TileArray* operands) 
   for (long row = 0; row < tile.rows; ++row) {
     const std::int64_t column = *static_cast<const std::int64_t*>(operands[1].rows[row]);
     const auto* from = static_cast<const float*>(operands[0].rows[row]);
-    *static_cast<float*>(result.rows[row]) =
-        column >= 0 && column < tile.columns ? from[column] : 0.0F;
+    const bool is_ignored = column == tile.shift;
+    if (!is_ignored && (column < 0 || column >= tile.columns)) refuse_target(column);
+    *static_cast<float*>(result.rows[row]) = is_ignored ? 0.0F : from[column];
   }
 }
 

@@ -143,7 +143,7 @@ bool sums_loss(const Arguments& of, std::size_t weight) {
 
 Variable loss(Arguments& of) {
   if (of.sizes(0).size() != 2 || of.sizes(0)[1] == 1 || !sums_loss(of, 2)) return no_variable;
-  const Variable picked = of.apply(pick, {of.read(0, of.sizes(0)), of.columns(1)});
+  const Variable picked = of.apply(pick, {of.read(0, of.sizes(0)), of.columns(1)}, of.integer(4));
   return of.apply(column_sum, {of.apply(subtract, {of.constant(0), picked})});
 }
 

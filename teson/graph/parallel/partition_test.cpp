@@ -124,8 +124,8 @@ Trained transformer() {
     const at::Tensor mixed =
         at::scaled_dot_product_attention(head(w[3]), head(w[4]), head(w[5]), {}, 0, true);
     x = x + at::linear(mixed.transpose(1, 2).flatten(2), w[6]);
-    x = x + at::linear(at::gelu(at::linear(x, w[7], w[8])), w[9], w[10]);
-    return token_loss(at::linear(x, w[0]), tokens);
+    x = x + at::linear(at::gelu(at::linear(at::layer_norm(x, {width}), w[7], w[8])), w[9], w[10]);
+    return token_loss(at::linear(at::layer_norm(x, {width}), w[0]), tokens);
   };
   const std::vector<std::int64_t> square{width, width};
   return {model,

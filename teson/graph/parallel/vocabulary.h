@@ -27,7 +27,7 @@ class VocabularyPart {
 
   /// Targets for this rank's columns, with `ignored_target` for all others.
   at::Tensor targets(const at::Tensor& targets, std::int64_t ignore_index) const;
-  static constexpr std::int64_t ignored_target = -100;
+  static constexpr std::int64_t ignored_target = -(std::int64_t{1} << 40);
 
  private:
   /// Returns tokens counted from this rank's first, and which of them belong to other ranks.

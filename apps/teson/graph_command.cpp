@@ -23,7 +23,8 @@ int run(const GraphArguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
   if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
-    return report(found.error());
+    fmt::print(stderr, "warning: this shows [model], not train.init_from: {}\n",
+               found.error().message);
   if (!config->model.module.empty()) {
     const auto refusal =
         fmt::format("{} trains {}: only the graph of a preset's Llama can be shown", arguments.file,

@@ -84,8 +84,7 @@ std::string bubble_warning(const job::Config& config) {
   if (microbatches >= stages) return "";
   return fmt::format(
       "with batch.microbatches = {}, the {} pipeline stages idle {:.0f} % of the time. In a new "
-      "run, "
-      "use {} or more, with fewer batch.lanes or batch.sequences",
+      "run, use {} or more, with fewer batch.lanes or batch.sequences",
       microbatches, stages, 100.0 * (stages - 1) / (stages - 1 + microbatches), 4 * stages);
 }
 

@@ -185,6 +185,14 @@ Result<Sizing> prepare_sizing(const job::Config& config, const HostsWanted& host
   return sizing;
 }
 
+void tell_run(const job::Config& config) {
+  const job::ClusterSection& cluster = config.cluster;
+  console::tell(
+      fmt::format("run:    '{}', {} replica{}{}\n", config.run.dir, cluster.replicas,
+                  cluster.replicas == 1 ? "" : "s",
+                  cluster.workers_per_lane() > 1 ? " of " + job::replica_text(cluster) : ""));
+}
+
 // --time counts from `began`. Sets `wants_requeue` if the run is to go on in another allocation.
 Result<ExitStatus> train(job::Config config, const SessionOptions& options, SignalTarget& target,
                          Instant began, bool& wants_requeue) {
@@ -222,10 +230,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY(const Sizing sizing, prepare_sizing(config, hosts, check, stop));
   TESON_TRY_VOID(write_file_atomic(folder.paths().config(), job::to_toml(config)));
   TESON_TRY_VOID(job::check_faults(faults, config));
-  const bool is_split = config.cluster.workers_per_lane() > 1;
-  console::tell(fmt::format("run:    '{}', {} replica{}{}\n", config.run.dir,
-                            config.cluster.replicas, config.cluster.replicas == 1 ? "" : "s",
-                            is_split ? " of " + job::replica_text(config.cluster) : ""));
+  tell_run(config);
 
   if (before && folder.existed()) tell_other_length(*before, config);
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));

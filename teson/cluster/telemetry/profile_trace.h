@@ -37,7 +37,7 @@ class ProfileTrace {
   std::map<std::pair<int, std::string>, int> tids_;
 };
 
-/// "replica 1", or "replica 1 shard 0" where a replica has several.
+/// "replica 1", or "replica 1 stage 2 shard 0" where a replica has several workers.
 std::string worker_name(int replica, int rank, const job::ClusterSection& cluster);
 
 }  // namespace teson::cluster

@@ -25,10 +25,8 @@ std::vector<std::vector<std::size_t>> needs(const Graph& graph) {
     const auto need = [&](std::int32_t other) {
       if (other >= 0 && other != here) before[i].push_back(static_cast<std::size_t>(other));
     };
-    for (const Argument& argument : node.arguments) {
-      for (const ValueId value : argument.values)
-        if (value != no_value) need(made_by[index(value)]);
-    }
+    for (const ValueId value : operands_of(node))
+      need(made_by[index(value)]);
     for (const ValueId gradient : node.adds_to) {
       const auto [last, first] = last_adder.try_emplace(graph.at(gradient).storage, here);
       if (!first) need(std::exchange(last->second, here));
@@ -86,6 +84,15 @@ ValueId Graph::add_value(std::vector<std::int64_t> sizes, at::ScalarType dtype) 
                       .bytes = elements * static_cast<std::int64_t>(c10::elementSize(dtype))});
   values.push_back(std::move(value));
   return static_cast<ValueId>(values.size() - 1);
+}
+
+std::vector<ValueId> operands_of(const Node& node) {
+  std::vector<ValueId> operands;
+  for (const Argument& argument : node.arguments) {
+    for (const ValueId value : argument.values)
+      if (value != no_value) operands.push_back(value);
+  }
+  return operands;
 }
 
 std::vector<std::int32_t> makers(const Graph& graph) {

@@ -111,7 +111,7 @@ struct Node {
   /// Gradients that this node adds to, instead of results or beside them. An operator has them
   /// among its arguments too; a kernel finds them after its results.
   std::vector<ValueId> adds_to;
-  /// Draws random numbers: stays, once, and in the order of the others that do.
+  /// Draws random numbers, or is a pipeline transfer: stays, once, and in the order of the others.
   bool random = false;
 
   Phase phase = Phase::forward;
@@ -149,6 +149,9 @@ struct Graph {
   /// reads is scratch memory of the node that has it as a result.
   ValueId add_value(std::vector<std::int64_t> sizes, at::ScalarType dtype);
 };
+
+/// The tensors among a node's arguments, in order.
+std::vector<ValueId> operands_of(const Node& node);
 
 /// Which node makes each value, by place in Graph::nodes; -1: none.
 std::vector<std::int32_t> makers(const Graph& graph);

@@ -37,15 +37,6 @@ class Trial final : public RegionInMaking {
   bool fits = true;
 };
 
-std::vector<ValueId> all_reads(const Node& node) {
-  std::vector<ValueId> reads;
-  for (const Argument& argument : node.arguments) {
-    for (const ValueId value : argument.values)
-      if (value != no_value) reads.push_back(value);
-  }
-  return reads;
-}
-
 bool is_in(const std::vector<std::size_t>& places, std::size_t place) {
   return std::binary_search(places.begin(), places.end(), place);
 }
@@ -98,7 +89,7 @@ bool Grouping::fits_region(std::size_t place, Item& item) const {
     return false;
   // The largest array says over which rows and columns a node works.
   const Value* widest = &graph_.at(node.results[0]);
-  for (const ValueId value : all_reads(node))
+  for (const ValueId value : operands_of(node))
     if (graph_.at(value).elements() > widest->elements()) widest = &graph_.at(value);
   item.columns = widest->sizes.empty() ? 1 : widest->sizes.back();
   if (widest->elements() == 0 || item.columns > columns_max) return false;
@@ -159,7 +150,7 @@ void Grouping::classify() {
     if (fits_region(place, item)) {
       item.role = Role::region;
     } else {
-      item.reads = all_reads(node);
+      item.reads = operands_of(node);
       if (adds_column_sum(node)) {
         item.role = Role::adds;
         item.reads = {node.arguments[1].values[0]};

@@ -192,15 +192,6 @@ class SignatureRules {
 
 }  // namespace
 
-std::vector<ValueId> operands_of(const Node& node) {
-  std::vector<ValueId> operands;
-  for (const Argument& argument : node.arguments) {
-    for (const ValueId value : argument.values)
-      if (value != no_value) operands.push_back(value);
-  }
-  return operands;
-}
-
 std::optional<Signature> signature_of(const Graph& graph, const Node& node) {
   return SignatureRules(graph, node).find();
 }

@@ -19,9 +19,6 @@ struct Signature {
   std::vector<Labels> results;
 };
 
-/// The tensors among a node's arguments, in order.
-std::vector<ValueId> operands_of(const Node& node);
-
 /// Unset for an operator of which nothing is known: every rank then computes all of it.
 std::optional<Signature> signature_of(const Graph& graph, const Node& node);
 

@@ -45,8 +45,7 @@ Result<void> fit_hardware(job::Config& config, HostsWanted& hosts, GpuCheck& che
       hosts.count == 0 || slurm_nodes() > 0 || std::getenv(pods_job_variable) != nullptr;
   const int nodes = std::max(hosts.count, 1);
   const int per_node = (config.cluster.workers() + nodes - 1) / nodes;
-  if (hosts.count == 0 && hosts.gpus_per_node > 0 &&
-      gpus.find(fmt::format("GPU {}: ", hosts.gpus_per_node - 1)) == std::string::npos) {
+  if (hosts.count == 0 && hosts.gpus_per_node > count_gpus(gpus)) {
     return fail(ErrorKind::invalid,
                 fmt::format("expected {} GPUs (--gpus-per-node), but found fewer:\n{}",
                             hosts.gpus_per_node, gpus));

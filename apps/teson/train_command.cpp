@@ -192,6 +192,9 @@ void add_profiling(CLI::App& command, cluster::SessionOptions& session) {
       .add_flag_callback("--profile", take_flag,
                          "Record three steps of all workers as a Perfetto trace, RUN/profile.json, "
                          "and print where the time goes")
+      ->check([](const std::string& value) {
+        return value == "true" ? "" : "it takes no value; use --profile-steps FIRST[-LAST]";
+      })
       ->excludes("--debug");
   command
       .add_option_function<std::string>("--profile-steps", take_steps,

@@ -103,6 +103,8 @@ def mistakes_are_named_and_a_resumed_run_is_profiled_from_where_it_is(case):
     for steps in ("5-3", "0", "1-101", "a"):
         run = case.train(sets=SETS, arguments=["--profile-steps", steps], status=2)
         assert f"such as 50 or 50-54, found '{steps}'" in run.text(), run.text()
+    run = case.train(sets=SETS, arguments=["--profile=3"], status=2)
+    assert "--profile-steps" in run.text(), run.text()
     run = case.train(sets=SETS, arguments=["--profile-steps", "7-9"], status=2)
     assert "up to the run's last, 6" in run.text(), run.text()
     _, trace = profiled(case, [*SETS, "train.steps=2", "cluster.replicas=1"], "run")

@@ -46,7 +46,7 @@ Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request) {
                             cluster.replicas, workers, is_split ? "workers" : "shards", busiest,
                             request.gpus_per_node));
   }
-  TESON_TRY_VOID(job::parse_config(job::to_toml(config), fmt::format("the job on {} GPUs", gpus)));
+  TESON_TRY_VOID(job::validate_config(config, fmt::format("the job on {} GPUs", gpus)));
   return config;
 }
 

@@ -29,6 +29,8 @@ TEST(AssignGpus, refuses_what_cannot_work) {
   EXPECT_THAT(assign_gpus(sharded_by(1), {1, 1, true}).error().message,
               HasSubstr("2 workers on a"));
   EXPECT_THAT(assign_gpus(sharded_by(1), {16, 8}).error().message, HasSubstr("batch.lanes"));
+  EXPECT_THAT(assign_gpus(sharded_by(1), {16, 8}).error().message,
+              testing::StartsWith("the job on 128 GPUs: "));
   job::Config on_cpus = sharded_by(1);
   on_cpus.train.device = job::DeviceKind::cpu;
   EXPECT_THAT(assign_gpus(on_cpus, {1, 2}).error().message, HasSubstr("train.device"));

@@ -88,7 +88,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
 Result<std::string> choose_device(job::Config& config, bool over_hosts) {
   TESON_TRY(std::string gpus, find_device(config, over_hosts));
   // What was chosen, or kept from before, may not be able to do all the rest.
-  TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the configuration"));
+  TESON_TRY_VOID(job::validate_config(config, "the configuration"));
   return gpus;
 }
 

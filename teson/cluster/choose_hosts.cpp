@@ -38,7 +38,7 @@ Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOpti
     console::tell(
         fmt::format("not one worker for each of the job's GPUs: {}\n", assigned.error().message));
     wanted.train.device = job::DeviceKind::cuda;
-    if (job::parse_config(job::to_toml(wanted), "")) config = wanted;
+    if (job::validate_config(wanted, "")) config = wanted;
     return {};
   }
   if (assigned->cluster.replicas != config.cluster.replicas) {
@@ -88,7 +88,7 @@ Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& con
     console::tell(fmt::format("cluster.replicas = {}, so that each of {} machines has work\n",
                               wanted.replicas, hosts.count));
     // With so many other values may not fit.
-    TESON_TRY_VOID(job::parse_config(job::to_toml(config), "the configuration"));
+    TESON_TRY_VOID(job::validate_config(config, "the configuration"));
   }
   return hosts;
 }

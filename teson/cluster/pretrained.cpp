@@ -117,8 +117,7 @@ class Finder {
     model_.settle(before.train.init_from, before.train.init_revision);
     tokenizer_.settle(before.data.tokenizer, before.data.tokenizer_revision);
     // The run's record must be readable again, although paths have grown.
-    TESON_TRY_VOID(
-        job::parse_config(job::to_toml(config_), "the configuration with absolute paths"));
+    TESON_TRY_VOID(job::validate_config(config_, "the configuration with absolute paths"));
     TESON_TRY_VOID(follow_record());
     TESON_TRY_VOID(choose_builder());
     if (needs == Needs::weights) TESON_TRY_VOID(take_weights());
@@ -190,7 +189,7 @@ class Finder {
     config_.model.module = job::transformers_module;
     if (!config_.train.route && before_) config_.train.route = before_->train.route;
     if (!config_.train.route) config_.train.route = job::Route::automatic;
-    TESON_TRY_VOID(job::parse_config(job::to_toml(config_), "the job with transformers' model"));
+    TESON_TRY_VOID(job::validate_config(config_, "the job with transformers' model"));
     return {};
   }
 

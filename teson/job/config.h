@@ -230,6 +230,8 @@ Result<Config> load_config(const std::filesystem::path& path,
 /// The same for text; `name` stands in for the file's name in messages.
 Result<Config> parse_config(std::string_view text, std::string_view name,
                             const std::vector<std::string>& overrides = {});
+/// Validates a Config that was changed after loading. Messages begin with `name`, and cite no line.
+Result<void> validate_config(const Config& config, std::string_view name);
 
 /// Every key, grouped by table: default, one sentence, type and limits, what a resume may do with
 /// it. What `teson config --explain` prints. With `key` (a dotted key or a table's name) only that

@@ -71,7 +71,8 @@ bool is_whole(std::string_view text) {
 /// Collects what is wrong with a file and its overrides, and the values of what is right.
 class Reader {
  public:
-  explicit Reader(std::string name) : name_(std::move(name)) {}
+  explicit Reader(std::string name, bool cites_lines = true)
+      : name_(std::move(name)), cites_lines_(cites_lines) {}
 
   void read(std::string_view text) {
     if (text.find('\0') != std::string_view::npos) {
@@ -138,7 +139,8 @@ class Reader {
 
   std::string place(Position at) const {
     if (!where_.empty()) return where_;
-    return at.line == 0 ? name_ : fmt::format("{}:{}:{}", name_, at.line, at.column);
+    if (at.line == 0 || !cites_lines_) return name_;
+    return fmt::format("{}:{}:{}", name_, at.line, at.column);
   }
 
   void problem(Position at, std::string_view text) {
@@ -278,6 +280,7 @@ class Reader {
   }
 
   const std::string name_;
+  const bool cites_lines_;
   std::string where_;  ///< the override being read; empty: the file
   Config config_;
   std::vector<Problem> problems_;
@@ -294,6 +297,13 @@ Result<Config> parse_config(std::string_view text, std::string_view name,
   for (const std::string& each : overrides)
     reader.override_with(each);
   return reader.finish();
+}
+
+Result<void> validate_config(const Config& config, std::string_view name) {
+  Reader reader(std::string(name), /*cites_lines=*/false);
+  reader.read(to_toml(config));
+  TESON_TRY_VOID(reader.finish());
+  return {};
 }
 
 Result<Config> load_config(const std::filesystem::path& path,

@@ -93,7 +93,11 @@ def a_late_change_of_shape_ends_the_run_and_hooks_resume_it(case):
     sets = [*job("nanogpt"), f"data.function={ZOO}:shrinks", "train.steps=24", "checkpoint.every=4"]
     ended = case.train(sets=sets, status=1)
     assert "was compiled for (int64[2, 32], int64[2, 32])" in ended.text(), ended.text()
+    assert 'to one shape, or resume with train.route = "hooks"' in ended.text(), ended.text()
     assert case.train(sets=[*sets, "train.route=hooks"]).summary()["steps"] == 24
+    sets += [f"model.module={ZOO}:WithoutDropout", "cluster.context_parallel=2"]
+    split = case.train("split", sets=sets, status=1).text()
+    assert "Pad all batches to one shape" in split and "resume with" not in split, split
 
 
 def packed_documents_give_the_losses_of_hooks(case):

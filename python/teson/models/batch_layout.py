@@ -57,12 +57,12 @@ def offsets_of(tensors: list[torch.Tensor]) -> list[int]:
     return offsets
 
 
-def pack(batch: Any, expected: str, address: int) -> None:
+def pack(batch: Any, expected: str, address: int, suggests_hooks: bool = True) -> None:
     """Copies a batch into the buffer of the graph that was exported for `expected`."""
     if (found := signature(batch)) != expected:
         raise ValueError(
             f"this batch is {found}, but the model was compiled for {expected}. Pad all batches "
-            'to one shape, or resume with train.route = "hooks"'
+            "to one shape" + (', or resume with train.route = "hooks"' if suggests_hooks else "")
         )
     tensors = tensors_of(batch)
     for tensor, offset in zip(tensors, offsets_of(tensors)):

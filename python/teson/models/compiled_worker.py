@@ -38,6 +38,9 @@ class _Packer:
         parsed = json.loads(settings)
         seed_all(parsed["train.seed"] % 2**32)
         self._batches = open_batches(parsed)
+        self._allows_hooks = all(
+            parsed[f"cluster.{kind}_parallel"] == 1 for kind in ("tensor", "context", "pipeline")
+        )
         # Python's shape functions describe CUDA's kernels, and would replace libtorch's in a
         # capture. rank_torch.so loads with one version of torch only, so this name holds.
         registrations: Any = sys.modules["torch._meta_registrations"]
@@ -60,7 +63,7 @@ class _Packer:
         assert batches is not None
         seed_all(seed)
         batch = batches.training(step, lane, microbatch) if training else batches.validation(step)
-        pack(batch, signature.decode(), address)
+        pack(batch, signature.decode(), address, suggests_hooks=self._allows_hooks)
 
 
 def main() -> None:

@@ -47,9 +47,10 @@ Result<fs::path> model_python(const job::Config& config, const fs::path& program
 
 Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& programs,
                                      bool is_profiled) {
-  // The kernels' threads are a setting of the job, not of the shell it was started from.
+  // The kernels' threads are a setting of the job, not of the shell it was started from. OpenMP
+  // would bind every worker of a host to the same first core.
   std::map<std::string, std::string> environment{
-      {"OMP_NUM_THREADS", fmt::format("{}", config.train.threads)}};
+      {"OMP_NUM_THREADS", fmt::format("{}", config.train.threads)}, {"OMP_PROC_BIND", "false"}};
   // Without it libtorch refuses cuBLAS where results must always have the same bits.
   if (config.train.device == job::DeviceKind::cuda)
     environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8";

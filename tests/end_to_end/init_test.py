@@ -7,7 +7,7 @@ import re
 import subprocess
 
 import on_device
-from harness import SOURCE, TESON, Skip, main
+from harness import ENDLESS, SOURCE, TESON, Skip, main
 
 CPUS = sorted(os.sched_getaffinity(0))
 LLAMA_405B = {"hidden_size": 16384, "intermediate_size": 53248, "num_hidden_layers": 126}
@@ -62,9 +62,19 @@ def a_run_names_the_remedy_for_idle_cores(case):
     assert idle.summary()["weights_sha256"] == busy.summary()["weights_sha256"]
 
 
+def openmp_binding_does_not_put_all_workers_on_one_core(case):
+    binding = {"OMP_PROC_BIND": "true", "OMP_PLACES": "cores", "GOMP_CPU_AFFINITY": "0"}
+    run = case.start(sets=ENDLESS, env=binding)
+    run.wait_step(1)
+    workers = [pid for pid, name in run.processes().items() if name == "teson-worker"]
+    assert workers and all(os.sched_getaffinity(pid) == os.sched_getaffinity(0) for pid in workers)
+    run.stop_after(1)
+
+
 if __name__ == "__main__":
     main(
         a_new_job_follows_the_affinity_and_the_gpus,
         a_base_model_that_is_too_large_or_unknown_gets_a_warning,
         a_run_names_the_remedy_for_idle_cores,
+        openmp_binding_does_not_put_all_workers_on_one_core,
     )

@@ -157,6 +157,13 @@ Result<job::RunFolderOptions> choose_start(const job::Config& config, const Sess
   return folder_options;
 }
 
+// Before the run's folder changes. The length of train.epochs is only known later.
+Result<void> check_profile(const job::Config& config, const SessionOptions& options) {
+  if (options.profile && !config.train.epochs)
+    TESON_TRY_VOID(steps_to_profile(*options.profile, 0, config.train.steps));
+  return {};
+}
+
 // A requeued job repeats its command line, so steps that are over are no error.
 Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
                                                      const SessionOptions& options) {
@@ -200,6 +207,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY(HostsWanted hosts, choose_hosts(options, config));
   TESON_TRY_VOID(job::check_faults(faults, config));
   TESON_TRY_VOID(check_min_nodes(config, hosts));
+  TESON_TRY_VOID(check_profile(config, options));
   hosts.start_anew |= options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (config.model.module.empty()) TESON_TRY_VOID(torch_library_path(program_folder()));

@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <map>
+#include <span>
 #include <string>
 #include <unordered_map>
 #include <utility>
@@ -78,6 +79,16 @@ class Assembly final : public RegionInMaking {
   std::vector<std::string> names_;
 };
 
+// The module of the first node that reads a parameter, such as a norm's weight; or empty.
+std::string parameter_module(const Graph& graph, std::span<const std::size_t> places) {
+  for (const std::size_t place : places) {
+    const Node& node = graph.nodes[place];
+    for (const ValueId value : operands_of(node))
+      if (graph.storage_of(value).place == Place::parameter) return node.module;
+  }
+  return "";
+}
+
 }  // namespace
 
 bool fuse(Graph& graph) {
@@ -96,6 +107,7 @@ bool fuse(Graph& graph) {
     }
     if (const std::int64_t floats = region.builder.scratch(); floats > 0)
       region.node.results.push_back(graph.add_value({floats}, at::kFloat));
+    region.node.module = parameter_module(graph, group.places);
     const std::string name = region.name();
     region.node.kernel = region.builder.build(*fast, name);
     regions.emplace_back(&group, std::move(region.node));

@@ -95,6 +95,8 @@ void StepProfiler::send(job::ProfileReport report) {
   report.instance = order_.instance;
   report.host = host_name();
   report.clock = offset_;
+  if (report.clock && order_.socket_folder.empty())
+    report.clock->error += (now() - compared_) / clock_drift_ratio;
   report.totals = profile::add_up(report.recording);
   profile::add_module_track(report.recording);
   if (profile::keep_longest(report.recording, order_.profile->spans_max) > 0) {

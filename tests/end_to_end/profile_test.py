@@ -86,6 +86,7 @@ def a_graph_is_recorded_on_all_workers_and_keeps_its_bits(case):
         for name in ("model.layers.0.self_attn.o_proj", "model.layers.1.mlp.down_proj"):
             # Three steps have twelve lanes.
             assert modules[name] > 0 and modules[name] % 12 == 0, modules
+        assert modules["model.layers.1.post_attention_layernorm"] > 0, modules
     assert trace.find(track="modules", name="model.layers.1.mlp")
     # The gradient has 4 bytes for each parameter, and a little padding.
     parameters = 512 * 96 + 2 * (2 * 96 * (96 + 48) + 3 * 96 * 256 + 2 * 96) + 96
@@ -109,6 +110,7 @@ def mistakes_are_named_and_a_resumed_run_is_profiled_from_where_it_is(case):
     assert "up to the run's last, 6" in run.text(), run.text()
     _, trace = profiled(case, [*SETS, "train.steps=2", "cluster.replicas=1"], "run")
     assert trace.steps() == {"replica 0": [2]}
+    case.train("run", sets=SETS, arguments=["--start-anew", "--profile-steps", "7"], status=2)
     _, trace = profiled(case, [*SETS, "cluster.replicas=1"], "run")
     assert trace.steps() == {"replica 0": [5, 6]}
 
@@ -146,6 +148,12 @@ def a_death_during_the_recording_is_shown(case):
     assert trace.find(worker="replica 0", name="recovery")
     assert "interrupted step" in trace.notes, trace.notes
     assert_same_bits(case, run, SETS)
+
+
+def steps_that_a_rollback_repeats_are_named(case):
+    inject = ["kill:replica=0,step=5"]
+    _, trace = profiled(case, [*SETS, "cluster.replicas=1"], inject=inject)
+    assert "a rollback repeated step 3" in trace.notes, trace.notes
 
 
 def a_gpu_is_timed_on_its_streams(case):
@@ -227,6 +235,7 @@ if __name__ == "__main__":
         eager_operators_get_their_modules,
         sharded_workers_show_their_collectives,
         a_death_during_the_recording_is_shown,
+        steps_that_a_rollback_repeats_are_named,
         a_gpu_is_timed_on_its_streams,
         a_python_model_with_hooks_is_recorded_from_one_call,
         an_exported_python_model_is_recorded,

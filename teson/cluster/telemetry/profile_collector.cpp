@@ -129,10 +129,11 @@ class ProfileCollector::Files {
 
   std::vector<std::string> all_notes(job::StepRange wanted, std::int64_t newest) {
     std::vector<std::string> notes(notes_.begin(), notes_.end());
-    std::vector<std::int64_t> interrupted, incomplete;
+    std::vector<std::int64_t> interrupted, repeated, incomplete;
     const std::lock_guard lock(steps_mutex_);
     for (std::int64_t number = wanted.first; number <= wanted.last; ++number) {
       if (steps_[number].was_interrupted) interrupted.push_back(number);
+      if (steps_[number].reports > steps_[number].workers) repeated.push_back(number);
       if (number <= newest && !steps_[number].is_whole()) incomplete.push_back(number);
     }
     if (!interrupted.empty()) {
@@ -140,6 +141,10 @@ class ProfileCollector::Files {
           fmt::format("a failure or a change of replicas interrupted step {}. The trace shows the "
                       "recovery, and the tables leave it out",
                       fmt::join(interrupted, ", ")));
+    }
+    if (!repeated.empty()) {
+      notes.push_back(fmt::format("a rollback repeated step {}. The tables count every repetition",
+                                  fmt::join(repeated, ", ")));
     }
     if (!incomplete.empty())
       notes.push_back(fmt::format("not all workers reported step {}", fmt::join(incomplete, ", ")));

@@ -16,7 +16,7 @@ namespace teson::cluster {
 namespace {
 
 // A worker's share of the slower of two hosts' links, since one may be the controller's own.
-std::optional<double> measure_link_gbps(const actor::HostMesh& hosts, int workers) {
+std::optional<double> measure_link_gbps(const actor::HostMesh& hosts, double workers_per_host) {
   std::optional<double> slowest;
   for (std::size_t rank = 0; rank < std::min<std::size_t>(2, hosts.size()); ++rank) {
     const auto found = measure_bandwidth(hosts.host(rank).spawn<MachineHealth>("link"));
@@ -24,7 +24,7 @@ std::optional<double> measure_link_gbps(const actor::HostMesh& hosts, int worker
     slowest = std::min(slowest.value_or(found->sustained), found->sustained);
   }
   if (!slowest) return std::nullopt;
-  return 8e-9 * *slowest / std::max(1.0, workers / static_cast<double>(hosts.size()));
+  return 8e-9 * *slowest / std::max(1.0, workers_per_host);
 }
 
 // GPUs of an unknown kind count as H100s.
@@ -54,10 +54,13 @@ Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
   const bool is_manual = cluster.prefetch_mb && (cluster.bucket_mb || !cluster.buckets.empty());
   const bool is_described =
       config.model.module.empty() || (job::is_python_model(config) && config.train.route);
-  if (cluster.sharding_degree() == 1 || is_manual || !is_described) return as_given;
-  if (!device.is_gpu() && plan::is_near(config, machines)) return as_given;
+  if (cluster.sharding_degree() == 1 || !is_described) return as_given;
+  const bool chooses = !is_manual && (device.is_gpu() || !plan::is_near(config, machines));
+  if (!chooses && cluster.buckets.empty()) return as_given;
 
   TESON_TRY(auto described, planned_model(config, check, stop));
+  console::tell(plan::unmatched_buckets_warning(described.model, cluster.buckets));
+  if (!chooses) return as_given;
   const auto budget = config.train.memory_budget;
   const bool is_tight = device.is_gpu() ? !fits_gpu_by_far(config, described.model,
                                                            budget.value_or(device.capacity_bytes))
@@ -72,7 +75,11 @@ Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
     std::optional<double>& link = measured.cluster.link_gbps;
     // The controller's TCP says nothing about NCCL's fabric.
     const bool measures = !link && joined && !device.is_gpu();
-    if (measures) link = measure_link_gbps(*joined, config.cluster.workers());
+    // If fewer hosts have joined, fewer workers start.
+    const double workers_per_host = config.cluster.workers() / static_cast<double>(machines);
+    if (measures) link = measure_link_gbps(*joined, workers_per_host);
+    if (measures && !link)
+      console::tell("teson: a host's bandwidth could not be measured; set cluster.link_gbps\n");
     const plan::WorkerPlan worker =
         measures ? plan::plan_worker(measured, *passes, device, machines) : planned;
     console::tell(fmt::format(

@@ -7,7 +7,10 @@
 #include <string_view>
 #include <utility>
 
+#include <fmt/format.h>
+
 #include "teson/base/module_name.h"
+#include "teson/console/terminal_text.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/flops.h"
 #include "teson/plan/memory.h"
@@ -103,6 +106,24 @@ std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std:
   for (const PlacedParameter& parameter : model.parameters)
     if (parameter.frozen == frozen) entries.push_back({parameter.name, parameter.offset});
   return cut_by_name(entries, frozen ? model.frozen : model.trained, patterns, bucket_mb);
+}
+
+std::string unmatched_buckets_warning(const Model& model,
+                                      const std::vector<std::string>& patterns) {
+  std::string text;
+  for (const std::string& pattern : patterns) {
+    const auto matches = [&](const PlacedParameter& parameter) {
+      const std::string& name = parameter.name;
+      for (std::size_t end = 0; (end = name.find('.', end)) != std::string::npos; ++end)
+        if (job::fits(pattern, name.substr(0, end))) return true;
+      return false;
+    };
+    if (std::ranges::any_of(model.parameters, matches)) continue;
+    text += fmt::format(
+        "warning: cluster.buckets: '{}' matches no module with parameters; correct or remove it\n",
+        console::printable(pattern));
+  }
+  return text;
 }
 
 Model with_buckets(Model model, const job::ClusterSection& cluster) {

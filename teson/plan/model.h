@@ -67,6 +67,8 @@ struct Model {
 /// The cuts of the trained or the frozen parameters: see cut_by_name.
 std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std::string>& patterns,
                                       std::optional<double> bucket_mb, bool frozen);
+/// A line for each of the patterns that matches no module with parameters.
+std::string unmatched_buckets_warning(const Model& model, const std::vector<std::string>& patterns);
 /// The model with the buckets that `cluster` asks for.
 Model with_buckets(Model model, const job::ClusterSection& cluster);
 

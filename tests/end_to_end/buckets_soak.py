@@ -1,11 +1,15 @@
-"""Python models keep their hash under any bucket sizes and prefetch, on both routes."""
+"""Bucket sizes and prefetch with Python models on both routes, and with --min-nodes."""
+
+import os
+import re
+import subprocess
 
 import namespaces
 import on_compiler
 import on_device
 import on_hooks
-from buckets_test import sizes
-from harness import main
+from buckets_test import SHARDED, sizes
+from harness import ENDLESS, TESON, main, wait_until
 from on_hooks import sha_of, train
 
 
@@ -33,5 +37,35 @@ def lora_gets_automatic_buckets_on_both_routes(case):
             assert sha_of(run) == sha_of(train(case, on_compiler.job("lora") + more)), route
 
 
+def a_job_that_starts_on_few_hosts_counts_a_whole_link_for_each_worker(case):
+    with namespaces.Cluster(2, case.folder) as cluster:
+        cluster.limit("200mbit", ["login", *cluster.hosts])
+        run = case.start(
+            sets=[*SHARDED, *ENDLESS, "cluster.replicas=8", "batch.lanes=16"],
+            arguments=["--nodes=16", "--min-nodes=2", "--listen=tcp:10.97.54.1:0"],
+            prefix=cluster.on_near(),
+        )
+        wait_until((run.folder / "controller").exists, 60, run.text)
+        agents = [
+            subprocess.Popen(
+                [*cluster.on(host), TESON, "host", "--join", run.folder],
+                env={**os.environ, "SLURMD_NODENAME": host},
+            )
+            for host in cluster.hosts
+        ]
+        try:
+            run.stop_after(1)
+        finally:
+            for agent in agents:
+                agent.kill()
+                agent.wait()
+    # The share of eight workers on a host would be 0.025.
+    assert 0.08 < float(re.search(r"a measured (\S+) Gbit/s", run.text())[1]) < 0.5, run.text()
+
+
 if __name__ == "__main__":
-    main(hooks_keep_their_hash_with_any_prefetch, lora_gets_automatic_buckets_on_both_routes)
+    main(
+        hooks_keep_their_hash_with_any_prefetch,
+        lora_gets_automatic_buckets_on_both_routes,
+        a_job_that_starts_on_few_hosts_counts_a_whole_link_for_each_worker,
+    )

@@ -34,6 +34,12 @@ def a_run_resumes_with_other_sizes_and_keeps_its_hash(case):
     case.assert_same_bits(run, MODEL)
 
 
+def a_pattern_that_matches_no_module_is_named(case):
+    patterns = 'cluster.buckets=["model.layer.*", "*.mlp", "lm_head"]'
+    text = case.train(sets=[*SHARDED, "cluster.replicas=1", "train.steps=1", patterns]).text()
+    assert re.findall(r"cluster.buckets: '(.*)' matches no module", text) == ["model.layer.*"], text
+
+
 def saved_pieces(run):
     """Each of two workers saves a piece of every bucket, unless it has none of a small one."""
     manifest = max(run.folder.glob("checkpoints/inc-*/manifest.json"))
@@ -72,6 +78,7 @@ def a_device_keeps_its_hash_with_any_sizes(case):
 if __name__ == "__main__":
     main(
         a_run_resumes_with_other_sizes_and_keeps_its_hash,
+        a_pattern_that_matches_no_module_is_named,
         a_replacement_takes_the_sizes_chosen_for_the_measured_link,
         a_device_keeps_its_hash_with_any_sizes,
     )

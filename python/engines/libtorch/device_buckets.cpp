@@ -48,7 +48,7 @@ Result<void> DeviceBuckets::gather(std::span<const std::size_t> buckets,
 
 Result<float*> DeviceBuckets::open_gradient(std::size_t bucket) {
   const BelowPython below;
-  while (scattering_.size() > 1 && elements(scattering_) > window_)
+  while (scattering_.size() > 1 && plan::exceeds_window(elements(scattering_), window_))
     TESON_TRY_VOID(await(Kind::wait_reduce_scatter, scattering_));
   gradient_ = allocate(bucket, at::kFloat).zero_();
   return gradient_.mutable_data_ptr<float>();

@@ -162,7 +162,7 @@ cluster::WorkerChoice fit_to_machine(job::Config config) {
   if (!choice.fits) {
     fmt::print(stderr,
                "warning: this model probably needs more memory than this machine has. Set "
-               "lora.rank, or see `teson plan` for a layout on more machines\n");
+               "lora.rank, or see `teson plan --device h100` for a layout on GPUs\n");
   }
   return choice;
 }

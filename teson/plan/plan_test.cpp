@@ -209,6 +209,14 @@ TEST(Plan, is_one_line_of_json_or_a_table) {
     EXPECT_THAT(text, testing::HasSubstr(part));
 }
 
+TEST(Plan, on_cpus_says_whether_the_budget_is_met) {
+  // Weights and moments alone take 379 MB.
+  EXPECT_THAT(to_text(plan_of("", small_model({"train.memory_budget=3e8"}))),
+              testing::ContainsRegex("fits train.memory_budget +no"));
+  EXPECT_THAT(to_text(plan_of("", small_model({"train.memory_budget=3e10"}))),
+              testing::ContainsRegex("fits train.memory_budget +yes"));
+}
+
 TEST(Plan, of_an_own_module_is_refused) {
   const auto config = job::load_config("", {"model.module=model.py:make"});
   const auto plan = make_plan(config.value(), h100());

@@ -76,6 +76,10 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
     add("fits", [](const WorkerPlan& worker) { return worker.gpu->fits() ? "yes" : "no"; });
     add("host memory, GB",
         [](const WorkerPlan& worker) { return gigabytes(worker.gpu->host_peak()); });
+  } else if (const auto budget = config.train.memory_budget) {
+    add("fits train.memory_budget", [&](const WorkerPlan& worker) {
+      return static_cast<double>(worker.memory.total()) <= *budget ? "yes" : "no";
+    });
   }
   add("buckets", [](const WorkerPlan& worker) { return fmt::format("{}", worker.buckets); });
   if (std::ranges::any_of(workers, [](const auto& each) { return each.bucket_cost.has_value(); })) {

@@ -2,7 +2,8 @@
 """Trains with ZeRO-3 over a slow link, to show what bucketing, prefetch and their cost model give.
 
 Two workers of the built-in Llama run in network namespaces, which need root. All settings stay
-alive and take short turns, as in bench_smollm.py. A ratio is the median over the rounds.
+alive and take short turns, as in bench_smollm.py. The fastest manual settings then meet the
+automatic one in new runs, since the winner of a noisy survey has also been lucky in it.
 """
 
 # The harness has no type annotations.
@@ -14,6 +15,7 @@ import argparse
 import contextlib
 import functools
 import json
+import math
 import operator
 import pathlib
 import re
@@ -54,11 +56,14 @@ PARTS = {
 }
 MANUAL = {
     "both": [PER_BLOCK, "cluster.prefetch_mb=8"],
+    "bucket_1_prefetch_8": ["cluster.bucket_mb=1", "cluster.prefetch_mb=8"],
     "bucket_1_prefetch_16": ["cluster.bucket_mb=1", "cluster.prefetch_mb=16"],
+    "bucket_4_prefetch_4": ["cluster.bucket_mb=4", "cluster.prefetch_mb=4"],
     "bucket_4_prefetch_32": ["cluster.bucket_mb=4", "cluster.prefetch_mb=32"],
     "bucket_12_prefetch_24": ["cluster.bucket_mb=12", "cluster.prefetch_mb=24"],
 }
 AUTOMATIC = "automatic"
+FINALISTS = 2
 
 
 class Bench:
@@ -98,36 +103,64 @@ class Bench:
             return seconds
 
 
-def figures(bench: Bench, rates: list[str]) -> Iterator[dict[str, Any]]:
+def launch_ratios(bench: Bench, rate: str, rivals: list[str], launch: int) -> dict[str, float]:
+    """Returns the automatic setting's speed over each rival's. Each launch starts another first."""
+    names = [*rivals, AUTOMATIC]
+    first = launch % len(names)
+    order = names[first:] + names[:first]
+    seconds = bench.compare(rate, {name: MANUAL.get(name, []) for name in order})
+    return {name: sum(seconds[name]) / sum(seconds[AUTOMATIC]) for name in rivals}
+
+
+def figures(bench: Bench, rates: list[str], launches: int) -> Iterator[dict[str, Any]]:
     for rate in rates:
-        seconds = bench.compare(
+        survey = bench.compare(
             rate, {**(PARTS if rate == rates[0] else {}), **MANUAL, AUTOMATIC: []}
         )
-        for name, each in seconds.items():
-            value = TOKENS / statistics.median(each)
-            yield {"name": f"buckets.{rate}.{name}", "value": value, "unit": "tokens/s"}
-        ratio = min(
-            statistics.median(map(operator.truediv, seconds[name], seconds[AUTOMATIC]))
-            for name in MANUAL
-        )
-        yield {"name": f"buckets.{rate}.automatic_to_best_manual", "value": ratio, "unit": ""}
+        speeds = {name: TOKENS / statistics.mean(each) for name, each in survey.items()}
+        for name, speed in speeds.items():
+            yield {"name": f"buckets.{rate}.{name}", "value": speed, "unit": "tokens/s"}
+        rivals = sorted(MANUAL, key=speeds.__getitem__)[-FINALISTS:]
+        finals = [launch_ratios(bench, rate, rivals, launch) for launch in range(launches)]
+        lines: list[dict[str, Any]] = []
+        for name in rivals:
+            ratios = [final[name] for final in finals]
+            lines.append(
+                {
+                    "name": f"buckets.{rate}.automatic_to_{name}",
+                    "value": statistics.mean(ratios),
+                    "unit": "",
+                    "standard_error": statistics.stdev(ratios) / math.sqrt(launches),
+                }
+            )
+        yield from lines
+        lowest = min(lines, key=operator.itemgetter("value"))
+        yield {**lowest, "name": f"buckets.{rate}.automatic_to_best_manual"}
+
+
+def text_of(line: dict[str, Any]) -> str:
+    error = f"± {line['standard_error']:.2g}" if "standard_error" in line else ""
+    return f"{line['name']}: {line['value']:.4g} {line['unit']}{error}"
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--quick", action="store_true", help="three rounds")
+    parser.add_argument("--quick", action="store_true", help="three rounds and two launches")
     parser.add_argument(
         "--rates",
         nargs="+",
         default=["1gbit", "4gbit"],
         help="as tc writes them; bucketing and reordering alone run only at the first",
     )
-    parser.add_argument("--rounds", type=int, default=24)
-    parser.add_argument("--steps", type=int, default=1, help="timed steps per turn")
+    parser.add_argument("--rounds", type=int, default=20, help="of the survey, and of each launch")
+    parser.add_argument("--launches", type=int, default=8, help="of the fastest settings")
+    parser.add_argument("--steps", type=int, default=2, help="timed steps per turn")
     asked = parser.parse_args()
+    if min(asked.rounds, asked.steps) < 1 or asked.launches < 2:
+        parser.error("--rounds and --steps must be at least 1, and --launches at least 2")
     if asked.quick:
-        asked.rounds = 3
+        asked.rounds, asked.launches = 3, 2
     return asked
 
 
@@ -138,9 +171,8 @@ def main() -> None:
         case = Case(pathlib.Path(folder))
         try:
             with Cluster(2, case.folder) as cluster:
-                for line in figures(Bench(case, cluster, asked), asked.rates):
-                    text = f"{line['name']}: {line['value']:.4g} {line['unit']}"
-                    print(json.dumps(line) if asked.json else text, flush=True)
+                for line in figures(Bench(case, cluster, asked), asked.rates, asked.launches):
+                    print(json.dumps(line) if asked.json else text_of(line), flush=True)
         except Skip as reason:
             print(f"without the link between two hosts: {reason}", file=sys.stderr)
         finally:

@@ -11,6 +11,7 @@
 
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/grouping.h"
+#include "teson/graph/internal/modules.h"
 #include "teson/graph/internal/translate.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/passes.h"
@@ -83,8 +84,7 @@ class Assembly final : public RegionInMaking {
 std::string parameter_module(const Graph& graph, std::span<const std::size_t> places) {
   for (const std::size_t place : places) {
     const Node& node = graph.nodes[place];
-    for (const ValueId value : operands_of(node))
-      if (graph.storage_of(value).place == Place::parameter) return node.module;
+    if (parameter_of(graph, node) != nullptr) return node.module;
   }
   return "";
 }

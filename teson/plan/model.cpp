@@ -14,6 +14,7 @@
 #include "teson/plan/buckets.h"
 #include "teson/plan/flops.h"
 #include "teson/plan/memory.h"
+#include "teson/plan/model_split.h"
 
 namespace teson::plan {
 namespace {
@@ -113,10 +114,7 @@ std::string unmatched_buckets_warning(const Model& model,
   std::string text;
   for (const std::string& pattern : patterns) {
     const auto matches = [&](const PlacedParameter& parameter) {
-      const std::string& name = parameter.name;
-      for (std::size_t end = 0; (end = name.find('.', end)) != std::string::npos; ++end)
-        if (job::fits(pattern, name.substr(0, end))) return true;
-      return false;
+      return names_module(pattern, parameter.name);
     };
     if (std::ranges::any_of(model.parameters, matches)) continue;
     text += fmt::format(

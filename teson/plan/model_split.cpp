@@ -14,13 +14,6 @@
 namespace teson::plan {
 namespace {
 
-// Whether a pattern names the parameter's module, or one around it, as an adapter's wrapper is.
-bool names_module(const std::string& pattern, std::string_view parameter) {
-  for (std::size_t end = 0; (end = parameter.find('.', end)) != std::string_view::npos; ++end)
-    if (job::fits(pattern, std::string(parameter.substr(0, end)))) return true;
-  return false;
-}
-
 bool is_in(const std::vector<std::string>& patterns, const NamedShape& parameter) {
   return std::ranges::any_of(patterns,
                              [&](const auto& each) { return names_module(each, parameter.name); });
@@ -101,6 +94,12 @@ std::vector<std::size_t> balanced_runs(const std::vector<double>& costs, std::si
 }
 
 }  // namespace
+
+bool names_module(const std::string& pattern, std::string_view parameter) {
+  for (std::size_t end = 0; (end = parameter.find('.', end)) != std::string_view::npos; ++end)
+    if (job::fits(pattern, std::string(parameter.substr(0, end)))) return true;
+  return false;
+}
 
 TensorPlan llama_tensor_plan() {
   return {.column_parallel = {"*.[qkv]_proj", "*.gate_proj", "*.up_proj"},

@@ -44,4 +44,7 @@ Result<std::vector<TensorSplit>> split_tensors(const job::Config& config, const 
 /// work: what precedes the first block is taken for a lookup, and what follows the last for a head.
 Result<std::vector<int>> assign_stages(std::span<const NamedShape> parameters, int stages);
 
+/// Whether a pattern names the parameter's module, or one around it, as an adapter's wrapper is.
+bool names_module(const std::string& pattern, std::string_view parameter);
+
 }  // namespace teson::plan

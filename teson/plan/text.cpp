@@ -48,6 +48,10 @@ std::string mebibytes(std::optional<double> mb) {
   return mb ? fmt::format("{:g}", std::ceil(10 * *mb) / 10) : "-";
 }
 
+bool fits_budget(const WorkerPlan& worker, double budget) {
+  return static_cast<double>(worker.memory.total()) <= budget;
+}
+
 // A row a number, a column a plan.
 Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config) {
   Table table;
@@ -77,9 +81,8 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
     add("host memory, GB",
         [](const WorkerPlan& worker) { return gigabytes(worker.gpu->host_peak()); });
   } else if (const auto budget = config.train.memory_budget) {
-    add("fits train.memory_budget", [&](const WorkerPlan& worker) {
-      return static_cast<double>(worker.memory.total()) <= *budget ? "yes" : "no";
-    });
+    add("fits train.memory_budget",
+        [&](const WorkerPlan& worker) { return fits_budget(worker, *budget) ? "yes" : "no"; });
   }
   add("buckets", [](const WorkerPlan& worker) { return fmt::format("{}", worker.buckets); });
   if (std::ranges::any_of(workers, [](const auto& each) { return each.bucket_cost.has_value(); })) {
@@ -134,7 +137,7 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   json["host_peak_bytes"] = gpu ? gpu->host_peak() : worker.memory.total();
   if (!gpu) {
     json["fits"] = nullptr;
-    if (budget) json["fits"] = static_cast<double>(worker.memory.total()) <= *budget;
+    if (budget) json["fits"] = fits_budget(worker, *budget);
     return json;
   }
   json["fits"] = gpu->fits();

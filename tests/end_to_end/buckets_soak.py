@@ -1,16 +1,15 @@
 """Bucket sizes and prefetch with Python models on both routes, and with --min-nodes."""
 
-import os
 import re
-import subprocess
 
 import namespaces
 import on_compiler
 import on_device
 import on_hooks
 from buckets_test import SHARDED, sizes
-from harness import ENDLESS, TESON, main, wait_until
+from harness import ENDLESS, main
 from on_hooks import sha_of, train
+from scaling_test import agents_of
 
 
 def hooks_keep_their_hash_with_any_prefetch(case):
@@ -45,20 +44,10 @@ def a_job_that_starts_on_few_hosts_counts_a_whole_link_for_each_worker(case):
             arguments=["--nodes=16", "--min-nodes=2", "--listen=tcp:10.97.54.1:0"],
             prefix=cluster.on_near(),
         )
-        wait_until((run.folder / "controller").exists, 60, run.text)
-        agents = [
-            subprocess.Popen(
-                [*cluster.on(host), TESON, "host", "--join", run.folder],
-                env={**os.environ, "SLURMD_NODENAME": host},
-            )
-            for host in cluster.hosts
-        ]
-        try:
+        with agents_of(run) as join:
+            for host in cluster.hosts:
+                join(host, cluster.on(host))
             run.stop_after(1)
-        finally:
-            for agent in agents:
-                agent.kill()
-                agent.wait()
     # The share of eight workers on a host would be 0.025.
     assert 0.08 < float(re.search(r"a measured (\S+) Gbit/s", run.text())[1]) < 0.5, run.text()
 

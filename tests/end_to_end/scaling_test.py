@@ -60,10 +60,10 @@ def agents_of(run, program=TESON):
     """Yields a function that starts an agent on this machine, under a name of its own."""
     started = []
 
-    def join(name):
+    def join(name, prefix=()):
         started.append(
             subprocess.Popen(
-                [program, "host", "--join", run.folder],
+                [*prefix, program, "host", "--join", run.folder],
                 env={**os.environ, "SLURMD_NODENAME": name},
                 stdout=subprocess.DEVNULL,
             )

@@ -3,20 +3,14 @@
 #include "teson/graph/module_names.h"
 
 namespace teson::graph {
-namespace {
 
 const Storage* parameter_of(const Graph& graph, const Node& node) {
-  for (const Argument& argument : node.arguments) {
-    for (const ValueId value : argument.values) {
-      if (value == no_value) continue;
-      const Storage& storage = graph.storage_of(value);
-      if (storage.place == Place::parameter) return &storage;
-    }
+  for (const ValueId value : operands_of(node)) {
+    const Storage& storage = graph.storage_of(value);
+    if (storage.place == Place::parameter) return &storage;
   }
   return nullptr;
 }
-
-}  // namespace
 
 void name_modules(Graph& graph, const std::vector<std::int64_t>& origins) {
   std::vector<Node>& nodes = graph.nodes;

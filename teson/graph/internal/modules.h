@@ -17,4 +17,7 @@ void name_modules(Graph& graph, const std::vector<std::int64_t>& origins);
 /// The name of the parameter that was read last; empty: none yet.
 std::string last_parameter(const Graph& graph);
 
+/// The first parameter that a node reads, or null.
+const Storage* parameter_of(const Graph& graph, const Node& node);
+
 }  // namespace teson::graph

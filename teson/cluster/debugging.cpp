@@ -16,6 +16,7 @@
 #include "teson/base/file.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/choose_device.h"
+#include "teson/cluster/fit_hardware.h"
 #include "teson/cluster/prepare_corpus.h"
 #include "teson/cluster/pretrained.h"
 #include "teson/cluster/programs.h"
@@ -58,6 +59,8 @@ void follow_run(job::Config& config, const job::Config& run) {
     config.train.init_revision = run.train.init_revision;
   if (!config.train.route) config.train.route = run.train.route;
   if (config.train.compute == job::Compute::automatic) config.train.compute = run.train.compute;
+  if (!config.train.version) config.train.version = run.train.version.value_or(1);
+  if (!config.data.packing) config.data.packing = run.data.packing;
   if (!config.data.document_masking) config.data.document_masking = run.data.document_masking;
   if (config.data.corpus != run.data.corpus) return;
   config.data.version = config.data.version.value_or(run.data.version.value_or(1));
@@ -77,6 +80,7 @@ Result<void> fill_debug_folder(job::Config config, const fs::path& folder,
             find_pretrained(config, Needs::weights, /*start_anew=*/true, stop));
   if (config.train.route) config.train.route = job::Route::hooks;
   config.train.recompute.reset();
+  if (!config.train.version) config.train.version = newest_version;
   TESON_TRY_VOID(choose_device(config, /*over_hosts=*/false));
   config.train.compute =
       job::choose_compute(config.train.compute, config.train.device == job::DeviceKind::cuda);

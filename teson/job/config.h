@@ -66,6 +66,9 @@ struct DataSection {
   /// the validation counterparts of `dataset` and `function`.
   std::string dataset, collate, validation_dataset, validation_function;
   std::optional<std::int64_t> dataset_size;  ///< training samples of `dataset`; a run records it
+  /// Whether conversations share rows. Unset: yes, unless a Python model cannot keep them apart.
+  std::optional<bool> packing{};
+  bool assistant_only_loss = true;  ///< false: every token of a conversation is a target
 };
 
 /// Low-rank adaptation (Hu et al., 2021) of a Python model, through peft.
@@ -94,7 +97,7 @@ enum class EngineKind : std::uint8_t { eager, graph, debug };
 enum class Recompute : std::uint8_t { selective, full };
 /// How a Python model runs: exported to our graph, or eagerly with hooks on its modules.
 enum class Route : std::uint8_t { automatic, compiler, hooks };
-enum class ScheduleKind : std::uint8_t { cosine, wsd };
+enum class ScheduleKind : std::uint8_t { cosine, wsd, linear, constant };
 enum class Method : std::uint8_t { adamw, sgd, muon };
 /// What each rank of a group has but a part of: this, and what stands before it.
 enum class Share : std::uint8_t { update, gradients, weights };
@@ -128,6 +131,9 @@ struct TrainSection {
   std::optional<double> peak_tflops;      ///< of one worker's device; unset: by the GPU's name
   /// Settled before workers start. Unset: hooks, and every worker builds the whole module.
   std::optional<Route> route;
+  /// The rules of training, which a run keeps, since newer ones would change its bits. Settled
+  /// before workers start; a run that has none recorded began with 1.
+  std::optional<int> version{};
 };
 
 /// AdamW (Loshchilov and Hutter, 2019), gradient descent with momentum or, for matrices, Muon

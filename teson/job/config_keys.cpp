@@ -218,6 +218,9 @@ std::vector<ConfigKey> data_keys() {
           "Reset attention and positions at document boundaries. Not with C++ modules; for Python "
           "models see docs/python.md.",
           "for conversations, not for text"),
+      key("data.packing", identity, any, FIELD(data.packing),
+          "Pack several conversations into a sequence. false gives each a sequence of its own.",
+          "true, unless the model cannot keep them apart"),
       key("data.tokenizer", free, length(0, 1024), FIELD(data.tokenizer),
           "BPE tokenizer: a tokenizer.json, its directory, or a Hugging Face Hub name.",
           "train.init_from's, else trained on the corpus"),
@@ -359,6 +362,10 @@ std::vector<ConfigKey> train_keys() {
           "eagerly, sharded by module hooks. auto: the compiler where it can serve; pinned per "
           "run.",
           "\"auto\", but hooks for a model.module in a TOML file"),
+      key("train.version", free, whole(1, 2), FIELD(train.version),
+          "Version of the training rules, pinned per run so that it keeps its bits: "
+          "docs/compatibility.md.",
+          "that of the run, or else 2"),
       key("train.evaluate_batches", free, whole(0, 1 << 20), FIELD(train.evaluate_batches),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),

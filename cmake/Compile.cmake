@@ -27,6 +27,8 @@ add_library(teson::compile ALIAS teson_compile)
 target_include_directories(teson_compile INTERFACE ${PROJECT_SOURCE_DIR})
 target_compile_options(teson_compile INTERFACE -Wall -Wextra -Wpedantic $<$<BOOL:${TESON_WERROR}>:-Werror> -Wnon-virtual-dtor
     -Wno-missing-field-initializers -ffp-contract=off -fno-omit-frame-pointer)
+# With the checkout's path in __FILE__, ccache could not serve another checkout.
+target_compile_options(teson_compile INTERFACE -fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=)
 # In a unity build it would warn of names that are private to a neighbouring source.
 if(NOT TESON_UNITY)
   target_compile_options(teson_compile INTERFACE -Wshadow)

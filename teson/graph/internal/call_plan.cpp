@@ -11,7 +11,14 @@
 namespace teson::graph {
 namespace {
 
-PlannedCall plan_call(const Node& node, std::size_t place) {
+// The out= forms of mse_loss and its like first grow their result to hold the unreduced loss.
+bool reduces_in_its_result(const Graph& graph, const Node& node) {
+  return node.op->schema().argumentIndexWithName("reduction") && node.results.size() == 1 &&
+         graph.at(node.results.front()).sizes.empty();
+}
+
+PlannedCall plan_call(const Graph& graph, std::size_t place) {
+  const Node& node = graph.nodes[place];
   PlannedCall call{.node = place};
   if (!node.op || communicates(node)) return call;
   if (!node.adds_to.empty()) {
@@ -21,7 +28,7 @@ PlannedCall plan_call(const Node& node, std::size_t place) {
   } else {
     const bool all_defined =
         std::find(node.results.begin(), node.results.end(), no_value) == node.results.end();
-    call.op = all_defined ? writing_to_results(*node.op) : std::nullopt;
+    if (all_defined && !reduces_in_its_result(graph, node)) call.op = writing_to_results(*node.op);
     call.allocates = !call.op.has_value();
     if (call.allocates) call.op = node.op;
   }
@@ -39,7 +46,7 @@ std::optional<std::size_t> copied_argument(const Node& node) {
 
 CallPlan::CallPlan(const Graph& graph) : lives(lifetimes(graph)) {
   for (std::size_t i = 0; i < graph.nodes.size(); ++i) {
-    if (computes(graph, graph.nodes[i])) calls.push_back(plan_call(graph.nodes[i], i));
+    if (computes(graph, graph.nodes[i])) calls.push_back(plan_call(graph, i));
   }
   std::vector<bool> planned(graph.storages.size());
   for (std::size_t i = 0; i < planned.size(); ++i)

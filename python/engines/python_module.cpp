@@ -96,13 +96,14 @@ Result<float> PythonModule::run(const data::Batch& batch, bool training, float* 
                  .loss = 0,
                  .targets = 0,
                  .used = used_.data(),
-                 .listener = listener};
+                 .listener = listener,
+                 .is_refused = false};
   profile::Recorder* const recorder = profile::current();
   const auto recording = recorder == nullptr ? nullptr : record_operators(*recorder, *this);
   const bool succeeded = calls_.run(&pass);
   // The loss of another rank is no fault of the model's, whatever Python has made of it.
   if (buckets != nullptr && buckets->error) return fail(*buckets->error);
-  if (!succeeded) return fail(ErrorKind::failed, answer());
+  if (!succeeded) return fail(pass.is_refused ? ErrorKind::invalid : ErrorKind::failed, answer());
   targets_ = pass.targets;
   return pass.loss;
 }

@@ -46,6 +46,7 @@ struct TesonPass {
   double targets;                 ///< the answer: how many these are
   std::uint8_t* used;             ///< the answer: Engine::used
   const TesonListener* listener;  ///< null unless the all-reduce overlaps this pass
+  bool is_refused;                ///< the answer of a failed pass: another try would not help
 };
 
 /// Where the module's tensors belong. Each array has an element for each entry of Python's layout.

@@ -5,12 +5,14 @@ import fnmatch
 import os
 import pathlib
 import runpy
+from contextlib import nullcontext
 from functools import partial
 
 import torch
 from torch.utils._pytree import tree_map
 
 from teson.loss import count_value
+from teson.models.batch_checks import RepeatedBatch
 from teson.models.batches import open_batches
 from teson.models.deferred import build_deferred
 from teson.models.hooks import Sharding
@@ -19,8 +21,11 @@ from teson.models.hooks_gradients import Gradients
 from teson.models.hooks_overlap import reporting_backward
 from teson.models.hooks_recompute import recompute_blocks
 from teson.models.hooks_weights import Weights, tensor_at
+from teson.models.lazy import initialize_lazy
+from teson.models.mutation import ConstantBuffer, ParameterWatch, buffers_of, refuses_changes
 from teson.models.task import Task, build_module
-from teson.models.user_code import import_all, load, seed_all
+from teson.models.user_code import evaluating, import_all, load, seed_all
+from teson.prepare.problems import InputError
 
 CPU = torch.device("cpu")
 
@@ -46,10 +51,11 @@ class Engine:
             import_all(settings)  # what the user's files draw must not be deferred
         self.module, initial = build_deferred(lambda: build_module(settings)) if self.has_route else (build_module(settings), None)
         self.task = Task(self.module, settings)
+        initialize_lazy(self.task, settings)
         self.batches = open_batches(settings)
-        buffers = list(buffers_of(self.module))
-        self.averages = [buffer for buffer in buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
-        self.constants = [buffer for buffer in buffers if buffer not in self.averages]
+        self.checked_batches = RepeatedBatch(self.batches)
+        self.buffers = list(buffers_of(self.module))
+        self.averages = [buffer for buffer in self.buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
         self.weights = Weights(self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings)
         if settings["train.recompute"] == "full":
             recompute_blocks(self.module, (buffer.tensor for buffer in self.averages))
@@ -61,6 +67,7 @@ class Engine:
     def place(self, place):
         self.device = open_device(place.device.decode())
         self.weights.place(place, self.device)
+        self.constants = [ConstantBuffer(buffer) for buffer in self.buffers if buffer not in self.averages]
         self.gradients = Gradients(self.weights.trained + self.weights.averaged, self.device)
         if self.settings["model.loss"] and isinstance(loss := load(self.settings["model.loss"]), torch.nn.Module):
             loss.to(self.device)
@@ -73,7 +80,7 @@ class Engine:
 
     def batch_of(self, call):
         if not call.tokens:
-            return self.batches.training(call.step, call.lane, call.microbatch) if call.training else self.batches.validation(call.step)
+            return self.checked_batches.training(call.step, call.lane, call.microbatch) if call.training else self.batches.validation(call.step)
         parts = [torch.frombuffer((ctypes.c_int64 * (call.rows * call.width)).from_address(address), dtype=torch.int64).view(call.rows, call.width)
                  for address in (call.tokens, call.positions) if address]
         # A copy: the module may keep it.
@@ -85,6 +92,23 @@ class Engine:
             call.loss = call.targets = 0
             return
         self.weights.forget_initial(keep_frozen=not call.training)
+        watch = ParameterWatch(self.module, samples=not call.buckets)
+        try:
+            with watch.watching() if refuses_changes(self.settings) else nullcontext():
+                loss, count = self.whole_pass(call)
+            for buffer in self.constants:
+                buffer.check(watch.exposed, call.training)
+        except InputError:
+            call.is_refused = True
+            raise
+        if call.training:
+            if self.has_route or call.buckets or self.device != CPU:
+                self.weights.check_in_place()
+            for index in range(len(self.weights.trained)):
+                call.used[index] = index in self.gradients.used
+        call.loss, call.targets = loss.item() if count else 0, count
+
+    def whole_pass(self, call):
         if not call.buckets:
             self.gradients.begin(call.gradient)
             loss, count = self.one_pass(call)
@@ -95,11 +119,7 @@ class Engine:
                 buckets = Buckets(self.library, call, self.weights.entries, self.gradients)
                 self.sharding = Sharding(self.module, self.weights, self.gradients, buckets, self.settings)
             loss, count = (self.sharding.train if call.training else self.sharding.evaluate)(call, lambda: self.one_pass(call))
-        if call.training:
-            self.check_unchanged(has_plain_memory=not call.buckets and self.device == CPU)
-            for index in range(len(self.weights.trained)):
-                call.used[index] = index in self.gradients.used
-        call.loss, call.targets = loss.item() if count else 0, count
+        return loss, count
 
     def one_pass(self, call):
         seed_all(call.seed)
@@ -148,14 +168,8 @@ class Engine:
                 loss.backward()
 
     def evaluate(self, batch):
-        modes = [(module, module.training) for module in self.module.modules()]
-        self.module.eval()
-        try:
-            with torch.no_grad():
-                return self.forward(batch)
-        finally:
-            for module, training in modes:
-                module.training = training
+        with evaluating(self.module), torch.no_grad():
+            return self.forward(batch)
 
     @torch.no_grad()
     def orthogonalize(self, address, rows, columns):
@@ -167,37 +181,3 @@ class Engine:
             square = x @ x.T
             x = 3.4445 * x + (-4.7750 * square + 2.0315 * square @ square) @ x
         place.copy_(x.T if rows > columns else x)
-
-    def check_unchanged(self, has_plain_memory):
-        if self.has_route or not has_plain_memory:
-            self.weights.check_in_place()
-        for buffer in self.constants:
-            if buffer.has_changed():
-                raise RuntimeError(f"the forward pass has changed the buffer {buffer.name}: replicas would come to differ, unless "
-                                   "model.averaged names it")
-
-
-class Buffer:
-    """One of a module, which may change it or put another tensor in its place."""
-
-    def __init__(self, name, owner, key):
-        self.name, self.owner, self.key = name, owner, key
-        self.tensor = self.now()
-        self.version = self.tensor._version
-
-    def now(self):
-        return self.owner[self.key]
-
-    def set(self, value):
-        self.owner[self.key] = self.tensor
-        self.tensor.copy_(value)
-
-    def has_changed(self):
-        return self.now() is not self.tensor or self.tensor._version != self.version
-
-
-def buffers_of(module):
-    for prefix, part in module.named_modules():
-        for key, buffer in part._buffers.items():
-            if buffer is not None:
-                yield Buffer(f"{prefix}.{key}" if prefix else key, part._buffers, key)

@@ -13,6 +13,7 @@ import sys
 import traceback
 
 from teson.models.library import open_library
+from teson.prepare.problems import InputError
 
 TEXT = ctypes.c_char_p
 
@@ -23,7 +24,8 @@ class Pass(ctypes.Structure):
     _fields_ = [("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("training", ctypes.c_bool),
                 ("gradient", ctypes.c_void_p), ("buckets", ctypes.c_void_p), ("cuts", ctypes.POINTER(ctypes.c_int64)), ("bucket_count", ctypes.c_int64),
-                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8)), ("listener", ctypes.c_void_p)]
+                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8)), ("listener", ctypes.c_void_p),
+                ("is_refused", ctypes.c_bool)]
 
 
 class Place(ctypes.Structure):
@@ -107,6 +109,8 @@ def words_of(error):
     """The error and the line of the user's own code that led to it; the whole traceback is in the log."""
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error}"
+    if isinstance(error, InputError):
+        return str(error)
     text = "".join(traceback.format_exception_only(type(error), error)).strip()
     libraries = (os.sep + "site-packages" + os.sep, str(pathlib.Path(__file__).parent) + os.sep, os.path.dirname(os.__file__) + os.sep)
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not any(part in frame.filename for part in libraries)

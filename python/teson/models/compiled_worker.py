@@ -32,12 +32,14 @@ class _Packer:
     """It imports torch only once the process belongs to its parent, since that takes seconds."""
 
     def open(self, settings: bytes) -> None:
+        from .batch_checks import RepeatedBatch
         from .batches import open_batches
         from .user_code import seed_all
 
         parsed = json.loads(settings)
         seed_all(parsed["train.seed"] % 2**32)
         self._batches = open_batches(parsed)
+        self._checked = RepeatedBatch(self._batches)
         self._allows_hooks = all(
             parsed[f"cluster.{kind}_parallel"] == 1 for kind in ("tensor", "context", "pipeline")
         )
@@ -62,7 +64,8 @@ class _Packer:
         batches = self._batches
         assert batches is not None
         seed_all(seed)
-        batch = batches.training(step, lane, microbatch) if training else batches.validation(step)
+        place = (step, lane, microbatch)
+        batch = self._checked.training(*place) if training else batches.validation(step)
         pack(batch, signature.decode(), address, suggests_hooks=self._allows_hooks)
 
 

@@ -58,8 +58,8 @@ int main(int argc, char** argv) {
   const std::string_view verb = argc > 1 ? argv[1] : "";
   const auto arguments = std::vector<std::string>(argv + std::min(argc, 2), argv + argc);
   if (verb == "rank") return teson::worker::run_rank(make_engine);
-  if (verb == "check-exported" && argc == 4)
-    return teson::apps::run_check_exported(argv[2], argv[3]);
+  if (verb == "check-exported" && (argc == 4 || argc == 5))
+    return teson::apps::run_check_exported(argv[2], argv[3], argc == 5 ? argv[4] : "");
   if (verb == "generate") return teson::apps::run_generate(arguments);
   if (verb == "graph") return teson::apps::run_graph(arguments);
   if (verb == "dry-run" && (argc == 3 || argc == 4))

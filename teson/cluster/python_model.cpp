@@ -1,7 +1,9 @@
 #include "teson/cluster/python_model.h"
 
+#include <algorithm>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
@@ -10,13 +12,16 @@
 #include "teson/base/json.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
 #include "teson/data/python_helper.h"
 #include "teson/job/parallel_rules.h"
+#include "teson/job/resources.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/skipped_batches.h"
 #include "teson/weights/base_model.h"
 
 namespace teson::cluster {
@@ -30,18 +35,35 @@ struct ExportRequest {
   bool packed = false;        // batches get positions, if the model takes them
   std::size_t last_rows = 0;  // of the last validation batch of a corpus
   std::string obstacle;       // why the compiler cannot serve, if that is known
+  const data::PreparedCorpus* corpus = nullptr;
+  nlohmann::json check;  // see check_request
 };
+
+// The global batches of the first steps, counted from 0.
+Result<std::vector<std::int64_t>> first_batches(const job::Config& config) {
+  constexpr std::int64_t steps_max = 16;
+  TESON_TRY(const auto skipped, job::SkippedBatches::parse(config.data.skip_batches));
+  std::vector<std::int64_t> batches;
+  for (std::int64_t step = 1; step <= std::clamp<std::int64_t>(config.train.steps, 1, steps_max);
+       ++step)
+    batches.push_back(skipped.batch_of(step) - 1);
+  return batches;
+}
 
 Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest& request,
                                   const std::stop_token& stop) {
   TESON_TRY(nlohmann::json settings, parse_json(job::python_settings(config)));
   settings["describe"] = request.describes;
   TESON_TRY(const auto interpreter, model_python(config, program_folder()));
+  TESON_TRY(const auto batches, first_batches(config));
   data::PythonHelper python(interpreter.string(), stop);
   return python.call({{"command", "model"},
                       {"settings", settings},
                       {"folder", request.folder.string()},
                       {"resumes", request.resumes},
+                      {"keeps_weights", !request.describes && has_checkpoint(config)},
+                      {"first_batches", batches},
+                      {"check", request.check},
                       {"keeps_base", weights::builds_on_base_model(config)},
                       {"packed", request.packed},
                       {"last_rows", request.last_rows},
@@ -57,26 +79,25 @@ std::string obstacle_to_compiler(const job::Config& config) {
   return torch ? "" : torch.error().message;
 }
 
-// Returns why the exported program does not compile, or nothing.
-Result<std::string> compile_problem(const job::Config& config,
-                                    const std::filesystem::path& folder) {
-  TESON_TRY(const auto command,
-            worker_command({"check-exported", job::to_toml(config), folder.string()}));
-  return output_of(command);
-}
-
-// Hooks cannot split a model, so there is nothing to fall back on.
-Result<nlohmann::json> check_split(const job::Config& config, const std::string& key,
-                                   const ExportRequest& request, nlohmann::json found) {
-  if (found.at("route") != "compiler") {
-    return fail(ErrorKind::invalid,
-                fmt::format("{} splits the model's graph, but it has none: {}. Change that, or use "
-                            "cluster.shards",
-                            key, found.at("reason").get<std::string>()));
-  }
-  TESON_TRY(const std::string problem, compile_problem(config, request.folder));
-  if (!problem.empty()) return fail(ErrorKind::invalid, problem);
-  return found;
+// What python/teson/models/verify.py is asked. Only a new run is compared with eager PyTorch.
+Result<nlohmann::json> check_request(const job::Config& config, const ExportRequest& request) {
+  const bool splits = !job::model_parallel_key(config.cluster).empty();
+  const bool compares = !request.describes && !request.resumes;
+  // With train.route = "compiler" there is no choice, and the workers report what fails.
+  if (!compares && !splits && config.train.route != job::Route::automatic) return nlohmann::json();
+  TESON_TRY(const auto command, worker_command({"check-exported", job::to_toml(config)}));
+  nlohmann::json check{{"command", command}, {"splits", splits}};
+  if (!compares) return check;
+  check["memory"] = job::usable_memory();
+  if (request.corpus == nullptr) return check;
+  TESON_TRY(
+      const auto sampler,
+      data::Sampler::make(request.corpus->train(), data::sampler_options(config, *request.corpus)));
+  TESON_TRY(const auto batches, first_batches(config));
+  TESON_TRY(const auto batch, sampler.read(static_cast<std::uint64_t>(batches.front()), 0, 0));
+  check["tokens"] = batch.tokens;
+  check["positions"] = batch.positions;
+  return check;
 }
 
 // The answer's "route" is that of the files in the folder.
@@ -84,23 +105,29 @@ Result<nlohmann::json> export_model(const job::Config& config, ExportRequest req
                                     const std::stop_token& stop) {
   const bool tries = config.train.route && config.train.route != job::Route::hooks;
   if (tries) request.obstacle = obstacle_to_compiler(config);
-  TESON_TRY(nlohmann::json found, run_export(config, request, stop));
-  if (const std::string key = job::model_parallel_key(config.cluster); !key.empty())
-    return check_split(config, key, request, std::move(found));
-  // With train.route = "compiler" there is no choice, and the workers report what fails.
-  if (found.at("route") == "compiler" && config.train.route == job::Route::automatic) {
-    auto problem = compile_problem(config, request.folder);
-    if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
-    request.obstacle = problem ? *problem : problem.error().message;
-    if (!request.obstacle.empty()) {
-      TESON_TRY(found, run_export(config, request, stop));
-    }
+  if (tries && request.obstacle.empty()) {
+    TESON_TRY(request.check, check_request(config, request));
   }
-  if (found.at("route") == "compiler" || config.train.route != job::Route::compiler) return found;
+  auto found = run_export(config, request, stop);
+  // The comparison may have crashed Python, or used up its memory.
+  if (!found && found.error().kind == ErrorKind::failed && request.check.contains("memory")) {
+    request.obstacle = "its check failed: " + found.error().message;
+    found = run_export(config, request, stop);
+  }
+  if (!found || found->at("route") == "compiler") return found;
+  const auto reason = found->at("reason").get<std::string>();
+  // Hooks cannot split a model, so there is nothing to fall back on.
+  if (const std::string key = job::model_parallel_key(config.cluster); !key.empty()) {
+    return fail(ErrorKind::invalid,
+                fmt::format("{} splits the model's graph, but it has none: {}. Change that, or use "
+                            "cluster.shards",
+                            key, reason));
+  }
+  if (config.train.route != job::Route::compiler) return found;
   return fail(ErrorKind::invalid,
               fmt::format("train.route is \"compiler\", but {}. Change that, or set train.route = "
                           "\"hooks\", which rounds differently",
-                          found.at("reason").get<std::string>()));
+                          reason));
 }
 
 Result<void> take_data_findings(job::Config& config, const nlohmann::json& found, bool packed) {
@@ -127,7 +154,7 @@ Result<void> take_data_findings(job::Config& config, const nlohmann::json& found
                           *config.data.dataset_size, *before));
 }
 
-Result<void> take_route(job::Config& config) {
+Result<void> take_route(job::Config& config, const nlohmann::json& found) {
   TESON_TRY(const auto model, weights::read_exported_model(job::model_dir(config)));
   config.train.route = model.route;
   if (model.route == job::Route::hooks) {
@@ -139,6 +166,8 @@ Result<void> take_route(job::Config& config) {
                        (static_cast<double>(config.batch.sequences) * config.batch.sequence_length);
   if (flops > 0 && !config.train.flops_per_token) config.train.flops_per_token = flops;
   console::tell("route:  compiler, because torch.export captures the whole forward pass\n");
+  if (const auto checked = found.value("checked", ""); !checked.empty())
+    console::tell(fmt::format("check:  {}\n", checked));
   return {};
 }
 
@@ -166,7 +195,8 @@ Result<void> prepare_python_model(job::Config& config, const data::PreparedCorpu
                                   const std::stop_token& stop) {
   if (!job::is_python_model(config)) return {};
   ExportRequest request{.folder = job::model_dir(config),
-                        .resumes = job::has_begun(job::RunPaths{job::run_dir(config)})};
+                        .resumes = job::has_begun(job::RunPaths{job::run_dir(config)}),
+                        .corpus = corpus};
   if (corpus != nullptr) request.packed = data::sampler_options(config, *corpus).layout.positions;
   if (!config.train.route && !request.packed && config.data.dataset.empty()) return {};
   if (corpus != nullptr && config.train.evaluate_batches > 0) {
@@ -176,7 +206,7 @@ Result<void> prepare_python_model(job::Config& config, const data::PreparedCorpu
   }
   TESON_TRY(const nlohmann::json found, export_model(config, request, stop));
   TESON_TRY_VOID(take_data_findings(config, found, request.packed));
-  return config.train.route ? take_route(config) : Result<void>();
+  return config.train.route ? take_route(config, found) : Result<void>();
 }
 
 Result<weights::ExportedModel> describe_python_model(const job::Config& config,

@@ -8,8 +8,10 @@ import sys
 import traceback
 from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from itertools import islice
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import count, islice
+from types import FunctionType, SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -17,6 +19,7 @@ import torch
 import torch.utils.checkpoint
 from torch.overrides import TorchFunctionMode
 
+from .mutation import ParameterWatch
 from .program import Unsupported
 
 _GRADIENT_CALLS = {
@@ -32,6 +35,8 @@ _KNOWN_FUNCTION = "transformers_grouped_mm_fallback"
 _PARTS_MAX = 256  # of a list or dict that are compared
 _SETS_REQUIRES_GRAD = (torch.Tensor.requires_grad_, torch.Tensor.requires_grad.__set__)  # type: ignore[attr-defined]
 _OWN_CODE = (os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__)), "<")
+_LIBRARIES = (*_OWN_CODE, os.path.dirname(os.__file__))
+_CONTAINERS = (list, dict, set, deque)
 
 
 def place_in_model(frames: list[traceback.FrameSummary]) -> str:
@@ -41,12 +46,15 @@ def place_in_model(frames: list[traceback.FrameSummary]) -> str:
 
 
 class Guard(TorchFunctionMode):
-    """Watches one forward pass. `check` raises, since a model could swallow an earlier error."""
+    """Watches one forward pass. `check` raises, since a model could swallow an earlier error.
 
-    def __init__(self, module: torch.nn.Module) -> None:
+    `is_strict` also refuses a change to a parameter, and looks for state within other objects.
+    """
+
+    def __init__(self, module: torch.nn.Module, is_strict: bool) -> None:
         super().__init__()
         self.recomputes = False  # the model asks for activation checkpointing
-        self._module = module
+        self._module, self._is_strict = module, is_strict
         self._problems = list(_registered_hooks(module))
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -83,7 +91,7 @@ class Guard(TorchFunctionMode):
             if _KNOWN_FUNCTION not in name:
                 self._note(f"the autograd.Function {name} has its own backward")
 
-        before = _python_state(self._module)
+        before = _python_state(self._module, self._is_strict)
         autograd = torch.autograd
         with ExitStack() as patches:
             for owner, name, replacement in (
@@ -92,9 +100,11 @@ class Guard(TorchFunctionMode):
                 (autograd.graph.saved_tensors_hooks, "__enter__", on_enter),
             ):
                 patches.enter_context(mock.patch.object(owner, name, replacement))
+            if self._is_strict:
+                patches.enter_context(ParameterWatch(self._module).watching())
             patches.enter_context(self)
             yield
-        after = _python_state(self._module)
+        after = _python_state(self._module, self._is_strict)
         changed = [name for name in {**before, **after} if after.get(name) != before.get(name)]
         self._problems += [f"forward changes {name}, which a graph would not" for name in changed]
 
@@ -118,9 +128,10 @@ def _registered_hooks(module: torch.nn.Module) -> Iterator[str]:
             yield f"the parameter {name} has a gradient hook"
 
 
-def _python_state(module: torch.nn.Module) -> dict[str, object]:
+def _python_state(module: torch.nn.Module, opens_objects: bool) -> dict[str, object]:
     """Random number generators, and the plain attributes of modules and of the user's files."""
     state: dict[str, object] = {"the state of Python's random": random.getstate()}
+    fingerprint = partial(_fingerprint, opens_objects=opens_objects)
     numpy = sys.modules.get("numpy")
     if numpy is not None:
         state["the state of NumPy's random"] = _fingerprint(numpy.random.mtrand._rand)
@@ -129,17 +140,41 @@ def _python_state(module: torch.nn.Module) -> dict[str, object]:
         for name, part in module.named_modules()
     }
     for file in {sys.modules.get(type(part).__module__) for part in module.modules()}:
-        if file is not None and "site-packages" not in getattr(file, "__file__", "site-packages"):
+        if file is not None and _is_users(file):
             namespaces[f"{file.__name__}."] = vars(file)
     for prefix, namespace in namespaces.items():
         for name, value in namespace.items():
-            if not name.startswith("__") and (found := _fingerprint(value)) is not None:
+            if not name.startswith("__") and (found := fingerprint(value)) is not None:
                 state[prefix + name] = found
+    for kind in {type(part) for part in module.modules()}:
+        state[f"the state of the class {kind.__name__}"] = fingerprint(kind)
     return state
 
 
-def _fingerprint(value: object, depth: int = 2) -> object:
+def _is_users(file: object) -> bool:
+    return "site-packages" not in (getattr(file, "__file__", None) or "site-packages")
+
+
+def _contents(value: object) -> object:
+    """What an object, a class or a function of the user's keeps; anything else as it is."""
+    if isinstance(value, count):
+        return repr(value)
+    file = sys.modules.get(getattr(value, "__module__", None) or "")
+    is_own = _is_users(file) and not str(getattr(file, "__file__", "")).startswith(_LIBRARIES)
+    if isinstance(value, _CONTAINERS) or not (is_own or isinstance(value, SimpleNamespace)):
+        return value
+    kept = [part for key, part in getattr(value, "__dict__", {}).items() if key[:2] != "__"]
+    if isinstance(value, FunctionType):
+        for cell in value.__closure__ or ():
+            with suppress(ValueError):  # it is empty
+                kept.append(cell.cell_contents)
+    return kept
+
+
+def _fingerprint(value: object, depth: int = 2, opens_objects: bool = False) -> object:
     """Is equal before and after a pass unless it has changed `value`; None for other objects."""
+    if opens_objects and not isinstance(value, (torch.Tensor, torch.nn.Module)):
+        value = _contents(value)
     if value is None or isinstance(value, (bool, int, float, str)):
         return repr(value)
     if isinstance(value, torch.Tensor):
@@ -149,7 +184,7 @@ def _fingerprint(value: object, depth: int = 2) -> object:
     if type(value).__module__.startswith("numpy.random"):
         generator = getattr(value, "bit_generator", getattr(value, "_bit_generator", None))
         return None if generator is None else repr(generator.__getstate__())
-    if not isinstance(value, (list, dict, set, deque)):
+    if not isinstance(value, _CONTAINERS):
         return None
     parts = islice(value.values() if isinstance(value, dict) else value, _PARTS_MAX)
-    return len(value), [_fingerprint(part, depth - 1) for part in parts] if depth else None
+    return len(value), depth and [_fingerprint(part, depth - 1, opens_objects) for part in parts]

@@ -8,7 +8,9 @@ from __future__ import annotations
 import json
 import os
 import pathlib
+import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import zip_longest
@@ -18,22 +20,25 @@ import torch
 
 from teson.prepare.problems import InputError
 
-from . import Settings
+from . import Settings, verify
+from .batch_checks import sample
 from .batch_layout import offsets_of, signature, tensors_of
 from .batches import Batches, open_batches
 from .deferred import build_deferred
 from .flops import count_flops
+from .lazy import initialize_lazy
 from .library import open_library
-from .program import Unsupported, encode
+from .program import Unsupported, Value, encode
 from .state import WEIGHTS_FILE, State
 from .task import Task, build_module
 from .tensor_plan import tensor_plan
 from .trace import trace
-from .user_code import import_all
+from .user_code import evaluating, import_all
 
 FORMAT = 1
 MODEL_FILE = "model.json"
 SAMPLED_BATCHES = 16
+SHORT_ROW = 256  # tokens that are compared if a microbatch is too large
 
 
 @contextmanager
@@ -66,7 +71,9 @@ class _Exporter:
         self._batches: Batches | None = open_batches(self._settings)
         module, initial = build_deferred(lambda: build_module(self._settings))
         self._task = Task(module, self._settings)
+        initialize_lazy(self._task, self._settings)
         self._state = State(module, initial, self._settings)
+        self._samples: list[Any] = []  # of the training batches that Python makes
         self._packed = request["packed"] and self._task.takes_positions
 
     def run(self) -> dict[str, Any]:
@@ -86,23 +93,28 @@ class _Exporter:
             "reason": before.get("reason") or 'train.route = "hooks"',
             "parameters": [entry.describe() for entry in self._state.entries],
         }
+        checked = ""
         if self._settings["train.route"] in ("auto", "compiler"):
             try:
-                model |= self._export(before)
+                exported = model | self._export(before)
+                with _replacing(path) as file:
+                    file.write(json.dumps(exported).encode())
+                checked = self._check() if self._request.get("check") else ""
+                model = exported
             except Unsupported as problem:
                 model["reason"] = str(problem)
         # A resumed run that has to keep the compiler is refused, and must find its files again.
-        if model["route"] == "compiler" or self._settings["train.route"] != "compiler":
+        if model["route"] == "hooks" and self._settings["train.route"] != "compiler":
             with _replacing(path) as file:
                 file.write(json.dumps(model).encode())
-            if model["route"] == "hooks":
-                for stale in self._folder.iterdir():
-                    if stale != path:
-                        stale.unlink()
+            for stale in self._folder.iterdir():
+                if stale != path:
+                    stale.unlink()
         batches = self._batches
         return {
             "route": model["route"],
             "reason": model["reason"],
+            "checked": checked,
             "packed": self._packed,
             "dataset_size": batches and batches.size,
             "validation_batches": batches and batches.validation_batches,
@@ -115,21 +127,53 @@ class _Exporter:
             raise Unsupported(str(refusal))
         training, validation = self._sample_batches()
         self._state.cast()
-        found = self._write_program("training", training)
-        self._task.eval()
+        self._calls, found = self._write_program(self._folder / "training", training)
         for name, batch in zip_longest(("evaluation", "evaluation_short"), validation):
             (self._folder / f"{name}.json").unlink(missing_ok=True)
             if batch is not None:
-                self._write_program(name, batch)
+                with evaluating(self._task):
+                    self._write_program(self._folder / name, batch)
         base = self._settings["base_model_dir"] if self._request["keeps_base"] else ""
         table = self._state.locate(base)
-        if before.get("route") == "compiler" and (self._folder / WEIGHTS_FILE).exists():
+        has_weights = before.get("route") == "compiler" and (self._folder / WEIGHTS_FILE).exists()
+        if has_weights and self._request["keeps_weights"]:
             table = _unchanged(before["parameters"], table)
         elif not self._settings["describe"]:
             with _replacing(self._folder / WEIGHTS_FILE) as file:
                 self._state.write(table, file)
         plan = tensor_plan(self._task.module)
         return {"route": "compiler", "reason": "", "parameters": table, **found, **plan}
+
+    def _check(self) -> str:
+        """Compiles the export and, for a new run, compares it with eager PyTorch."""
+        check, settings = self._request["check"], self._settings
+        with tempfile.TemporaryDirectory(prefix="teson-check-") as scratch:
+            folder, obstacle, scope = self._folder, "", "a first batch"
+            if "memory" in check:
+                batches = self._samples or [self._first_tokens()]
+                obstacle = verify.obstacle(self._calls, self._state, settings, check["memory"])
+            if obstacle and self._batches is None:
+                # One short row, of which all tokens are targets.
+                row = batches[0][..., :1, : SHORT_ROW + 1]
+                folder, batches = pathlib.Path(scratch), [torch.maximum(row, ~row)]
+                scope = f"the first {row.size(-1) - 1} tokens"
+                shutil.copy(self._folder / MODEL_FILE, folder)
+                calls, _ = self._write_program(folder / "training", batches[0])
+                obstacle = verify.obstacle(calls, self._state, settings, check["memory"])
+            if obstacle or "memory" not in check:
+                with verify.start_worker(check, self._folder) as worker:
+                    worker.finish()
+                return obstacle and f"not compared with eager PyTorch, because {obstacle}"
+            with verify.start_worker(check, self._folder, folder) as worker:
+                if verify.Comparison(self._task, self._state, settings).run(worker, batches):
+                    return f"loss and gradients on {scope} match eager PyTorch's"
+        return "not compared with eager PyTorch, because the first batches have no targets"
+
+    def _first_tokens(self) -> torch.Tensor:
+        check, rows = self._request["check"], self._settings["batch.sequences"]
+        if self._packed:
+            return torch.tensor([check["tokens"], check["positions"]]).view(2, rows, -1)
+        return torch.tensor(check["tokens"]).view(rows, -1)
 
     def _sample_batches(self) -> tuple[Any, list[Any]]:
         """Returns a training batch, and a validation batch of each shape."""
@@ -140,20 +184,22 @@ class _Exporter:
             last = tokens[..., : self._request["last_rows"] or None, :]
             validation = [tokens] if last.shape == tokens.shape else [tokens, last]
             return tokens, validation if settings["train.evaluate_batches"] else []
-        lanes, steps = settings["batch.lanes"], settings["train.steps"]
-        count = min(SAMPLED_BATCHES, steps * lanes)
+        lanes, steps = settings["batch.lanes"], self._request["first_batches"]
+        count = min(SAMPLED_BATCHES, len(steps) * lanes)
         # Each step has other lanes, so this also finds shapes that change from step to step.
-        places = [(i % steps, i % lanes, i % settings["batch.microbatches"]) for i in range(count)]
-        training = _one_shape((batches.training(*place) for place in places), "batches")
+        for i in range(count):
+            place = (steps[i % len(steps)], i % lanes, i % settings["batch.microbatches"])
+            self._samples.append(sample(batches, *place))
+        training = _one_shape(iter(self._samples), "batches")
         if not batches.validation_batches:
             return training, []
         indices = range(batches.validation_batches)
         return training, [_one_shape(map(batches.validation, indices), "validation batches")]
 
-    def _write_program(self, name: str, batch: Any) -> dict[str, Any]:
-        traced = trace(self._task, self._state, batch, from_corpus=self._batches is None)
+    def _write_program(self, stem: pathlib.Path, batch: Any) -> tuple[list[Value], dict[str, Any]]:
+        traced = trace(self._task, self._state, batch, self._settings)
         calls = traced.program.live(traced.loss)
-        with _replacing(self._folder / f"{name}.bin") as constants:
+        with _replacing(stem.with_suffix(".bin")) as constants:
             program = {
                 "format": FORMAT,
                 "batch": signature(batch),
@@ -161,10 +207,10 @@ class _Exporter:
                 "loss": encode(calls, constants),
                 "count": encode(traced.program.needed_for([traced.count]), constants),
             }
-        with _replacing(self._folder / f"{name}.json") as file:
+        with _replacing(stem.with_suffix(".json")) as file:
             file.write(json.dumps(program).encode())
         forward, backward = count_flops(calls)
-        return {
+        return calls, {
             "packed": self._packed,
             "recomputes": traced.recomputes,
             "forward_flops": forward,

@@ -54,6 +54,9 @@ class State:
     def index_of(self, tensor: torch.Tensor) -> int | None:
         return self._indices.get(id(tensor))
 
+    def values(self, entry: Entry) -> torch.Tensor:
+        return self._initial.values(entry.initial)
+
     def is_view_of_parameter(self, tensor: torch.Tensor) -> bool:
         return tensor.untyped_storage()._cdata in self._storages
 
@@ -112,7 +115,7 @@ class State:
         text = json.dumps(header).encode()
         file.write(struct.pack("<Q", len(text)) + text)
         for entry in entries:
-            values = self._initial.values(entry.initial).contiguous()
+            values = self.values(entry).contiguous()
             file.write(bytes_of(values))
 
 

@@ -18,16 +18,20 @@ from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 from torch.utils._pytree import tree_leaves
 
+from . import Settings
 from .attention import CausalAttention
 from .batch_layout import map_tensors, offsets_of, tensors_of
 from .guard import Guard, place_in_model
+from .mutation import StateChanged, changed_parameter, refuses_changes
 from .program import GETITEM, Program, Source, Unsupported, Value
 from .rewrites import REWRITES
 from .state import State
-from .task import Task
+from .task import Task, has_corpus
 
 aten = torch.ops.aten
 _DEPENDS_ON_VALUES = "forward depends on the values in a tensor"
+# The user has nothing to report: the run goes on with hooks.
+_PLEA = re.compile(r"[.,]? *(please )?(file|report|open|submit) (an? |this )?(issue|bug).*", re.I)
 # Of their tensor, these read only the dtype and the device.
 _FACTORIES = {
     aten.new_ones.default: aten.ones.default,
@@ -94,6 +98,8 @@ def _export(flat: _Flat, tensors: list[torch.Tensor], guard: Guard) -> torch.exp
         # Export takes a tensor that it is given twice for one input.
         with _quiet():
             exported = torch.export.export(flat, tuple(t.clone() for t in tensors), strict=False)
+    except StateChanged:
+        raise
     except Exception as error:
         guard.check()
         name, place = (
@@ -102,7 +108,7 @@ def _export(flat: _Flat, tensors: list[torch.Tensor], guard: Guard) -> torch.exp
         )
         if re.search("DataDependent|DynamicOutputShape", name):
             raise Unsupported(_DEPENDS_ON_VALUES + place) from error
-        first_line = str(error).strip().partition("\n")[0][:300]
+        first_line = _PLEA.sub("", str(error).strip().partition("\n")[0])[:300]
         raise Unsupported(f"torch.export fails with {name}: {first_line}{place}") from error
     guard.check()
     return exported
@@ -187,9 +193,9 @@ def _problem(node: Node) -> str:
     return "" if op.namespace == "aten" else f"{op.name()} is no ATen operator{_place(node)}"
 
 
-def trace(task: Task, state: State, batch: Any, *, from_corpus: bool) -> Trace:
+def trace(task: Task, state: State, batch: Any, settings: Settings) -> Trace:
     """Exports the task in its present mode. Raises Unsupported."""
-    guard = Guard(task.module)
+    guard = Guard(task.module, refuses_changes(settings))
     tensors = tensors_of(batch)
     flat = _Flat(task, batch, state.dtype, guard)
     exported = _export(flat, tensors, guard)
@@ -212,11 +218,15 @@ def trace(task: Task, state: State, batch: Any, *, from_corpus: bool) -> Trace:
             value = program.add(Value("input", args, sources=Source.BATCH))
         value.like = node.meta.get("val")
         inputs.append(value)
-    packed = inputs[-1] if from_corpus and tensors[0].dim() == 3 else None
+    packed = inputs[-1] if has_corpus(settings) and tensors[0].dim() == 3 else None
     try:
         *_, loss, count = _Converter(program, packed).run(exported.graph_module, inputs)
     except (AttributeError, LookupError, RuntimeError, TypeError) as error:
         raise Unsupported(f"its exported graph cannot be converted: {error!r}") from error
+    # On fake tensors, some operators leave the version counter alone.
+    for value in inputs if refuses_changes(settings) else ():
+        if value.op == "parameter" and program.is_written(value):
+            raise changed_parameter(state.entries[value.args["index"]].name)
     # The trailing calls make each the last of its list, after all writes.
     count = program.call(aten.sum.default, count)
     if count.sources & ~(Source.BATCH | Source.POSITIONS):

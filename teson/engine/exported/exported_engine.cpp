@@ -1,10 +1,12 @@
 #include "teson/engine/exported/exported_engine.h"
 
+#include <algorithm>
 #include <cmath>
 #include <exception>
 #include <optional>
 #include <utility>
 
+#include <ATen/Context.h>
 #include <ATen/Parallel.h>
 #include <fmt/format.h>
 
@@ -14,6 +16,7 @@
 #include "teson/engine/parallel/model_split.h"
 #include "teson/engine/torch_engine.h"
 #include "teson/graph/dry_run.h"
+#include "teson/graph/executor.h"
 #include "teson/graph/passes.h"
 #include "teson/weights/tensor_files.h"
 
@@ -91,6 +94,24 @@ LossSum loss_sum_of(std::shared_ptr<const ExportedModule> module) {
   };
 }
 
+at::ScalarType compute_type(const job::Config& config) {
+  return config.train.compute == job::Compute::bf16 ? at::kBFloat16 : at::kFloat;
+}
+
+Result<std::unique_ptr<graph::Executor>> load_whole(graph::Graph graph,
+                                                    FlatParameters& parameters) {
+  parameters.draw(0, parameters.elements());
+  parameters.publish(0, parameters.elements());
+  graph::ExecutorOptions options;
+  if (parameters.frozen() != nullptr) {
+    const train::FrozenWeights& frozen = *parameters.frozen()->weights();
+    TESON_TRY_VOID(frozen.load(0, frozen.layout.elements));
+    options.frozen = frozen.pages;
+    options.frozen_position = std::ssize(parameters.compute_weights());
+  }
+  return graph::Executor::create(std::move(graph), parameters.compute_weights().data(), options);
+}
+
 Result<void> check_split(const job::Config& config, const CapturedModel& model) {
   TESON_TRY(const auto split, ModelSplit::create(config, model.tensor_plan, *model.parameters,
                                                  graph::key_value_heads(model.graph)));
@@ -128,10 +149,8 @@ Result<CapturedModel> capture_exported(const job::Config& config,
                                        const std::filesystem::path& folder, graph::Target target,
                                        bool training) {
   TESON_TRY(const auto module, ExportedModule::open(folder, target));
-  const bool bf16 = config.train.compute == job::Compute::bf16;
-  TESON_TRY(auto parameters,
-            FlatParameters::create(module->parameters(), bf16 ? at::kBFloat16 : at::kFloat,
-                                   /*draw=*/[](auto...) {}));
+  TESON_TRY(auto parameters, FlatParameters::create(module->parameters(), compute_type(config),
+                                                    /*draw=*/[](auto...) {}));
   if (!training && !module->evaluates())
     return fail(ErrorKind::invalid, "the model was not exported for evaluation");
   const auto loss = [&](const at::Tensor& input) { return module->loss_sum(input, training); };
@@ -157,6 +176,35 @@ Result<void> check_exported(const job::Config& config, const std::filesystem::pa
   if (std::error_code code; !std::filesystem::exists(folder / "evaluation.json", code)) return {};
   TESON_TRY_VOID(capture_exported(config, folder, target, /*training=*/false));
   return {};
+}
+
+Result<ExportedPass> run_exported(const job::Config& config, const std::filesystem::path& folder,
+                                  const at::Tensor& input,
+                                  const std::map<std::size_t, at::Tensor>& replaced) {
+  try {
+    TESON_TRY(const auto module, ExportedModule::open(folder, target_of(config)));
+    TESON_TRY(const auto values, InitialValues::open(config, module->model()));
+    const auto draw = [&](std::size_t index, std::int64_t first, std::span<float> into) {
+      const auto found = replaced.find(index);
+      if (found == replaced.end()) return values->read(index, first, into);
+      const at::Tensor part = found->second.narrow(0, first, std::ssize(into));
+      std::copy_n(part.const_data_ptr<float>(), into.size(), into.begin());
+    };
+    TESON_TRY(const auto parameters,
+              FlatParameters::create(module->parameters(), compute_type(config), draw));
+    TESON_TRY(auto graph, compile(config.train, *parameters, loss_sum_of(module), input,
+                                  /*training=*/true, target_of(config)));
+    TESON_TRY(const auto executor, load_whole(std::move(graph), *parameters));
+    const at::Tensor gradient = flat_array(parameters->elements(), at::kFloat);
+    ExportedPass pass{.targets = module->targets(input, /*training=*/true), .gradients = {}};
+    at::manual_seed(0);
+    TESON_TRY(pass.loss, executor->run(input.const_data_ptr(), gradient.mutable_data_ptr<float>()));
+    for (const train::FlatEntry& entry : parameters->layout().entries)
+      pass.gradients.push_back(gradient.narrow(0, entry.offset, entry.elements));
+    return pass;
+  } catch (const std::exception& error) {
+    return from_torch("running the exported model", error);
+  }
 }
 
 }  // namespace teson::engine

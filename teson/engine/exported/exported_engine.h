@@ -3,9 +3,11 @@
 #include <cstddef>
 #include <filesystem>
 #include <functional>
+#include <map>
 #include <memory>
 #include <span>
 #include <string>
+#include <vector>
 
 #include "teson/base/error.h"
 #include "teson/engine/flat_parameters.h"
@@ -40,5 +42,15 @@ Result<CapturedModel> capture_exported(const job::Config& config,
 /// Compiles the model in `folder` for the job's device, without running it.
 /// The error says why the compiler cannot serve the model.
 Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder);
+
+struct ExportedPass {
+  double loss = 0, targets = 0;
+  std::vector<at::Tensor> gradients;  ///< fp32, one for each parameter that is not frozen
+};
+/// Runs the training graph in `folder` once, compiled for the job's device but on this CPU, with
+/// the seed 0. The weights are the run's initial ones, except those in `replaced`, by their index.
+Result<ExportedPass> run_exported(const job::Config& config, const std::filesystem::path& folder,
+                                  const at::Tensor& input,
+                                  const std::map<std::size_t, at::Tensor>& replaced);
 
 }  // namespace teson::engine

@@ -51,6 +51,10 @@ std::string findings(const data::Findings& found) {
 }
 
 std::string version_warning(data::CorpusOptions options, const data::PreparedCorpus& corpus) {
+  if (corpus.manifest().version == 2 && corpus.manifest().has_conversations()) {
+    return "warning: this corpus keeps data.version = 2, whose loss masks are wrong for some chat "
+           "templates (docs/formats/tokens.md); a new run with a new data.prepared does not\n";
+  }
   if (corpus.manifest().version != 1) return "";
   options.version.reset();
   const auto is_misread = [&](const data::CorpusManifest::SourceEntry& entry) {

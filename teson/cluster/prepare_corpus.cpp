@@ -11,6 +11,7 @@
 #include "teson/cluster/limits.h"
 #include "teson/console/live_line.h"
 #include "teson/console/output.h"
+#include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
@@ -69,6 +70,43 @@ Result<void> check_masks(const job::Config& config, const data::PreparedCorpus& 
                           config.model.module));
 }
 
+// Whether the version of the prepared folder, if there is one, would ignore a key of the job.
+bool needs_newer_rules(const job::Config& config) {
+  if (!config.data.assistant_only_loss) return true;
+  if (config.data.chat_template.empty() && config.data.document_masking != true) return false;
+  const auto there = data::read_manifest(job::prepared_dir(config));
+  return there && there->version == 1;
+}
+
+// The model is not built yet, so its head is known only by the names that transformers uses.
+bool has_frozen_head(const job::LoraSection& lora) {
+  const auto is_head = [](const std::string& name) {
+    return name.ends_with("head") || name.ends_with("embed_out");
+  };
+  return lora.rank > 0 && std::ranges::none_of(lora.modules_to_save, is_head) &&
+         std::ranges::none_of(lora.target_modules, is_head);
+}
+
+// A model that does not stop at a token has probably never been trained to write it.
+std::string frozen_head_warnings(const data::CorpusOptions& options,
+                                 const data::PreparedCorpus& corpus) {
+  if (!options.frozen_head) return "";
+  const data::Tokenizer& tokenizer = corpus.tokenizer();
+  auto known = options.tokenizer_config.stop_tokens(tokenizer);
+  known.push_back(tokenizer.end_of_text());
+  std::string text;
+  for (const std::string& name : corpus.manifest().findings.stop_tokens) {
+    const auto id = tokenizer.special(name);
+    if (!id || std::ranges::find(known, *id) != known.end()) continue;
+    text += fmt::format(
+        "warning: answers end with '{}', which is not an EOS token of the base model. If it was "
+        "never trained, LoRA cannot learn it with a frozen head, and the model will not stop; set "
+        "lora.modules_to_save = [\"lm_head\"]\n",
+        console::printable(name));
+  }
+  return text;
+}
+
 }  // namespace
 
 Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& pretrained,
@@ -83,11 +121,11 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
                     .parse_special_tokens = config.data.parse_special_tokens,
                     .tokenizer = pretrained.tokenizer,
                     .tokenizer_config = pretrained.tokenizer_config,
-                    .python = config.model.python};
-  // A folder of version 1 must not be reused where that would ignore these keys.
-  if (!config.data.version &&
-      (!config.data.chat_template.empty() || config.data.document_masking == true))
-    options.corpus.version = 2;
+                    .python = config.model.python,
+                    .assistant_only_loss = config.data.assistant_only_loss,
+                    .frozen_head = pretrained.tokenizer && has_frozen_head(config.lora)};
+  if (!config.data.version && needs_newer_rules(config))
+    options.corpus.version = data::newest_data_version;
   TESON_TRY(const auto parts, job::corpus_parts(config.data));
   for (const job::CorpusPart& part : parts)
     options.corpus.sources.push_back(part.name);
@@ -112,7 +150,8 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
   if (std::error_code code; !date && prepared->manifest().has_conversations() &&
                             std::filesystem::exists(run.config(), code))
     TESON_TRY_VOID(write_file_atomic(run.dir / date_file, prepared->manifest().date));
-  return ReadyCorpus{*prepared, describe_corpus(options, *prepared, !line.reused())};
+  return ReadyCorpus{*prepared, frozen_head_warnings(options.corpus, *prepared) +
+                                    describe_corpus(options, *prepared, !line.reused())};
 }
 
 Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus) {

@@ -17,6 +17,9 @@
 
 namespace teson::data {
 
+/// The data.version of new runs.
+inline constexpr int newest_data_version = 3;
+
 /// What is read, and how it falls apart into documents.
 struct CorpusOptions {
   /// Files, patterns of them as in a shell ("a/*.txt"), folders (searched recursively: see
@@ -48,6 +51,10 @@ struct CorpusOptions {
   std::string date = today();  ///< for chat templates that ask for it
   std::string python;          ///< see PythonHelper
   std::stop_token stop;
+
+  // From version 3 on.
+  bool assistant_only_loss = true;  ///< false: every token of a conversation is a target
+  bool frozen_head = false;         ///< the model cannot learn to write a token that is new to it
 };
 
 /// Ends a document inside a plain text file.

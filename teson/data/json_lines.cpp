@@ -19,6 +19,10 @@ namespace {
 using Json = nlohmann::json;
 
 constexpr std::array<std::string_view, 4> roles = {"system", "user", "assistant", "tool"};
+// They say what to learn, so python/teson/prepare/forms.py warns of them even beside a text.
+constexpr std::array<std::string_view, 8> target_fields = {
+    "input_ids",       "labels", "loss_mask", "completion_mask",
+    "assistant_masks", "chosen", "rejected",  "kto_tag"};
 
 std::string names_of(const Json& object) {
   constexpr std::size_t names_max = 8;
@@ -71,14 +75,16 @@ bool begins_like_messages(std::string_view text) {
 }  // namespace
 
 Result<std::optional<std::string>> text_of_json_line(std::string_view line,
-                                                     const std::string& field) {
+                                                     const std::string& field, int version) {
   if (is_too_deep(line)) return too_deep();
   Json record = Json::parse(line, nullptr, false);
   const auto member = record.find(field);
   if (member == record.end() || !member->is_string()) return std::nullopt;
   for (const auto& [name, value] : record.items()) {
-    if (is_usual_field(field) && is_conversation_field(name) && !value.is_null())
-      return std::nullopt;
+    const bool changes_meaning =
+        (is_usual_field(field) && is_conversation_field(name)) ||
+        (version >= 3 && std::ranges::find(target_fields, name) != target_fields.end());
+    if (changes_meaning && !value.is_null()) return std::nullopt;
   }
   auto& text = member->get_ref<std::string&>();
   if (begins_like_messages(text)) return std::nullopt;

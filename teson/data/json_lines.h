@@ -16,6 +16,6 @@ Result<std::string> document_of_json_line(std::string_view line, const std::stri
 /// The text in `field` of a line that is a plain text record, which needs no Python. Nothing for
 /// any other record: see RecordReader. `invalid` for a line that is nested too deep.
 Result<std::optional<std::string>> text_of_json_line(std::string_view line,
-                                                     const std::string& field);
+                                                     const std::string& field, int version);
 
 }  // namespace teson::data

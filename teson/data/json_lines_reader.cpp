@@ -35,7 +35,8 @@ struct Chunk {
               ? document_of_json_line(json, options.json_field).map([](std::string document) {
                   return std::optional(std::move(document));
                 })
-              : text_of_json_line(json, options.json_field);
+              : text_of_json_line(json, options.json_field,
+                                  options.version.value_or(newest_data_version));
       if (!text) return fail(text.error().in(fmt::format("'{}' line {}", path, line)));
       if (!*text) return false;
       normalise_line_ends(**text);

@@ -212,8 +212,10 @@ Result<CorpusManifest> decode_manifest(std::string_view text, std::string_view n
     const Json json = Json::parse(text);
     if (!json.is_object() || json.value("format", Json()) != Json(format_name))
       return refuse("not the manifest of a corpus");
-    if (const Json version = json.value("version", Json()); version != 1 && version != 2) {
-      return refuse(fmt::format("expected version 1 or 2, found {}", shorten(version.dump())));
+    if (const Json version = json.value("version", Json());
+        !version.is_number_integer() || version < 1 || version > newest_data_version) {
+      return refuse(fmt::format("expected version 1 to {}, found {}", newest_data_version,
+                                shorten(version.dump())));
     }
     CorpusManifest manifest = read(json);
     // There is one way to write a manifest: this refuses every other, the wrong checksum and the

@@ -51,6 +51,10 @@ std::string chat_digest(const CorpusOptions& corpus) {
   Sha256 digest;
   for (const char* part : {"templates", "named_tokens", "stop_tokens"})
     digest.update(format[part].dump());
+  if (!corpus.assistant_only_loss) digest.update("all tokens");
+  // Only the built-in template depends on it.
+  if (corpus.version >= 3 && corpus.frozen_head && !corpus.tokenizer_config.has_chat_template())
+    digest.update("frozen head");
   return digest.finish();
 }
 
@@ -66,11 +70,28 @@ Settings settings_of(const PrepareOptions& options) {
     digest.update(tokenizer ? tokenizer->fingerprint()
                             : fmt::format("learn {} from {}\n{}", options.vocabulary_size,
                                           options.learn_bytes_max, specials));
-    if (corpus.version != 1)
-      digest.update(fmt::format("\nversion 2\n{} {}", corpus.end_of_text, newer_options(corpus)));
+    if (corpus.version != 1) {
+      digest.update(fmt::format("\nversion {}\n{} {}", corpus.version.value(), corpus.end_of_text,
+                                newer_options(corpus)));
+    }
     return digest.finish();
   };
   return {digest_of(""), digest_of("13:<|endoftext|>\n"), chat_digest(corpus)};
+}
+
+/// That of the corpus in the folder if it is the one asked for, or else the newest.
+int version_for(PrepareOptions options, const CorpusManifest& there) {
+  CorpusOptions& corpus = options.corpus;
+  if (corpus.tokenizer) corpus.end_of_text = corpus.tokenizer->end_of_text();
+  for (int version = newer_options(corpus).empty() ? 1 : 2; version < newest_data_version;
+       ++version) {
+    corpus.version = version;
+    if (settings_of(options).made(there) &&
+        (!options.replace ||
+         same_sources(there.sources, list_sources(corpus).value_or(std::vector<Source>()))))
+      return version;
+  }
+  return newest_data_version;
 }
 
 /// Fills in what the caller has left open, in part from the corpus that the folder holds.
@@ -83,13 +104,7 @@ Result<PrepareOptions> settle(PrepareOptions options, const std::stop_token& sto
   if (!corpus.validation.empty()) options.validation_fraction = 0;
   const auto there = read_manifest(options.folder);
   if (there && !there->date.empty()) corpus.date = there->date;
-  if (!corpus.version) {
-    corpus.version = 1;
-    const bool stays = there && newer_options(corpus).empty() && settings_of(options).made(*there);
-    if (!stays || (options.replace && !same_sources(there->sources, list_sources(corpus).value_or(
-                                                                        std::vector<Source>()))))
-      corpus.version = 2;
-  }
+  if (!corpus.version) corpus.version = there ? version_for(options, *there) : newest_data_version;
   if (corpus.tokenizer && corpus.version == 1 && !corpus.tokenizer_config.empty()) {
     // Version 1 does not take the end-of-text token from the model's configuration.
     TESON_TRY(corpus.tokenizer, Tokenizer::parse(corpus.tokenizer->json(), "of the run"));
@@ -125,7 +140,8 @@ std::string difference_of(const CorpusManifest& manifest, const PrepareOptions& 
     add("the files of the corpus have changed since");
   }
   if (manifest.settings == settings.digest && !settings.made(manifest)) {
-    add("it was made with another chat template or other stop tokens");
+    add("it was made with another chat template or other stop tokens, or with another "
+        "data.assistant_only_loss");
   } else if (!settings.made(manifest)) {
     const bool other_size =
         !options.corpus.tokenizer && manifest.vocabulary != options.vocabulary_size;

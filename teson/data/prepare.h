@@ -87,7 +87,8 @@ struct CorpusManifest {
   /// model without context.
   double train_entropy = 0;
 
-  int version = 2;  ///< CorpusOptions::version; version 1 has no index and nothing of what follows
+  /// CorpusOptions::version. Version 1 has no index and nothing of what follows.
+  int version = newest_data_version;
   std::string end_of_text;    ///< that token's name
   std::string chat_settings;  ///< digest of the chat format; it matters if there are conversations
   std::string date;           ///< CorpusOptions::date, so that the same tokens can be made again

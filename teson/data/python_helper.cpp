@@ -80,6 +80,12 @@ Failure PythonHelper::ended_early() {
                             "cannot be started; name a Python (model.python, or TESON_PYTHON)",
                             python_));
   }
+  // The last resort of python/teson/prepare/limits.py.
+  if (WIFSIGNALED(status) && WTERMSIG(status) == SIGPROF) {
+    return fail(ErrorKind::invalid,
+                "the chat template exceeds its limit of CPU time; fix it, or name another one "
+                "(data.chat_template)");
+  }
   return fail(ErrorKind::failed,
               fmt::format("the child process '{}' ended with {} {}; check that it is Python 3.9 or "
                           "newer and that memory is free, then run the command again",

@@ -15,6 +15,9 @@ Result<bool> RecordReader::read(const Source& source, SourceKind kind, std::uint
       {"command", "read"}, {"kind", enum_name(kind)}, {"first_line", first_line}};
   if (!std::exchange(has_sent_options_, true)) {
     request["options"] = {
+        {"version", options_.version.value_or(newest_data_version)},
+        {"assistant_only_loss", options_.assistant_only_loss},
+        {"frozen_head", options_.frozen_head},
         {"text_field", options_.json_field},
         {"ignore_fields", options_.ignore_fields},
         {"parse_special_tokens", options_.parse_special_tokens},

@@ -230,6 +230,9 @@ std::vector<ConfigKey> data_keys() {
       key("data.chat_template", identity, length(0, 1024), FIELD(data.chat_template),
           "Jinja chat template file, or \"builtin\": docs/fine_tuning.md.",
           "the tokenizer's, or else the built-in one"),
+      key("data.assistant_only_loss", identity, any, FIELD(data.assistant_only_loss),
+          "Compute the loss only on the assistant's answers. false: on all tokens of a "
+          "conversation, as TRL's SFTTrainer does by default."),
       key("data.parse_special_tokens", identity, any, FIELD(data.parse_special_tokens),
           "Parse special tokens in the data instead of treating them as text; <|endoftext|> then "
           "separates documents."),
@@ -246,11 +249,11 @@ std::vector<ConfigKey> data_keys() {
       key("data.skip_batches", identity, length(0, 4096), FIELD(data.skip_batches),
           "Global batches to leave out, in ascending order: [\"1200-1400\", \"2001\"]. Batch N is "
           "what step N gets when nothing is skipped."),
-      key("data.version", free, whole(1, 2), FIELD(data.version),
+      key("data.version", free, whole(1, 3), FIELD(data.version),
           "Preprocessing version, pinned per run: docs/formats/tokens.md. Version 1 excludes "
           "data.validation, ignore_fields, keep_duplicates, document_masking, chat_template and "
           "parse_special_tokens.",
-          "that of the run or of data.prepared, or else 2"),
+          "that of the run or of data.prepared, or else 3"),
   };
 }
 

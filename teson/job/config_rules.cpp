@@ -128,6 +128,8 @@ void check_data(const Config& config, Problems& out) {
                    "is not supported with a C++ module, which gets no positions; leave it out"});
   if (const auto skipped = SkippedBatches::parse(data.skip_batches); !skipped)
     out.push_back({{"data.skip_batches"}, skipped.error().message});
+  if (!data.assistant_only_loss && data.version.value_or(3) < 3)
+    out.push_back({{"data.assistant_only_loss", "data.version"}, "false needs data.version = 3"});
   if (data.version != 1) return;
   for (const auto& [key, is_set] :
        {std::pair("data.validation", !data.validation.empty()),
@@ -136,7 +138,7 @@ void check_data(const Config& config, Problems& out) {
         std::pair("data.document_masking", data.document_masking == true),
         std::pair("data.chat_template", !data.chat_template.empty()),
         std::pair("data.parse_special_tokens", data.parse_special_tokens)}) {
-    if (is_set) out.push_back({{key, "data.version"}, "needs data.version = 2"});
+    if (is_set) out.push_back({{key, "data.version"}, "needs data.version = 2 or later"});
   }
 }
 

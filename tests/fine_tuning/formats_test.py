@@ -321,6 +321,49 @@ def conversations_that_do_not_fit_are_counted(case):
     says(refusal(case, "a.jsonl", SHORT), "raise batch.sequence_length", "3 of 3")
 
 
+def json_in_a_table_is_parsed_at_any_depth(case):
+    text, fields, items = pyarrow.json_(), pyarrow.struct, pyarrow.list_
+    function = fields({"name": pyarrow.string(), "parameters": fields({"properties": text})})
+    schema = pyarrow.schema(
+        {"messages": items(text), "tools": items(fields({"function": function}))}
+    )
+    messages, properties = turns("q", "a"), {"ship": {"type": "string", "default": None}}
+    messages[1]["reasoning_content"] = "r"
+
+    def record(encode):
+        tool = {"function": {"name": "f", "parameters": {"properties": encode(properties)}}}
+        return {"messages": list(map(encode, messages)), "tools": [tool]}
+
+    def save(row):
+        table = pyarrow.Table.from_pylist([row]).cast(schema)
+        parquet.write_table(table, case.folder / "a.parquet")
+        with pyarrow.ipc.new_stream(case.folder / "a.arrow", schema) as writer:
+            writer.write_table(table)
+
+    save(record(json.dumps))
+    expected, _ = prepare(case, write_lines(case.folder / "a.jsonl", [record(lambda x: x)]))
+    says(decoder(case)(expected[0]["input_ids"]), json.dumps({"properties": properties}))
+    for name in ("a.parquet", "a.arrow"):
+        assert prepare(case, name)[0] == expected, name
+    save({**record(json.dumps), "messages": ["{"]})
+    says(refusal(case, "a.arrow"), "a.arrow' row 1", "expected valid JSON")
+
+
+def fields_that_say_what_to_learn_get_a_warning(case):
+    chat = {"messages": turns("q", "a")}
+    records = [
+        {"text": "Question? Answer.", "input_ids": [1, 2], "labels": [-100, 2], "id": 1},
+        {**chat, "chosen": "good", "rejected": "bad"},
+        {**chat, "kto_tag": False},
+        {**chat, "images": ["a.png"]},
+    ]
+    corpus = write_lines(case.folder / "a.jsonl", records)
+    lines = {"input_ids": 1, "labels": 1, "chosen": 2, "rejected": 2, "kto_tag": 3, "images": 4}
+    said = prepare(case, corpus, {"batch.sequence_length": 64})[1]
+    says(said, *(f"line {line}: '{name}' is not used" for name, line in lines.items()))
+    assert "is not used" not in prepare(case, corpus, {"data.ignore_fields": list(lines)})[1]
+
+
 def samples_are_shown_with_their_targets(case):
     corpus = write_lines(case.folder / "a.jsonl", [turns("q\x1b", "é"), turns("q", "a")])
     path = job(case, {"data.corpus": corpus, "data.vocabulary": 259, "batch.sequence_length": 59})
@@ -344,5 +387,7 @@ main(
     bad_input_is_refused_with_file_and_line,
     too_little_memory_is_an_error_with_advice,
     conversations_that_do_not_fit_are_counted,
+    json_in_a_table_is_parsed_at_any_depth,
+    fields_that_say_what_to_learn_get_a_warning,
     samples_are_shown_with_their_targets,
 )

@@ -2,63 +2,62 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
-import itertools
 import json
 import pathlib
 from typing import Any
 
-from . import dropped
-from .answers import Layout, Span
+from . import dropped, probes
+from .answers import Layout
 from .forms import Completion
 from .marked_text import SpecialTokens, any_of
+from .masks import Masks
 from .messages import Conversation, Message, parse_embedded
 from .problems import InputError, Notes
 from .template import GENERATION, Template
 
-_QUESTION = {"role": "user", "content": "?"}
+
+@dataclasses.dataclass
+class Rules:
+    """The members of CorpusOptions (teson/data/corpus.h) that bear on conversations."""
+
+    version: int = 3
+    parse_special_tokens: bool = False
+    assistant_only_loss: bool = True
+    frozen_head: bool = False
 
 
-def _builtin_source(begin: str, end: str, special: SpecialTokens) -> str:
-    """ChatML if the tokenizer has its tokens; else plain headers, and EOS ends each turn."""
+def _builtin_source(settings: dict[str, Any], special: SpecialTokens, rules: Rules) -> str:
+    """ChatML if the model has its tokens and can learn them; else plain headers and EOS."""
     marks = ("<|im_start|>", "<|im_end|>")
-    if not all(mark in special for mark in marks):
-        marks = ("### ", end)
-    values = zip(("text_begins", "turn_begins", "turn_ends"), (begin, *marks))
+    cannot_learn = rules.version >= 3 and rules.frozen_head
+    if not all(mark in special for mark in marks) or (
+        cannot_learn and marks[1] not in settings["stop_tokens"]
+    ):
+        marks = ("### ", settings["named_tokens"]["eos_token"])
+    values = zip(("text_begins", "turn_begins", "turn_ends"), (settings["begin"], *marks))
     head = "".join(f"{{%- set {k} = {json.dumps(v, ensure_ascii=False)} %}}\n" for k, v in values)
     return head + pathlib.Path(__file__).with_name("builtin.jinja").read_text(encoding="utf-8")
 
 
-def _probe(template: Template, answer: Message) -> str:
-    try:
-        return template.render([_QUESTION, {"role": "assistant", **answer}], {})
-    except InputError:
-        return ""
-
-
-def _probe_call(template: Template, arguments: object, content: str | None = "") -> str:
-    call = {
-        "id": "123456789",
-        "type": "function",
-        "function": {"name": "f", "arguments": arguments},
-    }
-    return _probe(template, {"content": content, "tool_calls": [call]})
-
-
-def _with_parsed_arguments(call: Message) -> Message:
-    arguments = parse_embedded(call["function"]["arguments"], "arguments")
+def _with_arguments_for(template: Template, call: Message) -> Message:
+    arguments = call["function"]["arguments"]
+    if not template.takes_text_arguments:
+        arguments = parse_embedded(arguments, "arguments")
+    elif template.needs_text_arguments and not isinstance(arguments, str):
+        arguments = json.dumps(arguments, ensure_ascii=False, default=str)
     return {**call, "function": {**call["function"], "arguments": arguments}}
 
 
 class ChatFormat:
     """`settings` is what TokenizerConfig::chat_format writes."""
 
-    def __init__(self, settings: dict[str, Any], *, parse_special_tokens: bool) -> None:
-        self._special = SpecialTokens(settings["special_tokens"])
-        self._parses_special = parse_special_tokens
+    def __init__(self, settings: dict[str, Any], rules: Rules) -> None:
+        self._special, self._rules = SpecialTokens(settings["special_tokens"]), rules
         self._begin, self._end = settings["begin"], settings["named_tokens"]["eos_token"]
         sources = settings["templates"]
-        self._builtin = "" if sources else _builtin_source(self._begin, self._end, self._special)
+        self._builtin = "" if sources else _builtin_source(settings, self._special, rules)
         date = datetime.date.fromisoformat(settings["date"])
         source = sources.get("default", self._builtin)
         if not source:
@@ -66,19 +65,12 @@ class ChatFormat:
         self._plain = self._with_tools = Template(source, settings["named_tokens"], date)
         if "tool_use" in sources:
             self._with_tools = Template(sources["tool_use"], settings["named_tokens"], date)
-        # DeepSeek's template renders calls only in a message whose content is null.
-        self._with_tools.calls_need_null_content = "probe" not in _probe_call(
-            self._with_tools, "probe"
-        ) and "probe" in _probe_call(self._with_tools, "probe", None)
-        # OpenAI writes a call's arguments as JSON in a string, which most templates would quote.
-        self._text_arguments = '{"a":  1}' in _probe_call(self._with_tools, '{"a":  1}')
+        probes.adapt_to(self._with_tools, rules.version)
         # A model's configuration may not list the tokens that end an answer and a call.
-        answer = _probe(self._plain, {"content": "probe"}).partition("probe")[2]
-        call = _probe_call(self._with_tools, {"probe": 1}).partition("probe")[2]
-        ends = self._special.pattern.findall(answer)[:1]
-        if not any(end in call for end in ends):
-            ends += self._special.pattern.findall(call)[-1:]
-        self._stop = any_of([*settings["stop_tokens"], *ends])
+        probed, named = (self._plain, self._with_tools, self._special), settings["stop_tokens"]
+        self._ends = probes.TurnEnds(*probed, named)
+        old_stops = [*named, *probes.stops_of_version_2(*probed)]
+        self._stop = any_of(self._ends.stops if rules.version >= 3 else old_stops)
         # What a model that is trained on the rendered samples must be given to chat.
         self.added_template = ""
         self.learned_stops: set[str] = set()
@@ -100,56 +92,57 @@ class ChatFormat:
 
     def conversation(self, sample: Conversation, notes: Notes) -> bytes:
         """Empty if there is nothing to learn."""
-        if not any(sample.learned):
+        if not any(sample.learned) and (self._rules.assistant_only_loss or not sample.messages):
             return b""
         template = self._with_tools if "tools" in sample.variables else self._plain
         messages = [self._adapt(message, template) for message in sample.messages]
         messages, variables = self._escape([messages, sample.variables], notes)
-        sample = Conversation(messages, sample.learned, variables)
+        sample = dataclasses.replace(sample, messages=messages, variables=variables)
         rendered = template.render(messages, variables)
         dropped.check_fields(template, sample, rendered, notes)
         text = rendered.replace(GENERATION, "")
-        layout = Layout(template, sample, text)
+        layout = Layout(template, sample, text, self._rules.version)
         dropped.check_contents(sample, layout, text, notes)
-        spans = self._learned_spans(sample, layout, rendered)
-        for begin, end in spans:
-            stops = self._stop.findall(text, begin, end)[-1:]
-            self.learned_stops.update(stops)
-            if not stops:
+        masks = Masks(template, sample, rendered, layout, self._stop)
+        missing = self._ends.missing["tool_calls" in messages[-1]] if sample.learned[-1] else ""
+        if self._rules.version < 3:
+            spans = masks.of_version_2()
+            stops = [self._stop.findall(text, *span)[-1:] for span in spans]
+            learns_to_stop = all(stops)
+        elif self._rules.assistant_only_loss:
+            spans = masks.of_answers(self._special.pattern)
+            if layout.has_unprompted_reasoning:
                 notes.warn(
-                    "the chat template ends an answer without a stop token, so the model does not "
-                    "learn to stop; add eos_token to a copy of it (data.chat_template)"
+                    "the chat template has thinking switched off, so the reasoning is not learned; "
+                    'add "chat_template_kwargs": {"enable_thinking": true} to the record'
                 )
+            if missing and spans and not self._stop.search(text, *spans[-1]):
+                spans.append((len(text), len(text := text + missing)))
+            stops = [self._stop.findall(text, *span) for span in spans]
+            learns_to_stop = all(stops[-1:]) or (any(stops) and not sample.learned[-1])
+        else:
+            spans = masks.of_all_tokens(self._special.pattern)
+            stops = [self._stop.findall(text, *span) for span in spans]
+            learns_to_stop = any(stops) and not missing
+        self.learned_stops.update(*stops)
+        if spans and not learns_to_stop:
+            notes.warn(
+                "the chat template ends an answer without a stop token, so the model does not "
+                "learn to stop; add eos_token to a copy of it (data.chat_template)"
+            )
         self.added_template = self._builtin
         return self._special.mark(text, spans) if spans else b""
-
-    def _learned_spans(self, sample: Conversation, layout: Layout, rendered: str) -> list[Span]:
-        def answers(*, learned: bool) -> list[Span]:
-            return [
-                layout.answer(index, self._stop)
-                for index, message in enumerate(sample.messages)
-                if message["role"] == "assistant" and sample.learned[index] == learned
-            ]
-
-        if GENERATION not in rendered:
-            return answers(learned=True)
-        edges = list(itertools.accumulate(map(len, rendered.split(GENERATION))))
-        masked = answers(learned=False)
-        return [
-            (begin, end)
-            for begin, end in zip(edges[::2], edges[1::2])
-            if not any(begin < last and first < end for first, last in masked)
-        ]
 
     def _adapt(self, message: Message, template: Template) -> Message:
         if message["role"] == "developer" and "developer" not in template.source:
             return {**message, "role": "system"}
-        if "tool_calls" in message and not self._text_arguments:
-            return {**message, "tool_calls": [*map(_with_parsed_arguments, message["tool_calls"])]}
+        if "tool_calls" in message:
+            calls = [_with_arguments_for(self._with_tools, call) for call in message["tool_calls"]]
+            return {**message, "tool_calls": calls}
         return message
 
     def _escape(self, value: Any, notes: Notes) -> Any:
-        if self._parses_special:
+        if self._rules.parse_special_tokens:
             return value
         found: list[str] = []
         value = self._special.escape(value, found)

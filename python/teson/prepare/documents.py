@@ -22,10 +22,10 @@ class DocumentReader:
 
     @functools.cached_property
     def _chat(self) -> ChatFormat:
-        from .chat import ChatFormat  # text needs no Jinja
+        from .chat import ChatFormat, Rules  # text needs no Jinja
 
-        parse = self._options["parse_special_tokens"]
-        return ChatFormat(self._options["chat_format"], parse_special_tokens=parse)
+        rules = {rule.name: self._options[rule.name] for rule in dataclasses.fields(Rules)}
+        return ChatFormat(self._options["chat_format"], Rules(**rules))
 
     def read(
         self, path: str, kind: str, first_line: int, emit: Callable[[bytes], None]
@@ -57,7 +57,9 @@ class DocumentReader:
     def _records(self, path: str, kind: str, forms: Forms) -> files.Records:
         size_max = self._options["record_bytes_max"]
         if kind in ("parquet", "arrow"):
-            yield from files.table_records(path, size_max, parquet=kind == "parquet")
+            yield from files.table_records(
+                path, size_max, parquet=kind == "parquet", decodes=self._options["version"] >= 3
+            )
             return
         with files.open_text(path) as file:
             if kind == "csv":

@@ -11,7 +11,7 @@ from typing import Any
 from .answers import Layout
 from .messages import Conversation, Message
 from .problems import InputError, Notes, brief
-from .template import Template
+from .template import RefusalError, Template
 
 _REMEDY = 'name a template that has it (data.chat_template = "builtin", or a file)'
 # A template may pair calls and results by their order instead of their ids.
@@ -32,7 +32,7 @@ def check_fields(template: Template, conversation: Conversation, text: str, note
     def is_same(others: list[Message], other_variables: dict[str, Any]) -> bool:
         try:
             return template.render(others, other_variables) == text
-        except InputError:
+        except RefusalError:
             return False
 
     def without(values: dict[str, Any], name: str) -> dict[str, Any]:

@@ -268,7 +268,31 @@ def _column_values(column: Any) -> list[Any]:
     return _without_nulls(values) if pyarrow.types.is_nested(kind) else values
 
 
-def table_records(path: str, size_max: int, *, parquet: bool) -> Records:
+def _json_decoder(field: Any) -> Callable[[Any], Any] | None:
+    """Parses the parts of a value that have the type arrow.json; None if the field has none."""
+    kind = field.type
+    # Before version 19, pyarrow leaves the name of that extension type in the metadata.
+    name = (field.metadata or {}).get(b"ARROW:extension:name", b"").decode(errors="replace")
+    if getattr(kind, "extension_name", name) == "arrow.json":
+        return lambda text: json.loads(text, parse_constant=lambda _: None)
+    decoders = {
+        child.name: decode
+        for child in map(kind.field, range(kind.num_fields))
+        if (decode := _json_decoder(child))
+    }
+
+    def decode_parts(value: Any) -> Any:
+        if isinstance(value, tuple):  # an entry of a map
+            return tuple(decode_parts({c.name: v for c, v in zip(kind, value)}).values())
+        if isinstance(value, dict):
+            return {k: decoders[k](v) if k in decoders and v else v for k, v in value.items()}
+        return [part and decoders[kind.field(0).name](part) for part in value]
+
+    return decode_parts if decoders else None
+
+
+def table_records(path: str, size_max: int, *, parquet: bool, decodes: bool) -> Records:
+    """With `decodes`, JSON that the table's types mark as such is parsed."""
     import pyarrow
 
     row = 0
@@ -278,10 +302,18 @@ def table_records(path: str, size_max: int, *, parquet: bool) -> Records:
                 for index in range(len(batch) if batch.nbytes > size_max else 0):
                     if batch.slice(index, 1).nbytes > size_max:
                         raise _too_long(row + index + 1, size_max)
-                names = batch.schema.names
+                names, whole = batch.schema.names, pyarrow.struct(batch.schema)
+                decode = _json_decoder(pyarrow.field("", whole)) if decodes else None
                 for values in zip(*map(_column_values, batch.columns)):
+                    record = dict(zip(names, values))
+                    try:
+                        record = decode(record) if decode else record
+                    except (ValueError, RecursionError) as error:
+                        raise RecordError(
+                            row + 1, f"expected valid JSON ({error}); fix or remove the record"
+                        ) from None
                     row += 1
-                    yield row, dict(zip(names, values))
+                    yield row, record
         except (pyarrow.ArrowException, OSError, UnicodeError) as error:
             if isinstance(error, MemoryError) or getattr(error, "errno", None):
                 raise

@@ -15,8 +15,16 @@ MESSAGE_FIELDS = ("messages", "conversations", "conversation")
 PROMPT_FIELDS = ("instruction", "prompt", "question", "query", "problem", "input")
 ANSWER_FIELDS = ("output", "completion", "response", "solution", "answer")
 WRAPPER_FIELDS = ("data", "train", "rows", "records", "examples", "instances", "items", "samples")
+# These say what to learn, even of a plain text. teson/data/json_lines.cpp knows them too.
+_TARGET_FIELDS = {
+    *("input_ids", "labels", "loss_mask", "completion_mask", "assistant_masks"),
+    *("chosen", "rejected", "kto_tag"),
+}
 # Unlike an id or a source, these change what a record means.
 _ESSENTIAL_FIELDS = {
+    *_TARGET_FIELDS,
+    *("chosen_response", "rejected_response", "completions", "history", "tools"),
+    *("image", "images", "audio", "audios", "video", "videos"),
     *ANSWER_FIELDS,
     *REASONING_FIELDS,
     "input",
@@ -134,7 +142,9 @@ class Forms:
             sample, form = self._pair(record, fields[0], fields[1])
         else:
             sample, form = self._single(record, fields[0])
-        if record and not (isinstance(sample, str) and fields == ("text",)):
+        if isinstance(sample, str) and fields == ("text",):
+            record = {name: value for name, value in record.items() if name in _TARGET_FIELDS}
+        if record:
             form += f"; not used: {_names(record)}"
             for name in sorted(_ESSENTIAL_FIELDS.intersection(record)):
                 if record[name] not in (None, "", []):
@@ -221,7 +231,10 @@ class Forms:
         else:
             answer = [{"role": "assistant", "content": _pop_text(record, second)}]
         form = "Alpaca instructions" if first == "instruction" else "questions and answers"
-        return self._conversation(record, history + prompt + answer), f"{form} {where}"
+        conversation = self._conversation(record, history + prompt + answer)
+        if (first, second) == ("prompt", "completion"):
+            conversation.prompt = len(conversation.messages) - len(answer)
+        return conversation, f"{form} {where}"
 
     def _conversation(self, record: Record, messages: list[Any]) -> Conversation:
         conversation = conversation_of(messages, self._ignored, self._notes)

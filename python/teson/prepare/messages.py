@@ -31,6 +31,7 @@ class Conversation:
     messages: list[Message]
     learned: list[bool]  # by message
     variables: dict[str, Any] = field(default_factory=dict)  # of the template, such as `tools`
+    prompt: int = 0  # messages of the prompt, if the record is a prompt with its completion
 
 
 class JsonText(str):

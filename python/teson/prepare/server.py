@@ -66,9 +66,9 @@ class Server:
 
             answer(request, pathlib.Path(os.fsdecode(argument)), self._emit_at_once)
         else:
-            from .chat import ChatFormat
+            from .chat import ChatFormat, Rules
 
-            chat = ChatFormat(request["chat_format"], parse_special_tokens=False)
+            chat = ChatFormat(request["chat_format"], Rules())
             self._emit(chat.prompt(argument.decode(errors="replace")))
         return {}
 

@@ -12,11 +12,18 @@ from jinja2.ext import Extension
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from . import limits
 from .messages import JsonText, Message
 from .problems import InputError
 
 # Stands at both ends of a {% generation %} block. No valid text has a lone surrogate.
 GENERATION = "\ud800"
+# Stands at both ends of a message's content, to find it in the output.
+EDGE = "\ud803"
+
+
+class RefusalError(InputError):
+    """The template has raised an error for a conversation."""
 
 
 class _GenerationTag(Extension):
@@ -34,9 +41,10 @@ def _raise(message: str) -> NoReturn:
 
 
 def _to_json(value: object, ensure_ascii: bool = False, **options: Any) -> str:
+    edge = ""
     if isinstance(value, JsonText):
-        value = json.loads(value)
-    return json.dumps(value, ensure_ascii=ensure_ascii, **options)
+        edge, value = EDGE * (EDGE in value), json.loads(value.replace(EDGE, ""))
+    return edge + json.dumps(value, ensure_ascii=ensure_ascii, **options) + edge
 
 
 def _refuse_private(names: list[Any]) -> None:
@@ -73,12 +81,15 @@ class Template:
             strftime_now=date.strftime,
         )
         self.source = source
-        self.calls_need_null_content = False
+        # See probes.adapt_to.
+        self.needs_parts = self.calls_need_null_content = False
+        self.takes_text_arguments = self.needs_text_arguments = False
         try:
-            tree = environment.parse(source)
-            _refuse_private([reference.attr for reference in tree.find_all(nodes.NSRef)])
-            self._template = environment.from_string(tree)
-        except (jinja2.TemplateError, RecursionError, SyntaxError) as error:
+            with limits.limited(len(source)):  # Jinja computes constant expressions here
+                tree = environment.parse(source)
+                _refuse_private([reference.attr for reference in tree.find_all(nodes.NSRef)])
+                self._template = environment.from_string(tree)
+        except (jinja2.TemplateError, RecursionError, SyntaxError, ValueError) as error:
             line = f" in line {error.lineno}" if hasattr(error, "lineno") else ""
             raise InputError(
                 f"the chat template is not valid{line}: {error}; "
@@ -100,12 +111,20 @@ class Template:
                 {**m, "content": None} if "tool_calls" in m and not m["content"] else m
                 for m in aliased
             ]
-        try:
-            return self._template.render(variables, messages=aliased, add_generation_prompt=prompt)
-        except MemoryError:
-            raise
-        except Exception as error:  # a template can raise any of Python's errors
-            raise InputError(
-                f"the chat template refuses this conversation: {str(error)[:200]}; "
-                "fix or remove the record, or name another template (data.chat_template)"
-            ) from None
+        if self.needs_parts:
+            aliased = [{**m, "content": [{"type": "text", "text": m["content"]}]} for m in aliased]
+        size = len(repr([messages, variables]))
+        with limits.limited(size, len(messages)):
+            try:
+                text = self._template.render(
+                    variables, messages=aliased, add_generation_prompt=prompt
+                )
+            except MemoryError:
+                raise
+            except Exception as error:  # a template can raise any of Python's errors
+                raise RefusalError(
+                    f"the chat template refuses this conversation: {str(error)[:200]}; "
+                    "fix or remove the record, or name another template (data.chat_template)"
+                ) from None
+        limits.check_output(text, size)
+        return text

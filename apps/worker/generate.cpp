@@ -19,6 +19,7 @@
 #include "teson/console/terminal_text.h"
 #include "teson/data/bpe.h"
 #include "teson/data/conversation.h"
+#include "teson/data/library_tokenizer.h"
 #include "teson/data/marked_text.h"
 #include "teson/data/python_helper.h"
 #include "teson/model/generation.h"
@@ -83,8 +84,9 @@ using Tokens = std::vector<data::TokenId>;
 
 // A document that begins with `text`.
 Result<Tokens> beginning(const data::Tokenizer& tokenizer, const data::TokenizerConfig& config,
-                         const std::string& text) {
-  TESON_TRY(Tokens ids, tokenizer.encode(text));
+                         const std::string& text, data::Encoder& encoder) {
+  Tokens ids;
+  TESON_TRY_VOID(encoder.encode(text, ids));
   // A model without a configuration has seen only an end-of-text token before each text.
   const auto begin = config.empty() ? tokenizer.end_of_text() : tokenizer.begin_of_text();
   if (begin || ids.empty()) ids.insert(ids.begin(), begin.value_or(tokenizer.end_of_text()));
@@ -93,8 +95,7 @@ Result<Tokens> beginning(const data::Tokenizer& tokenizer, const data::Tokenizer
 
 // A conversation in which the answer to `text` comes next.
 Result<Tokens> question(const data::Tokenizer& tokenizer, const data::TokenizerConfig& config,
-                        const std::string& text) {
-  data::Encoder encoder(tokenizer);
+                        const std::string& text, data::Encoder& encoder) {
   Tokens ids;
   if (config.has_chat_template()) {
     const nlohmann::json request = {{"command", "prompt"},
@@ -149,6 +150,36 @@ class Output {
   console::ShownText shown_;  // a token may be a part of a character
 };
 
+// Gives the text that each token adds. For the library, that depends on the tokens before it.
+class Decoder {
+ public:
+  Decoder(const data::Tokenizer& tokenizer, data::LibraryTokenizer* library, Tokens prompt)
+      : tokenizer_(tokenizer), library_(library), ids_(std::move(prompt)) {}
+
+  Result<std::string> add(data::TokenId id) {
+    // The embedding may have more rows than the tokenizer has tokens.
+    if (id >= tokenizer_.vocabulary_size()) return std::string();
+    if (library_ == nullptr) return std::string(tokenizer_.bytes_of(id));
+    if (text_.empty()) {
+      TESON_TRY(text_, library_->decode(ids_));
+      given_ = text_.size();
+    }
+    ids_.push_back(id);
+    TESON_TRY(text_, library_->decode(ids_));
+    return text_.ends_with("\uFFFD") ? std::string() : rest();  // a character may be incomplete
+  }
+  std::string rest() {
+    return text_.substr(std::min(std::exchange(given_, text_.size()), text_.size()));
+  }
+
+ private:
+  const data::Tokenizer& tokenizer_;
+  data::LibraryTokenizer* library_;
+  Tokens ids_;
+  std::string text_;
+  std::size_t given_ = 0;
+};
+
 Result<void> generate(const std::vector<std::string>& arguments) {
   const std::string& name = arguments[0];
   TESON_TRY(const auto source, weights::ModelSource::open(name, arguments[8]));
@@ -159,7 +190,9 @@ Result<void> generate(const std::vector<std::string>& arguments) {
   TESON_TRY(const auto config, with_tokenizer.tokenizer_config());
   TESON_TRY(const auto tokenizer, config.tokenizer(std::move(json), name));
   const bool is_chat = arguments[7] == "chat";
-  TESON_TRY(const Tokens ids, (is_chat ? question : beginning)(tokenizer, config, arguments[1]));
+  data::Encoder encoder(tokenizer, weights::python_of(*source));
+  TESON_TRY(const Tokens ids,
+            (is_chat ? question : beginning)(tokenizer, config, arguments[1], encoder));
   const std::vector<std::int64_t> prompt(ids.begin(), ids.end());
   model::GenerationOptions options;
   options.tokens_max = std::stoll(arguments[2]);
@@ -173,15 +206,18 @@ Result<void> generate(const std::vector<std::string>& arguments) {
   Output output(is_chat && !config.has_chat_template() ? data::turn_names[1] : "");
   // The prompt is shown with the first token, so that a model that fails to load prints nothing.
   std::string_view unshown = is_chat ? std::string_view() : arguments[1];
+  Decoder decoder(tokenizer, encoder.library(), is_chat ? Tokens() : ids);
+  Result<std::string> text;
   TESON_TRY_VOID(continue_prompt(*source, prompt, options, [&](std::int64_t token) {
     output.add(std::exchange(unshown, {}));
     const auto id = static_cast<data::TokenId>(token);
     if (std::ranges::find(stops, id) != stops.end()) return false;
-    // The embedding may have more rows than the tokenizer has tokens.
-    return id >= tokenizer.vocabulary_size() || output.add(tokenizer.bytes_of(id));
+    text = decoder.add(id);
+    return text && output.add(*text);
   }));
+  output.add(decoder.rest());
   output.finish();
-  return {};
+  return text.map([](const std::string&) {});
 }
 
 }  // namespace

@@ -124,6 +124,7 @@ class Finder {
     TESON_TRY_VOID(take_shape());
     if (needs >= Needs::tokenizer && job::has_corpus(config_)) {
       TESON_TRY_VOID(take_tokenizer());
+      TESON_TRY_VOID(admit_library());
       TESON_TRY_VOID(take_chat_template());
     }
     return std::move(found_);
@@ -234,28 +235,51 @@ class Finder {
         return read_tokenizer(kept_tokenizer(config_));
     } else if (!model_.name.empty()) {
       TESON_TRY_VOID(open_model());
-      TESON_TRY(found_.tokenizer_config, source_->tokenizer_config());
+      TESON_TRY(const auto own, source_->tokenizer_config());
+      found_.tokenizer_config = of_version(own);
     }
     if (!tokenizer_.name.empty()) return take_named_tokenizer();
     if (model_.name.empty()) return {};
     TESON_TRY_VOID(open_model());
     std::string json = source_->tokenizer().value_or("");
-    const bool converts = uses_transformers() && !found_.tokenizer_config.tokenizer(json, "");
-    if (converts) {
-      TESON_TRY(json, weights::convert_tokenizer(config_, found_.model, stop_));
+    auto tokenizer = found_.tokenizer_config.tokenizer(json, model_.name);
+    // transformers rewrites some BPEs into a form that needs no library.
+    const bool may_rewrite = !tokenizer || (tokenizer->needs_library() && tokenizer->is_bpe());
+    const bool has_only_vocabulary = json.empty() && config_.model.module.empty() &&
+                                     is_there(found_.model / "tokenizer_config.json");
+    if (uses_transformers() ? may_rewrite : has_only_vocabulary) {
+      const auto converted = weights::convert_tokenizer(config_, found_.model, stop_);
+      if (!converted && !tokenizer) return fail(converted.error());
+      json = converted.value_or("");
+      auto other = found_.tokenizer_config.tokenizer(json, model_.name);
+      if (!tokenizer || (other && !other->needs_library())) tokenizer = std::move(other);
     }
-    if (json.empty()) {
+    if (!tokenizer && json.empty()) {
       return fail(ErrorKind::invalid,
                   fmt::format("train.init_from: '{}' has no tokenizer that can be read; name the "
                               "one that the model was made with: data.tokenizer",
                               model_.name));
     }
-    auto tokenizer = found_.tokenizer_config.tokenizer(std::move(json), model_.name);
-    if (!tokenizer && converts) {
-      tokenizer.error().message +=
-          ". To train this model, tokenize in Python, and pass the samples as data.dataset";
-    }
     TESON_TRY(found_.tokenizer, std::move(tokenizer));
+    return {};
+  }
+
+  data::TokenizerConfig of_version(const data::TokenizerConfig& config) const {
+    return config_.data.version.value_or(3) < 3 ? config.without_listed_tokens() : config;
+  }
+
+  Result<void> admit_library() const {
+    if (!found_.tokenizer || !found_.tokenizer->needs_library()) return {};
+    const std::string why = console::printable(found_.tokenizer->why_library());
+    if (config_.data.version == 1) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("data.version = 1 needs a tokenizer that the built-in BPE can follow "
+                              "({}); leave the key out",
+                              why));
+    }
+    console::tell(fmt::format(
+        "tokenizer: the tokenizers library is used, since the built-in BPE does not fit ({})\n",
+        why));
     return {};
   }
 
@@ -263,9 +287,11 @@ class Finder {
     TESON_TRY(fs::path path, locate(tokenizer_));
     if (submits_ && !is_there(path)) return {};
     if (std::error_code code; fs::is_directory(path, code)) path /= data::tokenizer_file;
-    if (!before_ && path.filename() == data::tokenizer_file) {
-      TESON_TRY(const auto own, data::TokenizerConfig::load(path.parent_path()));
-      found_.tokenizer_config = own.or_else(found_.tokenizer_config);
+    if (!before_) {
+      TESON_TRY(const auto own, path.filename() == data::tokenizer_file
+                                    ? data::TokenizerConfig::load(path.parent_path())
+                                    : Result<data::TokenizerConfig>(data::TokenizerConfig()));
+      found_.tokenizer_config = of_version(own).or_else(found_.tokenizer_config);
     }
     TESON_TRY_VOID(read_tokenizer(path));
     if (!source_) return {};

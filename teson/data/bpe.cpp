@@ -36,6 +36,12 @@ const std::string& Tokenizer::json() const {
 const std::string& Tokenizer::fingerprint() const {
   return tables_->fingerprint;
 }
+const std::string& Tokenizer::why_library() const {
+  return tables_->why_library;
+}
+bool Tokenizer::is_bpe() const {
+  return tables_->is_bpe;
+}
 std::size_t Tokenizer::vocabulary_size() const {
   return tables_->bytes.size();
 }

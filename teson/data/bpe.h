@@ -7,10 +7,13 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <stop_token>
 #include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
+
+#include <nlohmann/json_fwd.hpp>
 
 #include "teson/base/error.h"
 
@@ -29,6 +32,7 @@ inline constexpr std::size_t token_bytes_max = 256;  ///< of tokens that are lea
 /// How text is cut before merges are learned, the pattern of GPT-4 and Llama 3.
 extern const char* const split_pattern;
 
+class LibraryTokenizer;
 struct TokenizerTables;
 
 struct SpecialToken {
@@ -43,7 +47,9 @@ struct EndOfText {
 
 /// A byte-pair tokenizer (Sennrich et al. 2016) over bytes as in GPT-2, or over characters as in
 /// SentencePiece (Kudo and Richardson 2018), as a Hugging Face tokenizer.json describes it:
-/// docs/formats/tokens.md, section "Tokenizer". Immutable; copies share their tables. Threads: any.
+/// docs/formats/tokens.md, section "Tokenizer". Of any other tokenizer.json it holds the
+/// vocabulary, and leaves encoding to a LibraryTokenizer. Immutable; copies share their tables.
+/// Threads: any.
 class Tokenizer {
  public:
   /// Token b is the byte b (b < 256), token 256 + i is the i-th merge's left token followed by its
@@ -52,19 +58,25 @@ class Tokenizer {
   /// after that.
   static Tokenizer from_merges(std::span<const Merge> merges,
                                std::span<const std::string_view> more_special = {});
-  /// Reads a tokenizer.json. `invalid`, naming `name`, for what is damaged, and for anything that
-  /// would change the tokens but is not known here. Leaves aside what bears on no token of a text:
-  /// decoder, truncation, padding, and of post_processor all but the BOS.
-  static Result<Tokenizer> parse(std::string json, std::string_view name,
-                                 const EndOfText& end = {});
+  /// Reads a tokenizer.json. `invalid`, naming `name`, for what is damaged. Leaves aside what bears
+  /// on no token of a text: decoder, truncation, padding, and of post_processor all but BOS and
+  /// EOS. `listed`: see add_listed_tokens.
+  static Result<Tokenizer> parse(std::string json, std::string_view name, const EndOfText& end = {},
+                                 const nlohmann::json* listed = nullptr);
   /// `path` may be a folder that holds a tokenizer.json.
   static Result<Tokenizer> load(const std::filesystem::path& path, const EndOfText& end = {});
 
-  /// The file it was made from, byte for byte; one of an earlier form as it is written today.
+  /// The file it was made from, byte for byte unless tokens were added; one of an earlier form as
+  /// it is written today.
   const std::string& json() const;
   /// SHA-256 of json(), hexadecimal, or what an earlier form of the file names: equal fingerprints
   /// encode equally.
   const std::string& fingerprint() const;
+
+  /// Why the `tokenizers` library has to encode; empty if our own BPE does.
+  const std::string& why_library() const;
+  bool needs_library() const { return !why_library().empty(); }
+  bool is_bpe() const;
 
   /// The largest id and one more.
   std::size_t vocabulary_size() const;
@@ -100,7 +112,8 @@ enum class Before : std::uint8_t { nothing, special_token, text };
 /// Encodes many texts; remembers pieces it met, in a few MiB. Movable; one thread at a time.
 class Encoder {
  public:
-  explicit Encoder(Tokenizer tokenizer);
+  /// `python` and `stop` are for a tokenizer that needs the library: see PythonHelper.
+  explicit Encoder(Tokenizer tokenizer, std::string python = {}, std::stop_token stop = {});
   Encoder(Encoder&&) noexcept;
   Encoder& operator=(Encoder&&) noexcept;
   ~Encoder();
@@ -110,6 +123,8 @@ class Encoder {
   /// `failed`: see Pattern; never with a tokenizer that was learned.
   Result<void> encode(std::string_view text, std::vector<TokenId>& ids,
                       Before before = Before::nothing);
+  /// Null unless the tokenizer needs the library, which takes whole texts and ignores `before`.
+  LibraryTokenizer* library();
 
  private:
   struct State;

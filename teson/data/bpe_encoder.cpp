@@ -6,6 +6,7 @@
 #include "teson/data/bpe.h"
 #include "teson/data/bpe_tables.h"
 #include "teson/data/byte_text.h"
+#include "teson/data/library_tokenizer.h"
 #include "teson/data/normal_form.h"
 #include "teson/data/pretokenizer.h"
 
@@ -37,6 +38,7 @@ struct Encoder::State {
   Tokenizer tokenizer;
   const TokenizerTables& tables;
   Pretokenizer pretokenizer;
+  std::optional<LibraryTokenizer> library;
   std::unordered_map<std::string, Range, TextHash, std::equal_to<>> cache;
   std::vector<TokenId> cached_ids;
   std::vector<Node> nodes;
@@ -168,12 +170,21 @@ struct Encoder::State {
   }
 };
 
-Encoder::Encoder(Tokenizer tokenizer) : state_(std::make_unique<State>(std::move(tokenizer))) {}
+Encoder::Encoder(Tokenizer tokenizer, std::string python, std::stop_token stop)
+    : state_(std::make_unique<State>(std::move(tokenizer))) {
+  if (state_->tokenizer.needs_library())
+    state_->library.emplace(state_->tokenizer, std::move(python), std::move(stop));
+}
 Encoder::Encoder(Encoder&&) noexcept = default;
 Encoder& Encoder::operator=(Encoder&&) noexcept = default;
 Encoder::~Encoder() = default;
 
+LibraryTokenizer* Encoder::library() {
+  return state_->library ? &*state_->library : nullptr;
+}
+
 Result<void> Encoder::encode(std::string_view text, std::vector<TokenId>& ids, Before before) {
+  if (library() != nullptr) return library()->encode(text, /*is_marked=*/false, ids);
   while (!text.empty()) {
     const std::size_t valid = valid_utf8_prefix(text);
     TESON_TRY_VOID(state_->encode_from(0, text.substr(0, valid), before, ids));

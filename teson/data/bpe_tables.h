@@ -70,6 +70,8 @@ struct TokenizerTables {
   };
 
   std::string json, fingerprint;
+  std::string why_library;  ///< if set, only `bytes` and the special tokens are
+  bool is_bpe = true;
   std::vector<std::string> bytes;      ///< of every token, added ones by name
   std::array<TokenId, 256> of_byte{};  ///< no_token: the byte is left out
   std::unordered_map<std::uint64_t, Merged, PairHash> merges;  ///< by pair_key

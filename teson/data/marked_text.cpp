@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/utf8.h"
+#include "teson/data/library_tokenizer.h"
 
 namespace teson::data {
 namespace {
@@ -79,6 +80,7 @@ std::vector<std::string> unmarked_texts(std::string_view marked) {
 
 Result<void> encode_marked_text(std::string_view marked, const Tokenizer& tokenizer,
                                 Encoder& encoder, std::vector<TokenId>& ids) {
+  if (auto* library = encoder.library()) return library->encode(marked, /*is_marked=*/true, ids);
   marked.remove_prefix(1);
   bool learns = false;
   for (Before before = Before::nothing;; before = Before::special_token) {

@@ -5,6 +5,7 @@
 #include <cmath>
 #include <cstring>
 #include <memory>
+#include <thread>
 
 #include <fmt/format.h>
 #include <unistd.h>
@@ -12,6 +13,7 @@
 #include "teson/base/file.h"
 #include "teson/data/byte_reader.h"
 #include "teson/data/conversation.h"
+#include "teson/data/library_tokenizer.h"
 #include "teson/data/marked_text.h"
 #include "teson/data/prepared_files.h"
 #include "teson/data/source_format.h"
@@ -418,7 +420,8 @@ Result<void> Preparation::encode(bool validation) {
   CorpusManifest::SplitEntry& split = validation ? manifest_.validation : manifest_.train;
   // Finished shards tell how far it got only if end-of-text tokens count the documents.
   std::vector<ShardEntry> finished;
-  if (manifest_.version == 1 || (!masked_ && !options_.corpus.parse_special_tokens))
+  const bool by_library = tokenizer_->needs_library();  // its unknown token may be the end of text
+  if (manifest_.version == 1 || (!masked_ && !options_.corpus.parse_special_tokens && !by_library))
     finished = finished_shards(options_.folder, name, tokenizer_->fingerprint());
   for (const ShardEntry& shard : finished)
     split.tokens += shard.tokens;
@@ -426,9 +429,10 @@ Result<void> Preparation::encode(bool validation) {
   ShardWriter writer(options_.folder, name, *tokenizer_, masked_, options_.shard_tokens_max,
                      std::move(finished));
   std::vector<Encoder> encoders;
-  OrderedWork work(options_.corpus.threads);
+  const std::size_t cores = std::thread::hardware_concurrency();
+  OrderedWork work(by_library ? std::min(cores, library_processes_max) : options_.corpus.threads);
   for (std::size_t thread = 0; thread < work.threads(); ++thread)
-    encoders.emplace_back(*tokenizer_);
+    encoders.emplace_back(*tokenizer_, options_.corpus.python, stages_.stop());
 
   const auto write = [&](const Batch& batch) -> Result<void> {
     for (std::size_t i = 0; i < batch.pieces.size(); ++i) {

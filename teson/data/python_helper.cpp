@@ -75,10 +75,12 @@ int PythonHelper::end() {
 Failure PythonHelper::ended_early() {
   const int status = end();
   if (WIFEXITED(status) && WEXITSTATUS(status) == not_started) {
-    return fail(ErrorKind::invalid,
-                fmt::format("conversations, tables and the Hugging Face Hub need Python, but '{}' "
-                            "cannot be started; name a Python (model.python, or TESON_PYTHON)",
-                            python_));
+    return fail(
+        ErrorKind::invalid,
+        fmt::format(
+            "some tokenizers, conversations, tables and the Hugging Face Hub need Python, but '{}' "
+            "cannot be started; name a Python (model.python, or TESON_PYTHON)",
+            python_));
   }
   // The last resort of python/teson/prepare/limits.py.
   if (WIFSIGNALED(status) && WTERMSIG(status) == SIGPROF) {

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cstdlib>
 #include <ctime>
 #include <utility>
 
@@ -10,8 +11,10 @@
 
 #include "teson/base/file.h"
 #include "teson/base/utf8.h"
+#include "teson/data/byte_text.h"
 #include "teson/data/conversation.h"
 #include "teson/data/json_depth.h"
+#include "teson/data/listed_tokens.h"
 
 namespace teson::data {
 namespace fs = std::filesystem;
@@ -101,9 +104,8 @@ Result<Json> read_object(const fs::path& path) {
   return parse_object(text, path.string());
 }
 
-Result<Json> read_tokenizer_settings(const fs::path& folder) {
-  TESON_TRY(Json settings, read_object(folder / "tokenizer_config.json"));
-  TESON_TRY(const Json names, read_object(folder / "special_tokens_map.json"));
+// Adds special_tokens_map.json, which is `names`, and the templates that have files of their own.
+Result<Json> complete_settings(Json settings, const Json& names, const fs::path& folder) {
   // As in transformers, the older file wins unless the newer one is complete.
   const bool complete = settings.contains("added_tokens_decoder");
   for (const auto& [key, token] : names.items()) {
@@ -127,11 +129,16 @@ TokenizerConfig::TokenizerConfig() : TokenizerConfig(Json::object()) {}
 TokenizerConfig::TokenizerConfig(Json all) : all_(std::make_shared<Json>(std::move(all))) {}
 
 Result<TokenizerConfig> TokenizerConfig::load(const fs::path& folder) {
-  TESON_TRY(const Json settings, read_tokenizer_settings(folder));
+  TESON_TRY(const Json written, read_object(folder / "tokenizer_config.json"));
+  TESON_TRY(const Json names, read_object(folder / "special_tokens_map.json"));
+  TESON_TRY(const Json numbers, read_object(folder / "added_tokens.json"));
+  TESON_TRY(const Json settings, complete_settings(written, names, folder));
   TESON_TRY(const Json generation, read_object(folder / "generation_config.json"));
   Json all = Json::object();
   if (!settings.empty()) all["tokenizer"] = settings;
   if (!generation.empty()) all["generation"] = generation;
+  if (const Json listed = listed_tokens(written, names, numbers); !listed.empty())
+    all["listed_tokens"] = listed;
   // Beside a bare tokenizer.json, the ids of config.json are often its class's defaults.
   if (all.empty()) return TokenizerConfig();
   TESON_TRY(const Json model, read_object(folder / "config.json"));
@@ -162,12 +169,19 @@ bool TokenizerConfig::has_chat_template() const {
 Result<Tokenizer> TokenizerConfig::tokenizer(std::string json, std::string_view name) const {
   return Tokenizer::parse(
       std::move(json), name,
-      {.preferred = name_of(member(*all_, "end_of_text")), .fallback = eos_name(*all_)});
+      {.preferred = name_of(member(*all_, "end_of_text")), .fallback = eos_name(*all_)},
+      all_->contains("listed_tokens") ? &member(*all_, "listed_tokens") : nullptr);
 }
 
 TokenizerConfig TokenizerConfig::or_else(const TokenizerConfig& other) const {
-  Json all = *other.all_;
+  Json all = *other.without_listed_tokens().all_;
   all.update(*all_);
+  return TokenizerConfig(std::move(all));
+}
+
+TokenizerConfig TokenizerConfig::without_listed_tokens() const {
+  Json all = *all_;
+  all.erase("listed_tokens");
   return TokenizerConfig(std::move(all));
 }
 
@@ -234,6 +248,14 @@ Json TokenizerConfig::tokenizer_settings(const Tokenizer& tokenizer) const {
   settings["tokenizer_class"] = "PreTrainedTokenizerFast";
   settings["model_input_names"] = Json::array({"input_ids", "attention_mask"});
   settings.erase("auto_map");
+  // transformers would add the tokens that training did not have.
+  for (const Json listed = object_at(settings, "added_tokens_decoder");
+       const auto& [key, token] : listed.items()) {
+    const auto id = static_cast<TokenId>(std::strtoul(key.c_str(), nullptr, 10));
+    if (id >= tokenizer.vocabulary_size() ||
+        with_spaces(tokenizer.bytes_of(id)) != with_spaces(name_of(token)))
+      settings["added_tokens_decoder"].erase(key);
+  }
   const auto set_default = [&](const char* key, TokenId id) {
     if (name_of(member(settings, key)).empty()) settings[key] = tokenizer.bytes_of(id);
   };

@@ -34,11 +34,14 @@ class TokenizerConfig {
   bool has_chat_template() const;
 
   /// Parses a tokenizer.json. A base model's EOS ends its documents. That of a chat model ends a
-  /// turn, and serves for documents only if the tokenizer has no usual end-of-text token.
+  /// turn, and serves for documents only if the tokenizer has no usual end-of-text token. Tokens
+  /// that only the folder's other files list are added: see listed_tokens.
   Result<Tokenizer> tokenizer(std::string json, std::string_view name) const;
 
-  /// With the parts of `other` that this one lacks.
+  /// With the parts of `other` that this one lacks, except for its listed tokens.
   TokenizerConfig or_else(const TokenizerConfig& other) const;
+  /// For a tokenizer.json that counts as written, as before data.version 3.
+  TokenizerConfig without_listed_tokens() const;
   /// An empty `source` removes the template, so that the built-in one is used.
   TokenizerConfig with_chat_template(const std::string& source) const;
   /// For a model that has learned to end with `stops`, and perhaps with the built-in template.

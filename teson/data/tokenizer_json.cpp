@@ -13,6 +13,8 @@
 #include "teson/data/bpe_tables.h"
 #include "teson/data/byte_text.h"
 #include "teson/data/json_depth.h"
+#include "teson/data/library_tokenizer.h"
+#include "teson/data/listed_tokens.h"
 #include "teson/data/normal_form.h"
 #include "teson/data/prepared_files.h"
 #include "teson/data/pretokenizer.h"
@@ -39,12 +41,16 @@ std::string shown(const Json& value) {
   return shorten(value.dump(-1, ' ', false, Json::error_handler_t::replace), 80);
 }
 
-/// Fills the tables from a file; what is wrong is remembered in `fields`.
+/// Fills the tables from a file; what is wrong is remembered in `fields`. For one use.
 class TokenizerReader {
  public:
   TokenizerReader(const Json& file, TokenizerTables& tables) : fields_(file), tables_(tables) {}
 
   Result<void> read(const EndOfText& end) {
+    if (const std::string type = model_type(fields_.object("model")); type != "BPE") {
+      tables_.is_bpe = false;
+      return fail(ErrorKind::invalid, fmt::format("it is a {} tokenizer", shorten(type, 40)));
+    }
     if (fields_.is_set("normalizer")) read_normalizer(fields_.object("normalizer"), 0);
     if (fields_.is_set("pre_tokenizer")) read_pretokenizer(fields_.object("pre_tokenizer"), 0);
     const bool of_characters = tables_.marks_spaces && !byte_level_ && tables_.patterns.empty();
@@ -61,12 +67,20 @@ class TokenizerReader {
     // Where no merge crosses the begin of a word, words may as well be merged one by one.
     if (of_characters && !joins_words_) tables_.patterns.emplace_back(" +[^ ]*");
     TESON_TRY_VOID(fields_.check());
+    return read_special_tokens(end);
+  }
+
+  /// Whether `read` has failed for something that the library would refuse too.
+  bool is_damaged() const { return is_damaged_; }
+
+  /// What follows the vocabulary.
+  Result<void> read_special_tokens(const EndOfText& end) {
     if (fields_.is_set("added_tokens")) {
       for (const Json& token : fields_.list("added_tokens", added_tokens_max))
         read_added(token);
     }
-    find_end_of_text(end);
     if (fields_.is_set("post_processor")) read_post_processor(fields_.object("post_processor"), 0);
+    find_end_of_text(end);
     return fields_.check();
   }
 
@@ -88,9 +102,7 @@ class TokenizerReader {
       expect_mark(fields, "content");
       tables_.marks_spaces = marks_early_ = true;
     } else {
-      fields.wrong("type",
-                   fmt::format("NFC, Prepend or Replace, found '{}', which is not supported",
-                               shorten(type)));
+      fields.wrong("type", fmt::format("NFC, Prepend or Replace, found '{}'", shorten(type)));
     }
   }
 
@@ -111,16 +123,14 @@ class TokenizerReader {
       tables_.patterns.emplace_back(fields.flag("individual_digits") ? R"(\p{N})" : R"(\p{N}+)");
     } else if (type == "ByteLevel") {
       byte_level_ = true;
-      if (fields.flag("add_prefix_space"))
-        fields.wrong("add_prefix_space", "false; true is not supported");
+      if (fields.flag("add_prefix_space")) fields.wrong("add_prefix_space", "false");
       if (!fields.is_set("use_regex") || fields.flag("use_regex"))
         tables_.patterns.emplace_back(gpt2_pattern);
     } else if (type == "Metaspace") {
       read_metaspace(fields);
     } else {
-      fields.wrong("type", fmt::format("ByteLevel, Split, Digits or Metaspace, found '{}', which "
-                                       "is not supported",
-                                       shorten(type)));
+      fields.wrong("type",
+                   fmt::format("ByteLevel, Split, Digits or Metaspace, found '{}'", shorten(type)));
     }
   }
 
@@ -151,8 +161,6 @@ class TokenizerReader {
 
   void read_model(const Json& model) {
     JsonFields fields(model, fields_, "model.");
-    if (fields.is_set("type") && fields.text("type") != "BPE")
-      fields.wrong("type", fmt::format("BPE, found {}", shown(model["type"])));
     if (fields.is_set("dropout") && fields.real("dropout") != 0) fields.wrong("dropout", "null");
     for (const char* affix : {"continuing_subword_prefix", "end_of_word_suffix"}) {
       if (fields.is_set(affix) && !fields.text(affix).empty()) fields.wrong(affix, "none");
@@ -174,6 +182,7 @@ class TokenizerReader {
     if (!fields_.check()) return;
     for (const Json& merge : fields.list("merges"))
       read_merge(fields, merge);
+    is_damaged_ = !fields_.check();
   }
 
   void find_bytes(JsonFields& fields) {
@@ -279,11 +288,16 @@ class TokenizerReader {
       tables_.special.emplace(name, id);
       tables_.special_names.add(name, id);
       tables_.special_list.push_back({name, fields.flag("lstrip"), fields.flag("rstrip")});
-    } else {
+    }
+    if (!tables_.why_library.empty()) {
+      if (id >= tables_.bytes.size()) tables_.bytes.resize(id + std::size_t{1});
+      tables_.bytes[id] = name;
+      return;
+    }
+    if (!special) {
       for (const char* flag : {"single_word", "lstrip", "rstrip"}) {
         if (fields.flag(flag))
-          fields.wrong(flag, fmt::format("false, found true for '{}', which is not supported",
-                                         shorten(name)));
+          fields.wrong(flag, fmt::format("false, found true for '{}'", shorten(name)));
       }
       const bool normalized = fields.flag("normalized");
       if (normalized && marks_early_)
@@ -302,16 +316,24 @@ class TokenizerReader {
       for (const Json& part : fields.list("processors"))
         read_post_processor(part, depth + 1);
     }
-    const Json::json_pointer first("/single/0/SpecialToken/id");
-    if (!processor.contains(first) || !processor[first].is_string()) return;
-    const auto found = tables_.special.find(processor[first].get<std::string>());
+    const auto name_at = [&](const std::string& path) {
+      const Json::json_pointer at(path);
+      return processor.contains(at) && processor[at].is_string() ? processor[at].get<std::string>()
+                                                                 : "";
+    };
+    appended_ += name_at("/sep/0") + name_at("/single/1/SpecialToken/id") +
+                 name_at("/single/2/SpecialToken/id");
+    std::string first = name_at("/single/0/SpecialToken/id");
+    // Runs on our own BPE have had no BOS from BERT's and RoBERTa's processors.
+    if (first.empty() && !tables_.why_library.empty()) first = name_at("/cls/0");
+    const auto found = tables_.special.find(first);
     if (found != tables_.special.end()) tables_.begin_of_text = found->second;
   }
 
   void find_end_of_text(const EndOfText& end) {
     std::vector<std::string_view> names(ends_of_text.begin(), ends_of_text.end());
     names.insert(names.begin(), end.preferred);
-    names.emplace_back(end.fallback);
+    names.insert(names.end(), {end.fallback, appended_, "[EOS]", "[SEP]"});
     for (const std::string_view name : names) {
       if (const auto found = tables_.special.find(name); found != tables_.special.end()) {
         tables_.end_of_text = found->second;
@@ -328,9 +350,20 @@ class TokenizerReader {
   bool byte_level_ = false;
   bool marks_early_ = false;  ///< by the normalizer, which changes the names of added tokens, too
   bool joins_words_ = false;  ///< some merge does
+  bool is_damaged_ = false;
+  std::string appended_;  ///< the token that the post_processor puts after a text
   std::size_t merges_ = 0;
   TokensByText by_text_;  ///< as the vocabulary spells them
 };
+
+Result<void> read_tables(const Json& file, const EndOfText& end, TokenizerTables& tables) {
+  TokenizerReader reader(file, tables);
+  const auto followed = reader.read(end);
+  if (followed || reader.is_damaged()) return followed;
+  tables = {.why_library = followed.error().message, .is_bpe = tables.is_bpe};
+  TESON_TRY(tables.bytes, read_any_vocabulary(file));
+  return TokenizerReader(file, tables).read_special_tokens(end);
+}
 
 /// The merges of a file from before Tesón wrote tokenizers as Hugging Face does. Throws for what is
 /// no such file.
@@ -438,7 +471,8 @@ Tokenizer Tokenizer::from_merges(std::span<const Merge> merges,
   return std::move(*tokenizer);
 }
 
-Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name, const EndOfText& end) {
+Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name, const EndOfText& end,
+                                   const Json* listed) {
   const auto refuse = [&](std::string_view what) {
     return fail(ErrorKind::invalid, fmt::format("tokenizer '{}': {}", name, what));
   };
@@ -456,6 +490,7 @@ Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name, cons
       tables->fingerprint = file["fingerprint"].get<std::string>();
       return Tokenizer(std::move(tables));
     }
+    if (listed != nullptr && add_listed_tokens(file, *listed)) json = file.dump(2) + "\n";
   } catch (const std::bad_alloc&) {
     throw;
   } catch (const std::exception& exception) {
@@ -463,8 +498,7 @@ Result<Tokenizer> Tokenizer::parse(std::string json, std::string_view name, cons
                               shorten(exception.what())));
   }
   auto tables = std::make_shared<TokenizerTables>();
-  if (const auto read = TokenizerReader(file, *tables).read(end); !read)
-    return refuse(read.error().message);
+  if (const auto read = read_tables(file, end, *tables); !read) return refuse(read.error().message);
   Sha256 digest;
   digest.update(json);
   tables->fingerprint = digest.finish();

@@ -32,6 +32,10 @@ std::string refusal(const Json& json) {
   return tokenizer ? "none" : tokenizer.error().describe();
 }
 
+std::string why_library(const Json& json) {
+  return read(json).why_library();
+}
+
 TEST(TokenizerJson, spells_bytes_as_gpt2_does) {
   EXPECT_EQ(spell_bytes(" a\n\xC3\xA9\xAD"), "ĠaĊÃ©Ń");  // known from its vocabulary
   std::string all;
@@ -134,16 +138,16 @@ TEST(NormalForm, composes_as_unicode_says) {
   EXPECT_EQ(composed("a\u0898\u0323"), "a\u0898\u0323");  // a mark of Unicode 14 stands alone
 }
 
-TEST(TokenizerJson, refuses_by_name_what_it_does_not_know) {
+TEST(TokenizerJson, names_what_it_leaves_to_the_library) {
   const auto with = [](const char* pointer, const Json& value) {
     Json json = example();
     json[Json::json_pointer(pointer)] = value;
-    return refusal(json);
+    return why_library(json);
   };
-  EXPECT_THAT(
-      with("/pre_tokenizer", {{"type", "Whitespace"}}),
-      HasSubstr("tokenizer 't.json': field \"pre_tokenizer.type\": expected ByteLevel, Split, "
-                "Digits or Metaspace, found 'Whitespace'"));
+  EXPECT_EQ(why_library(example()), "");
+  EXPECT_THAT(with("/pre_tokenizer", {{"type", "Whitespace"}}),
+              HasSubstr("field \"pre_tokenizer.type\": expected ByteLevel, Split, "
+                        "Digits or Metaspace, found 'Whitespace'"));
   EXPECT_THAT(with("/pre_tokenizer", nullptr),
               HasSubstr("\"pre_tokenizer\": expected ByteLevel at the end, or"));
   EXPECT_THAT(with("/pre_tokenizer/pretokenizers/0/behavior", "Removed"),
@@ -151,20 +155,30 @@ TEST(TokenizerJson, refuses_by_name_what_it_does_not_know) {
   EXPECT_THAT(with("/pre_tokenizer/pretokenizers/0/pattern", {{"Regex", "(a"}}),
               HasSubstr("'(a' cannot be read"));
   EXPECT_THAT(with("/normalizer", {{"type", "Lowercase"}}), HasSubstr("found 'Lowercase'"));
-  EXPECT_THAT(with("/model/type", "Unigram"), HasSubstr("expected BPE, found \"Unigram\""));
+  EXPECT_THAT(with("/model/type", "WordLevel"), HasSubstr("a WordLevel tokenizer"));
   EXPECT_THAT(with("/model/dropout", 0.1), HasSubstr("\"model.dropout\": expected null"));
   EXPECT_THAT(with("/model/end_of_word_suffix", "</w>"), HasSubstr("end_of_word_suffix"));
+  Json json = example();
+  json["model"]["vocab"].erase("Ġ");
+  json["model"]["merges"] = Json::array();
+  json["model"]["fuse_unk"] = true;  // without it, a missing byte is supported
+  EXPECT_THAT(why_library(json), HasSubstr("found none for 0x20 ('Ġ')"));
+}
+
+TEST(TokenizerJson, refuses_by_name_what_is_damaged) {
+  const auto with = [](const char* pointer, const Json& value) {
+    Json json = example();
+    json[Json::json_pointer(pointer)] = value;
+    return refusal(json);
+  };
+  EXPECT_THAT(with("/model/type", "Unigram"), HasSubstr("model.vocab"));
+  EXPECT_THAT(with("/model", 7), HasSubstr("model"));
   EXPECT_THAT(with("/model/vocab/a", 7), HasSubstr("found 7 twice"));
   EXPECT_THAT(with("/model/vocab/a", -7), HasSubstr("found -7 for 'a'"));
   EXPECT_THAT(with("/model/vocab/a", 1e9), HasSubstr("for 'a'"));
   EXPECT_THAT(with("/model/merges/1", "a c"), HasSubstr("found \"a c\" as merge 1"));
   EXPECT_THAT(with("/added_tokens", Json::array()), HasSubstr("one of <|endoftext|>, "));
   EXPECT_THAT(with("/added_tokens/0/special", 3), HasSubstr("added_tokens[].special"));
-  Json json = example();
-  json["model"]["vocab"].erase("Ġ");
-  json["model"]["merges"] = Json::array();
-  json["model"]["fuse_unk"] = true;  // without it, a missing byte is supported
-  EXPECT_THAT(refusal(json), HasSubstr("found none for 0x20 ('Ġ')"));
 }
 
 /// "▁a", " " and "é", beside the bytes; changed by a test.
@@ -202,11 +216,11 @@ TEST(TokenizerJson, of_characters_may_join_words) {
   EXPECT_THAT(*read(json).encode("a a a"), ElementsAre(304, 302));
 }
 
-TEST(TokenizerJson, of_characters_is_refused_by_name_where_it_does_something_else) {
+TEST(TokenizerJson, of_characters_is_left_to_the_library_where_it_does_something_else) {
   const auto with = [](const char* pointer, const Json& value) {
     Json json = example_by_characters();
     json[Json::json_pointer(pointer)] = value;
-    return refusal(json);
+    return why_library(json);
   };
   EXPECT_THAT(with("/pre_tokenizer/split", true), HasSubstr("pre_tokenizer.split"));
   EXPECT_THAT(with("/pre_tokenizer/prepend_scheme", "last"), HasSubstr("always, first or never"));
@@ -216,7 +230,7 @@ TEST(TokenizerJson, of_characters_is_refused_by_name_where_it_does_something_els
   EXPECT_THAT(with("/model/ignore_merges", true), HasSubstr("\"model.ignore_merges\""));
   Json json = example_by_characters();
   json["model"]["vocab"].erase("<0x0A>");
-  EXPECT_THAT(refusal(json), HasSubstr("found none for 0x0a ('<0x0A>')"));
+  EXPECT_THAT(why_library(json), HasSubstr("found none for 0x0a ('<0x0A>')"));
 }
 
 TEST(TokenizerJson, is_refused_when_cut_anywhere) {

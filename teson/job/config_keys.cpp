@@ -222,7 +222,7 @@ std::vector<ConfigKey> data_keys() {
           "Pack several conversations into a sequence. false gives each a sequence of its own.",
           "true, unless the model cannot keep them apart"),
       key("data.tokenizer", free, length(0, 1024), FIELD(data.tokenizer),
-          "BPE tokenizer: a tokenizer.json, its directory, or a Hugging Face Hub name.",
+          "Tokenizer: a tokenizer.json, its directory, or a Hugging Face Hub name.",
           "train.init_from's, else trained on the corpus"),
       key("data.tokenizer_revision", free, length(0, 256), FIELD(data.tokenizer_revision),
           "Branch, tag or commit of data.tokenizer; Hub names only. The run pins the commit.",

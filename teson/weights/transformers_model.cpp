@@ -48,14 +48,19 @@ Result<void> ask_about_model(const ModelSource& source, const char* action,
   nlohmann::json request = request_for(action, config);
   request["options"] = options;
   if (config != nullptr && builds_on_base_model(*config)) describe_base_model(source, request);
-  // The run may come from a machine that has its Python elsewhere.
-  std::string python = config != nullptr ? config->model.python : "";
-  if (python.find('/') != std::string::npos && ::access(python.c_str(), X_OK) != 0) python.clear();
-  TESON_TRY_VOID(data::PythonHelper(python, stop).call(request, source.folder().string(), take));
+  TESON_TRY_VOID(
+      data::PythonHelper(python_of(source), stop).call(request, source.folder().string(), take));
   return {};
 }
 
 }  // namespace
+
+std::string python_of(const ModelSource& source) {
+  // The run may come from a machine that has its Python elsewhere.
+  std::string python = source.writer() != nullptr ? source.writer()->model.python : "";
+  if (python.find('/') != std::string::npos && ::access(python.c_str(), X_OK) != 0) python.clear();
+  return python;
+}
 
 Result<void> check_causal_lm(const job::Config& config, const fs::path& folder,
                              const std::stop_token& stop) {

@@ -16,6 +16,9 @@
 /// a data::PythonHelper, and takes seconds to import transformers.
 namespace teson::weights {
 
+/// The model.python of the run that wrote `source`; empty if there is none on this machine.
+std::string python_of(const ModelSource& source);
+
 /// `invalid` unless the config.json in `folder` describes a causal language model that suits the
 /// job. Needs no weights.
 Result<void> check_causal_lm(const job::Config& config, const std::filesystem::path& folder,

@@ -17,7 +17,7 @@ transformers = need("transformers")
 transformers.logging.disable_progress_bar()
 
 _DTYPES = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
-_VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "tokenizer.model")
+_VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "*.model")
 
 
 def some(names: Iterable[str]) -> str:
@@ -133,7 +133,7 @@ def _stored_dtype(folder: pathlib.Path, name: str) -> str:
 
 def tokenizer_json(folder: pathlib.Path, name: str) -> str:
     """Empty if there is no vocabulary, where transformers would make up a tokenizer."""
-    if not any((folder / file).exists() for file in _VOCABULARY_FILES):
+    if not any(any(folder.glob(pattern)) for pattern in _VOCABULARY_FILES):
         return ""
     try:
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)

@@ -15,12 +15,24 @@ METADATA = [
     "tokenizer.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
+    "added_tokens.json",
     "chat_template.jinja",
     "additional_chat_templates/tool_use.jinja",
 ]
 # What transformers converts where there is no tokenizer.json.
-VOCABULARY = ["vocab.json", "merges.txt", "added_tokens.json", "tokenizer.model"]
+VOCABULARY = ["vocab.json", "merges.txt", "tokenizer.model", "vocab.txt", "s*piece*.model"]
 WEIGHTS = ["model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors"]
+# The cache of an offline machine may lack these, as earlier releases did not download them.
+_OPTIONAL = ("added_tokens.json", "vocab.txt", "s*piece*.model")
+
+
+def _snapshot(name: str, revision: str | None, patterns: list[str]) -> pathlib.Path:
+    try:
+        found = snapshot_download(name, revision=revision, allow_patterns=patterns)
+    except errors.LocalEntryNotFoundError:
+        needed = [pattern for pattern in patterns if pattern not in _OPTIONAL]
+        found = snapshot_download(name, revision=revision, allow_patterns=needed)
+    return pathlib.Path(str(found))
 
 
 def download(name: str, revision: str, *, weights: bool) -> str:
@@ -29,10 +41,9 @@ def download(name: str, revision: str, *, weights: bool) -> str:
         disable_progress_bars()
     patterns = WEIGHTS if weights else METADATA
     try:
-        found = snapshot_download(name, revision=revision or None, allow_patterns=patterns)
-        folder = pathlib.Path(str(found))
+        folder = _snapshot(name, revision or None, patterns)
         if not weights and not (folder / "tokenizer.json").exists():
-            snapshot_download(name, revision=folder.name, allow_patterns=VOCABULARY)
+            _snapshot(name, folder.name, VOCABULARY)
         return str(folder)
     except errors.GatedRepoError:
         problem = "it is gated: request access on its page, and set HF_TOKEN to your token"

@@ -20,6 +20,7 @@ class Server:
     def __init__(self, requests: IO[bytes], replies: IO[bytes]) -> None:
         self._requests, self._replies = requests, replies
         self._reader = DocumentReader({})
+        self._tokenizer: Any = None
 
     def run(self) -> None:
         while header := self._requests.read(_HEADER.size):
@@ -61,6 +62,14 @@ class Server:
 
             folder = download(argument.decode(), request["revision"], weights=request["weights"])
             self._emit(os.fsencode(folder))
+        elif command == "tokenizer":
+            from .tokenizer import LibraryTokenizer
+
+            self._tokenizer = LibraryTokenizer(argument.decode("utf-8-sig"))
+        elif command == "encode":
+            self._emit(self._tokenizer.encode(argument, marked=request["marked"]))
+        elif command == "decode":
+            self._emit(self._tokenizer.decode(request["ids"]).encode())
         elif command == "transformers":
             from teson.hf.requests import answer
 

@@ -76,7 +76,8 @@ def train(
         lora: The rank of LoRA adapters, or the keys of [lora] as a dictionary.
         loss: Takes the module's output and the targets; returns a mean, or a sum and a count.
         data: Corpus files; a map-style Dataset, or a function that returns one; or a function of
-            (step, lane, microbatch) that returns a batch.
+            (step, lane, microbatch) that returns a batch. A `datasets.Dataset` of text or
+            conversations is a corpus.
         collate: Makes a batch from a list of a Dataset's samples.
         validation: Like `data`; a batch function takes an index. Default: 5% of a corpus or Dataset.
         steps, epochs: The length of the run; give one of them.
@@ -98,35 +99,44 @@ def train(
         TypeError, ValueError: The arguments are wrong, and nothing has started.
         RuntimeError: The run has failed.
     """
-    from teson import keywords, naming
+    from teson import keywords, naming, records
 
     naming.refuse_recursion()
     file, model = keywords.split_first_argument(config, model, init_from, settings)
     if steps is not None and epochs is not None:
         raise ValueError("give steps or epochs, not both")
-    given = {
-        **keywords.model_keys(model, loss, lora),
-        **keywords.data_keys(data, collate, validation),
-        "train.init_from": init_from,
-        "train.steps": steps,
-        "train.epochs": epochs,
-        "batch.sequence_length": sequence_length,
-        "optimizer.learning_rate": learning_rate,
-        "cluster.shards": shards,
-        "cluster.tensor_parallel": tensor_parallel,
-        "cluster.context_parallel": context_parallel,
-        "cluster.pipeline_parallel": pipeline_parallel,
-        "cluster.replicas": replicas,
-    }
-    keys = {"model.python": sys.executable, **keywords.merge(given, settings or {})}
-    if run_dir is not None:
-        keys["run.dir"] = str(run_dir)
     hosts = hosts.split(",") if isinstance(hosts, str) else hosts
-    if file is None:
-        keys = {**keywords.defaults_without_file(keys, nodes or len(hosts or ())), **keys}
-        keys.setdefault("batch.lanes", keywords.choose_lanes(keys, batch_size, start_anew))
-    if batch_size is not None:
-        keys.update(keywords.batch_keys(batch_size, _check(file, keys), keys))
+
+    def keys_with(data: object, validation: object) -> dict[str, Any]:
+        given = {
+            **keywords.model_keys(model, loss, lora),
+            **keywords.data_keys(data, collate, validation),
+            "train.init_from": init_from,
+            "train.steps": steps,
+            "train.epochs": epochs,
+            "batch.sequence_length": sequence_length,
+            "optimizer.learning_rate": learning_rate,
+            "cluster.shards": shards,
+            "cluster.tensor_parallel": tensor_parallel,
+            "cluster.context_parallel": context_parallel,
+            "cluster.pipeline_parallel": pipeline_parallel,
+            "cluster.replicas": replicas,
+        }
+        keys = {"model.python": sys.executable, **keywords.merge(given, settings or {})}
+        if run_dir is not None:
+            keys["run.dir"] = str(run_dir)
+        if file is None:
+            keys = {**keywords.defaults_without_file(keys, nodes or len(hosts or ())), **keys}
+            keys.setdefault("batch.lanes", keywords.choose_lanes(keys, batch_size, start_anew))
+        if batch_size is not None:
+            keys.update(keywords.batch_keys(batch_size, _check(file, keys), keys))
+        return keys
+
+    scratch = tempfile.TemporaryDirectory()
+    if collate is None:
+        found = records.Records(model, lambda *sets: _check(file, keys_with(*sets)), scratch.name if debug else None)
+        data, validation = found.as_corpora(data, validation)
+    keys = keys_with(data, validation)
     checked = _check(file, keys)
 
     flags = ["--start-anew"] * start_anew + keywords.profile_flags(profile, debug)
@@ -135,7 +145,7 @@ def train(
     environment = dict(os.environ)
     if any(thing is not None for thing in (model, loss, data, collate, validation)):
         environment["PYTHONPATH"] = naming.import_path()
-    with tempfile.NamedTemporaryFile(suffix=".toml") as empty:
+    with scratch, tempfile.NamedTemporaryFile(suffix=".toml") as empty:
         command = [str(PROGRAM), "train", file or empty.name, *_sets_of(keys), *flags]
         if debug:
             from teson.debug import debug_here

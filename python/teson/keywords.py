@@ -78,7 +78,7 @@ def model_keys(model: object, loss: object, lora: int | Mapping[str, Any] | None
 
 def data_keys(data: object, collate: object, validation: object) -> dict[str, Any]:
     keys: dict[str, Any] = {}
-    if _is_corpus(data):
+    if is_corpus(data):
         keys["data.corpus"] = _paths(data)
     elif _is_function_of(data, 3):
         keys["data.function"] = name_of(data, "data")
@@ -87,7 +87,7 @@ def data_keys(data: object, collate: object, validation: object) -> dict[str, An
     if collate is not None:
         _check_arguments(collate, "collate", 1, "a list of samples")
         keys["data.collate"] = name_of(collate, "collate")
-    if _is_corpus(validation):
+    if is_corpus(validation):
         if "data.function" in keys:
             raise TypeError("validation: beside a batch function, expected a function of (index)")
         keys["data.validation"] = _paths(validation)
@@ -166,7 +166,7 @@ def _batch_value(config: str, key: str) -> int:
     return int(re.findall(rf"^{key} = (\d+)", table, re.MULTILINE)[0])
 
 
-def _is_corpus(data: object) -> bool:
+def is_corpus(data: object) -> bool:
     entries = data if isinstance(data, (list, tuple)) and data else [data]
     return all(isinstance(entry, (str, os.PathLike)) for entry in entries)
 
@@ -175,7 +175,7 @@ def _paths(data: Any) -> list[str]:
     return [os.fspath(entry) for entry in (data if isinstance(data, (list, tuple)) else [data])]
 
 
-def _accepts(function: Any, arguments: int) -> bool:
+def accepts(function: Any, arguments: int) -> bool:
     try:
         inspect.signature(function).bind(*[None] * arguments)
     except TypeError:
@@ -186,11 +186,11 @@ def _accepts(function: Any, arguments: int) -> bool:
 
 
 def _is_function_of(thing: object, arguments: int) -> bool:
-    return not inspect.isclass(thing) and _accepts(thing, arguments) and not _accepts(thing, 0)
+    return not inspect.isclass(thing) and accepts(thing, arguments) and not accepts(thing, 0)
 
 
 def _check_arguments(function: object, argument: str, count: int, which: str) -> None:
-    if not isinstance(function, str) and not _accepts(function, count):
+    if not isinstance(function, str) and not accepts(function, count):
         found = getattr(function, "__qualname__", type(function).__name__)
         raise TypeError(f"{argument}: expected a callable that takes {which}; found {found}")
 

@@ -13,7 +13,7 @@ import sys
 import traceback
 
 from teson.models.library import open_library
-from teson.prepare.problems import InputError
+from teson.prepare.problems import InputError, abridged
 
 TEXT = ctypes.c_char_p
 
@@ -111,7 +111,7 @@ def words_of(error):
         return f"{type(error).__name__}: {error}"
     if isinstance(error, InputError):
         return str(error)
-    text = "".join(traceback.format_exception_only(type(error), error)).strip()
+    text = abridged("".join(traceback.format_exception_only(type(error), error)).strip())
     libraries = (os.sep + "site-packages" + os.sep, str(pathlib.Path(__file__).parent) + os.sep, os.path.dirname(os.__file__) + os.sep)
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not any(part in frame.filename for part in libraries)
               and not frame.filename.startswith("<")]

@@ -33,9 +33,10 @@ bool is_previous(const fs::path& path) {
   return name_of(path).rfind("previous-", 0) == 0;
 }
 
-/// The names that stay in the folder when a run starts anew.
+/// The names that stay in the folder when a run starts anew. python/teson/records.py writes the new
+/// run's corpus before it starts.
 bool stays(const RunPaths& paths, const fs::path& entry) {
-  return entry == paths.lock() || is_previous(entry);
+  return entry == paths.lock() || is_previous(entry) || name_of(entry) == "dataset_records";
 }
 
 Result<std::vector<fs::path>> entries_of(const fs::path& dir) {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -45,8 +46,16 @@ def signature(batch: Any) -> str:
         items = (f"{key}: {signature(batch[key])}" for key in sorted(batch, key=str))
         return "{" + ", ".join(items) + "}"
     if isinstance(batch, (tuple, list)):
-        return "(" + ", ".join(map(signature, batch)) + ")"
-    return repr(batch)
+        has_tensor = any(isinstance(part, torch.Tensor) for part in batch)
+        return _brief("(" + ", ".join(map(signature, batch)) + ")", 400 if has_tensor else 120)
+    return _brief(repr(batch), 120)
+
+
+def _brief(text: str, length_max: int) -> str:
+    """Signatures appear in messages, and a batch may hold raw text."""
+    if len(text) <= length_max:
+        return text
+    return f"{text[:40]}… #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
 
 def offsets_of(tensors: list[torch.Tensor]) -> list[int]:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from typing import Any, Protocol
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
+from teson.prepare.problems import InputError
+
 from . import Settings
+from .calling import Forward
 from .permutation import Permutation
 from .user_code import import_all, load
 
@@ -59,6 +64,12 @@ class DatasetBatches:
         self._dataset = _open_dataset(settings, "data.dataset")
         collate = settings["data.collate"]
         self._collate = load(collate) if collate else default_collate
+        # transformers' model reads no text, so only the user's own code might.
+        self._reads_text = bool(collate or settings["model.loss"]) or (
+            settings["model.module"] != "teson.hf:causal_lm"
+        )
+        if not self._reads_text:
+            _refuse_record(self._dataset[0])
         length = len(self._dataset)
         self.size = length
         self._split: Permutation | None = None
@@ -100,7 +111,22 @@ class DatasetBatches:
             indices = [self._split(index) for index in indices]
         fetch_many = getattr(dataset, "__getitems__", None)
         samples = fetch_many(indices) if fetch_many else [dataset[index] for index in indices]
-        return _plain(self._collate(samples))
+        columns = list(map(_text_columns, samples)) if isinstance(samples, list) else []
+        if not any(columns):
+            return _plain(self._collate(samples))
+        # Trainer drops such columns first, but a collator may read them.
+        rest = [{k: s[k] for k in s if k not in text} for s, text in zip(samples, columns)]
+        if not self._reads_text:
+            return _plain(self._collate(rest))
+        try:
+            return _plain(self._collate(samples))
+        except Exception:
+            with contextlib.suppress(Exception):
+                if all(rest):
+                    return _plain(self._collate(rest))
+            if self._collate is default_collate:
+                _refuse_record(samples[0])
+            raise
 
     def _check_size(self) -> None:
         if self.size == 0:
@@ -134,6 +160,48 @@ def check_dataset(dataset: object, what: str) -> None:
 
 def is_map_style(thing: object) -> bool:
     return hasattr(type(thing), "__len__") and hasattr(type(thing), "__getitem__")
+
+
+def is_record(sample: object) -> bool:
+    """Whether a sample holds text or messages, and no tokens."""
+    if not isinstance(sample, Mapping) or "input_ids" in sample or not _text_columns(sample):
+        return False
+    return not any(isinstance(value, torch.Tensor) and value.dim() for value in sample.values())
+
+
+def without_unread_text(batch: Mapping[str, Any], forward: Forward) -> Mapping[str, Any]:
+    """Leaves out the columns of text that `forward` cannot take, as Trainer does."""
+    unread = _text_columns(batch) - forward.names
+    rest = {key: batch[key] for key in batch if key not in unread}
+    if unread and not rest.keys() & (forward.names - {"labels"}):
+        raise InputError(_not_tokenized(unread))
+    return batch if forward.takes_any_keyword else rest
+
+
+def _refuse_record(sample: Any) -> None:
+    if is_record(sample):
+        raise InputError(_not_tokenized(_text_columns(sample)))
+
+
+def _not_tokenized(columns: set[str]) -> str:
+    return (
+        f"the data set has text or messages in {sorted(columns)[:8]}, but no tokens. Pass it to "
+        "teson.train as data=, which takes a datasets.Dataset or a list of records; or save it "
+        "(to_json) and name the file in data.corpus; or tokenize it, perhaps in data.collate"
+    )
+
+
+def _text_columns(sample: object) -> set[str]:
+    def is_text(value: object) -> bool:
+        if isinstance(value, Mapping):
+            return any(map(is_text, value.values()))
+        return (
+            any(map(is_text, value[:1]))
+            if isinstance(value, (list, tuple))
+            else isinstance(value, str)
+        )
+
+    return {key for key in sample if is_text(sample[key])} if isinstance(sample, Mapping) else set()
 
 
 def _open_dataset(settings: Settings, key: str) -> Any:

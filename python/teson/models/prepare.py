@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 
 import torch
 
-from teson.prepare.problems import InputError
+from teson.prepare.problems import InputError, abridged
 
 from . import Settings, verify
 from .batch_checks import sample
@@ -102,7 +102,7 @@ class _Exporter:
                 checked = self._check() if self._request.get("check") else ""
                 model = exported
             except Unsupported as problem:
-                model["reason"] = str(problem)
+                model["reason"] = abridged(str(problem))
         # A resumed run that has to keep the compiler is refused, and must find its files again.
         if model["route"] == "hooks" and self._settings["train.route"] != "compiler":
             with _replacing(path) as file:

@@ -10,6 +10,7 @@ import torch
 from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
 from . import Settings, calling
+from .batches import without_unread_text
 from .user_code import enter_train_mode, import_all, load, seed_all
 
 TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
@@ -147,6 +148,9 @@ class Task(torch.nn.Module):
 
     def _on_keywords(self, batch: Mapping[str, Any]) -> tuple[Any, Any]:
         labels = batch.get("labels")
+        if not self._forward.takes_any_keyword or self.module in self._models:
+            loss_reads_batch = self._loss is not None and labels is None
+            batch = batch if loss_reads_batch else without_unread_text(batch, self._forward)
         if self._loss is None:
             if self._is_causal_lm and labels is not None:
                 labels = batch.get("shift_labels", labels[..., 1:])

@@ -15,6 +15,11 @@ def brief(value: object) -> str:
     return reprlib.repr(value)
 
 
+def abridged(message: str) -> str:
+    """For the messages of other people's code, which may quote a whole batch."""
+    return message if len(message) <= 1000 else f"{message[:600]} … {message[-300:]}"
+
+
 @dataclass
 class Note:
     text: str

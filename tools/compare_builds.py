@@ -1,0 +1,241 @@
+#!/usr/bin/env python3
+"""Runs the same tiny jobs with two builds, and compares their results bit by bit.
+
+    tools/compare_builds.py OLD/build/release build/release
+    tools/compare_builds.py OLD/build/release build/release 'hooks-zero3-*' --resume
+
+A job is named MODEL-SHARDING-DTYPE-DEVICE-FEATURE. Without a pattern, a quick set runs that has
+every value of each of these. The exit status is 0 only if all jobs succeed and are equal.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fnmatch
+import hashlib
+import itertools
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+ROOT = Path(__file__).resolve().parents[1]
+TESTS = ROOT / "tests/end_to_end"
+sys.path.insert(0, str(TESTS))
+import conversations_test  # noqa: E402
+import harness  # noqa: E402
+import on_mesh  # noqa: E402
+from python_test import PYTHON  # noqa: E402
+
+ZOO = TESTS / "zoo.py"
+STEPS = 4  # of on_mesh.JOB
+COMMON = [
+    *(value for value in on_mesh.JOB if not value.startswith(("model.", "cluster."))),
+    "batch.microbatches=2",
+    "optimizer.decay_steps=2",  # so that a run of fewer steps is the beginning of this one
+    'cluster.buckets=["*.?"]',
+    "cluster.audit_cost=0",
+    f"model.python={PYTHON}",
+]
+MODELS = {
+    "llama": [value for value in on_mesh.JOB if value.startswith("model.")],
+    "cpp": ["model.module=./own_model"],
+    "compiled": [f"model.module={ZOO}:nanogpt", "train.route=compiler"],
+    "hooks": [f"model.module={ZOO}:nanogpt", "train.route=hooks"],
+    "routeless": [f"model.module={ZOO}:nanogpt"],
+    "transformers": ["train.init_from=./base", "data.vocabulary=0"],
+}
+SHARDINGS = {
+    "single": on_mesh.mesh(),
+    "ddp": on_mesh.mesh(replicas=2, share="update"),
+    "zero1": on_mesh.mesh(shards=2, share="update"),
+    "zero2": on_mesh.mesh(shards=2, share="gradients"),
+    "zero3": on_mesh.mesh(shards=2, share="weights"),
+}
+DTYPES = {dtype: [f"train.compute={dtype}"] for dtype in ("fp32", "bf16")}
+DEVICES = {"cpu": ["train.device=cpu"], "emulated": ["train.device=cuda"]}
+SPLITS = ("tensor", "pipeline", "context")
+FEATURES = {
+    "plain": [],
+    "muon": ["optimizer.method=muon"],
+    "lora": ["lora.rank=4"],
+    **{split: [f"cluster.{split}_parallel=2"] for split in SPLITS},
+    "packed": ["data.corpus=chat.jsonl", "data.text_field=messages", "batch.sequence_length=128"],
+    "eager": ["train.engine=eager"],
+    "function": [f"data.function={ZOO}:pair", "batch.sequences=2"],
+    "validation": ["train.evaluate_batches=2"],
+}
+AXES: list[dict[str, Any]] = [MODELS, SHARDINGS, DTYPES, DEVICES, FEATURES]
+QUICK = """
+    llama-ddp-fp32-cpu-muon  llama-zero2-bf16-emulated-tensor  llama-single-fp32-cpu-pipeline
+    llama-single-bf16-cpu-context  llama-zero3-fp32-cpu-packed  llama-zero1-bf16-cpu-eager
+    cpp-zero3-fp32-cpu-plain  compiled-zero3-bf16-cpu-function  hooks-zero3-bf16-emulated-plain
+    routeless-single-fp32-cpu-validation  transformers-single-fp32-cpu-lora
+""".split()
+SAVE_BASE = """import exports, pathlib, sys
+exports.save_tiny(pathlib.Path(sys.argv[1]), "granite", intermediate_size=64)"""
+
+
+class Job(NamedTuple):
+    model: str
+    sharding: str
+    dtype: str
+    device: str
+    feature: str
+
+    def is_supported(self) -> bool:
+        """See the README's table of features."""
+        if self.feature == "muon":
+            return self.sharding in ("single", "ddp")
+        if self.feature == "eager":
+            return self.model in ("llama", "cpp") and self.sharding not in ("zero2", "zero3")
+        if self.feature in SPLITS:
+            return self.model in ("llama", "compiled", "transformers")
+        if self.feature == "function":  # a causal language model takes no pairs
+            return self.model in ("compiled", "hooks", "routeless")
+        without = {"lora": ("llama", "cpp"), "packed": ("cpp",)}
+        return self.model not in without.get(self.feature, ())
+
+    def sets(self) -> list[str]:
+        sets = COMMON + [each for axis, value in zip(AXES, self) for each in axis[value]]
+        if self.feature in (*SPLITS, "lora", "packed"):  # nanoGPT cannot be split or packed
+            return [each.replace(":nanogpt", ":llama") for each in sets]
+        return sets
+
+
+JOBS = {
+    "-".join(job): job for job in map(Job._make, itertools.product(*AXES)) if job.is_supported()
+}
+
+
+def digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def results_of(run: Any) -> dict[str, Any]:
+    """JSON keeps every bit of a number. The execution class is recorded as a part of plan_hash."""
+    summary, metrics = run.summary(), run.lines("metrics.jsonl")
+    assert (summary["status"], summary["failures_total"]) == ("completed", 0), run.text()
+    assert summary["weights_sha256"] and len(metrics) == STEPS, run.text()
+    checkpoint = max(run.folder.glob("checkpoints/inc-*"))
+    manifest = json.loads((checkpoint / "manifest.json").read_text())["checkpoint"]
+    found = {key: summary[key] for key in ("weights_sha256", "val_loss")}
+    for key in ("loss", "gradient_norm", "learning_rate"):
+        found[key] = [line[key] for line in metrics]
+    found["ledger"] = [
+        [line["step"], lane["lane"], lane["samples"], lane["sample_hash"]]
+        for line in run.lines("ledger.jsonl")
+        for lane in line["lanes"]
+    ]
+    found |= {key: manifest["meta"][key] for key in ("parameters", "plan_hash")}
+    for section in manifest["sections"]:
+        files = [(checkpoint / file["name"]).read_bytes() for file in section["files"]]
+        layout = [section.get("pieces"), section.get("blocked")]
+        found[f"checkpoint.{section['name']}"] = digest(b"".join([*files, repr(layout).encode()]))
+    return found
+
+
+def train(job: Job, cache: Path, *sessions: tuple[Path, list[str]]) -> dict[str, Any]:
+    """Each session is a build and its own settings. A job that fails leaves its folder."""
+    case = harness.Case(Path(tempfile.mkdtemp(prefix="teson-compare-")))
+    conversations_test.write_conversations(case.folder)
+    (case.folder / "base").symlink_to(cache / "base")
+    try:
+        for build, sets in sessions:
+            # A run resumes only with the same model.module.
+            (case.folder / "own_model").unlink(missing_ok=True)
+            (case.folder / "own_model").symlink_to(build / "bin/example_own_model")
+            env = {"TESON_TEST_DEVICE_COUNT": "64"}
+            if job.device == "emulated":
+                env["TESON_DEVICE_PLUGIN"] = str(build / "bin/libteson_test_device.so")
+            sets = [*job.sets(), "cluster.heartbeat_ms=1000", *sets]
+            run = case.train(sets=sets, env=env, program=build / "bin/teson", seconds=600)
+        found = results_of(run)
+    except (AssertionError, OSError) as error:
+        raise RuntimeError(f"with {build}, in {case.folder}: {error}") from None
+    finally:
+        case.end()
+    shutil.rmtree(case.folder)
+    return found
+
+
+def cached(job: Job, cache: Path, build: Path, sets: list[str]) -> dict[str, Any]:
+    """Trains again once the job, the build, its Python sources or their libraries have changed."""
+    programs = ("teson", "teson-worker", "example_own_model", "libteson_test_device.*")
+    patterns = [f"bin/{name}" for name in programs]
+    patterns += ["python/teson/*.so", "python/teson/*.py", "python/teson/*/*.py"]
+    files = [path for pattern in patterns for path in build.glob(pattern)]
+    files += [Path(__file__), ZOO, Path(conversations_test.__file__), harness.TINY]
+    files += PYTHON.parents[1].glob("lib/*/site-packages/*.dist-info")
+    stamps = [(str(path), path.stat().st_mtime_ns) for path in sorted(files)]
+    path = cache / f"{digest(repr([job.sets(), sets, stamps]).encode())}.json"
+    if not path.exists():
+        path.write_text(json.dumps(train(job, cache, (build, sets))))
+    found: dict[str, Any] = json.loads(path.read_text())
+    return found
+
+
+def compare(job: Job, options: argparse.Namespace) -> list[str]:
+    """Returns a line for each result that differs."""
+    cache = options.cache
+    if job.model == "transformers" and not (cache / "base/model.safetensors").exists():
+        command = [PYTHON, "-c", SAVE_BASE, cache / "base"]
+        subprocess.run(command, cwd=ROOT / "tests/fine_tuning", check=True, capture_output=True)
+    old = cached(job, cache, options.old, [])
+    if options.resume:
+        half = [f"train.steps={STEPS // 2}"]
+        new = train(job, cache, (options.old, half), (options.new, options.set))
+    else:
+        new = cached(job, cache, options.new, options.set)
+    return [
+        f"{key}: {old.get(key)!s:.100} | {new.get(key)!s:.100}"
+        for key in {**old, **new}
+        if key not in options.ignore and repr(old.get(key)) != repr(new.get(key))
+    ]
+
+
+def main() -> int:
+    def absolute(text: str) -> Path:
+        return Path(text).resolve()
+
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("old", type=absolute, help="a build folder")
+    add("new", type=absolute, help="another one")
+    add("patterns", nargs="*", help="shell patterns that select among all jobs")
+    add("--all", action="store_true", help=f"run all {len(JOBS)} jobs")
+    add("--list", action="store_true", help="only print the names of the jobs")
+    add("--resume", action="store_true", help="the new build finishes runs that the old one began")
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="for the new build only")
+    add("--ignore", action="append", default=[], metavar="RESULT", help="such as plan_hash")
+    add("--cache", type=absolute, default=ROOT / "build/compare_builds", help="keeps the results")
+    options = parser.parse_intermixed_args()
+    names = list(JOBS) if options.all else [] if options.patterns else QUICK
+    for pattern in options.patterns:
+        names += fnmatch.filter(JOBS, pattern) or parser.error(f"no job matches {pattern}")
+    options.cache.mkdir(parents=True, exist_ok=True)
+    outcomes = []
+    for name in dict.fromkeys(names):
+        if options.list:
+            print(name)
+            continue
+        try:
+            lines = compare(JOBS[name], options)
+            outcomes.append("DIFFERENT" if lines else "equal")
+        except (RuntimeError, subprocess.CalledProcessError) as error:
+            first, *rest = str(error).splitlines()
+            lines = [first, *rest[-3:]]
+            outcomes.append("FAILED")
+        print(f"{name}: {outcomes[-1]}", *lines, sep="\n    ", flush=True)
+    if outcomes:
+        print(f"{outcomes.count('equal')} of {len(outcomes)} jobs are equal")
+    return int(any(outcome != "equal" for outcome in outcomes))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -17,6 +17,7 @@
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/choose_device.h"
 #include "teson/cluster/fit_hardware.h"
+#include "teson/cluster/preflight.h"
 #include "teson/cluster/prepare_corpus.h"
 #include "teson/cluster/pretrained.h"
 #include "teson/cluster/programs.h"
@@ -80,6 +81,8 @@ Result<void> fill_debug_folder(job::Config config, const fs::path& folder,
             find_pretrained(config, Needs::weights, /*start_anew=*/true, stop));
   if (config.train.route) config.train.route = job::Route::hooks;
   config.train.recompute.reset();
+  if (const auto unused = unused_keys_warning(config.optimizer); !unused.empty())
+    console::tell_message(unused);
   if (!config.train.version) config.train.version = newest_version;
   TESON_TRY_VOID(choose_device(config, /*over_hosts=*/false));
   config.train.compute =

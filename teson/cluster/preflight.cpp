@@ -6,6 +6,7 @@
 #include <limits>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include "teson/base/pages.h"
 #include "teson/checkpoint/checkpoint.h"
@@ -88,15 +89,21 @@ std::string bubble_warning(const job::Config& config) {
       microbatches, stages, 100.0 * (stages - 1) / (stages - 1 + microbatches), 4 * stages);
 }
 
+bool has_own_decay(const job::OptimizerSection& optimizer) {
+  return optimizer.schedule == job::ScheduleKind::linear ||
+         optimizer.schedule == job::ScheduleKind::constant;
+}
+
 std::string schedule_warning(const job::Config& config) {
   const job::OptimizerSection& optimizer = config.optimizer;
   if (optimizer.cooldown_steps > config.train.steps)
     return "optimizer.cooldown_steps is longer than the run, so the learning rate starts low";
-  if (optimizer.warmup_steps + optimizer.decay_steps <= config.train.steps) return "";
+  const std::int64_t decay_steps = has_own_decay(optimizer) ? 0 : optimizer.decay_steps;
+  if (optimizer.warmup_steps + decay_steps <= config.train.steps) return "";
   return fmt::format(
       "the learning rate schedule ({} warm-up and {} decay steps) is longer than the run ({} "
       "steps)",
-      optimizer.warmup_steps, optimizer.decay_steps, config.train.steps);
+      optimizer.warmup_steps, decay_steps, config.train.steps);
 }
 
 // Whether a dry run is not worth its time: the job fits even if a pass takes thrice its estimate.
@@ -159,9 +166,24 @@ Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model
   return {};
 }
 
+std::string unused_keys_warning(const job::OptimizerSection& optimizer) {
+  if (!has_own_decay(optimizer)) return "";
+  const bool is_linear = optimizer.schedule == job::ScheduleKind::linear;
+  std::vector<std::string> keys;
+  if (optimizer.decay_steps != 0) keys.emplace_back("optimizer.decay_steps");
+  if (optimizer.min_ratio != (is_linear ? 0 : 1)) keys.emplace_back("optimizer.min_ratio");
+  if (keys.empty()) return "";
+  return fmt::format(
+      "{} {} no effect with the {} schedule, which {}; \"wsd\" is a linear decay of any length and "
+      "depth",
+      fmt::join(keys, " and "), keys.size() == 1 ? "has" : "have", to_string(optimizer.schedule),
+      is_linear ? "reaches 0 at the end of the run" : "stays at the peak");
+}
+
 std::vector<std::string> preflight_warnings(const job::Config& config) {
   std::vector<std::string> warnings = {room_warning(config), idle_warning(config),
-                                       bubble_warning(config), schedule_warning(config)};
+                                       bubble_warning(config), schedule_warning(config),
+                                       unused_keys_warning(config.optimizer)};
   std::erase(warnings, "");
   return warnings;
 }

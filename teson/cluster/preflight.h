@@ -12,6 +12,8 @@ namespace teson::cluster {
 /// What a run should be told of before it begins, though it can begin: a sentence each, with what
 /// to do. The folder of checkpoints exists.
 std::vector<std::string> preflight_warnings(const job::Config& config);
+/// One of them: the keys that are set, but that optimizer.schedule does not use. May be empty.
+std::string unused_keys_warning(const job::OptimizerSection& optimizer);
 
 /// Chooses train.recompute, unless it is given, so that a worker needs no more memory by its plan
 /// (teson/plan) than train.memory_budget; or, without one, so that all workers fit into this

@@ -412,7 +412,9 @@ std::vector<ConfigKey> optimizer_keys() {
       key("optimizer.clip_norm", identity, real(0, 1e9), FIELD(optimizer.clip_norm),
           "Gradient clipping by global norm; 0 disables."),
       key("optimizer.schedule", identity, any, FIELD(optimizer.schedule),
-          "Learning rate schedule: cosine, or wsd (warmup, stable, linear decay)."),
+          "Learning rate schedule: cosine, wsd (warmup, stable, linear decay), or transformers' "
+          "linear (to 0) and constant. Those two start a warmup at rate 0, and use neither "
+          "decay_steps nor min_ratio."),
       key("optimizer.warmup_steps", identity, whole(0, steps_max), FIELD(optimizer.warmup_steps),
           "Linear warmup steps."),
       key("optimizer.decay_steps", identity, whole(0, steps_max), FIELD(optimizer.decay_steps),
@@ -422,7 +424,7 @@ std::vector<ConfigKey> optimizer_keys() {
           FIELD(optimizer.cooldown_steps),
           "Over this many last steps, the schedule's rate is scaled linearly towards 0."),
       key("optimizer.min_ratio", identity, real(0, 1), FIELD(optimizer.min_ratio),
-          "Final learning rate as a fraction of the peak."),
+          "Final learning rate of cosine and wsd, as a fraction of the peak."),
   };
 }
 

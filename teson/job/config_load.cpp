@@ -257,6 +257,11 @@ class Reader {
     };
     if (is_given("checkpoint.every") && !is_given("checkpoint.interval"))
       config_.checkpoint.interval = "off";
+    // These two end at a rate of their own, so another min_ratio is one that the user has asked for.
+    if (OptimizerSection& optimizer = config_.optimizer; !is_given("optimizer.min_ratio")) {
+      if (optimizer.schedule == ScheduleKind::linear) optimizer.min_ratio = 0;
+      if (optimizer.schedule == ScheduleKind::constant) optimizer.min_ratio = 1;
+    }
     where_.clear();
     for (const ConfigProblem& broken : check_rules(config_)) {
       const std::string& blamed = blame(broken.keys);

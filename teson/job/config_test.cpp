@@ -372,6 +372,9 @@ TEST(Config, a_run_may_be_extended) {
   EXPECT_FALSE(moves({"optimizer.decay_steps=50"}));
   EXPECT_FALSE(moves({"optimizer.schedule=wsd"}));
   EXPECT_TRUE(moves({"optimizer.schedule=wsd", "optimizer.decay_steps=50"}));
+  EXPECT_TRUE(moves({"optimizer.schedule=linear"}));
+  EXPECT_FALSE(moves({"optimizer.schedule=constant", "optimizer.decay_steps=50"}));
+  EXPECT_TRUE(moves({"optimizer.schedule=constant", "optimizer.cooldown_steps=5"}));
 }
 
 TEST(Config, the_plan_hash_follows_what_workers_must_agree_on) {

@@ -172,8 +172,10 @@ std::vector<ConfigDifference> config_difference(const Config& a, const Config& b
 }
 
 bool steps_move_the_rate(const Config& config) {
-  const bool cosine = config.optimizer.schedule == ScheduleKind::cosine;
-  return cosine == (config.optimizer.decay_steps == 0) || config.optimizer.cooldown_steps > 0;
+  const OptimizerSection& optimizer = config.optimizer;
+  if (optimizer.cooldown_steps > 0 || optimizer.schedule == ScheduleKind::linear) return true;
+  if (optimizer.schedule == ScheduleKind::constant) return false;
+  return (optimizer.schedule == ScheduleKind::cosine) == (optimizer.decay_steps == 0);
 }
 
 std::uint64_t plan_hash(const Config& config) {

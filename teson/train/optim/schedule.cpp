@@ -7,9 +7,23 @@
 namespace teson::train {
 namespace {
 
+// The lambdas of transformers' get_linear_schedule_with_warmup and
+// get_constant_schedule_with_warmup, in their order of operations.
+double factor_of_transformers(const job::OptimizerSection& optimizer, std::int64_t step,
+                              std::int64_t steps) {
+  const std::int64_t warmup = optimizer.warmup_steps;
+  if (step < warmup) return static_cast<double>(step) / static_cast<double>(warmup);
+  if (optimizer.schedule == job::ScheduleKind::constant) return 1;
+  return step < steps ? static_cast<double>(steps - step) / static_cast<double>(steps - warmup) : 0;
+}
+
 double scheduled_rate(const job::OptimizerSection& optimizer, std::int64_t step,
                       std::int64_t steps) {
   const double peak = optimizer.learning_rate;
+  if (optimizer.schedule == job::ScheduleKind::linear ||
+      optimizer.schedule == job::ScheduleKind::constant)
+    return peak * factor_of_transformers(optimizer, step, steps);
+
   const double ratio = optimizer.min_ratio;
   const std::int64_t warmup = optimizer.warmup_steps;
   if (step < warmup) return peak * static_cast<double>(step + 1) / static_cast<double>(warmup);

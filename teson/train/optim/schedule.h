@@ -14,8 +14,11 @@ namespace teson::train {
 ///              the last one if decay_steps is 0.
 ///   wsd:       p until the last D = decay_steps steps; their i-th (1 … D) has
 ///              p · (1 - (1 - r) · i / D).
+/// Later steps than the last keep the last one's rate. The other two are those of transformers:
+///   step < W:  p · step / W, so step 0 has the rate 0.
+///   linear:    p · max(0, steps - step) / (steps - W).
+///   constant:  p.
 /// The i-th (1 … C) of the last C = cooldown_steps steps has that rate times 1 - i / (C + 1).
-/// Later steps than the last keep the last one's rate.
 double learning_rate(const job::OptimizerSection& optimizer, std::int64_t step, std::int64_t steps);
 
 }  // namespace teson::train

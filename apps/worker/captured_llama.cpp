@@ -11,7 +11,7 @@ namespace teson::apps {
 
 Result<engine::CapturedModel> capture_llama(const job::Config& config, graph::Target target,
                                             bool training) {
-  TESON_TRY(const auto shape, job::model_shape(config));
+  TESON_TRY(const auto shape, job::model_shape(with_training_context(config)));
   TESON_TRY(const auto model,
             model::LanguageModel::create(
                 shape, {.has_values = false, .for_gpu = target == graph::Target::gpu}));

@@ -31,8 +31,11 @@
 namespace teson::apps {
 namespace {
 
-Result<std::unique_ptr<model::LanguageModel>> load_model(const weights::ModelSource& source) {
-  TESON_TRY(auto model, model::LanguageModel::create(*source.shape(), {.has_values = false}));
+Result<std::unique_ptr<model::LanguageModel>> load_model(const weights::ModelSource& source,
+                                                         std::int64_t positions) {
+  job::ModelShape shape = *source.shape();
+  shape.context_length = std::min(shape.context_length, positions);  // for the RoPE tables
+  TESON_TRY(auto model, model::LanguageModel::create(shape, {.has_values = false}));
   weights::ParametersByName stored(source);
   for (const model::NamedParameter& parameter : model->parameters()) {
     const auto count = static_cast<std::size_t>(parameter.tensor.numel());
@@ -56,7 +59,7 @@ Result<void> continue_prompt(const weights::ModelSource& source,
                                     {"seed", options.seed}};
     return weights::generate_in_python(source, request, on_token);
   }
-  TESON_TRY(const auto model, load_model(source));
+  TESON_TRY(const auto model, load_model(source, std::ssize(prompt) + options.tokens_max));
   if (std::ssize(prompt) > model->shape().context_length) {
     fmt::print(stderr,
                "teson: the prompt has {} tokens, and the model sees at most {} at once: only the "

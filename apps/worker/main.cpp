@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "apps/worker/admission.h"
+#include "apps/worker/captured_llama.h"
 #include "apps/worker/check_exported.h"
 #include "apps/worker/device_checks.h"
 #include "apps/worker/devices.h"
@@ -46,7 +47,7 @@ void follow_parent(int, char**, char** environment) {
 teson::Result<std::unique_ptr<teson::train::Engine>> make_engine(const teson::job::Config& config,
                                                                  std::size_t vocabulary) {
   if (teson::job::is_python_model(config)) return teson::engine::exported_engine(config);
-  return teson::engine::llama_engine(config, vocabulary);
+  return teson::engine::llama_engine(teson::apps::with_training_context(config), vocabulary);
 }
 
 }  // namespace

@@ -137,7 +137,7 @@ Model with_buckets(Model model, const job::ClusterSection& cluster) {
 
 Model describe_llama(const job::Config& config, const job::ModelShape& shape) {
   Model model{.operations = operations_per_token(config, shape),
-              .constant_bytes = 2 * master_bytes * shape.context_length * shape.head_size(),
+              .constant_bytes = 2 * master_bytes * config.batch.sequence_length * shape.head_size(),
               .vocabulary = shape.vocabulary,
               .dimension = shape.dimension,
               .tied_head = shape.tied_head,

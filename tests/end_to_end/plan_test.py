@@ -3,6 +3,7 @@
 
 import json
 import re
+import resource
 import subprocess
 
 from harness import APART, TESON, TINY, main, wait_until
@@ -34,7 +35,7 @@ def the_planned_state_is_what_the_workers_save_to_the_byte(case):
     shape = ["model.hidden=128", "model.layers=2", "model.heads=4", "model.kv_heads=2", "model.feed_forward=256", "model.tied_head=true"]
     # The embedding, two blocks of attention, SwiGLU and two norms, and the final norm.
     parameters = 512 * 128 + 2 * (2 * 128 * (128 + 64) + 3 * 128 * 256 + 2 * 128) + 128
-    rotary_bytes = 2 * 4 * 128 * 32  # cosines and sines in fp32, for 128 positions and a head size of 32
+    rotary_bytes = 2 * 4 * 64 * 32  # cosines and sines in fp32, for a sequence of 64 and a head size of 32
     for way, sharding in WAYS.items():
         sets, shards = STEPS + shape + sharding, 2 if sharding else 1
         planned = plan(sets)
@@ -111,6 +112,20 @@ def a_budget_is_kept_by_computing_more(case):
     assert run.summary()["weights_sha256"] == plain.summary()["weights_sha256"]
 
 
+def a_long_context_costs_nothing_beyond_a_sequence(case):
+    """Its RoPE tables would take 2 GB."""
+    short = [*STEPS, "model.head_size=256", "model.context=128"]
+    long = [*short, "model.context=1000000"]
+    assert plan(long)["peak_bytes_per_rank"] == plan(short)["peak_bytes_per_rank"]
+    runs = [case.train(name, sets=sets) for name, sets in (("short", short), ("long", long))]
+    assert runs[0].summary()["weights_sha256"] == runs[1].summary()["weights_sha256"]
+    assert runs[1].summary()["memory_peaks"][0] < 1e9
+    texts = [subprocess.check_output([TESON, "generate", run.folder, "--prompt", "The", "--tokens", "100"]) for run in runs]
+    assert texts[0] == texts[1] and len(texts[0]) > 100, texts
+    assert 1024 * resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss < 1e9
+
+
 if __name__ == "__main__":
     main(the_planned_state_is_what_the_workers_save_to_the_byte, activations_are_those_that_the_compiler_plans, workers_send_as_much_as_was_planned,
-         a_budget_is_kept_by_computing_more, a_run_that_needs_more_than_its_budget_is_refused_with_who_needs_what)
+         a_budget_is_kept_by_computing_more, a_run_that_needs_more_than_its_budget_is_refused_with_who_needs_what,
+         a_long_context_costs_nothing_beyond_a_sequence)

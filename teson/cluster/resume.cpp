@@ -78,6 +78,8 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
   }
   for (const auto& skipped : newest->skipped)
     pass_over(config, journal, skipped.path, skipped.reason);
+  if (newest->checkpoint)
+    journal.begins_after(static_cast<std::int64_t>(newest->checkpoint->meta().step));
   if (!newest->checkpoint && journal.committed_before() > 0) {
     journal.warning(fmt::format(
         "the run had committed step {}, but '{}' holds no checkpoint: it begins again at step 1",

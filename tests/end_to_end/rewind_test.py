@@ -143,6 +143,15 @@ def a_checkpoint_of_the_live_state_resumes_with_the_same_bits(case):
     case.assert_same_bits(again, [])
 
 
+def a_failure_in_the_first_step_is_after_the_checkpoints_step(case):
+    train(case, 5, "checkpoint.every=3")
+    for rewind, step in ((3, 3), (None, 5)):
+        run = train(case, step + 2, rewind=rewind, inject=[f"kill:replica=0,step={step + 1}"])
+        assert [failure["step"] for failure in run.summary()["failures"]] == [step], run.text()
+        assert events(run, "failure")[-1]["step"] == step
+        assert f"failed after step {step}:" in run.text(), run.text()
+
+
 if __name__ == "__main__":
     main(
         a_run_continues_with_another_rate_at_the_right_batch,
@@ -150,6 +159,7 @@ if __name__ == "__main__":
         the_same_command_only_resumes_and_another_goes_back_again,
         a_rewind_that_broke_off_is_completed,
         a_refused_rewind_changes_nothing,
+        a_failure_in_the_first_step_is_after_the_checkpoints_step,
         timed_checkpoints_outlive_the_loss_of_every_process,
         a_checkpoint_of_the_live_state_resumes_with_the_same_bits,
     )

@@ -39,6 +39,8 @@ class RunJournal {
 
   /// "new", "resumed" (from a checkpoint) or "repeated" (from nothing, in the folder of before).
   void started(const std::string& how);
+  /// The session's workers are about to load the checkpoint of this step.
+  void begins_after(std::int64_t step) { failures_.committed(step, /*epoch=*/0, began_); }
   /// The workers have built a model of so many parameters; people hear it once.
   void model_built(std::int64_t parameters, std::string_view device = {});
   /// The history goes on from this checkpoint.

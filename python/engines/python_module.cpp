@@ -5,6 +5,7 @@
 #include "python/engines/make_engine.h"
 #include "teson/data/batch.h"
 #include "teson/profile/scope.h"
+#include "teson/train/step/batch_size.h"
 
 namespace teson::python {
 namespace {
@@ -126,6 +127,10 @@ TESON_EXPORT void teson_set_loading(bool is_loading) {
   static Scope loading;
   loading =
       is_loading ? Scope(Label{.name = "data loading", .style = Label::Style::opaque}) : Scope();
+}
+
+TESON_EXPORT void teson_set_batch_size(int samples) {
+  teson::train::function_batch_size = samples;
 }
 
 // These return 1 for success. See train::PassBuckets and TesonBuckets.

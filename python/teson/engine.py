@@ -130,6 +130,8 @@ class Engine:
             batch = self.batch_of(call)
         finally:
             self.library.teson_set_loading(False)
+        if self.settings["data.function"]:
+            self.library.teson_set_batch_size(self.task.batch_size(batch))
         if self.device != CPU:
             batch = tree_map(lambda part: part.to(self.device) if hasattr(part, "to") else part, batch)
         with torch.no_grad():

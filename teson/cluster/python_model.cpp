@@ -163,7 +163,7 @@ Result<void> take_route(job::Config& config, const nlohmann::json& found) {
   }
   if (model.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;
   const double flops = (model.forward_flops + model.backward_flops) /
-                       (static_cast<double>(config.batch.sequences) * config.batch.sequence_length);
+                       (found.at("batch_size").get<double>() * config.batch.sequence_length);
   if (flops > 0 && !config.train.flops_per_token) config.train.flops_per_token = flops;
   console::tell("route:  compiler, because torch.export captures the whole forward pass\n");
   if (const auto checked = found.value("checked", ""); !checked.empty())

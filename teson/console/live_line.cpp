@@ -55,7 +55,8 @@ std::string format_progress(const Progress& progress, std::size_t columns) {
                                                       : "loss not finite"});
   }
   if (progress.tokens_per_s != 0)
-    parts.push_back({5, fmt::format("{} tok/s", format_count(progress.tokens_per_s))});
+    parts.push_back({5, fmt::format("{} {}/s", format_count(progress.tokens_per_s),
+                                    progress.counts_samples ? "samples" : "tok")});
   // On a narrow terminal these give way to news, but not to "failures 0".
   if (progress.tflops > 0)
     parts.push_back(

@@ -17,8 +17,9 @@ struct Progress {
   int replicas_alive = 0, replicas = 0;
   int failures = 0;
   std::optional<double> seconds_left;
-  std::string note;            ///< "replica 1 is coming back"; may be empty
-  double tflops = 0, mfu = 0;  ///< per worker, and as a fraction; 0: not shown
+  std::string note;             ///< "replica 1 is coming back"; may be empty
+  double tflops = 0, mfu = 0;   ///< per worker, and as a fraction; 0: not shown
+  bool counts_samples = false;  ///< each "token" is a sample
 };
 
 /// One line of at most `columns`: "step 120/400  loss 5.8312  21.4k tok/s  replicas 2/3  failures 1

@@ -196,10 +196,12 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
   const std::string val_loss =
       shown(summary.val_loss, 4) +
       (summary.val_loss_step ? fmt::format(" after step {}", *summary.val_loss_step) : "");
+  const bool counts_samples = summary.tokens > 0 && summary.tokens == summary.samples_used;
   std::vector<Row> rows = {
       {"status",
-       console::printable(summary.reason.empty() ? summary.status
-                                                 : summary.status + ": " + summary.reason)},
+       console::printable(summary.reason.empty()
+                              ? summary.status
+                              : summary.status + ": " + console::in_callers_terms(summary.reason))},
       {"the whole run", ""},
       {"  steps", fmt::format("{} of {}{}", summary.steps, summary.steps_planned,
                               summary.steps_skipped > 0
@@ -207,7 +209,7 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
                                   : "")},
       {"  samples",
        fmt::format("{} used of {} planned", summary.samples_used, summary.samples_planned)},
-      {"  tokens", count(summary.tokens)},
+      {"  tokens", counts_samples ? "–" : count(summary.tokens)},
       {"  loss",
        fmt::format("{} to {}", shown(summary.loss_first, 4), shown(summary.loss_last, 4))},
       {"  validation loss", val_loss},
@@ -218,7 +220,8 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
       {"this session", ""},
       {"  time",
        fmt::format("{} ({:.1f} s)", console::format_seconds(summary.seconds), summary.seconds)},
-      {"  tokens a second", console::format_count(summary.tokens_per_s)},
+      {counts_samples ? "  samples a second" : "  tokens a second",
+       console::format_count(summary.tokens_per_s)},
       {"  replicas", fmt::format("{}", summary.replicas)},
       {"  workers", workers_text(summary)},
       {"  steps lost", fmt::format("{}", summary.steps_lost)},

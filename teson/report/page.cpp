@@ -211,6 +211,7 @@ Json run_json(const Run& run, std::size_t points) {
     json["steps"] = run.steps.back().step;
     json["tokens"] = run.steps.back().tokens;
   }
+  json["counts_samples"] = run.config.batch.sequence_length == 1;
   json["loss"] = curve_of(run, points, &job::StepRecord::loss);
   json["rate"] = curve_of(run, points, &job::StepRecord::learning_rate);
   json["norm"] = curve_of(run, points, &job::StepRecord::gradient_norm);

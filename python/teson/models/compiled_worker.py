@@ -9,6 +9,7 @@ import ctypes
 import faulthandler
 import json
 import os
+import pathlib
 import signal
 import sys
 import traceback
@@ -31,6 +32,9 @@ class _Callbacks(ctypes.Structure):
 class _Packer:
     """It imports torch only once the process belongs to its parent, since that takes seconds."""
 
+    def __init__(self, library: ctypes.CDLL) -> None:
+        self._library = library
+
     def open(self, settings: bytes) -> None:
         from .batch_checks import RepeatedBatch
         from .batches import open_batches
@@ -40,6 +44,9 @@ class _Packer:
         seed_all(parsed["train.seed"] % 2**32)
         self._batches = open_batches(parsed)
         self._checked = RepeatedBatch(self._batches)
+        if parsed["data.function"]:  # all of its batches have one shape
+            model = json.loads(pathlib.Path(parsed["model_dir"], "model.json").read_bytes())
+            self._library.teson_set_batch_size(model["batch_size"])
         self._allows_hooks = all(
             parsed[f"cluster.{kind}_parallel"] == 1 for kind in ("tensor", "context", "pipeline")
         )
@@ -88,7 +95,7 @@ def main() -> None:
         return call
 
     faulthandler.register(signal.SIGQUIT, all_threads=False)
-    packer = _Packer()
+    packer = _Packer(library)
     callbacks = _Callbacks(_OPEN(reporting(packer.open)), _PACK(reporting(packer.pack)))
     status = library.teson_run_compiled_rank(ctypes.byref(callbacks))
     sys.stdout.flush()

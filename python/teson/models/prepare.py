@@ -116,6 +116,7 @@ class _Exporter:
             "reason": model["reason"],
             "checked": checked,
             "packed": self._packed,
+            "batch_size": model.get("batch_size") or 1,
             "dataset_size": batches and batches.size,
             "validation_batches": batches and batches.validation_batches,
         }
@@ -212,6 +213,7 @@ class _Exporter:
         forward, backward = count_flops(calls)
         return calls, {
             "packed": self._packed,
+            "batch_size": self._task.batch_size(batch),
             "recomputes": traced.recomputes,
             "forward_flops": forward,
             "backward_flops": backward,

@@ -58,6 +58,7 @@ class Task(torch.nn.Module):
         self._from_corpus = has_corpus(settings)
         self._from_function = bool(settings["data.function"])
         self._must_mask_documents = settings["data.document_masking"] is True
+        self._sequences: int = settings["batch.sequences"]
         self._default_count = settings["batch.sequences"] * settings["batch.sequence_length"]
         # In a closure, since a loss that is a Module would become a part of this one.
         loss = load(settings["model.loss"]) if settings["model.loss"] else None
@@ -88,7 +89,7 @@ class Task(torch.nn.Module):
             loss, targets = self._on_tokens(batch)
         elif isinstance(batch, Mapping):
             loss, targets = self._on_keywords(batch)
-        elif isinstance(batch, torch.Tensor) and not (self._from_function and len(batch) == 2):
+        elif isinstance(batch, torch.Tensor) and not self.is_pair(batch):
             loss, targets = self._on_arguments((batch,))
         else:
             loss, targets = self._on_arguments(tuple(batch))
@@ -101,6 +102,23 @@ class Task(torch.nn.Module):
             loss = loss["loss"]
         source = "model.loss" if self._loss else "without model.loss, the module"
         return sum_and_count(loss, count_targets(targets, self._default_count), source)
+
+    def batch_size(self, batch: Any) -> int:
+        """The samples in a batch: for one of data.function, the length of its first tensor."""
+        if not self._from_function:
+            return self._sequences
+        parts = [batch[0] if isinstance(batch, torch.Tensor) and self.is_pair(batch) else batch]
+        while parts:
+            part = parts.pop(0)
+            if isinstance(part, (Mapping, tuple, list)):
+                parts[:0] = part.values() if isinstance(part, Mapping) else part
+            elif getattr(part, "shape", None):
+                return int(part.shape[0])
+        return self._sequences
+
+    def is_pair(self, batch: torch.Tensor) -> bool:
+        """Whether a batch function's one tensor stands for inputs and targets."""
+        return self._from_function and batch.shape[:1] == (2,)
 
     def _find_takes_positions(self) -> bool:
         named = "position_ids" in self._forward.names

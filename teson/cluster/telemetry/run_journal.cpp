@@ -24,6 +24,10 @@ console::LiveLine::Options live_options() {
   return options;
 }
 
+bool counts_samples(const job::Config& config) {
+  return config.batch.sequence_length == 1;
+}
+
 }  // namespace
 
 RunJournal::RunJournal(const job::RunPaths& paths, const job::Config& config,
@@ -101,6 +105,14 @@ void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
       fmt::format("model:  {} parameters", console::format_count(static_cast<double>(parameters))));
 }
 
+// Only the steps so far tell how large the batches of a function are.
+double RunJournal::tokens_left() const {
+  const double per_step = config_.data.function.empty()
+                              ? static_cast<double>(job::tokens_per_step(config_))
+                              : static_cast<double>(tokens_) / static_cast<double>(step_);
+  return static_cast<double>(config_.train.steps - step_) * per_step;
+}
+
 // Once there is something to go by: not the first step, which is slower.
 void RunJournal::tell_expected_time(Instant at) {
   const double seconds = to_seconds(at - first_commit_);
@@ -109,10 +121,10 @@ void RunJournal::tell_expected_time(Instant at) {
   const std::int64_t left = config_.train.steps - step_;
   if (left <= 0) return;
   const double rate = static_cast<double>(tokens_here_) / seconds;
-  live_.message(fmt::format(
-      "time:   about {} for the {} steps that are left, at {} tokens a second",
-      console::format_seconds(static_cast<double>(left * job::tokens_per_step(config_)) / rate),
-      left, console::format_count(rate)));
+  live_.message(fmt::format("time:   about {} for the {} steps that are left, at {} {} a second",
+                            console::format_seconds(tokens_left() / rate), left,
+                            console::format_count(rate),
+                            counts_samples(config_) ? "samples" : "tokens"));
 }
 
 // A second copy of the records: where it cannot be written, they tell of it.
@@ -258,7 +270,9 @@ void RunJournal::committed(const job::StepReport& report) {
     step_ = step.step - 1;
     if (event_file_) (void)event_file_->start_at(wall_ns(), step.step);
     evaluated_ = std::min(evaluated_, step_);
-    tokens_ = step.tokens - job::tokens_per_step(config_);
+    tokens_ = step.tokens - (config_.data.function.empty()
+                                 ? job::tokens_per_step(config_)
+                                 : std::llround(step.tokens_per_s * step.seconds));
   }
   if (report.incarnation > incarnation_ || step.step > saving_.value_or(step.step)) saving_.reset();
   incarnation_ = report.incarnation;
@@ -356,16 +370,13 @@ console::Progress RunJournal::progress() const {
   progress.steps = config_.train.steps;
   progress.loss = loss_;
   progress.tokens_per_s = rate_;
+  progress.counts_samples = counts_samples(config_);
   progress.tflops = utilization_.tflops(rate_);
   progress.mfu = utilization_.mfu(rate_);
   progress.replicas_alive = static_cast<int>(alive_.size());
   progress.replicas = replicas_;
   progress.failures = static_cast<int>(failures_.rows().size());
-  if (rate_ > 0) {
-    const auto left =
-        static_cast<double>((config_.train.steps - step_) * job::tokens_per_step(config_));
-    progress.seconds_left = left / rate_;
-  }
+  if (rate_ > 0) progress.seconds_left = tokens_left() / rate_;
   if (!coming_back_.empty())
     progress.note = coming_back_.size() == 1
                         ? fmt::format("replica {} is coming back", *coming_back_.begin())
@@ -485,6 +496,11 @@ Result<void> RunJournal::count_records(job::Summary& summary) {
   TESON_TRY(const auto check, job::check_ledger(paths_.ledger(), plan));
   summary.samples_planned = check.samples_planned;
   summary.samples_used = check.samples_used;
+  // The ledger takes a function's batch for batch.sequences samples; workers count the real ones.
+  if (!config_.data.function.empty()) {
+    summary.samples_used = summary.tokens / batch.sequence_length;
+    summary.samples_planned += summary.samples_used - check.samples_used;
+  }
   // Elastic runs leave lanes out on purpose.
   if (config_.train.mode == job::Mode::exact && !check.complete()) {
     warning(fmt::format("the ledger accounts for {} of {} samples: {}", check.samples_used,

@@ -129,6 +129,7 @@ class RunJournal {
   void sum_up(const job::RunEnd& end, job::Summary& summary) const;
   void sum_up_events(job::Summary& summary) const;
   std::int64_t missing_lines() const;
+  double tokens_left() const;
   void tell_expected_time(Instant at);
   void show_in_tensorboard(std::int64_t step, const std::vector<Scalar>& scalars);
   console::Progress progress() const;

@@ -1,4 +1,5 @@
 const runs = data.runs, several = runs.length > 1;
+const Unit = runs.every(run => run.counts_samples) ? 'Samples' : 'Tokens', unit = Unit.toLowerCase();
 
 function duration(seconds) {
   if (!known(seconds)) return '–';
@@ -104,7 +105,7 @@ const charts = [];
 
 function figures() {
   if (several) {
-    const columns = ['run', 'steps', 'loss', 'validation', 'tokens', 'tokens/s', 'TFLOP/s per worker', 'MFU', 'time', 'useful', 'failures', 'lost to them'];
+    const columns = ['run', 'steps', 'loss', 'validation', unit, `${unit}/s`, 'TFLOP/s per worker', 'MFU', 'time', 'useful', 'failures', 'lost to them'];
     return make('section', {className: 'scroll'}, make('table', {},
       make('tr', {}, ...columns.map(name => make('th', {textContent: name}))),
       ...runs.map((run, index) => make('tr', {},
@@ -118,8 +119,8 @@ function figures() {
     figure(short(last(run.loss.mean)), 'loss, nats a token'),
     figure(short(last(run.validation.mean)), 'validation loss'),
     figure(`${(run.steps || 0).toLocaleString('en')} / ${run.steps_planned.toLocaleString('en')}`, 'steps'),
-    figure(short(run.tokens), 'tokens'),
-    figure(short(speedOf(run)), 'tokens a second'),
+    figure(short(run.tokens), unit),
+    figure(short(speedOf(run)), `${unit} a second`),
     known(run.tflops) ? figure(short(run.tflops), 'TFLOP/s per worker') : null,
     known(run.mfu) ? figure(mfuOf(run), 'MFU') : null,
     figure(duration(run.time.seconds), `time, ${useful(run)} useful`),
@@ -246,7 +247,7 @@ document.querySelector('main').append(...[
   chart('Loss', 'loss', {height: 320, points: 'validation'}),
   make('div', {className: 'two'}, ...[
     chart('Gradient norm, before clipping', 'norm', {log: positive('norm') && runs.some(run => ratio(run.norm) > 30)}),
-    chart('Tokens a second', 'speed'),
+    chart(`${Unit} a second`, 'speed'),
     chart('Learning rate', 'rate'),
     several ? null : timeSection(),
   ].filter(part => part)),

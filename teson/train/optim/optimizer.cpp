@@ -92,15 +92,16 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
   const Totals totals = state_.buffer().read_totals(sum);
   // Without a target there is no loss, and the gradient is zero.
   const double targets = totals.targets > 0 ? static_cast<double>(totals.targets) : 1;
+  const auto counted = static_cast<std::int64_t>(totals.samples) * config_.batch.sequence_length;
   StepOutcome outcome{
       .loss = totals.targets > 0 ? static_cast<double>(totals.loss) / targets
                                  : std::numeric_limits<double>::quiet_NaN(),
       .gradient_norm = std::sqrt(sum_of_squares) / targets,
       .learning_rate = learning_rate(config_.optimizer, training.step, config_.train.steps),
-      .tokens = tokens,
+      .tokens = !config_.data.function.empty() && counted > 0 ? counted : tokens,
       .skipped = !std::isfinite(totals.loss) || !std::isfinite(sum_of_squares)};
   ++training.step;
-  training.tokens += tokens;
+  training.tokens += outcome.tokens;
   training.skipped_in_a_row = outcome.skipped ? training.skipped_in_a_row + 1 : 0;
   if (outcome.skipped) return outcome;
 

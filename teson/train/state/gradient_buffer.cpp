@@ -5,7 +5,7 @@
 namespace teson::train {
 namespace {
 
-// The three scalars are padded to this length, and the uses to a multiple of it.
+// The four scalars are padded to this length, and the uses to a multiple of it.
 constexpr auto padded_scalars = static_cast<std::size_t>(flat_alignment);
 
 }  // namespace
@@ -17,7 +17,7 @@ std::size_t GradientBuffer::elements() const {
 Totals GradientBuffer::read_totals(const float* buffer) const {
   std::vector<float> tail(padded_scalars + uses_);
   arrays_.read(buffer + shard_elements_, tail);
-  return {tail[0], tail[1], tail[2], {tail.begin() + flat_alignment, tail.end()}};
+  return {tail[0], tail[1], tail[2], {tail.begin() + flat_alignment, tail.end()}, tail[3]};
 }
 
 void GradientBuffer::write_totals(const Totals& totals, float* buffer) const {
@@ -25,6 +25,7 @@ void GradientBuffer::write_totals(const Totals& totals, float* buffer) const {
   tail[0] = totals.loss;
   tail[1] = totals.stops;
   tail[2] = totals.targets;
+  tail[3] = totals.samples;
   for (std::size_t i = 0; i < uses_; ++i)
     tail[padded_scalars + i] = totals.uses.at(i);
   arrays_.write(tail, buffer + shard_elements_);

@@ -13,6 +13,7 @@ struct Totals {
   float stops = 0;          ///< positive if a replica asks to stop, in a job without votes
   float targets = 0;        ///< those that are not masked
   std::vector<float> uses;  ///< the counts of ParameterUse
+  float samples = 0;        ///< in the batches of data.function
 };
 
 /// The layout of the buffers that are summed over lanes: a rank's shard of the gradient (a sum over

@@ -9,6 +9,7 @@
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
 #include "teson/train/state/parameter_use.h"
+#include "teson/train/step/batch_size.h"
 
 namespace teson::train {
 
@@ -100,6 +101,7 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   struct Lane {
     float loss = 0;
     float targets = 0;
+    std::int64_t function_samples = 0;
     LaneSamples samples;
   };
   const ReplicaMesh& mesh = state_.mesh();
@@ -109,6 +111,7 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   const auto count = [&](const data::Batch& batch, float loss) {
     own.loss += loss;
     own.targets += static_cast<float>(engine_.targets(batch));
+    own.function_samples += function_batch_size;
     use.add(engine_.used());
     ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
     on_progress();
@@ -130,8 +133,10 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   }
   Wave result{.totals = {.loss = lanes.front().loss, .targets = lanes.front().targets}};
   TESON_TRY(result.totals.uses, use.sum(mesh.sharding()));
-  for (const Lane& each : lanes)
+  for (const Lane& each : lanes) {
     result.lanes.push_back(each.samples);
+    result.totals.samples += static_cast<float>(each.function_samples);
+  }
   return result;
 }
 

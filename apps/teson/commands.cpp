@@ -10,6 +10,7 @@
 #include "teson/base/file.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/console/output.h"
+#include "teson/console/python_caller.h"
 
 namespace teson::apps {
 namespace {
@@ -19,7 +20,8 @@ constexpr std::size_t config_bytes_max = 1 << 20;
 }  // namespace
 
 int report(const Error& error) {
-  console::tell(fmt::format("teson: {}\n", error.message));
+  console::tell_message(error.message);
+  console::leave_for_caller(error.message);
   return error.kind == ErrorKind::invalid ? ExitStatus::user_error : ExitStatus::failed;
 }
 

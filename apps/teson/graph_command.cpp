@@ -8,6 +8,7 @@
 
 #include "apps/teson/commands.h"
 #include "teson/cluster/pretrained.h"
+#include "teson/console/output.h"
 
 namespace teson::apps {
 namespace {
@@ -23,8 +24,8 @@ int run(const GraphArguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
   if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
-    fmt::print(stderr, "warning: this shows [model], not train.init_from: {}\n",
-               found.error().message);
+    console::tell_message("this shows [model], not train.init_from: " + found.error().message,
+                          "warning");
   if (!config->model.module.empty()) {
     const auto refusal =
         fmt::format("{} trains {}: only the graph of a preset's Llama can be shown", arguments.file,

@@ -17,6 +17,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/cluster/admin_client.h"
 #include "teson/cluster/telemetry/log_files.h"
+#include "teson/console/output.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::apps {
@@ -95,7 +96,7 @@ class Printer {
       columns_ = std::max(columns_, file.label().size());
   }
   std::string prefixed(const std::string& label, const std::string& text) const {
-    return fmt::format("{:>{}} | {}\n", label, columns_, text);
+    return console::shown(fmt::format("{:>{}} | {}\n", label, columns_, text));
   }
 
  private:

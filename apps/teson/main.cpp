@@ -1,6 +1,8 @@
 #include <algorithm>
 #include <csignal>
 #include <exception>
+#include <iostream>
+#include <sstream>
 #include <string>
 #include <vector>
 
@@ -13,6 +15,7 @@
 #include "teson/cluster/limits.h"
 #include "teson/console/nearest.h"
 #include "teson/console/output.h"
+#include "teson/console/python_caller.h"
 #include "teson/console/terminal_text.h"
 
 namespace {
@@ -79,7 +82,11 @@ int run(int argc, char** argv) {
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
-    return app.exit(error) == 0 ? apps::ExitStatus::done : apps::ExitStatus::user_error;
+    std::ostringstream mistake;
+    if (app.exit(error, std::cout, mistake) == 0) return apps::ExitStatus::done;
+    console::tell(mistake.str());
+    console::leave_for_caller(error.what());
+    return apps::ExitStatus::user_error;
   } catch (const std::exception& error) {
     // Standard output that is closed or full; no memory, or no thread.
     return apps::report({ErrorKind::failed, error.what() + cluster::memory_limit_advice()});

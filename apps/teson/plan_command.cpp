@@ -14,6 +14,7 @@
 #include "teson/cluster/python_model.h"
 #include "teson/cluster/python_plan.h"
 #include "teson/cluster/resume.h"
+#include "teson/console/output.h"
 #include "teson/plan/plan.h"
 
 namespace teson::apps {
@@ -44,8 +45,8 @@ int run(const PlanArguments& arguments) {
   if (!config) return report(config.error());
   // The base model may lie on the cluster, or be a run that is still to come.
   if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
-    fmt::print(stderr, "warning: this plans [model], not train.init_from: {}\n",
-               found.error().message);
+    console::tell_message("this plans [model], not train.init_from: " + found.error().message,
+                          "warning");
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
   config->train.compute = job::choose_compute(config->train.compute, device.is_gpu());
   if (arguments.link) config->cluster.link_gbps = arguments.link;

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Union
 
+from teson.program import cause_of_end, program_environment
 from teson.resize import drain, scale
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ def train(
     tensor_parallel: int | None = None,
     context_parallel: int | None = None,
     pipeline_parallel: int | None = None,
+    inject: str | Sequence[str] | None = None,
 ) -> dict[str, Any]:
     """Trains a model in worker processes, and returns the run's summary.json as a dictionary.
 
@@ -94,10 +96,11 @@ def train(
         rewind: A checkpoint's step, or "latest": as `teson train --rewind`.
         debug: Runs the job eagerly in this process, for `breakpoint()`, and saves nothing.
         profile: Records three steps, or a range of steps, as `teson train --profile` does.
+        inject: Faults to inject, as for `teson train --inject`: "kill:replica=1,step=20".
 
     Raises:
         TypeError, ValueError: The arguments are wrong, and nothing has started.
-        RuntimeError: The run has failed.
+        RuntimeError: The run was refused or has failed; the message gives the cause.
     """
     from teson import keywords, naming, records
 
@@ -139,7 +142,7 @@ def train(
     keys = keys_with(data, validation)
     checked = _check(file, keys)
 
-    flags = ["--start-anew"] * start_anew + keywords.profile_flags(profile, debug)
+    flags = ["--start-anew"] * start_anew + keywords.profile_flags(profile, debug) + keywords.inject_flags(inject, debug)
     for flag, value in (("--rewind", rewind), ("--nodes", nodes), ("--hosts", hosts and ",".join(hosts))):
         flags += [] if value is None else [flag, str(value)]
     environment = dict(os.environ)
@@ -170,7 +173,8 @@ def _run(command, environment, folder, on_step, rewinds):
     if rewinds:
         news.ignore_present_steps()
     # In a group of its own: an interrupt comes by way of this process alone.
-    with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True, preexec_fn=_tie_to_actor_program()) as run:
+    with tempfile.NamedTemporaryFile() as error, subprocess.Popen(command, env=program_environment(environment, error.name), stdin=subprocess.DEVNULL,
+                                                                  start_new_session=True, preexec_fn=_tie_to_actor_program()) as run:
         try:
             while on_step and run.poll() is None:
                 news.tell(on_step)
@@ -180,13 +184,14 @@ def _run(command, environment, folder, on_step, rewinds):
             run.send_signal(signal.SIGINT)
             run.wait()
             raise
+        said = error.read().decode()
     if on_step:
         news.tell(on_step)
     if run.returncode == 0:
         return json.loads(end.read_text())
     # One that did not begin leaves the summary of the session before.
     reason = json.loads(end.read_text()).get("reason") if _status_of(end) != before else None
-    raise RuntimeError(reason or f"`teson train` has ended with status {run.returncode}; it has said why on standard error")
+    raise RuntimeError(cause_of_end(run.returncode, said, reason))
 
 
 def load(run: _Path, module: torch.nn.Module) -> int:
@@ -231,7 +236,7 @@ def _tie_to_actor_program():
 
 
 def _output_of(*arguments):
-    done = subprocess.run([PROGRAM, *arguments], capture_output=True, text=True)
+    done = subprocess.run([PROGRAM, *arguments], env=program_environment(), capture_output=True, text=True)
     if done.returncode != 0:
         raise ValueError(done.stderr.strip())
     return done.stdout

@@ -23,6 +23,7 @@ import torch
 
 from teson.models.batches import open_batches
 from teson.models.library import open_library
+from teson.program import program_environment
 from teson.worker import callbacks
 
 OnStep = Callable[[dict[str, Any]], object]
@@ -35,7 +36,9 @@ class JobError(RuntimeError):
 def debug_here(command: list[str], on_step: OnStep | None) -> dict[str, Any]:
     """`command` is the `teson train` that would run the job."""
     preparing = [*command, "--debug-folder"]
-    with subprocess.Popen(preparing, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, text=True) as child:
+    with subprocess.Popen(
+        preparing, env=program_environment(), stdin=DEVNULL, stdout=PIPE, stderr=PIPE, text=True
+    ) as child:
         assert child.stdout and child.stderr
         said = ""
         try:
@@ -47,7 +50,7 @@ def debug_here(command: list[str], on_step: OnStep | None) -> dict[str, Any]:
             child.send_signal(signal.SIGINT)
             raise
     if child.returncode != 0:
-        raise ValueError(said.strip().rpartition("teson: ")[2])
+        raise ValueError(f"\n{said}".rpartition("\nteson: ")[2].strip())
     with _keeping_global_state(), _script_under_its_own_name():
         return _train_in(output.splitlines()[-1], on_step)
 
@@ -172,7 +175,7 @@ def main() -> None:
     try:
         summary = _train_in(folder, None)
     except JobError as error:
-        sys.exit(f"teson: {error}")
+        sys.exit("teson: " + "".join(c if c.isprintable() else " " for c in str(error)))
     if summary["val_loss"] is not None:
         print(f"validation loss {summary['val_loss']:.4f}")
     print(f"weights sha256  {summary['weights_sha256']}")

@@ -9,7 +9,7 @@ import os
 import pathlib
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from teson.naming import name_of
@@ -113,6 +113,18 @@ def profile_flags(profile: object, debug: bool) -> list[str]:
             f"as range(50, 55); found {profile!r}"
         )
     return ["--profile-steps", f"{profile[0]}-{profile[-1]}"]
+
+
+def inject_flags(inject: str | Sequence[str] | None, debug: bool) -> list[str]:
+    faults = inject if isinstance(inject, (list, tuple)) else [] if inject is None else [inject]
+    if not all(isinstance(fault, str) for fault in faults):
+        raise TypeError(
+            f"inject: expected a fault such as 'kill:replica=1,step=20', or a list of them; "
+            f"found {inject!r}"
+        )
+    if faults and debug:
+        raise ValueError("give inject or debug, not both")
+    return [f"--inject={fault}" for fault in faults]
 
 
 def defaults_without_file(keys: Mapping[str, Any], nodes: int) -> dict[str, Any]:

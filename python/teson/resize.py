@@ -8,6 +8,8 @@ import pathlib
 import subprocess
 from typing import Any
 
+from teson.program import program_environment
+
 _PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 _USAGE_ERROR = 2
 
@@ -37,7 +39,8 @@ def drain(
 
 def _resize(options: list[str], operands: list[str], wait: bool) -> dict[str, Any]:
     command = [str(_PROGRAM), *options, "--json", *([] if wait else ["--no-wait"]), "--", *operands]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    environment = program_environment()
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         error = ValueError if done.returncode == _USAGE_ERROR else RuntimeError
         raise error(done.stderr.strip())

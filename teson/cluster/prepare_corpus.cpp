@@ -29,12 +29,12 @@ class StageLine {
     if (progress.stage == data::PrepareStage::reused ||
         progress.stage == data::PrepareStage::done) {
       reused_ = progress.stage == data::PrepareStage::reused;
-      if (terminal_ && shown_) console::tell("\r\x1b[K");
+      if (terminal_ && shown_) console::erase_line();
       return;
     }
     if (progress.stage == data::PrepareStage::damaged) {
-      console::tell(fmt::format("{}teson: {}. That is done now\n",
-                                terminal_ && shown_ ? "\r\x1b[K" : "", progress.damage));
+      if (terminal_ && shown_) console::erase_line();
+      console::tell_message(fmt::format("{}. That is done now", progress.damage));
       return;
     }
     const bool new_stage = !shown_ || progress.stage != stage_;
@@ -43,7 +43,8 @@ class StageLine {
     std::string text = fmt::format("preparing the corpus: {}", to_string(progress.stage));
     if (progress.total > 0) text += fmt::format(" {}%", 100 * progress.done / progress.total);
     if (terminal_) {
-      console::tell("\r\x1b[K" + text);
+      console::erase_line();
+      console::tell(text);
     } else if (new_stage) {
       console::tell(text + "\n");
     }

@@ -101,8 +101,7 @@ Result<std::string> check_python_submission(job::Config config, GpuCheck check,
   config.train.device = job::DeviceKind::cuda;
   const auto python = plan_python_model(config, stop);
   if (!python) {
-    console::tell("teson: the job's memory is checked once it starts: " + python.error().message +
-                  "\n");
+    console::tell_message("the job's memory is checked once it starts: " + python.error().message);
     return "";
   }
   check.dry_run = python->dry_run;

@@ -16,7 +16,7 @@ namespace teson::cluster {
 namespace {
 
 void tell_error(const Error& error) {
-  console::tell(fmt::format("teson: {}\n", error.message));
+  console::tell_message(error.message);
 }
 
 // A few lines of what the model has learnt.

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/console/python_caller.h"
 #include "teson/console/terminal_text.h"
 
 namespace teson::console {
@@ -125,7 +126,7 @@ void LiveLine::update(const Progress& progress) {
 
 void LiveLine::message(std::string_view text) {
   const std::lock_guard lock(mutex_);
-  write((visible_ ? "\r\x1b[K" : "") + printable(text) + "\n");
+  write((visible_ ? "\r\x1b[K" : "") + printable(in_callers_terms(text)) + "\n");
   visible_ = false;
   pending_.reset();
   if (options_.terminal) drawn_.reset();

@@ -3,10 +3,32 @@
 #include <cerrno>
 #include <cstdio>
 
+#include "teson/console/python_caller.h"
+#include "teson/console/terminal_text.h"
+
 namespace teson::console {
 
+std::string shown(std::string_view text) {
+  ShownText pieces;
+  const std::string whole = pieces.add(text);
+  return whole + pieces.finish();
+}
+
 void tell(std::string_view text) {
-  (void)std::fwrite(text.data(), 1, text.size(), stderr);
+  (void)std::fputs(shown(in_callers_terms(text)).c_str(), stderr);
+}
+
+void tell_message(std::string_view message, std::string_view label) {
+  std::string text = std::string(label) + ": ";
+  for (const char c : message.substr(0, message.find_last_not_of('\n') + 1)) {
+    text += c;
+    if (c == '\n') text += std::string(label.size(), ' ') + "| ";
+  }
+  tell(text + "\n");
+}
+
+void erase_line() {
+  (void)std::fputs("\r\x1b[K", stderr);
 }
 
 Result<void> finish_output() {

@@ -1,13 +1,25 @@
 #pragma once
 
+#include <string>
 #include <string_view>
 
 #include "teson/base/error.h"
 
 namespace teson::console {
 
-/// To standard error, as it is. A closed or full one is no reason to stop.
+/// The text with pictures for its control characters, except line ends and tabs: see ShownText.
+std::string shown(std::string_view text);
+
+/// To standard error, as `shown` and in the caller's terms (python_caller.h). A closed or full one
+/// is no reason to stop.
 void tell(std::string_view text);
+
+/// Tells "LABEL: message". Its later lines stand behind a bar, so that no text that the message
+/// quotes can pass for a line of ours.
+void tell_message(std::string_view message, std::string_view label = "teson");
+
+/// Erases the unfinished line of a standard error that is a terminal.
+void erase_line();
 
 /// Writes out what standard output still holds. `failed` if any of it could not be written since
 /// the program began, on a full disk for instance. For the end of main.

@@ -9,6 +9,7 @@
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/console/live_line.h"
+#include "teson/console/python_caller.h"
 #include "teson/console/terminal_text.h"
 
 namespace teson::job {

@@ -6,6 +6,7 @@
 
 #include "teson/checkpoint/disk.h"
 #include "teson/checkpoint/manifest.h"
+#include "teson/console/output.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 
@@ -42,7 +43,8 @@ Result<checkpoint::Reader> open_checkpoint(const fs::path& folder) {
   const checkpoint::Store store(place, disk);
   TESON_TRY(auto newest, store.newest_complete().map_error(as_failure));
   for (const auto& skipped : newest.skipped) {
-    fmt::print(stderr, "teson: passed over '{}': {}\n", skipped.path.string(), skipped.reason);
+    console::tell_message(
+        fmt::format("passed over '{}': {}", skipped.path.string(), skipped.reason));
   }
   if (!newest.checkpoint) {
     return fail(

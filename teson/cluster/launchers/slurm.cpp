@@ -18,6 +18,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/telemetry/log_files.h"
+#include "teson/console/output.h"
 
 namespace teson::cluster {
 namespace {
@@ -470,7 +471,7 @@ Result<void> SlurmJob::follow(const std::stop_token& stop) const {
       log.pop();
     }
     for (; !before.empty(); before.pop_front())
-      fmt::print("{}\n", before.front());
+      fmt::print("{}\n", console::shown(before.front()));
     std::fflush(stdout);
     if (over) return {};
     if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");

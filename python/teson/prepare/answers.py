@@ -103,9 +103,10 @@ class Layout:
 
     def parts(self, index: int, stop: re.Pattern[str], context: list[Span]) -> list[Span]:
         """Like `answer`, but Gemma 4 puts the results of calls between them and their text."""
-        message, begin, anchor = self._messages[index], self.begin(index), self._anchors.get(index)
+        message, anchor = self._messages[index], self._anchors.get(index)
         if "tool_calls" not in message or anchor is None:
             return [self.answer(index, stop)]
+        begin = self.begin(index)
         places = [self._anchors.get(index + 1, anchor), *(first for first, _ in context)]
         results = [place for place in places if begin <= place < anchor]
         if not results and "tool_responses" not in message:

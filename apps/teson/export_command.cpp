@@ -1,3 +1,4 @@
+#include <filesystem>
 #include <memory>
 #include <stop_token>
 #include <string>
@@ -37,12 +38,16 @@ Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) 
   weights::ExportOptions options;
   options.type = enum_value<weights::NumberType>(arguments.type).value();
   options.merge = arguments.merge;
-  TESON_TRY_VOID(weights::export_model(*source, arguments.folder, options, stop));
+  TESON_TRY(const std::string loading,
+            weights::export_model(*source, arguments.folder, options, stop));
   warn_of_foreign_tokenizer(*source);
-  fmt::print("'{}' is written: {}\n", arguments.folder,
-             weights::exports_adapter(*source, options)
-                 ? "an adapter that PeftModel.from_pretrained loads; --merge gives a whole model"
-                 : "AutoModelForCausalLM.from_pretrained loads it");
+  if (std::error_code code; !std::filesystem::exists(
+          std::filesystem::path(arguments.folder) / "tokenizer_config.json", code)) {
+    fmt::print(stderr,
+               "warning: no tokenizer is written, since the run has none; add yours with its "
+               "save_pretrained\n");
+  }
+  fmt::print("'{}' is written: {}\n", arguments.folder, loading);
   return {};
 }
 

@@ -9,7 +9,10 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/cluster/choose_packing.h"
 #include "teson/cluster/prepare_corpus.h"
+#include "teson/cluster/python_model.h"
+#include "teson/cluster/resume.h"
 #include "teson/data/job_data.h"
 #include "teson/data/sample_text.h"
 #include "teson/job/config.h"
@@ -55,6 +58,12 @@ Result<void> run(const PrepareArguments& arguments) {
   }
   TESON_TRY(const auto pretrained, cluster::find_pretrained(config, cluster::Needs::tokenizer));
   TESON_TRY(const auto ready, cluster::prepare_corpus(config, pretrained, true, {}));
+  if (const auto before = cluster::resumed_config(config, /*start_anew=*/false)) {
+    TESON_TRY_VOID(cluster::keep_python_choices(config, before));
+  } else if (const auto chosen = cluster::choose_packing(config, ready.corpus, {}); !chosen) {
+    // The tokens are right even if this host cannot build the model.
+    fmt::print(stderr, "warning: {}\n", chosen.error().message);
+  }
   // Samples are shown even if there are too few to train on.
   const auto fitted = cluster::fit_job_to_corpus(config, ready.corpus);
   fmt::print(arguments.json ? stderr : stdout, "{}{}", ready.report, fitted.value_or(""));

@@ -22,6 +22,16 @@ def count_targets(targets: object, default: int) -> torch.Tensor:
     return (targets != IGNORE_INDEX).sum()
 
 
+def _loss_among_outputs(outputs: object) -> object:
+    """Finds the loss in nanoGPT's (logits, loss), and in transformers' (loss, logits, …)."""
+    tensors = [x for x in outputs if torch.is_tensor(x)] if isinstance(outputs, tuple) else []
+    numbers = [x for x in tensors if x.numel() == 1]
+    if len(numbers) != 1 or len(tensors) < 2:
+        return outputs
+    # Otherwise it is a count, beside a loss that was not summed.
+    return numbers[0] if numbers[0].requires_grad or not torch.is_grad_enabled() else outputs
+
+
 def sum_and_count(
     loss: object, targets: torch.Tensor, source: str
 ) -> tuple[torch.Tensor, torch.Tensor]:
@@ -29,6 +39,7 @@ def sum_and_count(
 
     This reads no tensor's value, so torch.export can trace it.
     """
+    loss = _loss_among_outputs(loss)
     if isinstance(loss, torch.Tensor) and loss.numel() == 1:
         return loss.float() * targets, targets
     if isinstance(loss, tuple) and len(loss) == 2:

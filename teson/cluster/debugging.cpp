@@ -16,7 +16,7 @@
 #include "teson/base/file.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/choose_device.h"
-#include "teson/cluster/fit_hardware.h"
+#include "teson/cluster/choose_packing.h"
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/prepare_corpus.h"
 #include "teson/cluster/pretrained.h"
@@ -61,6 +61,7 @@ void follow_run(job::Config& config, const job::Config& run) {
   if (!config.train.route) config.train.route = run.train.route;
   if (config.train.compute == job::Compute::automatic) config.train.compute = run.train.compute;
   if (!config.train.version) config.train.version = run.train.version.value_or(1);
+  if (!config.model.vocabulary) config.model.vocabulary = run.model.vocabulary;
   if (!config.data.packing) config.data.packing = run.data.packing;
   if (!config.data.document_masking) config.data.document_masking = run.data.document_masking;
   if (config.data.corpus != run.data.corpus) return;
@@ -68,7 +69,7 @@ void follow_run(job::Config& config, const job::Config& run) {
   config.data.prepared = job::prepared_dir(config).string();
 }
 
-Result<void> fill_debug_folder(job::Config config, const fs::path& folder,
+Result<void> fill_debug_folder(job::Config config, const fs::path& folder, bool has_begun,
                                const std::stop_token& stop) {
   config.run.dir = folder.string();
   config.checkpoint.dir.clear();
@@ -83,16 +84,20 @@ Result<void> fill_debug_folder(job::Config config, const fs::path& folder,
   config.train.recompute.reset();
   if (const auto unused = unused_keys_warning(config.optimizer); !unused.empty())
     console::tell_message(unused);
-  if (!config.train.version) config.train.version = newest_version;
   TESON_TRY_VOID(choose_device(config, /*over_hosts=*/false));
   config.train.compute =
       job::choose_compute(config.train.compute, config.train.device == job::DeviceKind::cuda);
+  std::optional<ReadyCorpus> ready;
   if (job::has_corpus(config)) {
-    TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
-    TESON_TRY(const auto fitted, fit_job_to_corpus(config, ready.corpus));
-    console::tell(ready.report + fitted);
+    TESON_TRY(ready, prepare_corpus(config, pretrained, false, stop));
+    console::tell(ready->report);
   }
-  TESON_TRY_VOID(keep_pretrained(config, pretrained));
+  TESON_TRY_VOID(keep_pretrained(config, pretrained, stop));
+  if (ready) {
+    if (!has_begun) TESON_TRY_VOID(choose_packing(config, ready->corpus, stop));
+    TESON_TRY(const auto fitted, fit_job_to_corpus(config, ready->corpus));
+    console::tell(fitted);
+  }
   if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
   return write_file_atomic(job::RunPaths{folder}.config(), job::to_toml(config));
 }
@@ -123,9 +128,13 @@ Result<fs::path> prepare_debugging(job::Config config, bool start_anew,
     return fail(ErrorKind::failed, fmt::format("cannot create '{}': {}; set TMPDIR", folder,
                                                std::generic_category().message(errno)));
   }
-  if (const auto run = resumed_config(config, start_anew)) follow_run(config, *run);
+  const auto run = resumed_config(config, start_anew);
+  if (run) follow_run(config, *run);
   auto filled = rewind ? link_start(config, *rewind, folder) : Result<void>();
-  if (filled) filled = fill_debug_folder(std::move(config), fs::absolute(folder), stop.get_token());
+  if (filled) {
+    filled = fill_debug_folder(std::move(config), fs::absolute(folder), run.has_value(),
+                               stop.get_token());
+  }
   if (filled) return fs::absolute(folder);
   fs::remove_all(folder, code);
   return fail(filled.error());

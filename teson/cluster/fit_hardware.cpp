@@ -26,7 +26,6 @@ void keep_arithmetic(job::Config& config, bool start_anew) {
   train.device = presumed_device(
       config, before, pod_gpus != nullptr && parse_number<int>(pod_gpus).value_or(0) > 0);
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
-  if (!train.version) train.version = before ? before->train.version.value_or(1) : newest_version;
   choose_engine(config, before);
 }
 

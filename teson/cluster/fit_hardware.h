@@ -10,9 +10,6 @@
 
 namespace teson::cluster {
 
-/// The train.version of new runs.
-inline constexpr int newest_version = 2;
-
 /// A run keeps the engine, the device and the precision that it began with, since others round
 /// differently.
 void keep_arithmetic(job::Config& config, bool start_anew);

@@ -17,6 +17,7 @@
 #include "teson/data/text_reader.h"
 #include "teson/job/run_folder.h"
 #include "teson/weights/base_model.h"
+#include "teson/weights/base_weights.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/tensor_files.h"
@@ -26,6 +27,7 @@ namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
 
+constexpr int newest_train_version = 2;
 constexpr std::size_t template_bytes_max = 1 << 20;
 constexpr std::size_t tokenizer_bytes_max = 256 << 20;
 
@@ -93,6 +95,8 @@ const char* key_that_needs_python(const job::Config& config) {
   if (config.lora.rank > 0) return "lora.rank";
   if (config.train.route) return "train.route";
   if (!config.model.loss.empty()) return "model.loss";
+  if (!job::parse_rope_scaling(config.model.rope_scaling.value_or("none")))
+    return "model.rope_scaling";
   if (job::has_corpus(config)) return nullptr;
   return config.data.dataset.empty() ? "data.function" : "data.dataset";
 }
@@ -102,6 +106,25 @@ std::string why_not_built_in(const job::Config& config, const fs::path& folder) 
   if (const char* key = key_that_needs_python(config)) return fmt::format("{} is set", key);
   const auto shape = read_file(folder / "config.json").and_then(weights::parse_config_json);
   return shape ? "" : "the built-in model does not fit (" + shape.error().message + ")";
+}
+
+// Runs from before there was a choice do not record it.
+Result<void> keep_version(const char* key, std::optional<int>& given, std::optional<int> recorded) {
+  const int version = recorded.value_or(1);
+  if (std::exchange(given, version).value_or(version) == version) return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("{}: the run began with {}, and keeps its tokens and bits; leave the "
+                          "key out, or name another folder (--run-dir)",
+                          key, version));
+}
+
+// A job may give its base model a longer context, other RoPE settings and more tokens.
+job::ModelSection amended(job::ModelSection base, const job::ModelSection& given) {
+  if (given.context) base.context = given.context;
+  if (given.rope_theta) base.rope_theta = given.rope_theta;
+  if (given.rope_scaling) base.rope_scaling = given.rope_scaling;
+  base.vocabulary = std::max(base.vocabulary, given.vocabulary);
+  return base;
 }
 
 class Finder {
@@ -125,6 +148,7 @@ class Finder {
     if (needs >= Needs::tokenizer && job::has_corpus(config_)) {
       TESON_TRY_VOID(take_tokenizer());
       TESON_TRY_VOID(admit_library());
+      TESON_TRY_VOID(take_new_tokens());
       TESON_TRY_VOID(take_chat_template());
     }
     return std::move(found_);
@@ -138,14 +162,12 @@ class Finder {
          (before_->data.tokenizer != tokenizer_.name && !config_.data.prepared.empty() &&
           before_->data.prepared != fs::absolute(config_.data.prepared))))
       before_.reset();
-    if (!before_) return {};
-    // Runs from before there was a choice do not record it.
-    const int version = before_->data.version.value_or(1);
-    if (std::exchange(config_.data.version, version).value_or(version) == version) return {};
-    return fail(ErrorKind::invalid,
-                fmt::format("data.version: the run began with {}, and keeps its tokens; leave the "
-                            "key out, or name another folder (--run-dir)",
-                            version));
+    if (!before_) {
+      if (!config_.train.version) config_.train.version = newest_train_version;
+      return {};
+    }
+    TESON_TRY_VOID(keep_version("data.version", config_.data.version, before_->data.version));
+    return keep_version("train.version", config_.train.version, before_->train.version);
   }
 
   Result<fs::path> locate(const Reference& reference, bool weights = false) const {
@@ -209,6 +231,8 @@ class Finder {
   }
 
   Result<void> take_shape() {
+    if (before_ && uses_transformers() && !config_.model.vocabulary)
+      config_.model.vocabulary = before_->model.vocabulary;
     if (model_.name.empty() || !config_.model.module.empty()) return {};
     if (before_) {
       const fs::path record = job::RunPaths{job::run_dir(config_)}.config();
@@ -216,7 +240,7 @@ class Finder {
     }
     TESON_TRY_VOID(open_model());
     if (const auto& shape = source_->shape())
-      return job::take_numbers(config_, job::model_section(*shape),
+      return job::take_numbers(config_, amended(job::model_section(*shape), config_.model),
                                fmt::format("'{}'", model_.name));
     return fail(ErrorKind::invalid,
                 fmt::format("train.init_from: '{}' holds a module of your own; name it as "
@@ -298,7 +322,34 @@ class Finder {
     std::string json = source_->tokenizer().value_or("");
     const auto theirs = found_.tokenizer_config.tokenizer(std::move(json), model_.name);
     // The model may have none, or none that we know.
-    return theirs ? check_same_tokens(config_, *found_.tokenizer, *theirs) : Result<void>{};
+    if (!theirs) return {};
+    base_tokens_ = theirs->vocabulary_size();
+    return check_same_tokens(config_, *found_.tokenizer, *theirs);
+  }
+
+  // Sets model.vocabulary if the tokenizer has tokens that the base model has never seen. Its own
+  // special tokens beyond the embedding are left out: Gemma 3 has one for images.
+  Result<void> take_new_tokens() {
+    const bool is_resizable = config_.model.module.empty() || uses_transformers();
+    if (before_ || !source_ || !found_.tokenizer || !is_resizable) return {};
+    const data::Tokenizer& tokenizer = *found_.tokenizer;
+    const auto tokens = static_cast<std::int64_t>(tokenizer.vocabulary_size());
+    const std::int64_t rows = weights::embedding_rows(*source_).value_or(tokens);
+    bool has_new_tokens = tokenizer.vocabulary_size() > base_tokens_;
+    for (auto id = static_cast<data::TokenId>(std::min(rows, tokens)); id < tokens; ++id)
+      has_new_tokens |= !uses_transformers() || !tokenizer.special(tokenizer.bytes_of(id));
+    if (!has_new_tokens) return {};
+    auto& vocabulary = config_.model.vocabulary;
+    vocabulary = std::max({vocabulary.value_or(0), rows, tokens});
+    if (*vocabulary > rows) {
+      console::tell(
+          fmt::format("model:  the embedding grows from {} to {} tokens; new rows start at the old "
+                      "ones' mean\n",
+                      rows, *vocabulary));
+    }
+    if (config_.lora.rank > 0)
+      console::tell("model:  for the new tokens, LoRA trains the embedding and the head in full\n");
+    return {};
   }
 
   Result<void> read_tokenizer(const fs::path& path) {
@@ -346,7 +397,9 @@ class Finder {
     // Only the weights tell whether a head is really tied.
     if (before_ || (!stays && !config_.model.module.empty())) return {};
     TESON_TRY(source_, weights::ModelSource::open(found_.model));
-    return {};
+    return weights::check_finite(*source_, stop_).map_error([](const Error& error) {
+      return error.in("train.init_from");
+    });
   }
 
   job::Config& config_;
@@ -357,6 +410,7 @@ class Finder {
                              config_.data.tokenizer_revision};
   std::optional<job::Config> before_;  // of a run that has begun
   std::unique_ptr<weights::ModelSource> source_;
+  std::size_t base_tokens_ = SIZE_MAX;  // of the model's own tokenizer, if the job names another
   Pretrained found_;
 };
 
@@ -367,7 +421,8 @@ Result<Pretrained> find_pretrained(job::Config& config, Needs needs, bool start_
   return Finder(config, start_anew, stop, submits).find(needs);
 }
 
-Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretrained) {
+Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretrained,
+                             const std::stop_token& stop) {
   std::error_code code;
   const fs::path settings = job::run_dir(config) / data::tokenizer_config_file;
   if (pretrained.tokenizer_config.empty()) {
@@ -379,8 +434,12 @@ Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretra
   if (const auto& tokenizer = pretrained.tokenizer;
       tokenizer && may_vanish && read_file(kept_tokenizer(config)) != tokenizer->json())
     TESON_TRY_VOID(write_file_atomic(kept_tokenizer(config), tokenizer->json()));
-  if (weights::builds_on_base_model(config))
-    TESON_TRY_VOID(weights::BaseRecord(config).write(pretrained.model));
+  // The built-in model needs the record only to be exported as the class that it came from.
+  const bool is_new_built_in = config.model.module.empty() && !pretrained.model.empty() &&
+                               has_weights(pretrained.model) &&
+                               !job::has_begun({job::run_dir(config)});
+  if (weights::builds_on_base_model(config) || is_new_built_in)
+    TESON_TRY_VOID(weights::BaseRecord(config).write(pretrained.model, stop));
   if (config.train.init_revision.empty() || pretrained.model.empty()) return {};
   const fs::path link = job::base_model_dir(config);
   fs::remove_all(link, code);

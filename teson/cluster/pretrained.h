@@ -25,13 +25,14 @@ struct Pretrained {
 enum class Needs : std::uint8_t { shape, tokenizer, weights };
 
 /// Downloads what is needed and not in the cache. Writes into `config` what the run records:
-/// absolute paths, the commits of Hub names, the numbers of [model], and for a run that has begun
-/// its data.version. Where the built-in model cannot serve, model.module becomes
+/// absolute paths, the commits of Hub names, the numbers of [model], train.version, and for a run
+/// that has begun its data.version. Where the built-in model cannot serve, model.module becomes
 /// job::transformers_module. If this host only `submits` the job, it may lack data.tokenizer.
 Result<Pretrained> find_pretrained(job::Config& config, Needs needs, bool start_anew = false,
                                    const std::stop_token& stop = {}, bool submits = false);
 
 /// Leaves in the run's open folder what workers and later sessions need of it.
-Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretrained);
+Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretrained,
+                             const std::stop_token& stop);
 
 }  // namespace teson::cluster

@@ -130,18 +130,7 @@ Result<nlohmann::json> export_model(const job::Config& config, ExportRequest req
                           reason));
 }
 
-Result<void> take_data_findings(job::Config& config, const nlohmann::json& found, bool packed) {
-  if (packed && found.at("packed") == false) {
-    if (config.data.document_masking == true) {
-      return fail(ErrorKind::invalid,
-                  "data.document_masking is true, but this model cannot keep documents apart by "
-                  "position_ids; leave the key out");
-    }
-    config.data.document_masking = false;
-    console::tell(
-        "teson: this model cannot keep documents apart by position_ids, so conversations that "
-        "share a row see each other\n");
-  }
+Result<void> take_data_findings(job::Config& config, const nlohmann::json& found) {
   if (const auto& batches = found.at("validation_batches"); batches.is_number())
     config.train.evaluate_batches = batches.get<int>();
   const auto& size = found.at("dataset_size");
@@ -186,6 +175,7 @@ Result<void> keep_python_choices(job::Config& config, const std::optional<job::C
     config.train.route = before->train.route;
   if (!config.data.dataset_size && config.data.dataset == before->data.dataset)
     config.data.dataset_size = before->data.dataset_size;
+  if (!config.data.packing && before->data.packing == false) config.data.packing = false;
   if (!config.data.document_masking && before->data.document_masking == false)
     config.data.document_masking = false;
   return {};
@@ -198,14 +188,14 @@ Result<void> prepare_python_model(job::Config& config, const data::PreparedCorpu
                         .resumes = job::has_begun(job::RunPaths{job::run_dir(config)}),
                         .corpus = corpus};
   if (corpus != nullptr) request.packed = data::sampler_options(config, *corpus).layout.positions;
-  if (!config.train.route && !request.packed && config.data.dataset.empty()) return {};
+  if (!config.train.route && config.data.dataset.empty()) return {};
   if (corpus != nullptr && config.train.evaluate_batches > 0) {
     TESON_TRY(const auto validation, data::validation_set(config, *corpus));
     TESON_TRY(const auto last, validation.read(validation.batches() - 1));
     request.last_rows = last.rows;
   }
   TESON_TRY(const nlohmann::json found, export_model(config, request, stop));
-  TESON_TRY_VOID(take_data_findings(config, found, request.packed));
+  TESON_TRY_VOID(take_data_findings(config, found));
   return config.train.route ? take_route(config, found) : Result<void>();
 }
 

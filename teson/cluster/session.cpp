@@ -16,6 +16,7 @@
 #include "teson/base/random.h"
 #include "teson/cluster/choose_buckets.h"
 #include "teson/cluster/choose_hosts.h"
+#include "teson/cluster/choose_packing.h"
 #include "teson/cluster/control/controller.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/fit_hardware.h"
@@ -87,12 +88,15 @@ Result<void> prepare_data(job::Config& config, const Pretrained& pretrained,
     TESON_TRY(auto ready, prepare_corpus(config, pretrained, false, stop));
     console::tell(ready.report);
     corpus = std::move(ready.corpus);
-    TESON_TRY(const auto fitted, fit_job_to_corpus(config, *corpus));
-    console::tell(fitted);
   } else {
     console::tell(fmt::format("batches: from {}\n", job::batch_source(config)));
   }
-  TESON_TRY_VOID(keep_pretrained(config, pretrained));
+  TESON_TRY_VOID(keep_pretrained(config, pretrained, stop));
+  if (corpus) {
+    if (!job::has_begun(paths)) TESON_TRY_VOID(choose_packing(config, *corpus, stop));
+    TESON_TRY(const auto fitted, fit_job_to_corpus(config, *corpus));
+    console::tell(fitted);
+  }
   TESON_TRY_VOID(prepare_python_model(config, corpus ? &*corpus : nullptr, stop));
   if (!corpus && config.data.dataset_size) {
     TESON_TRY(const auto length, fit_steps_to_epochs(config, *config.data.dataset_size));

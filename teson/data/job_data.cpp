@@ -13,13 +13,15 @@ std::uint32_t number(int value) {
 DocumentLayout layout_of(const job::Config& config, const PreparedCorpus& corpus,
                          std::span<const IndexedConversation> conversations) {
   const bool packs = corpus.manifest().has_conversations();
+  const bool shares_rows = config.data.packing.value_or(true);
   const Tokenizer& tokenizer = corpus.tokenizer();
   return {.conversations = conversations,
           .packs = packs,
-          .positions = config.data.document_masking.value_or(packs),
+          .positions = config.data.document_masking.value_or(packs && shares_rows),
           .masks_text = config.data.document_masking.value_or(false),
           .end_of_text = tokenizer.end_of_text(),
-          .end_is_begin = tokenizer.begin_of_text() == tokenizer.end_of_text()};
+          .end_is_begin = tokenizer.begin_of_text() == tokenizer.end_of_text(),
+          .shares_rows = shares_rows};
 }
 
 }  // namespace

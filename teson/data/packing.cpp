@@ -94,4 +94,14 @@ Packing pack(std::span<const std::uint32_t> lengths, std::uint32_t capacity) {
   return packing;
 }
 
+Packing unpacked(std::size_t items) {
+  TESON_CHECK(items < UINT32_MAX, items);
+  Packing packing;
+  for (std::uint32_t item = 0; item < items; ++item) {
+    packing.items.push_back(item);
+    packing.row_ends.push_back(item + 1);
+  }
+  return packing;
+}
+
 }  // namespace teson::data

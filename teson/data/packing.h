@@ -27,4 +27,7 @@ struct Packing {
 /// needs another data.version.
 Packing pack(std::span<const std::uint32_t> lengths, std::uint32_t capacity);
 
+/// Gives each item a row of its own.
+Packing unpacked(std::size_t items);
+
 }  // namespace teson::data

@@ -38,7 +38,7 @@ Sequences::Sequences(TokenStream tokens, std::uint64_t begin, std::uint64_t end,
     begin = conversation.begin + conversation.tokens;
   }
   add_text(begin, end);
-  packing_ = pack(lengths_, length_ + 1);
+  packing_ = layout_.shares_rows ? pack(lengths_, length_ + 1) : unpacked(lengths_.size());
   counts_.padding = packing_.rows() * (length_ + 1) -
                     std::accumulate(lengths_.begin(), lengths_.end(), std::uint64_t{0});
 }

@@ -21,6 +21,7 @@ struct DocumentLayout {
   bool masks_text = false;    ///< and inside each document of text
   TokenId end_of_text = 0;    ///< pads too
   bool end_is_begin = false;  ///< that token is also the BOS, so it opens the next document
+  bool shares_rows = true;    ///< false: each conversation has a row of its own
 };
 
 struct PackingCounts {

@@ -114,6 +114,10 @@ Result<Json> complete_settings(Json settings, const Json& names, const fs::path&
   }
   TESON_TRY(const auto source, read_optional(folder / "chat_template.jinja"));
   TESON_TRY(const auto tools, read_optional(folder / "additional_chat_templates/tool_use.jinja"));
+  // Where the processors of older multimodal models have it.
+  TESON_TRY(const Json processor, read_object(folder / "chat_template.json"));
+  if (member(settings, "chat_template").is_null() && processor.contains("chat_template"))
+    settings["chat_template"] = processor["chat_template"];
   if (!source.empty()) settings["chat_template"] = source;
   if (!source.empty() && !tools.empty()) {
     settings["chat_template"] = Json::array(

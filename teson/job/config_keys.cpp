@@ -167,14 +167,17 @@ std::vector<ConfigKey> run_and_model_keys() {
       key("model.feed_forward", identity, whole(1, 1 << 20), FIELD(model.feed_forward),
           "Intermediate size of the SwiGLU MLP.", note),
       key("model.vocabulary", identity, whole(1, 1 << 24), FIELD(model.vocabulary),
-          "Vocabulary size, at least the tokenizer's.", "the tokenizer's"),
+          "Vocabulary size, at least the tokenizer's. The embedding of train.init_from grows to "
+          "it.",
+          "the tokenizer's"),
       key("model.context", identity, whole(1, 1 << 24), FIELD(model.context),
           "Context length in tokens; raised to batch.sequence_length if smaller.", note),
       key("model.rope_theta", identity, above(1, 1e12), FIELD(model.rope_theta),
           "RoPE base frequency.", note),
       key("model.rope_scaling", identity, length(1, 256), FIELD(model.rope_scaling),
           "Llama 3.1 RoPE scaling: \"none\", or \"factor=8 low_freq_factor=1 high_freq_factor=4 "
-          "original_context=8192\".",
+          "original_context=8192\". With train.init_from, also transformers' rope_parameters, such "
+          "as \"rope_type=yarn factor=4\".",
           note),
       key("model.norm_epsilon", identity, open(0, 1), FIELD(model.norm_epsilon), "RMSNorm epsilon.",
           note),
@@ -322,7 +325,7 @@ std::vector<ConfigKey> train_keys() {
       key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
           "Base model for fine-tuning: a run, a checkpoint, or the Hugging Face directory or Hub "
           "name of any causal language model. It sets the architecture, so omit those [model] "
-          "keys.",
+          "keys, except context, rope_theta, rope_scaling and vocabulary.",
           "random initialization"),
       key("train.init_revision", identity, length(0, 256), FIELD(train.init_revision),
           "Branch, tag or commit of train.init_from; Hub names only. The run pins the commit.",

@@ -136,6 +136,7 @@ void check_data(const Config& config, Problems& out) {
         std::pair("data.ignore_fields", !data.ignore_fields.empty()),
         std::pair("data.keep_duplicates", data.keep_duplicates),
         std::pair("data.document_masking", data.document_masking == true),
+        std::pair("data.packing", data.packing == false),
         std::pair("data.chat_template", !data.chat_template.empty()),
         std::pair("data.parse_special_tokens", data.parse_special_tokens)}) {
     if (is_set) out.push_back({{key, "data.version"}, "needs data.version = 2 or later"});
@@ -180,7 +181,10 @@ void check_module(const Config& config, Problems& out) {
   if (module.empty()) return;
   for (const ConfigKey& key : config_keys()) {
     const bool is_given = key.optional && !std::holds_alternative<std::monostate>(key.read(config));
-    if (is_given && key.table() == "model")
+    const bool amends_base = module == transformers_module &&
+                             (key.name.starts_with("model.rope_") || key.name == "model.context" ||
+                              key.name == "model.vocabulary");
+    if (is_given && key.table() == "model" && !amends_base)
       out.push_back({{key.name}, "is a number of Llama, not of model.module: leave it out"});
   }
   if (config.train.generate_tokens > 0 && !in_python)
@@ -380,7 +384,9 @@ Result<ModelShape> model_shape(const Config& config, std::optional<std::uint64_t
   if (shape.own_head_size * shape.heads == shape.dimension) shape.own_head_size = 0;
   shape.context_length = std::max<std::int64_t>(model.context.value_or(shape.context_length),
                                                 config.batch.sequence_length);
-  if (model.rope_scaling) {
+  // transformers builds a base model with its other kinds of scaling.
+  if (model.rope_scaling &&
+      (config.train.init_from.empty() || !model.rope_scaling->starts_with("rope_type="))) {
     TESON_TRY(shape.rope_scaling, parse_rope_scaling(*model.rope_scaling));
   }
   shape.rope_theta = model.rope_theta.value_or(shape.rope_theta);

@@ -9,9 +9,11 @@ namespace teson::job {
 Result<std::optional<RopeScaling>> parse_rope_scaling(std::string_view text) {
   if (text == "none") return std::nullopt;
   const auto refuse = [&] {
-    return fail(ErrorKind::invalid,
-                fmt::format("model.rope_scaling: expected \"none\" or \"{}\", found \"{}\"",
-                            to_text(RopeScaling{}), text));
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("model.rope_scaling: expected \"none\" or \"{}\", found \"{}\". With "
+                    "train.init_from, it may also be \"rope_type=yarn factor=4\" or the like",
+                    to_text(RopeScaling{}), text));
   };
   RopeScaling scaling;
   double original = 0;

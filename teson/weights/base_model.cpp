@@ -1,6 +1,7 @@
 #include "teson/weights/base_model.h"
 
 #include <algorithm>
+#include <set>
 #include <span>
 #include <string>
 #include <utility>
@@ -8,36 +9,50 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <sys/stat.h>
 
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/job/run_folder.h"
-#include "teson/weights/model_source.h"
+#include "teson/weights/base_weights.h"
 
 namespace teson::weights {
 namespace fs = std::filesystem;
 namespace {
 
 constexpr const char* fingerprint_file = "fingerprint";
+constexpr const char* digest_file = "digest";  // of the values, a space, and the files' stamp
 constexpr std::uint64_t sample_elements = 256;
 constexpr std::size_t kept_bytes_max = 512U << 20;
 
-Result<std::string> fingerprint_of(const fs::path& model) {
-  TESON_TRY(const auto source, ModelSource::open(model));
+Result<std::string> fingerprint_of(const fs::path& model, const ModelSource& source) {
   Sha256 hash;
   hash.update(read_file(model / "config.json", kept_bytes_max).value_or(""));
-  for (std::size_t i = 0; i < source->parameters().size(); ++i) {
-    const SourceParameter& tensor = source->parameters()[i];
+  for (std::size_t i = 0; i < source.parameters().size(); ++i) {
+    const SourceParameter& tensor = source.parameters()[i];
     hash.update(fmt::format("{} {}\n", tensor.name, tensor.shape));
     std::vector<float> sample(std::min(tensor.elements, sample_elements));
-    if (sample.empty()) continue;
+    if (sample.empty() || !tensor.is_float) continue;
     const std::uint64_t last = tensor.elements - sample.size();
     for (const std::uint64_t first : {std::uint64_t{0}, last / 2, last}) {
-      TESON_TRY_VOID(source->read(i, first, sample));
+      TESON_TRY_VOID(source.read(i, first, sample));
       hash.update(std::as_bytes(std::span(sample)));
     }
   }
   return hash.finish();
+}
+
+// Changes whenever a file in the folder is written, whatever its modification time is set to.
+std::string stamp_of(const fs::path& folder) {
+  std::set<std::string> lines;
+  std::error_code code;
+  for (const auto& entry : fs::directory_iterator(folder, code)) {
+    struct stat info{};
+    if (::stat(entry.path().c_str(), &info) != 0) continue;
+    lines.insert(fmt::format("{} {} {} {}", entry.path().filename().string(), info.st_size,
+                             info.st_ctim.tv_sec, info.st_ctim.tv_nsec));
+  }
+  return fmt::format(" {:016x}", hash64(fmt::format("{}", lines)));
 }
 
 }  // namespace
@@ -64,13 +79,15 @@ fs::path BaseRecord::folder() const {
   return job::run_dir(config_) / "base_config";
 }
 
-Result<void> BaseRecord::write(const fs::path& model) const {
-  TESON_TRY(const std::string fingerprint, fingerprint_of(model));
-  if (read_file(folder() / fingerprint_file) == fingerprint) return {};
+Result<void> BaseRecord::write(const fs::path& model, const std::stop_token& stop) const {
+  TESON_TRY(const auto source, ModelSource::open(model));
+  TESON_TRY(const std::string fingerprint, fingerprint_of(model, *source));
+  if (read_file(folder() / fingerprint_file) == fingerprint) return write_digest(*source, stop);
   std::error_code code;
   fs::remove_all(folder(), code);
   TESON_TRY_VOID(make_folders(folder()));
-  std::vector<const char*> names = {"config.json"};
+  std::vector<const char*> names = {"config.json", "preprocessor_config.json",
+                                    "processor_config.json", "video_preprocessor_config.json"};
   if (!job::has_corpus(config_)) {
     names.insert(names.end(), {"generation_config.json", "tokenizer.json", "tokenizer_config.json",
                                "special_tokens_map.json", "chat_template.jinja", "vocab.json",
@@ -81,8 +98,18 @@ Result<void> BaseRecord::write(const fs::path& model) const {
     TESON_TRY(const std::string bytes, read_file(model / name, kept_bytes_max));
     TESON_TRY_VOID(write_file_atomic(folder() / name, bytes));
   }
+  TESON_TRY_VOID(write_digest(*source, stop));
   // Last, so that a record with a fingerprint is whole.
   return write_file_atomic(folder() / fingerprint_file, fingerprint);
+}
+
+Result<void> BaseRecord::write_digest(const ModelSource& source,
+                                      const std::stop_token& stop) const {
+  if (config_.lora.rank == 0 || !config_.train.init_revision.empty()) return {};
+  const std::string stamp = stamp_of(source.folder());
+  if (read_file(folder() / digest_file).value_or("").ends_with(stamp)) return {};
+  TESON_TRY(const std::string digest, digest_of_values(source, stop));
+  return write_file_atomic(folder() / digest_file, digest + stamp);
 }
 
 Result<void> BaseRecord::check(const fs::path& model) const {
@@ -93,9 +120,17 @@ Result<void> BaseRecord::check(const fs::path& model) const {
                             problem, model.string()));
   };
   if (std::error_code code; !fs::exists(model, code)) return refuse("it is gone");
-  const auto found = fingerprint_of(model);
-  if (!found) return refuse("it cannot be read: " + found.error().message);
-  if (read_file(folder() / fingerprint_file).value_or(*found) == *found) return {};
+  const auto is_same = [&]() -> Result<bool> {
+    TESON_TRY(const auto source, ModelSource::open(model));
+    TESON_TRY(const std::string found, fingerprint_of(model, *source));
+    if (read_file(folder() / fingerprint_file).value_or(found) != found) return false;
+    const auto kept = read_file(folder() / digest_file);
+    if (!kept || kept->ends_with(stamp_of(source->folder()))) return true;
+    TESON_TRY(const std::string digest, digest_of_values(*source));
+    return kept->starts_with(digest);
+  }();
+  if (!is_same) return refuse("it cannot be read: " + is_same.error().message);
+  if (*is_same) return {};
   return refuse("its config.json or weights have changed since the run began");
 }
 

@@ -13,6 +13,7 @@
 #include "teson/base/json.h"
 #include "teson/data/bpe.h"
 #include "teson/data/conversation.h"
+#include "teson/weights/base_model.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/safetensors.h"
 #include "teson/weights/tensor_files.h"
@@ -120,8 +121,8 @@ Result<nlohmann::json> write_tokenizer(const ModelSource& source, const fs::path
 }
 
 // Python adds the base model's tokenizer files where a run had no corpus, and syncs what it writes.
-Result<void> write_python_model(const ModelSource& source, const fs::path& folder,
-                                const ExportOptions& options, const std::stop_token& stop) {
+Result<std::string> write_python_model(const ModelSource& source, const fs::path& folder,
+                                       const ExportOptions& options, const std::stop_token& stop) {
   nlohmann::json request = {{"dtype", std::string(enum_name(options.type))},
                             {"merge", options.merge},
                             {"file_bytes_max", options.file_bytes_max}};
@@ -136,24 +137,31 @@ bool has_lora(const ModelSource& source) {
   return source.writer() != nullptr && source.writer()->lora.rank > 0;
 }
 
-Result<void> write_model(const ModelSource& source, const fs::path& folder,
-                         const ExportOptions& options, const std::stop_token& stop) {
+bool was_mistral(const ModelSource& source) {
+  fs::path folder = source.folder();
+  if (source.writer() != nullptr) {
+    if (const auto record = BaseRecord::find(*source.writer(), folder)) folder = record->folder();
+  }
+  const auto config = read_file(folder / "config.json").and_then(parse_json);
+  return config && config->contains("model_type") && config->at("model_type") == "mistral";
+}
+
+Result<std::string> write_model(const ModelSource& source, const fs::path& folder,
+                                const ExportOptions& options, const std::stop_token& stop) {
   if (!source.shape()) return write_python_model(source, folder, options, stop);
   TESON_TRY_VOID(write_weights(source, folder, options, stop));
   TESON_TRY(const auto ids, write_tokenizer(source, folder));
-  auto config = nlohmann::ordered_json::parse(config_json(*source.shape(), {.type = options.type}));
+  auto config = nlohmann::ordered_json::parse(
+      config_json(*source.shape(), {.type = options.type, .was_mistral = was_mistral(source)}));
   config.update(nlohmann::ordered_json(ids));
-  return write_json(folder / "config.json", config);
+  TESON_TRY_VOID(write_json(folder / "config.json", config));
+  return "AutoModelForCausalLM.from_pretrained loads it";
 }
 
 }  // namespace
 
-bool exports_adapter(const ModelSource& source, const ExportOptions& options) {
-  return has_lora(source) && !options.merge;
-}
-
-Result<void> export_model(const ModelSource& source, const fs::path& folder,
-                          const ExportOptions& options, const std::stop_token& stop) {
+Result<std::string> export_model(const ModelSource& source, const fs::path& folder,
+                                 const ExportOptions& options, const std::stop_token& stop) {
   if (options.merge && !has_lora(source))
     return fail(ErrorKind::invalid, "--merge is for a run with lora.rank above 0; leave it out");
   std::error_code code;

@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <filesystem>
 #include <stop_token>
+#include <string>
 
 #include "teson/base/error.h"
 #include "teson/weights/model_source.h"
@@ -20,11 +21,9 @@ struct ExportOptions {
 /// tokenizer if there is one. A LoRA run becomes an adapter that `peft` loads, unless it is merged.
 /// The folder appears whole or not at all. `invalid` if it holds something, or the model is none of
 /// `transformers`; `aborted` soon after `stop` asks for it. Memory: a few MB for the built-in
-/// model; for others, Python and one file.
-Result<void> export_model(const ModelSource& source, const std::filesystem::path& folder,
-                          const ExportOptions& options = {}, const std::stop_token& stop = {});
-
-/// Whether export_model writes an adapter.
-bool exports_adapter(const ModelSource& source, const ExportOptions& options);
+/// model; for others, Python and one file. Returns how to load it, as words for people.
+Result<std::string> export_model(const ModelSource& source, const std::filesystem::path& folder,
+                                 const ExportOptions& options = {},
+                                 const std::stop_token& stop = {});
 
 }  // namespace teson::weights

@@ -169,15 +169,15 @@ void read_padding(const Json& config, JsonFields& fields, job::ModelShape& shape
                  fmt::format("null or a token id below vocab_size, {}", shape.vocabulary));
 }
 
-const Architecture& architecture_of(const job::ModelShape& shape) {
+const Architecture& architecture_of(const job::ModelShape& shape, bool was_mistral) {
   if (shape.query_key_norm) return qwen3;
   if (shape.attention_bias) return qwen2;
   // Mistral is Llama with an optional window, and without the rule that heads divide the width.
-  return shape.sliding_window > 0 || shape.dimension % shape.heads != 0 ? mistral : llama;
+  return was_mistral || shape.sliding_window > 0 || shape.dimension % shape.heads != 0 ? mistral
+                                                                                       : llama;
 }
 
-void write_window(const job::ModelShape& shape, OrderedJson& config) {
-  const bool is_mistral = architecture_of(shape).type == mistral.type;
+void write_window(const job::ModelShape& shape, bool is_mistral, OrderedJson& config) {
   if (is_mistral) config["sliding_window"] = nullptr;  // omitted, it would be 4096
   if (shape.sliding_window == 0) return;
   config["sliding_window"] = shape.sliding_window;
@@ -230,7 +230,7 @@ Result<void> untie_distinct_head(const TensorFiles& files, job::ModelShape& shap
 }
 
 std::string config_json(const job::ModelShape& shape, const ConfigDetails& details) {
-  const Architecture& architecture = architecture_of(shape);
+  const Architecture& architecture = architecture_of(shape, details.was_mistral);
   OrderedJson config;
   config["architectures"] = {architecture.class_name};
   config["model_type"] = architecture.type;
@@ -254,7 +254,7 @@ std::string config_json(const job::ModelShape& shape, const ConfigDetails& detai
                               {"original_max_position_embeddings", scaling->original_context}};
   }
   config["tie_word_embeddings"] = shape.tied_head;
-  write_window(shape, config);
+  write_window(shape, architecture.type == mistral.type, config);
   if (shape.padding_token >= 0) config["pad_token_id"] = shape.padding_token;
   const NumberType type = details.type;
   config["torch_dtype"] = type == NumberType::fp32   ? "float32"

@@ -26,6 +26,7 @@ Result<void> untie_distinct_head(const TensorFiles& files, job::ModelShape& shap
 
 struct ConfigDetails {
   NumberType type = NumberType::fp32;
+  bool was_mistral = false;  ///< without a window, the shape alone would make it a Llama
 };
 /// The reverse, for a valid shape.
 std::string config_json(const job::ModelShape& shape, const ConfigDetails& details);

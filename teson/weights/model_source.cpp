@@ -11,6 +11,7 @@
 #include "teson/base/json.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/data/bpe.h"
+#include "teson/data/json_depth.h"
 #include "teson/job/config.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/open_checkpoint.h"
@@ -21,11 +22,28 @@ namespace fs = std::filesystem;
 namespace {
 
 constexpr std::size_t config_bytes_max = 1U << 20;
+constexpr std::size_t layers_max = 4096;
 constexpr std::size_t tokenizer_bytes_max = 512U << 20;
 
 // Older files of GPT-2 and its relatives hold the causal mask.
 bool is_attention_mask(const std::string& name, const StoredTensor& tensor) {
   return name.ends_with(".masked_bias") || (name.ends_with(".bias") && tensor.shape.size() == 4);
+}
+
+// Building a model with far too many layers would take hours, before any weight is missed.
+Result<void> check_layers(const nlohmann::json& config, std::size_t limit, const char* why) {
+  for (const auto& [key, value] : config.items()) {
+    if (key.ends_with("_config") && value.is_object())
+      TESON_TRY_VOID(check_layers(value, limit, why));
+    const bool is_depth = key == "num_hidden_layers" || key == "num_layers" || key == "n_layer" ||
+                          key == "n_layers" || key == "decoder_layers" || key == "depth";
+    if (!is_depth || !value.is_number() || value <= limit) continue;
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("{} is {}, but {} {}; restore the config.json that belongs to the weights", key,
+                    value.dump(), why, limit));
+  }
+  return {};
 }
 
 class HuggingFaceModel final : public ModelSource {
@@ -34,15 +52,25 @@ class HuggingFaceModel final : public ModelSource {
     const fs::path config = folder / "config.json";
     TESON_TRY(const std::string text, read_file(config, config_bytes_max));
     const auto json = parse_json(text);
-    if (!json || !json->is_object()) {
+    if (!json || !json->is_object() || data::is_too_deep(text)) {
       return fail(ErrorKind::invalid,
                   fmt::format("'{}': expected a JSON object; fix the file or download it again",
                               config.string()));
+    }
+    // transformers would apply it.
+    if (std::error_code code; fs::exists(folder / "adapter_config.json", code)) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("'{}' holds an adapter too; merge it, or move its files away",
+                              folder.string()));
     }
     std::unique_ptr<HuggingFaceModel> model(new HuggingFaceModel(folder));
     if (const auto shape = parse_config_json(text)) model->shape_ = *shape;
     const auto tied = json->find("tie_word_embeddings");
     if (with_weights) TESON_TRY_VOID(model->open_weights(tied == json->end() || *tied == true));
+    const auto checked = with_weights ? check_layers(*json, model->files_.tensors().size(),
+                                                     "the number of stored tensors is only")
+                                      : check_layers(*json, layers_max, "the limit is");
+    if (!checked) return fail(checked.error().in(fmt::format("'{}'", config.string())));
     return model;
   }
 
@@ -74,7 +102,8 @@ class HuggingFaceModel final : public ModelSource {
       if (name.ends_with("rotary_emb.inv_freq") || (is_head && shape_ && shape_->tied_head))
         continue;
       const bool is_derived = (is_head && may_be_tied) || is_attention_mask(name, tensor);
-      parameters_.push_back({name, tensor.shape, tensor.elements(), !shape_ && is_derived});
+      parameters_.push_back(
+          {name, tensor.shape, tensor.elements(), !shape_ && is_derived, tensor.type.has_value()});
     }
     return {};
   }

@@ -22,6 +22,7 @@ struct SourceParameter {
   std::vector<std::int64_t> shape;
   std::uint64_t elements = 0;
   bool is_derived = false;  ///< it follows from the rest, so a model need not have it
+  bool is_float = true;     ///< otherwise it cannot be read
 };
 
 /// A trained model on disk, whoever wrote it: the newest checkpoint of a run, a checkpoint, or a

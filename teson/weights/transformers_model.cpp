@@ -87,13 +87,17 @@ Result<void> generate_in_python(const ModelSource& source, const nlohmann::json&
   return is_enough ? Result<void>() : done;
 }
 
-Result<void> export_in_python(const ModelSource& source, const nlohmann::json& options,
-                              const fs::path& folder, const std::stop_token& stop) {
+Result<std::string> export_in_python(const ModelSource& source, const nlohmann::json& options,
+                                     const fs::path& folder, const std::stop_token& stop) {
   nlohmann::json all = options;
   all["folder"] = folder.string();
-  const auto done =
-      ask_about_model(source, "export", all, stop, [](std::string_view) { return Result<void>(); });
-  if (done || done.error().kind != ErrorKind::aborted) return done;
+  std::string loading;
+  const auto done = ask_about_model(source, "export", all, stop, [&](std::string_view text) {
+    loading += text;
+    return Result<void>();
+  });
+  if (done) return loading;
+  if (done.error().kind != ErrorKind::aborted) return fail(done.error());
   return fail(ErrorKind::aborted, "the export was interrupted; nothing of it is left");
 }
 

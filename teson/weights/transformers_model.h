@@ -36,8 +36,9 @@ Result<void> generate_in_python(const ModelSource& source, const nlohmann::json&
                                 const std::function<bool(std::int64_t)>& on_token);
 
 /// Writes the model's weights and configuration, or its adapter, into `folder`. `options` has
-/// dtype, merge and file_bytes_max.
-Result<void> export_in_python(const ModelSource& source, const nlohmann::json& options,
-                              const std::filesystem::path& folder, const std::stop_token& stop);
+/// dtype, merge and file_bytes_max. Returns how to load it.
+Result<std::string> export_in_python(const ModelSource& source, const nlohmann::json& options,
+                                     const std::filesystem::path& folder,
+                                     const std::stop_token& stop);
 
 }  // namespace teson::weights

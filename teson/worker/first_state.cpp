@@ -6,6 +6,7 @@
 
 #include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/weights/base_model.h"
+#include "teson/weights/base_weights.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/open_checkpoint.h"
 
@@ -14,7 +15,9 @@ namespace teson::worker {
 namespace {
 
 Result<void> load_weights(const std::string& model, train::Replica& replica) {
-  TESON_TRY(const auto source, weights::ModelSource::open(model));
+  TESON_TRY(auto source, weights::ModelSource::open(model));
+  if (const auto tokens = replica.config().model.vocabulary)
+    source = weights::with_vocabulary(std::move(source), *tokens);
   weights::ParametersByName parameters(*source);
   auto taken = replica.shard().set_weights(
       [&](const train::FlatEntry& entry, std::size_t first, std::span<float> into) {

@@ -7,8 +7,10 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from teson.loss import sum_and_count
 from teson.models.batches import open_batches
 from teson.models.task import Task
+from teson.models.trial import try_packing
 
 
 def settings(**given):
@@ -73,6 +75,53 @@ def forms_of_batches():
     check(plain, {**inputs, "y": y}, mean, 3, "entropy_of_y")
     check(own, (x, scale, y), mean, 3)
     check(own, {**inputs, "labels": y}, mean, 3)
+
+
+class Whole(nn.Linear):
+    def forward(self, x, scale=1.0):
+        return super().forward(x * scale).square().mean()
+
+
+class LikeNanoGpt(nn.Linear):
+    def forward(self, x, targets=None):
+        output = super().forward(x)
+        return output, F.mse_loss(output, targets)
+
+
+def single_tensors_and_tuples_of_outputs():
+    x, whole, paired = torch.randn(2, 4, 5), Whole(5, 5), LikeNanoGpt(5, 5)
+    check(whole, x, F.linear(x, whole.weight, whole.bias).square().mean(), 2)
+    check(paired, x, F.mse_loss(F.linear(x[0], paired.weight, paired.bias), x[1]), 20)
+    refuses(lambda: sum_and_count((paired(*x)[0], torch.tensor(4.0)), 4, "f"), "mean loss")
+
+
+class Mixing(nn.Module):
+    """Sums the earlier tokens of a document, or with `leak` a little of the row's."""
+
+    def __init__(self, leak, width):
+        super().__init__()
+        self.table, self.head, self.leak = nn.Embedding(50, width), nn.Linear(width, 50), leak
+        self.mix = nn.Linear(width, width)
+        nn.init.zeros_(self.mix.weight)
+
+    def forward(self, tokens, targets=None, position_ids=None):
+        places = torch.arange(tokens.size(1))
+        starts = places - (places if position_ids is None else position_ids[0])
+        mask = torch.where(places >= starts[:, None], 1.0, self.leak).tril()
+        x = self.table(tokens)
+        logits = self.head(x + mask @ self.mix(x))
+        return logits if targets is None else entropy(logits, targets)
+
+
+def trials_of_packing():
+    for width, loss in ((8, None), (8, "__main__:entropy"), (8192, "__main__:entropy")):
+        for leak in (0.0, 0.01):
+            job = settings(model_module=f"__main__:Mixing({leak}, {width})", model_loss=loss)
+            job |= {"batch.sequence_length": 64, "lora.rank": 0, "data.function": ""}
+            job |= {"data.dataset": "", "data.validation_dataset": "", "train.version": 2}
+            job |= {"model.loss": loss}
+            found = try_packing({"settings": job, "tokens": list(range(50)), "padding": 0})
+            assert found["is_certain"] and bool(found["problem"]) == bool(leak), (job, found)
 
 
 class Numbers:
@@ -165,15 +214,15 @@ def language_models_on_a_corpus():
     )
     adapted = peft.get_peft_model(llama, peft.LoraConfig(task_type="CAUSAL_LM"))
     check(adapted, packed, (4 * first + 6 * second) / 10, 10, corpus=True)
-    for leaks in (tiny("mamba"), tiny("bloom"), Around(llama)):
-        assert not Task(leaks, settings()).takes_positions
-        task = Task(leaks, settings(data_document_masking=True))
-        refuses(lambda task=task: task(packed), "cannot keep documents apart")
+    assert not Task(Around(llama), settings()).takes_positions
 
     moe = tiny("mixtral", output_router_logits=True, router_aux_loss_coef=0.5)
     output = moe(tokens[:, :-1])
     total, count = Task(moe, settings())(tokens)
     torch.testing.assert_close(total / count, entropy(output, tokens[:, 1:]) + output.aux_loss / 2)
+    padded = torch.cat([tokens, torch.full((2, 7), ~0)], dim=1)
+    total, count = Task(moe, settings(train_version=2))(padded)
+    torch.testing.assert_close(total / count, moe(tokens, labels=tokens).loss)
 
 
 def transformers_models_on_dicts():
@@ -198,59 +247,14 @@ def transformers_models_on_dicts():
     refuses(lambda: Task(classifier, settings())(tokens), "not a causal language model")
 
 
-def shrunken(kind):
-    """A small model of this architecture, or None if it needs more care than this takes."""
-    import transformers
-
-    sizes = {"vocab_size": 50, "hidden_size": 64, "intermediate_size": 32, "head_dim": 32}
-    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2, "num_hidden_layers": 4}
-    sizes |= {"moe_intermediate_size": 16, "pad_token_id": 0, "initializer_range": 0.2}
-    try:
-        default = transformers.AutoConfig.for_model(kind)
-        config = type(default)(**{key: sizes[key] for key in sizes if hasattr(default, key)})
-        with torch.device("meta"):
-            if transformers.AutoModelForCausalLM.from_config(config).num_parameters() > 3e7:
-                return None
-        model = transformers.AutoModelForCausalLM.from_config(config).eval()
-        model(torch.ones(1, 4, dtype=torch.int64), use_cache=False)
-    except Exception:
-        return None
-    return model
-
-
-@torch.no_grad()
-def every_architecture():
-    """If a model is said to take positions, a document's loss is the same after any other."""
-    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-
-    tokens = torch.randint(1, 50, (2, 1, 12))
-    tokens[1, :, 6:] = tokens[0, :, 6:]
-    tokens[:, :, :7] = ~tokens[:, :, :7]
-    positions = torch.arange(12)[None] % 6
-    found = collections.defaultdict(list)
-    for kind in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
-        model = shrunken(kind)
-        task = model and Task(model, settings())
-        if not task:
-            found["not built"].append(kind)
-            continue
-        one, other = (task(torch.stack([row, positions]))[0] for row in tokens)
-        leaks = not torch.isclose(one, other, rtol=1e-5)
-        found[("leaks" if leaks else "masks") if task.takes_positions else "packs"].append(kind)
-    print(dict(found))
-    assert not found["leaks"] and {"llama", "qwen3", "gpt2", "mixtral"} <= set(found["masks"]), (
-        found
-    )
-
-
 if __name__ == "__main__":
     torch.set_num_threads(1)
     torch.manual_seed(0)
     if sys.argv[1] == "torch":
         forms_of_batches()
+        single_tensors_and_tuples_of_outputs()
+        trials_of_packing()
         data_sets()
-    elif sys.argv[1] == "architectures":
-        every_architecture()
     else:
         language_models_on_a_corpus()
         transformers_models_on_dicts()

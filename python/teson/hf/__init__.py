@@ -46,9 +46,9 @@ def causal_lm(settings: Settings) -> torch.nn.Module:
     name = settings["train.init_from"]
     describe = bool(settings.get("describe"))
     folder = pretrained.base_folder(settings, weights=not describe)
-    config = pretrained.read_config(folder, name)
-    checks.check_positions(config, settings)
-    model = pretrained.from_config(config) if describe else pretrained.load(folder, config, name)
+    base = pretrained.Base(folder, name, settings)
+    checks.check_positions(base.config, settings)
+    model = base.with_random_weights() if describe else base.load()
     if not describe:
         checks.check_vocabulary(model.get_input_embeddings().weight.shape[0], settings)
     for part in (model.config, model.config.get_text_config()):

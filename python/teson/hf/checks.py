@@ -33,7 +33,7 @@ def check_fields(fields: dict[str, Any], name: str) -> None:
         )
 
 
-def check_causal(config: Any, name: str) -> None:
+def check_causal(config: Any, name: str, is_known: bool) -> None:
     """AutoModelForCausalLM also loads BERT, which would then see the token that it predicts."""
     transformers = need("transformers")
     text = config.get_text_config()
@@ -48,8 +48,8 @@ def check_causal(config: Any, name: str) -> None:
         found = "an encoder-decoder model"
     elif has_masked_lm and not is_decoder:
         found = "an encoder-only model"
-    elif type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
-        found = "a model that AutoModelForCausalLM does not load"
+    elif not is_known:
+        found = "a model that no Auto class of transformers loads to generate text"
     elif (
         getattr(text, "is_causal", True) is False
         or getattr(text, "use_bidirectional_attention", None) in (True, "all")
@@ -101,5 +101,5 @@ def check_vocabulary(rows: int, settings: Settings) -> None:
         raise InputError(
             f"the tokenizer has {size} tokens, but the embedding of "
             f"'{settings['train.init_from']}' has only {rows} rows; use the model's own tokenizer, "
-            f"or save a copy of the model after resize_token_embeddings({size})"
+            f"or set model.vocabulary = {size} to resize it"
         )

@@ -2,32 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import itertools
 import json
 import os
 import pathlib
 import re
-import shutil
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from . import need
-from .trained import TrainedModel
+from . import inherited, need, pretrained
+from .trained import TrainedModel, is_instance
 
 _DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
-_TOKENIZER_FILES = (
-    "generation_config.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "chat_template.jinja",
-    "vocab.json",
-    "merges.txt",
-    "added_tokens.json",
-    "tokenizer.model",
+_USUAL_LOADERS = (
+    "AutoModelForCausalLM",
+    "AutoModelForImageTextToText",
+    "AutoModelForSeq2SeqLM",
+    "AutoModelForMaskedLM",
 )
 
 
@@ -42,28 +39,60 @@ class _Weight:
         return other is not None and self.tensor is other.tensor and self.adapters == other.adapters
 
 
-def export(
-    trained: TrainedModel, options: Mapping[str, Any], tokenizer: pathlib.Path | None
-) -> None:
-    """`tokenizer` is the folder whose tokenizer is copied, unless the export has one."""
+def export(trained: TrainedModel, options: Mapping[str, Any], files: pathlib.Path | None) -> str:
+    """Returns how to load it. `files` has the base model's tokenizer and processor."""
     folder, dtype = pathlib.Path(options["folder"]), _DTYPES[options["dtype"]]
     if trained.settings.get("lora.rank") and not options["merge"]:
         _write_adapter(trained, folder, dtype)
+        loading = _how_to_load_adapter(trained)
     else:
         trained.check_from_transformers()
         weights = _merged_weights(trained)
-        _write_weights(trained, weights, folder, dtype, options["file_bytes_max"])
+        _write_weights(_all_tensors(trained, weights, dtype), folder, options["file_bytes_max"])
         _write_config(trained.module, folder, dtype, options["token_ids"])
-    if tokenizer is not None and not (folder / "tokenizer.json").exists():
-        for name in _TOKENIZER_FILES:
-            if (tokenizer / name).exists():
-                shutil.copyfile(tokenizer / name, folder / name)
+        loading = f"{_loader_of(trained.module)}.from_pretrained loads it"
+    if files is not None:
+        inherited.copy_files(files, folder)
+        _warn_of_lost_towers(trained.module, files)
     # safetensors makes its files private.
     mode = folder.stat().st_mode & 0o666
     for path in folder.iterdir():
         path.chmod(mode)
         with path.open("rb") as file:
             os.fsync(file.fileno())
+    return loading
+
+
+def _loader_of(model: Any) -> str:
+    """The Auto class that gives this model, or else its own class."""
+    transformers = need("transformers")
+    autos = [name for name in dir(transformers.models.auto) if name.startswith("AutoModelFor")]
+    for name in (*_USUAL_LOADERS, *autos, "AutoModel"):
+        if pretrained.class_for(getattr(transformers, name), model.config) is type(model):
+            return name
+    return type(model).__name__
+
+
+def _how_to_load_adapter(trained: TrainedModel) -> str:
+    base = "the base model"
+    if is_instance(trained.module, "transformers", "PreTrainedModel"):
+        base += f" of {_loader_of(trained.module)}"
+    if tokens := trained.settings.get("model.vocabulary"):
+        base += f" after resize_token_embeddings({tokens})"
+    return (
+        f"an adapter that PeftModel.from_pretrained loads onto {base}; --merge gives a whole model"
+    )
+
+
+def _warn_of_lost_towers(model: Any, files: pathlib.Path) -> None:
+    """A run of train.version 1 may hold only the language model of a multimodal one."""
+    base = json.loads((files / "config.json").read_bytes()) if hasattr(model, "config") else {}
+    if "text_config" in base and not hasattr(model.config, "text_config"):
+        print(
+            f"warning: the export is text only: it is a {type(model).__name__}, without the "
+            "other parts of its base model",
+            file=sys.stderr,
+        )
 
 
 def _read_adapters(trained: TrainedModel, dtype: torch.dtype) -> None:
@@ -81,7 +110,9 @@ def _write_adapter(trained: TrainedModel, folder: pathlib.Path, dtype: torch.dty
         if hasattr(model, "name_or_path"):  # the model card names it
             model.name_or_path = model.config.name_or_path = name
     if hasattr(model, "can_generate") and model.can_generate():
-        config.task_type = "SEQ_2_SEQ_LM" if model.config.is_encoder_decoder else "CAUSAL_LM"
+        # By this, peft chooses the base model's class. Without it, the adapter names the class.
+        tasks = {"AutoModelForCausalLM": "CAUSAL_LM", "AutoModelForSeq2SeqLM": "SEQ_2_SEQ_LM"}
+        config.task_type = tasks.get(_loader_of(model))
     trained.adapted.save_pretrained(str(folder), save_embedding_layers=False)
 
 
@@ -113,8 +144,21 @@ def _merged_weights(trained: TrainedModel) -> dict[str, _Weight]:
     return weights
 
 
-def _stored_tensors(
-    trained: TrainedModel, weights: Mapping[str, _Weight], dtype: torch.dtype
+def _kept_in_fp32(model: Any, dtype: torch.dtype) -> set[str]:
+    """The tensors that `from_pretrained(dtype=dtype)` leaves in fp32, such as a router's bias."""
+    if dtype == torch.float32:
+        return set()
+    patterns = [pattern.replace("*", ".*") for pattern in model._get_dtype_plan(dtype)]
+    kept = {name for name in model.state_dict() if any(re.search(p, name) for p in patterns)}
+    # Others are created with a dtype of their own. A subclass may need more than a configuration.
+    with contextlib.suppress(TypeError), torch.device("meta"):
+        tensors = type(model)._from_config(copy.deepcopy(model.config), dtype=dtype).state_dict()
+        kept |= {name for name, tensor in tensors.items() if tensor.dtype == torch.float32}
+    return kept
+
+
+def _trained_tensors(
+    trained: TrainedModel, weights: Mapping[str, _Weight]
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """transformers renames, splits or fuses tensors as it loads them, always within one block."""
     revert = need("transformers.core_model_loading").revert_weight_conversion
@@ -126,21 +170,38 @@ def _stored_tensors(
             stored, weight.tensor.data = weight.tensor.data, values.float()
             updates = sum(layer.get_delta_weight("default").detach() for layer in weight.adapters)
             values, weight.tensor.data = weight.tensor.data + updates, stored
-        return values.to(dtype) if values.is_floating_point() else values
+        return values
 
     for _, names in itertools.groupby(weights, lambda name: re.findall(r"^.*?\.\d+\.", name)):
         block = revert(trained.module, {name: read(weights[name]) for name in names})
         while block:
-            name, tensor = block.popitem()
-            yield name, tensor.clone(memory_format=torch.contiguous_format)
+            yield block.popitem()
+
+
+def _all_tensors(
+    trained: TrainedModel, weights: Mapping[str, _Weight], dtype: torch.dtype
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """With the names and dtypes that they are stored with."""
+    base, kept = inherited.BaseTensors(trained.base), _kept_in_fp32(trained.module, dtype)
+    wide = {name: weight for name, weight in weights.items() if name in kept}
+    others = {name: weight for name, weight in weights.items() if name not in kept}
+    written = set()
+    for tensors, wanted in (
+        (_trained_tensors(trained, others), dtype),
+        (_trained_tensors(trained, wide), torch.float32),
+        (base.unloaded(trained.module), dtype),
+    ):
+        for name, tensor in tensors:
+            if name in written:
+                continue
+            written.add(name)
+            stored = torch.float32 if base.keeps_in_fp32(name) else wanted
+            stored = stored if tensor.is_floating_point() else tensor.dtype
+            yield name, tensor.to(stored, memory_format=torch.contiguous_format, copy=True)
 
 
 def _write_weights(
-    trained: TrainedModel,
-    weights: Mapping[str, _Weight],
-    folder: pathlib.Path,
-    dtype: torch.dtype,
-    file_bytes_max: int,
+    tensors: Iterator[tuple[str, torch.Tensor]], folder: pathlib.Path, file_bytes_max: int
 ) -> None:
     from safetensors.torch import save_file
 
@@ -153,7 +214,7 @@ def _write_weights(
         files.append(list(pending))
         pending.clear()
 
-    for name, tensor in _stored_tensors(trained, weights, dtype):
+    for name, tensor in tensors:
         if pending and pending_bytes + tensor.nbytes > file_bytes_max:
             flush()
             pending_bytes = 0
@@ -173,12 +234,18 @@ def _write_weights(
     (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=2) + "\n")
 
 
+def _set_dtype(config: Any, dtype: torch.dtype) -> None:
+    config.dtype = dtype
+    for part in vars(config).values():
+        if isinstance(part, need("transformers").PreTrainedConfig):
+            _set_dtype(part, dtype)
+
+
 def _write_config(
     model: Any, folder: pathlib.Path, dtype: torch.dtype, token_ids: Mapping[str, Any]
 ) -> None:
     model.config.architectures = [type(model).__name__]
-    for config in (model.config, model.config.get_text_config()):
-        config.dtype = dtype
+    _set_dtype(model.config, dtype)
     for key, value in token_ids.items():
         # generation_config.json has all stop tokens, but many models allow only one here.
         if not isinstance(value, list) or isinstance(getattr(model.config, key, None), list):

@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from teson.models import Settings
 from teson.models.task import TRANSFORMERS_MODULE
-from teson.prepare.problems import InputError
+from teson.prepare.problems import InputError, first_line
 
 from . import need, pretrained
 from .checkpoint import Checkpoint
@@ -37,12 +37,15 @@ def _add_adapters(module: torch.nn.Module, settings: Settings) -> Any:
     rank, wanted = settings["lora.rank"], settings["lora.target_modules"]
     layers = _linear_layers(module)
     names = [name for name, _ in module.named_modules()]
+    in_full = list(settings["lora.modules_to_save"])
+    if settings.get("model.vocabulary"):  # new tokens cannot be learned with frozen rows
+        in_full += [name for name in _token_layers(module) if not _is_among(name, in_full)]
     config = peft.LoraConfig(
         r=rank,
         lora_alpha=settings["lora.alpha"] or 2 * rank,
         lora_dropout=settings["lora.dropout"],
         target_modules=list(wanted or layers),
-        modules_to_save=list(settings["lora.modules_to_save"]) or None,
+        modules_to_save=in_full or None,
         fan_in_fan_out=any(isinstance(layer, Conv1D) for layer in layers.values()),
     )
     kinds = ", ".join(sorted({name.rpartition(".")[2] for name in layers})) or "none"
@@ -52,7 +55,7 @@ def _add_adapters(module: torch.nn.Module, settings: Settings) -> Any:
 
     def check_names(key: str, patterns: list[str]) -> None:
         for pattern in patterns:
-            if not any(f".{name}".endswith(f".{pattern}") for name in names):
+            if not any(_is_among(name, [pattern]) for name in names):
                 raise refuse(key, f"no module is called '{pattern}'")
 
     check_names("lora.modules_to_save", settings["lora.modules_to_save"])
@@ -61,10 +64,19 @@ def _add_adapters(module: torch.nn.Module, settings: Settings) -> Any:
             warnings.filterwarnings("ignore", ".*tie_word_embeddings")  # a merge unties them
             wrapper = peft.get_peft_model(module, config)
     except ValueError as error:
-        raise refuse("lora.target_modules", pretrained.first_line(error)) from None
+        raise refuse("lora.target_modules", first_line(error)) from None
     # peft is content if one name matches. It has replaced those that mean fused experts.
     check_names("lora.target_modules", [name for name in wanted if name in config.target_modules])
     return wrapper
+
+
+def _is_among(name: str, patterns: list[str]) -> bool:
+    return any(f".{name}".endswith(f".{pattern}") for pattern in patterns)
+
+
+def _token_layers(model: Any) -> list[str]:
+    layers = (model.get_input_embeddings(), model.get_output_embeddings())
+    return [name for name, part in model.named_modules() if part in layers]
 
 
 def _linear_layers(module: torch.nn.Module) -> dict[str, torch.nn.Module]:

@@ -15,7 +15,8 @@ def answer(request: Mapping[str, Any], folder: pathlib.Path, emit: Callable[[byt
         from . import checks, pretrained
 
         name = request["settings"]["train.init_from"]
-        checks.check_positions(pretrained.read_config(folder, name), request["settings"])
+        base = pretrained.Base(folder, name, request["settings"])
+        checks.check_positions(base.config, request["settings"])
         if action == "tokenizer":
             emit(pretrained.tokenizer_json(folder, name).encode())
         return
@@ -29,4 +30,4 @@ def answer(request: Mapping[str, Any], folder: pathlib.Path, emit: Callable[[byt
         generate(trained, request["options"], lambda token: emit(b"%d" % token))
     else:
         kept = request.get("base_config") if trained.settings else folder
-        export(trained, request["options"], pathlib.Path(kept) if kept else None)
+        emit(export(trained, request["options"], pathlib.Path(kept) if kept else None).encode())

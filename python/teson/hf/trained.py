@@ -34,10 +34,12 @@ class TrainedModel:
         self._folder, self._request = folder, request
         self._trained: dict[torch.Tensor, str] = {}
         self._checkpoint: Checkpoint | None = None
+        self.base = self._find_base() if self.settings else folder
         if not self.settings:
-            module, self._initial = build_deferred(lambda: _load_folder(folder, str(folder)))
+            module, self._initial = build_deferred(lambda: _load_folder(folder, str(folder), {}))
         else:
-            module, self._initial = self._from_kept_config() or self._as_in_training()
+            without_base = None if self.base else self._from_kept_config()
+            module, self._initial = without_base or self._as_in_training()
             self._attach_checkpoint(module)
         self.module: Any = module
         if is_instance(module, "peft", "PeftModel"):  # the user's own
@@ -57,6 +59,17 @@ class TrainedModel:
                 "transformers does not know; load its weights in Python with teson.load"
             )
 
+    def _find_base(self) -> pathlib.Path | None:
+        """The folder of a model that transformers built, if its weights are still at hand."""
+        if self.settings["model.module"] != TRANSFORMERS_MODULE or self._request.get(
+            "base_problem"
+        ):
+            return None
+        from . import pretrained
+
+        folder = pathlib.Path(self.settings["base_model_dir"])
+        return folder if all(file.exists() for file in pretrained.weight_files(folder)) else None
+
     def _from_kept_config(self) -> tuple[torch.nn.Module, InitialValues] | None:
         """A checkpoint that has every weight needs no base model."""
         kept = self._request.get("base_config")
@@ -65,8 +78,8 @@ class TrainedModel:
             return None
         from . import pretrained
 
-        config = pretrained.read_config(pathlib.Path(kept), self.settings["train.init_from"])
-        module, initial = build_deferred(lambda: pretrained.from_config(config, dtype="float32"))
+        base = pretrained.Base(pathlib.Path(kept), self.settings["train.init_from"], self.settings)
+        module, initial = build_deferred(lambda: base.with_random_weights(dtype="float32"))
         names = {
             tensor: name for name, tensor in reversed(module.state_dict(keep_vars=True).items())
         }
@@ -86,8 +99,8 @@ class TrainedModel:
         if settings["model.module"] == TRANSFORMERS_MODULE:
             from . import pretrained
 
-            folder = pretrained.base_folder(settings, weights=True)
-            module = _load_folder(folder, settings["train.init_from"])
+            self.base = pretrained.base_folder(settings, weights=True)
+            module = _load_folder(self.base, settings["train.init_from"], settings)
         else:
             module = _users_code(lambda: build_module({**settings, "lora.rank": 0}), settings)
         if settings["lora.rank"]:
@@ -110,10 +123,10 @@ class TrainedModel:
                 raise InputError(f"{problem}, which also trains {name}; {remedy}")
 
 
-def _load_folder(folder: pathlib.Path, name: str) -> torch.nn.Module:
+def _load_folder(folder: pathlib.Path, name: str, settings: Settings) -> torch.nn.Module:
     from . import pretrained
 
-    module: torch.nn.Module = pretrained.load(folder, pretrained.read_config(folder, name), name)
+    module: torch.nn.Module = pretrained.Base(folder, name, settings).load()
     return module
 
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import inspect
-import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import torch
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-_MASKED_LAYER_TYPES = {"full_attention", "sliding_attention"}
 
 
 class Forward:
@@ -24,9 +25,17 @@ class Forward:
             if self.positional or len(children) != 1:
                 break
             module = children[0]
+        self.defaults = {x.name: x.default for x in parameters if x.default is not x.empty}
         self.names = {each.name for each in parameters}
         self.takes_any_keyword = any(each.kind == each.VAR_KEYWORD for each in parameters)
         self.takes_any_positional = any(each.kind == each.VAR_POSITIONAL for each in parameters)
+
+    @property
+    def takes_pair(self) -> bool:
+        """Whether a second argument may be the targets: it is required, or None by default."""
+        if len(self.positional) < 2:
+            return self.takes_any_positional
+        return self.defaults.get(self.positional[1]) is None
 
 
 def transformers_models(module: torch.nn.Module) -> list[Any]:
@@ -49,47 +58,44 @@ def is_causal_lm(model: Any) -> bool:
     return bool(model.can_generate()) and not getattr(model.config, "is_encoder_decoder", False)
 
 
-def takes_targets(forward: Forward, model: Any) -> bool:
-    """Whether the second argument of a module around the transformers `model` is the targets."""
-    if len(forward.positional) < 2:
-        return forward.takes_any_positional and not forward.takes_any_keyword
-    stock = next(
+def _stock_forward(model: Any) -> Any:
+    return next(
         vars(each)["forward"]
         for each in type(model).__mro__
         if "forward" in vars(each) and each.__module__.startswith(("transformers", "torch"))
     )
-    inputs = {*inspect.signature(stock).parameters, "attention_mask", "position_ids"}
+
+
+def takes_targets(forward: Forward, model: Any) -> bool:
+    """Whether the second argument of a module around the transformers `model` is the targets."""
+    if len(forward.positional) < 2:
+        return forward.takes_any_positional and not forward.takes_any_keyword
+    inputs = {
+        *inspect.signature(_stock_forward(model)).parameters,
+        "attention_mask",
+        "position_ids",
+    }
     return forward.positional[1] not in inputs - {"labels"}
 
 
-def isolates_documents(module: torch.nn.Module, model: Any) -> bool:
-    """Whether restarting `position_ids` keeps documents apart in the transformers `model`.
+@contextmanager
+def router_loss_over(model: Any, tokens: torch.Tensor) -> Iterator[None]:
+    """Counts only the `tokens` that are true in a model's load-balancing loss.
 
-    That holds if attention is the only way from one token to another, and its mask is made from the
-    positions. Weights may be absent, so this reads the structure. In doubt the answer is no.
+    transformers takes them from `attention_mask`, but given that it ignores document boundaries.
     """
-    adapter = getattr(module, "active_peft_config", None)
-    if adapter is not None and adapter.is_prompt_learning:
-        return False
-    config = model.config.get_text_config()
-    if getattr(model, "_is_stateful", False) or getattr(config, "alibi", False):
-        return False
-    if not set(getattr(config, "layer_types", None) or ()) <= _MASKED_LAYER_TYPES:
-        return False
-    decoder = model.get_decoder()
-    if any(isinstance(part, torch.nn.Conv1d) for part in decoder.modules()):
-        return False
-    try:
-        source = inspect.getsource(type(decoder).forward)
-    except (OSError, TypeError):
-        return False
-    masks_by_position = re.search(
-        r"(create_causal_mask|mask_function)\([^)]*position_ids=(text_)?position_ids"
-        r"|mask_kwargs = \{[^}]*\"position_ids\": (text_)?position_ids",
-        source,
-    )
-    # Packing is only detected without a padding mask.
-    return bool(masks_by_position) and not re.search(r"\battention_mask = torch\.ones", source)
+    file = sys.modules[_stock_forward(model).__module__]
+    function = getattr(file, "load_balancing_loss_func", None)
+    if function is None or "attention_mask" not in inspect.signature(function).parameters:
+        yield
+        return
+
+    def masked(*args: Any, **kwargs: Any) -> Any:
+        given = inspect.signature(function).bind(*args, **kwargs).arguments
+        return function(**{**given, "attention_mask": tokens})
+
+    with mock.patch.object(file, "load_balancing_loss_func", masked):
+        yield
 
 
 def router_loss_weight(model: Any) -> float:

@@ -33,7 +33,7 @@ from .state import WEIGHTS_FILE, State
 from .task import Task, build_module
 from .tensor_plan import tensor_plan
 from .trace import trace
-from .user_code import evaluating, import_all
+from .user_code import evaluating, import_all, users_errors
 
 FORMAT = 1
 MODEL_FILE = "model.json"
@@ -85,6 +85,7 @@ class _Exporter:
                 f"{names[0]} and {names[1]} share memory, but are two parameters; to tie them, "
                 "assign the parameter itself, as in head.weight = embedding.weight"
             )
+        self._warn_of_two_rows()
         path = self._folder / MODEL_FILE
         before = json.loads(path.read_bytes()) if self._request["resumes"] and path.exists() else {}
         model = {
@@ -115,11 +116,22 @@ class _Exporter:
             "route": model["route"],
             "reason": model["reason"],
             "checked": checked,
-            "packed": self._packed,
             "batch_size": model.get("batch_size") or 1,
             "dataset_size": batches and batches.size,
             "validation_batches": batches and batches.validation_batches,
         }
+
+    def _warn_of_two_rows(self) -> None:
+        name = self._task.optional_targets
+        if not name or self._batches is None or not self._settings["data.function"]:
+            return
+        batch = sample(self._batches, self._request["first_batches"][0], 0, 0)
+        if isinstance(batch, torch.Tensor) and self._task.is_pair(batch):
+            print(
+                f"warning: the batch is one tensor of two rows, and the second is passed as "
+                f"`{name}`; return (batch,) to pass it whole, or tuple(batch) to split it",
+                file=sys.stderr,
+            )
 
     def _export(self, before: dict[str, Any]) -> dict[str, Any]:
         if self._request["obstacle"]:
@@ -233,14 +245,5 @@ def _unchanged(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> list[
 
 
 def prepare(request: dict[str, Any]) -> dict[str, Any]:
-    """Errors of the user's code become InputError."""
-    from teson.worker import words_of
-
-    sys.path.insert(1, os.getcwd())  # as in a worker
-    os.environ["PYTHONBREAKPOINT"] = "0"  # standard input is the controller's socket
-    try:
+    with users_errors():
         return _Exporter(request).run()
-    except (InputError, MemoryError):
-        raise
-    except (Exception, SystemExit) as error:
-        raise InputError(words_of(error)) from error  # type: ignore[no-untyped-call]

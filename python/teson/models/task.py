@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Callable
 
 import torch
@@ -57,7 +58,7 @@ class Task(torch.nn.Module):
         self.module = module
         self._from_corpus = has_corpus(settings)
         self._from_function = bool(settings["data.function"])
-        self._must_mask_documents = settings["data.document_masking"] is True
+        self._skips_padding = (settings["train.version"] or 1) >= 2
         self._sequences: int = settings["batch.sequences"]
         self._default_count = settings["batch.sequences"] * settings["batch.sequence_length"]
         # In a closure, since a loss that is a Module would become a part of this one.
@@ -76,12 +77,23 @@ class Task(torch.nn.Module):
             self._forward, self._models[0]
         )
         self._is_causal_lm = bool(self._models) and calling.is_causal_lm(self._models[0])
-        self._takes_positions = self._find_takes_positions()
 
     @property
     def takes_positions(self) -> bool:
-        """Whether passing `position_ids` stops attention and state at document boundaries."""
-        return self._takes_positions
+        """Whether the module accepts `position_ids`. trial.py finds out what it does with them."""
+        passes_on = self._is_transformers and self._forward.takes_any_keyword
+        return passes_on or "position_ids" in self._forward.names
+
+    @property
+    def optional_targets(self) -> str:
+        """The name of the second argument, if `forward` could do with or without targets there."""
+        names = [] if self._loss else self._forward.positional[1:2]
+        return names[0] if names and names[0] in self._forward.defaults else ""
+
+    def is_pair(self, batch: torch.Tensor) -> bool:
+        """Whether a batch function's one tensor stands for inputs and targets."""
+        wants_pair = self._loss is not None or self._forward.takes_pair
+        return self._from_function and batch.shape[:1] == (2,) and wants_pair
 
     def forward(self, batch: Any) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the fp32 sum of the loss over the batch's targets, and how many there are."""
@@ -116,28 +128,12 @@ class Task(torch.nn.Module):
                 return int(part.shape[0])
         return self._sequences
 
-    def is_pair(self, batch: torch.Tensor) -> bool:
-        """Whether a batch function's one tensor stands for inputs and targets."""
-        return self._from_function and batch.shape[:1] == (2,)
-
-    def _find_takes_positions(self) -> bool:
-        named = "position_ids" in self._forward.names
-        if not self._models:
-            return named
-        passed_on = named or (self._is_transformers and self._forward.takes_any_keyword)
-        return passed_on and calling.isolates_documents(self.module, self._models[0])
-
     def _on_tokens(self, batch: torch.Tensor) -> tuple[Any, Any]:
         inputs, targets, positions = split_tokens(batch)
         options = {}
-        if positions is not None and self._takes_positions:
+        if positions is not None and self.takes_positions:
             calling.disable_cache(self._models)  # or packed rows would go undetected
             options["position_ids"] = positions
-        elif self._must_mask_documents and not self._takes_positions:
-            raise ValueError(
-                f"data.document_masking is true, but {type(self.module).__name__} cannot keep "
-                "documents apart by position_ids; leave the key out"
-            )
         if self._loss is not None:
             return self._loss(self.module(inputs, **options), targets), targets
         if not self._is_transformers:
@@ -147,7 +143,18 @@ class Task(torch.nn.Module):
                 f"{type(self._models[0]).__name__} is not a causal language model, so it cannot "
                 "learn a corpus by itself; name a loss function in model.loss, or use data.dataset"
             )
-        return self._next_token_loss(self.module(inputs, **options), targets), targets
+        with self._without_padding(batch if positions is None else batch[0]):
+            output = self.module(inputs, **options)
+        return self._next_token_loss(output, targets), targets
+
+    def _without_padding(self, tokens: torch.Tensor) -> AbstractContextManager[None]:
+        config = self._models[0].config.get_text_config()
+        if not self._skips_padding or not getattr(config, "output_router_logits", False):
+            return nullcontext()
+        # Padding is what follows a row's last target.
+        places = torch.arange(tokens.size(1), device=tokens.device)
+        last = (places * (tokens >= 0)).amax(1, keepdim=True)
+        return calling.router_loss_over(self._models[0], places[:-1] <= last)
 
     def _next_token_loss(self, output: Any, targets: torch.Tensor) -> tuple[Any, Any]:
         logits = output["logits"] if isinstance(output, Mapping) else output

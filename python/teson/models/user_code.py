@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 
+from teson.prepare.problems import InputError
+
 from . import Settings
 
 _NAMES = ("model.module", "model.loss", "data.function", "data.dataset", "data.validation_dataset")
@@ -64,6 +66,21 @@ def import_all(settings: Settings) -> None:
         if settings[key]:
             load(settings[key])
     seed_all(seed)
+
+
+@contextmanager
+def users_errors() -> Iterator[None]:
+    """For the controller's helper process: errors of the user's code become InputError."""
+    from teson.worker import words_of
+
+    sys.path.insert(1, os.getcwd())  # as in a worker
+    os.environ["PYTHONBREAKPOINT"] = "0"  # standard input is the controller's socket
+    try:
+        yield
+    except (InputError, MemoryError):
+        raise
+    except (Exception, SystemExit) as error:
+        raise InputError(words_of(error)) from error  # type: ignore[no-untyped-call]
 
 
 def seed_all(seed: int) -> None:

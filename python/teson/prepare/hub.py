@@ -9,6 +9,8 @@ from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from .problems import InputError
 
+# weights::BaseRecord keeps these.
+PROCESSOR = ["preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"]
 METADATA = [
     "config.json",
     "generation_config.json",
@@ -18,6 +20,8 @@ METADATA = [
     "added_tokens.json",
     "chat_template.jinja",
     "additional_chat_templates/tool_use.jinja",
+    "chat_template.json",
+    *PROCESSOR,
 ]
 # What transformers converts where there is no tokenizer.json.
 VOCABULARY = ["vocab.json", "merges.txt", "tokenizer.model", "vocab.txt", "s*piece*.model"]

@@ -60,3 +60,8 @@ class Notes:
         if text not in self._notes:
             self._notes[text] = Note(text, self.place, warning)
         self._notes[text].count += 1
+
+
+def first_line(error: Exception) -> str:
+    """The first paragraph of a library's message."""
+    return " ".join(str(error).strip().split("\n\n")[0].split())[:400]

@@ -57,6 +57,10 @@ class Server:
             from teson.models.prepare import prepare
 
             return prepare(request)
+        if command == "trial":
+            from teson.models.trial import try_packing
+
+            return try_packing(request)
         if command == "download":
             from .hub import download
 

@@ -1,6 +1,8 @@
 #include "teson/train/optim/optimizer.h"
 
 #include <algorithm>
+#include <array>
+#include <cctype>
 #include <cmath>
 #include <limits>
 #include <utility>
@@ -17,6 +19,20 @@
 #include "teson/train/optim/sgd.h"
 
 namespace teson::train {
+namespace {
+
+// Some biases and norms have two dimensions, as those of fused experts. The names are those that
+// transformers' Trainer exempts from weight decay.
+bool is_bias_or_norm(std::string name) {
+  for (char& letter : name)
+    letter = static_cast<char>(std::tolower(static_cast<unsigned char>(letter)));
+  name = "." + name + ".";
+  return std::ranges::any_of(
+      std::array{"bias", "layernorm", "rmsnorm", ".norm.", "_norm."},
+      [&](const char* part) { return name.find(part) != std::string::npos; });
+}
+
+}  // namespace
 
 Result<std::vector<UpdateRule>> update_rules(const job::OptimizerSection& optimizer,
                                              const FlatLayout& layout) {
@@ -69,7 +85,10 @@ struct Optimizer::Step {
 Optimizer::Optimizer(const job::Config& config, ShardedState& state, std::vector<UpdateRule> rules)
     : config_(config), state_(state), rules_(std::move(rules)) {
   for (std::size_t entry = 0; entry < rules_.size(); ++entry) {
-    for (FlatBlock block : state.blocks_of(state.piece_of(state.layout().entries[entry]))) {
+    const FlatEntry& parameter = state.layout().entries[entry];
+    if (config.train.version >= 2 && !rules_[entry].decays && is_bias_or_norm(parameter.name))
+      rules_[entry].weight_decay = 0;
+    for (FlatBlock block : state.blocks_of(state.piece_of(parameter))) {
       block.decay = block.decay || rules_[entry].decays;
       blocks_.push_back(block);
       entry_of_block_.push_back(entry);

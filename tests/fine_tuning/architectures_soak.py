@@ -1,0 +1,84 @@
+"""Every causal language model of transformers, and every image-text model on text.
+
+With TESON_WRITE_DOCS=1 it writes docs/architectures.md.
+"""
+
+import collections
+import os
+import re
+import shutil
+
+import architectures
+import tiny_models
+from reference import transformers
+from support import SOURCE, main
+from warm_python import warm_python
+
+HEADER = """# Architectures
+
+These are the causal language models and image-text models of `transformers` {version}, by
+`model_type`. Each was [fine-tuned](fine_tuning.md) for a step on conversations, tiny and with
+random weights, in fp32 on a CPU. Loss, gradient norm and every exported tensor were compared with
+those of `transformers` on each conversation alone.
+
+Of the {tried} that `transformers` runs as a decoder on text alone, **{right} give its results** and
+{refused} are refused. Route and packing are decided for each job, so another configuration of the
+same architecture may get others.
+
+`TESON_WRITE_DOCS=1 ctest --test-dir build/release -R architectures_soak` writes this page.
+
+## Trained
+
+| architecture | route | packed | why not the compiler |
+|---|---|---|---|
+"""
+OTHERS = {
+    "refused": "## Refused\n\nThese are refused before workers start.",
+    "no text model": "## Not for text alone\n\nThese need other inputs, and are refused too.",
+    "not built": "## Not tried\n\nThe test cannot build these with the pinned packages.",
+}
+
+
+def cell(cause):
+    """The first sentence, without paths and remedies."""
+    cause = re.sub(r" \(/[^)]*\)|^teson: |'base' ", "", " ".join(cause.split()))
+    return re.split(r"; |\. ", cause)[0][:140].replace("|", "\\|")
+
+
+def page(found):
+    counts = collections.Counter(outcome["result"] for outcome in found.values())
+    right, refused = counts["right"], counts["refused"]
+    version = transformers.__version__
+    text = HEADER.format(version=version, tried=right + refused, right=right, refused=refused)
+    for kind, x in found.items():
+        if x["result"] == "right":
+            cause = cell(x["cause"]) if x["route"] == "hooks" else ""
+            text += f"| {kind} | {x['route']} | {'yes' if x['packed'] else 'no'} | {cause} |\n"
+    for result, heading in OTHERS.items():
+        text += f"\n{heading}\n\n| architecture | cause |\n|---|---|\n"
+        for kind, x in found.items():
+            text += f"| {kind} | {cell(x['cause'])} |\n" * (x["result"] == result)
+    return text
+
+
+def none_differs_and_few_are_refused(case):
+    found, wrong = {}, {}
+    with warm_python(case.folder) as python:
+        for kind in tiny_models.KINDS:
+            own = architectures.case_in(case, kind)
+            try:
+                found[kind] = architectures.outcome(own, kind, python)
+                shutil.rmtree(own.folder)
+            except AssertionError as error:
+                wrong[kind] = str(error)
+            print(kind, found.get(kind) or wrong[kind], flush=True)
+    assert not wrong, wrong
+    counts = collections.Counter(outcome["result"] for outcome in found.values())
+    assert counts["right"] >= 0.95 * (counts["right"] + counts["refused"]), counts
+    assert counts["not built"] <= 8, counts
+    if os.environ.get("TESON_WRITE_DOCS"):
+        (SOURCE / "docs/architectures.md").write_text(page(found))
+
+
+if __name__ == "__main__":
+    main(none_differs_and_few_are_refused)

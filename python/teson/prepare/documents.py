@@ -24,7 +24,8 @@ class DocumentReader:
     def _chat(self) -> ChatFormat:
         from .chat import ChatFormat, Rules  # text needs no Jinja
 
-        rules = {rule.name: self._options[rule.name] for rule in dataclasses.fields(Rules)}
+        names = {rule.name for rule in dataclasses.fields(Rules)}
+        rules = {name: value for name, value in self._options.items() if name in names}
         return ChatFormat(self._options["chat_format"], Rules(**rules))
 
     def read(
@@ -57,8 +58,9 @@ class DocumentReader:
     def _records(self, path: str, kind: str, forms: Forms) -> files.Records:
         size_max = self._options["record_bytes_max"]
         if kind in ("parquet", "arrow"):
+            decodes = self._options.get("version") != 2
             yield from files.table_records(
-                path, size_max, parquet=kind == "parquet", decodes=self._options["version"] >= 3
+                path, size_max, parquet=kind == "parquet", decodes=decodes
             )
             return
         with files.open_text(path) as file:

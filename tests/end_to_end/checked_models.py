@@ -232,6 +232,9 @@ def every_change_of_a_parameter_is_refused():
     with ParameterWatch(module := harmless(), samples=True).watching():
         module(*batch(0, 0, 0))
     expect("hooks", harmless)
+    # In an older run, torch.export fails on this, and asks for a bug report.
+    found = outcome(changing(changes[1]), settings={"train.version": 1})
+    assert found.startswith("hooks: torch.export fails") and "issue" not in found, found
 
 
 def hidden_counters_take_hooks():
@@ -259,6 +262,7 @@ def only_a_change_of_a_buffers_values_is_refused():
         lambda s, value: s.table.copy_(value),
         lambda s, value: s.table.data.copy_(value),
         lambda s, value: setattr(s, "table", value),
+        lambda s, value: setattr(s.table, "data", value),
     ):
         module = Net()
         module.register_buffer("table", torch.ones(3))

@@ -9,8 +9,9 @@ from on_compiler import KILL, needs_transformers, route_of, sha_of
 
 
 def a_difference_is_refused_where_hooks_are_no_choice(case):
-    for name, key in (("compiler", "train.route=compiler"), ("split", "cluster.tensor_parallel=2")):
-        run = case.train(name, sets=job("Planted", key), status=2)
+    split = ["cluster.tensor_parallel=2", 'model.column_parallel=["layers.0"]']
+    for name, sets in (("compiler", ["train.route=compiler"]), ("split", split)):
+        run = case.train(name, sets=job("Planted", *sets), status=2)
         assert_says(run, "the compiled gradient of a differs from eager PyTorch's")
 
 

@@ -18,7 +18,6 @@ from . import Settings
 from .mapped_file import bytes_of
 
 _SAMPLED_BYTES = 1024
-_PLAIN = (torch.Tensor, torch.nn.Parameter)
 _DATA: Any = torch.Tensor.data
 _CLAMPS = ("clamp", "clip", "clamp_min", "clamp_max")
 
@@ -40,6 +39,11 @@ def refuses_changes(settings: Settings) -> bool:
     return (settings["train.version"] or 1) >= 2
 
 
+def _is_plain(x: Any) -> bool:
+    is_tensor = type(x) in (torch.Tensor, torch.nn.Parameter)
+    return is_tensor and x.layout == torch.strided and not x.is_meta
+
+
 def _storage_of(tensor: torch.Tensor) -> torch.UntypedStorage | None:
     return tensor.untyped_storage() if torch._C._has_storage(tensor) else None
 
@@ -52,7 +56,7 @@ class ParameterWatch:
     """
 
     def __init__(self, module: torch.nn.Module, samples: bool = False) -> None:
-        self.exposed: set[object] = set()  # the other storages whose `.data` was taken
+        self.exposed: set[int] = set()  # the other storages that `.data` has reached
         self._module, self._samples = module, samples
 
     @contextmanager
@@ -62,7 +66,7 @@ class ParameterWatch:
         self._storages = {storage for storage, *_ in before.values()} - {None}
         try:
             with ExitStack() as patches:
-                data = property(self._data_of, _DATA.__set__)
+                data = property(self._data_of, self._set_data)
                 patches.enter_context(mock.patch.object(torch.Tensor, "data", data))
                 for name in _CLAMPS:
                     clamp = self._clamp_unless_within(name)
@@ -83,11 +87,18 @@ class ParameterWatch:
 
     def _data_of(self, tensor: torch.Tensor) -> Any:
         """Unlike `.data`, a detached tensor shares its version counter."""
-        storage = _storage_of(tensor)
-        if storage in self._storages:
+        if _storage_of(tensor) in self._storages:
             return tensor.detach()
-        self.exposed.add(storage and storage._cdata)
+        self._expose(tensor)
         return _DATA.__get__(tensor)
+
+    def _set_data(self, tensor: torch.Tensor, values: torch.Tensor) -> None:
+        _DATA.__set__(tensor, values)
+        self._expose(tensor)
+
+    def _expose(self, tensor: torch.Tensor) -> None:
+        if (storage := _storage_of(tensor)) is not None:
+            self.exposed.add(storage._cdata)
 
     def _clamp_unless_within(self, name: str) -> Any:
         """Models such as Gemma 3n clamp a weight to limits that it never reaches."""
@@ -103,7 +114,7 @@ class ParameterWatch:
 
 
 def _sample(tensor: torch.Tensor) -> bytes:
-    if type(tensor) not in _PLAIN or not tensor.is_cpu or tensor.layout != torch.strided:
+    if not _is_plain(tensor) or not tensor.is_cpu:
         return b""
     size = min(tensor.nbytes, _SAMPLED_BYTES) if tensor.is_contiguous() else 0
     return ctypes.string_at(tensor.data_ptr(), size)
@@ -113,7 +124,7 @@ def digest_of(tensors: Any) -> bytes:
     """Of the tensors and the plain values in a nest of dicts, lists and tuples."""
     digest = hashlib.sha256()
     for leaf in tree_leaves(tensors):
-        if type(leaf) in _PLAIN and leaf.layout == torch.strided and not leaf.is_meta:
+        if _is_plain(leaf):
             dense = leaf.detach().cpu().contiguous()
             digest.update(f"{dense.dtype}{dense.shape}".encode())
             digest.update(bytes_of(dense))
@@ -155,7 +166,7 @@ class ConstantBuffer:
         is_rope = buffer.key.endswith("inv_freq") and hasattr(buffer.owner, original)
         self._rope = (buffer.tensor.clone(), dict(vars(buffer.owner))) if is_rope else None
 
-    def check(self, exposed: set[object], training: bool) -> None:
+    def check(self, exposed: set[int], training: bool) -> None:
         if not training and self._rope is None:
             return
         now = self._buffer.now()
@@ -165,7 +176,7 @@ class ConstantBuffer:
                 return
         if self._rope is not None:
             self._reset_rope(*self._rope)
-        elif digest_of(now) != self._digest or now.layout != torch.strided:
+        elif not _is_plain(now) or digest_of(now) != self._digest:
             raise StateChanged(
                 f"the forward pass has changed the buffer {self._buffer.name}: replicas would "
                 "come to differ, unless model.averaged names it"

@@ -12,7 +12,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import zip_longest
 from typing import Any, BinaryIO
 
@@ -171,8 +171,9 @@ class _Exporter:
                 folder, batches = pathlib.Path(scratch), [torch.maximum(row, ~row)]
                 scope = f"the first {row.size(-1) - 1} tokens"
                 shutil.copy(self._folder / MODEL_FILE, folder)
-                calls, _ = self._write_program(folder / "training", batches[0])
-                obstacle = verify.obstacle(calls, self._state, settings, check["memory"])
+                with suppress(Unsupported):  # the model may take one shape only
+                    calls, _ = self._write_program(folder / "training", batches[0])
+                    obstacle = verify.obstacle(calls, self._state, settings, check["memory"])
             if obstacle or "memory" not in check:
                 with verify.start_worker(check, self._folder) as worker:
                     worker.finish()

@@ -116,12 +116,23 @@ def expert_counts(program: Program, call: Value) -> Value | None:
     return program.call(aten.sum.dim_IntList, matches, [0], dtype=call.like.dtype)
 
 
+def additive_mask(program: Program, call: Value) -> Value | None:
+    """nn.Transformer fills `zeros_like(mask)` in place. Of a constant mask, that is a constant too,
+    and a graph cannot write to those."""
+    if not call.is_a(aten.zeros_like.default) or call.args["self"].sources:
+        return None
+    if call.args["self"].like.dtype != torch.bool or not call.like.is_contiguous():
+        return None
+    return program.call(aten.zeros.default, list(call.like.shape), dtype=call.like.dtype)
+
+
 REWRITES = (
     mean_square,
     rotary,
     cross_entropy,
     experts,
     expert_counts,
+    additive_mask,
     fixed_batch_norm,
     norms_in_fp32,
     matmuls_in_bf16,

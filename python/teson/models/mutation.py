@@ -121,15 +121,13 @@ def _sample(tensor: torch.Tensor) -> bytes:
 
 
 def digest_of(tensors: Any) -> bytes:
-    """Of the tensors and the plain values in a nest of dicts, lists and tuples."""
+    """Of the dense tensors in a nest of dicts, lists and tuples."""
     digest = hashlib.sha256()
     for leaf in tree_leaves(tensors):
         if _is_plain(leaf):
             dense = leaf.detach().cpu().contiguous()
             digest.update(f"{dense.dtype}{dense.shape}".encode())
             digest.update(bytes_of(dense))
-        elif isinstance(leaf, (int, float, str)):
-            digest.update(repr(leaf).encode())
     return digest.digest()
 
 

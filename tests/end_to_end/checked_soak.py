@@ -54,6 +54,16 @@ def edited_initial_values_count_until_the_first_checkpoint(case):
     assert mended["weights_sha256"] == sha_of(case.train("new", sets=sets, env={"GAIN": "1"}))
 
 
+def a_planted_difference_takes_hooks_and_a_skipped_batch_is_not_read(case):
+    run = case.train(sets=job("Planted", 'data.skip_batches=["3"]', batches="batch_3_raises"))
+    assert_says(run, "route:  hooks, because the compiled gradient of a differs")
+
+
+def an_iterator_in_a_batch_function_is_blamed(case):
+    run = case.train(sets=job("Net", "train.route=hooks", batches="from_an_iterator"), status=2)
+    assert_says(run, "the data differed", "do not read from an iterator")
+
+
 def a_batch_that_raises_is_named(case):
     run = case.train(sets=job("Net", batches="batch_3_raises"), status=2)
     assert_says(run, "batch 3 (step=2,", "cannot decode the image", 'add "3" to data.skip_batches')
@@ -79,6 +89,8 @@ if __name__ == "__main__":
         a_changed_parameter_is_refused_on_every_mesh,
         a_teacher_in_buffers_follows_the_student_and_survives_a_kill,
         edited_initial_values_count_until_the_first_checkpoint,
+        a_planted_difference_takes_hooks_and_a_skipped_batch_is_not_read,
+        an_iterator_in_a_batch_function_is_blamed,
         a_batch_that_raises_is_named,
         rope_that_follows_the_length_has_the_losses_of_a_fresh_model,
     )

@@ -47,11 +47,6 @@ def differences_and_changes_of_state_are_found(case):
     run_python(case, MODELS)
 
 
-def a_planted_difference_takes_hooks_and_a_skipped_batch_is_not_read(case):
-    run = case.train(sets=job("Planted", 'data.skip_batches=["3"]', batches="batch_3_raises"))
-    assert_says(run, "route:  hooks, because the compiled gradient of a differs")
-
-
 def a_sharded_parameter_that_changes_in_step_2_ends_the_run(case):
     sets = job("ChangesLater", "train.route=hooks", *on_device.mesh(1, 2))
     run = case.train(sets=sets, status=1)
@@ -59,15 +54,8 @@ def a_sharded_parameter_that_changes_in_step_2_ends_the_run(case):
     assert len(run.summary()["failures"]) <= 1, run.text()
 
 
-def an_iterator_in_a_batch_function_is_blamed(case):
-    run = case.train(sets=job("Net", "train.route=hooks", batches="from_an_iterator"), status=2)
-    assert_says(run, "the data differed", "do not read from an iterator")
-
-
 if __name__ == "__main__":
     main(
         differences_and_changes_of_state_are_found,
-        a_planted_difference_takes_hooks_and_a_skipped_batch_is_not_read,
         a_sharded_parameter_that_changes_in_step_2_ends_the_run,
-        an_iterator_in_a_batch_function_is_blamed,
     )

@@ -257,7 +257,7 @@ class Reader {
     };
     if (is_given("checkpoint.every") && !is_given("checkpoint.interval"))
       config_.checkpoint.interval = "off";
-    // These two end at a rate of their own, so another min_ratio is one that the user has asked for.
+    // These two end at a rate of their own. Any other min_ratio is then known to be the user's.
     if (OptimizerSection& optimizer = config_.optimizer; !is_given("optimizer.min_ratio")) {
       if (optimizer.schedule == ScheduleKind::linear) optimizer.min_ratio = 0;
       if (optimizer.schedule == ScheduleKind::constant) optimizer.min_ratio = 1;

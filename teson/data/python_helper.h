@@ -14,8 +14,8 @@
 namespace teson::data {
 
 /// A child process that runs python/teson/prepare, for what Python's libraries define: the Hub,
-/// Parquet, chat templates and some tokenizers. It starts at the first call, and is killed when this object or the
-/// calling thread ends. One thread.
+/// Parquet, chat templates and some tokenizers. It starts at the first call, and is killed when
+/// this object or the calling thread ends. One thread.
 ///
 /// The two exchange frames over a socket: a letter, a 32-bit length, and the payload. A request
 /// ('q') is JSON, a NUL, and an argument of any bytes. The answer is any number of data frames

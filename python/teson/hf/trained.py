@@ -49,7 +49,9 @@ class TrainedModel:
     def values(self, tensor: torch.Tensor) -> torch.Tensor:
         """Reads a parameter or buffer of the module anew."""
         if self._checkpoint is not None and tensor in self._trained:
-            return self._checkpoint.read(self._trained[tensor])
+            values = self._checkpoint.read(self._trained[tensor])
+            # A batch norm's counter is averaged in fp32.
+            return values if tensor.is_floating_point() else values.round().to(tensor.dtype)
         return self._initial.values(tensor)
 
     def check_from_transformers(self) -> None:

@@ -53,7 +53,8 @@ class LibraryTokenizer:
 
     def __init__(self, text: str) -> None:
         self._text = text
-        file = {**json.loads(text), "truncation": None, "padding": None, "post_processor": None}
+        file = json.loads(text)
+        file.update(truncation=None, padding=None, post_processor=None)
         file["model"].pop("dropout", None)
         added = file.get("added_tokens") or []
         special = [dict(token) for token in added if token["special"]]

@@ -13,6 +13,7 @@
 #include "teson/cluster/prepare_corpus.h"
 #include "teson/cluster/python_model.h"
 #include "teson/cluster/resume.h"
+#include "teson/console/output.h"
 #include "teson/data/job_data.h"
 #include "teson/data/sample_text.h"
 #include "teson/job/config.h"
@@ -62,7 +63,7 @@ Result<void> run(const PrepareArguments& arguments) {
     TESON_TRY_VOID(cluster::keep_python_choices(config, before));
   } else if (const auto chosen = cluster::choose_packing(config, ready.corpus, {}); !chosen) {
     // The tokens are right even if this host cannot build the model.
-    fmt::print(stderr, "warning: {}\n", chosen.error().message);
+    console::tell_message(chosen.error().message, "warning");
   }
   // Samples are shown even if there are too few to train on.
   const auto fitted = cluster::fit_job_to_corpus(config, ready.corpus);

@@ -75,7 +75,7 @@ class Records:
         return None
 
     def _module_reads(self, record: dict[str, Any]) -> bool:
-        """Whether the user's own `forward` takes these columns, and so tokenizes by itself."""
+        """Whether the user's own `forward` takes these columns, and so needs no tokens of ours."""
         from teson.models import calling, deferred, user_code
 
         name = self._value("model", "module") or self._model
@@ -90,7 +90,9 @@ class Records:
             forward = calling.Forward(module)
             takes_rest = forward.takes_any_keyword or bool(self._value("model", "loss"))
             named = forward.names & record.keys()
-            return named == record.keys() or (takes_rest and bool(named))
+            required = set(forward.positional) - forward.defaults.keys()
+            has_arguments = bool(required) and required <= record.keys()
+            return has_arguments or named == record.keys() or (takes_rest and bool(named))
         return False
 
     def _store(self, dataset: Any, name: str) -> str:

@@ -80,7 +80,9 @@ bool needs_newer_rules(const job::Config& config) {
 }
 
 // The model is not built yet, so its head is known only by the names that transformers uses.
-bool has_frozen_head(const job::LoraSection& lora) {
+bool has_frozen_head(const job::Config& config) {
+  if (config.model.vocabulary) return false;  // LoRA trains the head for new tokens
+  const job::LoraSection& lora = config.lora;
   const auto is_head = [](const std::string& name) {
     return name.ends_with("head") || name.ends_with("embed_out");
   };
@@ -124,7 +126,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
                     .tokenizer_config = pretrained.tokenizer_config,
                     .python = config.model.python,
                     .assistant_only_loss = config.data.assistant_only_loss,
-                    .frozen_head = pretrained.tokenizer && has_frozen_head(config.lora)};
+                    .frozen_head = pretrained.tokenizer && has_frozen_head(config)};
   if (!config.data.version && needs_newer_rules(config))
     options.corpus.version = data::newest_data_version;
   TESON_TRY(const auto parts, job::corpus_parts(config.data));

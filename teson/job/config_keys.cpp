@@ -122,13 +122,8 @@ const ValueLimits any{};
 // NOLINTNEXTLINE(bugprone-macro-parentheses): a member has none
 #define FIELD(path) [](auto& config) -> auto& { return config.path; }
 
-std::vector<ConfigKey> run_and_model_keys() {
+std::vector<ConfigKey> run_and_module_keys() {
   using enum KeyScope;
-  ConfigKey preset = key("model.preset", identity, length(1, 64), FIELD(model.preset),
-                         "Named model size; the keys below override it.");
-  for (const Preset& known : presets())
-    preset.choices.emplace_back(known.name);
-  const std::string note = "the preset's";
   return {
       key("run.name", free, length(1, 64), FIELD(run.name),
           "Name of the run and, by default, of its directory."),
@@ -154,6 +149,17 @@ std::vector<ConfigKey> run_and_model_keys() {
       key("model.row_parallel", identity, length(0, 256), FIELD(model.row_parallel),
           "The same for layers that are split by input features, such as \"*.down_proj\".",
           "the model's own plan"),
+  };
+}
+
+std::vector<ConfigKey> architecture_keys() {
+  using enum KeyScope;
+  ConfigKey preset = key("model.preset", identity, length(1, 64), FIELD(model.preset),
+                         "Named model size; the keys below override it.");
+  for (const Preset& known : presets())
+    preset.choices.emplace_back(known.name);
+  const std::string note = "the preset's";
+  return {
       preset,
       key("model.hidden", identity, whole(1, 1 << 20), FIELD(model.hidden), "Hidden size.", note),
       key("model.layers", identity, whole(1, 4096), FIELD(model.layers),
@@ -508,9 +514,9 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
 const std::vector<ConfigKey>& config_keys() {
   static const std::vector<ConfigKey> keys = [] {
     std::vector<ConfigKey> all;
-    for (auto part :
-         {run_and_model_keys(), lora_keys(), data_keys(), dataset_keys(), batch_keys(),
-          train_keys(), throughput_keys(), optimizer_keys(), cluster_and_checkpoint_keys()}) {
+    for (auto part : {run_and_module_keys(), architecture_keys(), lora_keys(), data_keys(),
+                      dataset_keys(), batch_keys(), train_keys(), throughput_keys(),
+                      optimizer_keys(), cluster_and_checkpoint_keys()}) {
       for (ConfigKey& made : part)
         all.push_back(std::move(made));
     }

@@ -15,7 +15,7 @@ namespace teson::weights {
 bool builds_on_base_model(const job::Config& config);
 
 /// What a run keeps of its base model, in RUN/base_config/: config.json, the processor's files, a
-/// fingerprint, and the tokenizer's files if there is no corpus to hold them. The fingerprint covers
+/// fingerprint, and the tokenizer's files if no corpus holds them. The fingerprint covers
 /// config.json, the tensors' names and shapes, and samples of each tensor, so it takes no time at
 /// any size. LoRA on a model that no Hub commit pins also keeps a digest of all values, which is
 /// computed again only when the model's files have been touched.

@@ -113,10 +113,20 @@ class Mixing(nn.Module):
         return logits if targets is None else entropy(logits, targets)
 
 
+class LazyMixing(Mixing):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.head = nn.LazyLinear(50)
+
+
 def trials_of_packing():
-    for width, loss in ((8, None), (8, "__main__:entropy"), (8192, "__main__:entropy")):
+    for kind, width, loss in (
+        ("Mixing", 8, None),
+        ("LazyMixing", 8, "__main__:entropy"),
+        ("Mixing", 8192, "__main__:entropy"),
+    ):
         for leak in (0.0, 0.01):
-            job = settings(model_module=f"__main__:Mixing({leak}, {width})", model_loss=loss)
+            job = settings(model_module=f"__main__:{kind}({leak}, {width})", model_loss=loss)
             job |= {"batch.sequence_length": 64, "lora.rank": 0, "data.function": ""}
             job |= {"data.dataset": "", "data.validation_dataset": "", "train.version": 2}
             job |= {"model.loss": loss}

@@ -1,5 +1,6 @@
 """One step of fine-tuning on conversations, beside transformers on each conversation alone."""
 
+import inspect
 import json
 import random
 import re
@@ -49,7 +50,10 @@ def tokenized(tokenizer, chat):
 def loss_alone(model, samples):
     total = count = 0
     for ids, labels in samples:
-        logits = model(input_ids=torch.tensor([ids]), use_cache=False).logits
+        inputs = {"input_ids": torch.tensor([ids])}
+        if "mm_token_type_ids" in inspect.signature(model.forward).parameters:
+            inputs["mm_token_type_ids"] = torch.zeros_like(inputs["input_ids"])  # all is text
+        logits = model(**inputs, use_cache=False).logits
         assert logits.shape[:2] == (1, len(ids)), f"logits of shape {list(logits.shape)}"
         targets = torch.tensor(labels[1:])
         total += torch.nn.functional.cross_entropy(logits[0, :-1], targets, reduction="sum")
@@ -89,7 +93,9 @@ def assert_step_is_that_of_transformers(case, model, samples):
     trained = [parameter for parameter in model.parameters() if parameter.grad is not None]
     norm = torch.nn.utils.get_total_norm([parameter.grad for parameter in trained])
     assert abs(record["loss"] - loss) < 1e-5 * loss, f"loss {record['loss']}, not {loss}"
-    assert abs(record["gradient_norm"] - norm) < 1e-4 * norm, f"norm {record['gradient_norm']}, not {norm}"
+    assert abs(record["gradient_norm"] - norm) < 1e-4 * norm, (
+        f"norm {record['gradient_norm']}, not {norm}"
+    )
 
     with torch.no_grad():
         for parameter in trained:

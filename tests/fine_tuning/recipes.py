@@ -150,9 +150,9 @@ def a_half_precision_export_is_the_base_model(case):
     assert base["model.layers.0.mlp.gate.e_score_correction_bias"].dtype == torch.float32
     torch.testing.assert_close(out, base, rtol=0, atol=0)
 
-    shutil.rmtree(case.folder / "base")
-    architectures.export(case, "--type", "bf16", name="without_base")
-    assert stored(case.folder / "without_base") == stored(case.folder / "half")
+    model.save_pretrained(case.folder / "wide")
+    teson(case, "export", "wide", "narrowed", "--type", "bf16")
+    assert stored(case.folder / "narrowed") == stored(case.folder / "half")
 
 
 def an_export_keeps_towers_and_the_processor(case):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextlib
 from collections.abc import Mapping
 from typing import Any, Protocol
 
@@ -69,7 +70,10 @@ class DatasetBatches:
             settings["model.module"] != "teson.hf:causal_lm"
         )
         if not self._reads_text:
-            _refuse_record(self._dataset[0])
+            first = None
+            with contextlib.suppress(Exception):  # its batch may be among data.skip_batches
+                first = self._dataset[0]
+            _refuse_record(first)
         length = len(self._dataset)
         self.size = length
         self._split: Permutation | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Callable
@@ -144,8 +145,18 @@ class Task(torch.nn.Module):
                 "learn a corpus by itself; name a loss function in model.loss, or use data.dataset"
             )
         with self._without_padding(batch if positions is None else batch[0]):
-            output = self.module(inputs, **options)
+            output = self._on_text(inputs, options)
         return self._next_token_loss(output, targets), targets
+
+    def _on_text(self, inputs: torch.Tensor, options: dict[str, Any]) -> Any:
+        """Some multimodal models insist on being told that no token belongs to an image."""
+        try:
+            return self.module(inputs, **options)
+        except ValueError as error:
+            wanted = re.search(r"`(\w*token_type_ids)` is required", str(error))
+            if not wanted:
+                raise
+        return self.module(inputs, **options, **{wanted[1]: torch.zeros_like(inputs)})
 
     def _without_padding(self, tokens: torch.Tensor) -> AbstractContextManager[None]:
         config = self._models[0].config.get_text_config()

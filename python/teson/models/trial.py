@@ -1,7 +1,7 @@
 """Finds out by trial whether restarting `position_ids` keeps a model's documents apart.
 
 A packed row must give the outputs that its documents give alone. The weights are random stand-ins,
-so a model of any size takes seconds, and a path whose weights start at 0 shows too. The caller is
+so the model need not fit in memory, and a path whose weights start at 0 shows too. The caller is
 cluster::choose_packing, in a process of its own, since the trial ruins the module.
 """
 
@@ -23,6 +23,7 @@ from teson.prepare.problems import InputError, first_line
 
 from . import Settings, calling
 from .deferred import InitialValues, build_deferred
+from .lazy import initialize_lazy
 from .task import TRANSFORMERS_MODULE, Task, build_module
 from .user_code import import_all, users_errors
 
@@ -99,6 +100,7 @@ class _Trial:
         import_all(settings)
         module, initial = build_deferred(lambda: build_module({**settings, "describe": True}))
         self.task = Task(module, settings).eval()
+        initialize_lazy(self.task, settings)
         self._tokens, self._padding = [max(token, ~token) for token in tokens], padding
         self._length = settings["batch.sequence_length"]
         self._width = min(self._length, _WIDTH_MAX)
@@ -116,6 +118,14 @@ class _Trial:
     def ignores_padding(self) -> bool:
         document = self._draw.choices(self._tokens, k=self._width // 3 + 1)
         return _agree(self._run([document], self._width), [self._run([document], len(document))])
+
+    def run_in_train_mode(self) -> None:
+        """Some models ask for further inputs only then."""
+        self.task.train()
+        try:
+            self._run([self._draw.choices(self._tokens, k=self._width)], self._width)
+        finally:
+            self.task.eval()
 
     def _run(self, documents: list[list[int]], width: int) -> _Outputs:
         """On a row as data::Sequences makes it."""
@@ -155,6 +165,7 @@ def _check_causal(trial: _Trial, name: str) -> None:
     remedy = "name a causal language model, or pass your own batches as data.dataset"
     try:
         if any(trial.ignores_padding() for _ in range(_TRIES)):
+            trial.run_in_train_mode()
             return
     except (TypeError, ValueError) as error:
         problem = f"cannot run on tokens alone ({first_line(error)})"

@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import IO, Any
 
@@ -25,7 +25,7 @@ from . import Settings
 from .batch_layout import map_tensors, offsets_of, pack, signature, tensors_of
 from .flops import count_flops
 from .mapped_file import bytes_of
-from .mutation import ParameterWatch, buffers_of
+from .mutation import ParameterWatch, buffers_of, refuses_changes
 from .program import Unsupported, Value
 from .state import State
 from .task import Task, has_corpus
@@ -127,6 +127,7 @@ class Comparison:
 
     def __init__(self, task: Task, state: State, settings: Settings) -> None:
         self._task, self._state, self._from_corpus = task, state, has_corpus(settings)
+        self._refuses_changes = refuses_changes(settings)
         self._compared = [entry for entry in state.entries if entry.kind != "frozen"]
         self._averages = [
             b for b in buffers_of(task.module) if state.index_of(b.tensor) is not None
@@ -231,7 +232,8 @@ class Comparison:
     def _forward_and_backward(self, batch: Any) -> tuple[torch.Tensor, torch.Tensor]:
         is_bf16 = self._state.dtype == torch.bfloat16
         seed_all(0)
-        with ParameterWatch(self._task.module, samples=True).watching():
+        watch = ParameterWatch(self._task.module, samples=True)
+        with watch.watching() if self._refuses_changes else nullcontext():
             with torch.autocast("cpu", torch.bfloat16, enabled=is_bf16, cache_enabled=False):
                 loss, count = self._task(batch)
             loss.backward()

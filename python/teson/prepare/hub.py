@@ -27,7 +27,7 @@ METADATA = [
 VOCABULARY = ["vocab.json", "merges.txt", "tokenizer.model", "vocab.txt", "s*piece*.model"]
 WEIGHTS = ["model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors"]
 # The cache of an offline machine may lack these, as earlier releases did not download them.
-_OPTIONAL = ("added_tokens.json", "vocab.txt", "s*piece*.model")
+_OPTIONAL = ("added_tokens.json", "vocab.txt", "s*piece*.model", "chat_template.json", *PROCESSOR)
 
 
 def _snapshot(name: str, revision: str | None, patterns: list[str]) -> pathlib.Path:

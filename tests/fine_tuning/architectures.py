@@ -100,6 +100,9 @@ def assert_step_is_that_of_transformers(case, model, samples):
     with torch.no_grad():
         for parameter in trained:
             parameter -= RATE * parameter.grad
+        # Loading changes some models: Youtu's sets the padding token's row to 0.
+        model.save_pretrained(case.folder / "expected")
+        model = type(model).from_pretrained(case.folder / "expected")
         exported = export(case)
         assert type(exported) is type(model), f"the export is a {type(exported).__name__}"
         torch.testing.assert_close(

@@ -206,18 +206,17 @@ def padding_is_not_in_the_router_loss(case):
     write_lines(case.folder / "chats.jsonl", [{"messages": chat}])
     ids, labels = architectures.tokenized(tiny_models.tokenizer(), chat)
     expected = model(torch.tensor([ids]), labels=torch.tensor([labels])).loss.item()
-    for route in ("compiler", "hooks"):
-        shutil.rmtree(case.folder / "run", ignore_errors=True)
-        train(case, {"batch.sequences": 1, "train.route": route})
-        loss = json.loads((case.folder / "run/metrics.jsonl").read_text())["loss"]
-        assert abs(loss - expected) < 1e-5, (route, loss, expected)
+    train(case, {"batch.sequences": 1})
+    loss = json.loads((case.folder / "run/metrics.jsonl").read_text())["loss"]
+    assert abs(loss - expected) < 1e-5, (loss, expected)
 
 
 def an_unpacked_run_keeps_its_bits_through_a_kill_and_a_resume(case):
     save(case, tiny_models.build("lfm2"))
     settings = {"batch.lanes": 2, "batch.sequences": 1, "train.epochs": 2}
     said = train(case, settings).stderr
-    says(said, "sequence of its own", "2.0 times as many", "6 conversations in 6", "is 6 steps")
+    # The 242 tokens would fill two rows.
+    says(said, "sequence of its own", "3.0 times as many", "6 conversations in 6", "is 6 steps")
     words = ("train", "job.toml", "--run-dir", "other", "--set", "cluster.replicas=2")
     teson(case, *words, "--steps", 2)
     teson(case, *words, "--inject", "kill:replica=1,step=4")

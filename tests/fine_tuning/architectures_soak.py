@@ -4,9 +4,11 @@ With TESON_WRITE_DOCS=1 it writes docs/architectures.md.
 """
 
 import collections
+import json
 import os
 import re
 import shutil
+import textwrap
 
 import architectures
 import tiny_models
@@ -42,7 +44,9 @@ OTHERS = {
 def cell(cause):
     """The first sentence, without paths and remedies."""
     cause = re.sub(r" \(/[^)]*\)|^teson: |'base' ", "", " ".join(cause.split()))
-    return re.split(r"; |\. ", cause)[0][:140].replace("|", "\\|")
+    return textwrap.shorten(re.split(r"; |\. ", cause)[0], 140, placeholder=" …").replace(
+        "|", "\\|"
+    )
 
 
 def page(found):
@@ -59,6 +63,20 @@ def page(found):
         for kind, x in found.items():
             text += f"| {kind} | {cell(x['cause'])} |\n" * (x["result"] == result)
     return text
+
+
+def rwkv_is_validated_without_rescaling(case):
+    samples = architectures.save(case, tiny_models.build("rwkv", rescale_every=1))
+    shutil.copyfile(case.folder / "chats.jsonl", case.folder / "copy.jsonl")
+    settings = {"data.validation": "copy.jsonl", "train.evaluate_batches": 8}
+    architectures.train(case, {**settings, "train.route": "hooks"})
+    exported = architectures.export(case)
+    assert exported.config.rescale_every == 1
+    expected = architectures.loss_alone(exported.train(), samples)
+    assert (
+        abs(json.loads((case.folder / "run/summary.json").read_text())["val_loss"] - expected)
+        < 1e-4
+    )
 
 
 def none_differs_and_few_are_refused(case):
@@ -81,4 +99,4 @@ def none_differs_and_few_are_refused(case):
 
 
 if __name__ == "__main__":
-    main(none_differs_and_few_are_refused)
+    main(rwkv_is_validated_without_rescaling, none_differs_and_few_are_refused)

@@ -54,6 +54,13 @@ def disable_cache(models: list[Any]) -> None:
             model.config.use_cache = False
 
 
+def disable_rescaling(models: list[Any]) -> None:
+    """In eval mode RWKV divides its weights in place, so that fp16 does not overflow."""
+    for model in models:
+        if getattr(model.config, "rescale_every", 0):
+            model.config.rescale_every = 0
+
+
 def is_causal_lm(model: Any) -> bool:
     return bool(model.can_generate()) and not getattr(model.config, "is_encoder_decoder", False)
 

@@ -13,6 +13,7 @@ from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
 from . import Settings, calling
 from .batches import without_unread_text
+from .mutation import refuses_changes
 from .user_code import enter_train_mode, import_all, load, seed_all
 
 TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
@@ -73,6 +74,8 @@ class Task(torch.nn.Module):
         # A cache changes the rounding, so jobs from before train.route keep theirs.
         if settings["train.route"] is not None:
             calling.disable_cache(self._models)
+        if refuses_changes(settings):
+            calling.disable_rescaling(self._models)
         # Whether the module is called like a transformers model, and what kind that is.
         self._is_transformers = bool(self._models) and not calling.takes_targets(
             self._forward, self._models[0]

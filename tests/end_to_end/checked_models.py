@@ -4,6 +4,7 @@
 """
 
 import copy
+import ctypes
 import itertools
 import os
 import sys
@@ -213,7 +214,7 @@ def every_change_of_a_parameter_is_refused():
         lambda s: setattr(s, "teacher", nn.Linear(8, 8)),
         lambda s: s.teacher.load_state_dict(s.layers[0].state_dict()),
         lambda s: F.embedding(torch.tensor([7]), s.teacher.weight, max_norm=0.1),
-        lambda s: s.teacher.weight.detach().numpy().fill(1),
+        lambda s: ctypes.memset(s.teacher.weight.data_ptr(), 1, 4),  # as through NumPy
     ]
     for number, change in enumerate(changes):
         module = changing(change)()

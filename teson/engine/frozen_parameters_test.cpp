@@ -2,6 +2,7 @@
 #include <atomic>
 #include <cstdlib>
 
+#include <ATen/Parallel.h>
 #include <ATen/TensorOperators.h>
 #include <ATen/ops/cat.h>
 #include <ATen/ops/embedding.h>
@@ -27,6 +28,8 @@ class AdaptedModel : public testing::TestWithParam<job::Compute> {
   static constexpr std::int64_t frozen_elements = words * width + layers * width * width;
 
   AdaptedModel() {
+    // On several threads, a process's first tanh is sometimes less exact than later ones.
+    at::set_num_threads(1);
     teson_open_device();
     config_.train.compute = GetParam();
     config_.batch = {.sequences = 2, .sequence_length = 7};

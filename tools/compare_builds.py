@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[1]
 TESTS = ROOT / "tests/end_to_end"
 sys.path.insert(0, str(TESTS))
-import conversations_test  # noqa: E402
-import harness  # noqa: E402
-import on_mesh  # noqa: E402
-from python_test import PYTHON  # noqa: E402
+import conversations_test  # type: ignore[import-not-found]  # noqa: E402
+import harness  # type: ignore[import-not-found]  # noqa: E402
+import on_mesh  # type: ignore[import-not-found]  # noqa: E402
+from python_test import PYTHON  # type: ignore[import-not-found]  # noqa: E402
 
 ZOO = TESTS / "zoo.py"
 STEPS = 4  # of on_mesh.JOB

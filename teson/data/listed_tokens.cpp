@@ -17,7 +17,7 @@ using Json = nlohmann::json;
 Json with_defaults(const Json& token, bool special) {
   const Json given = token.is_object() ? token : Json{{"content", token}};
   const Json name = given.value("content", Json());
-  if (!name.is_string() || name == "") return {};
+  if (!name.is_string() || name.get_ref<const std::string&>().empty()) return {};
   Json full = {{"content", name}, {"special", special || given.value("special", Json()) == true}};
   for (const char* flag : {"single_word", "lstrip", "rstrip"})
     full[flag] = given.value(flag, Json()) == true;

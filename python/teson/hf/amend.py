@@ -69,12 +69,12 @@ def _validate(config: Any) -> None:
     except (KeyError, TypeError, ValueError) as error:
         raise InputError(
             f"model.rope_scaling: {first_line(error)}; give the rope_parameters of transformers, "
-            'such as "rope_type=yarn factor=4"'
+            'such as "rope_type=yarn factor=4", and a model.context that fits the factor'
         ) from None
 
 
 def _raise(message: str) -> None:
-    raise ValueError(message)
+    raise ValueError(message.partition(". Using")[0])
 
 
 def grow_vocabulary(model: Any, settings: Settings) -> None:

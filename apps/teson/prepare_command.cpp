@@ -61,9 +61,10 @@ Result<void> run(const PrepareArguments& arguments) {
   TESON_TRY(const auto ready, cluster::prepare_corpus(config, pretrained, true, {}));
   if (const auto before = cluster::resumed_config(config, /*start_anew=*/false)) {
     TESON_TRY_VOID(cluster::keep_python_choices(config, before));
-  } else if (const auto chosen = cluster::choose_packing(config, ready.corpus, {}); !chosen) {
-    // The tokens are right even if this host cannot build the model.
-    console::tell_message(chosen.error().message, "warning");
+  } else if (config.model.module == job::transformers_module) {
+    // This command runs no code of the user's, and its tokens are right without a model.
+    const auto chosen = cluster::choose_packing(config, ready.corpus, {});
+    if (!chosen) console::tell_message(chosen.error().message, "warning");
   }
   // Samples are shown even if there are too few to train on.
   const auto fitted = cluster::fit_job_to_corpus(config, ready.corpus);

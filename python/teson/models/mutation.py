@@ -19,6 +19,7 @@ from .mapped_file import bytes_of
 
 _SAMPLED_BYTES = 1024
 _DATA: Any = torch.Tensor.data
+_SET: Any = torch.Tensor.set_
 _CLAMPS = ("clamp", "clip", "clamp_min", "clamp_max")
 
 
@@ -68,6 +69,7 @@ class ParameterWatch:
             with ExitStack() as patches:
                 data = property(self._data_of, self._set_data)
                 patches.enter_context(mock.patch.object(torch.Tensor, "data", data))
+                patches.enter_context(mock.patch.object(torch.Tensor, "set_", _set_unless_same))
                 for name in _CLAMPS:
                     clamp = self._clamp_unless_within(name)
                     patches.enter_context(mock.patch.object(torch.Tensor, f"{name}_", clamp))
@@ -111,6 +113,11 @@ class ParameterWatch:
             return in_place(tensor, *args, **kwargs)
 
         return clamp
+
+
+def _set_unless_same(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+    """A parametrization sets a weight to itself, and peft registers one in each pass of experts."""
+    return tensor if len(args) == 1 and args[0] is tensor else _SET(tensor, *args, **kwargs)
 
 
 def _sample(tensor: torch.Tensor) -> bytes:

@@ -76,10 +76,10 @@ class Records:
 
     def _module_reads(self, record: dict[str, Any]) -> bool:
         """Whether the user's own `forward` takes these columns, and so needs no tokens of ours."""
-        from teson.models import calling, deferred, user_code
+        from teson.models import TRANSFORMERS_MODULE, calling, deferred, user_code
 
         name = self._value("model", "module") or self._model
-        if not name or name == "teson.hf:causal_lm":
+        if not name or name == TRANSFORMERS_MODULE:
             return False
         with contextlib.suppress(Exception), _seeded(0):
             build = self._model if callable(self._model) else user_code.load(str(name))

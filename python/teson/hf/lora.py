@@ -9,8 +9,7 @@ from typing import Any, Callable
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
-from teson.models import Settings
-from teson.models.task import TRANSFORMERS_MODULE
+from teson.models import TRANSFORMERS_MODULE, Settings
 from teson.prepare.problems import InputError, first_line
 
 from . import need, pretrained

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from teson.models import Settings
+from teson.models import Settings, train_version
 from teson.prepare.problems import InputError, first_line
 
 from . import amend, checks, need
@@ -71,7 +71,7 @@ class Base:
         self.config = _read_config(folder, name)
         autos = [getattr(transformers, auto, None) for auto in _AUTO_CLASSES]
         # Runs of version 1 hold only the language model, if it has a class of its own.
-        if settings and (settings.get("train.version") or 1) < 2:
+        if settings and train_version(settings) < 2:
             autos = [transformers.AutoModelForCausalLM]
         classes = {auto: class_for(auto, self.config) for auto in autos if auto}
         known = [auto for auto in classes if classes[auto] and classes[auto].can_generate()]

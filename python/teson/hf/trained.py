@@ -9,9 +9,9 @@ from typing import Any, Callable
 
 import torch
 
-from teson.models import Settings
+from teson.models import TRANSFORMERS_MODULE, Settings
 from teson.models.deferred import InitialValues, build_deferred
-from teson.models.task import TRANSFORMERS_MODULE, build_module
+from teson.models.task import build_module
 from teson.prepare.problems import InputError
 
 from .checkpoint import Checkpoint

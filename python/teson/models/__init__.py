@@ -8,3 +8,9 @@ from typing import Any
 
 # A job's dotted keys and its folders: job::python_settings.
 Settings = Mapping[str, Any]
+TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
+
+
+def train_version(settings: Settings) -> int:
+    """A run that has none recorded began with 1."""
+    return int(settings.get("train.version") or 1)

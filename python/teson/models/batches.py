@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from teson.prepare.problems import InputError
 
-from . import Settings
+from . import TRANSFORMERS_MODULE, Settings
 from .calling import Forward
 from .permutation import Permutation
 from .user_code import import_all, load
@@ -66,7 +66,7 @@ class DatasetBatches:
         self._collate = load(collate) if collate else default_collate
         # transformers' model reads no text, so only the user's own code might.
         self._reads_text = bool(collate or settings["model.loss"]) or (
-            settings["model.module"] != "teson.hf:causal_lm"
+            settings["model.module"] != TRANSFORMERS_MODULE
         )
         if not self._reads_text:
             first = None

@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from teson.prepare.problems import InputError
 
-from . import Settings
+from . import Settings, train_version
 from .mapped_file import bytes_of
 
 _SAMPLED_BYTES = 1024
@@ -37,7 +37,7 @@ def changed_parameter(name: str) -> StateChanged:
 
 def refuses_changes(settings: Settings) -> bool:
     """Older runs keep their bits, whatever their forward pass does to parameters."""
-    return (settings["train.version"] or 1) >= 2
+    return train_version(settings) >= 2
 
 
 def _is_plain(x: Any) -> bool:

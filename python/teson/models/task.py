@@ -11,12 +11,10 @@ import torch
 
 from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
-from . import Settings, calling
+from . import TRANSFORMERS_MODULE, Settings, calling, train_version
 from .batches import without_unread_text
 from .mutation import refuses_changes
 from .user_code import enter_train_mode, import_all, load, seed_all
-
-TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
 
 
 def has_corpus(settings: Settings) -> bool:
@@ -60,7 +58,7 @@ class Task(torch.nn.Module):
         self.module = module
         self._from_corpus = has_corpus(settings)
         self._from_function = bool(settings["data.function"])
-        self._skips_padding = (settings["train.version"] or 1) >= 2
+        self._skips_padding = train_version(settings) >= 2
         self._sequences: int = settings["batch.sequences"]
         self._default_count = settings["batch.sequences"] * settings["batch.sequence_length"]
         # In a closure, since a loss that is a Module would become a part of this one.

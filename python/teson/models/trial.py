@@ -21,10 +21,10 @@ from torch.utils._pytree import tree_leaves
 
 from teson.prepare.problems import InputError, first_line
 
-from . import Settings, calling
+from . import TRANSFORMERS_MODULE, Settings, calling
 from .deferred import InitialValues, build_deferred
 from .lazy import initialize_lazy
-from .task import TRANSFORMERS_MODULE, Task, build_module
+from .task import Task, build_module
 from .user_code import import_all, users_errors
 
 aten = torch.ops.aten

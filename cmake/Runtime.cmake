@@ -19,6 +19,6 @@ foreach(folder ${folders})
 endforeach()
 configure_package_config_file(${PROJECT_SOURCE_DIR}/cmake/tesonConfig.cmake.in ${PROJECT_BINARY_DIR}/tesonConfig.cmake
                               INSTALL_DESTINATION ${package})
-write_basic_package_version_file(${PROJECT_BINARY_DIR}/tesonConfigVersion.cmake COMPATIBILITY ExactVersion)
+write_basic_package_version_file(${PROJECT_BINARY_DIR}/tesonConfigVersion.cmake COMPATIBILITY AnyNewerVersion)
 install(FILES ${PROJECT_BINARY_DIR}/tesonConfig.cmake ${PROJECT_BINARY_DIR}/tesonConfigVersion.cmake DESTINATION ${package}
         COMPONENT runtime)

@@ -9,7 +9,7 @@ import tempfile
 CONSUMER = """cmake_minimum_required(VERSION 3.25)
 project(consumer LANGUAGES CXX)
 set(CMAKE_CXX_STANDARD 20)
-find_package(teson REQUIRED)
+find_package(teson 0.1.0 REQUIRED)  # the first releases
 add_executable(hello hello.cpp)
 target_compile_options(hello PRIVATE -Wall -Wextra -Wpedantic -Werror)
 target_link_libraries(hello PRIVATE teson::runtime)

@@ -1,6 +1,6 @@
 # The image of a run's pods (docs/kubernetes.md). It is made from the folder into which `make package` unpacks the wheel:
 #
-#   docker build --file tools/Dockerfile --tag REGISTRY/teson:0.1 build/teson-0.1.0-linux-x86_64
+#   docker build --file tools/Dockerfile --tag REGISTRY/teson:VERSION build/teson-VERSION-linux-x86_64
 FROM debian:13-slim
 # With kubectl a run has pods replaced whose machines do not answer.
 RUN apt-get update && \

@@ -1,9 +1,12 @@
 """Shows that simulated jobs find what they are for: each of these bugs is put into a copy of its source, the simulation is linked with that
 instead, and must find a seed that fails.
 
-    planted_bugs.py BUILD_FOLDER [NAME…]
+    planted_bugs.py BUILD_FOLDER [PART_OF_A_NAME…]
+
+The build folder keeps the seed that found each bug, and the next run tries it first.
 """
 
+import json
 import pathlib
 import re
 import subprocess
@@ -116,13 +119,24 @@ def link_with(build, texts, target):
 
 def main():
     build = pathlib.Path(sys.argv[1]).resolve()
-    bugs = {name: changed_texts(BUGS[name]) for name in sys.argv[2:] or BUGS}
+    parts = sys.argv[2:] or [""]
+    bugs = {name: changed_texts(BUGS[name]) for name in BUGS if any(part in name for part in parts)}
+    for part in parts:
+        if not any(part in name for name in bugs):
+            sys.exit(f"no bug's name contains '{part}'")
+    seeds_file = build / "planted_seeds.json"
+    seeds = json.loads(seeds_file.read_text()) if seeds_file.exists() else {}
     missed = 0
     for name, texts in bugs.items():
         with tempfile.TemporaryDirectory() as folder:
             link_with(build, texts, pathlib.Path(folder))
             began = time.monotonic()
-            found = run(f"{folder}/{PROGRAM} --seeds {SEEDS_MAX} --until-fault", folder)
+            found = run(f"./{PROGRAM} --seeds 1 --first {seeds.get(name, 1)}", folder)
+            if found.returncode == 0:
+                found = run(f"./{PROGRAM} --seeds {SEEDS_MAX} --until-fault", folder)
+        if seed := re.match(r"seed (\d+):", found.stdout):
+            seeds[name] = int(seed[1])
+            seeds_file.write_text(json.dumps(seeds, indent=2))
         lines = [line.strip() for line in found.stdout.splitlines()]
         print(f"{name}: {' | '.join(lines[:2]) if found.returncode else 'NOT FOUND'}, after {time.monotonic() - began:.0f} s", flush=True)
         missed += found.returncode == 0

@@ -23,6 +23,8 @@ list(APPEND seeds 719300450266)
 list(APPEND seeds 208445799858395)
 # A drain is accepted while a lost host is still counted.
 list(APPEND seeds 81593977668256)
+# The step reports of an added replica overtake those of the steps before.
+list(APPEND seeds 91263439)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

@@ -134,7 +134,7 @@ Controller::Group Controller::new_group() const {
 
 void Controller::on_committed(const job::StepReport& report) {
   const job::StepRecord& step = report.step;
-  journal_.committed(report);
+  record(step_order_.add(report));
   if (profile_) profile_->committed(step.step);
   if (!first_commit_) first_commit();
   stalled_since_.reset();
@@ -142,6 +142,20 @@ void Controller::on_committed(const job::StepReport& report) {
   stop_budget_.committed(step.step, step.seconds, report.committed);
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))
     (void)control_->cast<&job::WorkerControl::checkpoint_now>();
+}
+
+void Controller::record(const std::vector<job::StepReport>& reports) {
+  for (const job::StepReport& report : reports)
+    journal_.committed(report);
+}
+
+// The replica that reports the end may have overtaken the reports of others.
+void Controller::record_last_steps() {
+  const Instant limit = now() + StepOrder::wait_max;
+  while (end_->step > 0 && !step_order_.has_reached(end_->step) && now() < limit) {
+    queue_.run_until(now() + last_tick);
+    record(step_order_.release(now()));
+  }
 }
 
 void Controller::on_checkpoint(const job::CheckpointReport& report) {
@@ -185,6 +199,7 @@ job::RunEnd Controller::run() {
       // Hosts may still be joining.
       if (const auto started = start_workers(); !started) end({.reason = started.error().message});
     }
+    record(step_order_.release(now));
     report_orphans();
     tick_groups();
     steer_size();
@@ -219,12 +234,14 @@ job::RunEnd Controller::run() {
     }
   }
   ending_ = true;
+  record_last_steps();
   if (profile_) finish_profile();
   if (mesh_) mesh_->stop();
   if (hosts_) {
     hosts_->wait_for_copies();
     queue_.run_until(now());  // what is to be said of them
   }
+  record(step_order_.release(Instant::max()));
   if (mesh_) (void)finish_rollback();  // or else the next session does
   warn_of_unaudited_end();
   refuse_futile_requeue();

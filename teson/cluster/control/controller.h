@@ -29,6 +29,7 @@
 #include "teson/cluster/control/replica_lifecycle.h"
 #include "teson/cluster/control/scaling.h"
 #include "teson/cluster/control/size_endpoint.h"
+#include "teson/cluster/control/step_order.h"
 #include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/hosts/hosts.h"
@@ -139,6 +140,8 @@ class Controller {
   void measure_last_weights();
   void finish_profile();
   void on_committed(const job::StepReport& report);
+  void record(const std::vector<job::StepReport>& reports);
+  void record_last_steps();
   void on_checkpoint(const job::CheckpointReport& report);
   Result<void> start();
   void serve_admin();
@@ -327,6 +330,7 @@ class Controller {
   std::optional<Instant> allocation_end_;  ///< by the scheduler's time limit
   bool stops_for_allocation_end_ = false;
   StopBudget stop_budget_;
+  StepOrder step_order_;
   Duration grace_{};  ///< of the stop that is under way
   bool has_warned_of_notice_ = false;
   std::string stop_reason_;

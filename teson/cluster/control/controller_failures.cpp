@@ -337,6 +337,7 @@ void Controller::on_entered(const job::EnteredReport& report) {
   journal_.model_built(report.parameters, report.execution_class);
   checkpoint_timer_.entered(report.parameters);
   stop_budget_.entered(report.parameters);
+  step_order_.loaded(report.checkpoint_step);
   if (report.instance != group.instance) return;  // it moves
   restarts_.entered(report.replica);
   if (group.life.entered_epoch() != 0) return;

@@ -25,6 +25,8 @@ list(APPEND seeds 208445799858395)
 list(APPEND seeds 81593977668256)
 # The step reports of an added replica overtake those of the steps before.
 list(APPEND seeds 91263439)
+# All replicas are stranded after scaling up onto broken hosts, but one would fit on the others.
+list(APPEND seeds 7261585)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

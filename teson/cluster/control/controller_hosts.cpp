@@ -77,11 +77,15 @@ void Controller::look_for_hosts() {
   const auto census =
       hosts_->census([this](const std::string& host) { return is_unhealthy(host); });
   bool is_short = !mesh_ && census.admitted < nodes_needed();
+  // The healthy hosts may have room for some of the replicas, though not for all.
+  std::size_t room = mesh_ ? mesh_->free_places() / shards() : 0;
   for (std::size_t replica = 0; replica < groups_.size(); ++replica) {
     const auto next = groups_[replica].life.next();
     if (next.stranded == Stranded::no) continue;
     if (blame() == Blame::undecided && next.stranded == Stranded::cannot_start) continue;
-    if (!has_spare(replica, "")) {
+    const bool fits = room > 0;
+    if (fits) --room;
+    if (!fits && !has_spare(replica, "")) {
       is_short = true;
     } else if (next.at && next.stranded == Stranded::cannot_start) {
       tell(replica, ReplicaLifecycle::Scheduled{now(), next.action});
@@ -163,7 +167,9 @@ NodeShortage Controller::describe_shortage(const HostCensus& census) {
       .is_stuck = mesh_ ? (training == 0 && replicas_in_use() - failed < needed)
                         : census.expected > 0 && census.expected - census.rejected < nodes,
       .suspects = bad_hosts_.suspects(furthest_step()),
-      .has_bad_hosts = !census.bad.empty()};
+      .has_bad_hosts = !census.bad.empty(),
+      .has_room_for_quorum =
+          mesh_ && blame() == Blame::host && census.healthy >= scaling_.nodes_for(needed)};
   if (scheduler_ != nullptr && hosts_wanted_.names.empty())
     shortage.renewal = scheduler_->renewal();
   const bool may_be_mistake = host_problem_.kind == ErrorKind::invalid && !first_commit_;

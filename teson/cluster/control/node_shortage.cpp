@@ -23,12 +23,14 @@ Remedy choose_remedy(const NodeShortage& shortage) {
     return shortage.has_bad_hosts ? Remedy::grow : Remedy::wait;
   }
   if (shortage.may_improve) return Remedy::wait;
-  if (!shortage.renewal) return shortage.is_stuck ? Remedy::fail : Remedy::wait;
+  // Stranded replicas are restarted on the healthy hosts, so the job goes on at a smaller size.
+  const bool can_train = shortage.has_quorum || (shortage.has_room_for_quorum && !blames_job);
+  if (!shortage.renewal) return shortage.is_stuck && !can_train ? Remedy::fail : Remedy::wait;
   // Under a scheduler, idle nodes cost their owner, so a run that cannot train gives them back.
   if (shortage.renewal == Scheduler::Renewal::none || blames_job)
-    return shortage.has_quorum ? Remedy::wait : Remedy::fail;
+    return can_train ? Remedy::wait : Remedy::fail;
   if (shortage.supply == Scheduler::Supply::enough) return Remedy::requeue;
-  if (shortage.has_quorum) return Remedy::wait;
+  if (can_train) return Remedy::wait;
   // The queue is the place to wait for nodes that are down, but not for those that are excluded.
   return shortage.stalled || shortage.supply == Scheduler::Supply::too_few ? Remedy::fail
                                                                            : Remedy::requeue;

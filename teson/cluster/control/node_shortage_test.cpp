@@ -29,6 +29,19 @@ TEST(NodeShortage, table) {
     EXPECT_EQ(choose_remedy(shortage), remedy) << name;
 }
 
+TEST(NodeShortage, a_job_does_not_fail_while_its_minimum_fits_on_the_healthy_hosts) {
+  NodeShortage shortage{.nodes = 4, .is_stuck = true, .suspects = 2, .has_room_for_quorum = true};
+  EXPECT_EQ(choose_remedy(shortage), Remedy::wait);
+  shortage.renewal = Scheduler::Renewal::none;
+  EXPECT_EQ(choose_remedy(shortage), Remedy::wait);
+  shortage.renewal = Scheduler::Renewal::requeue;
+  EXPECT_EQ(choose_remedy(shortage), Remedy::requeue);
+  shortage.supply = Scheduler::Supply::too_few;
+  EXPECT_EQ(choose_remedy(shortage), Remedy::wait);
+  shortage.suspects = 3;  // it fails on host after host
+  EXPECT_EQ(choose_remedy(shortage), Remedy::fail);
+}
+
 TEST(NodeShortage, a_small_cluster_is_not_waited_for_without_end) {
   using enum Scheduler::Renewal;
   using enum Scheduler::Supply;

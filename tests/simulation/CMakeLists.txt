@@ -27,6 +27,8 @@ list(APPEND seeds 81593977668256)
 list(APPEND seeds 91263439)
 # All replicas are stranded after scaling up onto broken hosts, but one would fit on the others.
 list(APPEND seeds 7261585)
+# Audits of two hosts tie four times before the spare takes part.
+list(APPEND seeds 7261974)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

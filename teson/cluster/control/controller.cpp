@@ -202,6 +202,7 @@ job::RunEnd Controller::run() {
     record(step_order_.release(now));
     report_orphans();
     tick_groups();
+    look_for_tie_breaker();
     steer_size();
     look_for_hosts();
     restart_due_groups();
@@ -520,6 +521,7 @@ void Controller::give_order(int replica) {
 
 Instant Controller::next_deadline() const {
   Instant deadline = now() + tick;
+  if (audit_budget_.waits_for_spare()) return deadline;  // restarts are due, but held back
   for (const auto& group : groups_)
     deadline = std::min(deadline, group.life.deadline());
   if (const auto next = journal_.next_tick()) deadline = std::min(deadline, *next);

@@ -19,6 +19,7 @@
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
 #include "teson/cluster/choose_buckets.h"
+#include "teson/cluster/control/audit_budget.h"
 #include "teson/cluster/control/audit_verdict.h"
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/checkpoint_timer.h"
@@ -92,8 +93,6 @@ class Controller {
  private:
   /// What is out of reach ends by itself after five heartbeats of a host's agent, and a while.
   static constexpr Duration orphans_end = 6 * actor::default_heartbeat;
-  /// In a day. More failed audits end the run.
-  static constexpr std::size_t audit_rollbacks_max = 3;
 
   class Observer;
   /// A replica group: one process or several, which live and die together.
@@ -175,6 +174,8 @@ class Controller {
   void on_audit(const job::AuditReport& report);
   std::vector<AuditEvidence> audit_evidence(const job::AuditReport& report) const;
   void blame_hosts(const AuditVerdict& verdict, const std::string& reason);
+  void look_for_tie_breaker();
+  void fail_for_too_many_audits();
   void warn_of_unaudited_end();
   void fail_for_audits(const std::string& reason);
   /// No worker starts until finish_rollback has set the checkpoints after this step aside.
@@ -302,13 +303,12 @@ class Controller {
   FirstStart first_start_{config_.cluster.replicas, hosts_wanted_.count};
   std::set<std::string> miscomputing_;        ///< hosts that audits have found faulty
   std::set<std::string> cordoned_by_audits_;  ///< all of them, unless no other host was left
-  std::set<std::string> audit_suspects_;  ///< those of the last failed audit, if it was undecided
   std::optional<std::int64_t> audited_step_;  ///< of the last clean audit of this session
-  actor::RestartBudget audit_rollbacks_{
-      {.restarts_max = audit_rollbacks_max, .window = std::chrono::hours(24)}};
-  Error host_problem_;        ///< the latest reason why a replica was stranded, or a host rejected
-  Instant look_for_hosts_{};  ///< next
-  Instant ask_scheduler_{};   ///< next, for hosts
+  AuditBudget audit_budget_;
+  std::string audit_finding_;  ///< of the last failed audit
+  Error host_problem_;         ///< the latest reason why a replica was stranded, or a host rejected
+  Instant look_for_hosts_{};   ///< next
+  Instant ask_scheduler_{};    ///< next, for hosts
   std::optional<Instant> stalled_since_;   ///< see NodeShortage::stalled
   bool has_trained_before_ = false;        ///< in an earlier session
   std::optional<Duration> slowest_start_;  ///< of the replicas that have started in this session

@@ -30,7 +30,7 @@ Result<void> Controller::restore_sockets() {
 }
 
 void Controller::restart_due_groups() {
-  if (failure_) return;
+  if (failure_ || end_ || audit_budget_.waits_for_spare()) return;
   const Instant now = teson::now();
   const auto is_due = [&](const Group& group) {
     return group.life.next().at && now >= *group.life.next().at;

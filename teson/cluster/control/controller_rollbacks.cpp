@@ -62,7 +62,7 @@ void Controller::on_audit(const job::AuditReport& report) {
     return journal_.audited(report, "clean");
   }
   incarnation_given_up_ = report.incarnation;
-  const AuditVerdict verdict = judge_audit(audit_evidence(report), audit_suspects_);
+  const AuditVerdict verdict = judge_audit(audit_evidence(report), audit_budget_.suspects());
   const std::string found =
       fmt::format("in the audit after step {}, {}", report.step, verdict.text);
   if (verdict.kind == AuditVerdict::Kind::nondeterministic) {
@@ -75,12 +75,9 @@ void Controller::on_audit(const job::AuditReport& report) {
   journal_.warning(
       fmt::format("silent data corruption: {}. {}; rolling back to a checkpoint no later than that",
                   found, clean_step_text(folder_.paths(), report.clean_step)));
-  if (!audit_rollbacks_.next(0)) {
-    return fail_for_audits(fmt::format(
-        "{} audits failed within a day; {}. If events.jsonl names the same hosts each time, resume "
-        "on others. Otherwise the model, its data or a kernel may be nondeterministic",
-        audit_rollbacks_max + 1, found));
-  }
+  audit_finding_ = found;
+  if (audit_budget_.failed(verdict) == AuditBudget::Answer::give_up)
+    return fail_for_too_many_audits();
   blame_hosts(verdict, found);
   const char* const cause = verdict.kind == AuditVerdict::Kind::faulty
                                 ? "silent data corruption"
@@ -96,7 +93,6 @@ void Controller::on_audit(const job::AuditReport& report) {
 // Suspects are only avoided: a spare that takes the place of one is the missing third host.
 void Controller::blame_hosts(const AuditVerdict& verdict, const std::string& reason) {
   const bool is_sure = verdict.kind == AuditVerdict::Kind::faulty;
-  audit_suspects_ = is_sure ? std::set<std::string>() : verdict.hosts;
   for (const std::string& host : verdict.hosts)
     on_sick_host(host, reason, false);
   if (!is_sure || !hosts_ || hosts_wanted_.health != HealthMode::act) return;
@@ -112,6 +108,22 @@ void Controller::blame_hosts(const AuditVerdict& verdict, const std::string& rea
     cordoned_by_audits_.insert(host);
     system_->cordon_host(host);
   }
+}
+
+void Controller::look_for_tie_breaker() {
+  if (!audit_budget_.waits_for_spare()) return;
+  HostCensus census;
+  if (blame() != Blame::job)
+    census = hosts_->census([this](const std::string& host) { return is_unhealthy(host); });
+  if (audit_budget_.look_for_spare(census.healthy, census.may_grow) == AuditBudget::Answer::give_up)
+    fail_for_too_many_audits();
+}
+
+void Controller::fail_for_too_many_audits() {
+  fail_for_audits(fmt::format(
+      "{} audits failed within a day; {}. If events.jsonl names the same hosts each time, resume "
+      "on others. Otherwise the model, its data or a kernel may be nondeterministic",
+      audit_budget_.failures(), audit_finding_));
 }
 
 void Controller::warn_of_unaudited_end() {

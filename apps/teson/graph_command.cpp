@@ -9,6 +9,7 @@
 #include "apps/teson/commands.h"
 #include "teson/cluster/pretrained.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 
 namespace teson::apps {
 namespace {
@@ -26,12 +27,8 @@ int run(const GraphArguments& arguments) {
   if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
     console::tell_message("this shows [model], not train.init_from: " + found.error().message,
                           "warning");
-  if (!config->model.module.empty()) {
-    const auto refusal =
-        fmt::format("{} trains {}: only the graph of a preset's Llama can be shown", arguments.file,
-                    config->model.module);
-    return report(fail(ErrorKind::invalid, refusal).value());
-  }
+  if (const auto supported = job::require(*config, job::Feature::graph_command); !supported)
+    return report(supported.error());
   return report(exec_worker({"graph", job::to_toml(*config), arguments.module,
                              fmt::format("{}", fmt::join(arguments.without, ","))}));
 }

@@ -36,6 +36,7 @@ Result<plan::Plan> plan_job(job::Config config, const plan::Device& device, int 
   TESON_TRY_VOID(cluster::keep_python_choices(config, before));
   config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
   TESON_TRY(const auto python, cluster::plan_python_model(config));
+  if (python.model.has_hooks && config.train.route) config.train.route = job::Route::hooks;
   if (python.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;
   return plan::make_plan(config, {python.model, python.dry_run}, device, nodes, before.has_value());
 }

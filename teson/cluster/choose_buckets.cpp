@@ -10,6 +10,7 @@
 #include "teson/cluster/hosts/bandwidth_check.h"
 #include "teson/cluster/python_plan.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 #include "teson/plan/plan.h"
 
 namespace teson::cluster {
@@ -52,9 +53,8 @@ Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
   const plan::Device device = planned_device(config, check);
   const int machines = std::max(hosts, 1);
   const bool is_manual = cluster.prefetch_mb && (cluster.bucket_mb || !cluster.buckets.empty());
-  const bool is_described =
-      config.model.module.empty() || (job::is_python_model(config) && config.train.route);
-  if (cluster.sharding_degree() == 1 || !is_described) return as_given;
+  if (cluster.sharding_degree() == 1 || !job::supports(config, job::Feature::memory_check))
+    return as_given;
   const bool chooses = !is_manual && (device.is_gpu() || !plan::is_near(config, machines));
   if (!chooses && cluster.buckets.empty()) return as_given;
 

@@ -11,6 +11,7 @@
 #include "teson/cluster/launchers/pod_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 
 namespace teson::cluster {
 
@@ -22,19 +23,13 @@ bool has_gpu_driver() {
          std::filesystem::exists("/dev/kfd", code);
 }
 
-// Such jobs may have been written for releases that ran all Python models on CPUs.
-bool defaults_to_cpus(const job::Config& config) {
-  return job::is_python_model(config) && !config.train.route &&
-         config.model.module != job::transformers_module;
-}
-
 job::DeviceKind presumed_device(const job::Config& config, const std::optional<job::Config>& before,
                                 bool has_gpus) {
   using enum job::DeviceKind;
   if (config.train.device != automatic) return config.train.device;
   // Before there was a choice, all runs were on CPUs.
   if (before) return before->train.device == cuda ? cuda : cpu;
-  return has_gpus && !defaults_to_cpus(config) ? cuda : automatic;
+  return has_gpus && job::supports(config, job::Feature::default_gpus) ? cuda : automatic;
 }
 
 namespace {
@@ -53,7 +48,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     device = cpu;
     return "";
   }
-  if (!is_wanted && defaults_to_cpus(config)) {
+  if (!is_wanted && !job::supports(config, job::Feature::default_gpus)) {
     console::tell(
         "training on CPUs, although there is a GPU driver: a Python model.module uses GPUs once "
         "train.route or train.device is set\n");
@@ -96,7 +91,7 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
   using enum job::EngineKind;
   auto& train = config.train;
   const bool in_cpp =
-      !config.model.module.empty() && !job::is_python_model(config) && train.engine != debug;
+      job::model_kind(config) == job::ModelKind::cpp_module && train.engine != debug;
   if (in_cpp && train.device == job::DeviceKind::automatic) return;
   if (in_cpp && train.device == job::DeviceKind::cuda) {
     const bool needs_graph =

@@ -9,8 +9,6 @@
 namespace teson::cluster {
 
 bool has_gpu_driver();
-/// Whether train.device = "auto" means CPUs for this job, even where there are GPUs.
-bool defaults_to_cpus(const job::Config& config);
 
 /// What train.device stands for before any hardware is seen. A resumed run (`before`) keeps its
 /// device; a new one that `has_gpus` from its scheduler must use them. Otherwise "auto" stays.

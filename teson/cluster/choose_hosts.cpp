@@ -6,10 +6,10 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/assign_gpus.h"
-#include "teson/cluster/choose_device.h"
 #include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/resume.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 #include "teson/net/address.h"
 
 namespace teson::cluster {
@@ -23,7 +23,8 @@ Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOpti
                    : hosts.names.empty() ? slurm_gpus(hosts.count > 0)
                                          : 0;
   const bool is_open = config.train.device == job::DeviceKind::automatic;
-  if (gpus == 0 || (!is_asked && is_open && defaults_to_cpus(config))) return {};
+  if (gpus == 0 || (!is_asked && is_open && !job::supports(config, job::Feature::default_gpus)))
+    return {};
   job::Config wanted = config;
   const auto before = resumed_config(config, options.start_anew);
   if (before && is_open && before->train.device != job::DeviceKind::cuda)

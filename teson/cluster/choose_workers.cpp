@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/job/model_kind.h"
 #include "teson/plan/flops.h"
 #include "teson/plan/gpu_memory.h"
 #include "teson/plan/memory.h"
@@ -123,7 +124,7 @@ std::string idle_cores_warning(const job::Config& config, int replicas,
         fmt::format("--set cluster.replicas={} (same results, more memory)", replicas * factor));
   }
   int more_threads = std::min(threads * room, threads_max);
-  if (const auto shape = job::model_shape(config); shape && config.model.module.empty()) {
+  if (const auto shape = job::model_shape(config); shape && job::is_built_in(config)) {
     more_threads =
         std::min(more_threads, useful_threads(config, plan::operations_per_token(config, *shape)));
   }

@@ -25,18 +25,12 @@
 #include "teson/cluster/signals.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
-
-Result<void> refuse_debugging(const job::Config& config) {
-  if (job::is_python_model(config)) return {};
-  return fail(ErrorKind::invalid,
-              fmt::format("--debug is for Python models, and this is {}; see --debug-graph",
-                          config.model.module.empty() ? "the built-in Llama" : "a C++ module"));
-}
 
 Result<void> link_start(const job::Config& config, const Rewind& rewind, const fs::path& folder) {
   checkpoint::SystemDisk disk;
@@ -77,7 +71,7 @@ Result<void> fill_debug_folder(job::Config config, const fs::path& folder, bool 
   config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
   config.cluster.pipeline_parallel = 1;
   TESON_TRY_VOID(find_pretrained(config, Needs::shape, /*start_anew=*/true, stop));
-  TESON_TRY_VOID(refuse_debugging(config));
+  TESON_TRY_VOID(job::require(config, job::Feature::debugging));
   TESON_TRY(const auto pretrained,
             find_pretrained(config, Needs::weights, /*start_anew=*/true, stop));
   if (config.train.route) config.train.route = job::Route::hooks;

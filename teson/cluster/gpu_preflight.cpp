@@ -11,6 +11,7 @@
 #include "teson/base/world.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
+#include "teson/job/model_kind.h"
 #include "teson/plan/plan.h"
 
 namespace teson::cluster {
@@ -62,7 +63,7 @@ std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers
 }
 
 Result<std::string> fit_gpu_memory(job::Config& config, const GpuCheck& check) {
-  if (!config.model.module.empty()) return "";
+  if (!job::is_built_in(config)) return "";
   TESON_TRY(const auto shape, job::model_shape(config, check.vocabulary));
   return fit_gpu_memory(config, plan::describe_llama(config, shape), check);
 }

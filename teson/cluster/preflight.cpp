@@ -11,6 +11,7 @@
 #include "teson/base/pages.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/resources.h"
 #include "teson/plan/plan.h"
 #include "teson/quorum/deal.h"
@@ -28,7 +29,7 @@ double gigabytes(std::uint64_t bytes) {
 // How many checkpoints there is room for, those that are there included, and how many there will be
 // at once.
 std::string room_warning(const job::Config& config) {
-  if (!config.model.module.empty()) return "";  // nobody knows its size yet
+  if (!job::is_built_in(config)) return "";  // nobody knows its size yet
   checkpoint::SystemDisk disk;
   const auto dir = job::checkpoint_dir(config);
   const auto shape = job::model_shape(config);
@@ -118,7 +119,7 @@ bool fits_by_far(const job::Config& config, const plan::Model& model, bool near,
 }  // namespace
 
 Result<void> fit_memory(job::Config& config, int hosts) {
-  if (!config.model.module.empty()) return {};
+  if (!job::is_built_in(config)) return {};
   TESON_TRY(const auto shape, job::model_shape(config));
   return fit_memory(config, hosts, plan::describe_llama(config, shape), {});
 }

@@ -15,6 +15,7 @@
 #include "teson/data/job_data.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::cluster {
@@ -59,17 +60,6 @@ class StageLine {
   bool reused_ = false;
   data::PrepareStage stage_{};
 };
-
-// A C++ module is not told which tokens are learned.
-Result<void> check_masks(const job::Config& config, const data::PreparedCorpus& prepared) {
-  if (config.model.module.empty() || job::is_python_model(config) || !prepared.train().masked())
-    return {};
-  return fail(ErrorKind::invalid,
-              fmt::format("data.corpus holds conversations, of which only the answers are learned; "
-                          "{} (model.module) would learn all of it. Train a model of [model], or "
-                          "one in Python",
-                          config.model.module));
-}
 
 // Whether the version of the prepared folder, if there is one, would ignore a key of the job.
 bool needs_newer_rules(const job::Config& config) {
@@ -161,7 +151,9 @@ Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedC
   const auto& manifest = corpus.manifest();
   TESON_TRY_VOID(check_open_files(
       config.cluster.workers(), manifest.train.shards.size() + manifest.validation.shards.size()));
-  TESON_TRY_VOID(check_masks(config, corpus));
+  if (const auto supported = job::require(config, job::Feature::conversations);
+      !supported && corpus.train().masked())
+    return fail(supported.error().in("data.corpus holds conversations"));
   TESON_TRY(const auto sampler,
             data::Sampler::make(corpus.train(), data::sampler_options(config, corpus)));
   std::string text = describe_packing(sampler);

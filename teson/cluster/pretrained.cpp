@@ -15,6 +15,7 @@
 #include "teson/data/job_data.h"
 #include "teson/data/prepared_files.h"
 #include "teson/data/text_reader.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 #include "teson/weights/base_model.h"
 #include "teson/weights/base_weights.h"
@@ -196,7 +197,7 @@ class Finder {
 
   // Decides between the built-in model and transformers, unless the job or the run has.
   Result<void> choose_builder() {
-    if (model_.name.empty() || (!config_.model.module.empty() && !uses_transformers())) return {};
+    if (model_.name.empty() || (!job::is_built_in(config_) && !uses_transformers())) return {};
     if (!before_) {
       TESON_TRY_VOID(open_model());
       if (source_->writer() != nullptr) return check_run_as_base();
@@ -233,7 +234,7 @@ class Finder {
   Result<void> take_shape() {
     if (before_ && uses_transformers() && !config_.model.vocabulary)
       config_.model.vocabulary = before_->model.vocabulary;
-    if (model_.name.empty() || !config_.model.module.empty()) return {};
+    if (model_.name.empty() || !job::is_built_in(config_)) return {};
     if (before_) {
       const fs::path record = job::RunPaths{job::run_dir(config_)}.config();
       return job::take_numbers(config_, before_->model, fmt::format("'{}'", record.string()));
@@ -269,7 +270,7 @@ class Finder {
     auto tokenizer = found_.tokenizer_config.tokenizer(json, model_.name);
     // transformers rewrites some BPEs into a form that needs no library.
     const bool may_rewrite = !tokenizer || (tokenizer->needs_library() && tokenizer->is_bpe());
-    const bool has_only_vocabulary = json.empty() && config_.model.module.empty() &&
+    const bool has_only_vocabulary = json.empty() && job::is_built_in(config_) &&
                                      is_there(found_.model / "tokenizer_config.json");
     if (uses_transformers() ? may_rewrite : has_only_vocabulary) {
       const auto converted = weights::convert_tokenizer(config_, found_.model, stop_);
@@ -330,7 +331,7 @@ class Finder {
   // Sets model.vocabulary if the tokenizer has tokens that the base model has never seen. Its own
   // special tokens beyond the embedding are left out: Gemma 3 has one for images.
   Result<void> take_new_tokens() {
-    const bool is_resizable = config_.model.module.empty() || uses_transformers();
+    const bool is_resizable = job::is_built_in(config_) || uses_transformers();
     if (before_ || !source_ || !found_.tokenizer || !is_resizable) return {};
     const data::Tokenizer& tokenizer = *found_.tokenizer;
     const auto tokens = static_cast<std::int64_t>(tokenizer.vocabulary_size());
@@ -395,7 +396,7 @@ class Finder {
     }
     if (stays && before_) return weights::BaseRecord(config_).check(found_.model);
     // Only the weights tell whether a head is really tied.
-    if (before_ || (!stays && !config_.model.module.empty())) return {};
+    if (before_ || (!stays && !job::is_built_in(config_))) return {};
     TESON_TRY(source_, weights::ModelSource::open(found_.model));
     return weights::check_finite(*source_, stop_).map_error([](const Error& error) {
       return error.in("train.init_from");
@@ -435,7 +436,7 @@ Result<void> keep_pretrained(const job::Config& config, const Pretrained& pretra
       tokenizer && may_vanish && read_file(kept_tokenizer(config)) != tokenizer->json())
     TESON_TRY_VOID(write_file_atomic(kept_tokenizer(config), tokenizer->json()));
   // The built-in model needs the record only to be exported as the class that it came from.
-  const bool is_new_built_in = config.model.module.empty() && !pretrained.model.empty() &&
+  const bool is_new_built_in = job::is_built_in(config) && !pretrained.model.empty() &&
                                has_weights(pretrained.model) &&
                                !job::has_begun({job::run_dir(config)});
   if (weights::builds_on_base_model(config) || is_new_built_in)

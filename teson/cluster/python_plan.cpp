@@ -12,6 +12,7 @@
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/python_model.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::cluster {
@@ -85,7 +86,8 @@ Result<PythonPlan> plan_prepared_model(const job::Config& config, const std::sto
 
 Result<void> fit_python_model(job::Config& config, int hosts, GpuCheck check,
                               const std::stop_token& stop) {
-  if (!job::is_python_model(config) || !config.train.route) return {};
+  if (!job::is_python_model(config) || !job::supports(config, job::Feature::memory_check))
+    return {};
   TESON_TRY(const auto python, plan_prepared_model(config, stop));
   if (config.train.device != job::DeviceKind::cuda)
     return fit_memory(config, hosts, python.model, python.dry_run);
@@ -97,7 +99,7 @@ Result<void> fit_python_model(job::Config& config, int hosts, GpuCheck check,
 
 Result<std::string> check_python_submission(job::Config config, GpuCheck check,
                                             const std::stop_token& stop) {
-  if (!config.train.route || !job::has_corpus(config)) return "";
+  if (!job::supports(config, job::Feature::memory_check) || !job::has_corpus(config)) return "";
   config.train.device = job::DeviceKind::cuda;
   const auto python = plan_python_model(config, stop);
   if (!python) {

@@ -36,6 +36,7 @@
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/console/output.h"
 #include "teson/job/inject.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/parallel_rules.h"
 #include "teson/job/python_batches.h"
 #include "teson/job/run_folder.h"
@@ -214,7 +215,7 @@ Result<ExitStatus> train(job::Config config, const SessionOptions& options, Sign
   TESON_TRY_VOID(check_profile(config, options));
   hosts.start_anew |= options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
-  if (config.model.module.empty()) TESON_TRY_VOID(torch_library_path(program_folder()));
+  if (job::is_built_in(config)) TESON_TRY_VOID(torch_library_path(program_folder()));
   TESON_TRY_VOID(check_open_files(config.cluster.workers(), 0));
   TESON_TRY_VOID(make_absolute(config));
   const std::stop_token stop = target.preparation.get_token();

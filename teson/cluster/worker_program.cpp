@@ -11,6 +11,7 @@
 #include "teson/base/log.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/data/installed_python.h"
+#include "teson/job/model_kind.h"
 
 namespace teson::cluster {
 namespace {
@@ -55,14 +56,14 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
   if (config.train.device == job::DeviceKind::cuda)
     environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8";
   if (log_level() <= LogLevel::info) environment["TESON_VERBOSE"] = "1";
-  const bool is_compiled =
-      job::is_python_model(config) && config.train.route == job::Route::compiler;
-  if (config.model.module.empty() || (is_compiled && job::has_corpus(config))) {
+  const job::ModelKind kind = job::model_kind(config);
+  const bool is_compiled = kind == job::ModelKind::python_compiled;
+  if (kind == job::ModelKind::built_in || (is_compiled && job::has_corpus(config))) {
     TESON_TRY(const std::string libraries, torch_library_path(programs));
     if (!libraries.empty()) environment["LD_LIBRARY_PATH"] = libraries;
     return WorkerProgram{programs / "teson-worker", {"rank"}, std::move(environment)};
   }
-  if (config.model.module.find(':') == std::string::npos) {
+  if (kind == job::ModelKind::cpp_module) {
     TESON_TRY(auto program, find_program(config.model.module, "model.module"));
     return WorkerProgram{std::move(program), {}, std::move(environment)};
   }

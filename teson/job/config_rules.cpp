@@ -1,6 +1,6 @@
 #include <algorithm>
-#include <initializer_list>
 #include <set>
+#include <tuple>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -9,6 +9,7 @@
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
 #include "teson/job/duration.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/parallel_rules.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/job/presets.h"
@@ -55,7 +56,7 @@ void check_corpus(const Config& config, Problems& out) {
   }
 }
 
-// The keys that a message about a shape names, those that change the preset first.
+// The keys that a message names, the optional ones that are set first.
 std::vector<std::string> keys_of(const Config& config, const std::string& message) {
   std::vector<std::string> given, others;
   for (const ConfigKey& key : config_keys()) {
@@ -63,9 +64,33 @@ std::vector<std::string> keys_of(const Config& config, const std::string& messag
     const bool is_given = key.optional && !std::holds_alternative<std::monostate>(key.read(config));
     (is_given ? given : others).push_back(key.name);
   }
-  others.push_back("model.preset");
   given.insert(given.end(), others.begin(), others.end());
   return given;
+}
+
+// Returns whether the job supports the feature that `key` asks for.
+bool check_feature(const Config& config, const std::string& key, Feature feature, Problems& out) {
+  const auto supported = require(config, feature);
+  if (supported) return true;
+  out.push_back({keys_of(config, supported.error().message), supported.error().message});
+  out.back().keys.insert(out.back().keys.begin(), key);
+  return false;
+}
+
+void check_features(const Config& config, Problems& out) {
+  using enum Feature;
+  const ClusterSection& cluster = config.cluster;
+  const std::string split = model_parallel_key(cluster);
+  for (const auto& [key, is_set, feature] :
+       {std::tuple("cluster.share", cluster.shards > 1 && cluster.share != Share::update,
+                   sharded_gradients),
+        std::tuple(split.c_str(), !split.empty(), model_parallelism),
+        std::tuple("train.recompute", config.train.recompute == Recompute::full, full_recompute),
+        std::tuple("data.document_masking", config.data.document_masking == true, conversations),
+        std::tuple("lora.rank", config.lora.rank > 0, lora),
+        std::tuple("train.generate_tokens", config.train.generate_tokens > 0, generation)}) {
+    if (is_set) check_feature(config, key, feature, out);
+  }
 }
 
 void check_first_state(const Config& config, Problems& out) {
@@ -80,20 +105,9 @@ void check_first_state(const Config& config, Problems& out) {
     out.push_back({{"model.module"}, "needs train.init_from, a Hugging Face folder or Hub name"});
 }
 
-// With train.init_from alone, transformers builds the model where a job needs Python.
-bool can_be_python_model(const Config& config) {
-  return is_python_model(config) ||
-         (config.model.module.empty() && !config.train.init_from.empty());
-}
-
 void check_lora(const Config& config, Problems& out) {
   const LoraSection& lora = config.lora;
-  if (lora.rank > 0) {
-    if (!can_be_python_model(config))
-      out.push_back({{"lora.rank"},
-                     "needs a model to adapt: set train.init_from, or a model.module in Python"});
-    return;
-  }
+  if (lora.rank > 0) return;
   for (const auto& [key, is_set] :
        {std::pair("lora.alpha", lora.alpha.has_value()),
         std::pair("lora.dropout", lora.dropout > 0),
@@ -123,9 +137,6 @@ void check_data(const Config& config, Problems& out) {
     out.push_back(
         {{"train.epochs"},
          "needs a corpus or data.dataset, since data.function has no end; give train.steps"});
-  if (data.document_masking == true && !config.model.module.empty() && !is_python_model(config))
-    out.push_back({{"data.document_masking"},
-                   "is not supported with a C++ module, which gets no positions; leave it out"});
   if (const auto skipped = SkippedBatches::parse(data.skip_batches); !skipped)
     out.push_back({{"data.skip_batches"}, skipped.error().message});
   if (!data.assistant_only_loss && data.version.value_or(3) < 3)
@@ -163,7 +174,6 @@ void check_python_batches(const Config& config, Problems& out) {
 // What is named in Python, and what only Llama has.
 void check_module(const Config& config, Problems& out) {
   const std::string& module = config.model.module;
-  const bool in_python = can_be_python_model(config);
   for (const auto& [key, name] :
        {std::pair("model.loss", &config.model.loss),
         std::pair("data.function", &config.data.function),
@@ -172,13 +182,11 @@ void check_module(const Config& config, Problems& out) {
         std::pair("data.validation_dataset", &config.data.validation_dataset),
         std::pair("data.collate", &config.data.collate)}) {
     if (name->empty()) continue;
-    if (!in_python) {
-      out.push_back({{key}, "is for a model.module in Python, and there is none"});
-    } else if (name->find(':') == std::string::npos) {
+    if (check_feature(config, key, Feature::python_functions, out) &&
+        name->find(':') == std::string::npos)
       out.push_back({{key}, fmt::format("expected FILE.py:NAME, found \"{}\"", *name)});
-    }
   }
-  if (module.empty()) return;
+  if (is_built_in(config)) return;
   for (const ConfigKey& key : config_keys()) {
     const bool is_given = key.optional && !std::holds_alternative<std::monostate>(key.read(config));
     const bool amends_base = module == transformers_module &&
@@ -187,9 +195,6 @@ void check_module(const Config& config, Problems& out) {
     if (is_given && key.table() == "model" && !amends_base)
       out.push_back({{key.name}, "is a number of Llama, not of model.module: leave it out"});
   }
-  if (config.train.generate_tokens > 0 && !in_python)
-    out.push_back({{"train.generate_tokens"},
-                   "expected 0 with a model.module in C++, which only its own program can run"});
 }
 
 void check_device(const Config& config, Problems& out) {
@@ -210,6 +215,7 @@ void check_model(const Config& config, Problems& out) {
   }
   if (const Result<ModelShape> shape = model_shape(config); !shape) {
     out.push_back({keys_of(config, shape.error().message), shape.error().message});
+    out.back().keys.emplace_back("model.preset");
   }
 }
 
@@ -261,32 +267,6 @@ void check_groups(const Config& config, Problems& out) {
         {{key, "optimizer.method", "optimizer.groups"},
          fmt::format("expected 1 with muon, which needs whole matrices, found {}", degree)});
   }
-}
-
-// What rules out that an engine of `known` runs the passes; empty if one does.
-std::string why_not_captured(const Config& config, std::initializer_list<EngineKind> known) {
-  if (is_python_model(config)) return "";  // both of its routes can
-  const EngineKind engine = config.train.engine.value_or(EngineKind::graph);
-  if (std::find(known.begin(), known.end(), engine) != known.end()) return "";
-  return fmt::format("train.engine = \"{}\"", to_string(engine));
-}
-
-void check_recompute(const Config& config, Problems& out) {
-  if (config.train.recompute != Recompute::full) return;
-  const std::string cause = why_not_captured(config, {EngineKind::graph, EngineKind::debug});
-  if (cause.empty()) return;
-  out.push_back({{"train.recompute", "train.engine"},
-                 fmt::format("expected \"selective\" with {}, found \"full\"", cause)});
-}
-
-// Only a captured pass says when it needs which weights.
-void check_share(const Config& config, Problems& out) {
-  if (config.cluster.shards == 1 || config.cluster.share == Share::update) return;
-  const std::string cause = why_not_captured(config, {EngineKind::graph});
-  if (cause.empty()) return;
-  out.push_back({{"cluster.share", "train.engine"},
-                 fmt::format("expected \"update\" with {}, found \"{}\"", cause,
-                             to_string(config.cluster.share))});
 }
 
 void check_cluster(const Config& config, Problems& out) {
@@ -347,8 +327,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_interval(config, problems);
   check_groups(config, problems);
   check_cluster(config, problems);
-  check_share(config, problems);
-  check_recompute(config, problems);
+  check_features(config, problems);
   if (problems.empty()) return check_model_parallelism(config);
   return problems;
 }

@@ -188,15 +188,15 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
   const std::string shared = "[cluster]\nshards = 2\nshare = 'weights'\n";
   EXPECT_TRUE(parse(shared));
   EXPECT_THAT(error_of(parse(shared + "[train]\nengine = 'eager'")),
-              HasSubstr("job.toml:3:9: cluster.share: expected \"update\" with train.engine = "
-                        "\"eager\", found \"weights\""));
+              HasSubstr("job.toml:3:9: cluster.share: train.engine = \"eager\" does not support "
+                        "ZeRO-2 and ZeRO-3; set it to \"graph\""));
   EXPECT_TRUE(parse(shared + "[model]\nmodule = 'my.py:Model'\n[train]\ndevice = 'cuda'\n" +
                     "recompute = 'full'\nengine = 'eager'"));
   EXPECT_TRUE(parse(shared + "[train]\ndevice = 'cuda'\nrecompute = 'full'"));
   EXPECT_TRUE(parse("[train]\nrecompute = 'full'\nengine = 'debug'"));
   EXPECT_THAT(error_of(parse("[train]\nrecompute = 'full'\nengine = 'eager'")),
-              HasSubstr("train.recompute: expected \"selective\" with train.engine = \"eager\", "
-                        "found \"full\""));
+              HasSubstr("train.recompute: train.engine = \"eager\" does not support full "
+                        "activation checkpointing"));
   EXPECT_THAT(error_of(parse("[cluster]\nmin_replicas = 3")),
               HasSubstr("expected at most cluster.replicas = 2, found 3"));
   EXPECT_THAT(error_of(parse("[checkpoint]\ninterval = \"10\"")), HasSubstr("a time such as"));

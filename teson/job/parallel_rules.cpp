@@ -8,6 +8,8 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/job/model_kind.h"
+
 namespace teson::job {
 namespace {
 
@@ -103,20 +105,8 @@ std::vector<ConfigProblem> check_model_parallelism(const Config& config) {
     return {{{"cluster.context_parallel"},
              fmt::format("expected a power of two, found {}", cluster.context_parallel)}};
   }
-  if (config.train.engine.value_or(EngineKind::graph) != EngineKind::graph) {
-    return {
-        {{key, "train.engine"},
-         fmt::format("{} splits the model's graph, so it needs train.engine = \"graph\"", key)}};
-  }
-  if (is_python_model(config) && config.train.route.value_or(Route::hooks) == Route::hooks) {
-    return {{{key, "train.route"},
-             fmt::format("{} splits the model's graph, so it needs train.route = \"auto\" or "
-                         "\"compiler\"",
-                         key)}};
-  }
   // The shape of a pretrained model is not known yet.
-  if (!config.model.module.empty() || (!config.train.init_from.empty() && !config.model.layers))
-    return {};
+  if (!is_built_in(config) || (!config.train.init_from.empty() && !config.model.layers)) return {};
   const auto shape = model_shape(config);
   return shape ? check_llama_degrees(config, *shape) : std::vector<ConfigProblem>();
 }

@@ -1,5 +1,6 @@
 #include "teson/plan/flops.h"
 
+#include "teson/job/model_kind.h"
 #include "teson/plan/device.h"
 
 namespace teson::plan {
@@ -13,7 +14,7 @@ double peak_tflops(std::string_view description, job::Compute compute) {
 
 double flops_per_token(const job::Config& config, std::int64_t parameters) {
   auto shape = job::model_shape(config);
-  if (!shape || !config.model.module.empty()) return 0;
+  if (!shape || !job::is_built_in(config)) return 0;
   // The tokenizer decides the size of the vocabulary, which shows in the number of parameters.
   const std::int64_t per_word = shape->dimension * (shape->tied_head ? 1 : 2);
   shape->vocabulary += (parameters - job::parameter_count(*shape)) / per_word;

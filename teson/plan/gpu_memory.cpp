@@ -1,5 +1,6 @@
 #include "teson/plan/gpu_memory.h"
 
+#include "teson/job/model_kind.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/plan/lane_sums.h"
 
@@ -55,7 +56,8 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
     memory.recovery_peak = memory.device.total() + taken_over;
   };
   choose(config.train.recompute.value_or(job::Recompute::selective));
-  if (!memory.fits() && !config.train.recompute && model.can_recompute(config))
+  if (!memory.fits() && !config.train.recompute &&
+      job::supports(config, job::Feature::full_recompute))
     choose(job::Recompute::full);
   return memory;
 }

@@ -4,6 +4,7 @@
 #include <numeric>
 #include <vector>
 
+#include "teson/job/model_kind.h"
 #include "teson/plan/bucket_choice.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/checkpoint_staging.h"
@@ -217,7 +218,7 @@ Memory memory_of(const job::Config& config, const Placement& placement, PassMemo
 job::Recompute choose_recompute(const job::Config& config, const Placement& placement,
                                 PassMemoryCache& passes, bool near, double bytes) {
   if (config.train.recompute) return *config.train.recompute;
-  if (!passes.model().can_recompute(config)) return job::Recompute::selective;
+  if (!job::supports(config, job::Feature::full_recompute)) return job::Recompute::selective;
   const auto needed = static_cast<double>(memory_of(config, placement, passes, near).total());
   return needed <= bytes ? job::Recompute::selective : job::Recompute::full;
 }

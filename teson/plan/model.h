@@ -57,11 +57,6 @@ struct Model {
   std::optional<job::ModelShape> llama;  ///< of the built-in model, which has closed forms
   bool has_hooks = false;                ///< it runs eagerly in Python
   bool runs_python = false;              ///< for the hooks, or to make batches
-
-  /// Whether `config` allows train.recompute = "full".
-  bool can_recompute(const job::Config& config) const {
-    return has_hooks || config.train.engine != job::EngineKind::eager;
-  }
 };
 
 /// The cuts of the trained or the frozen parameters: see cut_by_name.

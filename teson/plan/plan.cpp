@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/job/model_kind.h"
 #include "teson/plan/model_parallel.h"
 
 namespace teson::plan {
@@ -45,13 +46,6 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
           tokens * token_s * again,
           static_cast<double>(batch.sequences) * batch.sequence_length * token_s *
               (operations.backward + again)};
-}
-
-// Whether a pass tells which gradients are final before it ends.
-bool reports_gradients(const job::Config& config, const Model& model) {
-  if (config.train.engine == job::EngineKind::debug) return false;
-  return model.has_hooks ? config.train.route.has_value()
-                         : config.train.engine != job::EngineKind::eager;
 }
 
 // How much of the all-reduce across replicas the last backward pass can hide. The gradient of the
@@ -197,7 +191,8 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
   Traffic sent = near ? Traffic() : traffic_within(config, model, placement, mesh);
   sent.alone += bytes_between(model, mesh);
   const ComputeTime compute = compute_time(config, model, device, mesh);
-  const bool overlaps = mesh.shards == 1 ? reports_gradients(config, model) : placement.gradients;
+  const bool overlaps =
+      mesh.shards == 1 ? job::supports(config, job::Feature::overlap) : placement.gradients;
   const double all_reduce_s = 8 * bytes_between(model, mesh) / device.link_bits;
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   const double beside_s = 8 * sent.beside_passes / device.link_bits + hidden_s;
@@ -255,7 +250,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
   const ComputeTime compute = compute_time(config, model, device, mesh);
   const bool overlaps = mesh.shards * config.cluster.workers_per_lane() == 1 && !model.has_hooks &&
-                        reports_gradients(config, model);
+                        job::supports(config, job::Feature::overlap);
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   std::optional<BucketCost> cost;
   // Under ZeRO-1, an eager pass lies between its all-gathers and its reduce-scatters.
@@ -361,11 +356,7 @@ WorkerPlan plan_worker(const job::Config& config, PassMemoryCache& passes, const
 
 Result<Plan> make_plan(const job::Config& config, Device device, int machines,
                        const DryRun& dry_run, bool is_resumed) {
-  if (!config.model.module.empty()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("a model in C++ cannot be planned; this job trains model.module = '{}'",
-                            config.model.module));
-  }
+  TESON_TRY_VOID(job::require(config, job::Feature::plan_command));
   TESON_TRY(const auto shape, job::model_shape(config));
   return make_plan(config, {describe_llama(config, shape), dry_run}, device, machines, is_resumed);
 }

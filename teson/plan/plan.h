@@ -54,7 +54,7 @@ struct Plan {
 /// train.recompute is the least that fits train.memory_budget, or else the GPU.
 Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device, int machines,
                bool is_resumed);
-/// The same for the built-in model. `invalid` for a model.module.
+/// The same for the built-in model. `invalid` for a C++ module.
 Result<Plan> make_plan(const job::Config& config, Device device, int machines = 1,
                        const DryRun& dry_run = {}, bool is_resumed = false);
 

@@ -13,6 +13,7 @@
 #include "teson/data/bpe.h"
 #include "teson/data/json_depth.h"
 #include "teson/job/config.h"
+#include "teson/job/model_kind.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/open_checkpoint.h"
 #include "teson/weights/tensor_files.h"
@@ -121,7 +122,7 @@ class CheckpointModel final : public ModelSource {
     TESON_TRY(const auto config,
               job::parse_config(checkpoint.meta().config_text, "the checkpoint's configuration"));
     std::optional<job::ModelShape> shape;
-    if (config.model.module.empty()) {
+    if (job::is_built_in(config)) {
       TESON_TRY(shape, job::model_shape(config));
       // The tokenizer may have turned out smaller than it was asked for.
       for (const auto& parameter : checkpoint.meta().parameters) {

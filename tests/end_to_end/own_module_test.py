@@ -13,6 +13,10 @@ def a_module_in_cpp_survives_a_kill(case):
     plain = case.train("plain", sets=sets + ["cluster.replicas=1"]).summary()
     killed = case.train("killed", sets=sets, inject=["kill:replica=1,step=10"]).summary()
     assert plain["weights_sha256"] == killed["weights_sha256"], (plain, killed)
+    for share, recompute in (("update", "selective"), ("weights", "full")):
+        mesh = ["cluster.replicas=1", "cluster.shards=2", f"cluster.share={share}"]
+        sharded = case.train(share, sets=[*sets, *mesh, f"train.recompute={recompute}"]).summary()
+        assert plain["weights_sha256"] == sharded["weights_sha256"], (plain, sharded)
     assert killed["failures"][0]["cause"] == "SIGKILL"
     assert plain["loss_last"] < plain["loss_first"] - 1, plain
 

@@ -4,6 +4,7 @@
 #include <chrono>
 
 #include "teson/cluster/control/checkpoint_timer.h"
+#include "teson/job/model_kind.h"
 
 namespace teson::cluster {
 namespace {
@@ -72,8 +73,7 @@ Duration expected_grace(const job::Config& config) {
     return from_seconds(configured);
   const auto shape = job::model_shape(config);
   const bool is_unread = !config.train.init_from.empty() && !config.model.layers;
-  if (!shape || !config.model.module.empty() || is_unread)
-    return from_seconds(unknown_model_seconds);
+  if (!shape || !job::is_built_in(config) || is_unread) return from_seconds(unknown_model_seconds);
   const std::int64_t parameters = job::parameter_count(*shape);
   const double flops =
       config.train.device == job::DeviceKind::cuda ? gpu_flops : core_flops * config.train.threads;

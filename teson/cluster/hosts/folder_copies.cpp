@@ -10,6 +10,7 @@
 #include "teson/base/file.h"
 #include "teson/base/random.h"
 #include "teson/data/tokenizer_config.h"
+#include "teson/job/model_kind.h"
 #include "teson/weights/base_model.h"
 
 namespace teson::cluster {
@@ -201,7 +202,7 @@ Result<void> FolderCopies::send(Machine& machine) {
   if (!here.empty()) TESON_TRY_VOID(copy(own_, far, here.front().path));
   if (weights::builds_on_base_model(config_) || (!config_.train.init_from.empty() && here.empty()))
     TESON_TRY_VOID(copy(own_, far, job::base_model_dir(config_)));
-  if (job::is_python_model(config_) && config_.train.route == job::Route::compiler)
+  if (job::model_kind(config_) == job::ModelKind::python_compiled)
     TESON_TRY_VOID(copy(own_, far, job::model_dir(config_)));
   // Those that are there alone are of an earlier run, or were set aside here.
   TESON_TRY(const auto there, checkpoints_of(far));

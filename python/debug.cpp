@@ -61,6 +61,7 @@ class DebugRun {
     train::Optimizer& optimizer = replica_->optimizer();
     TESON_TRY(const double squares, optimizer.sum_of_squares(sum));
     TESON_TRY(const auto applied, optimizer.apply(sum, squares, job::tokens_per_step(config_)));
+    TESON_TRY_VOID(replica_->store().weights_changed());
     const train::TrainingState& state = replica_->state();
     const double seconds = to_seconds(now() - began);
     return nlohmann::json{{"step", state.step},

@@ -7,7 +7,7 @@
 
 #include "teson/quorum/deal.h"
 #include "teson/train/rank_fixture.h"
-#include "teson/train/trainer.h"
+#include "teson/train/training_loop.h"
 
 namespace teson::train {
 namespace {
@@ -131,7 +131,8 @@ std::string train_rank(const job::Config& config, OverlapMesh mesh, int replica,
                         int) -> Result<std::unique_ptr<comm::Communicator>> {
     return std::move(column);
   };
-  EXPECT_TRUE(Trainer(*rank, membership, options).run());
+  Trainer trainer(*rank, membership, options);
+  EXPECT_TRUE(run_training_loop(trainer, rank->optimizer()));
   EXPECT_EQ(overlapped_passes, mesh.replicas > 1 ? 1 : 0);
   return rank->shard().weights_sha256([] {}).value();
 }

@@ -7,9 +7,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/log.h"
-#include "teson/profile/scope.h"
 #include "teson/quorum/deal.h"
-#include "teson/train/recovery/donor.h"
 #include "teson/train/recovery/open_column.h"
 #include "teson/train/step/memory_peak.h"
 
@@ -42,97 +40,114 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
   if (!group().leads()) options_.events = {};  // the leader tells for all
 }
 
-Result<void> Trainer::run() {
-  TESON_TRY_VOID(joiner_.follow(options_.events.following));
+Result<std::optional<CommittedStep>> Trainer::commit() {
+  TESON_CHECK(!is_updating_, outcome_.step);
+  if (stage_ == Stage::created) {
+    TESON_TRY_VOID(joiner_.follow(options_.events.following));
+    stage_ = Stage::between_epochs;
+  }
   while (true) {
-    membership_.set_phase(Phase::idle);
-    TESON_TRY(const auto order, membership_.wait_start());
-    const auto outcome = run_epoch(order);
-    // After the job's end peers may still be at work: the connections stay until the next epoch.
-    if (outcome && !membership_.votes()) return {};
-    if (outcome) continue;
-    if (is_own(outcome.error()) || replica_.mesh().is_broken()) {
-      if (column_.communicator && speaks_for_job()) spoke_in_ = order.record;
-      column_.close();
-      return outcome;
+    if (stage_ == Stage::between_epochs) {
+      membership_.set_phase(Phase::idle);
+      TESON_TRY(order_, membership_.wait_start());
+      stage_ = Stage::before_entry;
+      if (order_.apply_prepared) {
+        log_info("trainer", "step {} was committed by the record", order_.outcome.step);
+        return begin_update(order_.outcome);
+      }
     }
-    close_column(column_, replica_, membership_);
-    log_info("trainer", "left epoch {}: {}", quorum::epoch_text(order.record.epoch),
-             outcome.error().message);
+    auto step = commit_in_epoch();
+    if (step && (step->has_value() || !membership_.votes())) return step;
+    // After the job's end peers may still be at work: the connections stay until the next epoch.
+    if (!step) TESON_TRY_VOID(leave_epoch(step.error()));
+    stage_ = Stage::between_epochs;
   }
 }
 
-Result<void> Trainer::run_epoch(const quorum::StartOrder& order) {
-  TESON_TRY_VOID(settle(order));
-  TESON_TRY_VOID(enter(order));
-  if (options_.events.entered) options_.events.entered(order.record.epoch, order.learner);
-  return train_steps(order.record);
+Result<void> Trainer::applied(const Result<StepOutcome>& update) {
+  TESON_CHECK(is_updating_, outcome_.step);
+  auto done = end_update(update);
+  // What follows a step that the record has committed is left to enter_epoch.
+  if (done && stage_ == Stage::in_epoch) done = end_step();
+  if (done) return {};
+  stage_ = Stage::between_epochs;
+  return leave_epoch(done.error());
 }
 
 void Trainer::save_committed() {
   // One rank of several has but its shard.
-  if (!spoke_in_ || !is_whole_ || group().size() > 1 || replica_.state().step == 0) return;
+  if (!failed_as_speaker_ || is_updating_ || group().size() > 1 || replica_.state().step == 0)
+    return;
   options_.events.saving = nullptr;  // nobody waits for it
-  (void)write_final_checkpoint(*spoke_in_);
+  (void)write_final_checkpoint();
 }
 
-// What the record decided about the step that the epoch before left behind.
-Result<void> Trainer::settle(const quorum::StartOrder& order) {
-  if (order.apply_prepared) {
-    log_info("trainer", "step {} was committed by the record", order.outcome.step);
-    TESON_TRY_VOID(apply(order.outcome, order.record));
+// Returns nothing at the job's end.
+Result<std::optional<CommittedStep>> Trainer::commit_in_epoch() {
+  if (stage_ == Stage::before_entry) TESON_TRY_VOID(enter_epoch());
+  if (is_at_end()) {
+    TESON_TRY_VOID(finish());
+    return std::nullopt;
   }
+  options_.begin_attempt(replica_.state().step + 1, static_cast<int>(epoch().members.size()));
+  TESON_TRY(const auto outcome, run_step());
+  return begin_update(outcome);
+}
+
+// Also does what the epoch before may have left undone after its last step.
+Result<void> Trainer::enter_epoch() {
   gradients_.drop_lane();
-  if (order.discard) gradients_.clear();
+  if (order_.discard) gradients_.clear();
+  TESON_TRY_VOID(connect_and_level());
+  stage_ = Stage::in_epoch;
+  if (options_.events.entered) options_.events.entered(epoch().epoch, order_.learner);
+  voter_.begin_epoch();
+  TESON_TRY_VOID(audit_if_due());
+  // Whether the checkpoint of the base step is still to be written must be decided alike on all
+  // ranks of a group: by the record.
+  const bool base_is_over = quorum::is_interrupted(epoch(), epoch().base_step + 1);
+  if (!base_is_over && replica_.state().step > 0) checkpoint_if_due(false);
   return {};
 }
 
 // Connects to the peers, and brings learners level.
-Result<void> Trainer::enter(const quorum::StartOrder& order) {
-  const auto& record = order.record;
-  if (order.learner) checkpointer_.recall_state();
+Result<void> Trainer::connect_and_level() {
+  if (order_.learner) checkpointer_.recall_state();
   Donor* const donor = options_.donor;
-  if (donor != nullptr) order.learner ? donor->withdraw() : donor->offer();
-  TESON_TRY_VOID(open_column(column_, order, options_.connect, replica_, membership_));
+  if (donor != nullptr) order_.learner ? donor->withdraw() : donor->offer();
+  TESON_TRY_VOID(open_column(column_, order_, options_.connect, replica_, membership_));
   TESON_TRY_VOID(membership_.check());
   // No collective follows `level`, so members compute while a learner fetches its last gradient.
-  TESON_TRY_VOID(auditor_.begin_epoch(*column_.communicator, record, is_at_end()));
-  if (!has_learners(record)) return {};
-  voter_.state_copied(record.base_step);
-  TESON_TRY_VOID(joiner_.level(column_, order));
-  if (!order.learner) return {};
+  TESON_TRY_VOID(auditor_.begin_epoch(*column_.communicator, epoch(), is_at_end()));
+  if (!has_learners(epoch())) return {};
+  voter_.state_copied(epoch().base_step);
+  TESON_TRY_VOID(joiner_.level(column_, order_));
+  if (!order_.learner) return {};
   TESON_TRY_VOID(replica_.store().weights_changed());
   gradients_.clear();
   TESON_TRY_VOID(
-      membership_.set_level(record.epoch, replica_.state().step, replica_.state().chain));
+      membership_.set_level(epoch().epoch, replica_.state().step, replica_.state().chain));
   if (donor != nullptr) donor->offer();
   return {};
 }
 
-// `epoch` is a copy, since its members' lanes change where one of them is slow.
-Result<void> Trainer::train_steps(Epoch epoch) {
-  voter_.begin_epoch();
-  TESON_TRY_VOID(audit_if_due(epoch));
-  const auto& state = replica_.state();
-  const auto& train = replica_.config().train;
-  // Whether the checkpoint of the base step is still to be written must be decided alike on all
-  // ranks of a group: by the record.
-  const bool base_is_over = quorum::is_interrupted(epoch, epoch.base_step + 1);
-  if (!ended_ && !base_is_over && state.step > 0 && state.step < train.steps)
-    after_step(epoch, false);
-  while (!ended_ && state.step < train.steps) {
-    TESON_TRY_VOID(options_.around_step(state.step + 1, static_cast<int>(epoch.members.size()),
-                                        [&] { return run_step(epoch); }));
-    if (!is_at_end() && wants_to_leave(epoch) && !auditor_.has_unaudited_steps(epoch))
-      options_.events.may_leave(state.step);
-    if (options_.donor != nullptr) options_.donor->wait_for_entry();
+// Returns the error unless a later epoch can overcome it.
+Result<void> Trainer::leave_epoch(const Error& error) {
+  donor_hold_.reset();
+  options_.end_attempt(false);
+  if (is_own(error) || is_updating_ || replica_.mesh().is_broken()) {
+    failed_as_speaker_ = column_.communicator && speaks_for_job();
+    column_.close();
+    return Failure(error);
   }
-  if (!ended_) ended_ = job::EndKind::completed;
-  return finish(epoch);
+  close_column(column_, replica_, membership_);
+  log_info("trainer", "left epoch {}: {}", quorum::epoch_text(epoch().epoch), error.message);
+  return {};
 }
 
-// One step as a transaction: compute, reduce, vote, commit, apply.
-Result<void> Trainer::run_step(Epoch& epoch) {
+// One step as a transaction: compute, reduce, vote, commit.
+Result<quorum::Outcome> Trainer::run_step() {
+  quorum::EpochRecord& epoch = order_.record;
   const std::int64_t step = replica_.state().step + 1;
   step_began_ = now();
   TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
@@ -149,7 +164,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
   const bool computes = !reducer_.is_final(epoch);
   if (computes) {
     const Instant began = now();
-    TESON_TRY_VOID(compute_waves(epoch, waves[static_cast<std::size_t>(rank)]));
+    TESON_TRY_VOID(compute_waves(waves[static_cast<std::size_t>(rank)]));
     compute_time_ = now() - began - reducer_.take_waiting_time();
     apply_time_ = began - committed_;
   }
@@ -159,7 +174,7 @@ Result<void> Trainer::run_step(Epoch& epoch) {
   membership_.set_phase(Phase::waiting_for_peers);
   // A learner of this epoch may still need its donors.
   const bool has_learner = step == epoch.base_step + 1 && has_learners(epoch);
-  const Donor::Hold hold(has_learner ? nullptr : options_.donor);
+  donor_hold_.emplace(has_learner ? nullptr : options_.donor);
   options_.inject(step, job::FaultPhase::reduce);
   TESON_TRY_VOID(profile::in_phase("gradient reduction", [&] {
     return group().agree(reducer_.reduce(column_, epoch, gradients_));
@@ -175,24 +190,19 @@ Result<void> Trainer::run_step(Epoch& epoch) {
                       .has_computed = computes,
                       .stop = stop,
                       .checkpoint = checkpoint_requested_,
-                      .audit = wants_to_leave(epoch),
+                      .audit = wants_to_leave(),
                       .compute_time = compute_time_,
                       .apply_time = apply_time_};
-  TESON_TRY(const auto outcome, profile::in_phase("vote", [&] {
-              return voter_.vote(*column_.communicator, epoch, ballot);
-            }));
-  TESON_TRY_VOID(apply(outcome, epoch));
-  TESON_TRY_VOID(audit_if_due(epoch));
-  after_step(epoch, outcome.checkpoint);
-  return {};
+  const profile::Scope scope(profile::Label{.name = "vote"});
+  return voter_.vote(*column_.communicator, epoch, ballot);
 }
 
-Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::int32_t>& waves) {
+Result<void> Trainer::compute_waves(const std::vector<std::int32_t>& waves) {
   const profile::Scope scope(profile::Label{.name = "gradient accumulation"});
   membership_.set_phase(Phase::compute);
   for (const std::int32_t wave : waves) {
     if (gradients_.holds(wave)) continue;
-    TESON_TRY_VOID(membership_.hold_lane(epoch.epoch, wave));
+    TESON_TRY_VOID(membership_.hold_lane(epoch().epoch, wave));
     const bool poison = options_.inject(replica_.state().step + 1, job::FaultPhase::compute);
     float* buffer = gradients_.begin_lane();
     const bool distort = options_.miscomputes(replica_.state().step + 1);
@@ -201,7 +211,7 @@ Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::i
           return other == wave || gradients_.holds(other);
         });
     TESON_TRY(auto* const listener,
-              overlaps ? reducer_.overlap(column_, epoch, gradients_, wave) : nullptr);
+              overlaps ? reducer_.overlap(column_, epoch(), gradients_, wave) : nullptr);
     // Fenced or not, the wave is this group's to finish: it stays in the deal of the next epoch.
     auto computed =
         replica_.lanes().compute(wave, buffer, [this] { membership_.add_progress(); }, listener);
@@ -221,23 +231,29 @@ Result<void> Trainer::compute_waves(const Epoch& epoch, const std::vector<std::i
   return {};
 }
 
-Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) {
-  const profile::Scope scope(profile::Label{.name = "optimizer"});
+CommittedStep Trainer::begin_update(const quorum::Outcome& outcome) {
+  update_scope_ = profile::Scope(profile::Label{.name = "optimizer"});
   committed_ = now();
+  outcome_ = outcome;
   membership_.set_phase(Phase::applying);
-  options_.inject(replica_.state().step + 1, job::FaultPhase::apply);
-  auto& state = replica_.state();
-  is_whole_ = false;
+  options_.inject(outcome.step, job::FaultPhase::apply);
+  is_updating_ = true;
   if (options_.donor != nullptr) options_.donor->before_update();
-  TESON_TRY(const auto applied,
-            replica_.optimizer().apply(reducer_.sum(), voter_.sum_of_squares(), step_tokens_));
-  state.chain = quorum::chain_next(state.chain, outcome);
-  is_whole_ = true;
-  TESON_CHECK(state.step == outcome.step, state.step, outcome.step);
+  return {.sum = reducer_.sum(), .sum_of_squares = voter_.sum_of_squares(), .tokens = step_tokens_};
+}
 
-  if (outcome.stop) ended_ = job::EndKind::stopped;
+Result<void> Trainer::end_update(const Result<StepOutcome>& update) {
+  const profile::Scope scope = std::move(update_scope_);
+  if (!update) return Failure(update.error());
+  auto& state = replica_.state();
+  TESON_CHECK(state.step == outcome_.step, state.step, outcome_.step);
+  if (!update->skipped) TESON_TRY_VOID(replica_.store().weights_changed());
+  state.chain = quorum::chain_next(state.chain, outcome_);
+  is_updating_ = false;
+
+  if (outcome_.stop) ended_ = job::EndKind::stopped;
   const int limit = replica_.config().train.nan_limit;
-  if (applied.skipped && state.skipped_in_a_row >= limit) {
+  if (update->skipped && state.skipped_in_a_row >= limit) {
     ended_ = job::EndKind::failed;
     end_reason_ = fmt::format(
         "the loss or the gradient was not finite in {} steps in a row, from step {} on; they were "
@@ -246,76 +262,89 @@ Result<void> Trainer::apply(const quorum::Outcome& outcome, const Epoch& epoch) 
         state.skipped_in_a_row, state.step - state.skipped_in_a_row + 1);
   }
   if (options_.donor != nullptr) {
-    const bool is_last = ended_ || state.step == replica_.config().train.steps;
-    options_.donor->after_update(reducer_.sum(), applied.update, is_last,
+    options_.donor->after_update(reducer_.sum(), update->update, is_at_end(),
                                  [this] { membership_.add_progress(); });
   }
   gradients_.clear();
-  if (!options_.events.committed) return {};
+  if (options_.events.committed) options_.events.committed(report_of(*update));
+  return {};
+}
+
+job::StepReport Trainer::report_of(const StepOutcome& update) const {
+  const auto& state = replica_.state();
   const double seconds = to_seconds(now() - step_began_);
   job::StepReport report{.replica = options_.replica,
                          .committed = committed_,
-                         .incarnation = epoch.incarnation,
+                         .incarnation = epoch().incarnation,
                          .step = {},
                          .ledger = ledger_.line(),
                          .memory_peaks = voter_.memory_peaks()};
   auto& record = report.step;
   record.step = state.step;
   record.batch = replica_.samples().batch_of(state.step - 1) + 1;
-  record.loss = applied.loss;
+  record.loss = update.loss;
   record.tokens = state.tokens;
-  record.tokens_per_s = seconds > 0 ? static_cast<double>(applied.tokens) / seconds : 0;
-  record.learning_rate = applied.learning_rate;
-  record.gradient_norm = applied.gradient_norm;
+  record.tokens_per_s = seconds > 0 ? static_cast<double>(update.tokens) / seconds : 0;
+  record.learning_rate = update.learning_rate;
+  record.gradient_norm = update.gradient_norm;
   record.seconds = seconds;
-  record.replicas = static_cast<int>(epoch.members.size());
-  record.epoch = static_cast<std::uint64_t>(epoch.epoch);
-  record.skipped = applied.skipped;
-  options_.events.committed(report);
+  record.replicas = static_cast<int>(epoch().members.size());
+  record.epoch = static_cast<std::uint64_t>(epoch().epoch);
+  record.skipped = update.skipped;
+  return report;
+}
+
+Result<void> Trainer::end_step() {
+  TESON_TRY_VOID(audit_if_due());
+  checkpoint_if_due(outcome_.checkpoint);
+  donor_hold_.reset();
+  options_.end_attempt(true);
+  if (!is_at_end() && wants_to_leave() && !auditor_.has_unaudited_steps(epoch()))
+    options_.events.may_leave(replica_.state().step);
+  if (options_.donor != nullptr) options_.donor->wait_for_entry();
   return {};
 }
 
-Result<void> Trainer::audit_if_due(const Epoch& epoch) {
+Result<void> Trainer::audit_if_due() {
   const Instant began = now();
-  TESON_TRY_VOID(auditor_.audit_if_due(*column_.communicator, epoch, is_at_end()));
+  TESON_TRY_VOID(auditor_.audit_if_due(*column_.communicator, epoch(), is_at_end()));
   membership_.set_phase(Phase::applying);
   committed_ += now() - began;  // stragglers are judged by their steps alone
   return {};
 }
 
-// What follows a committed step on all ranks, and is done again by an epoch that finds it undone.
-void Trainer::after_step(const Epoch& epoch, bool checkpoint_wanted) {
-  const auto& config = replica_.config();
-  const std::int64_t step = replica_.state().step;
-  if (ended_ || step == config.train.steps) return;
-  const bool due = config.checkpoint.every > 0 && step % config.checkpoint.every == 0;
-  if ((due || checkpoint_wanted) && speaks_for_job())
-    profile::in_phase("checkpoint", [&] { checkpointer_.start(epoch); });
-  if (checkpoint_wanted) checkpoint_requested_ = false;
+void Trainer::checkpoint_if_due(bool is_wanted) {
+  if (is_at_end()) return;
+  const std::int64_t every = replica_.config().checkpoint.every;
+  const bool is_due = every > 0 && replica_.state().step % every == 0;
+  if ((is_due || is_wanted) && speaks_for_job())
+    profile::in_phase("checkpoint", [&] { checkpointer_.start(epoch()); });
+  if (is_wanted) checkpoint_requested_ = false;
 }
 
 // Nobody trains any more, so the evaluator can have the memory of the gradients.
-Result<void> Trainer::write_final_checkpoint(const Epoch& epoch) {
+Result<void> Trainer::write_final_checkpoint() {
   gradients_.free();
   reducer_.free();
-  return checkpointer_.write_final(epoch);
+  return checkpointer_.write_final(epoch());
 }
 
 // The end of the job, entered again by each later epoch until the controller ends this process:
 // whoever speaks for the job then does what the one before it may have left undone.
-Result<void> Trainer::finish(const Epoch& epoch) {
+Result<void> Trainer::finish() {
+  if (!ended_) ended_ = job::EndKind::completed;
   job::RunEnd end{.kind = *ended_,
                   .reason = end_reason_,
                   .step = replica_.state().step,
                   .replica = options_.replica};
   if (*ended_ != job::EndKind::failed)
-    TESON_TRY_VOID(voter_.compare_last_states(*column_.communicator, epoch));
+    TESON_TRY_VOID(voter_.compare_last_states(*column_.communicator, epoch()));
   if (speaks_for_job()) {
     if (*ended_ == job::EndKind::failed) {
       // A checkpoint from before the trouble may still be on its way.
       TESON_TRY_VOID(checkpointer_.wait());
     } else {
-      if (const auto written = write_final_checkpoint(epoch); !written) {
+      if (const auto written = write_final_checkpoint(); !written) {
         // Another rank of the group has died: it is started again as a whole, and does this again.
         if (written.error().kind == ErrorKind::disconnected) return written;
         end.kind = job::EndKind::failed;

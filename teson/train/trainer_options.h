@@ -67,10 +67,10 @@ struct TrainerOptions {
   InjectFault inject;
   /// Whether an injected fault distorts the gradients that this rank computes in or after a step.
   std::function<bool(std::int64_t step)> miscomputes = [](std::int64_t) { return false; };
-  /// Is given every attempt at a step, to run it and return its result: a profiler's way in.
-  using Attempt = std::function<Result<void>()>;
-  std::function<Result<void>(std::int64_t step, int replicas, const Attempt& attempt)> around_step =
-      [](std::int64_t, int, const Attempt& attempt) { return attempt(); };
+  /// Surround every attempt at a step, its update included: a profiler's way in. An epoch that
+  /// ends between two steps calls `end_attempt` alone.
+  std::function<void(std::int64_t step, int replicas)> begin_attempt = [](std::int64_t, int) {};
+  std::function<void(bool is_complete)> end_attempt = [](bool) {};
 };
 
 }  // namespace teson::train

@@ -36,6 +36,7 @@
 #include "teson/quorum/quorum_fixture.h"
 #include "teson/train/recovery/links.h"
 #include "teson/train/recovery/replica_checkpoint.h"
+#include "teson/train/training_loop.h"
 
 namespace teson::train {
 namespace {
@@ -308,7 +309,7 @@ class TrainerTest : public quorum::QuorumFixture {
     }
     rank.trainer =
         std::make_unique<Trainer>(*rank.replica, rank.links->membership(), std::move(options));
-    return rank.trainer->run();
+    return run_training_loop(*rank.trainer, rank.replica->optimizer());
   }
 
   std::unique_ptr<ReplicaGroup> run_group(int number, int shards, const Rule& inject = {}) {
@@ -652,6 +653,7 @@ TEST_F(TrainerTest, with_the_optimizers_state_a_new_run_takes_the_step_that_the_
   const auto step = [&](Replica& replica) {
     const double squares = replica.optimizer().sum_of_squares(gradient.data()).value();
     ASSERT_TRUE(replica.optimizer().apply(gradient.data(), squares, tokens));
+    ASSERT_TRUE(replica.store().weights_changed());
   };
   for (int i = 0; i < 3; ++i) {
     next_gradient();
@@ -754,7 +756,7 @@ TEST_F(TrainerTest, lives_visibly_while_the_disk_takes_its_time_for_the_last_che
   options.events.saving = [&](std::int64_t step) { saving = step; };
   options.events.finished = [&](const job::RunEnd& end) { finish = end; };
   Trainer trainer(*replica, membership, std::move(options));
-  const auto ended = trainer.run();
+  const auto ended = run_training_loop(trainer, replica->optimizer());
   ASSERT_TRUE(ended) << ended.error().message;
   EXPECT_EQ(seen, std::vector<bool>(3, true));
   EXPECT_EQ(saving, planned_steps);
@@ -775,7 +777,7 @@ TEST_F(TrainerTest, an_update_that_breaks_off_half_way_is_not_saved) {
   const checkpoint::Store store(folder_ / "checkpoints", disk);
   checkpoint::AsyncWriter writer(store, 1);
   Trainer trainer(*replica, membership, options_alone(*transport, address(), writer));
-  EXPECT_EQ(trainer.run().error().message, "no matrices here");
+  EXPECT_EQ(run_training_loop(trainer, replica->optimizer()).error().message, "no matrices here");
   EXPECT_EQ(replica->state().step, 1);
   trainer.save_committed();
   EXPECT_TRUE(store.list().value().empty());

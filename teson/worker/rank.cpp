@@ -35,7 +35,7 @@
 #include "teson/train/recovery/links.h"
 #include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/train/replica.h"
-#include "teson/train/trainer.h"
+#include "teson/train/training_loop.h"
 #include "teson/worker/control_actor.h"
 #include "teson/worker/departure.h"
 #include "teson/worker/evaluator.h"
@@ -295,15 +295,16 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
   options.inject = injector;
   options.miscomputes = [injector](std::int64_t step) { return injector.miscomputes(step); };
   if (profiler) {
-    options.around_step = [&](std::int64_t step, int replicas, const auto& attempt) {
-      return profiler->run(step, replicas, rank.replica->arrays(), attempt);
+    options.begin_attempt = [&](std::int64_t step, int replicas) {
+      profiler->begin(step, replicas, rank.replica->arrays());
     };
+    options.end_attempt = [&](bool is_complete) { profiler->end(is_complete); };
   }
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));
   control.begin(trainer, *rank.links);
   Result<void> ended;
   try {
-    ended = trainer.run();
+    ended = train::run_training_loop(trainer, rank.replica->optimizer());
   } catch (const std::exception& error) {
     ended = fail(ErrorKind::failed, fmt::format("exception: {}", error.what()));
   }

@@ -8,7 +8,6 @@
 #include <fmt/format.h>
 
 #include "teson/base/host_name.h"
-#include "teson/profile/recorder.h"
 #include "teson/train/arrays.h"
 
 namespace teson::worker {
@@ -60,33 +59,31 @@ void StepProfiler::compare_clocks(Duration patience) {
   }
 }
 
-Result<void> StepProfiler::run(std::int64_t step, int replicas, train::Arrays& arrays,
-                               const std::function<Result<void>()>& attempt) {
+void StepProfiler::begin(std::int64_t step, int replicas, train::Arrays& arrays) {
   const job::StepRange steps = order_.profile->steps;
   // One step early, the round trips do not show in the recording.
   if (steps.contains(step + 1) && !std::exchange(has_prepared_, true))
     compare_clocks(clock_patience_between_steps);
-  if (!steps.contains(step)) return attempt();
-
+  if (!steps.contains(step)) return;
   const Instant began = now();
-  const auto recorder = std::make_shared<profile::Recorder>(arrays.open_clock());
-  Result<void> outcome;
-  {
-    const profile::Recorder::Use use(*recorder);
-    const std::string name = fmt::format("step {}", step);
-    const profile::Scope scope(profile::Label{.kind = profile::Kind::step, .name = name});
-    outcome = attempt();
-  }
-  const auto broke = std::exchange(interrupted_, outcome ? std::nullopt : std::optional(now()));
-  job::ProfileReport report{
-      .step = step,
-      .replicas = replicas,
-      .is_complete = outcome.has_value(),
-      .follows_break = broke.has_value(),
-      .recording = recorder->finish(outcome ? device_patience : device_patience_after_failure)};
-  if (broke) add_recovery(report.recording, *broke, began);
+  attempt_.emplace(step, replicas, began, std::make_shared<profile::Recorder>(arrays.open_clock()));
+  const std::string name = fmt::format("step {}", step);
+  attempt_->scope = profile::Scope(profile::Label{.kind = profile::Kind::step, .name = name});
+}
+
+void StepProfiler::end(bool is_complete) {
+  if (!attempt_) return;
+  attempt_->scope.end();
+  const auto broke = std::exchange(interrupted_, is_complete ? std::nullopt : std::optional(now()));
+  const Duration patience = is_complete ? device_patience : device_patience_after_failure;
+  job::ProfileReport report{.step = attempt_->step,
+                            .replicas = attempt_->replicas,
+                            .is_complete = is_complete,
+                            .follows_break = broke.has_value(),
+                            .recording = attempt_->recorder->finish(patience)};
+  if (broke) add_recovery(report.recording, *broke, attempt_->began);
+  attempt_.reset();
   send(std::move(report));
-  return outcome;
 }
 
 void StepProfiler::send(job::ProfileReport report) {

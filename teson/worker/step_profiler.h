@@ -1,13 +1,13 @@
 #pragma once
 
 #include <cstdint>
-#include <functional>
+#include <memory>
 #include <optional>
 
 #include "teson/actor/actor.h"
 #include "teson/base/clock.h"
-#include "teson/base/error.h"
 #include "teson/job/control.h"
+#include "teson/profile/recorder.h"
 
 namespace teson::train {
 class Arrays;
@@ -22,11 +22,21 @@ class StepProfiler {
   /// On a host of a cluster, it compares its clock with the controller's. `order` outlives it.
   StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order);
 
-  /// Calls `attempt`, which runs this step, and returns its result. `arrays` know the device.
-  Result<void> run(std::int64_t step, int replicas, train::Arrays& arrays,
-                   const std::function<Result<void>()>& attempt);
+  /// Begins an attempt at a step. `arrays` know the device.
+  void begin(std::int64_t step, int replicas, train::Arrays& arrays);
+  /// Does nothing unless an attempt is being recorded.
+  void end(bool is_complete);
 
  private:
+  struct Attempt {
+    std::int64_t step = 0;
+    int replicas = 0;
+    Instant began;
+    std::shared_ptr<profile::Recorder> recorder;
+    profile::Recorder::Use use{*recorder};
+    profile::Scope scope;
+  };
+
   void compare_clocks(Duration patience);
   void send(job::ProfileReport report);
 
@@ -36,6 +46,7 @@ class StepProfiler {
   std::optional<job::ClockOffset> offset_;
   Instant compared_{};
   bool has_prepared_ = false;
+  std::optional<Attempt> attempt_;
   std::optional<Instant> interrupted_;  ///< the last attempt, if it was
 };
 

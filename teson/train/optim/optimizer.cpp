@@ -145,7 +145,6 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
       TESON_TRY_VOID(update(step, piece, entry, std::span(blocks_).subspan(first, last - first)));
     }
   }
-  TESON_TRY_VOID(state_.store().weights_changed());
   return outcome;
 }
 

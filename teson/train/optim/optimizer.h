@@ -54,8 +54,9 @@ class Optimizer {
   const std::vector<UpdateRule>& rules() const { return rules_; }
   /// The squared norm of the whole gradient. Its bits do not depend on the mesh.
   Result<double> sum_of_squares(const float* sum) const;
-  /// Updates the weights and counts the step. `tokens` includes masked ones. If the loss or the
-  /// norm is not finite, the step counts and the weights stay.
+  /// Updates the weights and counts the step; ParameterStore::weights_changed has to follow.
+  /// `tokens` includes masked ones. If the loss or the norm is not finite, the step counts and the
+  /// weights stay.
   Result<StepOutcome> apply(const float* sum, double sum_of_squares, std::int64_t tokens);
   /// Repeats another replica's update for a piece of one parameter, with the same bits. The
   /// counters must be those after that update. This is no collective.

@@ -22,6 +22,7 @@ TEST(Optimizer, applies_each_groups_rate_and_decay_to_the_mean_gradient_on_any_m
       const double squares = replica.optimizer().sum_of_squares(sum.data()).value();
       EXPECT_EQ(squares, 36 * (3 * flat_block + 16));
       EXPECT_EQ(replica.optimizer().apply(sum.data(), squares, 2).value().loss, 5);
+      ASSERT_TRUE(replica.store().weights_changed());
       const std::vector<float> weights = test::weights_of(replica);
       EXPECT_EQ(weights[160'000], 160'000 - 0.5 * (3 + 0.25 * 160'000));
       EXPECT_EQ(weights[3 * flat_block], 3 * flat_block - 2 * 3);

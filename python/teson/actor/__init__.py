@@ -1,11 +1,13 @@
 """Meshes of Python actors, with Monarch's API. The manual is docs/python_actors.md."""
 
+from . import process
 from .actor import Actor, concurrent_endpoint, endpoint
 from .actor_mesh import Endpoint
 from .current import context, current_rank, current_size
 from .errors import ActorError, MeshFailure, SupervisionError, unhandled_fault_hook
 from .future import Future
-from .proc_mesh import HostMesh, ProcMesh, cluster_hosts, this_host, this_proc
+from .proc_mesh import HostMesh, ProcMesh
+from .process import cluster_hosts, this_host, this_proc
 from .shape import Point, ValueMesh
 
 __all__ = [
@@ -29,3 +31,6 @@ __all__ = [
     "this_proc",
     "unhandled_fault_hook",
 ]
+
+# Programs assign to the hook's name here, so it is looked up at each failure.
+process.on_unhandled_fault = lambda failure: unhandled_fault_hook(failure)

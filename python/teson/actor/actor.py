@@ -7,11 +7,11 @@ import inspect
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Callable, overload
 
+from .actor_mesh import Endpoint, P, R
+from .future import Future
+
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, Self
-
-    from .actor_mesh import Endpoint, P, R
-    from .future import Future
 
 
 class Actor:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 from . import codec, native, services
@@ -50,7 +50,7 @@ class ActorMesh(Mesh):
     def stop(self) -> Future[None]:
         """Ends the actors after the messages sent so far, and then all that they have spawned."""
         procs = [self._procs[rank] for rank in self._region.ranks()]
-        return services.agents(procs).stop_actor._call_survivors(self._actor)
+        return agents(procs).stop_actor._call_survivors(self._actor)
 
     def __repr__(self) -> str:
         return f"ActorMesh({self._name!r}, {self.sizes})"
@@ -114,6 +114,19 @@ class Endpoint(Generic[P, R]):
 
     def _by_rank(self, arrived: list[tuple[int, R]]) -> ValueMesh[R]:
         return ValueMesh(self._whole, [value for _, value in sorted(arrived)])
+
+
+def agents(procs: Sequence[int]) -> ActorMesh:
+    return _service("Agent", services.AGENT, procs)
+
+
+def controller() -> ActorMesh:
+    return _service("Controller", services.CONTROLLER, [services.MAIN_PROC])
+
+
+def _service(name: str, actor: int, procs: Sequence[int]) -> ActorMesh:
+    region = Region.whole({"procs": len(procs)})
+    return ActorMesh(region, name, actor, tuple(procs), services.ENDPOINTS[actor])
 
 
 def _raise_actor_error(arrived: list[tuple[int, object]]) -> None:

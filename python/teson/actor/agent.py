@@ -9,7 +9,7 @@ from typing import Any
 
 from . import native, services
 from .actor import Actor, concurrent_endpoint, endpoint
-from .actor_mesh import ActorMesh
+from .actor_mesh import ActorMesh, controller
 from .current import ActorInstance
 from .errors import MeshFailure
 from .hosting import HostedActor, hosted
@@ -22,16 +22,14 @@ FOREVER_SECONDS = 1e9
 class Agent(Actor):
     @endpoint
     def spawn(self, mesh: ActorMesh, class_name: str, arguments: bytes) -> None:
-        proc = services.own_proc()
-        instance = ActorInstance(
-            mesh._name, mesh._actor, Point(mesh._procs.index(proc), mesh.sizes)
-        )
-        HostedActor(proc, instance, class_name, mesh._endpoints).start(arguments)
+        rank = Point(mesh._procs.index(services.own_proc), mesh.sizes)
+        instance = ActorInstance(mesh._name, mesh._actor, rank)
+        HostedActor(instance, class_name, mesh._endpoints).start(arguments)
 
     @concurrent_endpoint
     async def stop_actor(self, actor: int) -> None:
         await control_in_thread("stop_actor", actor=actor, seconds=FOREVER_SECONDS)
-        await services.controller().stopped.call_one((services.own_proc(), actor))
+        await controller().stopped.call_one((services.own_proc, actor))
 
     @endpoint
     def report(self, owner: int, failure: MeshFailure) -> None:

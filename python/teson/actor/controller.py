@@ -11,7 +11,7 @@ import sys
 
 from . import native, services
 from .actor import Actor, concurrent_endpoint, endpoint
-from .actor_mesh import ActorMesh
+from .actor_mesh import ActorMesh, agents
 from .agent import control_in_thread
 from .errors import SupervisionError
 from .ownership import PROC, Address, Ownership
@@ -101,7 +101,7 @@ class Controller(Actor):
         for (proc, actor), failure in reports:
             # An owner that has just died is reported in its turn.
             with contextlib.suppress(SupervisionError):
-                services.agents([proc]).report.broadcast(actor, failure)
+                agents([proc]).report.broadcast(actor, failure)
         await self._stop(orphans)
 
     def _check_lives(self, owner: Address) -> None:
@@ -113,7 +113,7 @@ class Controller(Actor):
         for proc, actor in addresses:
             if proc not in procs:
                 # An orphan may hang, so nobody waits for it.
-                services.agents([proc]).stop_actor.call_one(actor)
+                agents([proc]).stop_actor.call_one(actor)
         self._meshes = {mesh: name for mesh, name in self._meshes.items() if procs.isdisjoint(mesh)}
         if procs:
             await control_in_thread("stop_procs", procs=list(procs))

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Coroutine
 from typing import Any, Callable
 
-from . import codec, names, native
+from . import codec, names, native, services
 from .actor import endpoints_of
 from .actor_mesh import BUILT_IN
 from .arrays import MEMORY
@@ -33,9 +33,9 @@ class HostedActor:
     so that its tasks go on between messages."""
 
     def __init__(
-        self, proc: int, instance: ActorInstance, class_name: str, endpoints: tuple[str, ...]
+        self, instance: ActorInstance, class_name: str, endpoints: tuple[str, ...]
     ) -> None:
-        self._proc, self._instance, self._class_name = proc, instance, class_name
+        self._instance, self._class_name = instance, class_name
         self._names = BUILT_IN + endpoints
         self._methods: dict[int, Callable[..., Any]] = {
             _INIT: self._construct,
@@ -210,7 +210,7 @@ class HostedActor:
         return raised.report
 
     def _send_self(self, endpoint: int, message: tuple[Any, int]) -> None:
-        native.cast(native.target([self._proc], self._instance.actor_id, endpoint), *message)
+        native.cast(native.target([services.own_proc], self._instance.actor_id, endpoint), *message)
 
 
 def warn(line: str) -> None:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import re
-import time
 from collections.abc import Mapping
 from typing import TypeVar, cast
 
 from . import codec, current, names, services
 from .actor import Actor, endpoints_of
-from .actor_mesh import ActorMesh
+from .actor_mesh import ActorMesh, agents, controller
 from .errors import ActorError
 from .future import Future
 from .shape import Mesh, Region
@@ -40,16 +39,16 @@ class ProcMesh(Mesh):
         arguments = codec.to_bytes(*codec.encode_call(cls.__name__, b"", args, kwargs))
         procs = tuple(self._procs[rank] for rank in self._region.ranks())
         unnumbered = ActorMesh(Region.whole(self.sizes), name, 0, procs, endpoints)
-        mesh = _result(services.controller().register.call_one(unnumbered, _caller()))
+        mesh = result_of(controller().register.call_one(unnumbered, _caller()))
         # Once all mailboxes exist, no message can overtake the spawn, whatever route it takes.
-        _result(services.agents(procs).spawn._call_survivors(mesh, class_name, arguments))
+        result_of(agents(procs).spawn._call_survivors(mesh, class_name, arguments))
         return cast(A, mesh)
 
     def stop(self) -> Future[None]:
         """Ends the processes. Their actors get five seconds for the messages that they have."""
         if len(self) != len(self._procs):
             raise ValueError("a slice cannot be stopped; stop the mesh that spawn_procs returned")
-        return services.controller().stop_procs.call_one(self._procs)
+        return controller().stop_procs.call_one(self._procs)
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -81,37 +80,18 @@ class HostMesh(Mesh):
         for key, value in env.items():
             if not isinstance(key, str) or not isinstance(value, str):
                 raise TypeError(f"env: expected a string for {key!r}, found {type(value).__name__}")
-        spawn = services.controller().spawn_procs
-        return _result(spawn.call_one(self, dict(per_host), name, env, _caller()))
-
-
-def this_proc() -> ProcMesh:
-    return ProcMesh(Region(), (services.own_proc(),))
-
-
-def this_host() -> HostMesh:
-    return HostMesh(Region(), services.own_proc())
-
-
-def cluster_hosts(timeout: float | None = None) -> HostMesh:
-    """Waits for the hosts of `teson run`, or of the SLURM job; without either, it is this host.
-
-    The mesh has one dimension, "hosts".
-    """
-    began = time.monotonic()
-    while (hosts := _result(services.controller().joined_hosts.call_one())) is None:
-        if timeout is not None and time.monotonic() - began >= timeout:
-            raise TimeoutError(f"not all hosts have joined within {timeout:g} s; see `teson logs`")
-    return hosts
+        spawn = controller().spawn_procs.call_one
+        procs: ProcMesh = result_of(spawn(self, dict(per_host), name, env, _caller()))
+        return procs
 
 
 def _caller() -> tuple[int, int]:
     if running := current.running.get(None):
-        return services.own_proc(), running[0].actor_id
+        return services.own_proc, running[0].actor_id
     return services.MAIN_PROC, services.MAIN
 
 
-def _result(future: Future[R]) -> R:
+def result_of(future: Future[R]) -> R:
     """Raises the errors of the runtime's own actors as ordinary ones."""
     try:
         return future.get()

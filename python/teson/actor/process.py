@@ -14,16 +14,17 @@ import sys
 import threading
 import time
 import traceback
-
-import teson.actor
+from typing import Callable, cast
 
 from . import codec, hosting, names, native, services
-from .actor import Actor, endpoints_of
+from .actor import Actor
+from .actor_mesh import controller
 from .agent import FOREVER_SECONDS, Agent
 from .controller import Controller
 from .current import ActorInstance
-from .errors import MeshFailure
-from .shape import Point
+from .errors import MeshFailure, unhandled_fault_hook
+from .proc_mesh import HostMesh, ProcMesh, result_of
+from .shape import Point, Region
 
 # How long actors get for their last messages when the program ends, and when it fails.
 _EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
@@ -31,8 +32,8 @@ _EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
 _QUIET_SECONDS = 4.0
 
 _starting, _ending = threading.Lock(), threading.RLock()
-_proc: int | None = None
-_is_ending = False
+_is_started = _is_ending = False
+on_unhandled_fault: Callable[[MeshFailure], None] = unhandled_fault_hook
 
 
 class Main(Actor):
@@ -41,34 +42,55 @@ class Main(Actor):
     def __supervise__(self, failure: MeshFailure) -> bool:
         try:
             if not _is_ending:
-                teson.actor.unhandled_fault_hook(failure)
+                on_unhandled_fault(failure)
         except BaseException as error:
             _abort(failure, error)
         return True
 
 
-def start() -> int:
-    """Makes this the main process, unless it is a proc. Returns its number."""
-    global _proc
+def this_proc() -> ProcMesh:
+    _start()
+    return ProcMesh(Region(), (services.own_proc,))
+
+
+def this_host() -> HostMesh:
+    _start()
+    return HostMesh(Region(), services.own_proc)
+
+
+def cluster_hosts(timeout: float | None = None) -> HostMesh:
+    """Waits for the hosts of `teson run`, or of the SLURM job; without either, it is this host.
+
+    The mesh has one dimension, "hosts".
+    """
+    began = time.monotonic()
+    _start()
+    while (hosts := result_of(controller().joined_hosts.call_one())) is None:
+        if timeout is not None and time.monotonic() - began >= timeout:
+            raise TimeoutError(f"not all hosts have joined within {timeout:g} s; see `teson logs`")
+    return cast(HostMesh, hosts)
+
+
+def _start() -> None:
+    """Makes this the main process, unless it is a proc. Every mesh descends from a call of this."""
+    if services.is_forked:
+        raise services.fork_error()
+    names.check_main_guard()
     with _starting:
-        if _proc is None:
+        if not _is_started:
             module = sys.modules["__main__"]
             path = os.path.abspath(getattr(module, "__file__", ""))
             main = (path, module.__package__) if os.path.isfile(path) else None
             native.init(hosting.handle, hosting.destroy, _failed)
             _take_folder(path if main else "python")
-            _proc = services.MAIN_PROC
-            _host(Agent, services.AGENT)
+            _join()
             _host(Controller, services.CONTROLLER, main)
             _host(Main, services.MAIN)
             atexit.register(_exit)
-            os.register_at_fork(after_in_child=_forked)
-        return _proc
 
 
 def serve() -> None:
     """Is the main function of a proc."""
-    global _proc
     faulthandler.enable(all_threads=False)
     program = json.loads(os.environ.pop("TESON_ACTOR_PROGRAM"))
     sys.argv, sys.path = program["argv"], program["path"]
@@ -79,15 +101,21 @@ def serve() -> None:
     if program["main"]:
         names.use_main(*program["main"])
     native.init(hosting.handle, hosting.destroy, _failed)
-    _proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
+    services.own_proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
     # The runtime has unset its ticket, which may hold the secret, but Python keeps a copy.
     os.environ.pop("TESON_PROC", None)
-    os.register_at_fork(after_in_child=_forked)
-    _host(Agent, services.AGENT)
+    _join()
     native.control("serve")
     _stop_own_actors(FOREVER_SECONDS)
     _flush()
     os._exit(0)
+
+
+def _join() -> None:
+    global _is_started
+    _is_started = True
+    os.register_at_fork(after_in_child=_forked)
+    _host(Agent, services.AGENT)
 
 
 def _take_folder(script: str) -> None:
@@ -107,15 +135,14 @@ def _take_folder(script: str) -> None:
 
 
 def _host(cls: type, actor: int, *args: object) -> None:
-    assert _proc is not None
     instance = ActorInstance(f"teson.{cls.__name__.lower()}", actor, Point(0, {}))
-    hosted = hosting.HostedActor(_proc, instance, names.name_of(cls), endpoints_of(cls))
+    hosted = hosting.HostedActor(instance, names.name_of(cls), services.ENDPOINTS[actor])
     hosted.start(codec.to_bytes(*codec.encode_call(cls.__name__, b"", args, {})))
 
 
 def _failed(proc: int, actor: int, report: bytes) -> None:
     if not _is_ending:
-        services.controller().failed.broadcast((proc, actor), report.decode(errors="replace"))
+        controller().failed.broadcast((proc, actor), report.decode(errors="replace"))
 
 
 def _forked() -> None:

@@ -1,6 +1,8 @@
 """A folder of teson/ includes only itself and folders above it; internal headers stay inside; libtorch stays in the training half;
-headers stay light."""
+headers stay light; the Python package has no import cycle."""
 
+import ast
+import graphlib
 import pathlib
 import re
 import sys
@@ -73,6 +75,28 @@ def faults_of(path, includers):
                 yield where + f"'{name}' is heavy and reaches {outside[0]}: include it in sources and private headers only"
 
 
+def python_imports(path, package, modules):
+    """Those of `modules` that a file imports, also in functions and under TYPE_CHECKING."""
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names if alias.name in modules)
+        elif isinstance(node, ast.ImportFrom):
+            above = package[: len(package) + 1 - node.level] if node.level else ()
+            source = ".".join(filter(None, (*above, node.module)))
+            for alias in node.names:
+                yield from [m for m in (f"{source}.{alias.name}", source) if m in modules][:1]
+
+
+def python_cycles(top):
+    files = [path.relative_to(top) for path in sorted(top.glob("teson/**/*.py"))]
+    modules = {".".join(f.with_suffix("").parts).removesuffix(".__init__"): f for f in files}
+    graph = {name: python_imports(top / f, f.parent.parts, modules) for name, f in modules.items()}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        yield "python/: an import cycle: " + " imports ".join(reversed(error.args[1]))
+
+
 def main():
     files = [path for top in ("teson", "apps", "bench", "examples", "tests") for path in sorted((ROOT / top).rglob("*"))
              if path.suffix in (".h", ".cpp")]
@@ -84,6 +108,7 @@ def main():
     for folder in sorted(p.name for p in (ROOT / "teson").iterdir() if p.is_dir()):
         if folder not in ORDER:
             faults.append(f"teson/{folder}/: not in the architecture's list of folders")
+    faults += python_cycles(ROOT / "python")
     print("\n".join(faults) or f"{len(files)} files include only what they may")
     sys.exit(1 if faults else 0)
 

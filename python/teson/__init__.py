@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Union
 
+from teson.program import LIBRARY as LIBRARY
+from teson.program import PROGRAM as PROGRAM
 from teson.program import cause_of_end, program_environment
 from teson.resize import drain, scale
 
@@ -25,8 +27,6 @@ if TYPE_CHECKING:
     _Data = Union[_Path, Sized, torch.utils.data.Dataset[Any], Callable[..., Any]]
 
 __all__ = ["drain", "load", "scale", "train"]
-PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
-LIBRARY = pathlib.Path(__file__).with_name("rank.so")
 _LOAD_ELEMENTS = 1 << 22  # that `load` holds at a time
 
 

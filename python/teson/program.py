@@ -1,11 +1,17 @@
-"""Makes the `teson` program speak to a Python caller: see teson/console/python_caller.h."""
+"""Where the `teson` program and its library are, and how Python calls the program.
+
+teson/console/python_caller.h is the other side.
+"""
 
 from __future__ import annotations
 
 import os
+import pathlib
 import signal
 from collections.abc import Mapping
 
+PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
+LIBRARY = pathlib.Path(__file__).with_name("rank.so")
 _INTERRUPTED = 130  # cluster::ExitStatus
 
 

@@ -7,13 +7,12 @@ import ctypes
 import faulthandler
 import json
 import os
-import pathlib
 import signal
 import sys
 import traceback
 
 from teson.models.library import open_library
-from teson.prepare.problems import InputError, abridged
+from teson.prepare.problems import words_of
 
 TEXT = ctypes.c_char_p
 
@@ -103,22 +102,6 @@ def main():
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)  # threads of the user's may still run
-
-
-def words_of(error):
-    """The error and the line of the user's own code that led to it; the whole traceback is in the log."""
-    if isinstance(error, SyntaxError):
-        return f"{type(error).__name__}: {error}"
-    if isinstance(error, InputError):
-        return str(error)
-    text = abridged("".join(traceback.format_exception_only(type(error), error)).strip())
-    libraries = (os.sep + "site-packages" + os.sep, str(pathlib.Path(__file__).parent) + os.sep, os.path.dirname(os.__file__) + os.sep)
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not any(part in frame.filename for part in libraries)
-              and not frame.filename.startswith("<")]
-    if frames:
-        last = frames[-1]
-        text += f" ({last.filename}:{last.lineno}, in {last.name}: {last.line})"
-    return text
 
 
 if __name__ == "__main__":

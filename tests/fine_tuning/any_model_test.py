@@ -12,7 +12,7 @@ from support import SOURCE, TESON, documents, job, main, need, prepare, says, te
 
 need("peft")
 sys.path.insert(0, str(TESON.parents[1] / "python"))
-hf = need("teson.hf")
+hf, problems = need("teson.hf"), need("teson.prepare.problems")
 
 
 def gpt2_fine_tunes_from_its_folder(case):
@@ -73,7 +73,7 @@ def unsuitable_models_are_refused(case):
         (base / "config.json").write_text(json.dumps({**original, **fields}))
         try:
             hf.causal_lm(settings)
-        except hf.InputError as error:
+        except problems.InputError as error:
             return str(error)
         return "accepted"
 

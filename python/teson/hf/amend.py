@@ -13,7 +13,7 @@ import torch
 from teson.models import Settings
 from teson.prepare.problems import InputError, first_line
 
-from . import need
+from .libraries import need
 
 _KEYS = ("model.context", "model.rope_theta", "model.rope_scaling")
 # These describe the architecture, whatever the scaling.

@@ -8,15 +8,15 @@ import os
 
 import torch
 
-import teson
 from teson.prepare.problems import InputError
+from teson.program import LIBRARY
 
 
 class Checkpoint:
     """The library keeps one checkpoint open, so only the newest of these objects may be read."""
 
     def __init__(self, folder: str | os.PathLike[str]) -> None:
-        self._library = ctypes.CDLL(str(teson.LIBRARY))
+        self._library = ctypes.CDLL(str(LIBRARY))
         self._library.teson_open_checkpoint.restype = ctypes.c_char_p
         read = self._library.teson_read_weight_range
         read.restype = ctypes.c_char_p

@@ -9,7 +9,7 @@ from typing import Any
 from teson.models import Settings
 from teson.prepare.problems import InputError
 
-from . import need
+from .libraries import need
 
 _OWN_MODULE = "build it in a model.module of your own"
 

@@ -16,7 +16,8 @@ from typing import Any
 
 import torch
 
-from . import inherited, need, pretrained
+from . import inherited, pretrained
+from .libraries import need
 from .trained import TrainedModel, is_instance
 
 _DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}

@@ -10,7 +10,8 @@ import torch
 
 from teson.prepare.problems import InputError
 
-from . import checks, need
+from . import checks
+from .libraries import need
 from .trained import TrainedModel
 
 

@@ -12,8 +12,9 @@ from torch.utils._python_dispatch import _disable_current_modes
 from teson.models import TRANSFORMERS_MODULE, Settings
 from teson.prepare.problems import InputError, first_line
 
-from . import need, pretrained
+from . import pretrained
 from .checkpoint import Checkpoint
+from .libraries import need
 
 peft = need("peft")
 Conv1D = need("transformers.pytorch_utils").Conv1D

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from teson.models import Settings, train_version
 from teson.prepare.problems import InputError, first_line
 
-from . import amend, checks, need
+from . import amend, checks
+from .libraries import need
 
 transformers = need("transformers")
 transformers.logging.disable_progress_bar()

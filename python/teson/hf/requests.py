@@ -6,7 +6,7 @@ import pathlib
 from collections.abc import Mapping
 from typing import Any, Callable
 
-from . import need
+from .libraries import need
 
 
 def answer(request: Mapping[str, Any], folder: pathlib.Path, emit: Callable[[bytes], None]) -> None:

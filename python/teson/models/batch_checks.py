@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from teson.prepare.problems import InputError
-from teson.worker import words_of
+from teson.prepare.problems import InputError, words_of
 
 from .batches import Batches
 from .mutation import digest_of
@@ -18,10 +17,9 @@ def sample(batches: Batches, step: int, lane: int, microbatch: int) -> Any:
     except (InputError, MemoryError):
         raise
     except Exception as error:
-        words: str = words_of(error)  # type: ignore[no-untyped-call]
         raise InputError(
-            f"batch {step + 1} (step={step}, lane={lane}, microbatch={microbatch}) raises {words}; "
-            f'fix that, or add "{step + 1}" to data.skip_batches'
+            f"batch {step + 1} (step={step}, lane={lane}, microbatch={microbatch}) raises "
+            f'{words_of(error)}; fix that, or add "{step + 1}" to data.skip_batches'
         ) from error
 
 

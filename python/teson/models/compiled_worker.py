@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from teson.worker import words_of
+from teson.prepare.problems import words_of
 
 from .library import open_library
 
@@ -87,8 +87,7 @@ def main() -> None:
                 function(*arguments)
             except BaseException as error:
                 traceback.print_exc()
-                words: str = words_of(error)  # type: ignore[no-untyped-call]
-                library.teson_answer(words.encode(errors="replace"))
+                library.teson_answer(words_of(error).encode(errors="replace"))
                 return False
             return True
 

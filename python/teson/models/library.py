@@ -10,12 +10,12 @@ import re
 import runpy
 import sys
 
-import teson
+from teson.program import LIBRARY
 
 
 def open_library(with_libtorch: bool) -> tuple[ctypes.CDLL, Exception | None]:
     """If rank_torch.so is wanted but unusable, returns rank.so and the error to report with it."""
-    plain = ctypes.CDLL(str(teson.LIBRARY))
+    plain = ctypes.CDLL(str(LIBRARY))
     if not with_libtorch:
         return plain, None
     plain.teson_torch_version.restype = ctypes.c_char_p
@@ -26,7 +26,7 @@ def open_library(with_libtorch: bool) -> tuple[ctypes.CDLL, Exception | None]:
 
 
 def _open_with_libtorch(wanted: str) -> ctypes.CDLL:
-    path = teson.LIBRARY.with_name("rank_torch.so")
+    path = LIBRARY.with_name("rank_torch.so")
     otherwise = 'or set train.route = "hooks" and train.device = "cpu", which work with any torch'
     if not path.exists():
         raise ImportError(f"this job needs '{path}': build Tesón with libtorch, {otherwise}")

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from teson.prepare.problems import InputError
+from teson.prepare.problems import InputError, words_of
 
 from . import Settings
 
@@ -71,8 +71,6 @@ def import_all(settings: Settings) -> None:
 @contextmanager
 def users_errors() -> Iterator[None]:
     """For the controller's helper process: errors of the user's code become InputError."""
-    from teson.worker import words_of
-
     sys.path.insert(1, os.getcwd())  # as in a worker
     os.environ["PYTHONBREAKPOINT"] = "0"  # standard input is the controller's socket
     try:
@@ -80,7 +78,7 @@ def users_errors() -> Iterator[None]:
     except (InputError, MemoryError):
         raise
     except (Exception, SystemExit) as error:
-        raise InputError(words_of(error)) from error  # type: ignore[no-untyped-call]
+        raise InputError(words_of(error)) from error
 
 
 def seed_all(seed: int) -> None:

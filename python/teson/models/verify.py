@@ -18,8 +18,7 @@ from typing import IO, Any
 
 import torch
 
-from teson.prepare.problems import InputError
-from teson.worker import words_of
+from teson.prepare.problems import InputError, words_of
 
 from . import Settings
 from .batch_layout import map_tensors, offsets_of, pack, signature, tensors_of
@@ -214,8 +213,7 @@ class Comparison:
         except (InputError, MemoryError):
             raise
         except Exception as error:
-            words: str = words_of(error)  # type: ignore[no-untyped-call]
-            raise Unsupported(f"an eager pass to compare with fails: {words}") from error
+            raise Unsupported(f"an eager pass to compare with fails: {words_of(error)}") from error
         changes = {id(b.tensor): b.now().detach() - before[id(b.tensor)] for b in self._averages}
         found = [changes.get(id(entry.tensor), entry.tensor.grad) for entry in self._compared]
         results = [loss.detach()]

@@ -1,9 +1,14 @@
-"""What the user is told about a data set: errors, findings and warnings."""
+"""What the user is told about a data set or a model: errors, findings and warnings."""
 
 from __future__ import annotations
 
+import os
 import reprlib
+import traceback
 from dataclasses import dataclass
+
+_PACKAGES = (os.path.dirname(os.path.dirname(__file__)), os.path.dirname(os.__file__))
+_LIBRARIES = tuple(folder + os.sep for folder in (*_PACKAGES, os.sep + "site-packages"))
 
 
 class InputError(Exception):
@@ -18,6 +23,20 @@ def brief(value: object) -> str:
 def abridged(message: str) -> str:
     """For the messages of other people's code, which may quote a whole batch."""
     return message if len(message) <= 1000 else f"{message[:600]} … {message[-300:]}"
+
+
+def words_of(error: BaseException) -> str:
+    """The error and the line of the user's own code that led to it, without the traceback."""
+    if isinstance(error, SyntaxError):
+        return f"{type(error).__name__}: {error}"
+    if isinstance(error, InputError):
+        return str(error)
+    text = abridged("".join(traceback.format_exception_only(type(error), error)).strip())
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        file = frame.filename
+        if not file.startswith("<") and not any(part in file for part in _LIBRARIES):
+            return f"{text} ({file}:{frame.lineno}, in {frame.name}: {frame.line})"
+    return text
 
 
 @dataclass

@@ -11,7 +11,7 @@ from unittest import mock
 import torch
 
 from teson.models import Settings
-from teson.prepare.problems import InputError, first_line
+from teson.prepare.problems import InputError, abridged
 
 from .libraries import need
 
@@ -68,7 +68,7 @@ def _validate(config: Any) -> None:
             config.validate_rope()
     except (KeyError, TypeError, ValueError) as error:
         raise InputError(
-            f"model.rope_scaling: {first_line(error)}; give the rope_parameters of transformers, "
+            f"model.rope_scaling: {abridged(error)}; give the rope_parameters of transformers, "
             'such as "rope_type=yarn factor=4", and a model.context that fits the factor'
         ) from None
 

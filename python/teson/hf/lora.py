@@ -10,7 +10,7 @@ import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
 from teson.models import TRANSFORMERS_MODULE, Settings
-from teson.prepare.problems import InputError, first_line
+from teson.prepare.problems import InputError, abridged
 
 from . import pretrained
 from .checkpoint import Checkpoint
@@ -64,7 +64,7 @@ def _add_adapters(module: torch.nn.Module, settings: Settings) -> Any:
             warnings.filterwarnings("ignore", ".*tie_word_embeddings")  # a merge unties them
             wrapper = peft.get_peft_model(module, config)
     except ValueError as error:
-        raise refuse("lora.target_modules", first_line(error)) from None
+        raise refuse("lora.target_modules", abridged(error)) from None
     # peft is content if one name matches. It has replaced those that mean fused experts.
     check_names("lora.target_modules", [name for name in wanted if name in config.target_modules])
     return wrapper

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from teson.models import Settings, train_version
-from teson.prepare.problems import InputError, first_line
+from teson.prepare.problems import InputError, abridged
 
 from . import amend, checks
 from .libraries import need
@@ -115,7 +115,7 @@ def _read_config(folder: pathlib.Path, name: str) -> Any:
     try:
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
     except Exception as error:  # each model validates in its own way
-        raise InputError(f"'{name}': fix its config.json: {first_line(error)}") from None
+        raise InputError(f"'{name}': fix its config.json: {abridged(error)}") from None
     if "AutoModelForCausalLM" in (fields.get("auto_map") or {}):
         print(
             f"warning: '{name}' has code of its own, which is not run; "
@@ -180,6 +180,6 @@ def tokenizer_json(folder: pathlib.Path, name: str) -> str:
         return str(tokenizer.backend_tokenizer.to_str())
     except Exception as error:  # the tokenizers library raises plain Exceptions
         raise InputError(
-            f"transformers cannot convert the tokenizer of '{name}' ({first_line(error)}); "
+            f"transformers cannot convert the tokenizer of '{name}' ({abridged(error)}); "
             "name its tokenizer.json as data.tokenizer"
         ) from None

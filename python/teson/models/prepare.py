@@ -103,7 +103,7 @@ class _Exporter:
                 checked = self._check() if self._request.get("check") else ""
                 model = exported
             except Unsupported as problem:
-                model["reason"] = abridged(str(problem))
+                model["reason"] = abridged(problem)
         # A resumed run that has to keep the compiler is refused, and must find its files again.
         if model["route"] == "hooks" and self._settings["train.route"] != "compiler":
             with _replacing(path) as file:

@@ -18,6 +18,8 @@ from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 from torch.utils._pytree import tree_leaves
 
+from teson.prepare.problems import abridged
+
 from . import Settings
 from .attention import CausalAttention
 from .batch_layout import map_tensors, offsets_of, tensors_of
@@ -30,8 +32,10 @@ from .task import Task, has_corpus
 
 aten = torch.ops.aten
 _DEPENDS_ON_VALUES = "forward depends on the values in a tensor"
-# The user has nothing to report: the run goes on with hooks.
-_PLEA = re.compile(r"[.,]? *(please )?(file|report|open|submit) (an? |this )?(issue|bug).*", re.I)
+# torch's further lines and its plea for a report do not concern a run that goes on with hooks.
+_ADVICE = re.compile(
+    r"(?is)(\n|[.,]? *(please )?(file|report|open|submit) (an? |this )?(issue|bug)).*"
+)
 # Of their tensor, these read only the dtype and the device.
 _FACTORIES = {
     aten.new_ones.default: aten.ones.default,
@@ -102,14 +106,12 @@ def _export(flat: _Flat, tensors: list[torch.Tensor], guard: Guard) -> torch.exp
         raise
     except Exception as error:
         guard.check()
-        name, place = (
-            type(error).__name__,
-            place_in_model(traceback.extract_tb(error.__traceback__)),
-        )
+        name = type(error).__name__
+        place = place_in_model(traceback.extract_tb(error.__traceback__))
         if re.search("DataDependent|DynamicOutputShape", name):
             raise Unsupported(_DEPENDS_ON_VALUES + place) from error
-        first_line = _PLEA.sub("", str(error).strip().partition("\n")[0])[:300]
-        raise Unsupported(f"torch.export fails with {name}: {first_line}{place}") from error
+        cause = abridged(_ADVICE.sub("", str(error).strip()))
+        raise Unsupported(f"torch.export fails with {name}: {cause}{place}") from error
     guard.check()
     return exported
 

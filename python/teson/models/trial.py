@@ -19,7 +19,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from teson.prepare.problems import InputError, first_line
+from teson.prepare.problems import InputError, abridged
 
 from . import TRANSFORMERS_MODULE, Settings, calling
 from .deferred import InitialValues, build_deferred
@@ -168,7 +168,7 @@ def _check_causal(trial: _Trial, name: str) -> None:
             trial.run_in_train_mode()
             return
     except (TypeError, ValueError) as error:
-        problem = f"cannot run on tokens alone ({first_line(error)})"
+        problem = f"cannot run on tokens alone ({abridged(error)})"
     except Exception:  # perhaps only with stand-ins
         return
     else:
@@ -194,7 +194,7 @@ def _verdict(trial: _Trial, settings: Settings) -> dict[str, Any]:
         if any(trial.keeps_documents_apart() for _ in range(_TRIES)):
             return {"problem": "", "is_certain": True}
     except Exception as error:
-        problem = f"a trial of {kind} on a packed row fails ({first_line(error)})"
+        problem = f"a trial of {kind} on a packed row fails ({abridged(error)})"
         return {"problem": problem, "is_certain": False}
     return {
         "problem": f"{kind} gives it other outputs in a packed row than alone",

@@ -18,7 +18,7 @@ from typing import IO, Any
 
 import torch
 
-from teson.prepare.problems import InputError, words_of
+from teson.prepare.problems import InputError, abridged, words_of
 
 from . import Settings
 from .batch_layout import map_tensors, offsets_of, pack, signature, tensors_of
@@ -106,7 +106,7 @@ class Worker:
         said = self._errors.read().decode(errors="replace").rpartition("teson: ")[2].strip()
         if status == _DOES_NOT_COMPILE:
             raise InputError(said) if self._splits else Unsupported(said)
-        cause = said if status == 1 else f"teson-worker ends with status {status} {said[:300]}"
+        cause = said if status == 1 else f"teson-worker ends with status {status} {abridged(said)}"
         raise Unsupported(f"the compiled pass fails: {cause.strip()}")
 
 

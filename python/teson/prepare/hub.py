@@ -7,7 +7,7 @@ import pathlib
 from huggingface_hub import constants, errors, snapshot_download
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
-from .problems import InputError
+from .problems import InputError, abridged
 
 # weights::BaseRecord keeps these.
 PROCESSOR = ["preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"]
@@ -59,7 +59,7 @@ def download(name: str, revision: str, *, weights: bool) -> str:
         if constants.HF_HUB_OFFLINE:
             problem = "it is not in the cache, and HF_HUB_OFFLINE is set: unset it for one run"
         else:
-            cause = str(error.__cause__ or error).strip().split("\n")[0]
+            cause = abridged(error.__cause__ or error)
             problem = f"the request failed ({cause}): check the name, HF_TOKEN and the network"
     raise InputError(
         f"there is no '{name}' here, and it cannot be had from the Hugging Face Hub; {problem}"

@@ -20,9 +20,14 @@ def brief(value: object) -> str:
     return reprlib.repr(value)
 
 
-def abridged(message: str) -> str:
-    """For the messages of other people's code, which may quote a whole batch."""
-    return message if len(message) <= 1000 else f"{message[:600]} … {message[-300:]}"
+def abridged(message: object) -> str:
+    """One line of a message from other people's code, which may quote a whole batch.
+
+    A long one is cut to its first paragraph, and then loses its middle.
+    """
+    text = str(message).strip()
+    text = " ".join((text if len(text) <= 600 else text.partition("\n\n")[0]).split())
+    return text if len(text) <= 600 else f"{text[:400]} … {text[-180:]}"
 
 
 def words_of(error: BaseException) -> str:
@@ -31,7 +36,7 @@ def words_of(error: BaseException) -> str:
         return f"{type(error).__name__}: {error}"
     if isinstance(error, InputError):
         return str(error)
-    text = abridged("".join(traceback.format_exception_only(type(error), error)).strip())
+    text = abridged("".join(traceback.format_exception_only(type(error), error)))
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         file = frame.filename
         if not file.startswith("<") and not any(part in file for part in _LIBRARIES):
@@ -79,8 +84,3 @@ class Notes:
         if text not in self._notes:
             self._notes[text] = Note(text, self.place, warning)
         self._notes[text].count += 1
-
-
-def first_line(error: Exception) -> str:
-    """The first paragraph of a library's message."""
-    return " ".join(str(error).strip().split("\n\n")[0].split())[:400]

@@ -14,7 +14,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from . import limits
 from .messages import JsonText, Message
-from .problems import InputError
+from .problems import InputError, abridged
 
 # Stands at both ends of a {% generation %} block. No valid text has a lone surrogate.
 GENERATION = "\ud800"
@@ -123,7 +123,7 @@ class Template:
                 raise
             except Exception as error:  # a template can raise any of Python's errors
                 raise RefusalError(
-                    f"the chat template refuses this conversation: {str(error)[:200]}; "
+                    f"the chat template refuses this conversation: {abridged(error)}; "
                     "fix or remove the record, or name another template (data.chat_template)"
                 ) from None
         limits.check_output(text, size)

@@ -12,7 +12,7 @@ from typing import Any
 import tokenizers
 
 from .marked_text import LOSS, SPECIAL
-from .problems import InputError
+from .problems import InputError, abridged
 
 _MASKED = 1 << 31  # data::masked_bit
 
@@ -22,7 +22,7 @@ def _load(text: str) -> Any:
         return tokenizers.Tokenizer.from_str(text)
     except Exception as error:  # the library raises plain Exceptions
         raise InputError(
-            f"tokenizers {tokenizers.__version__} cannot read the tokenizer ({str(error)[:300]}); "
+            f"tokenizers {tokenizers.__version__} cannot read the tokenizer ({abridged(error)}); "
             "download its tokenizer.json again, or upgrade that package"
         ) from None
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import ctypes
 import json
 import os
-import pathlib
-import re
 import signal
 import subprocess
 import sys
@@ -17,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Union
 
 from teson.program import LIBRARY as LIBRARY
 from teson.program import PROGRAM as PROGRAM
-from teson.program import cause_of_end, program_environment
+from teson.program import cause_of_end, output_of, program_environment, run_folder
 from teson.resize import drain, scale
 
 if TYPE_CHECKING:
@@ -154,7 +152,7 @@ def train(
             from teson.debug import debug_here
 
             return debug_here(command, on_step)
-        return _run(command, environment, _folder_of(checked), on_step, rewinds=rewind is not None)
+        return _run(command, environment, run_folder(checked), on_step, rewinds=rewind is not None)
 
 
 def _sets_of(keys: Mapping[str, Any]) -> list[str]:
@@ -163,7 +161,7 @@ def _sets_of(keys: Mapping[str, Any]) -> list[str]:
 
 def _check(file: str | None, keys: Mapping[str, Any]) -> str:
     """Returns the whole configuration as TOML."""
-    return _output_of("config", *([file] if file else []), *_sets_of(keys))
+    return output_of("config", *([file] if file else []), *_sets_of(keys))
 
 
 def _run(command, environment, folder, on_step, rewinds):
@@ -233,20 +231,6 @@ def _tie_to_actor_program():
         return None
     prctl, set_parent_death_signal = ctypes.CDLL(None).prctl, 1
     return lambda: prctl(set_parent_death_signal, ctypes.c_ulong(signal.SIGTERM))
-
-
-def _output_of(*arguments):
-    done = subprocess.run([PROGRAM, *arguments], env=program_environment(), capture_output=True, text=True)
-    if done.returncode != 0:
-        raise ValueError(done.stderr.strip())
-    return done.stdout
-
-
-def _folder_of(config):
-    """Of a configuration as `teson config` prints it."""
-    table = config[config.index("[run]"):].split("\n[")[0]
-    name, folder = (json.loads(re.search(rf'^{key} = (".*")$', table, re.M)[1]) for key in ("name", "dir"))
-    return pathlib.Path(folder or os.path.join("runs", name))
 
 
 def _status_of(path):

@@ -7,12 +7,12 @@ import inspect
 import math
 import os
 import pathlib
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from teson.naming import name_of
+from teson.program import config_value
 
 _DEFAULT_LANES = 4  # job::BatchSection
 _PROFILE_STEPS_MAX = 100  # cluster::parse_step_range
@@ -147,7 +147,7 @@ def choose_lanes(keys: Mapping[str, Any], batch_size: int | None, start_anew: bo
     folder = pathlib.Path(keys.get("run.dir") or f"runs/{keys['run.name']}")
     if not start_anew and any(folder.glob("checkpoints/inc-*")):
         with contextlib.suppress(FileNotFoundError):
-            return _batch_value((folder / "config.toml").read_text("utf-8"), "lanes")
+            return int(config_value((folder / "config.toml").read_text("utf-8"), "batch", "lanes"))
     workers = max(1, keys["cluster.replicas"] * keys.get("cluster.shards", 1))
     rows = keys.get("batch.microbatches", 1) * keys.get("batch.sequences", 1)
     fits = _DEFAULT_LANES % workers == 0 and (batch_size or 0) % (_DEFAULT_LANES * rows) == 0
@@ -159,7 +159,7 @@ def batch_keys(batch_size: int, config: str, keys: Mapping[str, Any]) -> dict[st
     free, fixed = "sequences", "microbatches"
     if "batch.sequences" in keys:
         free, fixed = fixed, free
-    lanes, factor = _batch_value(config, "lanes"), _batch_value(config, fixed)
+    lanes, factor = config_value(config, "batch", "lanes"), config_value(config, "batch", fixed)
     share, rest = divmod(batch_size, lanes * factor)
     if share < 1 or rest:
         raise ValueError(
@@ -170,12 +170,6 @@ def batch_keys(batch_size: int, config: str, keys: Mapping[str, Any]) -> dict[st
     if keys.get(f"batch.{free}", share) != share:
         raise ValueError(f"batch_size = {batch_size} contradicts [batch]; leave one out")
     return {f"batch.{free}": share}
-
-
-def _batch_value(config: str, key: str) -> int:
-    """`config` is TOML as `teson config` prints it."""
-    table = config.partition("\n[batch]\n")[2]
-    return int(re.findall(rf"^{key} = (\d+)", table, re.MULTILINE)[0])
 
 
 def is_corpus(data: object) -> bool:

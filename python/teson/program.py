@@ -5,14 +5,18 @@ teson/console/python_caller.h is the other side.
 
 from __future__ import annotations
 
+import json
 import os
 import pathlib
+import re
 import signal
+import subprocess
 from collections.abc import Mapping
+from typing import Any
 
 PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 LIBRARY = pathlib.Path(__file__).with_name("rank.so")
-_INTERRUPTED = 130  # cluster::ExitStatus
+_USAGE_ERROR, _INTERRUPTED = 2, 130  # cluster::ExitStatus
 
 
 def program_environment(
@@ -20,6 +24,27 @@ def program_environment(
 ) -> dict[str, str]:
     """The program then names keywords instead of flags, and copies its error to `error_file`."""
     return {**environment, "TESON_PYTHON_ERROR_FILE": error_file}
+
+
+def output_of(*arguments: str) -> str:
+    """Runs a command of the program. A refusal is a ValueError, and a failure a RuntimeError."""
+    command, environment = [str(PROGRAM), *arguments], program_environment()
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise (ValueError if done.returncode == _USAGE_ERROR else RuntimeError)(done.stderr.strip())
+    return done.stdout
+
+
+def config_value(config: str, table: str, key: str) -> Any:
+    """`config` is TOML as `teson config` prints it. Returns None for a key that it lacks."""
+    text = config.partition(f"[{table}]\n")[2].partition("\n[")[0]
+    found = re.search(rf"^{key} = (.*)$", text, re.MULTILINE)
+    return json.loads(found[1]) if found else None
+
+
+def run_folder(config: str) -> pathlib.Path:
+    name, folder = (config_value(config, "run", key) for key in ("name", "dir"))
+    return pathlib.Path(folder or os.path.join("runs", name))
 
 
 def cause_of_end(status: int, error: str, reason: str | None) -> str:

@@ -14,12 +14,12 @@ import math
 import os
 import pathlib
 import random
-import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from teson import keywords
+from teson.program import config_value, run_folder
 
 FOLDER = "dataset_records"  # teson/job/run_folder.cpp leaves it in place
 
@@ -59,9 +59,7 @@ class Records:
         )
 
     def _value(self, table: str, key: str) -> Any:
-        text = self._config.partition(f"[{table}]\n")[2].partition("\n[")[0]
-        found = re.search(rf"^{key} = (.*)$", text, re.MULTILINE)
-        return json.loads(found[1]) if found else None
+        return config_value(self._config, table, key)
 
     def _open(self, source: Any) -> Any:
         """Returns None unless `source` gives records."""
@@ -96,8 +94,7 @@ class Records:
         return False
 
     def _store(self, dataset: Any, name: str) -> str:
-        run = self._value("run", "dir") or os.path.join("runs", self._value("run", "name"))
-        kept = pathlib.Path(os.path.abspath(run), FOLDER, name)
+        kept = pathlib.Path(os.path.abspath(run_folder(self._config)), FOLDER, name)
         path = pathlib.Path(self._scratch, name) if self._scratch else kept
         path.parent.mkdir(parents=True, exist_ok=True)
         unfinished = path.with_suffix(f".tmp-{os.getpid()}")

@@ -4,14 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-import pathlib
-import subprocess
 from typing import Any
 
-from teson.program import program_environment
-
-_PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
-_USAGE_ERROR = 2
+from teson.program import output_of
 
 
 def scale(run: str | os.PathLike[str], replicas: int, *, wait: bool = True) -> dict[str, Any]:
@@ -38,11 +33,6 @@ def drain(
 
 
 def _resize(options: list[str], operands: list[str], wait: bool) -> dict[str, Any]:
-    command = [str(_PROGRAM), *options, "--json", *([] if wait else ["--no-wait"]), "--", *operands]
-    environment = program_environment()
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        error = ValueError if done.returncode == _USAGE_ERROR else RuntimeError
-        raise error(done.stderr.strip())
-    size: dict[str, Any] = json.loads(done.stdout)
+    waiting = [] if wait else ["--no-wait"]
+    size: dict[str, Any] = json.loads(output_of(*options, "--json", *waiting, "--", *operands))
     return size

@@ -4,15 +4,11 @@ The step loop is the library's, beside this file; it calls the functions of `Mod
 """
 
 import ctypes
-import faulthandler
 import json
-import os
-import signal
 import sys
-import traceback
+from functools import partial
 
-from teson.models.library import open_library
-from teson.prepare.problems import words_of
+from teson.models.library import open_library, reporting, run_rank
 
 TEXT = ctypes.c_char_p
 
@@ -80,28 +76,7 @@ def callbacks(library, refusal, told):
 def main():
     library, refusal = open_library(with_libtorch="--libtorch" in sys.argv[1:])
     del sys.argv[1:]  # the user's module may parse them
-
-    def told(function):
-        """What `function` returns or raises, as the library takes it."""
-        def call(*arguments):
-            try:
-                answer = function(*arguments)
-                if answer is not None:
-                    library.teson_answer(answer.encode())
-                return True
-            except BaseException as error:  # SystemExit, too, would end the rank without a word
-                traceback.print_exception(type(error), error, error.__traceback__)
-                library.teson_answer(words_of(error).encode(errors="replace"))
-                return False
-        return call
-
-    # Asked for where it hangs, it tells the lines of Python.
-    faulthandler.register(signal.SIGQUIT, all_threads=False)
-    module = callbacks(library, refusal, told)
-    status = library.teson_run_rank(ctypes.byref(module))
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(status)  # threads of the user's may still run
+    run_rank(library.teson_run_rank, callbacks(library, refusal, partial(reporting, library)))
 
 
 if __name__ == "__main__":

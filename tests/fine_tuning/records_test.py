@@ -122,7 +122,7 @@ def text_beside_tokens_is_dropped_unless_the_collator_reads_it(case):
     raw = {"text": [row["text"] for row in TOKENIZED]}
     assert batches.without_unread_text({**raw, "input_ids": 1}, forward) == {"input_ids": 1}
     raises(InputError, lambda: batches.without_unread_text(raw, forward), "['text']", "data.corpus")
-    assert len(need("teson.worker").words_of(KeyError(raw))) < 1000
+    assert len(need("teson.prepare.problems").words_of(KeyError(raw))) < 1000
     assert len(layout.signature(raw)) < 100
     assert layout.signature(raw) != layout.signature({"text": raw["text"][1:]})
 

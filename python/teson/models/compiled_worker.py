@@ -6,19 +6,12 @@ The model's module is not built here. python/engines/libtorch/compiled_rank.cpp 
 from __future__ import annotations
 
 import ctypes
-import faulthandler
 import json
-import os
 import pathlib
-import signal
 import sys
-import traceback
-from collections.abc import Callable
 from typing import Any
 
-from teson.prepare.problems import words_of
-
-from .library import open_library
+from .library import open_library, reporting, run_rank
 
 _OPEN = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_char_p)
 _PLACE = (ctypes.c_bool, ctypes.c_int64, ctypes.c_int32, ctypes.c_int32, ctypes.c_uint32)
@@ -80,26 +73,9 @@ def main() -> None:
     library, refusal = open_library(with_libtorch=True)
     if refusal:
         raise refusal
-
-    def reporting(function: Callable[..., None]) -> Callable[..., bool]:
-        def call(*arguments: Any) -> bool:
-            try:
-                function(*arguments)
-            except BaseException as error:
-                traceback.print_exc()
-                library.teson_answer(words_of(error).encode(errors="replace"))
-                return False
-            return True
-
-        return call
-
-    faulthandler.register(signal.SIGQUIT, all_threads=False)
     packer = _Packer(library)
-    callbacks = _Callbacks(_OPEN(reporting(packer.open)), _PACK(reporting(packer.pack)))
-    status = library.teson_run_compiled_rank(ctypes.byref(callbacks))
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(status)  # threads of the user's may still run
+    opens, packs = reporting(library, packer.open), reporting(library, packer.pack)
+    run_rank(library.teson_run_compiled_rank, _Callbacks(_OPEN(opens), _PACK(packs)))
 
 
 if __name__ == "__main__":

@@ -1,15 +1,21 @@
-"""Loads the library with a worker's step loop. It does not import torch, which takes seconds."""
+"""Loads and runs the library with a worker's step loop, without importing torch, which is slow."""
 
 from __future__ import annotations
 
 import ctypes
+import faulthandler
 import importlib
 import importlib.util
+import os
 import pathlib
 import re
 import runpy
+import signal
 import sys
+import traceback
+from typing import Any, Callable, NoReturn
 
+from teson.prepare.problems import words_of
 from teson.program import LIBRARY
 
 
@@ -23,6 +29,32 @@ def open_library(with_libtorch: bool) -> tuple[ctypes.CDLL, Exception | None]:
         return _open_with_libtorch(plain.teson_torch_version().decode()), None
     except (ImportError, OSError) as error:
         return plain, error
+
+
+def reporting(library: ctypes.CDLL, function: Callable[..., str | None]) -> Callable[..., bool]:
+    """Makes a callback that hands the answer or the exception of `function` to the library."""
+
+    def call(*arguments: Any) -> bool:
+        try:
+            if (answer := function(*arguments)) is not None:
+                library.teson_answer(answer.encode())
+            return True
+        except BaseException as error:  # SystemExit, too, would end the rank without a word
+            traceback.print_exc()
+            library.teson_answer(words_of(error).encode(errors="replace"))
+            return False
+
+    return call
+
+
+def run_rank(entry: Callable[[Any], int], callbacks: ctypes.Structure) -> NoReturn:
+    """Calls the library's `entry`, and ends the process with its status."""
+    # A worker that hangs gets this signal, and then shows its Python stack.
+    faulthandler.register(signal.SIGQUIT, all_threads=False)
+    status = entry(ctypes.byref(callbacks))
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(status)  # threads of the user's may still run
 
 
 def _open_with_libtorch(wanted: str) -> ctypes.CDLL:

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     _Data = Union[_Path, Sized, torch.utils.data.Dataset[Any], Callable[..., Any]]
 
 __all__ = ["drain", "load", "scale", "train"]
-_LOAD_ELEMENTS = 1 << 22  # that `load` holds at a time
 
 
 def train(
@@ -198,31 +197,22 @@ def load(run: _Path, module: torch.nn.Module) -> int:
     `run` is a run's folder or a checkpoint's. Parameters that the run has not trained stay as they are.
     The others keep their dtype and device.
     """
-    import torch
-    library = ctypes.CDLL(str(LIBRARY))
-    library.teson_open_checkpoint.restype = library.teson_read_weight_range.restype = ctypes.c_char_p
-    found = json.loads(library.teson_open_checkpoint(os.fsencode(run)))
-    if "error" in found:
-        raise ValueError(found["error"])
+    from teson.hf.checkpoint import Checkpoint
+    from teson.prepare.problems import InputError
+
     places = {**dict(module.named_parameters()), **dict(module.named_buffers())}
-    for parameter in found["parameters"]:
-        place = places.get(parameter["name"])
-        if place is None or list(place.shape) != parameter["shape"]:
-            raise ValueError(f"'{run}' holds {parameter['name']} of shape {parameter['shape']}, which the module does not have")
-        if place.is_meta:
-            raise ValueError(f"{parameter['name']} is on the meta device, which cannot hold weights; call module.to_empty() first")
-    buffer = torch.empty(_LOAD_ELEMENTS, dtype=torch.float32, device="cpu")
-    for parameter in found["parameters"]:
-        place = places[parameter["name"]].detach()
-        dense = place.contiguous()
-        for index, part in enumerate(dense.view(-1).split(_LOAD_ELEMENTS)):
-            first = parameter["offset"] + index * _LOAD_ELEMENTS
-            error = library.teson_read_weight_range(ctypes.c_void_p(buffer.data_ptr()), ctypes.c_size_t(first), ctypes.c_size_t(part.numel()))
-            if error:
-                raise ValueError(error.decode())
-            part.copy_(buffer[:part.numel()])
-        place.copy_(dense)
-    return found["step"]
+    try:
+        checkpoint = Checkpoint(run)
+        for name, shape in checkpoint.shapes.items():
+            if name not in places or list(places[name].shape) != shape:
+                raise ValueError(f"'{run}' holds {name} of shape {shape}, which the module does not have")
+            if places[name].is_meta:
+                raise ValueError(f"{name} is on the meta device, which cannot hold weights; call module.to_empty() first")
+        for name in checkpoint.shapes:
+            checkpoint.read_into(name, places[name].detach())
+    except (InputError, OSError) as error:
+        raise ValueError(str(error)) from None
+    return checkpoint.step
 
 
 def _tie_to_actor_program():

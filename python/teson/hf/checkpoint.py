@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import ctypes
 import json
+import math
 import os
 
 import torch
 
 from teson.prepare.problems import InputError
 from teson.program import LIBRARY
+
+_CHUNK_ELEMENTS = 1 << 22
 
 
 class Checkpoint:
@@ -24,12 +27,23 @@ class Checkpoint:
         found = json.loads(self._library.teson_open_checkpoint(os.fsencode(folder)))
         if "error" in found:
             raise InputError(found["error"])
+        self.step: int = found["step"]
         self.shapes: dict[str, list[int]] = {p["name"]: p["shape"] for p in found["parameters"]}
         self._offsets = {p["name"]: p["offset"] for p in found["parameters"]}
 
     def read(self, name: str) -> torch.Tensor:
-        tensor = torch.empty(self.shapes[name], dtype=torch.float32)
-        first = self._offsets[name]
-        if error := self._library.teson_read_weight_range(tensor.data_ptr(), first, tensor.numel()):
+        return self._read_range(name, 0, math.prod(self.shapes[name])).view(self.shapes[name])
+
+    def read_into(self, name: str, place: torch.Tensor) -> None:
+        """`place` keeps its dtype and device. Only one chunk is held in fp32."""
+        dense = place.contiguous()
+        for index, part in enumerate(torch.split(dense.view(-1), _CHUNK_ELEMENTS)):
+            part.copy_(self._read_range(name, index * _CHUNK_ELEMENTS, part.numel()))
+        place.copy_(dense)
+
+    def _read_range(self, name: str, first: int, count: int) -> torch.Tensor:
+        tensor = torch.empty(count, dtype=torch.float32, device="cpu")
+        first += self._offsets[name]
+        if error := self._library.teson_read_weight_range(tensor.data_ptr(), first, count):
             raise OSError(error.decode(errors="replace"))
         return tensor

@@ -12,22 +12,11 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from teson.prepare.hub import PROCESSOR
+from teson.prepare.hub import PROCESSOR, TOKENIZER
 
 from . import pretrained
 
-_TOKENIZER_FILES = (
-    "generation_config.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "chat_template.jinja",
-    "chat_template.json",
-    "vocab.json",
-    "merges.txt",
-    "added_tokens.json",
-    "tokenizer.model",
-)
+_TOKENIZER_FILES = (*TOKENIZER, "vocab.json", "merges.txt", "tokenizer.model")
 
 
 def copy_files(source: pathlib.Path, folder: pathlib.Path) -> None:

@@ -1,12 +1,9 @@
 """Imports transformers and peft, which are optional."""
 
 import importlib
-import pathlib
-import shlex
-import sys
 from typing import Any
 
-from teson.prepare.problems import InputError
+from teson.prepare.problems import InputError, how_to_install
 
 
 def need(package: str) -> Any:
@@ -18,9 +15,5 @@ def need(package: str) -> Any:
         problem = f"version 5 or newer, found {module.__version__}"
     except ImportError as error:
         problem = str(error)
-    requirements = pathlib.Path(__file__).with_name("requirements.txt")
-    command = shlex.join([sys.executable, "-m", "pip", "install", "-r", str(requirements)])
-    raise InputError(
-        f"this model needs the Python package {package} ({problem}); run `{command}`, "
-        "or name another Python (model.python, or TESON_PYTHON)"
-    )
+    remedy = how_to_install(__file__)
+    raise InputError(f"this model needs the Python package {package} ({problem}); {remedy}")

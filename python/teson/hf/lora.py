@@ -10,6 +10,7 @@ import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
 from teson.models import TRANSFORMERS_MODULE, Settings
+from teson.models.mapped_file import weight_files
 from teson.prepare.problems import InputError, abridged
 
 from . import pretrained
@@ -127,7 +128,7 @@ def _open_weights(
     if (folder / "config.json").exists():
         from safetensors.torch import load_file
 
-        files = pretrained.weight_files(folder)
+        files = weight_files(folder)
         mapped = {name: tensor for file in files for name, tensor in load_file(file).items()}
         return {name: list(tensor.shape) for name, tensor in mapped.items()}, mapped.__getitem__
     checkpoint = Checkpoint(folder)

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from teson.models import Settings, train_version
+from teson.models.mapped_file import weight_files
 from teson.prepare.problems import InputError, abridged
 
 from . import amend, checks
@@ -28,15 +29,6 @@ UNEXPECTED = "_teson_unexpected_keys"
 def some(names: Iterable[str]) -> str:
     first, *others = sorted(names)
     return f"{first} and {len(others)} more" if others else first
-
-
-def weight_files(folder: pathlib.Path) -> list[pathlib.Path]:
-    whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
-    if whole.exists() or not index.exists():
-        return [whole]
-    return [
-        folder / name for name in sorted({*json.loads(index.read_bytes())["weight_map"].values()})
-    ]
 
 
 def base_folder(settings: Settings, *, weights: bool) -> pathlib.Path:

@@ -11,6 +11,7 @@ import torch
 
 from teson.models import TRANSFORMERS_MODULE, Settings
 from teson.models.deferred import InitialValues, build_deferred
+from teson.models.mapped_file import weight_files
 from teson.models.task import build_module
 from teson.prepare.problems import InputError
 
@@ -67,10 +68,8 @@ class TrainedModel:
             "base_problem"
         ):
             return None
-        from . import pretrained
-
         folder = pathlib.Path(self.settings["base_model_dir"])
-        return folder if all(file.exists() for file in pretrained.weight_files(folder)) else None
+        return folder if all(file.exists() for file in weight_files(folder)) else None
 
     def _from_kept_config(self) -> tuple[torch.nn.Module, InitialValues] | None:
         """A checkpoint that has every weight needs no base model."""

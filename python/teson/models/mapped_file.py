@@ -1,9 +1,11 @@
-"""Finds the safetensors file that a tensor's memory maps, as after `from_pretrained`."""
+"""Finds safetensors files: a folder's, and the one that a tensor maps after `from_pretrained`."""
 
 from __future__ import annotations
 
 import ctypes
+import json
 import os
+import pathlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -13,6 +15,15 @@ import torch
 def bytes_of(tensor: torch.Tensor) -> memoryview:
     """The memory of a contiguous tensor, which must outlive the view. This needs no NumPy."""
     return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr()))
+
+
+def weight_files(folder: pathlib.Path) -> list[pathlib.Path]:
+    """The files that a Hugging Face folder should have its weights in."""
+    whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
+    if whole.exists() or not index.exists():
+        return [whole]
+    names = set(json.loads(index.read_bytes())["weight_map"].values())
+    return [folder / name for name in sorted(names)]
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ import torch
 
 from . import Settings
 from .deferred import InitialValues
-from .mapped_file import FileRange, bytes_of
+from .mapped_file import FileRange, bytes_of, weight_files
 from .program import Unsupported
 
 WEIGHTS_FILE = "model.safetensors"
@@ -121,12 +121,8 @@ class State:
 
 def _stored_tensors(folder: pathlib.Path) -> dict[FileRange, tuple[str, int]]:
     """The names and sizes of the tensors that weights::TensorFiles finds in a folder."""
-    index = folder / f"{WEIGHTS_FILE}.index.json"
-    names = {WEIGHTS_FILE} if (folder / WEIGHTS_FILE).exists() else set()
-    if not names and index.exists():
-        names = set(json.loads(index.read_bytes())["weight_map"].values())
     found = {}
-    for path in (os.path.realpath(folder / name) for name in names):
+    for path in filter(os.path.exists, map(os.path.realpath, weight_files(folder))):
         with open(path, "rb") as file:
             (length,) = struct.unpack("<Q", file.read(8))
             header = json.loads(file.read(length))

@@ -11,18 +11,16 @@ from .problems import InputError, abridged
 
 # weights::BaseRecord keeps these.
 PROCESSOR = ["preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"]
-METADATA = [
-    "config.json",
+TOKENIZER = [
     "generation_config.json",
     "tokenizer.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
     "added_tokens.json",
     "chat_template.jinja",
-    "additional_chat_templates/tool_use.jinja",
     "chat_template.json",
-    *PROCESSOR,
 ]
+METADATA = ["config.json", *TOKENIZER, "additional_chat_templates/tool_use.jinja", *PROCESSOR]
 # What transformers converts where there is no tokenizer.json.
 VOCABULARY = ["vocab.json", "merges.txt", "tokenizer.model", "vocab.txt", "s*piece*.model"]
 WEIGHTS = ["model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import reprlib
+import shlex
+import sys
 import traceback
 from dataclasses import dataclass
 
@@ -42,6 +44,13 @@ def words_of(error: BaseException) -> str:
         if not file.startswith("<") and not any(part in file for part in _LIBRARIES):
             return f"{text} ({file}:{frame.lineno}, in {frame.name}: {frame.line})"
     return text
+
+
+def how_to_install(source: str) -> str:
+    """The remedy for a missing package. Its requirements.txt lies beside the file `source`."""
+    requirements = os.path.join(os.path.dirname(source), "requirements.txt")
+    command = shlex.join([sys.executable, "-m", "pip", "install", "-r", requirements])
+    return f"run `{command}`, or name another Python (model.python, or TESON_PYTHON)"
 
 
 @dataclass

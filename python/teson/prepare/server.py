@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import os
 import pathlib
-import shlex
 import struct
 import sys
 from typing import IO, Any
 
 from .documents import DocumentReader
-from .problems import InputError
+from .problems import InputError, how_to_install
 
 _HEADER = struct.Struct("<cI")
 
@@ -37,12 +36,8 @@ class Server:
         except MemoryError:
             return b"m", ""
         except ImportError as error:
-            requirements = pathlib.Path(__file__).with_name("requirements.txt")
-            command = shlex.join([sys.executable, "-m", "pip", "install", "-r", str(requirements)])
-            return b"f", (
-                f"the Python package {error.name} is needed ({error}); run `{command}`, "
-                "or name another Python (model.python, or TESON_PYTHON)"
-            )
+            remedy = how_to_install(__file__)
+            return b"f", f"the Python package {error.name} is needed ({error}); {remedy}"
         except Exception as error:  # a full disk, a broken connection: one line, no traceback
             return b"f", f"{os.fsdecode(argument)[:200]!r}: {type(error).__name__}: {error}"
 

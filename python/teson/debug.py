@@ -9,7 +9,6 @@ import contextlib
 import ctypes
 import json
 import os
-import random
 import shutil
 import signal
 import subprocess
@@ -23,6 +22,7 @@ import torch
 
 from teson.models.batches import open_batches
 from teson.models.library import open_library
+from teson.models.user_code import keeping_generators
 from teson.program import program_environment
 from teson.worker import callbacks
 
@@ -57,15 +57,14 @@ def debug_here(command: list[str], on_step: OnStep | None) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _keeping_global_state() -> Iterator[None]:
-    threads, generator = torch.get_num_threads(), random.getstate()
+    threads = torch.get_num_threads()
     deterministic = torch.are_deterministic_algorithms_enabled()
     try:
-        with torch.random.fork_rng(devices=[]), torch.enable_grad():
+        with keeping_generators(), torch.enable_grad():
             yield
     finally:
         torch.set_num_threads(threads)
         torch.use_deterministic_algorithms(deterministic)
-        random.setstate(generator)
 
 
 @contextlib.contextmanager

@@ -13,7 +13,6 @@ import json
 import math
 import os
 import pathlib
-import random
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -64,9 +63,11 @@ class Records:
     def _open(self, source: Any) -> Any:
         """Returns None unless `source` gives records."""
         from teson.models.batches import is_record
+        from teson.models.user_code import keeping_generators, seed_all
 
         # Whatever is wrong with a data set is reported when the run opens it.
-        with contextlib.suppress(Exception), _seeded(self._value("train", "seed") or 0):
+        with contextlib.suppress(Exception), keeping_generators():
+            seed_all((self._value("train", "seed") or 0) % 2**32)  # as a worker does
             dataset = source() if _may_hold_records(source) and callable(source) else source
             if _is_table(dataset) and is_record(dataset[0]):
                 return dataset
@@ -79,7 +80,8 @@ class Records:
         name = self._value("model", "module") or self._model
         if not name or name == TRANSFORMERS_MODULE:
             return False
-        with contextlib.suppress(Exception), _seeded(0):
+        with contextlib.suppress(Exception), user_code.keeping_generators():
+            user_code.seed_all(0)
             build = self._model if callable(self._model) else user_code.load(str(name))
             module = deferred.build_deferred(build)[0]
             kinds = [each.kind for each in inspect.signature(module.forward).parameters.values()]
@@ -146,18 +148,3 @@ def _as_json(value: Any, feature: Any) -> Any:
         return value.isoformat()
     is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
     return value if is_number or isinstance(value, str) else None
-
-
-@contextlib.contextmanager
-def _seeded(seed: int) -> Iterator[None]:
-    """Seeds as a worker does, and then restores the caller's generators."""
-    import torch
-
-    from teson.models.user_code import seed_all
-
-    with contextlib.ExitStack() as stack, torch.random.fork_rng(devices=[]):
-        stack.callback(random.setstate, random.getstate())
-        if numpy := sys.modules.get("numpy"):
-            stack.callback(numpy.random.set_state, numpy.random.get_state())
-        seed_all(seed % 2**32)
-        yield

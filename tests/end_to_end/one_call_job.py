@@ -8,6 +8,7 @@ import os
 import pathlib
 import struct
 
+import numpy
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -109,7 +110,9 @@ def files_of(folder):
 
 def main():
     close = functools.partial(torch.testing.assert_close, rtol=1e-5, atol=1e-6)
+    numpy.random.seed(5)
     debugged, debugged_losses = train("run", epochs=2, debug=True)
+    assert numpy.random.random() == numpy.random.RandomState(5).random()
     assert not os.path.exists("run")
     assert FORWARDS == [True] * 9 * LANES + [False] * 4, FORWARDS  # 100 samples are 9 steps
     microbatches = DRAWN[: 9 * LANES]

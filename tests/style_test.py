@@ -50,7 +50,7 @@ def long_functions(path, lines):
 
 def faults_of(path):
     relative = path.relative_to(ROOT)
-    if relative.parts[:3] == ("tests", "fuzz", "corpus") or path.suffix in (".png", ".safetensors", ".gz"):
+    if relative.parts[:3] == ("tests", "fuzz", "corpus") or path.suffix in (".png", ".safetensors", ".gz", ".xz"):
         return  # what a decoder may meet
     if relative.parts[:2] == ("tests", "releases") and "examples" in relative.parts:
         return  # kept as released

@@ -4,8 +4,8 @@ JOBS ?= $(shell nproc)
 BUILD = build/$(PRESET)
 CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
 SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
-# Many tests mostly wait, so one more runs than there are cores.
-RUN_TESTS = tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
+# Many tests mostly wait, so one more runs than there are cores. An OpenMP thread that spun would take the core that its peer needs.
+RUN_TESTS = OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
 .PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp soak fuzz clean
 .DEFAULT_GOAL := help
 

@@ -1,3 +1,6 @@
+# The time limit of a test in CI. It only ends a hang: a busy machine may run a test ten times slower than an idle one.
+set(teson_hang_seconds 1200)
+
 # teson_folder(NAME DEPENDS targets… PRIVATE targets… TEST_DEPENDS targets… PARTS folders… [TORCH])
 #   One library teson_NAME from every .cpp of the folder and its internal/ that is not a test, one program teson_NAME_test from every
 #   *_test.cpp there and in testing/, and a program fuzz_THING for each THING_fuzz.cpp: with TESON_FUZZ it is libFuzzer's, else
@@ -39,9 +42,8 @@ function(teson_folder name)
     if(ARG_TORCH)
       target_compile_options(teson_${name}_test PRIVATE -g0)
     endif()
-    # To list a program's tests takes seconds on a busy machine: libtorch is large.
-    gtest_discover_tests(teson_${name}_test DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT 120
-      PROPERTIES LABELS ${name} TIMEOUT 120)
+    gtest_discover_tests(teson_${name}_test DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT ${teson_hang_seconds}
+      PROPERTIES LABELS ${name} TIMEOUT ${teson_hang_seconds})
   endif()
   if(TESON_BUILD_TESTS)
     file(GLOB fuzzers CONFIGURE_DEPENDS ${here}/*_fuzz.cpp ${here}/*/*_fuzz.cpp)
@@ -63,7 +65,7 @@ function(teson_fuzzer folder source)
     target_link_libraries(fuzz_${name} PRIVATE teson_fuzz_driver)
     target_compile_options(fuzz_${name} PRIVATE -O0)
     add_test(NAME fuzz.${name} COMMAND fuzz_${name} --runs 2000 ${corpus})
-    set_tests_properties(fuzz.${name} PROPERTIES LABELS "${folder};fuzz" TIMEOUT 300)
+    set_tests_properties(fuzz.${name} PROPERTIES LABELS "${folder};fuzz" TIMEOUT ${teson_hang_seconds})
   endif()
 endfunction()
 

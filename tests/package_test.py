@@ -1,4 +1,3 @@
-# ctest: timeout=300
 """The runtime as another project uses it: installed, found, and a program built with it."""
 
 import pathlib

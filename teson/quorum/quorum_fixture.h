@@ -21,6 +21,9 @@
 
 namespace teson::quorum {
 
+/// The limit of a wait that only ends a hang. A busy machine may take minutes for a whole job.
+inline constexpr Duration patience = std::chrono::minutes(10);
+
 /// Events of an agent, to wait for.
 class EventLog {
  public:
@@ -29,12 +32,12 @@ class EventLog {
     events_.push_back(event);
     added_.notify_all();
   }
-  /// The first event that `matches`, from the beginning; fails the test after a minute.
+  /// The first event that `matches`, from the beginning; fails the test after `patience`.
   template <typename Predicate>
   Event wait_for(const char* what, Predicate&& matches) {
     std::unique_lock lock(mutex_);
     Event found;
-    const bool is_there = added_.wait_for(lock, std::chrono::seconds(60), [&] {
+    const bool is_there = added_.wait_for(lock, patience, [&] {
       const auto at = std::find_if(events_.begin(), events_.end(), matches);
       if (at != events_.end()) found = *at;
       return at != events_.end();
@@ -65,7 +68,6 @@ class EventLog {
 class QuorumFixture : public ::testing::Test {
  protected:
   using MemberPtr = std::unique_ptr<MemberClient>;
-  static constexpr Duration patience = std::chrono::seconds(60);
 
   void SetUp() override {
     folder_ =
@@ -88,6 +90,7 @@ class QuorumFixture : public ::testing::Test {
     options.job = "job";
     options.secret = "secret";
     options.heartbeat = heartbeat_;
+    options.hang_floor = patience;
     options.replicas_expected = replicas;
     options.replicas_min = 1;
     options.record_path = folder_ / "record";

@@ -178,7 +178,7 @@ TEST(Server, a_heartbeating_straggler_is_waited_for_until_the_join_timeout) {
 
 TEST(Server, a_member_that_falls_silent_holds_the_others_for_its_heartbeat_timeout_at_most) {
   Options options;
-  options.heartbeat_timeout_ms = 200;
+  options.heartbeat_timeout_ms = 1000;
   options.quorum_tick_ms =
       60'000;  // the timer wakes when the heartbeat grows too old, not at its tick
   const auto server = serve(options);

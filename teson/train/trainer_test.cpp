@@ -172,8 +172,7 @@ class Diary {
   // How the job ended, as soon as a rank says so; the test fails if none does.
   job::RunEnd take_finish() {
     std::unique_lock lock(mutex_);
-    EXPECT_TRUE(
-        changed_.wait_for(lock, std::chrono::seconds(60), [&] { return finish_.has_value(); }));
+    EXPECT_TRUE(changed_.wait_for(lock, quorum::patience, [&] { return finish_.has_value(); }));
     return std::exchange(finish_, std::nullopt).value_or(job::RunEnd{});
   }
 
@@ -184,8 +183,7 @@ class Diary {
   }
   job::StateReport wait_difference() {
     std::unique_lock lock(mutex_);
-    EXPECT_TRUE(
-        changed_.wait_for(lock, std::chrono::seconds(60), [&] { return difference_.has_value(); }));
+    EXPECT_TRUE(changed_.wait_for(lock, quorum::patience, [&] { return difference_.has_value(); }));
     return difference_.value_or(job::StateReport{});
   }
 
@@ -197,7 +195,7 @@ class Diary {
   // Until a rank that came later has got the state of the others.
   void wait_caught_up() {
     std::unique_lock lock(mutex_);
-    EXPECT_TRUE(changed_.wait_for(lock, std::chrono::seconds(60), [&] { return learners_ > 0; }));
+    EXPECT_TRUE(changed_.wait_for(lock, quorum::patience, [&] { return learners_ > 0; }));
     learners_ = 0;
   }
 
@@ -689,7 +687,7 @@ class Alone final : public FixedMembership {
   bool shows_progress(quorum::Phase phase, int times) {
     std::unique_lock lock(mutex_);
     const int enough = progress_ + times;
-    return changed_.wait_for(lock, std::chrono::seconds(30),
+    return changed_.wait_for(lock, quorum::patience,
                              [&] { return phase_ == phase && progress_ >= enough; });
   }
   void set_phase(quorum::Phase phase) override {

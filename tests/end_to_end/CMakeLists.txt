@@ -16,7 +16,7 @@ if(TARGET teson-worker)
     endif()
     foreach(name ${names})
       add_test(NAME ${file}.${name} COMMAND ${Python3_EXECUTABLE} ${script} ${name})
-      set_tests_properties(${file}.${name} PROPERTIES LABELS end_to_end TIMEOUT 900 RUN_SERIAL ${serial} SKIP_RETURN_CODE 77
+      set_tests_properties(${file}.${name} PROPERTIES LABELS end_to_end TIMEOUT ${teson_hang_seconds} RUN_SERIAL ${serial} SKIP_RETURN_CODE 77
           ENVIRONMENT "TESON=$<TARGET_FILE:teson>;TESON_NETWORK_OWNER=$<TARGET_FILE:teson_network_owner>;PYTHONDONTWRITEBYTECODE=1")
     endforeach()
   endforeach()

@@ -27,7 +27,9 @@ SHARES_MACHINE = sys.argv[0].endswith("_test.py")
 SLOWDOWN = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
 SANITIZED = SLOWDOWN > 1
 # Every wait is this much longer than it says: a test's deadline is only there to end a hang.
-PATIENCE = max(SLOWDOWN, 4 if SHARES_MACHINE else 1)
+PATIENCE = max(SLOWDOWN, 10 if SHARES_MACHINE else 1)
+# The limit of a command that is not a run.
+HANG_SECONDS = 60 * PATIENCE
 WAITS_MAX = 4
 # A worker that waits for a CPU is not silent, hung, late for the first step or late for a stop.
 LENIENT = ["cluster.heartbeat_ms=1000", "cluster.grace_seconds=60"] if SHARES_MACHINE else []

@@ -7,18 +7,19 @@ import os
 import re
 import subprocess
 
-from harness import SOURCE, TESON, Skip, main
+from harness import LENIENT, SOURCE, TESON, Skip, main
 from python_test import PACKAGE, PYTHON, needs_python
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
 # Installation has tests of its own; here the programs are built already.
 BUILDING = ("pip install", "make ", "cmake ", "tools/setup", "export PATH")
+SETS = " ".join(f"--set {setting}" for setting in LENIENT)
 
 
 def shell(case, command, script=None, status=0):
     path = os.pathsep.join([str(TESON.absolute().parent), str(PYTHON.parent), os.environ["PATH"]])
     done = subprocess.run(
-        ["sh", "-c", command],
+        ["sh", "-c", re.sub(r"^teson train \S+", rf"\g<0> {SETS}", command)],
         input=script,
         cwd=case.folder,
         env={**os.environ, "PATH": path, "PYTHONPATH": f"{PACKAGE}:examples/python"},

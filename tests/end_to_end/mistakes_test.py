@@ -27,7 +27,7 @@ def refused(case, status, *words, **arguments):
 
 def teson(*arguments, cwd=None):
     done = subprocess.run([harness.TESON.absolute(), *arguments], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace",
-                          timeout=120, cwd=cwd)
+                          timeout=harness.HANG_SECONDS, cwd=cwd)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -171,7 +171,7 @@ def a_second_run_on_a_lighthouse_is_refused_and_the_first_goes_on(case):
 def output_that_is_lost_is_a_failure(case):
     with open("/dev/full", "w") as full:
         def status(*arguments):
-            done = subprocess.run([harness.TESON, *arguments], stdin=subprocess.DEVNULL, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60)
+            done = subprocess.run([harness.TESON, *arguments], stdin=subprocess.DEVNULL, stdout=full, stderr=subprocess.PIPE, text=True, timeout=harness.HANG_SECONDS)
             assert "No space left" in done.stderr or "standard output" in done.stderr, (arguments, done.stderr)
             return done.returncode
         assert status("config") == status("--help") == status("config", "--markdown") == 1
@@ -300,7 +300,7 @@ def too_few_descriptors_are_named(case):
     def limit():
         resource.setrlimit(resource.RLIMIT_NOFILE, (12, 12))
     done = subprocess.run([harness.TESON, "train", harness.TINY, "--run-dir", case.folder / "few"], preexec_fn=limit,
-                          stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
+                          stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=harness.HANG_SECONDS)
     assert done.returncode == 1 and "up to 72 open files, and 12 are allowed" in done.stderr, (done.returncode, done.stderr[-1000:])
     assert not (case.folder / "few").exists()
 
@@ -312,7 +312,7 @@ exec "$@"
     command = [harness.TESON.absolute(), "train", harness.TINY, "--run-dir", case.folder / "run"]
     env = {name: value for name, value in os.environ.items() if name not in ("XDG_RUNTIME_DIR", "TMPDIR")}
     done = subprocess.run(["unshare", "-m", "sh", "-c", script, case.folder, *command], stdin=subprocess.DEVNULL, capture_output=True,
-                          text=True, timeout=120, env=env)
+                          text=True, timeout=harness.HANG_SECONDS, env=env)
     if done.returncode == 77 or done.stderr.startswith("unshare:"):
         raise harness.Skip("cannot make /tmp read-only for one process here")
     assert done.returncode == 1 and "set XDG_RUNTIME_DIR" in done.stderr, (done.returncode, done.stderr)
@@ -333,7 +333,7 @@ def a_quorum_id_file_that_holds_something_else_is_named(case):
 
 def a_lighthouse_that_others_could_reach_needs_a_secret(case):
     done = subprocess.run([harness.TESON, "lighthouse", "--job-bind", "tcp:0.0.0.0:0", "--record", case.folder / "record"],
-                          stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
+                          stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=harness.HANG_SECONDS)
     assert done.returncode != 0 and "secret" in done.stderr, done.stderr
 
 
@@ -346,7 +346,7 @@ def generate_continues_a_text(case):
     assert status == 2 and "checkpoint" in text, (status, text)
     # At this temperature the bytes come as they like: the text is valid UTF-8 all the same, and harmless.
     done = subprocess.run([harness.TESON, "generate", run.folder, "--prompt", "¿Qué", "--tokens", "60", "--temperature", "10", "--top-p", "1"],
-                          stdin=subprocess.DEVNULL, capture_output=True, timeout=120)
+                          stdin=subprocess.DEVNULL, capture_output=True, timeout=harness.HANG_SECONDS)
     text = done.stdout.decode()
     assert done.returncode == 0 and text.startswith("¿Qué") and "\ufffd" in text, (done.returncode, text)
     assert not [letter for letter in text if unicodedata.category(letter) == "Cc" and letter not in "\n\t"], text
@@ -364,7 +364,7 @@ def generated_text_comes_as_it_is_made(case):
         text += part
     assert running.poll() is None and text.startswith(b"the the "), text
     running.stdout.close()
-    status = running.wait(timeout=120)
+    status = running.wait(timeout=harness.HANG_SECONDS)
     message = running.stderr.read().decode()
     assert status == 1 and "only the end of it counts" in message, (status, message)
 
@@ -418,13 +418,13 @@ def whatever_stands_in_a_files_place_is_named_at_once(case):
 
 
 def a_configuration_may_come_from_a_pipe(case):
-    done = subprocess.run([harness.TESON, "config", "/dev/stdin"], input="[train]\nsteps = 7\n", capture_output=True, text=True, timeout=120)
+    done = subprocess.run([harness.TESON, "config", "/dev/stdin"], input="[train]\nsteps = 7\n", capture_output=True, text=True, timeout=harness.HANG_SECONDS)
     assert done.returncode == 0 and "steps = 7" in done.stdout, (done.returncode, done.stderr)
     for number in (signal.SIGINT, signal.SIGTERM):
         waiting = subprocess.Popen([harness.TESON, "train", "/dev/stdin"], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, cwd=case.folder)
         time.sleep(0.3)
         waiting.send_signal(number)
-        assert waiting.wait(120) == -number
+        assert waiting.wait(harness.HANG_SECONDS) == -number
 
 
 def damaged_lines_of_the_records_are_told_and_kept_and_the_run_goes_on(case):
@@ -457,7 +457,7 @@ def limits_of_the_shell_are_named(case):
     def start(what, value):
         done = subprocess.run([harness.TESON, "train", harness.TINY, "--run-dir", case.folder / "limits"],
                               preexec_fn=lambda: resource.setrlimit(what, (value, value)), stdin=subprocess.DEVNULL,
-                              capture_output=True, text=True, timeout=60)
+                              capture_output=True, text=True, timeout=harness.HANG_SECONDS)
         assert done.returncode == 1, (done.returncode, done.stderr[-2000:])
         return done.stderr
     text = start(resource.RLIMIT_NOFILE, 6)

@@ -42,7 +42,7 @@ def python(case, *arguments, **options):
         env={**os.environ, "PYTHONPATH": str(PACKAGE), "PYTHONDONTWRITEBYTECODE": "1"},
         capture_output=True,
         text=True,
-        timeout=200 * harness.PATIENCE,
+        timeout=harness.HANG_SECONDS,
         **options,
     )
 
@@ -120,7 +120,7 @@ def pdb_stops_in_forward_and_ctrl_c_ends_it(case):
     def expect(text):
         seen = b""
         while text.encode() not in seen:
-            assert select.select([terminal], [], [], 60 * harness.PATIENCE)[0], seen
+            assert select.select([terminal], [], [], harness.HANG_SECONDS)[0], seen
             try:
                 seen += os.read(terminal, 4096)
             except OSError:

@@ -126,7 +126,7 @@ assert digest.hexdigest() == summary["weights_sha256"]
 """)
     others = os.environ.get("PYTHONPATH")
     done = subprocess.run([PYTHON, script], cwd=case.folder, env={**os.environ, "PYTHONPATH": ":".join([str(PACKAGE)] + [others] * bool(others))},
-                          capture_output=True, text=True, timeout=90 * harness.PATIENCE)
+                          capture_output=True, text=True, timeout=harness.HANG_SECONDS)
     assert done.returncode == 0, done.stderr[-3000:]
 
 

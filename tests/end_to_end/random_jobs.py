@@ -138,6 +138,7 @@ def train_in_teson(program):
         "cluster.replicas": REPLICAS,
         "cluster.min_replicas": REPLICAS,
         "cluster.shards": SHARDS,
+        "cluster.heartbeat_ms": 1000,
         "checkpoint.every": 4,
     }
     Path("job.toml").write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in settings.items()))

@@ -9,13 +9,13 @@ import socket
 import subprocess
 import time
 
-from harness import TESON, main, wait_until
+from harness import HANG_SECONDS, TESON, main, wait_until
 
 STEPS_MANY = "train.steps=100000"
 
 
 def teson(*arguments, status=0):
-    done = subprocess.run([TESON, *map(str, arguments)], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([TESON, *map(str, arguments)], capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     assert done.returncode == status, (arguments, done)
     return done
 
@@ -36,7 +36,11 @@ def a_running_run_shows_its_processes_actors_and_messages(case):
     run = case.start(sets=[STEPS_MANY])
     run.wait_step(3)
 
-    seen = snapshot(run)
+    seen = {}
+    def all_answer():  # `teson ps` waits only a second for each
+        seen.update(snapshot(run))
+        return all(worker["no_answer"] is None for worker in mesh_of(seen, "workers")["procs"])
+    wait_until(all_answer, 30, lambda: f"a worker does not answer: {seen}")
     assert program_of(seen["pid"]) == "teson" and seen["pid"] == run.process.pid, seen
     observer = next(actor for actor in seen["actors"] if actor["name"] == "observer")
     assert observer["class"] == "RunObserver" and observer["handled"] >= 3, observer
@@ -45,7 +49,7 @@ def a_running_run_shows_its_processes_actors_and_messages(case):
     for rank, worker in enumerate(workers):
         assert worker["rank"] == rank and worker["state"] == "running" and worker["incarnation"] == 0, worker
         assert program_of(worker["pid"]) == "teson-worker", worker
-        assert worker["exit"] is None and worker["no_answer"] is None, worker
+        assert worker["exit"] is None, worker
         (control,) = worker["actors"]
         assert control["class"] == "WorkerControl" and control["handled"] == 2 and control["state"] == "idle", control
     (lighthouse,) = mesh_of(seen, "lighthouse")["procs"]
@@ -120,10 +124,10 @@ def watching_and_following_end_with_the_run(case):
     assert watching.poll() is None and following.poll() is None
     run.process.send_signal(signal.SIGTERM)
     run.wait()
-    seen, said = watching.communicate(timeout=120)
+    seen, said = watching.communicate(timeout=HANG_SECONDS)
     assert watching.returncode == 0, (seen, said)
     assert "has ended" in said and "teson logs" in said, said
-    lines, _ = following.communicate(timeout=120)
+    lines, _ = following.communicate(timeout=HANG_SECONDS)
     assert following.returncode == 0 and "lighthouse | " in lines, lines
     assert teson("logs", run.folder).stdout == lines, "what was followed is what is there"
 
@@ -175,7 +179,7 @@ def the_admin_endpoint_of_a_run_survives_rubbish(case):
     assert pathlib.Path(path).stat().st_mode & 0o777 == 0o600
     for text in (b"rubbish\n", b"\0" * 70_000, b'{"what": "ps"', b'{"what": "everything"}\n'):
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(20)
+            connection.settimeout(HANG_SECONDS)
             connection.connect(path)
             try:
                 connection.sendall(text)

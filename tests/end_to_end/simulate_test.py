@@ -4,11 +4,11 @@
 import re
 import subprocess
 
-from harness import TESON, main
+from harness import HANG_SECONDS, TESON, main
 
 
 def simulate(*arguments, status=0):
-    done = subprocess.run([TESON, "simulate", *map(str, arguments)], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([TESON, "simulate", *map(str, arguments)], capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     assert done.returncode == status, (arguments, done)
     return done.stdout + done.stderr
 

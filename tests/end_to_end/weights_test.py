@@ -5,13 +5,13 @@ import json
 import math
 import subprocess
 
-from harness import SOURCE, TESON, main
+from harness import HANG_SECONDS, SOURCE, TESON, main
 
 SETS = ["train.steps=60", "cluster.replicas=1"]
 
 
 def teson(*arguments, status=0):
-    done = subprocess.run([TESON, *map(str, arguments)], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([TESON, *map(str, arguments)], capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     assert done.returncode == status, (arguments, done)
     return done
 

@@ -9,7 +9,7 @@ if(TARGET teson-worker)
     get_filename_component(name ${script} NAME_WE)
     string(REGEX REPLACE "_test$" "" name fine_tuning.${name})
     add_test(NAME ${name} COMMAND ${python} ${script})
-    set_tests_properties(${name} PROPERTIES LABELS end_to_end TIMEOUT 900 SKIP_RETURN_CODE 77
+    set_tests_properties(${name} PROPERTIES LABELS end_to_end TIMEOUT ${teson_hang_seconds} SKIP_RETURN_CODE 77
         ENVIRONMENT "TESON=$<TARGET_FILE:teson>;PYTHONDONTWRITEBYTECODE=1")
     if(name MATCHES "_soak$")
       set_tests_properties(${name} PROPERTIES LABELS soak TIMEOUT 7200 RUN_SERIAL ON)

@@ -10,7 +10,7 @@ set(path ${CMAKE_BINARY_DIR}/python:${PROJECT_SOURCE_DIR}/tests/end_to_end)
 foreach(file codec_test failures_test program_test examples_soak scale_soak)
   string(REGEX REPLACE "_test$" "" name python_actors.${file})
   add_test(NAME ${name} COMMAND ${python} ${CMAKE_CURRENT_SOURCE_DIR}/${file}.py)
-  set_tests_properties(${name} PROPERTIES LABELS end_to_end TIMEOUT 900 SKIP_RETURN_CODE 77
+  set_tests_properties(${name} PROPERTIES LABELS end_to_end TIMEOUT ${teson_hang_seconds} SKIP_RETURN_CODE 77
       ENVIRONMENT "TESON=$<TARGET_FILE:teson>;PYTHONPATH=${path};PYTHONDONTWRITEBYTECODE=1")
 endforeach()
 set_tests_properties(python_actors.examples_soak python_actors.scale_soak PROPERTIES LABELS soak TIMEOUT 3600 RUN_SERIAL ON)

@@ -9,7 +9,7 @@ import time
 from teson.actor import Actor, concurrent_endpoint, endpoint, this_host
 
 # A test's deadline is only there to end a hang.
-LONG = 120
+LONG = 600
 
 
 class Probe(Actor):

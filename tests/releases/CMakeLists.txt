@@ -3,7 +3,7 @@
 add_executable(teson_actor_api_test actor_api_test.cpp)
 target_link_libraries(teson_actor_api_test PRIVATE teson_actor GTest::gtest teson::compile)
 target_compile_options(teson_actor_api_test PRIVATE -O0)
-gtest_discover_tests(teson_actor_api_test DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT 120 PROPERTIES LABELS actor TIMEOUT 120)
+gtest_discover_tests(teson_actor_api_test DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT ${teson_hang_seconds} PROPERTIES LABELS actor TIMEOUT ${teson_hang_seconds})
 
 # RELEASE/examples/SHA256SUMS lists the examples of a release. One is stored only if it differs from today's and from the other
 # releases' copies, which tests/release_copies_test.py checks.
@@ -24,6 +24,6 @@ foreach(source ${sources})
   target_compile_options(${target} PRIVATE -O0)
   if(NOT name STREQUAL own_model)  # It runs only as a worker of `teson train`.
     add_test(NAME release.${release}.${name} COMMAND ${target})
-    set_tests_properties(release.${release}.${name} PROPERTIES LABELS actor TIMEOUT 300)
+    set_tests_properties(release.${release}.${name} PROPERTIES LABELS actor TIMEOUT ${teson_hang_seconds})
   endif()
 endforeach()

@@ -12,7 +12,7 @@ if(TESON_SANITIZE)
 endif()
 add_test(NAME jobs_simulated COMMAND teson_simulated_jobs --seeds ${seeds})
 add_test(NAME jobs_simulated_twice COMMAND teson_simulated_jobs --seeds 5 --first 1000 --twice)
-set_tests_properties(jobs_simulated jobs_simulated_twice PROPERTIES LABELS sim TIMEOUT 600)
+set_tests_properties(jobs_simulated jobs_simulated_twice PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
 # A restarted lighthouse refuses a worker whose expulsion the controller has not heard of.
 set(seeds 256668316468373 256668316469043)
 # Every replica's first start is on a broken host, while spares stand by.

@@ -1,0 +1,130 @@
+#include "teson/cluster/telemetry/run_console.h"
+
+#include <cmath>
+#include <string>
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <unistd.h>
+
+#include "teson/job/size_event.h"
+
+namespace teson::cluster {
+namespace {
+
+constexpr double seconds_to_go_by = 2;
+
+// Empty for an event that is only recorded. The causes are those of docs/formats/run_folder.md.
+std::string message_of(const job::EventRecord& event) {
+  using enum job::EventKind;
+  const job::EventKind kind = event.kind;
+  const std::string_view cause = event.cause, host = event.host, stay = "stay: ";
+  const int replica = event.replica.value_or(0);
+  const std::int64_t step = event.step.value_or(0);
+  if (kind == resumed) return fmt::format("resumed from step {} ({})", step, cause);
+  if (kind == failure)
+    return fmt::format("replica {} failed after step {}: {}", replica, step, cause);
+  if (kind == rejoin) return fmt::format("replica {} is back at step {}", replica, step);
+  if (kind == evaluation && event.loss)
+    return fmt::format("step {}: validation loss {:.4f}", step, *event.loss);
+  if (kind == warning && event.step)
+    return fmt::format("teson: no checkpoint of step {}: {}", step, cause);
+  if (kind == warning) return fmt::format("teson: {}", cause);
+
+  if (kind == evidence && !event.replica)
+    return fmt::format("machine '{}' seems to be sick: {}", host, cause);
+  if (kind == evidence && cause.starts_with("slow: "))
+    return fmt::format("replica {} on '{}' is {}", replica, host, cause);
+  if (kind == evidence) {
+    return fmt::format("replica {} hangs: {}; events.jsonl has where it stood", replica,
+                       cause.substr(0, cause.find('\n')));  // the rest is a stack
+  }
+
+  if (kind != decision && kind != action) return "";
+  if (const auto size = job::size_of(event))
+    return fmt::format("scaled to {} replica{}", *size, *size == 1 ? "" : "s");
+  if (cause == "drain") return fmt::format("host '{}' is draining", host);
+  if (cause == "undrain") return fmt::format("host '{}' may be used again", host);
+  if (cause.starts_with(stay))
+    return fmt::format("replica {} stays on '{}': {}", replica, host, cause.substr(stay.size()));
+  if (kind == decision) return "";
+  if (cause == "move") return fmt::format("replica {} moves to '{}'", replica, host);
+  if (cause == "add") return fmt::format("replica {} is starting on '{}'", replica, host);
+  if (cause == "leave")
+    return fmt::format("replica {} left '{}' after step {}", replica, host, step);
+  return "";
+}
+
+}  // namespace
+
+RunConsole::RunConsole(const job::Config& config, const RunSummary& summary)
+    : config_(config),
+      summary_(summary),
+      live_({.fd = STDERR_FILENO, .terminal = console::LiveLine::is_terminal(STDERR_FILENO)}) {}
+
+void RunConsole::show(const job::EventRecord& event) {
+  if (const std::string text = message_of(event); !text.empty()) message(text);
+  if (event.kind == job::EventKind::checkpoint && wanted_after_ && event.step > wanted_after_) {
+    wanted_after_.reset();
+    message(fmt::format("checkpoint of step {}: {}", event.step.value_or(0), event.cause));
+  }
+}
+
+void RunConsole::show(const job::StepRecord& step) {
+  // A step without a token to learn has no loss.
+  if (step.skipped || std::isfinite(step.loss)) loss_ = step.loss;
+  const double rate = summary_.figures().tokens_per_s;
+  const std::int64_t left = config_.train.steps - step.step;
+  if (time_told_ || summary_.seconds_trained() < seconds_to_go_by || rate == 0) return;
+  time_told_ = true;
+  if (left <= 0) return;
+  message(fmt::format("time:   about {} for the {} steps that are left, at {} {} a second",
+                      console::format_seconds(tokens_left() / rate), left,
+                      console::format_count(rate), counts_samples() ? "samples" : "tokens"));
+}
+
+// Only the steps so far tell how large the batches of a function are.
+double RunConsole::tokens_left() const {
+  const job::Summary& done = summary_.figures();
+  const double per_step = config_.data.function.empty()
+                              ? static_cast<double>(job::tokens_per_step(config_))
+                              : static_cast<double>(done.tokens) / static_cast<double>(done.steps);
+  return static_cast<double>(config_.train.steps - done.steps) * per_step;
+}
+
+void RunConsole::draw_progress(const plan::Utilization& utilization, int replicas_alive,
+                               int failures, const std::set<int>& coming_back) {
+  if (!summary_.has_steps()) return;
+  const double rate = summary_.recent_tokens_per_s();
+  console::Progress progress{.step = summary_.figures().steps,
+                             .steps = config_.train.steps,
+                             .loss = loss_,
+                             .tokens_per_s = rate,
+                             .replicas_alive = replicas_alive,
+                             .replicas = summary_.figures().replicas,
+                             .failures = failures,
+                             .tflops = utilization.tflops(rate),
+                             .mfu = utilization.mfu(rate),
+                             .counts_samples = counts_samples()};
+  if (rate > 0) progress.seconds_left = tokens_left() / rate;
+  if (!coming_back.empty()) {
+    progress.note = coming_back.size() == 1
+                        ? fmt::format("replica {} is coming back", *coming_back.begin())
+                        : fmt::format("replicas {} are coming back", fmt::join(coming_back, ", "));
+  }
+  live_.update(progress);
+}
+
+void RunConsole::set_saving(std::optional<std::int64_t> step) {
+  saving_ = step;
+  saving_since_ = now();
+  saving_notice_ = {};
+}
+
+void RunConsole::tick() {
+  if (!saving_ || !saving_notice_.failed("", now())) return;
+  message(fmt::format("the checkpoint of step {} is being written, for {:.0f} s by now", *saving_,
+                      to_seconds(now() - saving_since_)));
+}
+
+}  // namespace teson::cluster

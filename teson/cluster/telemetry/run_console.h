@@ -1,0 +1,52 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <set>
+#include <string_view>
+
+#include "teson/base/clock.h"
+#include "teson/cluster/telemetry/run_summary.h"
+#include "teson/console/live_line.h"
+#include "teson/console/retry_notice.h"
+#include "teson/job/records.h"
+#include "teson/plan/flops.h"
+
+namespace teson::cluster {
+
+/// Shows a run on standard error: a line for each event that users need to know of, and the
+/// progress line. The arguments outlive it. One thread.
+class RunConsole {
+ public:
+  RunConsole(const job::Config& config, const RunSummary& summary);
+
+  void show(const job::EventRecord& event);
+  /// After the summary has counted it.
+  void show(const job::StepRecord& step);
+  void message(std::string_view text) { live_.message(text); }
+  void draw_progress(const plan::Utilization& utilization, int replicas_alive, int failures,
+                     const std::set<int>& coming_back);
+  void finish() { live_.finish(); }
+
+  /// The next checkpoint of a later step than the newest was asked for: its path will be shown.
+  void checkpoint_wanted() { wanted_after_ = summary_.figures().steps; }
+  /// The step of the last checkpoint while it is being written; `tick` says for how long.
+  void set_saving(std::optional<std::int64_t> step);
+  std::optional<std::int64_t> saving() const { return saving_; }
+  void tick();
+
+ private:
+  double tokens_left() const;
+  bool counts_samples() const { return config_.batch.sequence_length == 1; }
+
+  const job::Config& config_;
+  const RunSummary& summary_;
+  console::LiveLine live_;
+  std::optional<double> loss_;
+  bool time_told_ = false;
+  std::optional<std::int64_t> wanted_after_, saving_;
+  Instant saving_since_{};
+  console::RetryNotice saving_notice_;
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,60 @@
+#include "teson/cluster/telemetry/run_records.h"
+
+#include <utility>
+
+#include <fmt/format.h>
+
+namespace teson::cluster {
+
+void RunRecords::write(const job::EventRecord& event) {
+  note_outcome(files_.events.write(event));
+  if (event.step && event.loss) plot(*event.step, {{"validation_loss", *event.loss}});
+}
+
+void RunRecords::write(const job::StepRecord& step, const job::LedgerLine& ledger, bool goes_back) {
+  note_outcome(files_.metrics.write(step));
+  note_outcome(files_.ledger.write(ledger));
+  if (goes_back && tensorboard_) (void)tensorboard_->start_at(wall_ns(), step.step);
+  plot(step.step, {{"loss", step.loss},
+                   {"learning_rate", step.learning_rate},
+                   {"gradient_norm", step.gradient_norm},
+                   {"tokens_per_s", step.tokens_per_s},
+                   {"replicas", static_cast<double>(step.replicas)}});
+}
+
+void RunRecords::sync_steps() {
+  note_outcome(files_.metrics.sync());
+  note_outcome(files_.ledger.sync());
+}
+
+Result<void> RunRecords::finish() {
+  auto synced = files_.events.sync();
+  if (const auto missing = missing_lines(); missing > 0)
+    tell_(fmt::format("teson: {} lines of the records are missing for good", missing));
+  return synced;
+}
+
+void RunRecords::note_outcome(const Result<void>& written) {
+  if (written && write_failed_ && missing_lines() == 0) {
+    write_failed_ = false;
+    tell_("teson: the records are written again; none is missing");
+  }
+  if (written || std::exchange(write_failed_, true)) return;
+  tell_(fmt::format("teson: {}; training goes on, its records are kept until they can be written",
+                    written.error().message));
+}
+
+std::int64_t RunRecords::missing_lines() const {
+  return files_.metrics.missing() + files_.events.missing() + files_.ledger.missing();
+}
+
+// A second copy of the records: where it cannot be written, they tell of it.
+void RunRecords::plot(std::int64_t step, const std::vector<Scalar>& scalars) {
+  if (!std::exchange(tensorboard_tried_, true)) {
+    if (auto made = EventFile::create(files_.folder, wall_ns())) tensorboard_ = std::move(*made);
+    if (tensorboard_) (void)tensorboard_->start_at(wall_ns(), step);
+  }
+  if (tensorboard_ && !tensorboard_->write(wall_ns(), step, scalars)) tensorboard_.reset();
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,47 @@
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <functional>
+#include <optional>
+#include <string_view>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/cluster/telemetry/event_file.h"
+#include "teson/job/records.h"
+
+namespace teson::cluster {
+
+/// Appends to a run's metrics, events and ledger, and copies its curves to TensorBoard. Lines that
+/// cannot be written do not stop the run: they are kept until they can. One thread.
+class RunRecords {
+ public:
+  struct Files {
+    std::filesystem::path folder;
+    job::RecordWriter metrics, events, ledger;
+  };
+  /// `tell` gets a message when writing begins to fail, and when it works again.
+  RunRecords(Files files, std::function<void(std::string_view)> tell)
+      : files_(std::move(files)), tell_(std::move(tell)) {}
+
+  void write(const job::EventRecord& event);
+  /// `goes_back`: it is the first step of a new history.
+  void write(const job::StepRecord& step, const job::LedgerLine& ledger, bool goes_back);
+  void sync_steps();
+  /// Syncs the events, and tells how many lines were never written.
+  Result<void> finish();
+
+ private:
+  void note_outcome(const Result<void>& written);
+  std::int64_t missing_lines() const;
+  void plot(std::int64_t step, const std::vector<Scalar>& scalars);
+
+  Files files_;
+  std::function<void(std::string_view)> tell_;
+  bool write_failed_ = false;
+  std::optional<EventFile> tensorboard_;
+  bool tensorboard_tried_ = false;
+};
+
+}  // namespace teson::cluster

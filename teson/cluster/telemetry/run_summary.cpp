@@ -1,0 +1,116 @@
+#include "teson/cluster/telemetry/run_summary.h"
+
+#include <algorithm>
+#include <cmath>
+
+#include <fmt/format.h>
+
+#include "teson/job/sample_ledger.h"
+
+namespace teson::cluster {
+
+RunSummary::RunSummary(const job::Config& config, std::int64_t committed_before)
+    : config_(config),
+      committed_before_(committed_before),
+      summary_{.steps_planned = config.train.steps, .replicas = config.cluster.replicas} {}
+
+void RunSummary::committed(const job::StepRecord& step, Instant at, bool goes_back) {
+  const std::int64_t newest = has_steps() ? summary_.steps : committed_before_;
+  summary_.steps_lost += std::max<std::int64_t>(0, newest - (step.step - 1));
+  if (has_steps()) {
+    std::int64_t tokens = step.tokens - summary_.tokens;
+    if (goes_back) {
+      tokens = config_.data.function.empty() ? job::tokens_per_step(config_)
+                                             : std::llround(step.tokens_per_s * step.seconds);
+    }
+    tokens_timed_ += tokens;
+    // Reports may arrive in bursts, so times are averaged rather than rates.
+    const double per_token = std::max(to_seconds(at - last_commit_), step.seconds) /
+                             static_cast<double>(std::max<std::int64_t>(tokens, 1));
+    double& rate = recent_tokens_per_s_;
+    if (per_token > 0) rate = 1 / (rate == 0 ? per_token : 0.9 / rate + 0.1 * per_token);
+  }
+  first_commit_ = first_commit_.value_or(at);
+  last_commit_ = at;
+  summary_.steps = step.step;
+  summary_.tokens = step.tokens;
+  if (seconds_trained() > 0)
+    summary_.tokens_per_s = static_cast<double>(tokens_timed_) / seconds_trained();
+}
+
+void RunSummary::note_memory(int replica, const std::vector<std::int64_t>& peaks) {
+  for (std::size_t shard = 0; shard < peaks.size(); ++shard) {
+    std::int64_t& peak = memory_peaks_[{replica, static_cast<int>(shard)}];
+    peak = std::max(peak, peaks[shard]);
+  }
+}
+
+void RunSummary::ended(const job::RunEnd& end, const std::vector<job::FailureRow>& failures) {
+  summary_.status = to_string(end.kind);
+  summary_.reason = end.reason;
+  summary_.weights_sha256 = end.weights_sha256;
+  summary_.unigram_entropy = end.unigram_entropy;
+  summary_.seconds = to_seconds(now() - began_);
+  summary_.failures = failures;
+  note_memory(end.replica, end.memory_peaks);
+  for (const auto& [worker, peak] : memory_peaks_)
+    summary_.memory_peaks.push_back(peak);
+}
+
+Result<std::string> RunSummary::read_records(const job::RunPaths& paths) {
+  TESON_TRY(const auto steps, job::read_step_records(paths.metrics()));
+  if (!steps.empty() && !has_steps()) {
+    summary_.steps = steps.back().step;
+    summary_.tokens = steps.back().tokens;
+  }
+  for (const auto& step : steps) {
+    if (step.step > summary_.steps) break;  // of a history that was lost
+    const auto loss = std::isfinite(step.loss) ? std::optional(step.loss) : std::nullopt;
+    if (!summary_.loss_first) summary_.loss_first = loss;
+    if (step.skipped || loss) summary_.loss_last = loss;
+    if (step.skipped) ++summary_.steps_skipped;
+  }
+  read_events(paths);
+  return read_ledger(paths);
+}
+
+// The newest evaluation of the history that counts, and the failures of all sessions.
+void RunSummary::read_events(const job::RunPaths& paths) {
+  const auto events = job::read_event_records(paths.events());
+  summary_.failures_total = events ? 0 : std::ssize(summary_.failures);
+  if (!events) return;
+  for (const auto& each : *events) {
+    if (each.kind == job::EventKind::failure) ++summary_.failures_total;
+    if (each.kind == job::EventKind::rewound && summary_.val_loss_step > each.step) {
+      summary_.val_loss.reset();
+      summary_.val_loss_step.reset();
+    }
+    if (each.kind != job::EventKind::evaluation || !each.step || !each.loss) continue;
+    if (*each.step > summary_.steps) continue;
+    summary_.val_loss = each.loss;
+    summary_.val_loss_step = each.step;
+  }
+}
+
+Result<std::string> RunSummary::read_ledger(const job::RunPaths& paths) {
+  const auto& batch = config_.batch;
+  const job::LedgerPlan plan{
+      .steps = summary_.steps,
+      .lanes = batch.lanes,
+      .samples_per_lane = std::int64_t{batch.microbatches} * batch.sequences};
+  TESON_TRY(const auto check, job::check_ledger(paths.ledger(), plan));
+  summary_.samples_planned = check.samples_planned;
+  summary_.samples_used = check.samples_used;
+  // The ledger takes a function's batch for batch.sequences samples; workers count the real ones.
+  if (!config_.data.function.empty()) {
+    summary_.samples_used = summary_.tokens / batch.sequence_length;
+    summary_.samples_planned += summary_.samples_used - check.samples_used;
+  }
+  // Elastic runs leave lanes out on purpose.
+  if (config_.train.mode != job::Mode::exact || check.complete()) return "";
+  return fmt::format("the ledger accounts for {} of {} samples: {}", check.samples_used,
+                     check.samples_planned,
+                     check.problems.empty() ? "lines are missing" : check.problems.front());
+}
+
+}  // namespace teson::cluster

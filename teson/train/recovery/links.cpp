@@ -161,7 +161,6 @@ Result<void> Links::join_quorum(net::Loop& loop, const net::Address& lighthouse,
                                 const std::string& donor_address) {
   TESON_TRY_VOID(compare(start));
   TESON_TRY(const auto donors, group_->gather_texts(donor_address));
-  std::unique_ptr<Membership> leader;
   if (group_->leads()) {
     quorum::MemberOptions options;
     options.lighthouse = lighthouse;
@@ -184,10 +183,8 @@ Result<void> Links::join_quorum(net::Loop& loop, const net::Address& lighthouse,
       tell_fence(epoch);
     };
     member_ = std::make_unique<quorum::MemberClient>(loop, std::move(options));
-    leader = quorum_membership(*member_);
   }
-  membership_ = group_->size() == 1 ? std::move(leader)
-                                    : group_membership(*group_, std::move(leader), /*votes=*/true);
+  membership_ = group_membership(*group_, member_.get());
   return {};
 }
 
@@ -210,11 +207,7 @@ Result<void> Links::join_fixed(const std::vector<job::GroupPlace>& groups, int w
     record.members.push_back(std::move(member));
   }
   order.rank = options_.replica;
-  std::unique_ptr<Membership> fixed = std::make_unique<FixedMembership>(std::move(order));
-  membership_ = group_->size() == 1
-                    ? std::move(fixed)
-                    : group_membership(*group_, group_->leads() ? std::move(fixed) : nullptr,
-                                       /*votes=*/false);
+  membership_ = group_membership(*group_, nullptr, FixedMembership(std::move(order)));
   return {};
 }
 

@@ -53,15 +53,6 @@ class Membership {
                                const std::vector<int>& ranks) = 0;
 };
 
-/// Epochs from a lighthouse. The client outlives it.
-std::unique_ptr<Membership> quorum_membership(quorum::MemberClient& client);
-
-/// A replica group of several ranks as one member. All of them make the same calls in the same
-/// order, but for hold_final, and get the same answers: those of `leader`, which is null at the
-/// others. `votes`: the leader's. The group outlives it.
-std::unique_ptr<Membership> group_membership(const Group& group, std::unique_ptr<Membership> leader,
-                                             bool votes);
-
 /// One epoch, given beforehand; no quorum, no vote, no fencing. The second wait_start fails: a lost
 /// peer ends the run.
 class FixedMembership : public Membership {
@@ -85,5 +76,11 @@ class FixedMembership : public Membership {
  private:
   std::optional<quorum::StartOrder> order_;
 };
+
+/// A replica group as one member. All of its ranks make the same calls in the same order, but for
+/// hold_final, and get the same answers: those of `fixed`, or else of the leader's `client` of a
+/// lighthouse, which is null at the others. The group and the client outlive it.
+std::unique_ptr<Membership> group_membership(const Group& group, quorum::MemberClient* client,
+                                             std::optional<FixedMembership> fixed = std::nullopt);
 
 }  // namespace teson::train

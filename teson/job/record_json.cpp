@@ -87,8 +87,10 @@ std::string to_json(const StepRecord& record) {
   json["epoch"] = record.epoch;
   json["skipped"] = record.skipped;
   if (record.batch > 0 && record.batch != record.step) json["batch"] = record.batch;
-  if (record.tflops > 0) json["tflops"] = finite_or_null(record.tflops);
-  if (record.mfu > 0) json["mfu"] = finite_or_null(record.mfu);
+  for (const StepMetric& metric : step_metrics) {
+    if (metric.is_optional && metric.is_in(record))
+      json[metric.name] = finite_or_null(record.*metric.field);
+  }
   return dump_json(json);
 }
 
@@ -128,18 +130,16 @@ Result<StepRecord> parse_step_record(std::string_view line) {
   JsonFields fields(json);
   StepRecord record;
   record.step = fields.whole<std::int64_t>("step");
-  record.loss = fields.real("loss");
+  for (const StepMetric& metric : step_metrics) {
+    if (!metric.is_optional || fields.is_set(metric.name))
+      record.*metric.field = fields.real(metric.name);
+  }
   record.tokens = fields.whole<std::int64_t>("tokens");
-  record.tokens_per_s = fields.real("tokens_per_s");
-  record.learning_rate = fields.real("learning_rate");
-  record.gradient_norm = fields.real("gradient_norm");
   record.seconds = fields.real("seconds");
   record.replicas = fields.whole<int>("replicas");
   record.epoch = fields.whole<std::uint64_t>("epoch");
   record.skipped = fields.flag("skipped");
   record.batch = fields.optional_whole<std::int64_t>("batch").value_or(0);
-  record.tflops = fields.optional_real("tflops").value_or(0);
-  record.mfu = fields.optional_real("mfu").value_or(0);
   TESON_TRY_VOID(fields.check());
   return record;
 }

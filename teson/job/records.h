@@ -1,5 +1,7 @@
 #pragma once
 
+#include <array>
+#include <cmath>
 #include <cstdint>
 #include <filesystem>
 #include <optional>
@@ -31,6 +33,28 @@ struct StepRecord {
   std::int64_t batch = 0;  ///< see data.skip_batches; also left out where it equals `step`
   double tflops = 0;       ///< model TFLOP/s per worker
   double mfu = 0;          ///< tflops as a fraction of the device's peak
+};
+
+/// A real-valued field of StepRecord, under its name in metrics.jsonl, TensorBoard and the report.
+struct StepMetric {
+  const char* name = nullptr;
+  double StepRecord::* field = nullptr;
+  /// It is left out while it is NaN or has its default. Any new one is, since older runs lack it.
+  bool is_optional = true;
+  bool has_curve = true;  ///< otherwise TensorBoard omits it, and the report takes its median
+
+  bool is_in(const StepRecord& record) const {
+    return !is_optional || !(std::isnan(record.*field) || record.*field == StepRecord{}.*field);
+  }
+};
+
+inline constexpr std::array step_metrics = {
+    StepMetric{.name = "loss", .field = &StepRecord::loss, .is_optional = false},
+    StepMetric{.name = "learning_rate", .field = &StepRecord::learning_rate, .is_optional = false},
+    StepMetric{.name = "gradient_norm", .field = &StepRecord::gradient_norm, .is_optional = false},
+    StepMetric{.name = "tokens_per_s", .field = &StepRecord::tokens_per_s, .is_optional = false},
+    StepMetric{.name = "tflops", .field = &StepRecord::tflops, .has_curve = false},
+    StepMetric{.name = "mfu", .field = &StepRecord::mfu, .has_curve = false},
 };
 
 /// What each says, and with which fields: docs/formats/run_folder.md.

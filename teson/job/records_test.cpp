@@ -45,6 +45,16 @@ TEST(Records, a_step_is_one_line_of_json) {
   EXPECT_EQ(again->epoch, record.epoch);
 }
 
+TEST(Records, optional_metrics_come_last_and_only_where_they_are_known) {
+  StepRecord record = step(7, 5.25);
+  record.tflops = 400;
+  record.mfu = std::nan("");
+  EXPECT_THAT(to_json(record), testing::EndsWith(R"("skipped":false,"tflops":400.0})"));
+  const StepRecord again = parse_step_record(to_json(record)).value();
+  EXPECT_EQ(again.tflops, 400);
+  EXPECT_EQ(again.mfu, 0);
+}
+
 TEST(Records, a_loss_that_is_not_finite_is_null_and_marked) {
   for (const double loss : {std::nan(""), double{INFINITY}, -double{INFINITY}}) {
     StepRecord record = step(1, loss);

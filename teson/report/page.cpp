@@ -76,11 +76,11 @@ Json numbers(const std::vector<double>& values) {
   return list;
 }
 
-Json curve_of(const Run& run, std::size_t points, double job::StepRecord::* field) {
+Json curve_of(const Run& run, std::size_t points, const job::StepMetric& metric) {
   std::vector<StepValue> values;
   values.reserve(run.steps.size());
   for (const auto& step : run.steps)
-    values.push_back({step.step, step.*field});
+    if (metric.is_in(step)) values.push_back({step.step, step.*metric.field});
   const Curve curve = thin_out(values, points);
   Json json = {{"steps", curve.steps}, {"mean", numbers(curve.mean)}};
   if (curve.low == curve.high) return json;
@@ -130,10 +130,10 @@ Json audits_of(const Run& run) {
 }
 
 // Over the steps for which it is known.
-Json median_of(const Run& run, double job::StepRecord::* field) {
+Json median_of(const Run& run, const job::StepMetric& metric) {
   std::vector<double> values;
   for (const auto& step : run.steps) {
-    if (step.*field > 0) values.push_back(step.*field);
+    if (metric.is_in(step)) values.push_back(step.*metric.field);
   }
   if (values.empty()) return {};
   const auto middle = values.begin() + std::ssize(values) / 2;
@@ -212,13 +212,11 @@ Json run_json(const Run& run, std::size_t points) {
     json["tokens"] = run.steps.back().tokens;
   }
   json["counts_samples"] = run.config.batch.sequence_length == 1;
-  json["loss"] = curve_of(run, points, &job::StepRecord::loss);
-  json["rate"] = curve_of(run, points, &job::StepRecord::learning_rate);
-  json["norm"] = curve_of(run, points, &job::StepRecord::gradient_norm);
-  json["speed"] = curve_of(run, points, &job::StepRecord::tokens_per_s);
+  for (const job::StepMetric& metric : job::step_metrics) {
+    json[metric.name] = metric.has_curve ? curve_of(run, points, metric) : median_of(run, metric);
+    if (metric.has_curve) json["curves"].push_back(metric.name);
+  }
   json["validation"] = validation_of(run);
-  json["tflops"] = median_of(run, &job::StepRecord::tflops);
-  json["mfu"] = median_of(run, &job::StepRecord::mfu);
   json["rewinds"] = rewinds_of(run);
   json["audits"] = audits_of(run);
   json["time"] = time_of(run);

@@ -15,11 +15,13 @@ void RunRecords::write(const job::StepRecord& step, const job::LedgerLine& ledge
   note_outcome(files_.metrics.write(step));
   note_outcome(files_.ledger.write(ledger));
   if (goes_back && tensorboard_) (void)tensorboard_->start_at(wall_ns(), step.step);
-  plot(step.step, {{"loss", step.loss},
-                   {"learning_rate", step.learning_rate},
-                   {"gradient_norm", step.gradient_norm},
-                   {"tokens_per_s", step.tokens_per_s},
-                   {"replicas", static_cast<double>(step.replicas)}});
+  std::vector<Scalar> scalars;
+  for (const job::StepMetric& metric : job::step_metrics) {
+    if (metric.has_curve && metric.is_in(step))
+      scalars.push_back({metric.name, step.*metric.field});
+  }
+  scalars.push_back({"replicas", static_cast<double>(step.replicas)});
+  plot(step.step, scalars);
 }
 
 void RunRecords::sync_steps() {

@@ -15,7 +15,7 @@ const last = list => list.length ? list[list.length - 1] : null;
 const lostSeconds = run => run.time.shares.reduce((sum, share) => sum + (share.lost ? share.seconds : 0), 0);
 const useful = run => run.time.seconds ? `${(100 * run.time.shares[0].seconds / run.time.seconds).toFixed(1)} %` : '–';
 const mfuOf = run => known(run.mfu) ? `${(100 * run.mfu).toFixed(1)} %` : '–';
-const speedOf = run => run.speed.mean.length ? [...run.speed.mean].sort((a, b) => a - b)[run.speed.mean.length >> 1] : null;
+const speedOf = run => run.tokens_per_s.mean.length ? [...run.tokens_per_s.mean].sort((a, b) => a - b)[run.tokens_per_s.mean.length >> 1] : null;
 
 // Curves over steps, one colour a run. Where points stand for several steps, a band shows the least and the most.
 function chart(title, name, options = {}) {
@@ -239,6 +239,8 @@ const ratio = curve => {
   return high / low;
 };
 const positive = name => runs.every(run => (run[name].low || run[name].mean).every(value => value > 0));
+const titles = {gradient_norm: 'Gradient norm, before clipping', tokens_per_s: `${Unit} a second`, learning_rate: 'Learning rate'};
+for (const name of runs[0].curves) if (name !== 'loss') titles[name] ??= name;
 document.querySelector('main').append(...[
   make('header', {}, make('h1', {textContent: several ? `${runs.length} runs` : runs[0].name}),
     make('p', {textContent: several ? 'Drag over a curve to look closer; a double click shows all again.'
@@ -246,9 +248,8 @@ document.querySelector('main').append(...[
   figures(),
   chart('Loss', 'loss', {height: 320, points: 'validation'}),
   make('div', {className: 'two'}, ...[
-    chart('Gradient norm, before clipping', 'norm', {log: positive('norm') && runs.some(run => ratio(run.norm) > 30)}),
-    chart(`${Unit} a second`, 'speed'),
-    chart('Learning rate', 'rate'),
+    ...Object.entries(titles).map(([name, title]) =>
+      chart(title, name, {log: name === 'gradient_norm' && positive(name) && runs.some(run => ratio(run[name]) > 30)})),
     several ? null : timeSection(),
   ].filter(part => part)),
   several ? timeSection() : null,

@@ -36,7 +36,7 @@ int run(const HealthArguments& arguments) {
     fmt::print("{}: {}\n", finding.is_sick ? "sick" : "note", finding.text);
     is_sick |= finding.is_sick;
   }
-  if (!is_sick) fmt::print("{} is fit to train\n", host_name());
+  if (!is_sick) fmt::print("{} is healthy\n", host_name());
   return is_sick ? ExitStatus::failed : ExitStatus::done;
 }
 

@@ -73,10 +73,10 @@ std::string idle_warning(const job::Config& config) {
   const auto busy = replicas - std::count(lanes.begin(), lanes.end(), 0);
   if (busy == replicas) return "";
   return fmt::format(
-      "batch.lanes = {} are dealt to {} replicas in parts of up to {}: {} of them only stand{} by. "
+      "batch.lanes = {} are dealt to {} replicas in parts of up to {}: {} of them {} idle. "
       "cluster.replicas = {} is as fast; in a new run, batch.lanes = {} gives each the same work",
       config.batch.lanes, replicas, lanes.front() * config.cluster.shards, replicas - busy,
-      replicas - busy == 1 ? "s" : "", busy,
+      replicas - busy == 1 ? "is" : "are", busy,
       (config.batch.lanes / (replicas * config.cluster.shards) + 1) * replicas *
           config.cluster.shards);
 }

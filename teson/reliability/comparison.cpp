@@ -30,7 +30,7 @@ std::string saved(const Job& job, double first, double hours, std::optional<doub
 
 Table compare(const Job& job, const std::vector<Strategy>& strategies, std::optional<double> price,
               std::uint64_t seed) {
-  Table table = {{"strategy", "days", "useful", "still, days", "done again, days",
+  Table table = {{"strategy", "days", "useful", "downtime, days", "lost work, days",
                   "fewer hosts, days", "saves"}};
   std::optional<Outcome> first;
   for (const Strategy& strategy : strategies) {

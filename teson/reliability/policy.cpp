@@ -6,14 +6,15 @@ namespace teson::reliability {
 namespace {
 
 Decision decide_for_living(const Situation& now) {
-  if (!now.machine_is_sick) return {Action::stay, "its machine is fit"};
+  if (!now.machine_is_sick) return {Action::stay, "its host is healthy"};
   if (now.others == Others::nobody && !now.is_only_replica)
     return {Action::stay, "nobody else has the state"};
   if (!now.may_give_up)
-    return {Action::stay, "so many machines seem to be sick at once that the signs may be wrong"};
-  if (!now.has_spare) return {Action::stay, "no machine stands by"};
-  if (now.is_only_replica) return {Action::resume, "its machine is sick, so it checkpoints first"};
-  return {Action::move, "its machine is sick"};
+    return {Action::stay, "so many hosts are unhealthy at once that it may be a false alarm"};
+  if (!now.has_spare) return {Action::stay, "there is no hot spare"};
+  if (now.is_only_replica)
+    return {Action::resume, "its host is unhealthy, so it checkpoints first"};
+  return {Action::move, "its host is unhealthy"};
 }
 
 }  // namespace
@@ -31,9 +32,9 @@ Decision decide(const Situation& now) {
   if (now.cannot_start && now.others != Others::elsewhere)
     return {Action::stop, "it cannot be started"};
   if (now.others == Others::nobody) return {Action::resume, "nobody has the state"};
-  if (now.has_spare && now.machine_is_lost) return {Action::replace, "its machine is lost"};
-  if (now.has_spare && now.machine_is_sick) return {Action::replace, "its machine is sick"};
-  if (now.machine_is_lost) return {Action::go_on_smaller, "no machine stands by"};
+  if (now.has_spare && now.machine_is_lost) return {Action::replace, "its host is lost"};
+  if (now.has_spare && now.machine_is_sick) return {Action::replace, "its host is unhealthy"};
+  if (now.machine_is_lost) return {Action::go_on_smaller, "there is no hot spare"};
   if (now.cannot_start) return {Action::go_on_smaller, "it cannot be started"};
   return {Action::start_again, ""};
 }

@@ -144,7 +144,7 @@ Result<std::string> prometheus_text(const fs::path& run) {
   text.describe("failures_by_kind_total", "counter", "The same failures, by a fixed set of kinds.");
   for (const auto& [kind, count] : kinds)
     text.add("failures_by_kind_total", count, "kind", kind);
-  text.describe("sick_machine", "gauge", "1 for each machine that has seemed to be sick.");
+  text.describe("sick_machine", "gauge", "1 for each host that was found unhealthy.");
   for (const std::string& host : sick)
     text.add("sick_machine", 1, "host", host);
   return text.take();

@@ -184,7 +184,7 @@ TEST(Timeline, shares_of_the_time_add_up_and_name_what_was_lost) {
   EXPECT_NEAR(seconds["starting"], 3, 1e-9);
   EXPECT_NEAR(seconds["SIGKILL"], 0.51, 1e-9);  // 10 ms + 1500 ms, without the step itself
   EXPECT_NEAR(seconds["slower with fewer replicas"], 1.5, 1e-9);
-  EXPECT_NEAR(seconds["steps done again"], 2, 1e-9);
+  EXPECT_NEAR(seconds["repeated steps"], 2, 1e-9);
 }
 
 TEST(Timeline, the_recovery_within_a_step_is_counted_once) {

@@ -262,7 +262,7 @@ std::vector<TimeShare> share_out_time(const Timeline& timeline,
     fewer.times += more > 0 ? 1 : 0;
   }
   const std::int64_t again = std::max<std::int64_t>(0, lines - std::ssize(steps));
-  const TimeShare repeated{"steps done again", usual_seconds * static_cast<double>(again), again,
+  const TimeShare repeated{"repeated steps", usual_seconds * static_cast<double>(again), again,
                            true};
   TimeShare starting{"starting", 0, std::ssize(timeline.sessions), false};
   for (const auto& session : timeline.sessions)

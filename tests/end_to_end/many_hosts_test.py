@@ -72,7 +72,7 @@ def a_sick_machine_gives_its_place_to_one_that_stands_by(case):
         sick = Sickness(cluster, cluster.working()[0])
         wait_until(lambda: sick.strike() == 3, 60, run.text)
         wait_step_of(run, 3)
-        assert "seems to be sick: its workers ended 3 times" in run.text(), run.text()
+        assert "is unhealthy: its workers ended 3 times" in run.text(), run.text()
         assert sick.host not in cluster.working() and len(cluster.working()) == 3, cluster.working()
         case.assert_same_bits(run.stop_after(5), SETS)
         # That is not forgotten when the run goes on.

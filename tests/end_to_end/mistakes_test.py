@@ -281,7 +281,7 @@ def what_will_not_fit_or_stand_idle_is_told_before_the_run(case):
         raise harness.Skip("cannot mount a small file system here")
     try:
         run = refused(case, 0, "checkpoint.keep = 4 and the one being written do not fit", "or set checkpoint.keep = 1",
-                      "batch.lanes = 4 are dealt to 3 replicas in parts of up to 2: 1 of them only stands by", "cluster.replicas = 2 is as fast", "batch.lanes = 6",
+                      "batch.lanes = 4 are dealt to 3 replicas in parts of up to 2: 1 of them is idle", "cluster.replicas = 2 is as fast", "batch.lanes = 6",
                       "the oldest are removed before the next is written",
                       sets=["train.steps=25", "cluster.replicas=3", "batch.lanes=4", "checkpoint.every=5", "checkpoint.keep=4",
                             f'checkpoint.dir="{small}"'])

@@ -63,7 +63,7 @@ def an_alarm_on_most_machines_moves_the_work_of_one(case):
         stop_after_the_move(run)
     case.assert_same_bits(run, SETS)
     assert [(line["cause"], line["host"]) for line in events(run, "action")] == [("move", fit)], run.text()
-    assert "so many machines seem to be sick at once that the signs may be wrong" in run.text(), run.text()
+    assert "so many hosts are unhealthy at once that it may be a false alarm" in run.text(), run.text()
 
 
 def the_only_replica_leaves_with_a_checkpoint(case):

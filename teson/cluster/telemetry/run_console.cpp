@@ -32,11 +32,11 @@ std::string message_of(const job::EventRecord& event) {
   if (kind == warning) return fmt::format("teson: {}", cause);
 
   if (kind == evidence && !event.replica)
-    return fmt::format("machine '{}' seems to be sick: {}", host, cause);
+    return fmt::format("host '{}' is unhealthy: {}", host, cause);
   if (kind == evidence && cause.starts_with("slow: "))
     return fmt::format("replica {} on '{}' is {}", replica, host, cause);
   if (kind == evidence) {
-    return fmt::format("replica {} hangs: {}; events.jsonl has where it stood", replica,
+    return fmt::format("replica {} hangs: {}; events.jsonl has its stack", replica,
                        cause.substr(0, cause.find('\n')));  // the rest is a stack
   }
 

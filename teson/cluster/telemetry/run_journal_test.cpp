@@ -130,6 +130,37 @@ TEST_F(Journal, a_checkpoint_that_was_asked_for_is_told_of_and_no_other) {
   EXPECT_EQ(told(), "checkpoint of step 4: c\n");
 }
 
+TEST_F(Journal, the_console_shows_what_happens_to_hosts_but_not_every_event) {
+  using reliability::Action;
+  journal->placed("n1", {0, 1});
+  journal->evidence("n1", std::nullopt, "a GPU is gone");
+  journal->evidence("n1", 1, "no progress\n#0 a frame");
+  journal->slow({.replica = 1, .ratio = 2, .phase = "compute"}, "n1");
+  journal->decided(1, "n1", {Action::stay, "there is no hot spare"});
+  journal->decided(1, "n1", {Action::move, ""});
+  journal->acted(1, "n2", Action::move);
+  journal->acted(0, "n1", Action::start_again);
+  journal->resized(3);
+  journal->added(2, "n3");
+  journal->drained("n1", true);
+  journal->left(0, "n1", 7);
+  journal->drained("n1", false);
+  journal->checkpoint({.step = 7, .written = false, .text = "the disk is full"});
+  EXPECT_EQ(told(),
+            "host 'n1' is unhealthy: a GPU is gone\n"
+            "replica 1 hangs: no progress; events.jsonl has its stack\n"
+            "replica 1 on 'n1' is slow: its steps take 2.0 times as long as those of the others, "
+            "most of it in phase compute\n"
+            "replica 1 stays on 'n1': there is no hot spare\n"
+            "replica 1 moves to 'n2'\n"
+            "scaled to 3 replicas\n"
+            "replica 2 is starting on 'n3'\n"
+            "host 'n1' is draining\n"
+            "replica 0 left 'n1' after step 7\n"
+            "host 'n1' may be used again\n"
+            "teson: no checkpoint of step 7: the disk is full\n");
+}
+
 TEST_F(Journal, sums_up_the_history_that_counts) {
   for (std::int64_t step = 1; step <= 5; ++step)
     commit(step);

@@ -23,6 +23,12 @@ class EventQueue {
     ready_.notify_one();
   }
 
+  /// Returns a callback for any thread, which posts `std::invoke(call..., its arguments...)`.
+  auto relay(auto... call) {
+    return
+        [this, call...](const auto&... arguments) { post(std::bind_front(call..., arguments...)); };
+  }
+
   /// Runs what has come, waiting for it until `deadline` at most.
   void run_until(Instant deadline) {
     std::deque<std::function<void()>> taken;

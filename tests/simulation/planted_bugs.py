@@ -65,23 +65,23 @@ BUGS = {
     "the last steps are not audited": [
         ("teson/train/step/auditor.cpp", "is_urgent = is_last || job_ends_ || ", "is_urgent = ")],
     "a failed audit rolls back to the newest checkpoint": [
-        ("teson/cluster/control/controller_rollbacks.cpp", "begin_rollback(report.clean_step);", "begin_rollback(report.step);")],
+        ("teson/cluster/control/audits.cpp", "begin_rollback(report.clean_step);", "begin_rollback(report.step);")],
     "a host that miscomputes is used again": [
-        ("teson/cluster/control/controller_rollbacks.cpp", "    system_->cordon_host(host);", "")],
+        ("teson/cluster/control/audits.cpp", "if (has_others) cordon_.add(", "if (false) cordon_.add(")],
     "the checkpoint of the last clean audit is removed": [
         ("teson/checkpoint/checkpoint.cpp", " || i == audited) continue;", ") continue;")],
     # Restarts.
     "nobody says that the workers of a dead controller are dead": [
-        ("teson/cluster/control/controller_failures.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
+        ("teson/cluster/control/lighthouse_link.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
     "a worker that hangs is not ended": [
-        ("teson/cluster/control/controller_failures.cpp", "if (signal_group(replica, SIGKILL)) life.on(", "life.on(")],
+        ("teson/cluster/control/groups.cpp", "if (signal(group, SIGKILL)) group.life.on(", "group.life.on(")],
     "a start failure is blamed on the job, not on its host": [
         ("teson/cluster/control/group_restarts.cpp", "found.may_be_host && end.blame != Blame::job;", "false;")],
     # Scaling and draining.
     "a replica is ended in the middle of a step when the job shrinks": [
-        ("teson/cluster/control/controller_scaling.cpp",
-         "(void)control_->at(replica * shards()).cast<&job::WorkerControl::leave_at_boundary>(holders);",
-         "on_left(replica, group.instance, furthest_step_);")],
+        ("teson/cluster/control/resizer.cpp",
+         "run_.workers.leave_at_boundary(replica, holders);",
+         "on_left(groups_[replica], groups_[replica].instance, run_.step);")],
 }
 
 

@@ -47,6 +47,9 @@ struct GroupEnd {
   bool spans_hosts = false;   ///< then it is not known on which of them it hung
   bool can_renew = false;     ///< the scheduler would replace a bad host
   std::filesystem::path log;  ///< of that process
+
+  /// Whether it refused what the user gave it.
+  bool is_mistake() const { return is_hopeless && !trained; }
 };
 
 /// What follows for a replica group that has ended: it begins again somewhere.

@@ -1,0 +1,196 @@
+#include "teson/cluster/control/audits.h"
+
+#include <algorithm>
+#include <system_error>
+#include <utility>
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include "teson/base/file.h"
+#include "teson/base/parse_number.h"
+#include "teson/cluster/control/first_start.h"
+#include "teson/cluster/resume.h"
+#include "teson/job/records.h"
+
+namespace teson::cluster {
+namespace {
+
+// Holds the clean step until later checkpoints are set aside, so that a controller that dies
+// meanwhile does not resume from one of them.
+constexpr const char* rollback_marker = "rollback.unfinished";
+
+// Workers trust what was trained without audits, so their clean step need not have had one.
+std::string clean_step_text(const job::RunPaths& paths, std::int64_t step) {
+  const auto events = job::read_event_records(paths.events());
+  const auto is_its_audit = [step](const job::EventRecord& event) {
+    return event.kind == job::EventKind::audit && event.cause == "clean" && event.step == step;
+  };
+  if (events && std::ranges::any_of(*events, is_its_audit))
+    return fmt::format("The last clean audit was after step {}", step);
+  if (step == 0) return "No audit has been clean since step 0";
+  return fmt::format(
+      "No audit has covered the steps up to {}, so they may be corrupt too (--rewind goes back "
+      "further)",
+      step);
+}
+
+}  // namespace
+
+Audits::Audits(const RunContext& run, Groups& groups, Cordon& cordon, Stops& stops)
+    : run_(run),
+      groups_(groups),
+      cordon_(cordon),
+      stops_(stops),
+      saved_before_(newest_checkpoint_step(run.config)) {
+  if (const auto text = read_file(run.paths.dir / rollback_marker, 32))
+    clean_step_ = parse_number<std::int64_t>(*text);
+}
+
+bool Audits::is_news(std::uint64_t incarnation) const {
+  return !stops_.has_ended() && incarnation > incarnation_given_up_;
+}
+
+// Since a bit of somebody's memory changed, all have added gradients that were computed from it. So
+// all go back to a state from before.
+void Audits::on_states_differ(const job::StateReport& report) {
+  if (!is_news(report.incarnation)) return;
+  incarnation_given_up_ = report.incarnation;
+  run_.journal.warning(fmt::format(
+      "{} in weights or optimizer state (found in step {}): the memory of a machine may be faulty. "
+      "All go back to a state from before",
+      report.replicas.empty()
+          ? "the replicas differ from each other"
+          : fmt::format("replica {} differs from the others", fmt::join(report.replicas, ", ")),
+      report.step));
+  for (Group& group : groups_) {
+    const bool differs = std::ranges::count(report.replicas, group.replica) > 0;
+    groups_.tell(group, ReplicaLifecycle::Dismissed{differs ? "its state differs from the others'"
+                                                            : "goes back with the others"});
+  }
+  begin_rollback(std::max(resumed_step_, report.clean_step));
+  groups_.kill_all();
+}
+
+std::vector<AuditEvidence> Audits::evidence_of(const job::AuditReport& report) {
+  std::vector<AuditEvidence> evidence;
+  for (const auto& result : report.mismatch) {
+    // The mesh knows only the latest life of a replica that has moved or been replaced.
+    const Group* const group = groups_.find(result.instance);
+    evidence.push_back({result.replica,
+                        group != nullptr ? groups_.hosts(*group) : std::vector{result.host},
+                        result.digest, result.repeated});
+  }
+  return evidence;
+}
+
+void Audits::on_audit(const job::AuditReport& report) {
+  if (!is_news(report.incarnation)) return;
+  if (report.mismatch.empty()) {
+    audited_step_ = report.step;
+    return run_.journal.audited(report, "clean");
+  }
+  incarnation_given_up_ = report.incarnation;
+  const AuditVerdict verdict = judge_audit(evidence_of(report), suspects_);
+  finding_ = fmt::format("in the audit after step {}, {}", report.step, verdict.text);
+  if (verdict.kind == AuditVerdict::Kind::nondeterministic) {
+    run_.journal.audited(report, verdict.text);
+    return fail_run(finding_ + ": the model, its data or a kernel is nondeterministic");
+  }
+  begin_rollback(report.clean_step);
+  run_.journal.audited(report, verdict.text);
+  run_.journal.warning(
+      fmt::format("silent data corruption: {}. {}; rolling back to a checkpoint no later than that",
+                  finding_, clean_step_text(run_.paths, report.clean_step)));
+  if (!may_roll_back(verdict)) return fail_for_too_many();
+  blame_hosts(verdict);
+  const char* const cause = verdict.kind == AuditVerdict::Kind::faulty
+                                ? "silent data corruption"
+                                : "suspected of silent data corruption";
+  for (Group& group : groups_) {
+    const bool is_named = verdict.replicas.contains(group.replica);
+    groups_.tell(group, ReplicaLifecycle::Dismissed{is_named ? cause : "goes back with the others",
+                                                    /*is_planned=*/true});
+  }
+  groups_.kill_all();
+}
+
+bool Audits::may_roll_back(const AuditVerdict& verdict) {
+  (void)failures_.next(0);
+  if (failures_.used(0) <= rollbacks_max) return true;
+  if (!std::ranges::includes(suspects_, verdict.hosts) || failures_.used(0) > 2 * rollbacks_max)
+    return false;
+  if (verdict.kind == AuditVerdict::Kind::undecided)
+    spare_deadline_ = now() + FirstStart::spare_wait;
+  return true;
+}
+
+// Suspects are only avoided: a spare that takes the place of one is the missing third host.
+void Audits::blame_hosts(const AuditVerdict& verdict) {
+  const bool is_sure = verdict.kind == AuditVerdict::Kind::faulty;
+  suspects_ = is_sure ? std::set<std::string>() : verdict.hosts;
+  for (const std::string& host : verdict.hosts)
+    cordon_.on_unhealthy(host, finding_);
+  if (!is_sure || !run_.acts_on_health()) return;
+  faulty_.insert(verdict.hosts.begin(), verdict.hosts.end());
+  const auto is_faulty = [this](const std::string& host) { return faulty_.contains(host); };
+  const bool has_others = run_.workers.census(is_faulty).healthy > 0;
+  for (const std::string& host : verdict.hosts) {
+    cordon_.remember(host, finding_);
+    if (has_others) cordon_.add(host, Cordon::Reason::miscomputes);
+  }
+}
+
+void Audits::look_for_spare() {
+  if (!spare_deadline_) return;
+  const HostCensus census = run_.acts_on_health() ? cordon_.census() : HostCensus();
+  if (census.healthy == 0 && census.may_grow && now() < *spare_deadline_) return;
+  spare_deadline_.reset();
+  if (census.healthy == 0) fail_for_too_many();
+}
+
+void Audits::fail_for_too_many() {
+  fail_run(fmt::format(
+      "{} audits failed within a day; {}. If events.jsonl names the same hosts each time, resume "
+      "on others. Otherwise the model, its data or a kernel may be nondeterministic",
+      failures_.used(0), finding_));
+}
+
+// The hosts that audits have blamed may be healthy, so later sessions give them another chance.
+void Audits::fail_run(const std::string& reason) {
+  if (!faulty_.empty()) (void)cordon_.remembered().acquit(faulty_);
+  stops_.end_at_once({.reason = reason + ". Fix that, or resume with cluster.audit_cost = 0"});
+}
+
+void Audits::warn_of_unaudited_end() {
+  const job::RunEnd& end = stops_.outcome();
+  if (end.kind == job::EndKind::failed || end.step <= audited_step_.value_or(end.step)) return;
+  run_.journal.warning(fmt::format("steps {} to {} were not audited, which takes two replicas",
+                                   *audited_step_ + 1, end.step));
+}
+
+void Audits::begin_rollback(std::int64_t clean_step) {
+  resumed_step_ = 0;
+  clean_step_ = std::min(clean_step, clean_step_.value_or(clean_step));
+  const auto saved =
+      write_file_atomic(run_.paths.dir / rollback_marker, std::to_string(*clean_step_));
+  if (!saved)
+    run_.journal.warning("a later session would not finish this rollback: " +
+                         saved.error().message);
+}
+
+Result<void> Audits::finish_rollback() {
+  if (!clean_step_) return {};
+  if (const auto kept = set_aside_after(run_.config, *clean_step_); !kept)
+    return fail(kept.error().in("setting doubtful checkpoints aside"));
+  run_.workers.set_right();
+  saved_before_ = std::min(saved_before_, newest_checkpoint_step(run_.config));
+  clean_step_.reset();
+  const auto marker = run_.paths.dir / rollback_marker;
+  std::error_code code;
+  std::filesystem::remove(marker, code);
+  if (code) return fail_errno(fmt::format("remove '{}'", marker.string()), code.value());
+  return sync_folder(run_.paths.dir);
+}
+
+}  // namespace teson::cluster

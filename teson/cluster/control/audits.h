@@ -1,0 +1,68 @@
+#pragma once
+
+#include <optional>
+#include <set>
+#include <string>
+
+#include "teson/cluster/control/audit_verdict.h"
+#include "teson/cluster/control/cordon.h"
+#include "teson/cluster/control/stops.h"
+
+namespace teson::cluster {
+
+/// What follows silent data corruption: a verdict on the hosts, and a rollback. Audits that keep
+/// failing may be the job's own fault, so they end the run. But those that repeat a tie say nothing
+/// new, so a spare still gets to break the tie.
+class Audits {
+ public:
+  /// In a day. As many again are allowed for breaking a tie.
+  static constexpr std::size_t rollbacks_max = 3;
+
+  /// Recalls a rollback that an earlier session left unfinished.
+  Audits(const RunContext& run, Groups& groups, Cordon& cordon, Stops& stops);
+
+  void on_audit(const job::AuditReport& report);
+  void on_states_differ(const job::StateReport& report);
+  /// The present history goes on from the checkpoint of this step.
+  void on_resumed(std::int64_t step) { resumed_step_ = step; }
+  /// Ends the run if a spare is waited for in vain.
+  void look_for_spare();
+  void warn_of_unaudited_end();
+
+  /// No worker may start while one of these holds.
+  bool waits_for_spare() const { return spare_deadline_.has_value(); }
+  bool rolls_back() const { return clean_step_.has_value(); }
+  /// Sets the doubtful checkpoints aside. Only while no worker lives.
+  Result<void> finish_rollback();
+  /// The step of the newest checkpoint at the session's start, or after a rollback.
+  std::int64_t saved_before() const { return saved_before_; }
+
+ private:
+  /// All replicas report a finding, and the first report counts.
+  bool is_news(std::uint64_t incarnation) const;
+  std::vector<AuditEvidence> evidence_of(const job::AuditReport& report);
+  /// Counts a failed audit, and returns whether the run may go on.
+  bool may_roll_back(const AuditVerdict& verdict);
+  void blame_hosts(const AuditVerdict& verdict);
+  void fail_for_too_many();
+  void fail_run(const std::string& reason);
+  void begin_rollback(std::int64_t clean_step);
+
+  const RunContext& run_;
+  Groups& groups_;
+  Cordon& cordon_;
+  Stops& stops_;
+  std::int64_t saved_before_;
+  std::int64_t resumed_step_ = 0;
+  std::uint64_t incarnation_given_up_ = 0;    ///< the last history whose state was damaged
+  std::optional<std::int64_t> clean_step_;    ///< to go back to, once all workers are dead
+  std::optional<std::int64_t> audited_step_;  ///< of the last clean audit of this session
+  actor::RestartBudget failures_{
+      {.restarts_max = 2 * rollbacks_max + 1, .window = std::chrono::hours(24)}};
+  std::string finding_;             ///< of the last failed audit
+  std::set<std::string> suspects_;  ///< its hosts, if it was undecided
+  std::set<std::string> faulty_;    ///< hosts; they are cordoned unless no other was left
+  std::optional<Instant> spare_deadline_;
+};
+
+}  // namespace teson::cluster

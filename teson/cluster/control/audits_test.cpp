@@ -1,0 +1,112 @@
+#include "teson/cluster/control/audits.h"
+
+#include "teson/cluster/control/parts_fixture.h"
+#include "teson/cluster/resume.h"
+
+namespace teson::cluster {
+namespace {
+
+using namespace std::chrono_literals;
+using testing::HasSubstr;
+
+struct AuditedParts : TestParts {
+  using TestParts::TestParts;
+
+  /// The replicas compute these digests after step 9. The last clean audit was after step 5.
+  void audit(const std::vector<std::uint64_t>& digests) {
+    job::AuditReport report{.incarnation = ++incarnation, .step = 9, .clean_step = 5};
+    for (const Group& group : groups) {
+      const std::uint64_t digest = digests.at(group.replica);
+      report.mismatch.push_back({group.replica, group.instance, "", digest, digest});
+    }
+    audits.on_audit(report);
+    audits.on_audit(report);  // every replica reports it
+  }
+  void tie(int times) {
+    workers.may_grow = true;
+    for (int i = 0; i < times; ++i)
+      audit({1, 2});
+  }
+
+  std::uint64_t incarnation = 0;
+};
+
+TEST(AuditsTest, a_host_that_miscomputes_is_cordoned_and_all_roll_back) {
+  AuditedParts parts({.replicas = 3});
+  for (const char* name : {"inc-000001-step-000000000004", "inc-000001-step-000000000008"})
+    std::filesystem::create_directory(parts.paths.checkpoints() / name);
+  parts.audit({1, 2, 1});
+  EXPECT_EQ(parts.workers.cordoned, TestParts::Names{"b"});
+  EXPECT_EQ(BadHosts(parts.paths).names(), TestParts::Names{"b"});
+  EXPECT_EQ(parts.workers.signals.size(), 3U);
+  EXPECT_EQ(parts.groups[1].life.cause(), "silent data corruption");
+
+  Audits later(parts.run, parts.groups, parts.cordon, parts.stops);  // the controller has died
+  ASSERT_TRUE(later.rolls_back());
+  ASSERT_TRUE(later.finish_rollback());
+  EXPECT_EQ(newest_checkpoint_step(parts.config), 4);
+  EXPECT_EQ(later.saved_before(), 4);
+  EXPECT_FALSE(Audits(parts.run, parts.groups, parts.cordon, parts.stops).rolls_back());
+}
+
+TEST(AuditsTest, the_fourth_failed_audit_in_a_day_ends_the_run_and_clears_the_hosts) {
+  AuditedParts parts({.replicas = 3});
+  parts.audit({2, 1, 1});
+  parts.clock.advance(25h);
+  for (int i = 0; i < 3; ++i)
+    parts.audit({1, 2, 1});
+  ASSERT_FALSE(parts.stops.has_ended());
+  parts.audit({1, 1, 2});
+  ASSERT_TRUE(parts.stops.has_ended());
+  EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("4 audits failed within a day"));
+  EXPECT_EQ(BadHosts(parts.paths).names(), TestParts::Names{});
+}
+
+TEST(AuditsTest, a_spare_that_arrives_late_still_breaks_a_tie) {
+  AuditedParts parts;
+  parts.tie(4);
+  parts.clock.advance(9s);
+  parts.audits.look_for_spare();
+  EXPECT_TRUE(parts.audits.waits_for_spare());
+  parts.workers.joined.emplace_back("c");
+  parts.audits.look_for_spare();
+  EXPECT_FALSE(parts.audits.waits_for_spare());
+  parts.workers.placed[0] = "c";
+  parts.audit({1, 2});
+  EXPECT_EQ(parts.workers.cordoned, TestParts::Names{"b"});
+  ASSERT_FALSE(parts.stops.has_ended());
+  parts.workers.placed[1] = "a";
+  parts.audit({1, 2});
+  EXPECT_TRUE(parts.stops.has_ended());
+}
+
+TEST(AuditsTest, a_tie_ends_the_run_if_no_spare_comes) {
+  for (const bool may_grow : {false, true}) {
+    AuditedParts parts;
+    parts.tie(4);
+    parts.workers.may_grow = may_grow;
+    if (may_grow) parts.clock.advance(10s);
+    parts.audits.look_for_spare();
+    ASSERT_TRUE(parts.stops.has_ended());
+    EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("4 audits failed within a day"));
+  }
+}
+
+TEST(AuditsTest, spares_do_not_keep_a_nondeterministic_job_going) {
+  {
+    AuditedParts parts({.spares = 4});
+    parts.tie(3);
+    parts.workers.placed = {{0, "c"}, {1, "d"}};
+    parts.tie(1);
+    EXPECT_TRUE(parts.stops.has_ended());
+  }
+  AuditedParts parts({.spares = 1});  // which never takes part
+  parts.tie(6);
+  EXPECT_FALSE(parts.stops.has_ended());
+  parts.tie(1);
+  EXPECT_TRUE(parts.stops.has_ended());
+}
+
+}  // namespace
+
+}  // namespace teson::cluster

@@ -1,0 +1,65 @@
+#include "teson/cluster/control/cordon.h"
+
+#include <fmt/format.h>
+
+namespace teson::cluster {
+
+void Cordon::add(const std::string& host, Reason reason) {
+  hosts_[reason].insert(host);
+  if (reason == Reason::drained || reason == Reason::miscomputes) {
+    run_.workers.cordon_host(host, true);
+  } else if (run_.acts_on_health()) {
+    run_.workers.avoid_host(host);
+  }
+}
+
+void Cordon::remove_drained(const std::string& host) {
+  hosts_[Reason::drained].erase(host);
+  run_.workers.cordon_host(host, has(host, Reason::miscomputes));
+}
+
+HostCensus Cordon::census(const std::set<std::string>& besides) {
+  return run_.workers.census([&](const std::string& host) {
+    return besides.contains(host) || has(host, Reason::unhealthy) || has(host, Reason::drained);
+  });
+}
+
+std::string Cordon::unhealthy_host_of(int replica) {
+  for (int shard = 0; shard < run_.config.cluster.workers_per_replica(); ++shard) {
+    std::string host = run_.workers.host(replica, shard);
+    if (has(host, Reason::unhealthy)) return host;
+  }
+  return "";
+}
+
+void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, bool is_order) {
+  if (run_.is_ending || run_.hosts.count == 0 || run_.hosts.health == HealthMode::ignore) return;
+  run_.journal.evidence(host, std::nullopt, evidence);
+  if (is_order) hosts_[Reason::ordered_out].insert(host);
+  add(host, Reason::unhealthy);
+}
+
+void Cordon::remember(const std::string& host, const std::string& why) {
+  if (!run_.acts_on_health()) return;
+  if (const auto added = bad_hosts_.add(host, run_.furthest_step(), why); !added)
+    run_.journal.warning("later sessions will not know of this bad host: " + added.error().message);
+}
+
+// What else makes a machine seem sick is found again when it joins.
+void Cordon::recall() {
+  if (run_.hosts.health == HealthMode::ignore) return;
+  for (const auto& [host, entry] : bad_hosts_.entries()) {
+    run_.journal.warning(
+        fmt::format("machine '{}' is used after all others: {}", host, entry.reason));
+    add(host, Reason::unhealthy);
+  }
+}
+
+void Cordon::settle(bool users_mistake) {
+  if (users_mistake) (void)bad_hosts_.acquit_suspects(run_.furthest_step());
+  if (run_.scheduler == nullptr) return;
+  bad_hosts_.reload();
+  run_.scheduler->exclude(bad_hosts_.names());
+}
+
+}  // namespace teson::cluster

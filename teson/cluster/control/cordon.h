@@ -1,0 +1,52 @@
+#pragma once
+
+#include <map>
+#include <set>
+#include <string>
+
+#include "teson/cluster/control/bad_hosts.h"
+#include "teson/cluster/control/run_context.h"
+
+namespace teson::cluster {
+
+/// The hosts that new workers are kept away from, and why. Workers that run there are left alone.
+class Cordon {
+ public:
+  /// A host may have several. With the last two it gets no workers; with the others, only when no
+  /// other host has room.
+  enum class Reason : std::uint8_t {
+    suspect,      ///< the job, which has started nowhere yet, has failed there
+    unhealthy,    ///< by a health check, failed workers or an audit
+    ordered_out,  ///< it is also unhealthy, and people or a scheduler said so
+    drained,      ///< by `teson drain`
+    miscomputes,
+  };
+
+  explicit Cordon(const RunContext& run) : run_(run), bad_hosts_(run.paths) {}
+
+  void add(const std::string& host, Reason reason);
+  void remove_drained(const std::string& host);
+  bool has(const std::string& host, Reason reason) { return hosts_[reason].contains(host); }
+  const std::set<std::string>& hosts(Reason reason) { return hosts_[reason]; }
+  /// Drained hosts count as unhealthy, and so do `besides`.
+  HostCensus census(const std::set<std::string>& besides = {});
+  /// The first unhealthy host of the replica's workers, or "".
+  std::string unhealthy_host_of(int replica);
+
+  /// Records the evidence and adds the host, unless health is ignored.
+  void on_unhealthy(const std::string& host, const std::string& evidence, bool is_order = false);
+  /// For later sessions.
+  void remember(const std::string& host, const std::string& why);
+  /// Adds the hosts that earlier sessions remembered.
+  void recall();
+  /// At the end: clears the hosts that were blamed for a user's mistake, and excludes the others.
+  void settle(bool users_mistake);
+  BadHosts& remembered() { return bad_hosts_; }
+
+ private:
+  const RunContext& run_;
+  std::map<Reason, std::set<std::string>> hosts_;
+  BadHosts bad_hosts_;
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,45 @@
+#include "teson/cluster/control/cordon.h"
+
+#include "teson/cluster/control/parts_fixture.h"
+
+namespace teson::cluster {
+namespace {
+
+TEST(CordonTest, undoing_a_drain_does_not_free_a_host_that_miscomputes) {
+  TestParts parts;
+  parts.cordon.add("a", Cordon::Reason::drained);
+  parts.cordon.add("b", Cordon::Reason::drained);
+  parts.cordon.add("b", Cordon::Reason::miscomputes);
+  EXPECT_EQ(parts.cordon.census().healthy, 0);
+  parts.cordon.remove_drained("a");
+  parts.cordon.remove_drained("b");
+  EXPECT_EQ(parts.workers.cordoned, TestParts::Names{"b"});
+}
+
+TEST(CordonTest, the_health_mode_decides_what_follows_from_evidence) {
+  for (const auto mode : {HealthMode::ignore, HealthMode::observe, HealthMode::act}) {
+    TestParts parts({.health = mode});
+    parts.cordon.on_unhealthy("a", "its disk fails");
+    parts.cordon.remember("a", "its disk fails");
+    EXPECT_EQ(parts.cordon.unhealthy_host_of(0), mode == HealthMode::ignore ? "" : "a");
+    EXPECT_EQ(parts.workers.avoided.contains("a"), mode == HealthMode::act);
+    EXPECT_EQ(BadHosts(parts.paths).names().contains("a"), mode == HealthMode::act);
+    EXPECT_TRUE(parts.workers.cordoned.empty());
+  }
+}
+
+TEST(CordonTest, later_sessions_avoid_a_bad_host_unless_the_user_was_at_fault) {
+  TestParts parts({.has_scheduler = true});
+  parts.cordon.remember("b", "no GPU");
+  Cordon later(parts.run);
+  later.recall();
+  EXPECT_EQ(parts.workers.avoided, TestParts::Names{"b"});
+  later.settle(/*users_mistake=*/false);
+  EXPECT_EQ(parts.scheduler.excluded, TestParts::Names{"b"});
+  later.settle(/*users_mistake=*/true);
+  EXPECT_EQ(parts.scheduler.excluded, TestParts::Names{});
+}
+
+}  // namespace
+
+}  // namespace teson::cluster

@@ -1,0 +1,93 @@
+#include "teson/cluster/control/mesh_workers.h"
+
+#include <cstdlib>
+#include <utility>
+
+#include "teson/cluster/programs.h"
+#include "teson/cluster/worker_program.h"
+
+namespace teson::cluster {
+namespace {
+
+// What a step frees the next one takes again: glibc keeps it, in huge pages, where it would give it
+// back to the kernel and have it zeroed anew.
+constexpr const char* keep_memory =
+    "glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=1099511627776";
+
+}  // namespace
+
+Result<void> MeshWorkers::open_hosts(const std::set<std::string>& excluded, Hosts::Events events) {
+  TESON_TRY(hosts_, Hosts::open(*system_, wanted_, folder_, config_, excluded, std::move(events)));
+  order_.controller = hosts_->address().to_string();
+  return {};
+}
+
+Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int replicas,
+                                std::size_t slots_max) {
+  TESON_TRY(WorkerProgram worker,
+            worker_program(config_, program_folder(), order_.profile.has_value()));
+  if (config_.train.device == job::DeviceKind::cuda)
+    worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
+  if (!wanted_.interface.empty())
+    worker.environment.emplace("NCCL_SOCKET_IFNAME", "=" + wanted_.interface);
+  if (std::getenv("GLIBC_TUNABLES") == nullptr)
+    worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
+  actor::ProcOptions options;
+  options.name = "workers";
+  options.program = worker.program;
+  options.arguments = [worker](const actor::ProcPlace&) { return worker.arguments; };
+  options.log_file = [this](const actor::ProcPlace& place) {
+    return folder_.paths().worker_log(static_cast<int>(place.rank));
+  };
+  options.environment = [worker](const actor::ProcPlace& place) {
+    std::map<std::string, std::string> environment = worker.environment;
+    environment["TESON_WORKER_RANK"] = std::to_string(place.rank);
+    return environment;
+  };
+  options.rows_max = slots_max;
+  options.ranks_together = static_cast<std::size_t>(config_.cluster.tensor_parallel);
+  const actor::Shape shape{{"replica", static_cast<std::size_t>(replicas)}, {"shard", shards_}};
+  TESON_TRY(mesh_, hosts ? hosts->spread_procs(shape, std::move(options))
+                         : actor::this_host(*system_).spawn_procs(shape, std::move(options)));
+  control_ = mesh_->spawn<job::WorkerControl>("control");
+  return {};
+}
+
+void MeshWorkers::close() {
+  if (mesh_) mesh_->stop();
+  for (auto& [replica, thread] : respawning_)
+    thread.join();
+  mesh_.reset();
+}
+
+// On a thread, so that a machine that does not answer holds up nothing else.
+void MeshWorkers::respawn(int replica, bool moves) {
+  respawning_[replica] = Thread("teson-start", [=, this] {
+    const auto result =
+        moves ? mesh_->move(rank(replica), shards_) : mesh_->replace(rank(replica), shards_);
+    queue_.post([=, this] {
+      respawning_.extract(replica).mapped().join();
+      on_respawned_(replica, result);
+    });
+  });
+}
+
+void MeshWorkers::start(int replica, std::uint64_t instance, bool others_train) {
+  job::WorkerOrder order = order_;
+  order.run_dir = folder_.paths().dir.string();
+  if (!hosts_) order.socket_folder = folder_.socket_folder().string();
+  order.replica = replica;
+  order.instance = instance;
+  order.others_train = others_train;
+  // If a worker has ended already, its exit says why and what follows.
+  for (order.shard = 0; std::cmp_less(order.shard, shards_); ++order.shard)
+    (void)control_->at(rank(replica, order.shard)).cast<&job::WorkerControl::start>(order);
+}
+
+void MeshWorkers::meet(std::optional<int> replica, const std::vector<job::GroupPlace>& places) {
+  if (!replica) return (void)control_->cast<&job::WorkerControl::meet>(places);
+  for (std::size_t each = rank(*replica); each < rank(*replica + 1); ++each)
+    (void)control_->at(each).cast<&job::WorkerControl::meet>(places);
+}
+
+}  // namespace teson::cluster

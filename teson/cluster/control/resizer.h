@@ -1,0 +1,57 @@
+#pragma once
+
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "teson/cluster/control/audits.h"
+#include "teson/cluster/control/scaling.h"
+#include "teson/cluster/control/size_endpoint.h"
+
+namespace teson::cluster {
+
+/// Carries out what Scaling decides, for `teson scale`, `teson drain` and --min-nodes.
+class Resizer {
+ public:
+  Resizer(const RunContext& run, Groups& groups, Cordon& cordon, const Stops& stops,
+          const Audits& audits)
+      : run_(run), groups_(groups), cordon_(cordon), stops_(stops), audits_(audits) {}
+
+  /// Makes the first groups, for the size of the last session if that passes `check`, if any.
+  void restore_size(const SizeCheck& check);
+  /// How many hosts the first workers wait for.
+  int first_nodes();
+  int nodes_needed() const;
+  const Scaling& scaling() const { return scaling_; }
+
+  Result<SizeChange> preview(const SizeRequest& request) const;
+  /// Takes up the request, which `steer` then carries out.
+  Result<void> accept(const SizeRequest& request);
+  JobSize size() const { return scaling_.size_of(slots()); }
+  /// Adds and removes replicas. Returns whether it has scheduled a start.
+  bool steer();
+  void on_left(Group& group, std::uint64_t instance, std::int64_t step);
+  /// Returns whether the job goes on without this group, which cannot start.
+  bool forgo(Group& group, const std::string& why);
+
+ private:
+  Scaling::Fleet fleet() const;
+  std::vector<Scaling::Slot> slots() const;
+  Result<Scaling> scaling_after(const SizeRequest& request) const;
+  void ask_for_pods();
+  /// Of the hosts whose replicas still wait for successors; false if there are none.
+  bool cancel_drains(const std::string& why);
+  void mark_drained(const std::string& host, bool is_drained);
+
+  const RunContext& run_;
+  Groups& groups_;
+  Cordon& cordon_;
+  const Stops& stops_;
+  const Audits& audits_;
+  const job::ClusterSection& configured_ = run_.config.cluster;
+  Scaling scaling_{run_.config, run_.hosts.count, run_.hosts.gpus_per_node};
+  std::optional<Instant> enough_hosts_since_;  ///< see HostsWanted::count_min
+  Instant ask_for_pods_{};                     ///< next
+};
+
+}  // namespace teson::cluster

@@ -1,0 +1,38 @@
+#pragma once
+
+#include <algorithm>
+#include <optional>
+
+#include "teson/cluster/control/workers.h"
+#include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/launchers/scheduler.h"
+#include "teson/cluster/telemetry/run_journal.h"
+
+namespace teson::cluster {
+
+/// A process that is out of reach ends by itself after five heartbeats of its agent, and a while.
+inline constexpr Duration orphans_end = 6 * actor::default_heartbeat;
+
+/// What all parts of the controller know of a session. Only the controller changes it, and what it
+/// refers to outlives the parts.
+struct RunContext {
+  const job::Config& config;
+  const job::RunPaths& paths;
+  const HostsWanted& hosts;
+  RunJournal& journal;
+  Workers& workers;
+  Scheduler* scheduler = nullptr;     ///< null outside SLURM and Kubernetes
+  std::int64_t committed_before = 0;  ///< the newest step of earlier sessions
+  Instant began = now();
+  std::optional<Instant> first_commit;
+  std::int64_t step = 0;   ///< the furthest that this session has committed
+  bool is_ending = false;  ///< the last processes are being stopped
+
+  std::int64_t furthest_step() const { return std::max(step, committed_before); }
+  bool acts_on_health() const { return hosts.count > 0 && hosts.health == HealthMode::act; }
+  Scheduler::Renewal renewal() const {
+    return scheduler != nullptr ? scheduler->renewal() : Scheduler::Renewal::none;
+  }
+};
+
+}  // namespace teson::cluster

@@ -1,4 +1,4 @@
-"""Lengths of files and functions, words and checks that do not belong in the tree, pages that are referred to and missing."""
+"""Sizes of files, classes and functions, words and checks that do not belong in the tree, pages that are referred to and missing."""
 
 import pathlib
 import re
@@ -10,6 +10,10 @@ CODE = {".h", ".cpp", ".py", ".proto"}
 FILE_LINES_WARN, FILE_LINES_MAX = 500, 800
 COMMENT_COLUMNS_MAX = 100
 FUNCTION_LINES_MAX, TEST_LINES_MAX = 70, 100
+CLASS_FIELDS_MAX, CLASS_LINES_MAX = 30, 1000
+# Classes that are older than these bounds. They may shrink, but not grow.
+MORE_FIELDS = {"ChannelState": 52, "JobScenario": 43, "RemoteProc": 31}
+MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
 FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder", "lighthouse"]
 
 # Written in pieces, so that this file passes its own test.
@@ -22,6 +26,9 @@ WORDS = {
 }
 HEAD = re.compile(r"^( {0,4})(?! )(?!namespace\b|class\b|struct\b|enum\b|union\b|if\b|for\b|while\b|switch\b|else\b|do\b|try\b|return\b"
                   r"|extern \"C\" \{|#|//|/\*|:|,|case\b|default\b|public:|private:|protected:)(?=.*\().*")
+
+CLASS = re.compile(r"^( *)(?:class|struct) ([\w:]+)[^;{()]*\{$(.*?)^\1\};", re.M | re.S)
+METHOD = re.compile(r"^(?:\w[^\n(=]*[ *&])?(\w+)::~?\w+\(", re.M)
 
 
 def files():
@@ -46,6 +53,37 @@ def long_functions(path, lines):
             if end is not None and end - start + 1 > limit:
                 yield f"{start + 1}: a function of {end - start + 1} lines, at most {limit}"
         start += 1
+
+
+def fields_of(body):
+    """Data members end in an underscore. Those of plain structs do not, so they are not counted."""
+    body, removed = re.sub(r'//.*|"(?:\\.|[^"\\\n])*"|\'\\?.\'', "", body), 1
+    while removed:
+        body, removed = re.subn(r"\{[^{}]*\}", " ", body)
+    return set(re.findall(r"\b[a-z]\w*_\b", body))
+
+
+def classes_in(text):
+    for found in CLASS.finditer(text):
+        yield found[2], found[3]
+        yield from classes_in(found[3])
+
+
+def large_classes(paths):
+    """A class's lines are those of its header and of the sources that define its methods."""
+    texts = {path: path.read_text(errors="replace") for path in paths
+             if path.suffix in (".h", ".cpp") and "releases" not in path.relative_to(ROOT).parts}
+    owners = {path: set(METHOD.findall(text)) for path, text in texts.items()}
+    for path, text in texts.items():
+        for name, body in classes_in(text):
+            where = f"{path.relative_to(ROOT)}: {name} has"
+            if (fields := len(fields_of(body))) > MORE_FIELDS.get(name, CLASS_FIELDS_MAX):
+                yield f"{where} {fields} fields, at most {CLASS_FIELDS_MAX}"
+            own = {path} | {other for other, names in owners.items()
+                            if name in names and other.parent == path.parent}
+            lines = sum(texts[each].count("\n") for each in own)
+            if lines > MORE_LINES.get(name, CLASS_LINES_MAX):
+                yield f"{where} {lines} lines in {len(own)} files, at most {CLASS_LINES_MAX}"
 
 
 def faults_of(path):
@@ -88,6 +126,7 @@ def faults_of(path):
 
 def main():
     faults = [fault for path in sorted(files()) for fault in faults_of(path)]
+    faults += large_classes(sorted(files()))
     faults += [f"docs/formats/{page}.md: every file of ours and every frame has its page"
                for page in FORMAT_PAGES if not (ROOT / "docs/formats" / f"{page}.md").exists()]
     print("\n".join(faults) or "no faults")

@@ -23,8 +23,11 @@ bool FaultInjector::take_planned_fault(int replica) {
 
 Instant FaultInjector::deadline() const {
   Instant deadline = Instant::max();
-  for (std::size_t i = 0; run_.first_commit && i < done_.size(); ++i)
-    deadline = std::min(deadline, *run_.first_commit + plan_.random[i].time_of(done_[i]));
+  for (std::size_t i = 0; run_.first_commit && i < done_.size(); ++i) {
+    const Instant due = *run_.first_commit + plan_.random[i].time_of(done_[i]);
+    // One that is overdue waits for a victim, or is beyond the plan's count.
+    if (due > now()) deadline = std::min(deadline, due);
+  }
   return deadline;
 }
 

@@ -41,6 +41,12 @@ class EventQueue {
       function();
   }
 
+  /// Drops what has come.
+  void clear() {
+    const std::lock_guard lock(mutex_);
+    queue_.clear();
+  }
+
  private:
   Mutex mutex_;
   Condition ready_;

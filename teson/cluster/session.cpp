@@ -287,6 +287,7 @@ Result<ExitStatus> train_through_requeues(const job::Config& config, SessionOpti
     if (!options.hosts.from_here || !wants_requeue || ended != ExitStatus::interrupted ||
         target.preparation.stop_requested() || requeues == requeues_max)
       return ended;
+    target.queue.clear();  // what is left there refers to the last controller
     console::tell("teson: asking SLURM for a new allocation\n");
     // Until the run has begun, the nodes may still offer an earlier one.
     const bool was_anew = std::exchange(options.start_anew, false) || options.hosts.start_anew;

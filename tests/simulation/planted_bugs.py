@@ -49,7 +49,7 @@ BUGS = {
     "a follower keeps waiting for a donor that has died": [
         ("teson/train/recovery/catch_up_schedule.cpp", "if (slices_[slice].donor == donor) forget(slice);", "")],
     "each rank of a group resumes with the moments of the first": [
-        ("teson/train/recovery/replica_checkpoint.cpp", "checkpoint.read(array_names[i], offset", "checkpoint.read(array_names[i], i > 0 ? 0 : offset")],
+        ("teson/train/recovery/replica_checkpoint.cpp", "checkpoint.read(array_names[i], first", "checkpoint.read(array_names[i], i > 0 ? 0 : first")],
     # The all-reduce beside the backward pass.
     "a tile is released before its gradient is final": [
         ("teson/train/step/overlapped_wave.cpp", "cuts[released_ + 1] >= final_from_", "cuts[released_] >= final_from_")],

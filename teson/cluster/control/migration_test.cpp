@@ -22,7 +22,8 @@ TEST(MigrationTest, a_replica_trains_on_until_its_successor_is_ready) {
   EXPECT_TRUE(parts.migration.on_quorum_event(hello));
   EXPECT_EQ(parts.calls(), TestParts::Calls{"kill the old 1"});
   EXPECT_EQ(parts.migration.on_predecessor_exit(parts.groups[1], {}), "it has moved");
-  EXPECT_TRUE(parts.journal->failures().rows().empty());
+  const auto events = job::read_event_records(parts.paths.events()).value();
+  EXPECT_EQ(std::ranges::count(events, job::EventKind::failure, &job::EventRecord::kind), 0);
 }
 
 TEST(MigrationTest, a_move_that_failed_is_tried_again_after_half_a_minute) {

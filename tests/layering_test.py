@@ -55,12 +55,13 @@ def faults_of(path, includers):
     for number, name in includes(path):
         where = f"{relative}:{number}: "
         target = name.split("/")[1] if name.startswith("teson/") and name.count("/") >= 2 else None
+        owner, is_internal, _ = name.partition("/internal/")
         if target and target not in ORDER:
             yield where + f"'{name}': no folder of the architecture"
         elif target and folder and ORDER.index(target) > ORDER.index(folder):
             yield where + f"{folder}/ may not include {target}/, which stands below it"
-        elif target and "/internal/" in name and target != folder and target not in LOOKS_INTO.get(folder, ()):
-            yield where + f"'{name}' is for {target}/ alone"
+        elif target and is_internal and not relative.startswith(owner + "/") and target not in LOOKS_INTO.get(folder, ()):
+            yield where + f"'{name}' is for {owner}/ alone"
         elif target and program and target in NOT_IN_PROGRAM[program]:
             yield where + f"{program} may not use {target}/"
         if TORCH.match(name) and not torch_allowed:

@@ -25,6 +25,10 @@ int report(const Error& error) {
   return error.kind == ErrorKind::invalid ? ExitStatus::user_error : ExitStatus::failed;
 }
 
+int status_of(const Result<void>& result) {
+  return result ? ExitStatus::done : report(result.error());
+}
+
 Result<job::Config> load_job(const std::string& file, const std::vector<std::string>& overrides) {
   // A pipe is welcome here alone: whoever started us writes it.
   std::error_code code;

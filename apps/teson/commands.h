@@ -42,6 +42,8 @@ void add_trace(CLI::App& app, int& status);
 /// Prints "teson: …" to standard error and gives the exit status that belongs to the kind:
 /// `invalid` is the user's mistake.
 int report(const Error& error);
+/// ExitStatus::done, or else the same.
+int status_of(const Result<void>& result);
 
 /// The configuration of a command line. Whatever is wrong with it, a file that is not there
 /// included, is `invalid`: the user's to mend.

@@ -10,8 +10,8 @@
 
 #include <fmt/format.h>
 
-#include "teson/cluster/choose_device.h"
 #include "teson/cluster/installed_torch.h"
+#include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/job/run_folder.h"

@@ -10,8 +10,7 @@ void add_devices(CLI::App& app, int& status) {
   const auto* test = command->add_flag("--test")->description(
       "Check gradients, determinism, collectives and recovery on this host's GPUs");
   command->callback([test, &status] {
-    const auto checked = *test ? check_devices() : fail(exec_worker({"devices"}));
-    status = checked ? ExitStatus::done : report(checked.error());
+    status = status_of(*test ? check_devices() : fail(exec_worker({"devices"})));
   });
 }
 

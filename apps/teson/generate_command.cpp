@@ -7,7 +7,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
-#include "teson/cluster/hub.h"
+#include "teson/cluster/resolve/hub.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/transformers_model.h"
 

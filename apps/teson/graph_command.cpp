@@ -7,7 +7,7 @@
 #include <fmt/ranges.h>
 
 #include "apps/teson/commands.h"
-#include "teson/cluster/pretrained.h"
+#include "teson/cluster/resolve/resolve.h"
 #include "teson/console/output.h"
 #include "teson/job/model_kind.h"
 
@@ -21,16 +21,14 @@ struct GraphArguments {
   std::vector<std::string> overrides;
 };
 
-int run(const GraphArguments& arguments) {
-  auto config = load_job(arguments.file, arguments.overrides);
-  if (!config) return report(config.error());
-  if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
-    console::tell_message("this shows [model], not train.init_from: " + found.error().message,
-                          "warning");
-  if (const auto supported = job::require(*config, job::Feature::graph_command); !supported)
-    return report(supported.error());
-  return report(exec_worker({"graph", job::to_toml(*config), arguments.module,
-                             fmt::format("{}", fmt::join(arguments.without, ","))}));
+Result<void> run(const GraphArguments& arguments) {
+  TESON_TRY(const auto config, load_job(arguments.file, arguments.overrides));
+  TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::graph}));
+  if (const auto& error = resolved->base_model_error)
+    console::tell_message("this shows [model], not train.init_from: " + error->message, "warning");
+  TESON_TRY_VOID(job::require(resolved->config, job::Feature::graph_command));
+  return fail(exec_worker({"graph", job::to_toml(resolved->config), arguments.module,
+                           fmt::format("{}", fmt::join(arguments.without, ","))}));
 }
 
 }  // namespace
@@ -45,7 +43,7 @@ void add_graph(CLI::App& app, int& status) {
   command->add_option("--without", arguments->without, "Compiler passes to skip, comma-separated")
       ->delimiter(',');
   add_overrides(*command, arguments->overrides);
-  command->callback([arguments, &status] { status = run(*arguments); });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -4,7 +4,6 @@
 #include <optional>
 #include <string>
 #include <string_view>
-#include <utility>
 #include <vector>
 
 #include <CLI/CLI.hpp>
@@ -12,11 +11,9 @@
 
 #include "apps/teson/commands.h"
 #include "teson/base/file.h"
-#include "teson/cluster/choose_device.h"
 #include "teson/cluster/choose_workers.h"
-#include "teson/cluster/gpu_preflight.h"
-#include "teson/cluster/pretrained.h"
-#include "teson/cluster/python_plan.h"
+#include "teson/cluster/local_gpus.h"
+#include "teson/cluster/resolve/resolve.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/resources.h"
 #include "teson/plan/device.h"
@@ -113,27 +110,15 @@ std::string job_text(const InitArguments& arguments, const cluster::WorkerChoice
       fmt::arg("share", choice.shards > 1 ? R"("weights")" : R"("update")"));
 }
 
-// Also settles the device and the dtype in `config`.
-cluster::Hardware find_hardware(job::Config& config) {
+cluster::Hardware find_hardware() {
   cluster::Hardware hardware{.cores = job::usable_cores(), .memory_bytes = job::usable_memory()};
-  const std::string gpus = cluster::choose_device(config, /*over_hosts=*/false).value_or("");
+  const std::string gpus = cluster::has_gpu_driver() ? cluster::list_local_gpus().value_or("") : "";
   hardware.gpus = cluster::count_gpus(gpus);
   const auto smallest_known =
       std::ranges::min(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);
   hardware.gpu_bytes =
       cluster::gpu_bytes_per_worker(gpus, hardware.gpus).value_or(smallest_known.capacity_bytes);
-  config.train.compute = job::choose_compute(config.train.compute, hardware.gpus > 0);
   return hardware;
-}
-
-Result<plan::Model> find_model(job::Config& config) {
-  TESON_TRY_VOID(cluster::find_pretrained(config, cluster::Needs::shape, /*start_anew=*/true));
-  if (job::is_python_model(config)) {
-    TESON_TRY(auto python, cluster::plan_python_model(config));
-    return std::move(python.model);
-  }
-  TESON_TRY(const auto shape, job::model_shape(config));
-  return plan::describe_llama(config, shape);
 }
 
 std::string counted(int count, std::string_view noun) {
@@ -142,16 +127,21 @@ std::string counted(int count, std::string_view noun) {
 
 // The file gets plain numbers, so that it means the same run on every machine.
 cluster::WorkerChoice fit_to_machine(job::Config config) {
-  const cluster::Hardware hardware = find_hardware(config);
-  auto model = find_model(config);
-  if (!model) {
+  const cluster::Hardware hardware = find_hardware();
+  config.train.device = hardware.gpus > 0 ? job::DeviceKind::cuda : job::DeviceKind::cpu;
+  const auto resolved =
+      cluster::resolve_job(config, {cluster::Purpose::plan, {.start_anew = true}});
+  std::optional<plan::Model> model;
+  if (const auto error = resolved ? (*resolved)->base_model_error : resolved.error()) {
     fmt::print(
         stderr,
         "warning: the model's size is not known, so check the memory with `teson plan`: {}\n",
-        model.error().message);
+        error->message);
+  } else {
+    config = (*resolved)->config;
+    model = (*resolved)->model->model;
   }
-  const auto choice =
-      cluster::choose_workers(config, model ? std::optional(*model) : std::nullopt, hardware);
+  const auto choice = cluster::choose_workers(config, model, hardware);
   fmt::print("for {}: {} of {}{}\n",
              hardware.gpus > 0
                  ? counted(hardware.gpus, "GPU")
@@ -204,10 +194,7 @@ void add_init(CLI::App& app, int& status) {
                    "Training data: a file, folder or pattern. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
-  command->callback([arguments, &status] {
-    const auto written = write_job(*arguments);
-    status = written ? ExitStatus::done : report(written.error());
-  });
+  command->callback([arguments, &status] { status = status_of(write_job(*arguments)); });
 }
 
 }  // namespace teson::apps

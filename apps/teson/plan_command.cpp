@@ -9,11 +9,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
-#include "teson/cluster/gpu_preflight.h"
-#include "teson/cluster/pretrained.h"
-#include "teson/cluster/python_model.h"
-#include "teson/cluster/python_plan.h"
-#include "teson/cluster/resume.h"
+#include "teson/cluster/resolve/resolve.h"
 #include "teson/console/output.h"
 #include "teson/plan/plan.h"
 
@@ -29,32 +25,19 @@ struct PlanArguments {
   bool json = false;
 };
 
-Result<plan::Plan> plan_job(job::Config config, const plan::Device& device, int nodes) {
-  const auto before = cluster::resumed_config(config, /*start_anew=*/false);
-  if (!job::is_python_model(config))
-    return plan::make_plan(config, device, nodes, cluster::dry_run_in_worker, before.has_value());
-  TESON_TRY_VOID(cluster::keep_python_choices(config, before));
-  config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
-  TESON_TRY(const auto python, cluster::plan_python_model(config));
-  if (python.model.has_hooks && config.train.route) config.train.route = job::Route::hooks;
-  if (python.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;
-  return plan::make_plan(config, {python.model, python.dry_run}, device, nodes, before.has_value());
-}
-
-int run(const PlanArguments& arguments) {
-  auto config = load_job(arguments.file, arguments.overrides);
-  if (!config) return report(config.error());
-  // The base model may lie on the cluster, or be a run that is still to come.
-  if (const auto found = cluster::find_pretrained(*config, cluster::Needs::shape); !found)
-    console::tell_message("this plans [model], not train.init_from: " + found.error().message,
-                          "warning");
+Result<void> run(const PlanArguments& arguments) {
+  TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
   plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
-  config->train.compute = job::choose_compute(config->train.compute, device.is_gpu());
-  if (arguments.link) config->cluster.link_gbps = arguments.link;
-  const auto made = plan_job(*config, device, arguments.nodes);
-  if (!made) return report(made.error());
-  fmt::print("{}", arguments.json ? plan::to_json(*made) : plan::to_text(*made));
-  return ExitStatus::done;
+  config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
+  if (arguments.link) config.cluster.link_gbps = arguments.link;
+  TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::plan}));
+  if (const auto& error = resolved->base_model_error)
+    console::tell_message("this plans [model], not train.init_from: " + error->message, "warning");
+  const plan::Plan made =
+      plan::make_plan(resolved->config, {resolved->model->model, resolved->model->dry_run}, device,
+                      arguments.nodes, resolved->is_resumed);
+  fmt::print("{}", arguments.json ? plan::to_json(made) : plan::to_text(made));
+  return {};
 }
 
 }  // namespace
@@ -80,7 +63,7 @@ void add_plan(CLI::App& app, int& status) {
       ->check(number_from(1, 1'000'000))
       ->capture_default_str();
   command->add_flag("--json", arguments->json, "Print one line of JSON, with sizes in bytes");
-  command->callback([arguments, &status] { status = run(*arguments); });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -9,12 +9,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
-#include "teson/cluster/choose_packing.h"
-#include "teson/cluster/prepare_corpus.h"
-#include "teson/cluster/python_model.h"
-#include "teson/cluster/resume.h"
-#include "teson/console/output.h"
-#include "teson/data/job_data.h"
+#include "teson/cluster/resolve/resolve.h"
 #include "teson/data/sample_text.h"
 #include "teson/job/config.h"
 #include "teson/job/python_batches.h"
@@ -29,12 +24,9 @@ struct PrepareArguments {
   bool json = false;
 };
 
-// The first sequences in the order of training, which does not depend on the batch's size.
 Result<void> show_samples(const job::Config& config, const data::PreparedCorpus& corpus,
                           const PrepareArguments& arguments) {
-  data::SamplerOptions options = data::sampler_options(config, corpus);
-  options.lanes = options.microbatches = options.rows = 1;
-  TESON_TRY(const auto sampler, data::Sampler::make(corpus.train(), options));
+  TESON_TRY(const auto sampler, cluster::row_sampler(config, corpus));
   const auto count = std::min<std::uint64_t>(arguments.show, sampler.samples());
   for (std::uint64_t number = 0; number < count; ++number) {
     TESON_TRY(const auto row, sampler.read(number, 0, 0));
@@ -42,14 +34,14 @@ Result<void> show_samples(const job::Config& config, const data::PreparedCorpus&
       fmt::print("{}", data::sample_json(row));
     } else {
       fmt::print("\n=== sample {}: {} of {} tokens carry ⟦loss⟧\n{}", number + 1, row.targets(),
-                 options.sequence_length, data::sample_text(row, corpus.tokenizer()));
+                 config.batch.sequence_length, data::sample_text(row, corpus.tokenizer()));
     }
   }
   return {};
 }
 
 Result<void> run(const PrepareArguments& arguments) {
-  TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
+  TESON_TRY(const auto config, load_job(arguments.file, arguments.overrides));
   if (!job::has_corpus(config)) {
     if (arguments.show > 0)
       return fail(ErrorKind::invalid,
@@ -57,20 +49,13 @@ Result<void> run(const PrepareArguments& arguments) {
     fmt::print("batches: from {}\n", job::batch_source(config));
     return {};
   }
-  TESON_TRY(const auto pretrained, cluster::find_pretrained(config, cluster::Needs::tokenizer));
-  TESON_TRY(const auto ready, cluster::prepare_corpus(config, pretrained, true, {}));
-  if (const auto before = cluster::resumed_config(config, /*start_anew=*/false)) {
-    TESON_TRY_VOID(cluster::keep_python_choices(config, before));
-  } else if (config.model.module == job::transformers_module) {
-    // This command runs no code of the user's, and its tokens are right without a model.
-    const auto chosen = cluster::choose_packing(config, ready.corpus, {});
-    if (!chosen) console::tell_message(chosen.error().message, "warning");
-  }
+  TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::prepare}));
+  const auto& [corpus, report] = *resolved->corpus;
   // Samples are shown even if there are too few to train on.
-  const auto fitted = cluster::fit_job_to_corpus(config, ready.corpus);
-  fmt::print(arguments.json ? stderr : stdout, "{}{}", ready.report, fitted.value_or(""));
+  const auto fitted = cluster::check_corpus(resolved->config, corpus);
+  fmt::print(arguments.json ? stderr : stdout, "{}{}", report, fitted ? fitted->report : "");
   const auto shown =
-      arguments.show > 0 ? show_samples(config, ready.corpus, arguments) : Result<void>{};
+      arguments.show > 0 ? show_samples(resolved->config, corpus, arguments) : Result<void>{};
   if (fitted) return shown;
   std::fflush(stdout);
   return fail(fitted.error());
@@ -94,10 +79,7 @@ void add_prepare(CLI::App& app, int& status) {
       ->add_flag("--json", arguments->json,
                  "Print them as JSON Lines: input_ids, labels and position_ids")
       ->needs(show);
-  command->callback([arguments, &status] {
-    const auto done = run(*arguments);
-    status = done ? ExitStatus::done : report(done.error());
-  });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -4,7 +4,6 @@
 #include <memory>
 #include <optional>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include <CLI/CLI.hpp>
@@ -37,9 +36,8 @@ struct TrainArguments {
   cluster::SessionOptions session;
 };
 
-int debug_job(job::Config config, const TrainArguments& arguments) {
-  const auto folder = cluster::prepare_debugging(std::move(config), arguments.session.start_anew,
-                                                 arguments.session.rewind);
+int debug_job(const job::Config& config, const TrainArguments& arguments) {
+  const auto folder = cluster::prepare_debugging(config, arguments.session);
   if (!folder && folder.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
   if (!folder) return report(folder.error());
   if (!arguments.debug_folder) return report(cluster::exec_debugging(*folder));
@@ -59,7 +57,7 @@ int run(TrainArguments& arguments) {
   auto config = load_job(arguments.file, arguments.overrides);
   if (!config) return report(config.error());
   if (!arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
-  if (arguments.debug || arguments.debug_folder) return debug_job(std::move(*config), arguments);
+  if (arguments.debug || arguments.debug_folder) return debug_job(*config, arguments);
   if (arguments.debug_graph) {
     if (const std::string key = job::model_parallel_key(config->cluster); !key.empty()) {
       const auto refusal = fmt::format("--debug-graph runs the whole model: set {} = 1", key);
@@ -67,7 +65,7 @@ int run(TrainArguments& arguments) {
     }
     config->train.engine = job::EngineKind::debug;
   }
-  const auto status = cluster::run_session(std::move(*config), arguments.session);
+  const auto status = cluster::run_session(*config, arguments.session);
   if (!status) return report(status.error());
   return *status;
 }

@@ -1,20 +1,19 @@
 #pragma once
 
 #include <filesystem>
-#include <optional>
 
 #include "teson/base/error.h"
-#include "teson/cluster/rewind.h"
+#include "teson/cluster/session.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
 
 /// Makes a temporary run folder in which one process can train the job eagerly: its config.toml,
-/// its tokens, and a link "start" to the checkpoint that `rewind` names. The job's own folder is
+/// its tokens, and a link "start" to the checkpoint that --rewind names. The job's own folder is
 /// only read. python/teson/debug.py trains in the temporary one and removes it. `invalid` unless
 /// the model is in Python. It takes the run's signals, so call it before any thread starts.
-Result<std::filesystem::path> prepare_debugging(job::Config config, bool start_anew,
-                                                const std::optional<Rewind>& rewind);
+Result<std::filesystem::path> prepare_debugging(const job::Config& config,
+                                                const SessionOptions& options);
 
 /// Replaces this process by the Python that trains in such a folder. Returns only if that fails.
 Error exec_debugging(const std::filesystem::path& folder);

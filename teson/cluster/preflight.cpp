@@ -1,19 +1,13 @@
 #include "teson/cluster/preflight.h"
 
 #include <algorithm>
-#include <cmath>
 #include <cstdint>
-#include <limits>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-#include "teson/base/pages.h"
 #include "teson/checkpoint/checkpoint.h"
-#include "teson/console/output.h"
 #include "teson/job/model_kind.h"
-#include "teson/job/resources.h"
-#include "teson/plan/plan.h"
 #include "teson/quorum/deal.h"
 
 namespace teson::cluster {
@@ -107,65 +101,7 @@ std::string schedule_warning(const job::Config& config) {
       optimizer.warmup_steps, decay_steps, config.train.steps);
 }
 
-// Whether a dry run is not worth its time: the job fits even if a pass takes thrice its estimate.
-bool fits_by_far(const job::Config& config, const plan::Model& model, bool near, double bytes) {
-  plan::PassMemoryCache estimates(model, {});
-  const auto memory = plan::memory_of(config, plan::placement_of(config), estimates, near);
-  return std::isinf(bytes) ||
-         (memory.activations > 0 &&
-          static_cast<double>(memory.total() + 2 * memory.activations) <= bytes);
-}
-
 }  // namespace
-
-Result<void> fit_memory(job::Config& config, int hosts) {
-  if (!job::is_built_in(config)) return {};
-  TESON_TRY(const auto shape, job::model_shape(config));
-  return fit_memory(config, hosts, plan::describe_llama(config, shape), {});
-}
-
-Result<void> fit_memory(job::Config& config, int hosts, const plan::Model& model,
-                        const plan::DryRun& dry_run) {
-  const plan::Placement& placement = plan::placement_of(config);
-  const bool near =
-      plan::is_near(config, std::max(hosts, 1)) && (hosts > 0 || !may_refuse_common_memory());
-  const int workers = config.cluster.workers();
-  const std::int64_t memory = job::usable_memory();
-  double most = std::numeric_limits<double>::infinity();
-  std::string limit;
-  if (const auto budget = config.train.memory_budget) {
-    most = *budget;
-    limit = fmt::format("train.memory_budget gives it {:.2f} GB", 1e-9 * most);
-  } else if (hosts == 0) {
-    // The program is in memory once.
-    const std::int64_t share = memory / workers;
-    most = static_cast<double>(share + plan::program_resident_bytes(model));
-    limit = fmt::format("this machine has {:.2f} GB for {} of them",
-                        1e-9 * static_cast<double>(memory), workers);
-  }
-  plan::PassMemoryCache passes(model,
-                               fits_by_far(config, model, near, most) ? plan::DryRun() : dry_run);
-  const bool is_free = !config.train.recompute;
-  config.train.recompute = plan::choose_recompute(config, placement, passes, near, most);
-  const plan::Memory needed = plan::memory_of(config, placement, passes, near);
-  if (static_cast<double>(needed.total()) > most) {
-    return fail(ErrorKind::invalid,
-                fmt::format("a worker needs {:.2f} GB of memory{}, and {}:\n{}{}"
-                            "With a smaller batch.sequences it needs less. To begin all the same, "
-                            "set train.memory_budget to more",
-                            1e-9 * static_cast<double>(needed.total()),
-                            config.train.recompute == job::Recompute::full
-                                ? " with train.recompute = \"full\""
-                                : "",
-                            limit, plan::to_text(needed),
-                            model.llama ? "" : plan::estimate_note(passes.of(config).source)));
-  }
-  if (is_free && config.train.recompute == job::Recompute::full) {
-    console::tell(fmt::format("train.recompute = \"full\", so that a worker needs {:.2f} GB: {}\n",
-                              1e-9 * static_cast<double>(needed.total()), limit));
-  }
-  return {};
-}
 
 std::string unused_keys_warning(const job::OptimizerSection& optimizer) {
   if (!has_own_decay(optimizer)) return "";

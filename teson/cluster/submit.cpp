@@ -1,6 +1,5 @@
 #include "teson/cluster/submit.h"
 
-#include <algorithm>
 #include <chrono>
 #include <filesystem>
 #include <set>
@@ -11,38 +10,21 @@
 #include <fmt/format.h>
 
 #include "teson/base/enum_name.h"
-#include "teson/cluster/assign_gpus.h"
-#include "teson/cluster/choose_device.h"
-#include "teson/cluster/choose_hosts.h"
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/cluster/launchers/slurm.h"
-#include "teson/cluster/prepare_corpus.h"
-#include "teson/cluster/python_model.h"
-#include "teson/cluster/python_plan.h"
+#include "teson/cluster/resolve/resolve.h"
 #include "teson/cluster/session_end.h"
 #include "teson/cluster/unseen_data.h"
 #include "teson/console/output.h"
-#include "teson/job/inject.h"
-#include "teson/job/python_batches.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/summary.h"
 
 namespace teson::cluster {
 namespace {
 
 using namespace std::chrono_literals;
-
-// This settles nothing, since the job checks again on the GPUs that it is given.
-Result<void> check_before_submitting(job::Config config, const GpuCheck& check,
-                                     const std::stop_token& stop) {
-  config.train.compute = job::choose_compute(config.train.compute, /*on_gpu=*/true);
-  const auto fitted = job::is_python_model(config) ? check_python_submission(config, check, stop)
-                                                   : fit_gpu_memory(config, check);
-  if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
-  if (!fitted) return fail(fitted.error());
-  return {};
-}
 
 // Options of this command that the one in the job needs too.
 std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config) {
@@ -86,7 +68,7 @@ BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
 }
 
 // A login node need not mount what the compute nodes do.
-Result<void> prepare_ahead(job::Config config, const Pretrained& pretrained,
+Result<void> prepare_ahead(const job::Config& config, const Pretrained& pretrained,
                            const std::stop_token& stop) {
   if (const auto unseen = unseen_data(config)) {
     console::tell(
@@ -96,25 +78,44 @@ Result<void> prepare_ahead(job::Config config, const Pretrained& pretrained,
     return {};
   }
   TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
-  TESON_TRY_VOID(fit_job_to_corpus(config, ready.corpus));
+  TESON_TRY_VOID(check_corpus(config, ready.corpus));
   return {};
 }
 
-Result<KubernetesObjects> checked_objects(const job::Config& config, const PodsWanted& pods,
+Result<KubernetesObjects> checked_objects(const job::Config& given, const SessionOptions& options,
                                           const std::stop_token& stop) {
-  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
-  // Only the pods can read the shape of a base model.
-  if (on_gpu && config.train.init_from.empty())
-    TESON_TRY_VOID(check_before_submitting(config, {}, stop));
+  using enum job::DeviceKind;
+  TESON_TRY(const auto resolved, resolve_job(given, {Purpose::dry_run, options, stop}));
+  const job::Config& config = resolved->config;
+  PodsWanted pods = *options.pods;
+  pods.gpus_per_node = options.hosts.gpus_per_node;
+  if (gpus_of(pods) == 0 && config.train.device == cuda) {
+    console::tell(
+        "teson: train.device is \"cuda\", but the pods request no GPUs (--gpus-per-node)\n");
+  }
+  // The first pod settles "auto"; the grace period is that of a new run.
+  job::Config presumed = config;
+  const bool takes_gpus = gpus_of(pods) > 0 && job::supports(config, job::Feature::default_gpus);
+  if (config.train.device == automatic) presumed.train.device = takes_gpus ? cuda : cpu;
+  pods.grace = expected_grace(presumed);
+  pods.nodes = options.hosts.count;
+  pods.spares = options.hosts.spares;
+  pods.encrypt = options.hosts.encrypt;
+  pods.words = words_for_job(options, config);
+  if (options.rewind) {
+    const auto step = options.rewind->step;
+    pods.words.insert(pods.words.end(), {"--rewind", step ? std::to_string(*step) : "latest"});
+  }
   return kubernetes_objects(config, pods);
 }
 
 }  // namespace
 
-Result<ExitStatus> print_dry_run(const HostsWanted& hosts, const job::Config& config,
-                                 const SessionOptions& options, const std::stop_token& stop) {
-  if (config.train.device == job::DeviceKind::cuda && config.train.init_from.empty())
-    TESON_TRY_VOID(check_before_submitting(config, {}, stop));
+Result<ExitStatus> print_dry_run(const job::Config& given, const SessionOptions& options,
+                                 const std::stop_token& stop) {
+  TESON_TRY(const auto resolved, resolve_job(given, {Purpose::dry_run, options, stop}));
+  const job::Config& config = resolved->config;
+  const HostsWanted& hosts = resolved->hosts;
   if (is_for_slurm(hosts)) {
     const BatchJob job = batch_job_of(hosts, config, options);
     TESON_TRY_VOID(check_batch_job(job));
@@ -133,11 +134,10 @@ Result<ExitStatus> print_dry_run(const HostsWanted& hosts, const job::Config& co
   return ExitStatus::done;
 }
 
-Result<std::optional<ExitStatus>> train_by_slurm(
-    const HostsWanted& hosts, const job::Config& config, const SessionOptions& options,
-    const job::RunFolderOptions& folder_options, const GpuCheck& check,
-    const Pretrained& pretrained, const std::stop_token& stop) {
-  const job::RunPaths paths{config.run.dir};
+Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
+                                                 const SessionOptions& options,
+                                                 const std::stop_token& stop) {
+  const job::RunPaths paths{std::filesystem::absolute(job::run_dir(given))};
   TESON_TRY(auto job, SlurmJob::find(paths));
   if (job && options.start_anew) {
     return fail(ErrorKind::invalid,
@@ -145,17 +145,20 @@ Result<std::optional<ExitStatus>> train_by_slurm(
                             "it first (scancel {})",
                             job->id(), job->id()));
   }
+  TESON_TRY(const auto resolved,
+            resolve_job(given, {job ? Purpose::attach : Purpose::submit, options, stop}));
   if (!job) {
-    if (config.train.device == job::DeviceKind::cuda)
-      TESON_TRY_VOID(check_before_submitting(config, check, stop));
+    const job::Config& config = resolved->config;
     {
       // Mistakes in the folder and the data are found here, before any GPU waits.
-      TESON_TRY(const auto folder, job::RunFolder::open(paths.dir, config, folder_options));
+      TESON_TRY(const auto folder,
+                job::RunFolder::open(paths.dir, config, resolved->folder_options));
       if (finished_before(config, folder)) return std::nullopt;
-      TESON_TRY_VOID(check_batch_job(batch_job_of(hosts, config, options)));
-      if (job::has_corpus(config)) TESON_TRY_VOID(prepare_ahead(config, pretrained, stop));
+      TESON_TRY_VOID(check_batch_job(batch_job_of(resolved->hosts, config, options)));
+      if (job::has_corpus(config))
+        TESON_TRY_VOID(prepare_ahead(config, resolved->pretrained, stop));
     }
-    TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(hosts, config, options)));
+    TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(resolved->hosts, config, options)));
   }
   console::tell(
       fmt::format("run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
@@ -173,49 +176,24 @@ Result<std::optional<ExitStatus>> train_by_slurm(
                                                                               : ExitStatus::failed;
 }
 
-Result<ExitStatus> train_by_kubernetes(job::Config config, const SessionOptions& options,
+Result<ExitStatus> train_by_kubernetes(const job::Config& given, const SessionOptions& options,
                                        const std::stop_token& stop) {
-  TESON_TRY(const auto faults, job::parse_faults(options.faults));
-  PodsWanted pods = *options.pods;
-  pods.gpus_per_node = options.hosts.gpus_per_node;
-  if (const int gpus = gpus_of(pods); pods.gpus_per_node > 0) {
-    TESON_TRY(config, assign_gpus(config, {std::max(options.hosts.count, 1), gpus,
-                                           options.keeps_replicas}));
-  } else if (gpus == 0 && config.train.device == job::DeviceKind::cuda) {
-    console::tell(
-        "teson: train.device is \"cuda\", but the pods request no GPUs (--gpus-per-node)\n");
-  }
-  TESON_TRY_VOID(job::check_faults(faults, config));
-  // Only the first pod sees whether the run has begun, so it settles "auto".
-  job::Config presumed = config;
-  presumed.train.device = presumed_device(config, std::nullopt, gpus_of(pods) > 0);
-  if (presumed.train.device == job::DeviceKind::automatic)
-    presumed.train.device = job::DeviceKind::cpu;
-  pods.grace = expected_grace(presumed);
-  pods.nodes = options.hosts.count;
-  pods.spares = options.hosts.spares;
-  pods.encrypt = options.hosts.encrypt;
-  pods.words = words_for_job(options, config);
-  if (options.rewind) {
-    const auto step = options.rewind->step;
-    pods.words.insert(pods.words.end(), {"--rewind", step ? std::to_string(*step) : "latest"});
-  }
   if (options.start_anew) {
     return fail(ErrorKind::invalid,
                 "--start-anew: each new life of the run's first pod would start anew; name another "
                 "folder instead (--run-dir)");
   }
   if (options.dry_run) {
-    TESON_TRY(const auto objects, checked_objects(config, pods, stop));
+    TESON_TRY(const auto objects, checked_objects(given, options, stop));
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return ExitStatus::done;
   }
-  TESON_TRY(auto job, KubernetesJob::find(kubernetes_name(config.run.name)));
+  TESON_TRY(auto job, KubernetesJob::find(kubernetes_name(given.run.name)));
   if (job && options.rewind)
     console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
   if (!job) {
-    TESON_TRY(const auto objects, checked_objects(config, pods, stop));
-    TESON_TRY(job, KubernetesJob::submit(kubernetes_name(config.run.name), objects));
+    TESON_TRY(const auto objects, checked_objects(given, options, stop));
+    TESON_TRY(job, KubernetesJob::submit(kubernetes_name(given.run.name), objects));
   }
   console::tell(
       fmt::format("run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "

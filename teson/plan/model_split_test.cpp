@@ -4,7 +4,7 @@
 
 #include <gtest/gtest.h>
 
-#include "teson/plan/plan.h"
+#include "teson/plan/plan_testing.h"
 
 namespace teson::plan {
 namespace {

@@ -5,7 +5,7 @@
 #include <gtest/gtest.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/plan/plan.h"
+#include "teson/plan/plan_testing.h"
 
 namespace teson::plan {
 namespace {

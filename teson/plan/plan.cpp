@@ -354,13 +354,6 @@ WorkerPlan plan_worker(const job::Config& config, PassMemoryCache& passes, const
                             machines);
 }
 
-Result<Plan> make_plan(const job::Config& config, Device device, int machines,
-                       const DryRun& dry_run, bool is_resumed) {
-  TESON_TRY_VOID(job::require(config, job::Feature::plan_command));
-  TESON_TRY(const auto shape, job::model_shape(config));
-  return make_plan(config, {describe_llama(config, shape), dry_run}, device, machines, is_resumed);
-}
-
 Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device, int machines,
                bool is_resumed) {
   const Model& model = passes.model();

@@ -54,9 +54,6 @@ struct Plan {
 /// train.recompute is the least that fits train.memory_budget, or else the GPU.
 Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device, int machines,
                bool is_resumed);
-/// The same for the built-in model. `invalid` for a C++ module.
-Result<Plan> make_plan(const job::Config& config, Device device, int machines = 1,
-                       const DryRun& dry_run = {}, bool is_resumed = false);
 
 /// Only Plan::worker. Unset bucket sizes are chosen by BucketModel, and may take
 /// `automatic_memory_share` of the memory without activations in addition, if that fits

@@ -10,6 +10,8 @@
 #include <gtest/gtest.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/plan/plan_testing.h"
+
 namespace teson::plan {
 namespace {
 
@@ -215,13 +217,6 @@ TEST(Plan, on_cpus_says_whether_the_budget_is_met) {
               testing::ContainsRegex("fits train.memory_budget +no"));
   EXPECT_THAT(to_text(plan_of("", small_model({"train.memory_budget=3e10"}))),
               testing::ContainsRegex("fits train.memory_budget +yes"));
-}
-
-TEST(Plan, of_an_own_module_is_refused) {
-  const auto config = job::load_config("", {"model.module=model.py:make"});
-  const auto plan = make_plan(config.value(), h100());
-  ASSERT_FALSE(plan);
-  EXPECT_THAT(plan.error().message, testing::HasSubstr("model.py:make"));
 }
 
 }  // namespace

@@ -1,13 +1,15 @@
 # ctest: parallel
 """Stopping and coming back: at any moment, in any way, the history goes on as if never stopped."""
 
+import json
 import math
 import os
 import random
 import signal
 import time
 
-from harness import ENDLESS, main, processes_of, wait_until
+import on_device
+from harness import ENDLESS, TINY, main, processes_of, wait_until
 
 SETS = ["train.steps=60", "batch.lanes=4", "cluster.replicas=2", "checkpoint.every=10"]
 
@@ -52,6 +54,12 @@ def a_run_keeps_the_engine_that_it_began_with(case):
     config.write_text(config.read_text().replace('engine = "eager"\n', ""))
     case.assert_same_bits(case.start("hit", sets=SETS + ENDLESS).stop_after(10), SETS + ["train.engine=eager"])
     assert 'engine = "eager"' in config.read_text()
+    # A plan is that of the resume, whose eager passes need other memory than a graph.
+    resumed, eager, graph = (
+        json.loads(on_device.teson("plan", TINY, "--json", sets=[value]))["held_by"]
+        for value in (f"run.dir={run.folder}", "train.engine=eager", "train.engine=graph")
+    )
+    assert resumed == eager != graph, (resumed, eager, graph)
     assert 'engine = "graph"' in (case.train("new", sets=SETS + ["train.steps=12"]).folder / "config.toml").read_text()
 
 

@@ -5,7 +5,6 @@
 #include <optional>
 #include <utility>
 
-#include "teson/cluster/choose_buckets.h"
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
 #include "teson/cluster/control/fault_injector.h"
@@ -14,6 +13,7 @@
 #include "teson/cluster/control/migration.h"
 #include "teson/cluster/control/restarter.h"
 #include "teson/cluster/control/step_order.h"
+#include "teson/cluster/resolve/choose_buckets.h"
 #include "teson/cluster/telemetry/profile_collector.h"
 
 namespace teson::cluster {

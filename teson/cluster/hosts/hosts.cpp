@@ -15,9 +15,9 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
-#include "teson/cluster/choose_device.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/net/own_host.h"
 #include "teson/net/socket.h"

@@ -1,4 +1,4 @@
-#include "teson/cluster/prepare_corpus.h"
+#include "teson/cluster/resolve/prepare_corpus.h"
 
 #include <algorithm>
 #include <cmath>
@@ -7,8 +7,8 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
-#include "teson/cluster/corpus_report.h"
 #include "teson/cluster/limits.h"
+#include "teson/cluster/resolve/corpus_report.h"
 #include "teson/console/live_line.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
@@ -147,7 +147,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
                                     describe_corpus(options, *prepared, !line.reused())};
 }
 
-Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedCorpus& corpus) {
+Result<RunLength> check_corpus(const job::Config& config, const data::PreparedCorpus& corpus) {
   const auto& manifest = corpus.manifest();
   TESON_TRY_VOID(check_open_files(
       config.cluster.workers(), manifest.train.shards.size() + manifest.validation.shards.size()));
@@ -161,25 +161,30 @@ Result<std::string> fit_job_to_corpus(job::Config& config, const data::PreparedC
     TESON_TRY(const auto validation, data::validation_set(config, corpus));
     text += describe_too_long(validation.packing(), "validation");
   }
-  config.data.version = manifest.version;
   TESON_TRY(const auto length,
-            fit_steps_to_epochs(config, static_cast<std::int64_t>(sampler.samples())));
-  return text + length;
+            length_of_epochs(config, static_cast<std::int64_t>(sampler.samples())));
+  return RunLength{length.steps, text + length.report};
 }
 
-Result<std::string> fit_steps_to_epochs(job::Config& config, std::int64_t samples_per_epoch) {
-  if (!config.train.epochs) return "";
+Result<RunLength> length_of_epochs(const job::Config& config, std::int64_t samples_per_epoch) {
+  if (!config.train.epochs) return RunLength{config.train.steps, ""};
   const double epochs = *config.train.epochs;
   const double samples = std::max(1.0, std::round(epochs * static_cast<double>(samples_per_epoch)));
-  config.train.steps = static_cast<std::int64_t>(
-      std::ceil(samples / static_cast<double>(job::samples_per_step(config))));
   job::Config counted = config;
+  counted.train.steps = static_cast<std::int64_t>(
+      std::ceil(samples / static_cast<double>(job::samples_per_step(config))));
   counted.train.epochs.reset();
   const std::string length =
-      fmt::format("train.epochs = {} is {} steps", epochs, config.train.steps);
+      fmt::format("train.epochs = {} is {} steps", epochs, counted.train.steps);
   if (const auto problems = job::check_rules(counted); !problems.empty())
     return fail(ErrorKind::invalid, fmt::format("{}; {}", length, problems.front().text()));
-  return fmt::format("length: {}\n", length);
+  return RunLength{counted.train.steps, fmt::format("length: {}\n", length)};
+}
+
+Result<data::Sampler> row_sampler(const job::Config& config, const data::PreparedCorpus& corpus) {
+  data::SamplerOptions options = data::sampler_options(config, corpus);
+  options.lanes = options.microbatches = options.rows = 1;
+  return data::Sampler::make(corpus.train(), options);
 }
 
 }  // namespace teson::cluster

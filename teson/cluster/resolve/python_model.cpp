@@ -1,28 +1,26 @@
-#include "teson/cluster/python_model.h"
-
 #include <algorithm>
-#include <string>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/resolve/internal/steps.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
 #include "teson/data/python_helper.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/parallel_rules.h"
 #include "teson/job/resources.h"
-#include "teson/job/run_folder.h"
 #include "teson/job/skipped_batches.h"
 #include "teson/weights/base_model.h"
+#include "teson/weights/exported_model.h"
 
 namespace teson::cluster {
 namespace {
@@ -52,23 +50,20 @@ Result<std::vector<std::int64_t>> first_batches(const job::Config& config) {
 
 Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest& request,
                                   const std::stop_token& stop) {
-  TESON_TRY(nlohmann::json settings, parse_json(job::python_settings(config)));
-  settings["describe"] = request.describes;
-  TESON_TRY(const auto interpreter, model_python(config, program_folder()));
   TESON_TRY(const auto batches, first_batches(config));
-  data::PythonHelper python(interpreter.string(), stop);
-  return python.call({{"command", "model"},
-                      {"settings", settings},
-                      {"folder", request.folder.string()},
-                      {"resumes", request.resumes},
-                      {"keeps_weights", !request.describes && has_checkpoint(config)},
-                      {"first_batches", batches},
-                      {"check", request.check},
-                      {"keeps_base", weights::builds_on_base_model(config)},
-                      {"packed", request.packed},
-                      {"last_rows", request.last_rows},
-                      {"obstacle", request.obstacle}},
-                     "", [](std::string_view) { return Result<void>(); });
+  return ask_model_python(config,
+                          {{"command", "model"},
+                           {"settings", {{"describe", request.describes}}},
+                           {"folder", request.folder.string()},
+                           {"resumes", request.resumes},
+                           {"keeps_weights", !request.describes && has_checkpoint(config)},
+                           {"first_batches", batches},
+                           {"check", request.check},
+                           {"keeps_base", weights::builds_on_base_model(config)},
+                           {"packed", request.packed},
+                           {"last_rows", request.last_rows},
+                           {"obstacle", request.obstacle}},
+                          stop);
 }
 
 std::string obstacle_to_compiler(const job::Config& config) {
@@ -103,7 +98,7 @@ Result<nlohmann::json> check_request(const job::Config& config, const ExportRequ
 // The answer's "route" is that of the files in the folder.
 Result<nlohmann::json> export_model(const job::Config& config, ExportRequest request,
                                     const std::stop_token& stop) {
-  const bool tries = config.train.route && config.train.route != job::Route::hooks;
+  const bool tries = job::model_kind(config) == job::ModelKind::python_compiled;
   if (tries) request.obstacle = obstacle_to_compiler(config);
   if (tries && request.obstacle.empty()) {
     TESON_TRY(request.check, check_request(config, request));
@@ -162,50 +157,44 @@ Result<void> take_route(job::Config& config, const nlohmann::json& found) {
 
 }  // namespace
 
-Result<void> keep_python_choices(job::Config& config, const std::optional<job::Config>& before) {
-  if (!before || !job::is_python_model(config)) return {};
-  // With a route, the module is built in another way, and frozen weights might get other values.
-  if (!before->train.route && config.train.route == job::Route::compiler) {
-    return fail(ErrorKind::invalid,
-                "train.route: this run began without a route, and stays eager; leave the key out, "
-                "or continue in a new run whose train.init_from names this one");
-  }
-  if (!before->train.route ||
-      config.train.route.value_or(job::Route::automatic) == job::Route::automatic)
-    config.train.route = before->train.route;
-  if (!config.data.dataset_size && config.data.dataset == before->data.dataset)
-    config.data.dataset_size = before->data.dataset_size;
-  if (!config.data.packing && before->data.packing == false) config.data.packing = false;
-  if (!config.data.document_masking && before->data.document_masking == false)
-    config.data.document_masking = false;
-  return {};
+Result<nlohmann::json> ask_model_python(const job::Config& config, nlohmann::json request,
+                                        const std::stop_token& stop) {
+  TESON_TRY(const nlohmann::json settings, parse_json(job::python_settings(config)));
+  request["settings"].update(settings);
+  TESON_TRY(const auto interpreter, model_python(config, program_folder()));
+  return data::PythonHelper(interpreter.string(), stop).call(request, "", [](std::string_view) {
+    return Result<void>();
+  });
 }
 
-Result<void> prepare_python_model(job::Config& config, const data::PreparedCorpus* corpus,
-                                  const std::stop_token& stop) {
-  if (!job::is_python_model(config)) return {};
-  ExportRequest request{.folder = job::model_dir(config),
-                        .resumes = job::has_begun(job::RunPaths{job::run_dir(config)}),
-                        .corpus = corpus};
+Result<void> prepare_python_model(Draft& draft) {
+  job::Config& config = draft.config;
+  const bool has_route = job::model_kind(config) != job::ModelKind::python_whole;
+  if (!has_route && config.data.dataset.empty()) return {};
+  const data::PreparedCorpus* corpus = draft.corpus ? &draft.corpus->corpus : nullptr;
+  ExportRequest request{
+      .folder = job::model_dir(config), .resumes = draft.is_resumed, .corpus = corpus};
   if (corpus != nullptr) request.packed = data::sampler_options(config, *corpus).layout.positions;
-  if (!config.train.route && config.data.dataset.empty()) return {};
   if (corpus != nullptr && config.train.evaluate_batches > 0) {
     TESON_TRY(const auto validation, data::validation_set(config, *corpus));
     TESON_TRY(const auto last, validation.read(validation.batches() - 1));
     request.last_rows = last.rows;
   }
-  TESON_TRY(const nlohmann::json found, export_model(config, request, stop));
+  TESON_TRY(const nlohmann::json found, export_model(config, request, draft.stop));
   TESON_TRY_VOID(take_data_findings(config, found));
-  return config.train.route ? take_route(config, found) : Result<void>();
+  if (has_route) TESON_TRY_VOID(take_route(config, found));
+  if (!config.data.dataset_size) return {};
+  TESON_TRY(const RunLength length, length_of_epochs(config, *config.data.dataset_size));
+  config.train.steps = length.steps;
+  console::tell(length.report);
+  return {};
 }
 
-Result<weights::ExportedModel> describe_python_model(const job::Config& config,
-                                                     const std::filesystem::path& folder,
-                                                     const std::stop_token& stop) {
+Result<void> describe_python_model(const job::Config& config, const std::filesystem::path& folder,
+                                   const std::stop_token& stop) {
   const ExportRequest request{
       .folder = folder, .describes = true, .packed = config.data.document_masking.value_or(false)};
-  TESON_TRY_VOID(export_model(config, request, stop));
-  return weights::read_exported_model(folder);
+  return export_model(config, request, stop).map([](const nlohmann::json&) {});
 }
 
 }  // namespace teson::cluster

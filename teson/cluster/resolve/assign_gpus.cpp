@@ -1,8 +1,6 @@
-#include "teson/cluster/assign_gpus.h"
-
-#include <cstdint>
-
 #include <fmt/format.h>
+
+#include "teson/cluster/resolve/internal/steps.h"
 
 namespace teson::cluster {
 

@@ -1,13 +1,12 @@
-#include "teson/cluster/choose_hosts.h"
-
 #include <algorithm>
 #include <utility>
 
 #include <fmt/format.h>
 
-#include "teson/cluster/assign_gpus.h"
+#include "teson/base/random.h"
+#include "teson/cluster/control/scaling.h"
 #include "teson/cluster/launchers/slurm.h"
-#include "teson/cluster/resume.h"
+#include "teson/cluster/resolve/internal/steps.h"
 #include "teson/console/output.h"
 #include "teson/job/model_kind.h"
 #include "teson/net/address.h"
@@ -17,7 +16,9 @@ namespace {
 
 // GPUs that were asked for are always used. Those that an allocation merely has are used by a job
 // that can, and then never lower its replicas.
-Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOptions& options) {
+Result<void> use_gpus(Draft& draft) {
+  job::Config& config = draft.config;
+  HostsWanted& hosts = draft.hosts;
   const bool is_asked = hosts.gpus_per_node > 0;
   const int gpus = is_asked              ? hosts.gpus_per_node
                    : hosts.names.empty() ? slurm_gpus(hosts.count > 0)
@@ -26,13 +27,12 @@ Result<void> use_gpus(job::Config& config, HostsWanted& hosts, const SessionOpti
   if (gpus == 0 || (!is_asked && is_open && !job::supports(config, job::Feature::default_gpus)))
     return {};
   job::Config wanted = config;
-  const auto before = resumed_config(config, options.start_anew);
-  if (before && is_open && before->train.device != job::DeviceKind::cuda)
+  if (draft.before && is_open && draft.before->train.device != job::DeviceKind::cuda)
     wanted.train.device = job::DeviceKind::cpu;
   const int nodes = std::max(hosts.count, 1);
   const bool has_more = config.cluster.workers() > nodes * gpus;
   auto assigned =
-      assign_gpus(wanted, {nodes, gpus, options.keeps_replicas || (!is_asked && has_more)});
+      assign_gpus(wanted, {nodes, gpus, draft.options.keeps_replicas || (!is_asked && has_more)});
   if (!assigned && is_asked) return fail(assigned.error());
   if (!assigned) {
     if (wanted.train.device == job::DeviceKind::cpu) return {};
@@ -58,8 +58,11 @@ bool is_for_slurm(const HostsWanted& hosts) {
          slurm_nodes() == 0 && can_submit_to_slurm();
 }
 
-Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& config) {
-  HostsWanted hosts = options.hosts;
+Result<void> choose_hosts(Draft& draft) {
+  job::Config& config = draft.config;
+  HostsWanted& hosts = draft.hosts = draft.options.hosts;
+  hosts.start_anew |= draft.options.start_anew;
+  hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
   if (hosts.count == 0 && slurm_nodes() > 1) hosts.count = slurm_nodes();
   if (hosts.count == 0 &&
@@ -76,7 +79,7 @@ Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& con
                             config.cluster.lighthouse));
   }
   TESON_TRY_VOID(check_hosts(hosts));
-  TESON_TRY_VOID(use_gpus(config, hosts, options));
+  TESON_TRY_VOID(use_gpus(draft));
   if (!hosts.slurm_options.empty() && !hosts.from_here && !is_for_slurm(hosts)) {
     return fail(ErrorKind::invalid,
                 "--sbatch: this command submits no SLURM job; that takes --nodes, on a host that "
@@ -91,7 +94,23 @@ Result<HostsWanted> choose_hosts(const SessionOptions& options, job::Config& con
     // With so many other values may not fit.
     TESON_TRY_VOID(job::validate_config(config, "the configuration"));
   }
-  return hosts;
+  return {};
+}
+
+Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check) {
+  const job::Config& config = draft.config;
+  const HostsWanted& hosts = draft.hosts;
+  if (hosts.count_min == 0 || hosts.count_min == hosts.count) return {};
+  const int replicas =
+      Scaling(config, hosts.count, hosts.gpus_per_node).first_replicas(hosts.count_min);
+  auto valid = check_scalable(config);
+  if (valid && replicas < config.cluster.min_replicas) {
+    valid = fail(ErrorKind::invalid,
+                 fmt::format("these have room for {} replicas, and cluster.min_replicas is {}",
+                             replicas, config.cluster.min_replicas));
+  }
+  if (valid && check) valid = check({0, replicas, hosts.count_min});
+  return valid ? valid : fail(valid.error().in(fmt::format("--min-nodes {}", hosts.count_min)));
 }
 
 }  // namespace teson::cluster

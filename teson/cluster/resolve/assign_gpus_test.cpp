@@ -1,9 +1,7 @@
-#include "teson/cluster/assign_gpus.h"
-
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "teson/cluster/choose_device.h"
+#include "teson/cluster/resolve/internal/steps.h"
 
 namespace teson::cluster {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/cluster/corpus_report.h"
+#include "teson/cluster/resolve/corpus_report.h"
 
 #include <algorithm>
 

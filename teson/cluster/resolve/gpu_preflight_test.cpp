@@ -1,9 +1,8 @@
-#include "teson/cluster/gpu_preflight.h"
-
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "teson/cluster/choose_device.h"
+#include "teson/cluster/local_gpus.h"
+#include "teson/cluster/resolve/internal/steps.h"
 
 namespace teson::cluster {
 namespace {
@@ -22,6 +21,12 @@ Result<std::string> canned_dry_run(const job::Config&) {
              "evaluation": 9000000000})";
 }
 
+Result<std::string> fit_llama(job::Config& config, const GpuCheck& check,
+                              const plan::DryRun& dry_run = canned_dry_run) {
+  const plan::Model model = plan::describe_llama(config, job::model_shape(config).value());
+  return fit_gpu_memory(config, {model, dry_run}, check);
+}
+
 TEST(GpuPreflight, divides_a_gpu_among_the_workers_that_share_it) {
   const char* two = "libtorch 2\nGPU 0: A, B, 2.0 GiB\nGPU 1: C, 1.0 GiB";
   EXPECT_EQ(gpu_bytes_per_worker(two, 1), 2147483648.0);
@@ -32,20 +37,20 @@ TEST(GpuPreflight, divides_a_gpu_among_the_workers_that_share_it) {
 
 TEST(GpuPreflight, settles_recompute_and_warns_about_the_evaluator) {
   job::Config config = job_on_eight_gpus("llama3-8b");
-  EXPECT_THAT(fit_gpu_memory(config, {.capacity = 40e9, .dry_run = canned_dry_run}).value(),
+  EXPECT_THAT(fit_llama(config, {.capacity = 40e9}).value(),
               testing::HasSubstr("evaluator needs 9.00 GB"));
   EXPECT_EQ(config.train.recompute, job::Recompute::full);
   config.train.recompute.reset();
   config.train.memory_budget = 61e9;
-  EXPECT_EQ(fit_gpu_memory(config, {.capacity = 40e9, .dry_run = canned_dry_run}).value(), "");
+  EXPECT_EQ(fit_llama(config, {.capacity = 40e9}).value(), "");
   EXPECT_EQ(config.train.recompute, job::Recompute::selective);
 }
 
 TEST(GpuPreflight, a_login_node_refuses_only_what_fits_no_known_gpu) {
   job::Config large = job_on_eight_gpus("llama3-70b"), huge = job_on_eight_gpus("llama3.1-405b");
-  EXPECT_FALSE(fit_gpu_memory(large, {.capacity = 80e9, .dry_run = canned_dry_run}));
-  EXPECT_TRUE(fit_gpu_memory(large, {.dry_run = canned_dry_run}));
-  EXPECT_FALSE(fit_gpu_memory(huge, {.dry_run = canned_dry_run}));
+  EXPECT_FALSE(fit_llama(large, {.capacity = 80e9}));
+  EXPECT_TRUE(fit_llama(large, {}));
+  EXPECT_FALSE(fit_llama(huge, {}));
 }
 
 TEST(GpuPreflight, a_small_job_fits_a_small_gpu_without_a_dry_run) {
@@ -54,7 +59,7 @@ TEST(GpuPreflight, a_small_job_fits_a_small_gpu_without_a_dry_run) {
     ADD_FAILURE();
     return canned_dry_run(asked);
   };
-  EXPECT_EQ(fit_gpu_memory(config, {.capacity = 2e9, .dry_run = unexpected}).value(), "");
+  EXPECT_EQ(fit_llama(config, {.capacity = 2e9}, unexpected).value(), "");
 }
 
 TEST(ChooseEngine, a_cpp_module_on_a_gpu_is_eager_unless_it_asks_for_the_graph) {

@@ -1,16 +1,14 @@
-#include "teson/cluster/choose_buckets.h"
+#include "teson/cluster/resolve/choose_buckets.h"
 
 #include <algorithm>
 #include <cstddef>
 #include <memory>
-#include <utility>
 
 #include <fmt/format.h>
 
 #include "teson/cluster/hosts/bandwidth_check.h"
-#include "teson/cluster/python_plan.h"
+#include "teson/cluster/resolve/internal/steps.h"
 #include "teson/console/output.h"
-#include "teson/job/model_kind.h"
 #include "teson/plan/plan.h"
 
 namespace teson::cluster {
@@ -37,28 +35,18 @@ plan::Device planned_device(const job::Config& config, const GpuCheck& check) {
   return device;
 }
 
-Result<PythonPlan> planned_model(const job::Config& config, const GpuCheck& check,
-                                 const std::stop_token& stop) {
-  if (job::is_python_model(config)) return plan_prepared_model(config, stop);
-  TESON_TRY(const auto shape, job::model_shape(config, check.vocabulary));
-  return PythonPlan{plan::describe_llama(config, shape), check.dry_run};
-}
-
 }  // namespace
 
-Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
-                                           const GpuCheck& check, const std::stop_token& stop) {
+AutomaticBuckets automatic_buckets(const Draft& draft, const GpuCheck& check) {
+  const job::Config& config = draft.config;
   const job::ClusterSection& cluster = config.cluster;
   const AutomaticBuckets as_given{plan::BucketSizes::of(config), {}};
   const plan::Device device = planned_device(config, check);
-  const int machines = std::max(hosts, 1);
+  const int machines = std::max(draft.hosts.count, 1);
   const bool is_manual = cluster.prefetch_mb && (cluster.bucket_mb || !cluster.buckets.empty());
-  if (cluster.sharding_degree() == 1 || !job::supports(config, job::Feature::memory_check))
-    return as_given;
+  if (cluster.sharding_degree() == 1 || !draft.model) return as_given;
   const bool chooses = !is_manual && (device.is_gpu() || !plan::is_near(config, machines));
-  if (!chooses && cluster.buckets.empty()) return as_given;
-
-  TESON_TRY(auto described, planned_model(config, check, stop));
+  const DescribedModel& described = *draft.model;
   console::tell(plan::unmatched_buckets_warning(described.model, cluster.buckets));
   if (!chooses) return as_given;
   const auto budget = config.train.memory_budget;
@@ -66,7 +54,7 @@ Result<AutomaticBuckets> automatic_buckets(const job::Config& config, int hosts,
                                                            budget.value_or(device.capacity_bytes))
                                         : budget.has_value();
   const auto passes = std::make_shared<plan::PassMemoryCache>(
-      std::move(described.model), is_tight ? described.dry_run : plan::DryRun());
+      described.model, is_tight ? described.dry_run : plan::DryRun());
   const plan::WorkerPlan planned = plan::plan_worker(config, *passes, device, machines);
   if (!planned.bucket_cost) return as_given;
 

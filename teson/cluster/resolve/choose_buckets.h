@@ -1,0 +1,16 @@
+#pragma once
+
+#include <functional>
+#include <optional>
+
+#include "teson/actor/system.h"
+#include "teson/plan/bucket_choice.h"
+
+namespace teson::cluster {
+
+/// Returns the sizes for all workers of a session, and tells the user. The controller calls it
+/// once, when the hosts have joined, since buckets decide which rank owns which parameters. It may
+/// take a moment to measure their links.
+using ChooseBuckets = std::function<plan::BucketSizes(const std::optional<actor::HostMesh>& hosts)>;
+
+}  // namespace teson::cluster

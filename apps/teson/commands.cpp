@@ -11,13 +11,9 @@
 #include "teson/cluster/installed_torch.h"
 #include "teson/console/output.h"
 #include "teson/console/python_caller.h"
+#include "teson/job/config_keys.h"
 
 namespace teson::apps {
-namespace {
-
-constexpr std::size_t config_bytes_max = 1 << 20;
-
-}  // namespace
 
 int report(const Error& error) {
   console::tell_message(error.message);
@@ -30,13 +26,7 @@ int status_of(const Result<void>& result) {
 }
 
 Result<job::Config> load_job(const std::string& file, const std::vector<std::string>& overrides) {
-  // A pipe is welcome here alone: whoever started us writes it.
-  std::error_code code;
-  const bool piped = std::filesystem::is_fifo(file, code);
-  auto config = piped ? read_pipe(file, config_bytes_max).and_then([&](const std::string& text) {
-    return job::parse_config(text, file, overrides);
-  })
-                      : job::load_config(file, overrides);
+  auto config = job::load_users_config(file, overrides);
   if (!config) return fail(ErrorKind::invalid, config.error().message);
   return config;
 }

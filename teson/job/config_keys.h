@@ -79,6 +79,10 @@ struct ConfigProblem {
 };
 /// Of a Config whose single values are within their limits.
 std::vector<ConfigProblem> check_rules(const Config& config);
+/// load_config for the file that a command line names, which may be a pipe. It warns once of each
+/// key that has no effect any more.
+Result<Config> load_users_config(const std::filesystem::path& path,
+                                 const std::vector<std::string>& overrides);
 /// Fills in data.vocabulary from the preset.
 void resolve(Config& config);
 

@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <cstring>
 #include <map>
+#include <set>
 
 #include <fmt/format.h>
 #include <sys/stat.h>
@@ -8,6 +9,7 @@
 
 #include "teson/base/file.h"
 #include "teson/console/nearest.h"
+#include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/toml_guard.h"
@@ -20,10 +22,9 @@ constexpr std::size_t dots_max = 1000;
 constexpr std::size_t errors_max = 10;
 constexpr std::size_t name_columns_max = 80;
 
-/// Keys of earlier releases, which are accepted without effect. Every checkpoint is evaluated.
-bool is_retired(std::string_view name) {
-  return name == "train.evaluate_every";
-}
+/// Keys of earlier releases, which are accepted without effect, and what has taken their place.
+constexpr std::pair<std::string_view, std::string_view> retired_keys[] = {
+    {"train.evaluate_every", "every checkpoint is evaluated, so set checkpoint.every instead"}};
 
 struct Position {
   std::size_t line = 0, column = 0;
@@ -105,7 +106,6 @@ class Reader {
       return;
     }
     const std::string name = text.substr(0, equals);
-    if (is_retired(name)) return;
     const ConfigKey* key = find_key(name);
     if (key == nullptr) {
       unknown({}, name);
@@ -116,7 +116,9 @@ class Reader {
     set_from_text(*key, text.substr(equals + 1));
   }
 
-  Result<Config> finish() {
+  Result<Config> finish(const std::vector<std::string>& overrides = {}) {
+    for (const std::string& each : overrides)
+      override_with(each);
     if (problems_.empty()) check_rules_of_result();
     if (problems_.empty()) return config_;
     std::stable_sort(problems_.begin(), problems_.end(),
@@ -130,6 +132,8 @@ class Reader {
     }
     return fail(ErrorKind::invalid, std::move(message));
   }
+
+  const std::set<std::string>& warnings() const { return warnings_; }
 
  private:
   struct Problem {
@@ -150,6 +154,11 @@ class Reader {
   }
 
   void unknown(Position at, const std::string& name) {
+    for (const auto& [key, successor] : retired_keys) {
+      if (key != name) continue;
+      warnings_.insert(fmt::format("{} has no effect any more; {}", key, successor));
+      return;
+    }
     const std::string near = console::nearest(name, key_names());
     const std::string shown =
         console::truncate_to_width(console::printable(name), name_columns_max);
@@ -187,7 +196,6 @@ class Reader {
 
   void read_key(const std::string& table, const toml::key& name, const toml::node& node) {
     const std::string full = table + "." + std::string(name.str());
-    if (is_retired(full)) return;
     const ConfigKey* key = find_key(full);
     if (key == nullptr) {
       unknown(position_of(name.source()), full);
@@ -289,9 +297,31 @@ class Reader {
   std::string where_;  ///< the override being read; empty: the file
   Config config_;
   std::vector<Problem> problems_;
+  std::set<std::string> warnings_;
   std::map<std::string, Position> positions_;     ///< of the keys in the file
   std::map<std::string, std::string> overrides_;  ///< by key: "--set key=value"
 };
+
+Result<Config> load(const std::filesystem::path& path, const std::vector<std::string>& overrides,
+                    bool is_users) {
+  struct stat info{};
+  if (::stat(path.c_str(), &info) == 0 && !S_ISREG(info.st_mode) && !S_ISFIFO(info.st_mode)) {
+    return fail(ErrorKind::invalid,
+                fmt::format("{}: expected a TOML file, found {}", path.string(),
+                            S_ISDIR(info.st_mode) ? "a folder" : "a device or socket"));
+  }
+  Reader reader(path.empty() ? "the configuration" : path.string());
+  if (!path.empty()) {
+    // A pipe is welcome here alone: whoever started us writes it.
+    const auto read = is_users && S_ISFIFO(info.st_mode) ? read_pipe : read_file;
+    TESON_TRY(const std::string text, read(path, file_bytes_max));
+    reader.read(text);
+  }
+  auto config = reader.finish(overrides);
+  for (const std::string& warning : reader.warnings())
+    if (is_users) console::tell_message(warning, "warning");
+  return config;
+}
 
 }  // namespace
 
@@ -299,9 +329,7 @@ Result<Config> parse_config(std::string_view text, std::string_view name,
                             const std::vector<std::string>& overrides) {
   Reader reader{std::string(name)};
   reader.read(text);
-  for (const std::string& each : overrides)
-    reader.override_with(each);
-  return reader.finish();
+  return reader.finish(overrides);
 }
 
 Result<void> validate_config(const Config& config, std::string_view name) {
@@ -313,15 +341,12 @@ Result<void> validate_config(const Config& config, std::string_view name) {
 
 Result<Config> load_config(const std::filesystem::path& path,
                            const std::vector<std::string>& overrides) {
-  if (path.empty()) return parse_config({}, "the configuration", overrides);
-  struct stat info{};
-  if (::stat(path.c_str(), &info) == 0 && !S_ISREG(info.st_mode) && !S_ISFIFO(info.st_mode)) {
-    return fail(ErrorKind::invalid,
-                fmt::format("{}: expected a TOML file, found {}", path.string(),
-                            S_ISDIR(info.st_mode) ? "a folder" : "a device or socket"));
-  }
-  TESON_TRY(const std::string text, read_file(path, file_bytes_max));
-  return parse_config(text, path.string(), overrides);
+  return load(path, overrides, /*is_users=*/false);
+}
+
+Result<Config> load_users_config(const std::filesystem::path& path,
+                                 const std::vector<std::string>& overrides) {
+  return load(path, overrides, /*is_users=*/true);
 }
 
 }  // namespace teson::job

@@ -156,7 +156,10 @@ def their_configurations_are_accepted(case):
         ).stdout.replace("_", "-")
         if config.stem == "tiny":
             sets = ["train.steps=2", "train.evaluate_every=50"]
-            assert case.train(config.parts[-3], config=config, sets=sets).summary()["steps"] == 2
+            run = case.train(config.parts[-3], config=config, sets=sets)
+            assert run.summary()["steps"] == 2
+            (warning,) = (line for line in run.text().splitlines() if "evaluate_every" in line)
+            assert "has no effect" in warning and "set checkpoint.every" in warning, warning
 
 
 if __name__ == "__main__":

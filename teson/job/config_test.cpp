@@ -217,6 +217,9 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
               HasSubstr("expected builtin:tiny"));
   EXPECT_THAT(error_of(parse("[data]\ncorpus = ['builtin:tiny', 'x']")), HasSubstr("found both"));
   EXPECT_THAT(error_of(parse("[model]\nkv_heads = 3")), HasSubstr("kv_heads"));
+  EXPECT_THAT(error_of(parse("[model]\npreset = 'tiny'\nrope_scaling = 'factor=0.5 "
+                             "low_freq_factor=1 high_freq_factor=4 original_context=64'")),
+              testing::StartsWith("job.toml:3:16: model.rope_scaling: factor is 0.5; expected"));
   EXPECT_THAT(error_of(parse("[model]\npreset = 'tinny'")), HasSubstr("did you mean \"tiny\"?"));
   EXPECT_THAT(error_of(parse("[cluster]\nlighthouse = 'somewhere'")),
               HasSubstr("job.toml:2:14: cluster.lighthouse: "));

@@ -72,15 +72,15 @@ Result<void> in_range(std::string_view field, std::int64_t value, std::int64_t m
 
 Result<void> validate(const RopeScaling& scaling) {
   if (!std::isfinite(scaling.factor) || scaling.factor < 1)
-    return wrong("rope_scaling.factor", scaling.factor, "a finite number of at least 1");
+    return wrong("model.rope_scaling: factor", scaling.factor, "a finite number of at least 1");
   if (!std::isfinite(scaling.low_freq_factor) || scaling.low_freq_factor <= 0)
-    return wrong("rope_scaling.low_freq_factor", scaling.low_freq_factor,
+    return wrong("model.rope_scaling: low_freq_factor", scaling.low_freq_factor,
                  "a finite number above 0");
   if (!std::isfinite(scaling.high_freq_factor) ||
       scaling.high_freq_factor <= scaling.low_freq_factor)
-    return wrong("rope_scaling.high_freq_factor", scaling.high_freq_factor,
+    return wrong("model.rope_scaling: high_freq_factor", scaling.high_freq_factor,
                  fmt::format("more than low_freq_factor, {}", scaling.low_freq_factor));
-  return in_range("rope_scaling.original_context", scaling.original_context, context_max);
+  return in_range("model.rope_scaling: original_context", scaling.original_context, context_max);
 }
 
 }  // namespace

@@ -64,7 +64,7 @@ TEST(ModelShape, what_cannot_be_built_is_refused_by_name) {
             "accepted");
   EXPECT_NE(with([](ModelShape& s) { s.rope_scaling = RopeScaling{0.5, 1, 4, 8192}; }), "accepted");
   EXPECT_EQ(with([](ModelShape& s) { s.rope_scaling = RopeScaling{8, 4, 4, 8192}; }),
-            "rope_scaling.high_freq_factor is 4; expected more than low_freq_factor, 4");
+            "model.rope_scaling: high_freq_factor is 4; expected more than low_freq_factor, 4");
   EXPECT_NE(with([](ModelShape& s) { s.dimension = std::numeric_limits<std::int64_t>::max(); }),
             "accepted");
 }

@@ -130,8 +130,8 @@ std::vector<ConfigKey> run_and_module_keys() {
       key("run.dir", free, length(0, 1024), FIELD(run.dir),
           "Run directory for metrics, logs and checkpoints.", "runs/NAME"),
       key("model.module", identity, length(0, 1024), FIELD(model.module),
-          "Your own model: FILE.py:NAME or PACKAGE.MODULE:NAME, where NAME() returns an nn.Module "
-          "(CPU only), or a C++ program. Excludes the architecture keys, from model.hidden on: "
+          "Your own model: FILE.py:NAME or PACKAGE.MODULE:NAME, where NAME() returns an nn.Module, "
+          "or a C++ program. Excludes the architecture keys, from model.hidden on: "
           "docs/own_model.md.",
           "the preset's Llama"),
       key("model.loss", identity, length(0, 1024), FIELD(model.loss),
@@ -348,7 +348,7 @@ std::vector<ConfigKey> train_keys() {
           "CPU threads per worker; affects rounding."),
       key("train.memory_budget", free, above(0, 1e15), FIELD(train.memory_budget),
           "Memory limit per worker in bytes, such as 12e9. A run estimated to exceed it does not "
-          "start. Not checked with model.module.",
+          "start. Not checked for a C++ module, or a Python module without train.route.",
           "the GPU's memory, or host memory / workers"),
       key("train.recompute", free, any, FIELD(train.recompute),
           "Activation checkpointing; results are identical. selective: recompute element-wise "
@@ -370,10 +370,10 @@ std::vector<ConfigKey> train_keys() {
           "first NaN; CPU only.",
           "\"graph\", or \"eager\" if the run began with it"),
       key("train.route", plan, any, FIELD(train.route),
-          "How a Python model runs (docs/own_model.md). compiler: exported to a graph. hooks: "
-          "eagerly, sharded by module hooks. auto: the compiler where it can serve; pinned per "
-          "run.",
-          "\"auto\", but hooks for a model.module in a TOML file"),
+          "How a Python model runs. compiler: exported to a graph. hooks: eagerly, sharded by "
+          "module hooks. auto: the compiler where it can serve; pinned per run. Unset differs from "
+          "hooks: see \"Without a route\" in docs/own_model.md.",
+          "\"auto\", but unset for a model.module in a TOML file"),
       key("train.version", free, whole(1, 2), FIELD(train.version),
           "Version of the training rules, pinned per run so that it keeps its bits: "
           "docs/compatibility.md.",
@@ -394,7 +394,7 @@ std::vector<ConfigKey> throughput_keys() {
   return {
       key("train.flops_per_token", free, above(0, 1e18), FIELD(train.flops_per_token),
           "FLOPs of the forward and backward pass per token, for TFLOP/s and MFU.",
-          "counted, except for a model.module"),
+          "counted for built-in and compiled models"),
       key("train.peak_tflops", free, above(0, 1e6), FIELD(train.peak_tflops),
           "Peak TFLOP/s of one worker's device, for MFU and automatic buckets.",
           "known for common GPUs"),

@@ -29,16 +29,12 @@ train = {steps = 6, device = "cuda", compute = "bf16", evaluate_batches = 0}
 cluster = {share = "weights", buckets = ["model.layers.*"], heartbeat_ms = 1000}
 )";
 
-Result<std::string> ask_worker(const std::vector<std::string>& arguments) {
-  TESON_TRY(const auto command, cluster::worker_command(arguments));
-  return cluster::output_of(command, "", now() + check_time_max);
-}
-
 Result<std::string> check_collectives(const std::string& folder, unsigned ranks) {
   std::vector<std::future<Result<std::string>>> workers;
   for (unsigned rank = 0; rank < ranks; ++rank) {
     workers.push_back(std::async(std::launch::async, [=] {
-      return ask_worker({"check-collectives", folder, std::to_string(rank), std::to_string(ranks)});
+      return cluster::ask_worker(
+          {"check-collectives", folder, std::to_string(rank), std::to_string(ranks)});
     }));
   }
   std::string text, errors;
@@ -95,7 +91,7 @@ bool show_check(std::string_view name, const Result<std::string>& outcome) {
 }  // namespace
 
 Result<void> check_devices() {
-  TESON_TRY(const std::string devices, ask_worker({"devices"}));
+  TESON_TRY(const std::string devices, cluster::ask_worker({"devices"}));
   fmt::print("teson {}\n{}\n\n", TESON_VERSION, devices);
   std::fflush(stdout);
   const auto gpus = static_cast<unsigned>(cluster::count_gpus(devices));
@@ -107,7 +103,7 @@ Result<void> check_devices() {
   ::setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8", 1);
   std::string folder = "/tmp/teson-devices-XXXXXX";  // short enough for the names of sockets
   if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make a folder in /tmp", errno);
-  bool passed = show_check("gradients against the CPU", ask_worker({"check-gradients"}));
+  bool passed = show_check("gradients against the CPU", cluster::ask_worker({"check-gradients"}));
   passed &= show_check("collectives", check_collectives(folder, ranks));
   passed &= show_check("the same weights with FSDP and a kill", check_training(folder, ranks));
   if (!passed) {

@@ -74,8 +74,7 @@ void add_resize_options(CLI::App& command, ResizeArguments& arguments) {
 }
 
 int resize(const ResizeArguments& arguments) {
-  const auto done = change_size(arguments);
-  return done ? ExitStatus::done : report(done.error());
+  return status_of(change_size(arguments));
 }
 
 }  // namespace teson::apps

@@ -90,8 +90,7 @@ int run(const RunArguments& arguments) {
         {ErrorKind::invalid, fmt::format("expected a Python script, but there is no file '{}'",
                                          arguments.command.front())});
   }
-  const auto done = arguments.on.empty() ? exec_script(arguments) : submit_script(arguments);
-  return done ? ExitStatus::done : report(done.error());
+  return status_of(arguments.on.empty() ? exec_script(arguments) : submit_script(arguments));
 }
 
 }  // namespace

@@ -77,4 +77,9 @@ Result<std::vector<std::string>> worker_command(const std::vector<std::string>& 
   return words;
 }
 
+Result<std::string> ask_worker(const std::vector<std::string>& arguments, Duration wait_max) {
+  TESON_TRY(const auto command, worker_command(arguments));
+  return output_of(command, "", now() + wait_max);
+}
+
 }  // namespace teson::cluster

@@ -4,6 +4,7 @@
 #include <string>
 #include <vector>
 
+#include "teson/base/clock.h"
 #include "teson/base/error.h"
 
 namespace teson::cluster {
@@ -19,5 +20,8 @@ Result<std::string> torch_library_path(const std::filesystem::path& programs);
 
 /// The command that runs `teson-worker arguments…` on this machine, with that library path.
 Result<std::vector<std::string>> worker_command(const std::vector<std::string>& arguments);
+/// Runs that command, and returns its output_of.
+Result<std::string> ask_worker(const std::vector<std::string>& arguments,
+                               Duration wait_max = std::chrono::minutes(5));
 
 }  // namespace teson::cluster

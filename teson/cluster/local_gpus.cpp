@@ -9,9 +9,6 @@
 
 #include <fmt/format.h>
 
-#include "teson/cluster/installed_torch.h"
-#include "teson/cluster/programs.h"
-
 namespace teson::cluster {
 
 // To load libtorch, which knows more, takes a second.
@@ -20,11 +17,6 @@ bool has_gpu_driver() {
   return std::getenv("TESON_DEVICE_PLUGIN") != nullptr ||
          std::filesystem::exists("/dev/nvidiactl", code) ||
          std::filesystem::exists("/dev/kfd", code);
-}
-
-Result<std::string> list_local_gpus() {
-  TESON_TRY(const auto command, worker_command({"devices"}));
-  return output_of(command);
 }
 
 int count_gpus(const std::string& devices) {

@@ -4,16 +4,11 @@
 #include <string>
 #include <string_view>
 
-#include "teson/base/error.h"
-
 namespace teson::cluster {
 
 bool has_gpu_driver();
 
-/// What `teson-worker devices` prints on this machine.
-Result<std::string> list_local_gpus();
-
-/// The number of GPUs in such a list.
+/// The number of GPUs in what `teson-worker devices` prints.
 int count_gpus(const std::string& devices);
 
 /// The bytes for each of a node's `workers`. It is unset if the list has no GPU, or one without a

@@ -5,8 +5,6 @@
 #include <limits>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/job/model_kind.h"
 #include "teson/plan/model_parallel.h"
 

@@ -33,10 +33,7 @@ std::optional<std::filesystem::path> listing_file() {
 void publish_pod_gpus() {
   const auto file = listing_file();
   if (std::error_code code; !file || std::filesystem::exists(*file, code)) return;
-  const auto listing = worker_command({"devices"}).and_then([](const auto& command) {
-    return output_of(command, "", now() + listing_max);
-  });
-  (void)write_file_atomic(*file, listing.value_or(""));
+  (void)write_file_atomic(*file, ask_worker({"devices"}, listing_max).value_or(""));
 }
 
 std::optional<std::string> published_pod_gpus() {

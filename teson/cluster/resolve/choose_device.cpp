@@ -3,6 +3,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/pod_gpus.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/resolve/internal/steps.h"
@@ -30,8 +31,9 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     return "";
   }
   if (is_wanted && over_hosts)
-    return has_gpu_driver() ? list_local_gpus().value_or("") : published_pod_gpus().value_or("");
-  TESON_TRY(std::string found, list_local_gpus());
+    return has_gpu_driver() ? ask_worker({"devices"}).value_or("")
+                            : published_pod_gpus().value_or("");
+  TESON_TRY(std::string found, ask_worker({"devices"}));
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {
     device = cuda;

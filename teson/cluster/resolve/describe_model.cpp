@@ -1,22 +1,17 @@
 #include <cerrno>
-#include <chrono>
 #include <cstdlib>
 #include <map>
 #include <mutex>
 #include <utility>
 #include <vector>
 
-#include "teson/base/world.h"
 #include "teson/cluster/installed_torch.h"
-#include "teson/cluster/programs.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/job/model_kind.h"
 #include "teson/weights/exported_model.h"
 
 namespace teson::cluster {
 namespace {
-
-constexpr Duration dry_run_max = std::chrono::minutes(5);
 
 // The dry runs of one model, and for a Python model its exports by batch.sequences. It removes the
 // exports that it has made.
@@ -55,11 +50,11 @@ class DryRuns {
     if (job::is_python_model(config)) config.train.route = job::Route::compiler;
     const std::string text = job::to_toml(config);
     if (const auto known = outputs_.find(text); known != outputs_.end()) return known->second;
-    TESON_TRY(auto command, worker_command({"dry-run", text}));
+    std::vector<std::string> arguments{"dry-run", text};
     if (job::is_python_model(config)) {
-      TESON_TRY(command.emplace_back(), folder_for(config));
+      TESON_TRY(arguments.emplace_back(), folder_for(config));
     }
-    TESON_TRY(const auto output, output_of(command, "", now() + dry_run_max));
+    TESON_TRY(const auto output, ask_worker(arguments));
     return outputs_[text] = output;
   }
 

@@ -23,7 +23,7 @@ struct Draft : ResolvedJob {
   std::optional<job::Config> before{};  ///< the record in the run's folder, if the run has begun
   const job::Config* record = nullptr;  ///< `before`, if it has this job's base model and corpus
   std::unique_ptr<weights::ModelSource> base_model{};  ///< null until it is needed
-  std::string gpus{};  ///< this machine's, as list_local_gpus gives them, if the run uses GPUs
+  std::string gpus{};  ///< what `teson-worker devices` prints here, if the run uses GPUs
 };
 
 inline bool uses_transformers(const job::Config& config) {

@@ -140,7 +140,12 @@ def results_of(run: Any) -> dict[str, Any]:
 
 def train(job: Job, cache: Path, *sessions: tuple[Path, list[str]]) -> dict[str, Any]:
     """Each session is a build and its own settings. A job that fails leaves its folder."""
-    case = harness.Case(Path(tempfile.mkdtemp(prefix="teson-compare-")))
+    # Both builds get the same folder, since plan_hash covers the absolute path of a base model.
+    name = digest(repr([cache, job]).encode())[:8]
+    folder = Path(tempfile.gettempdir(), f"teson-compare-{name}")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(mode=0o700)
+    case = harness.Case(folder)
     conversations_test.write_conversations(case.folder)
     (case.folder / "base").symlink_to(cache / "base")
     try:

@@ -2,12 +2,13 @@
 
 #include <algorithm>
 #include <deque>
+#include <functional>
+#include <optional>
 #include <utility>
 
-#include "teson/base/check.h"
 #include "teson/graph/buckets.h"
 #include "teson/graph/memory_plan.h"
-#include "teson/plan/buckets.h"
+#include "teson/plan/bucket_schedule.h"
 
 namespace teson::graph {
 namespace {
@@ -17,9 +18,10 @@ class CollectiveSchedule {
   CollectiveSchedule(Graph& graph, const Sharding& sharding)
       : graph_(graph),
         sharding_(sharding),
-        buckets_(sharding.cuts.size() - 1),
-        window_(plan::prefetch_window(sharding.cuts, sharding.prefetch)) {
-    std::vector<bool> gathered(buckets_.size());
+        schedule_(sharding, std::bind_front(&CollectiveSchedule::make_slot, this),
+                  std::bind_front(&CollectiveSchedule::add, this)),
+        is_open_(sharding.buckets()) {
+    std::vector<bool> gathered(sharding.buckets());
     for (const BucketEvent& event : bucket_events(graph, sharding.cuts)) {
       const bool gathers = event.kind == BucketEvent::Kind::gather;
       const bool stays = !sharding.transient_weights && gathered[event.bucket];
@@ -51,120 +53,72 @@ class CollectiveSchedule {
     }
     handle_events_before(nodes.size());
     // The shards of unused parameters get zeros.
-    const std::size_t trained = buckets_.size() - sharding_.frozen_buckets;
+    const std::size_t trained = sharding_.buckets() - sharding_.frozen_buckets;
     for (std::size_t bucket = 0; has_gradients_ && bucket < trained; ++bucket) {
-      if (open_gradient(bucket)) scatter(bucket);
+      if (open_gradient(bucket)) (void)schedule_.scatter(bucket);
     }
-    while (!scattering_.empty())
-      await(Kind::wait_reduce_scatter, scattering_);
+    (void)schedule_.finish();
   }
 
  private:
   using Kind = Collective::Kind;
-  struct Slot {
-    std::size_t bucket = 0;
-    ValueId value = no_value;  // none: in the whole array
-  };
-  struct Bucket {
-    Slot weights;
-    std::optional<Slot> gradient;
-  };
+  using Slot = std::optional<ValueId>;
 
   void handle_events_before(std::size_t place) {
     for (; !events_.empty() && std::cmp_less(events_.front().after, place); events_.pop_front()) {
       const BucketEvent& event = events_.front();
-      if (event.kind == BucketEvent::Kind::gather) gather(event.bucket);
-      if (event.kind == BucketEvent::Kind::drop) add(Kind::reshard, buckets_[event.bucket].weights);
-      if (event.kind == BucketEvent::Kind::scatter) scatter(event.bucket);
+      if (event.kind == BucketEvent::Kind::gather)
+        (void)schedule_.gather(std::span(to_gather_).subspan(gathered_++));
+      if (event.kind == BucketEvent::Kind::drop) (void)schedule_.drop(event.bucket);
+      if (event.kind == BucketEvent::Kind::scatter) (void)schedule_.scatter(event.bucket);
     }
-  }
-
-  void gather(std::size_t bucket) {
-    if (gathering_.empty()) start_next_gather();
-    TESON_CHECK(gathering_.front().bucket == bucket, bucket);
-    buckets_[bucket].weights = await(Kind::wait_all_gather, gathering_);
-    while (!to_gather_.empty() && elements(gathering_) < window_)
-      start_next_gather();
-  }
-
-  void start_next_gather() {
-    const std::size_t bucket = to_gather_.front();
-    to_gather_.pop_front();
-    gathering_.push_back(make_slot(bucket, sharding_.transient_weights, weight_type_.value()));
-    add(Kind::all_gather, gathering_.back());
   }
 
   // Returns false if it was open before.
   bool open_gradient(std::size_t bucket) {
-    std::optional<Slot>& slot = buckets_[bucket].gradient;
-    if (slot) return false;
-    slot = make_slot(bucket, sharding_.transient_gradients, at::kFloat);
-    if (slot->value == no_value) return true;
-    while (scattering_.size() > 1 && plan::exceeds_window(elements(scattering_), window_))
-      await(Kind::wait_reduce_scatter, scattering_);
-    add(Kind::zero_gradient, *slot);
+    if (is_open_[bucket]) return false;
+    is_open_[bucket] = true;
+    (void)schedule_.open_gradient(bucket);
     return true;
-  }
-
-  void scatter(std::size_t bucket) {
-    scattering_.push_back(buckets_[bucket].gradient.value());
-    add(Kind::reduce_scatter, scattering_.back());
-    if (window_ == 0) await(Kind::wait_reduce_scatter, scattering_);
-  }
-
-  Slot await(Kind kind, std::deque<Slot>& in_flight) {
-    const Slot oldest = in_flight.front();
-    in_flight.pop_front();
-    add(kind, oldest);
-    return oldest;
   }
 
   // A parameter is aligned as it would be in the whole array, since cuBLAS chooses kernels by
   // alignment.
-  Slot make_slot(std::size_t bucket, bool transient, at::ScalarType dtype) {
-    if (!transient) return {bucket};
+  Slot make_slot(std::size_t bucket, bool is_gradient) {
+    const at::ScalarType dtype = is_gradient ? at::kFloat : weight_type_.value();
     const auto width = static_cast<std::int64_t>(c10::elementSize(dtype));
     const std::int64_t padding = sharding_.cuts[bucket] % (gpu_alignment / width);
-    const ValueId value = graph_.add_value({padding + elements(bucket)}, dtype);
-    graph_.values.back().sizes = {elements(bucket)};
+    const ValueId value = graph_.add_value({padding + sharding_.elements(bucket)}, dtype);
+    graph_.values.back().sizes = {sharding_.elements(bucket)};
     graph_.values.back().offset = padding;
-    return {bucket, value};
+    return value;
   }
 
-  void add(Kind kind, const Slot& slot) {
+  Result<void> add(Kind kind, std::size_t bucket, const Slot& slot) {
     Node& node = graph_.nodes.emplace_back();
-    node.collective = {kind, slot.bucket, sharding_.cuts[slot.bucket],
-                       sharding_.cuts[slot.bucket + 1], slot.value};
+    node.collective = {kind, bucket, sharding_.cuts[bucket], sharding_.cuts[bucket + 1],
+                       slot.value_or(no_value)};
     node.module = module_;
     node.phase = phase_;
-    if (slot.value == no_value) return;
+    if (!slot) return {};
     if (kind == Kind::all_gather || kind == Kind::zero_gradient) {
-      node.results = {slot.value};
+      node.results = {*slot};
     } else {
-      node.arguments = {Argument::of(slot.value)};
+      node.arguments = {Argument::of(*slot)};
     }
-  }
-
-  std::int64_t elements(std::size_t bucket) const {
-    return sharding_.cuts[bucket + 1] - sharding_.cuts[bucket];
-  }
-  std::int64_t elements(const std::deque<Slot>& slots) const {
-    std::int64_t sum = 0;
-    for (const Slot& slot : slots)
-      sum += elements(slot.bucket);
-    return sum;
+    return {};
   }
 
   Graph& graph_;
   const Sharding& sharding_;
-  std::vector<Bucket> buckets_;
-  std::int64_t window_;
+  plan::BucketSchedule<Slot> schedule_;  // cannot fail, since add() cannot
+  std::vector<bool> is_open_;            // by bucket: its gradient
   std::optional<at::ScalarType> weight_type_;
   bool has_gradients_ = false;
 
   std::deque<BucketEvent> events_;
-  std::deque<std::size_t> to_gather_;
-  std::deque<Slot> gathering_, scattering_;
+  std::vector<std::size_t> to_gather_;
+  std::size_t gathered_ = 0;
   std::string module_;  // of the next node
   Phase phase_ = Phase::forward;
 };

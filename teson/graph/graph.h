@@ -12,6 +12,8 @@
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 
+#include "teson/plan/sharding.h"
+
 namespace teson::graph {
 
 /// A lane as a graph: the forward and backward pass of one microbatch as a list of calls on values
@@ -86,14 +88,7 @@ enum class Phase : std::uint8_t { forward, backward };
 /// A step in the life of a sharded bucket: see collectives.h. The executor points the bucket's
 /// parameters or gradients into the slot, and leaves communication to its Observer.
 struct Collective {
-  enum class Kind : std::uint8_t {
-    all_gather,
-    wait_all_gather,
-    reshard,  ///< ends the slot of the weights
-    zero_gradient,
-    reduce_scatter,
-    wait_reduce_scatter,
-  };
+  using Kind = plan::BucketStep;
   Kind kind = Kind::all_gather;
   std::size_t bucket = 0;
   std::int64_t begin = 0, end = 0;  ///< elements of the flat arrays

@@ -14,6 +14,7 @@
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
+#include "teson/train/testing.h"
 
 using namespace teson;
 
@@ -61,17 +62,17 @@ int main(int argc, char** argv) {
     config.train.engine = way.engine;
     config.train.compute = way.compute;
     way.made = engine::llama_engine(config, vocabulary).value();
-    (void)way.made->draw();
+    train::test::load(*way.made);
     gradient.resize(static_cast<std::size_t>(way.made->layout().elements));
     const double begin = cpu_seconds();
-    (void)way.made->add_gradient(batch, gradient.data()).value();
+    (void)train::test::add_gradient(*way.made, batch, gradient.data()).value();
     fmt::print("{}: the first pass took {:.1f} ms\n", way.name, 1e3 * (cpu_seconds() - begin));
   }
   for (int round = 0; round < rounds; ++round) {
     for (Way& way : ways) {
       const double begin = cpu_seconds();
       for (int pass = 0; pass < passes_a_round; ++pass)
-        (void)way.made->add_gradient(batch, gradient.data()).value();
+        (void)train::test::add_gradient(*way.made, batch, gradient.data()).value();
       way.seconds.push_back((cpu_seconds() - begin) / passes_a_round);
     }
   }

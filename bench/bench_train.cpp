@@ -28,6 +28,7 @@
 #include "bench/train_run.h"
 #include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
+#include "teson/train/testing.h"
 
 using namespace teson;
 using namespace teson::bench;
@@ -187,11 +188,11 @@ class Comparison {
     config.train.engine = job::EngineKind::graph;
     config.train.compute = way.number == "fp32" ? job::Compute::fp32 : job::Compute::bf16;
     const auto engine = engine::llama_engine(config, kVocabulary).value();
-    (void)engine->draw();
+    train::test::load(*engine);
     const auto elements = static_cast<std::size_t>(engine->layout().elements);
     const std::filesystem::path weights = folder_ / "weights", question = folder_ / "losses.json";
     std::ofstream(weights, std::ios::binary)
-        .write(reinterpret_cast<const char*>(engine->weights()),
+        .write(reinterpret_cast<const char*>(engine->model().master().data()),
                static_cast<std::streamsize>(elements * sizeof(float)));
     nlohmann::json given = {{"weights", weights.string()}, {"elements", elements}, {"rate", rate}};
     for (const train::FlatEntry& entry : engine->layout().entries)
@@ -210,10 +211,10 @@ class Comparison {
       given["tokens"].push_back(std::move(rows));
       std::vector<float> gradient(elements);
       const auto count = static_cast<float>(batch.rows * kLength);
-      losses.push_back(engine->add_gradient(batch, gradient.data()).value() / count);
+      losses.push_back(train::test::add_gradient(*engine, batch, gradient.data()).value() / count);
       for (std::size_t i = 0; i < elements; ++i)
-        engine->weights()[i] -= rate / count * gradient[i];
-      engine->publish();
+        engine->model().master().data()[i] -= rate / count * gradient[i];
+      train::test::publish(*engine);
     }
     std::ofstream(question) << given;
     const auto theirs = peer.ask("losses " + question.string());

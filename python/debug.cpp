@@ -36,9 +36,7 @@ class DebugRun {
   Result<nlohmann::json> build(const TesonModule& module, std::int64_t dataset_size) {
     if (dataset_size > 0) fit_to_dataset(dataset_size);
     const auto make = [&](const job::Config& config, std::size_t vocabulary) {
-      auto engine = make_engine(config, vocabulary, module);
-      if (engine) engine_ = engine->get();
-      return engine;
+      return make_engine(config, vocabulary, module);
     };
     TESON_TRY(replica_, train::Replica::create(config_, job::prepared_dir(config_), make, group_));
     TESON_TRY_VOID(load_state());
@@ -78,9 +76,14 @@ class DebugRun {
     nlohmann::json end = {{"tokens", replica_->state().tokens}, {"val_loss", nullptr}};
     TESON_TRY(end["weights_sha256"], replica_->shard().weights_sha256([] {}));
     if (!job::has_validation(config_)) return end;
-    if (replica_->arrays().on_device()) TESON_TRY_VOID(evaluate_from_host());
-    TESON_TRY(end["val_loss"],
-              worker::validation_loss(config_, replica_->samples().corpus(), *engine_));
+    // The only rank's shard is the whole model. On a CPU it is already where the pass reads it.
+    const float* const master = replica_->store().master(replica_->shard().pieces().front());
+    const auto read = [&](std::size_t first, std::span<float> into) {
+      if (into.data() != master + first) replica_->arrays().read(master + first, into);
+      return Result<void>();
+    };
+    TESON_TRY(end["val_loss"], worker::validation_loss(config_, replica_->samples().corpus(),
+                                                       replica_->engine(), read));
     return end;
   }
 
@@ -95,22 +98,6 @@ class DebugRun {
         static_cast<std::int64_t>(std::ceil(samples / static_cast<double>(per_step)));
   }
 
-  // On a device, an evaluation reads its weights from host memory, bucket by bucket.
-  Result<void> evaluate_from_host() {
-    const train::FlatLayout& layout = engine_->layout();
-    auto weights = std::make_shared<std::vector<float>>(static_cast<std::size_t>(layout.elements));
-    for (const train::FlatEntry& entry : layout.entries) {
-      float* next = weights->data() + entry.offset;
-      TESON_TRY_VOID(replica_->store().visit(entry, [&](std::span<const float> values) {
-        next = std::ranges::copy(values, next).out;
-      }));
-    }
-    return engine_->evaluate_with([weights](std::size_t first, std::span<float> into) {
-      std::copy_n(weights->data() + first, into.size(), into.data());
-      return Result<void>();
-    });
-  }
-
   Result<void> load_state() {
     const std::filesystem::path start = job::run_dir(config_) / "start";
     if (std::filesystem::is_symlink(start)) {
@@ -123,7 +110,6 @@ class DebugRun {
   job::Config config_;
   train::Group group_;
   std::unique_ptr<train::Replica> replica_;
-  train::Engine* engine_ = nullptr;  ///< the replica's
   std::optional<train::LaneGradients> gradients_;
 };
 

@@ -1,7 +1,7 @@
 #pragma once
 
 #include "teson/base/error.h"
-#include "teson/engine/exported/exported_engine.h"
+#include "teson/engine/passes/bound_model.h"
 #include "teson/graph/graph.h"
 #include "teson/job/config.h"
 

@@ -10,6 +10,7 @@
 #include "apps/worker/exit_status.h"
 #include "teson/base/parse_number.h"
 #include "teson/comm/host_transport.h"
+#include "teson/engine/device/device_arrays.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/gradient_check.h"
 #include "teson/engine/llama_engine.h"
@@ -56,8 +57,7 @@ Result<void> time_collectives(comm::Communicator& peers) {
   constexpr int rounds = 3;
   const job::Config config = check_config();
   TESON_TRY(const auto device, engine::take_device(config.train));
-  TESON_TRY(const auto model, engine::llama_engine(config, check_vocabulary));
-  const auto arrays = model->make_arrays();
+  const auto arrays = engine::device_arrays(device, elements);
   TESON_TRY(const auto transport, arrays->connect(peers, {}));
   const int rank = peers.rank(), size = peers.size();
   train::ShardCollectives collectives(*transport, *arrays, {rank, size, size}, elements);

@@ -11,10 +11,10 @@
 
 #include "apps/worker/captured_llama.h"
 #include "apps/worker/exit_status.h"
-#include "teson/engine/device/device_graph.h"
+#include "teson/engine/device/device_store.h"
 #include "teson/engine/exported/exported_engine.h"
-#include "teson/engine/graph_engine.h"
 #include "teson/engine/parallel/model_split.h"
+#include "teson/graph/collectives.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/model/flash_attention.h"
@@ -53,15 +53,13 @@ Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::stri
     return 0;
   TESON_TRY(auto forward, capture_pass(config, folder, /*training=*/false));
   TESON_TRY_VOID(graph::run_passes(forward.graph));
-  const engine::FlatParameters& parameters = *forward.parameters;
-  graph::insert_collectives(forward.graph,
-                            engine::streaming_of(parameters.layout(), parameters.frozen_layout()));
+  graph::insert_collectives(forward.graph, train::streaming_of(*forward.model));
   return graph::dry_run(forward.graph).bytes();
 }
 
 // Notes the most that any stage needs. The graph is the same for any number of shards above one.
 void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
-                const engine::FlatParameters& parameters, nlohmann::json& found) {
+                const train::Model& model, nlohmann::json& found) {
   const int in_flight =
       std::min(config.cluster.pipeline_parallel - stage, config.batch.microbatches);
   config.cluster.context_parallel = 1;
@@ -70,8 +68,7 @@ void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
         std::tuple("sharded", job::Share::weights, 2)}) {
     config.cluster.share = share;
     config.cluster.shards = shards;
-    const auto sharding =
-        engine::sharding_of(config, parameters.layout(), parameters.frozen_layout());
+    const auto sharding = engine::sharding_of(config, model);
     const std::int64_t before = found.contains(name) ? found[name].get<std::int64_t>() : 0;
     found[name] = std::max(before, stage_bytes(graphs, in_flight, sharding));
   }
@@ -82,7 +79,7 @@ Result<void> print_dry_run(const std::string& config_text, const std::string& fo
   TESON_TRY(auto model, capture_pass(config, folder, /*training=*/true));
   std::optional<engine::ModelSplit> split;
   if (config.cluster.workers_per_lane() > 1) {
-    TESON_TRY(split, engine::ModelSplit::create(config, model.tensor_plan, *model.parameters,
+    TESON_TRY(split, engine::ModelSplit::create(config, model.tensor_plan, model.model,
                                                 graph::key_value_heads(model.graph)));
     TESON_TRY(model.graph, split->split_layers(std::move(model.graph), 0, 0));
   }
@@ -94,10 +91,10 @@ Result<void> print_dry_run(const std::string& config_text, const std::string& fo
     if (!split) {
       graph::StageGraphs whole{.backward = model.graph};
       TESON_TRY_VOID(graph::run_passes(whole.backward, without));
-      note_stage(config, 0, whole, *model.parameters, bytes);
+      note_stage(config, 0, whole, *model.model, bytes);
     }
     for (int stage = 0; split && stage < config.cluster.pipeline_parallel; ++stage) {
-      TESON_TRY(const auto own, split->parameters(stage, 0));
+      const auto own = split->part(stage, 0);
       TESON_TRY(const auto graphs, split->compile_stage(model.graph, stage, *own, without));
       note_stage(config, stage, graphs, *own, bytes);
     }

@@ -11,9 +11,9 @@
 #include "apps/worker/captured_llama.h"
 #include "apps/worker/exit_status.h"
 #include "teson/base/error.h"
-#include "teson/engine/device/device_graph.h"
-#include "teson/engine/graph_engine.h"
+#include "teson/engine/device/device_store.h"
 #include "teson/engine/parallel/model_split.h"
+#include "teson/graph/collectives.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/job/config.h"
@@ -41,7 +41,7 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
   config.cluster.pipeline_parallel = 1;
   if (config.cluster.workers_per_lane() > 1) {
     TESON_TRY(const auto split,
-              engine::ModelSplit::create(config, captured.tensor_plan, *captured.parameters));
+              engine::ModelSplit::create(config, captured.tensor_plan, captured.model));
     TESON_TRY(graph, split.split_layers(std::move(graph), 0, 0));
   }
   const std::int64_t rows = config.batch.sequences, length = config.batch.sequence_length;
@@ -58,7 +58,7 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
     fmt::print("After the pass {} ({:.1f} ms): {} calls.\n", report.name, report.milliseconds,
                report.nodes);
   }
-  const auto sharding = engine::sharding_of(config, captured.parameters->layout());
+  const auto sharding = engine::sharding_of(config, *captured.model);
   if (on_gpu && sharding) graph::insert_collectives(graph, *sharding);
   fmt::print("Planned memory: {:.1f} MB.\n\n{}",
              1e-6 * static_cast<double>(graph::dry_run(graph).arena_bytes),

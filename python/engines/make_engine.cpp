@@ -2,7 +2,6 @@
 
 #include <string>
 
-#include "python/engines/host_engine.h"
 #include "teson/profile/recorder.h"
 
 /// The torch release that rank_torch.so was built for, or an empty text if it was not built.
@@ -14,10 +13,11 @@ namespace teson::python {
 
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config, std::size_t,
                                                    const TesonModule& module) {
-  return host_engine(config, module);
+  return hooks_engine(config, module);
 }
 
-std::shared_ptr<void> record_operators(profile::Recorder& recorder, const PythonModule&) {
+std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model&,
+                                       std::span<void* const>) {
   const std::string version = TESON_TORCH_VERSION;
   recorder.note(
       "the Python model's operators are not recorded, and count as time between operators: that "

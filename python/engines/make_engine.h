@@ -2,8 +2,9 @@
 
 #include <cstddef>
 #include <memory>
+#include <span>
 
-#include "python/engines/python_module.h"
+#include "python/engines/hooks_pass.h"
 #include "teson/job/config.h"
 #include "teson/profile/scope.h"
 #include "teson/train/engine.h"
@@ -17,6 +18,8 @@ Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    const TesonModule& module);
 
 /// Records the module's operators for as long as the result lives, or notes why it cannot.
-std::shared_ptr<void> record_operators(profile::Recorder& recorder, const PythonModule& module);
+/// `storages`: see TesonPlace.
+std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model& model,
+                                       std::span<void* const> storages);
 
 }  // namespace teson::python

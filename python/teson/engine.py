@@ -73,10 +73,10 @@ class Engine:
             loss.to(self.device)
         return f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}, {self.settings['train.threads']} threads"
 
-    def draw(self, index, first, count, address, width):
+    def draw(self, index, first, count, address):
         # An evaluator draws frozen weights in the middle of a pass.
         with torch.autocast("cpu", enabled=False):
-            self.weights.draw(index, first, tensor_at(address, count, torch.float32 if width == 4 else torch.bfloat16, CPU))
+            self.weights.draw(index, first, tensor_at(address, count, torch.float32, CPU))
 
     def batch_of(self, call):
         if not call.tokens:
@@ -87,7 +87,7 @@ class Engine:
         return torch.stack(parts) if call.positions else parts[0].clone()
 
     def run(self, call):
-        """TesonPass of engines/python_module.h."""
+        """TesonPass of engines/hooks_pass.h."""
         if not call.tokens and not call.training and call.step >= self.batches.validation_batches:
             call.loss = call.targets = 0
             return
@@ -131,7 +131,7 @@ class Engine:
         finally:
             self.library.teson_set_loading(False)
         if self.settings["data.function"]:
-            self.library.teson_set_batch_size(self.task.batch_size(batch))
+            call.samples = self.task.batch_size(batch)
         if self.device != CPU:
             batch = tree_map(lambda part: part.to(self.device) if hasattr(part, "to") else part, batch)
         with torch.no_grad():

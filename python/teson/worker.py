@@ -14,17 +14,17 @@ TEXT = ctypes.c_char_p
 
 
 class Pass(ctypes.Structure):
-    """TesonPass of engines/python_module.h."""
+    """TesonPass of engines/hooks_pass.h."""
 
     _fields_ = [("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("rows", ctypes.c_int64), ("width", ctypes.c_int64), ("step", ctypes.c_int64),
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("training", ctypes.c_bool),
                 ("gradient", ctypes.c_void_p), ("buckets", ctypes.c_void_p), ("cuts", ctypes.POINTER(ctypes.c_int64)), ("bucket_count", ctypes.c_int64),
-                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("used", ctypes.POINTER(ctypes.c_uint8)), ("listener", ctypes.c_void_p),
-                ("is_refused", ctypes.c_bool)]
+                ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("samples", ctypes.c_int64), ("used", ctypes.POINTER(ctypes.c_uint8)),
+                ("listener", ctypes.c_void_p), ("is_refused", ctypes.c_bool)]
 
 
 class Place(ctypes.Structure):
-    """TesonPlace of engines/python_module.h."""
+    """TesonPlace of engines/hooks_pass.h."""
 
     _fields_ = [("device", TEXT), ("offsets", ctypes.POINTER(ctypes.c_int64)), ("addresses", ctypes.POINTER(ctypes.c_size_t)),
                 ("storages", ctypes.POINTER(ctypes.c_size_t))]
@@ -32,13 +32,13 @@ class Place(ctypes.Structure):
 
 BUILD = ctypes.CFUNCTYPE(ctypes.c_bool, TEXT)
 PLACE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.POINTER(Place))
-DRAW = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_int64, ctypes.c_int64, ctypes.c_int64, ctypes.c_void_p, ctypes.c_int64)
+DRAW = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_int64, ctypes.c_int64, ctypes.c_int64, ctypes.c_void_p)
 RUN = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.POINTER(Pass))
 ORTHOGONALIZE = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_int64, ctypes.c_int64)
 
 
 class Module(ctypes.Structure):
-    """TesonModule of engines/python_module.h."""
+    """TesonModule of engines/hooks_pass.h."""
 
     _fields_ = [("build", BUILD), ("place", PLACE), ("draw", DRAW), ("run", RUN), ("orthogonalize", ORTHOGONALIZE)]
 

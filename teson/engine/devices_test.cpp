@@ -10,7 +10,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "teson/engine/torch_engine.h"
+#include "teson/engine/torch_error.h"
 
 namespace teson::engine {
 namespace {

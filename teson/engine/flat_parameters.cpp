@@ -2,167 +2,120 @@
 
 #include <algorithm>
 #include <exception>
-#include <iterator>
 #include <utility>
 
 #include <ATen/core/grad_mode.h>
-#include <ATen/ops/empty.h>
 #include <ATen/ops/from_blob.h>
-#include <ATen/ops/zeros.h>
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
-#include "teson/base/pages.h"
-#include "teson/model/language_model.h"
+#include "teson/engine/device/device_arrays.h"
 
 namespace teson::engine {
-namespace {
-
-at::Tensor view_of(const at::Tensor& flat, const train::FlatEntry& entry) {
-  return flat.narrow(0, entry.offset, entry.elements).view(entry.shape);
-}
-
-}  // namespace
-
-at::Tensor flat_array(std::int64_t elements, const at::TensorOptions& options) {
-  if (!options.device().is_cpu()) return at::zeros({elements}, options);
-  const auto pages =
-      allocate_pages(static_cast<std::size_t>(elements) * options.dtype().itemsize());
-  return at::from_blob(pages.get(), {elements}, [pages](void*) {}, options);
-}
 
 Result<std::unique_ptr<FlatParameters>> FlatParameters::create(
-    const std::vector<model::NamedParameter>& parameters, at::ScalarType compute, Draw draw) {
-  if (compute != at::kFloat && compute != at::kBFloat16)
-    return fail(ErrorKind::invalid,
-                fmt::format("compute in {} is not available; expected float or bfloat16",
-                            c10::toString(compute)));
+    const std::vector<model::NamedParameter>& parameters, job::Compute compute,
+    train::Model::Draw draw) {
   std::unique_ptr<FlatParameters> flat(new FlatParameters);
-  flat->compute_ = compute;
-  flat->draw_ = std::move(draw);
-  flat->given_ = parameters;
-  const at::Device device = parameters.empty() ? at::kCPU : parameters.front().tensor.device();
-  for (std::size_t number = 0; number < parameters.size(); ++number) {
-    const model::NamedParameter& parameter = parameters[number];
-    if (device.is_meta() || parameter.tensor.device() != device ||
-        parameter.tensor.scalar_type() != at::kFloat)
+  job::ParameterTable table;
+  for (const auto& [name, tensor, decay, kind] : parameters) {
+    if (tensor.is_meta() || tensor.scalar_type() != at::kFloat)
       return fail(ErrorKind::invalid,
-                  fmt::format("parameter {} is {} on {}; expected float, and all on one device: "
-                              "create the model so",
-                              parameter.name, c10::toString(parameter.tensor.scalar_type()),
-                              parameter.tensor.device().str()));
-    TESON_CHECK(!parameter.frozen || flat->draw_, parameter.name);
-    if (parameter.frozen) continue;
-    flat->numbers_.push_back(number);
-    const std::vector<std::int64_t> shape = parameter.tensor.sizes().vec();
-    if (parameter.averaged) {
-      flat->layout_.add_averaged(parameter.name, shape);
-    } else {
-      flat->layout_.add(parameter.name, shape, parameter.decay);
-    }
-    flat->parameters_.push_back(parameter.tensor);
+                  fmt::format("parameter {} is {} on {}; expected float, and memory: create the "
+                              "model so",
+                              name, c10::toString(tensor.scalar_type()), tensor.device().str()));
+    table.push_back({name, tensor.sizes().vec(), kind, decay});
+    flat->leaves_.push_back(tensor);
   }
   at::NoGradGuard no_grad;
   try {
-    const at::TensorOptions options = at::TensorOptions(device).dtype(at::kFloat);
-    flat->master_ = flat_array(flat->layout_.elements, options);
-    if (compute != at::kFloat)
-      flat->compute_copy_ = flat_array(flat->layout_.elements, options.dtype(compute));
-    const at::Tensor& shown = compute == at::kFloat ? flat->master_ : flat->compute_copy_;
-    for (std::size_t i = 0; i < flat->parameters_.size(); ++i) {
-      if (!flat->draw_)
-        view_of(flat->master_, flat->layout_.entries[i]).copy_(flat->parameters_[i]);
-      flat->parameters_[i].mutable_grad().reset();
-      flat->parameters_[i].set_data(view_of(shown, flat->layout_.entries[i]));
+    const bool has_values = !draw;
+    flat->model_ = std::make_shared<train::Model>(
+        std::move(table), train::Model::Dtypes{compute, compute}, std::move(draw));
+    const train::Model& model = *flat->model_;
+    flat->set_arrays(model.weights(), c10::kCPU);
+    for (std::size_t i = 0; i < parameters.size(); ++i) {
+      const job::Parameter& parameter = model.parameters()[i];
+      at::Tensor& leaf = flat->leaves_[i];
+      if (has_values)
+        tensor_at(c10::kCPU, model.master().data() + parameter.offset, parameter.shape).copy_(leaf);
+      if (parameter.is_frozen()) leaf.set_requires_grad(false);
+      leaf.mutable_grad().reset();
+      leaf.set_data(flat->view_for(parameter));
     }
-    if (flat->parameters_.size() < parameters.size())
-      flat->frozen_ = std::make_unique<FrozenParameters>(parameters, compute, flat->draw_);
+    if (has_values) model.publish(0, model.layout().elements);
   } catch (const std::exception& error) {
-    return fail(ErrorKind::failed, fmt::format("moving {} parameters into flat storage: {}",
-                                               flat->layout_.elements, error.what()));
+    return fail(ErrorKind::failed,
+                fmt::format("moving the parameters into flat storage: {}", error.what()));
   }
-  flat->weights_ = flat->master_.mutable_data_ptr<float>();
-  if (!flat->draw_) flat->publish(0, flat->layout_.elements);
   return flat;
 }
 
-void FlatParameters::draw(std::int64_t begin, std::int64_t end) {
-  if (draw_) copy_initial(begin, master_.narrow(0, begin, end - begin));
+void FlatParameters::set_arrays(const train::WholeWeights& weights, c10::Device device) {
+  const at::ScalarType dtype = scalar_type(model_->dtypes().trained);
+  const auto flat = [&](std::span<std::byte> array) {
+    // The module may outlive the model.
+    return at::for_blob(array.data(),
+                        static_cast<std::int64_t>(array.size() / c10::elementSize(dtype)))
+        .deleter([pages = model_->pages()](void*) {})
+        .options(at::device(device).dtype(dtype))
+        .target_device(device)
+        .make_tensor();
+  };
+  trained_ = flat(weights.trained);
+  frozen_ = flat(weights.frozen);
 }
 
-void FlatParameters::copy_initial(std::int64_t begin, const at::Tensor& into) const {
-  const std::int64_t end = begin + into.numel();
-  if (!draw_) {
-    into.copy_(master_.slice(0, begin, end));
-    return;
-  }
-  for (std::size_t i = 0; i < layout_.entries.size(); ++i) {
-    const train::FlatEntry& entry = layout_.entries[i];
-    const std::int64_t first = std::max(begin, entry.offset);
-    const std::int64_t count = std::min(end, entry.offset + entry.elements) - first;
-    if (count <= 0) continue;
-    const at::Tensor values = at::empty({count}, at::kFloat);
-    draw_(numbers_[i], first - entry.offset,
-          {values.mutable_data_ptr<float>(), static_cast<std::size_t>(count)});
-    into.narrow(0, first - begin, count).copy_(values);
-  }
-}
-
-void FlatParameters::read_initial(std::size_t parameter, std::int64_t first,
-                                  std::span<float> into) const {
-  if (!draw_) {
-    std::copy_n(weights_ + layout_.find(given_[parameter].name)->offset + first, into.size(),
-                into.begin());
-    return;
-  }
-  constexpr std::int64_t block = train::flat_block;
-  const std::int64_t begin = first / block * block;
-  const std::int64_t end = std::min((first + std::ssize(into) + block - 1) / block * block,
-                                    given_[parameter].tensor.numel());
-  std::vector<float> blocks(static_cast<std::size_t>(end - begin));
-  draw_(parameter, begin, blocks);
-  std::copy_n(blocks.begin() + (first - begin), into.size(), into.begin());
+at::Tensor FlatParameters::view_for(const job::Parameter& parameter) const {
+  const std::int64_t first = parameter.is_frozen() ? model_->layout().elements : 0;
+  return (parameter.is_frozen() ? frozen_ : trained_)
+      .narrow(0, parameter.offset - first, parameter.elements)
+      .view(parameter.shape);
 }
 
 std::vector<graph::Parameter> FlatParameters::captured() const {
   std::vector<graph::Parameter> leaves;
-  for (std::size_t i = 0; i < parameters_.size(); ++i)
-    leaves.push_back({layout_.entries[i].name, parameters_[i], layout_.entries[i].offset});
-  if (frozen_) std::ranges::move(frozen_->captured(elements()), std::back_inserter(leaves));
+  for (std::size_t i = 0; i < leaves_.size(); ++i) {
+    const job::Parameter& parameter = model_->parameters()[i];
+    leaves.push_back({parameter.name, leaves_[i], parameter.offset, parameter.is_frozen()});
+  }
+  std::ranges::sort(leaves, {}, &graph::Parameter::position);
   return leaves;
 }
 
-std::span<std::byte> FlatParameters::compute_weights() const {
-  const at::Tensor& shown = compute_tensor();
-  return {static_cast<std::byte*>(shown.mutable_data_ptr()), shown.nbytes()};
-}
-
-void FlatParameters::publish(std::int64_t begin, std::int64_t end) {
-  if (!compute_copy_.defined()) return;
+void FlatParameters::bind_weights(const train::WholeWeights& weights, c10::Device device) {
+  if (weights.trained.data() == trained_.const_data_ptr() &&
+      weights.frozen.data() == frozen_.const_data_ptr())
+    return;
   at::NoGradGuard no_grad;
-  compute_copy_.narrow(0, begin, end - begin).copy_(master_.narrow(0, begin, end - begin));
+  set_arrays(weights, device);
+  for (std::size_t i = 0; i < leaves_.size(); ++i)
+    leaves_[i].set_data(view_for(model_->parameters()[i]));
 }
 
 void FlatParameters::bind_gradients(float* buffer) {
   TESON_CHECK(buffer != nullptr);
-  const at::Tensor bound = at::from_blob(buffer, {layout_.elements}, master_.options());
-  gradients_.clear();
-  for (std::size_t i = 0; i < parameters_.size(); ++i) {
-    gradients_.push_back(view_of(bound, layout_.entries[i]));
-    if (compute_ == at::kFloat) parameters_[i].mutable_grad() = gradients_.back();
+  const at::Tensor bound = tensor_at(trained_.device(), buffer, {model_->layout().elements});
+  gradients_.resize(leaves_.size());
+  for (std::size_t i = 0; i < leaves_.size(); ++i) {
+    const job::Parameter& parameter = model_->parameters()[i];
+    if (parameter.is_frozen()) continue;
+    gradients_[i] = bound.narrow(0, parameter.offset, parameter.elements).view(parameter.shape);
+    if (trained_.scalar_type() == at::kFloat) leaves_[i].mutable_grad() = gradients_[i];
   }
 }
 
 void FlatParameters::collect_gradients() {
-  TESON_CHECK(gradients_.size() == parameters_.size());
+  TESON_CHECK(gradients_.size() == leaves_.size());
   at::NoGradGuard no_grad;
-  for (std::size_t i = 0; i < parameters_.size(); ++i) {
-    at::Tensor& gradient = parameters_[i].mutable_grad();
-    if (compute_ == at::kFloat) {
+  for (std::size_t i = 0; i < leaves_.size(); ++i) {
+    if (!gradients_[i].defined()) continue;
+    at::Tensor& gradient = leaves_[i].mutable_grad();
+    if (trained_.scalar_type() == at::kFloat) {
       // Autograd adds in place to a gradient that is there; were it ever to replace one, the buffer
       // would stay empty unnoticed.
       TESON_CHECK(gradient.defined() && gradient.const_data_ptr() == gradients_[i].const_data_ptr(),
-                  layout_.entries[i].name);
+                  model_->parameters()[i].name);
     } else if (gradient.defined()) {
       gradients_[i].add_(gradient);
       gradient.reset();

@@ -30,8 +30,8 @@ std::vector<float> normal_values(std::size_t count, std::uint64_t key, double de
 TEST(AdamW, follows_the_fused_kernel_of_libtorch) {
   at::set_num_threads(1);
   train::FlatLayout layout;  // sizes without gaps between them
-  layout.add("matrix", {304, 401}, true);
-  layout.add("norm", {400}, false);
+  layout.add({"matrix", {304, 401}});
+  layout.add({"norm", {400}});
   const auto size = static_cast<std::size_t>(layout.elements);
   Storage ours{
       normal_values(size, 1, 0.02), {}, std::vector<float>(size), std::vector<float>(size)};

@@ -1,5 +1,6 @@
 #include "teson/engine/gradient_check.h"
 
+#include <array>
 #include <cmath>
 #include <span>
 
@@ -9,23 +10,27 @@
 namespace teson::engine {
 namespace {
 
-// The gradient at the initial weights, followed by the loss.
-Result<std::vector<float>> first_pass(train::Engine& engine, const data::Batch& batch) {
+// Of two passes at the initial weights: the gradient, followed by the loss.
+Result<std::array<std::vector<float>, 2>> first_passes(const train::Engine& engine,
+                                                       const data::Batch& batch) {
   const train::Group alone;
   const train::Shards shards(engine.layout(), {0, engine.layout().elements}, 1);
-  const auto arrays = engine.make_arrays();
+  const auto arrays = engine.backend().make_arrays(engine.layout());
   TESON_TRY(const auto store,
-            engine.make_store({job::Share::update, alone, engine, *arrays, shards}));
+            engine.backend().make_store({job::Share::update, alone, engine, *arrays, shards}));
   TESON_TRY_VOID(store->initialize());
   TESON_TRY_VOID(store->weights_changed());
-  std::vector<float> values(static_cast<std::size_t>(engine.layout().elements));
-  const train::Array gradient = arrays->allocate(values.size());
+  const auto elements = static_cast<std::size_t>(engine.layout().elements);
+  const train::Array gradient = arrays->allocate(elements);
   std::vector<std::uint64_t> digests(engine.layout().entries.size());
   TESON_TRY_VOID(store->trial(batch, digests));
-  TESON_TRY(const float loss, store->add_gradient({batch}, gradient.get()));
-  arrays->read(gradient.get(), values);
-  values.push_back(loss);
-  return values;
+  std::array<std::vector<float>, 2> passes;
+  for (std::vector<float>& values : passes) {
+    TESON_TRY(const auto result, store->add_gradient({batch}, gradient.get()));
+    values.resize(elements + 1, result.loss);
+    arrays->read(gradient.get(), std::span(values).first(elements));
+  }
+  return passes;
 }
 
 double relative_error(const float* found, const float* expected, std::int64_t count) {
@@ -56,9 +61,9 @@ data::Batch random_batch(const job::Config& config, std::size_t vocabulary) {
 Result<GradientCheck> check_gradients(train::Engine& engine, train::Engine& reference,
                                       const data::Batch& batch) {
   return train::attempt([&]() -> Result<GradientCheck> {
-    TESON_TRY(const auto expected, first_pass(reference, batch));
-    TESON_TRY(const auto found, first_pass(engine, batch));
-    TESON_TRY(const auto again, first_pass(engine, batch));
+    TESON_TRY(const auto of_reference, first_passes(reference, batch));
+    TESON_TRY(const auto passes, first_passes(engine, batch));
+    const auto &expected = of_reference[0], &found = passes[0], &again = passes[1];
     double error = relative_error(&found.back(), &expected.back(), 1);
     for (const train::FlatEntry& entry : engine.layout().entries) {
       error = std::max(error, relative_error(found.data() + entry.offset,

@@ -3,11 +3,12 @@
 #include <cstddef>
 #include <memory>
 
-#include "teson/base/error.h"
-#include "teson/job/config.h"
-#include "teson/train/engine.h"
+#include "teson/engine/model_definition.h"
 
 namespace teson::engine {
+
+/// The built-in model. Its parameters have no values until they are drawn.
+Result<ModelDefinition> llama_definition(const job::ModelShape& shape, model::ModelOptions options);
 
 /// The engine of the configuration's Llama, where train.device says. `vocabulary`: tokens of the
 /// corpus's tokenizer. Sets the threads of libtorch's kernels.

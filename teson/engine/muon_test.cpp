@@ -7,14 +7,12 @@
 #include <gtest/gtest.h>
 
 #include "teson/base/random.h"
-#include "teson/engine/llama_engine.h"
+#include "teson/engine/torch_backend.h"
 
 namespace teson::engine {
 namespace {
 
 TEST(Muon, keeps_directions_and_makes_all_of_them_about_as_long) {
-  job::Config config;
-  const auto engine = llama_engine(config, 300).value();
   for (const auto& [rows, columns] : {std::pair{40L, 24L}, std::pair{24L, 40L}}) {
     CounterRandom random({7});
     std::vector<float> values(static_cast<std::size_t>(rows * columns));
@@ -22,7 +20,7 @@ TEST(Muon, keeps_directions_and_makes_all_of_them_about_as_long) {
       value = static_cast<float>(random.normal());
     const at::Tensor matrix = at::from_blob(values.data(), {rows, columns}, at::kFloat);
     const auto [u, s, vh] = at::linalg_svd(matrix.clone(), false);
-    ASSERT_TRUE(engine->orthogonalize(values.data(), rows, columns));
+    ASSERT_TRUE(orthogonalize(c10::kCPU, values.data(), rows, columns));
     const at::Tensor found = u.t().matmul(matrix).matmul(vh.t());
     const at::Tensor lengths = found.diagonal();
     // The bounds that Jordan et al. give for five steps.

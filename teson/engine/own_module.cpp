@@ -13,7 +13,7 @@
 #include <torch/nn/module.h>
 
 #include "teson/engine/devices.h"
-#include "teson/engine/torch_engine.h"
+#include "teson/engine/model_definition.h"
 #include "teson/graph/capture.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/worker/rank.h"
@@ -131,10 +131,14 @@ Result<std::unique_ptr<train::Engine>> own_module_engine(const job::Config& conf
         continue;
       }
       averages.push_back({tensor, tensor.to(at::kFloat, false, true).set_requires_grad(true)});
-      parameters.push_back({.name = name, .tensor = averages.back().kept, .averaged = true});
+      parameters.push_back(
+          {.name = name, .tensor = averages.back().kept, .kind = job::ParameterKind::averaged});
     }
-    return make_engine_that_reports_use(
-        config, parameters, Passes(std::move(own), std::move(constants), std::move(averages)), {},
+    return make_engine(
+        config,
+        {.parameters = std::move(parameters),
+         .loss_sum = Passes(std::move(own), std::move(constants), std::move(averages)),
+         .reports_use = true},
         device);
   } catch (const std::exception& error) {
     return fail(ErrorKind::invalid, fmt::format("building the module: {}", error.what()));

@@ -12,6 +12,7 @@
 #include <torch/nn/modules/batchnorm.h>
 
 #include "teson/data/batch.h"
+#include "teson/train/testing.h"
 
 namespace teson::engine {
 namespace {
@@ -61,12 +62,12 @@ TEST_P(OwnModuleTest, running_averages_are_moved_by_what_passes_have_changed) {
   const auto place = [&](const std::string& name) {
     return static_cast<std::size_t>(engine->layout().find(name)->offset);
   };
-  EXPECT_TRUE(engine->layout().find("norm.running_mean")->averaged);
-  EXPECT_FALSE(engine->layout().find("scale")->averaged);
+  EXPECT_TRUE(engine->layout().find("norm.running_mean")->is_averaged());
+  EXPECT_FALSE(engine->layout().find("scale")->is_averaged());
   std::vector<float> gradient(static_cast<std::size_t>(engine->layout().elements));
   for (int pass = 0; pass < 2; ++pass) {
     // The sum over six targets of what a norm leaves of each: 1.
-    EXPECT_NEAR(engine->add_gradient(batch_, gradient.data()).value(), 6, 1e-3);
+    EXPECT_NEAR(train::test::add_gradient(*engine, batch_, gradient.data()).value(), 6, 1e-3);
   }
   // Mean 5, variance 22.4 as estimated from six. Both passes begin with 0 and 1.
   EXPECT_NEAR(gradient[place("norm.running_mean")], 2 * 0.1 * 5, 1e-5);
@@ -76,18 +77,18 @@ TEST_P(OwnModuleTest, running_averages_are_moved_by_what_passes_have_changed) {
   EXPECT_NEAR(gradient[place("scale")], 2 * 2 * 6, 1e-2);
 
   // Evaluation norms with the averages that the step has come to.
-  engine->weights()[place("norm.running_mean")] = 5;
-  engine->weights()[place("norm.running_var")] = 4;
-  engine->publish();
+  engine->model().master().data()[place("norm.running_mean")] = 5;
+  engine->model().master().data()[place("norm.running_var")] = 4;
+  train::test::publish(*engine);
   const double squares = 16 + 9 + 4 + 1 + 1 + 81;
-  EXPECT_NEAR(engine->loss(batch_).value(), squares / 4, 1e-3);
+  EXPECT_NEAR(train::test::loss(*engine, batch_).value(), squares / 4, 1e-3);
 }
 
 TEST_P(OwnModuleTest, running_averages_have_the_type_of_the_parameters_beside_them) {
   config_.train.compute = job::Compute::bf16;
   const auto engine = engine_of(config_, /*counts=*/false);
   std::vector<float> gradient(static_cast<std::size_t>(engine->layout().elements));
-  ASSERT_TRUE(engine->add_gradient(batch_, gradient.data()));
+  ASSERT_TRUE(train::test::add_gradient(*engine, batch_, gradient.data()));
   const auto place = engine->layout().find("norm.running_mean")->offset;
   EXPECT_NEAR(gradient[static_cast<std::size_t>(place)], 0.1 * 5, 0.005);
 }
@@ -96,7 +97,7 @@ TEST_P(OwnModuleTest, another_buffer_that_changes_is_refused_by_name) {
   for (const bool counts : {false, true}) {
     const auto engine = engine_of(config_, counts);
     std::vector<float> gradient(static_cast<std::size_t>(engine->layout().elements));
-    const auto passed = engine->add_gradient(batch_, gradient.data());
+    const auto passed = train::test::add_gradient(*engine, batch_, gradient.data());
     ASSERT_NE(passed.has_value(), counts);
     if (passed) continue;
     EXPECT_THAT(passed.error().message, testing::HasSubstr("has changed the buffer calls"));
@@ -109,10 +110,11 @@ TEST_P(OwnModuleTest, a_parameter_without_a_gradient_is_reported_as_unused) {
   ASSERT_EQ(engine->layout().entries[1].name, "spare");
   std::vector<float> gradient(static_cast<std::size_t>(engine->layout().elements));
   for (int pass = 0; pass < 2; ++pass) {
-    ASSERT_TRUE(engine->add_gradient(batch_, gradient.data()));
-    EXPECT_EQ(engine->used()[0], 1);
-    EXPECT_EQ(engine->used()[1], 0);
-    ASSERT_TRUE(engine->loss(batch_));
+    const auto result = engine->pass().run(
+        {.batch = batch_, .weights = engine->model().weights(), .gradient = gradient.data()});
+    EXPECT_EQ(result.value().used[0], 1);
+    EXPECT_EQ(result.value().used[1], 0);
+    ASSERT_TRUE(train::test::loss(*engine, batch_));
   }
 }
 

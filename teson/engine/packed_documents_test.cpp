@@ -9,6 +9,7 @@
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
+#include "teson/train/testing.h"
 
 namespace teson::engine {
 namespace {
@@ -40,7 +41,7 @@ struct Packed {
 std::unique_ptr<train::Engine> make(job::Config config, EngineKind kind) {
   config.train.engine = kind;
   auto engine = llama_engine(config, vocabulary).value();
-  EXPECT_TRUE(engine->draw());
+  train::test::load(*engine);
   return engine;
 }
 
@@ -48,7 +49,7 @@ struct Sums {
   Sums(train::Engine& engine, const std::vector<data::Batch>& batches)
       : gradient(static_cast<std::size_t>(engine.layout().elements)) {
     for (const data::Batch& batch : batches) {
-      const auto added = engine.add_gradient(batch, gradient.data());
+      const auto added = train::test::add_gradient(engine, batch, gradient.data());
       EXPECT_TRUE(added) << added.error().message;
       loss += added.value_or(NAN);
     }
@@ -92,7 +93,8 @@ void expect_equal_to_documents(job::Config config, job::Compute compute, std::si
     EXPECT_EQ(Sums(*debug, {packed.batch}), of_eager);
     EXPECT_EQ(Sums(*recomputing, {packed.batch}), of_graph);
     for (train::Engine* engine : {eager.get(), debug.get(), graph.get()})
-      EXPECT_NEAR(engine->loss(packed.batch).value(), expected.loss, tolerance * expected.loss);
+      EXPECT_NEAR(train::test::loss(*engine, packed.batch).value(), expected.loss,
+                  tolerance * expected.loss);
   }
 }
 

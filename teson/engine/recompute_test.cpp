@@ -28,9 +28,7 @@ class Llama {
   explicit Llama(const std::vector<std::string>& settings) {
     const job::Config config = job::load_config("", settings).value();
     model_ = model::LanguageModel::create(job::model_shape(config).value()).value();
-    const bool bf16 = config.train.compute == job::Compute::bf16;
-    parameters_ =
-        FlatParameters::create(model_->parameters(), bf16 ? at::kBFloat16 : at::kFloat).value();
+    parameters_ = FlatParameters::create(model_->parameters(), config.train.compute).value();
     tokens_ = at::randint(model_->shape().vocabulary,
                           {config.batch.sequences, config.batch.sequence_length + 1}, at::kLong);
   }
@@ -40,14 +38,15 @@ class Llama {
         parameters_->captured(), tokens_,
         [&](const at::Tensor& tokens) { return model_->loss_sum(tokens); }, true);
     EXPECT_TRUE(graph::run_passes(captured.value(), without));
-    return graph::Executor::create(std::move(*captured), parameters_->compute_weights().data(),
+    return graph::Executor::create(std::move(*captured),
+                                   parameters_->model()->weights().trained.data(),
                                    {.fill_free_memory = true})
         .value();
   }
 
   // The gradient, then the loss.
   std::vector<float> run(const Names& without) const {
-    std::vector<float> gradient(static_cast<std::size_t>(parameters_->elements()));
+    std::vector<float> gradient(static_cast<std::size_t>(parameters_->model()->layout().elements));
     const float loss = pass(without)->run(tokens_.const_data_ptr(), gradient.data()).value();
     gradient.push_back(loss);
     return gradient;

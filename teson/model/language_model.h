@@ -11,6 +11,7 @@
 
 #include "teson/base/error.h"
 #include "teson/job/model_shape.h"
+#include "teson/job/parameter_table.h"
 
 namespace torch::nn {
 class Module;
@@ -26,9 +27,8 @@ struct KeyValueCache;
 struct NamedParameter {
   std::string name;  ///< as in Hugging Face's checkpoints: "model.layers.0.self_attn.q_proj.weight"
   at::Tensor tensor;
-  bool decay = false;     ///< weight decay applies: matrices yes, norms no
-  bool averaged = false;  ///< no parameter: its gradient is by how much a pass has changed it
-  bool frozen = false;    ///< is only read: see train::FrozenWeights
+  bool decay = false;  ///< weight decay applies: matrices yes, norms no
+  job::ParameterKind kind = job::ParameterKind::trained;
 };
 
 struct ModelOptions {

@@ -27,19 +27,19 @@ struct Unit {
   bool has_matrix = false;
 };
 
-std::int64_t joined_offset(const Model& model, const PlacedParameter& parameter) {
-  return parameter.offset + (parameter.frozen ? model.trained : 0);
+std::int64_t joined_offset(const Model& model, const job::Parameter& parameter) {
+  return parameter.offset + (parameter.is_frozen() ? model.trained : 0);
 }
 
 std::vector<Unit> units_of(const Model& model, bool whole_blocks) {
   std::vector<Unit> units;
-  for (const PlacedParameter& parameter : model.parameters) {
+  for (const job::Parameter& parameter : model.parameters) {
     const auto own = std::string_view(parameter.name).substr(0, parameter.name.rfind('.'));
     const std::string_view name = whole_blocks ? block_or_self(own) : part_or_self(own);
     if (units.empty() || units.back().name != name) units.push_back({name, block_of(own), {}});
     units.back().reads.push_back(joined_offset(model, parameter));
     units.back().parameters += parameter.elements;
-    units.back().has_matrix |= parameter.is_matrix;
+    units.back().has_matrix |= parameter.shape.size() > 1;
   }
   // Norms are often registered after the modules that they precede, so all of a block reads them.
   for (auto begin = units.begin(); begin != units.end();) {

@@ -16,10 +16,8 @@ Memory gpu_state(const job::Config& config, const Model& model, const Placement&
   const std::int64_t whole = master_bytes * parameters, shard = whole / mesh.shards;
   const std::int64_t bf16_copy = bf16 ? 2 * parameters : 0;
   Memory memory{.weights = shard, .gradients = lane_sums(mesh) * shard, .optimizer = 2 * shard};
-  if (eager) {
-    memory.weights = whole + bf16_copy;
-    memory.gradients += bf16_copy;
-  } else if (!placement.weights || mesh.shards == 1) {
+  if (eager) memory.gradients += bf16_copy;
+  if (eager || !placement.weights || mesh.shards == 1) {
     // Unsharded fp32 weights contain the master shard.
     memory.weights = bf16 ? shard + bf16_copy : whole;
   }

@@ -48,7 +48,7 @@ TEST_F(GpuPlan, counts_the_bytes_of_each_sharding_mode) {
   EXPECT_EQ(peak({"batch.microbatches=2"}), 8 * parameters + 30 * giga);
   EXPECT_EQ(peak({"cluster.shards=1", "batch.lanes=8"}), 22 * parameters + 28 * giga - receive);
   const Memory eager = with({"cluster.share=update", "train.engine=eager"}).worker.memory;
-  EXPECT_EQ(eager.weights, 6 * parameters);
+  EXPECT_EQ(eager.weights, 2 * parameters + 4 * parameters / 8);
   EXPECT_EQ(eager.gradients, 17 * parameters / 2);
 }
 

@@ -1,9 +1,7 @@
 #include "teson/plan/model.h"
 
 #include <algorithm>
-#include <functional>
 #include <map>
-#include <numeric>
 #include <string_view>
 #include <utility>
 
@@ -20,9 +18,9 @@ namespace teson::plan {
 namespace {
 
 // The parameters of teson/model/llama.cpp.
-std::vector<ParameterTable::Row> llama_rows(const job::ModelShape& shape) {
+job::ParameterTable llama_rows(const job::ModelShape& shape) {
   const std::int64_t hidden = shape.dimension, head = shape.head_size();
-  std::vector<ParameterTable::Row> rows;
+  job::ParameterTable rows;
   const auto add = [&](const std::string& module, std::vector<std::int64_t> sizes,
                        bool has_bias = false) {
     const std::int64_t outputs = sizes.front();
@@ -51,26 +49,16 @@ std::vector<ParameterTable::Row> llama_rows(const job::ModelShape& shape) {
   return rows;
 }
 
-void place_parameters(const std::vector<ParameterTable::Row>& rows, Model& model) {
-  for (const ParameterTable::Row& row : rows) {
-    std::int64_t& end = row.frozen ? model.frozen : model.trained;
-    const std::int64_t elements =
-        std::accumulate(row.shape.begin(), row.shape.end(), std::int64_t{1}, std::multiplies());
-    model.parameters.push_back({row.name, end, elements, row.frozen, row.shape.size() > 1});
-    end += elements;
-  }
-}
-
 // Takes the model for a transformer: an embedding first, and matrices that each token meets once.
-void guess_transformer(const ParameterTable& table, Model& model) {
-  const ParameterTable::Row& first = table.rows.front();
+void guess_transformer(const PythonModel& table, Model& model) {
+  const job::Parameter& first = table.rows.front();
   if (first.shape.size() == 2) {
     model.vocabulary = first.shape[0];
     model.dimension = first.shape[1];
-    model.tied_head = std::ranges::count(table.rows, first.shape, &ParameterTable::Row::shape) == 1;
+    model.tied_head = std::ranges::count(table.rows, first.shape, &job::Parameter::shape) == 1;
   }
   std::map<std::string_view, std::int64_t> widths;
-  for (const ParameterTable::Row& row : table.rows) {
+  for (const job::Parameter& row : table.rows) {
     const std::size_t rank = row.shape.size();
     if (rank < 2 || row.shape == first.shape) continue;
     const std::int64_t width = row.shape[rank - 1] + row.shape[rank - 2];
@@ -97,15 +85,16 @@ std::int64_t Buckets::largest() const {
   return parameters.empty() ? 0 : std::ranges::max(parameters);
 }
 
+void Model::add(job::Parameter parameter) {
+  std::int64_t& end = parameter.is_frozen() ? frozen : trained;
+  parameter.offset = std::exchange(end, end + parameter.elements);
+  parameters.push_back(std::move(parameter));
+}
+
 std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std::string>& patterns,
                                       std::optional<double> bucket_mb, bool frozen) {
-  struct Entry {
-    std::string_view name;
-    std::int64_t offset;
-  };
-  std::vector<Entry> entries;
-  for (const PlacedParameter& parameter : model.parameters)
-    if (parameter.frozen == frozen) entries.push_back({parameter.name, parameter.offset});
+  job::ParameterTable entries = model.parameters;
+  std::erase_if(entries, [&](const job::Parameter& each) { return each.is_frozen() != frozen; });
   return cut_by_name(entries, frozen ? model.frozen : model.trained, patterns, bucket_mb);
 }
 
@@ -113,7 +102,7 @@ std::string unmatched_buckets_warning(const Model& model,
                                       const std::vector<std::string>& patterns) {
   std::string text;
   for (const std::string& pattern : patterns) {
-    const auto matches = [&](const PlacedParameter& parameter) {
+    const auto matches = [&](const job::Parameter& parameter) {
       return names_module(pattern, parameter.name);
     };
     if (std::ranges::any_of(model.parameters, matches)) continue;
@@ -143,13 +132,15 @@ Model describe_llama(const job::Config& config, const job::ModelShape& shape) {
               .tied_head = shape.tied_head,
               .block_width = 4 * shape.dimension + 3 * shape.feed_forward,
               .llama = shape};
-  place_parameters(llama_rows(shape), model);
+  for (const job::Parameter& row : llama_rows(shape))
+    model.add(row);
   return with_buckets(std::move(model), config.cluster);
 }
 
-Model describe_table(const job::Config& config, const ParameterTable& table) {
+Model describe_table(const job::Config& config, const PythonModel& table) {
   Model model{.has_hooks = table.has_hooks, .runs_python = table.has_hooks || !table.reads_tokens};
-  place_parameters(table.rows, model);
+  for (const job::Parameter& row : table.rows)
+    model.add(row);
   if (table.reads_tokens) guess_transformer(table, model);
 
   const double tokens = static_cast<double>(config.batch.sequences) * config.batch.sequence_length;

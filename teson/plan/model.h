@@ -7,6 +7,7 @@
 
 #include "teson/job/config.h"
 #include "teson/job/model_shape.h"
+#include "teson/job/parameter_table.h"
 
 namespace teson::plan {
 
@@ -30,17 +31,10 @@ struct Operations {
   double total() const { return blocks + head + backward; }
 };
 
-/// A parameter and its place among those of its kind, trained or frozen.
-struct PlacedParameter {
-  std::string name;
-  std::int64_t offset = 0, elements = 0;
-  bool frozen = false, is_matrix = false;
-};
-
 /// What the planner knows of a model, built in or from Python. Sizes are in elements.
 struct Model {
   std::int64_t trained = 0, frozen = 0;
-  std::vector<PlacedParameter> parameters;  ///< in the model's order
+  job::ParameterTable parameters;  ///< trained and frozen ones count their offsets separately
   Buckets buckets, frozen_buckets;
   Operations operations;
   std::int64_t constant_bytes = 0;
@@ -57,6 +51,9 @@ struct Model {
   std::optional<job::ModelShape> llama;  ///< of the built-in model, which has closed forms
   bool has_hooks = false;                ///< it runs eagerly in Python
   bool runs_python = false;              ///< for the hooks, or to make batches
+
+  /// Appends a parameter behind the others of its kind.
+  void add(job::Parameter parameter);
 };
 
 /// The cuts of the trained or the frozen parameters: see cut_by_name.
@@ -71,18 +68,13 @@ Model with_buckets(Model model, const job::ClusterSection& cluster);
 Model describe_llama(const job::Config& config, const job::ModelShape& shape);
 
 /// What looking at a Python model has shown.
-struct ParameterTable {
-  struct Row {
-    std::string name;
-    std::vector<std::int64_t> shape;
-    bool frozen = false;
-  };
-  std::vector<Row> rows;
+struct PythonModel {
+  job::ParameterTable rows;
   bool has_hooks = false;
   bool reads_tokens = false;  ///< its batches are batch.sequences × batch.sequence_length tokens
   double forward_flops = 0, backward_flops = 0;  ///< of a microbatch; 0 if they are not known
 };
 
-Model describe_table(const job::Config& config, const ParameterTable& table);
+Model describe_table(const job::Config& config, const PythonModel& table);
 
 }  // namespace teson::plan

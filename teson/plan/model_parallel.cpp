@@ -37,17 +37,14 @@ Operations slowest_stage(const Operations& all, const std::vector<double>& block
 Model worker_model(const Model& whole, const job::Config& config) {
   const job::ClusterSection& cluster = config.cluster;
   if (cluster.workers_per_lane() == 1) return whole;
-  std::vector<NamedShape> shapes;
-  for (const PlacedParameter& parameter : whole.parameters)
-    shapes.push_back({parameter.name, {parameter.elements}});
   // A model that cannot be cut is refused elsewhere.
-  const std::vector<int> stages =
-      assign_stages(shapes, cluster.pipeline_parallel).value_or(std::vector<int>(shapes.size()));
+  const std::vector<int> stages = assign_stages(whole.parameters, cluster.pipeline_parallel)
+                                      .value_or(std::vector<int>(whole.parameters.size()));
   std::vector<double> all(static_cast<std::size_t>(stages.back()) + 1), in_blocks(all.size());
   for (std::size_t i = 0; i < stages.size(); ++i) {
     const auto elements = static_cast<double>(whole.parameters[i].elements);
     all[static_cast<std::size_t>(stages[i])] += elements;
-    if (!block_of(shapes[i].name).empty())
+    if (!block_of(whole.parameters[i].name).empty())
       in_blocks[static_cast<std::size_t>(stages[i])] += elements;
   }
   const auto largest = std::ranges::max_element(all) - all.begin();
@@ -67,11 +64,9 @@ Model worker_model(const Model& whole, const job::Config& config) {
             .runs_python = whole.runs_python};
   for (std::size_t i = 0; i < stages.size(); ++i) {
     if (stages[i] != largest) continue;
-    PlacedParameter& parameter = own.parameters.emplace_back(whole.parameters[i]);
-    std::int64_t& end = parameter.frozen ? own.frozen : own.trained;
+    job::Parameter parameter = whole.parameters[i];
     parameter.elements = (parameter.elements + tensor - 1) / tensor;
-    parameter.offset = end;
-    end += parameter.elements;
+    own.add(std::move(parameter));
   }
   return own;
 }

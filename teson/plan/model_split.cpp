@@ -14,13 +14,13 @@
 namespace teson::plan {
 namespace {
 
-bool is_in(const std::vector<std::string>& patterns, const NamedShape& parameter) {
+bool is_in(const std::vector<std::string>& patterns, const job::Parameter& parameter) {
   return std::ranges::any_of(patterns,
                              [&](const auto& each) { return names_module(each, parameter.name); });
 }
 
 // Of an adapter's two matrices, the one that touches the split features is split with its layer.
-std::optional<TensorSplit> split_of(const TensorPlan& plan, const NamedShape& parameter,
+std::optional<TensorSplit> split_of(const TensorPlan& plan, const job::Parameter& parameter,
                                     int degree) {
   const std::size_t rank = parameter.shape.size();
   const auto divides = [&](std::size_t dimension) {
@@ -47,7 +47,7 @@ std::optional<TensorSplit> split_of(const TensorPlan& plan, const NamedShape& pa
 }
 
 Result<TensorPlan> plan_of(const job::ModelSection& model, const TensorPlan& own,
-                           std::span<const NamedShape> parameters) {
+                           const job::ParameterTable& parameters) {
   if (model.column_parallel.empty() && model.row_parallel.empty()) {
     if (!own.column_parallel.empty() || !own.row_parallel.empty()) return own;
     return fail(ErrorKind::invalid,
@@ -108,7 +108,7 @@ TensorPlan llama_tensor_plan() {
 }
 
 Result<std::vector<TensorSplit>> split_tensors(const job::Config& config, const TensorPlan& own,
-                                               std::span<const NamedShape> parameters,
+                                               const job::ParameterTable& parameters,
                                                std::int64_t heads) {
   const int degree = config.cluster.tensor_parallel;
   if (degree == 1) return std::vector<TensorSplit>(parameters.size());
@@ -118,7 +118,7 @@ Result<std::vector<TensorSplit>> split_tensors(const job::Config& config, const 
   const auto attempt = [&](int tried) -> std::string {
     splits.clear();
     if (heads % tried != 0) return fmt::format("the model's {} key/value heads", heads);
-    for (const NamedShape& parameter : parameters) {
+    for (const job::Parameter& parameter : parameters) {
       const auto split = split_of(plan, parameter, tried);
       if (!split)
         return fmt::format("{} of shape [{}]", parameter.name, fmt::join(parameter.shape, ", "));
@@ -136,21 +136,18 @@ Result<std::vector<TensorSplit>> split_tensors(const job::Config& config, const 
                           obstacle, fmt::join(fitting, ", ")));
 }
 
-Result<std::vector<int>> assign_stages(std::span<const NamedShape> parameters, int stages) {
+Result<std::vector<int>> assign_stages(const job::ParameterTable& parameters, int stages) {
   if (stages == 1) return std::vector<int>(parameters.size());
   std::vector<double> costs;  // by block
   std::vector<std::size_t> blocks;
   std::string_view last;
-  for (const NamedShape& parameter : parameters) {
+  for (const job::Parameter& parameter : parameters) {
     if (const std::string_view block = block_of(parameter.name); !block.empty() && block != last) {
       last = block;
       costs.push_back(0);
     }
     blocks.push_back(std::max<std::size_t>(costs.size(), 1) - 1);
-    if (!costs.empty())
-      costs.back() += std::accumulate(
-          parameter.shape.begin(), parameter.shape.end(), 1.0,
-          [](double all, std::int64_t size) { return all * static_cast<double>(size); });
+    if (!costs.empty()) costs.back() += static_cast<double>(parameter.elements);
   }
   if (std::ssize(costs) < stages) {
     return fail(

@@ -18,9 +18,7 @@ job::Config job_with(const std::vector<std::string>& sets) {
 TEST(ModelSplit, the_head_counts_as_work_and_the_embedding_does_not) {
   const job::Config config = job_with({});
   const Model model = describe_llama(config, job::model_shape(config).value());
-  std::vector<NamedShape> shapes;
-  for (const PlacedParameter& parameter : model.parameters)
-    shapes.push_back({parameter.name, {parameter.elements}});
+  const job::ParameterTable& shapes = model.parameters;
   const std::vector<int> stages = assign_stages(shapes, 4).value();
   // A block has 9 parameters. The head's 525 million weights are 2.4 blocks' worth, of 34.4.
   std::vector<std::ptrdiff_t> counts;
@@ -31,7 +29,7 @@ TEST(ModelSplit, the_head_counts_as_work_and_the_embedding_does_not) {
 }
 
 TEST(ModelSplit, adapters_follow_their_layers_and_an_odd_vocabulary_is_gathered) {
-  const std::vector<NamedShape> shapes{
+  const job::ParameterTable shapes{
       {"model.embed_tokens.weight", {101, 12}},    {"a.q_proj.base_layer.weight", {24, 12}},
       {"a.q_proj.lora_A.default.weight", {4, 12}}, {"a.q_proj.lora_B.default.weight", {24, 4}},
       {"a.o_proj.base_layer.weight", {12, 24}},    {"a.o_proj.base_layer.bias", {12}},

@@ -15,10 +15,11 @@ class PythonPlan : public testing::Test {
   static constexpr std::int64_t base = 8'030'261'248, adapters = 32 * 2 * 16 * 4096;
 
   // The parameters of Llama 3 8B. With `lora` they are frozen, and q_proj has adapters of rank 16.
-  static ParameterTable llama_8b(bool lora) {
-    ParameterTable table{.reads_tokens = true};
+  static PythonModel llama_8b(bool lora) {
+    PythonModel table{.reads_tokens = true};
     const auto add = [&](const std::string& module, std::vector<std::int64_t> shape) {
-      table.rows.push_back({module + ".weight", std::move(shape), lora});
+      table.rows.push_back({module + ".weight", std::move(shape),
+                            lora ? job::ParameterKind::frozen : job::ParameterKind::trained});
     };
     add("model.embed_tokens", {128256, 4096});
     for (int i = 0; i < 32; ++i) {
@@ -49,7 +50,7 @@ class PythonPlan : public testing::Test {
     return R"({"selective": {"local": 1000, "resident": 2000, "sharded": 3000},
                "full": {"local": 100, "resident": 200, "sharded": 300}, "evaluation": 10})";
   }
-  static Plan plan_table(const ParameterTable& table, const job::Config& job, bool on_gpu = true) {
+  static Plan plan_table(const PythonModel& table, const job::Config& job, bool on_gpu = true) {
     const Device& device = on_gpu ? *find_product("H100") : devices().front();
     return make_plan(job, {describe_table(job, table), dry_run}, device, 1, false);
   }
@@ -78,7 +79,7 @@ TEST_F(PythonPlan, counts_frozen_weights_once_in_the_compute_dtype) {
 }
 
 TEST_F(PythonPlan, counts_python_in_a_compiled_worker_that_makes_batches) {
-  ParameterTable table = llama_8b(false);
+  PythonModel table = llama_8b(false);
   const auto program = [&] { return plan_table(table, config(), false).worker.memory.program; };
   const std::int64_t with_corpus = program();
   table.reads_tokens = false;
@@ -92,7 +93,7 @@ TEST_F(PythonPlan, follows_cluster_buckets) {
 }
 
 TEST_F(PythonPlan, says_where_its_activations_come_from) {
-  ParameterTable table = llama_8b(false);
+  PythonModel table = llama_8b(false);
   const auto source = [&] {
     return nlohmann::json::parse(to_json(plan_table(table, config(), false)))["activations_from"];
   };

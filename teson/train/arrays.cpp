@@ -1,10 +1,10 @@
 #include "teson/train/arrays.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "teson/base/hash.h"
 #include "teson/base/pages.h"
-#include "teson/train/engine.h"
 #include "teson/train/optim/adamw.h"
 #include "teson/train/optim/gradient_norm.h"
 #include "teson/train/optim/muon.h"
@@ -15,7 +15,7 @@ namespace {
 
 class HostArrays final : public Arrays {
  public:
-  explicit HostArrays(Engine& engine) : engine_(engine) {}
+  explicit HostArrays(HostKernels kernels) : kernels_(std::move(kernels)) {}
 
   Array allocate(std::size_t elements) override {
     const auto pages = allocate_pages(elements * sizeof(float));
@@ -75,7 +75,7 @@ class HostArrays final : public Arrays {
   }
   Result<void> update(std::int64_t rows, std::int64_t columns, const MuonStep& step, float* weights,
                       const float* gradients, float* m) override {
-    return muon_update(engine_, rows, columns, step, weights, gradients, m);
+    return muon_update(kernels_.orthogonalize, rows, columns, step, weights, gradients, m);
   }
   void average(std::span<const FlatBlock> blocks, const float* changes, float passes,
                float* weights) override {
@@ -89,7 +89,7 @@ class HostArrays final : public Arrays {
   // Calls work(first, count) for parts of so many blocks, on the engine's threads.
   template <typename Work>
   void share(std::size_t blocks, const Work& work) {
-    engine_.parallel_for(
+    kernels_.parallel_for(
         static_cast<std::int64_t>(blocks), [&](std::int64_t first, std::int64_t last) {
           work(static_cast<std::size_t>(first), static_cast<std::size_t>(last - first));
         });
@@ -104,13 +104,13 @@ class HostArrays final : public Arrays {
     });
   }
 
-  Engine& engine_;
+  HostKernels kernels_;
 };
 
 }  // namespace
 
-std::unique_ptr<Arrays> host_arrays(Engine& engine) {
-  return std::make_unique<HostArrays>(engine);
+std::unique_ptr<Arrays> host_arrays(HostKernels kernels) {
+  return std::make_unique<HostArrays>(std::move(kernels));
 }
 
 Result<void> fill(Arrays& arrays, std::span<float> array, const ReadFloats& read) {

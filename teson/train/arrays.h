@@ -22,7 +22,6 @@ class Communicator;
 
 namespace teson::train {
 
-class Engine;
 struct AdamWStep;
 struct MuonStep;
 struct SgdStep;
@@ -99,8 +98,21 @@ std::invoke_result_t<Call> attempt(const Call& call) {
   }
 }
 
-/// Arrays in ordinary memory. The engine, on whose threads they are worked on, outlives them.
-std::unique_ptr<Arrays> host_arrays(Engine& engine);
+/// Calls work(first, last) for ranges that cover [0, count), on the threads that the passes use;
+/// returns when all are done. `work` must not throw.
+using ParallelFor = std::function<void(
+    std::int64_t count, const std::function<void(std::int64_t first, std::int64_t last)>& work)>;
+/// For Muon: replaces a matrix, [rows, columns], by one with the same singular vectors whose
+/// singular values are all between 0.5 and 1.5.
+using Orthogonalize =
+    std::function<Result<void>(float* matrix, std::int64_t rows, std::int64_t columns)>;
+
+/// What arrays in host memory take from the library that runs the model.
+struct HostKernels {
+  ParallelFor parallel_for;
+  Orthogonalize orthogonalize;
+};
+std::unique_ptr<Arrays> host_arrays(HostKernels kernels);
 
 /// Cuts an array into chunks of at most `elements`.
 template <typename Float>

@@ -8,24 +8,14 @@
 
 namespace teson::train {
 
-void FlatLayout::add(std::string name, std::vector<std::int64_t> shape, bool decay) {
-  append({.name = std::move(name), .shape = std::move(shape), .decay = decay});
-}
-
-void FlatLayout::add_averaged(std::string name, std::vector<std::int64_t> shape) {
-  append({.name = std::move(name), .shape = std::move(shape), .averaged = true});
-}
-
-void FlatLayout::append(FlatEntry entry) {
+void FlatLayout::add(FlatEntry entry) {
   entry.offset = elements;
-  entry.elements = 1;
-  for (const std::int64_t size : entry.shape)
-    entry.elements *= size;
+  entry.elements = job::elements_of(entry.shape);
   TESON_CHECK(entry.elements > 0, entry.name, entry.elements);
   TESON_CHECK(find(entry.name) == nullptr, entry.name);
   const std::int64_t end = entry.offset + entry.elements;
   for (std::int64_t begin = entry.offset; begin < end; begin += flat_block)
-    blocks.push_back({begin, std::min(end, begin + flat_block), entry.decay, entry.averaged});
+    blocks.push_back({begin, std::min(end, begin + flat_block), entry.decay, entry.is_averaged()});
   elements = (end + flat_alignment - 1) / flat_alignment * flat_alignment;
   entries.push_back(std::move(entry));
 }

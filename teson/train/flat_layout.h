@@ -6,19 +6,12 @@
 #include <string>
 #include <vector>
 
+#include "teson/job/parameter_table.h"
+
 namespace teson::train {
 
-/// Where one parameter lies in flat storage. All numbers are elements, not bytes.
-struct FlatEntry {
-  std::string name;
-  std::int64_t offset = 0;  ///< a multiple of flat_alignment
-  std::int64_t elements = 0;
-  std::vector<std::int64_t> shape;
-  bool decay = false;     ///< weight decay applies
-  bool averaged = false;  ///< no parameter: see FlatLayout::add_averaged
-
-  bool operator==(const FlatEntry&) const = default;
-};
+/// A parameter in flat storage. Its offset is a multiple of flat_alignment.
+using FlatEntry = job::Parameter;
 
 /// Each parameter starts at a multiple of 16 floats (64 bytes, a cache line), and the total is one
 /// too.
@@ -47,10 +40,7 @@ struct FlatLayout {
   std::int64_t elements = 0;       ///< of the whole storage, gaps included
 
   /// Appends a parameter at the next aligned offset.
-  void add(std::string name, std::vector<std::int64_t> shape, bool decay);
-  /// Appends state that a forward pass changes, such as the running averages of a batch norm. In a
-  /// gradient buffer stands by how much each pass has changed it; a step adds the mean of that.
-  void add_averaged(std::string name, std::vector<std::int64_t> shape);
+  void add(FlatEntry entry);
   /// Cuts the storage into buckets, bucket i being elements [cut[i], cut[i + 1]): neighbours that
   /// belong to one module. That is the outermost one that fits one of the patterns; other
   /// parameters belong to their own module. Without patterns a bucket is as many blocks as fit
@@ -59,9 +49,6 @@ struct FlatLayout {
                                     std::optional<double> bucket_mb = std::nullopt) const;
   /// The entry of that name, or null.
   const FlatEntry* find(const std::string& name) const;
-
- private:
-  void append(FlatEntry entry);
 };
 
 }  // namespace teson::train

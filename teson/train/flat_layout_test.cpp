@@ -16,7 +16,7 @@ std::vector<std::string> first_of_buckets(const std::vector<std::string>& module
   for (const char* name :
        {"embed.weight", "layers.0.attention.q", "layers.0.attention.k", "layers.0.experts.0.up",
         "layers.0.experts.1.up", "layers.1.attention.q", "norm.weight", "norm.bias", "scale"})
-    layout.add(name, {1024, 1024}, true);
+    layout.add({name, {1024, 1024}});
   const std::vector<std::int64_t> cuts = layout.buckets(modules);
   EXPECT_EQ(cuts.back(), layout.elements);
   std::vector<std::string> names;
@@ -43,11 +43,11 @@ TEST(FlatLayout, a_bucket_is_a_part_of_a_block_or_a_module_that_is_named) {
 // By default a bucket has up to 1,024 Ki parameters.
 TEST(FlatLayout, blocks_are_merged_and_split_by_the_bucket_size) {
   FlatLayout layout;
-  layout.add("embed.weight", {4 << 20}, true);
+  layout.add({.name = "embed.weight", .shape = {4 << 20}, .decay = true});
   for (const char* name : {"layers.0.up.weight", "layers.1.up.weight", "layers.2.up.weight",
                            "layers.2.down.weight", "layers.3.up.weight"})
-    layout.add(name, {400 << 10}, true);
-  layout.add("norm.weight", {512}, true);
+    layout.add({.name = name, .shape = {400 << 10}, .decay = true});
+  layout.add({.name = "norm.weight", .shape = {512}, .decay = true});
   const auto sizes = [&](std::optional<double> bucket_mb) {
     std::vector<std::int64_t> cuts = layout.buckets({}, bucket_mb);
     std::adjacent_difference(cuts.begin(), cuts.end(), cuts.begin());

@@ -12,71 +12,34 @@
 namespace teson::train {
 namespace {
 
-// Its gradients depend on the order in which lanes are added. Each layer is a bucket.
-class LayeredEngine final : public Engine {
- public:
-  static constexpr std::size_t layers = 8;
-  /// Is called in every pass before the gradient of the first layer, which is computed last.
-  using BeforeEnd = std::function<void(const data::Batch&)>;
-
-  explicit LayeredEngine(BeforeEnd before_end) : before_end_(std::move(before_end)) {
-    for (std::size_t layer = 0; layer < layers; ++layer)
-      layout_.add("layer" + std::to_string(layer) + ".weight", {2, flat_block}, true);
-    pages_ = allocate_pages(bytes());
-  }
-  std::string execution_class() const override { return "layered"; }
-  const FlatLayout& layout() const override { return layout_; }
-  float* weights() override { return reinterpret_cast<float*>(pages_.get()); }
-  void publish(std::int64_t, std::int64_t) override {}
-  std::vector<std::span<std::byte>> weight_pages() override { return {{pages_.get(), bytes()}}; }
-  Result<std::span<std::byte>> share(std::vector<std::int64_t>, PassBuckets& buckets) override {
-    buckets_ = &buckets;
-    return weight_pages().front();
-  }
-
-  Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
-    return backward(batch, gradient, [this](std::size_t layer) {
-      return buckets_ == nullptr ? Result<void>() : buckets_->scatter(layer);
-    });
-  }
-  Result<float> add_and_report_gradient(const data::Batch& batch, float* gradient,
-                                        GradientListener& listener) override {
-    return backward(batch, gradient, [&](std::size_t layer) {
-      listener.on_final_entry(layout_, layer);
-      return Result<void>();
-    });
-  }
-  Result<float> loss(const data::Batch&) override { return 1; }
-  double targets(const data::Batch&) const override { return 1; }
-  Result<void> orthogonalize(float*, std::int64_t, std::int64_t) override { return {}; }
-  void parallel_for(std::int64_t count,
-                    const std::function<void(std::int64_t, std::int64_t)>& work) override {
-    work(0, count);
-  }
-
- private:
-  std::size_t bytes() const { return static_cast<std::size_t>(layout_.elements) * sizeof(float); }
-  Result<float> backward(const data::Batch& batch, float* gradient,
-                         const std::function<Result<void>(std::size_t)>& on_final) {
-    constexpr std::size_t stride = 1024;
+// Its gradients depend on the order in which lanes are added. Each layer is a bucket. `before_end`
+// is called in every pass before the gradient of the first layer, which is computed last.
+std::unique_ptr<Engine> layered_engine(const std::function<void(const data::Batch&)>& before_end) {
+  constexpr std::size_t layers = 8, elements = 2 * flat_block, stride = 1024;
+  job::ParameterTable parameters;
+  for (std::size_t layer = 0; layer < layers; ++layer)
+    parameters.push_back({"layer" + std::to_string(layer) + ".weight", {2, flat_block}});
+  const auto backward = [before_end](const PassCall& call) -> Result<PassResult> {
+    const data::Batch& batch = call.batch;
     for (std::size_t layer = layers; layer-- > 0;) {
-      if (layer == 0) before_end_(batch);
-      float* place = gradient + layout_.entries[layer].offset;
+      if (layer == 0) before_end(batch);
+      float* place = call.gradient + layer * elements;
       for (const float value : comm::test::rough_floats(
-               2 * flat_block / stride, {batch.step, batch.lane, batch.microbatch, layer})) {
+               elements / stride, {batch.step, batch.lane, batch.microbatch, layer})) {
         *place += value;
         place += stride;
       }
-      TESON_TRY_VOID(on_final(layer));
+      if (call.buckets != nullptr) TESON_TRY_VOID(call.buckets->scatter(layer));
+      if (call.listener != nullptr)
+        call.listener->on_final(layer * elements, (layer + 1) * elements);
     }
-    return loss(batch);
-  }
-
-  BeforeEnd before_end_;
-  FlatLayout layout_;
-  std::shared_ptr<std::byte[]> pages_;
-  PassBuckets* buckets_ = nullptr;
-};
+    return PassResult{.loss = 1, .targets = 1};
+  };
+  return test::engine_of({.parameters = parameters,
+                          .run = backward,
+                          .gathers = Gathers::on_demand,
+                          .shares_memory = true});
+}
 
 class FinalTiles final : public FixedMembership {
  public:
@@ -122,7 +85,7 @@ std::string train_rank(const job::Config& config, OverlapMesh mesh, int replica,
     if (is_last && mesh.replicas > 1 && membership.wait_for_one()) ++overlapped_passes;
   };
   const MakeEngine make = [&](const job::Config&, std::size_t) -> Result<std::unique_ptr<Engine>> {
-    return std::make_unique<LayeredEngine>(before_end);
+    return layered_engine(before_end);
   };
   const auto rank = comm::test::must(Replica::create(config, {}, make, group));
   TrainerOptions options;

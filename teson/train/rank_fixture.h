@@ -11,49 +11,25 @@
 #include "teson/comm/group_fixture.h"
 #include "teson/data/batch.h"
 #include "teson/train/replica.h"
+#include "teson/train/testing.h"
 
 namespace teson::train::test {
 
 /// A model with a matrix "w" of three blocks and a vector "b". The weight at element i starts as i.
 /// Every element of a batch's gradient, and its loss, is 10 · lane + microbatch + 1.
-class CountingEngine final : public Engine {
- public:
-  CountingEngine() {
-    layout_.add("w", {3, flat_block}, true);
-    layout_.add("b", {16}, false);
-    pages_ = allocate_pages(static_cast<std::size_t>(layout_.elements) * sizeof(float));
-  }
-  std::string execution_class() const override { return "counting"; }
-  const FlatLayout& layout() const override { return layout_; }
-  float* weights() override { return reinterpret_cast<float*>(pages_.get()); }
-  void publish(std::int64_t, std::int64_t) override {}
-  Result<void> draw(std::int64_t begin, std::int64_t end) override {
-    for (std::int64_t i = begin; i < end; ++i)
-      weights()[i] = static_cast<float>(i);
-    return {};
-  }
-  Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
-    const float value = *loss(batch);
-    std::for_each_n(gradient, layout_.elements, [&](float& element) { element += value; });
-    return value;
-  }
-  Result<float> loss(const data::Batch& batch) override {
-    return static_cast<float>(10 * batch.lane + batch.microbatch + 1);
-  }
-  double targets(const data::Batch&) const override { return 4; }
-  Result<void> orthogonalize(float*, std::int64_t, std::int64_t) override { return {}; }
-  void parallel_for(std::int64_t count,
-                    const std::function<void(std::int64_t, std::int64_t)>& work) override {
-    work(0, count);
-  }
-
- private:
-  FlatLayout layout_;
-  std::shared_ptr<std::byte[]> pages_;
-};
-
 inline Result<std::unique_ptr<Engine>> counting_engine(const job::Config&, std::size_t) {
-  return std::make_unique<CountingEngine>();
+  const auto draw = [](std::size_t parameter, std::int64_t first, std::span<float> into) {
+    std::int64_t element = (parameter == 0 ? 0 : 3 * flat_block) + first;
+    for (float& weight : into)
+      weight = static_cast<float>(element++);
+    return Result<void>();
+  };
+  const auto run = [](const PassCall& call) {
+    const auto value = static_cast<float>(10 * call.batch.lane + call.batch.microbatch + 1);
+    std::for_each_n(call.gradient, 3 * flat_block + 16, [&](float& element) { element += value; });
+    return PassResult{.loss = value, .targets = 4};
+  };
+  return engine_of({.parameters = {{"w", {3, flat_block}}, {"b", {16}}}, .draw = draw, .run = run});
 }
 
 /// While this lives, ranks do not map each other's memory: see may_refuse_common_memory.

@@ -29,8 +29,8 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
   TESON_TRY(auto rules, update_rules(config.optimizer, engine->layout()));
   if (mesh.is_model_parallel()) {
     TESON_TRY_VOID(mesh.all().agree(engine->parallelize(config, mesh)));
-    rules.erase(rules.begin(),
-                rules.begin() + static_cast<std::ptrdiff_t>(engine->partition()->first_entry()));
+    rules.erase(rules.begin(), rules.begin() + static_cast<std::ptrdiff_t>(
+                                                   engine->model().partition()->first_entry()));
     rules.resize(engine->layout().entries.size());
   }
   std::unique_ptr<Replica> replica(
@@ -43,7 +43,8 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
                          .shards = replica->shards_,
                          .frozen_shards = frozen_shards ? &*frozen_shards : nullptr,
                          .prefetch = plan::parameters_in(config.cluster.prefetch_mb)};
-  TESON_TRY(replica->store_, replica->engine_->make_store(parts));
+  TESON_TRY_VOID(parts.engine.pass().connect(parts.arrays));
+  TESON_TRY(replica->store_, parts.engine.backend().make_store(parts));
   replica->shard_ = std::make_unique<ShardedState>(parts, *replica->store_, mesh);
   replica->optimizer_ =
       std::make_unique<Optimizer>(replica->config_, *replica->shard_, std::move(rules));
@@ -58,13 +59,12 @@ Replica::Replica(const job::Config& config, Samples samples, std::unique_ptr<Eng
       samples_(std::move(samples)),
       tokenizer_(samples_.corpus() ? samples_.corpus()->tokenizer().json() : ""),
       engine_(std::move(engine)),
-      arrays_(engine_->make_arrays()),
+      arrays_(engine_->backend().make_arrays(engine_->layout())),
       shards_(engine_->layout(), shared_buckets(config.cluster, group, *arrays_, engine_->layout()),
               group.size()) {
-  const FrozenWeights* const frozen = engine_->frozen();
-  if (frozen != nullptr && group.size() > 1 && config.cluster.share == job::Share::weights)
-    frozen_shards_.emplace(frozen->layout,
-                           frozen->layout.buckets(config.cluster.buckets, config.cluster.bucket_mb),
+  const FlatLayout& frozen = engine_->model().frozen_layout();
+  if (frozen.elements > 0 && group.size() > 1 && config.cluster.share == job::Share::weights)
+    frozen_shards_.emplace(frozen, frozen.buckets(config.cluster.buckets, config.cluster.bucket_mb),
                            group.size());
 }
 

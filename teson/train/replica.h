@@ -41,7 +41,7 @@ class Replica {
   ShardedState& shard() const { return *shard_; }
   TrainingState& state() const { return shard_->training(); }
   Optimizer& optimizer() const { return *optimizer_; }
-  LaneRunner lanes() const { return {config_.batch, samples_, *engine_, *shard_}; }
+  LaneRunner lanes() const { return {config_.batch, samples_, *shard_}; }
   /// Waves of a step: the leaves of the tree over which gradients are reduced between groups.
   int waves() const { return config_.batch.lanes / mesh().shards(); }
 

@@ -25,7 +25,6 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "teson/base/pages.h"
 #include "teson/base/random.h"
 #include "teson/base/test_folder.h"
 #include "teson/checkpoint/async_writer.h"
@@ -36,6 +35,7 @@
 #include "teson/quorum/quorum_fixture.h"
 #include "teson/train/recovery/links.h"
 #include "teson/train/recovery/replica_checkpoint.h"
+#include "teson/train/testing.h"
 #include "teson/train/training_loop.h"
 
 namespace teson::train {
@@ -58,7 +58,7 @@ constexpr int planned_steps = 30;
 // One table of logits, the same for every position: trained, it knows how frequent each token is,
 // and its loss is the entropy of the corpus. Beside it lies ballast, several tiles of weights that
 // do not bear on the loss and whose gradients depend on the order in which they are added.
-class UnigramEngine final : public Engine {
+class UnigramModel {
  public:
   // Called before each of a pass's transfers within the group: 0 and 2 gather weights, 1 and 3
   // scatter gradients.
@@ -66,29 +66,25 @@ class UnigramEngine final : public Engine {
   static constexpr int transfers = 4;
 
   // `is_near`: the ranks of a group may map the same weights, as on one host.
-  explicit UnigramEngine(std::size_t vocabulary, bool is_near = true, OnTransfer on_transfer = {},
-                         std::int64_t ballast = 200'001)
-      : vocabulary_(vocabulary), is_near_(is_near), on_transfer_(std::move(on_transfer)) {
-    layout_.add("logits", {static_cast<std::int64_t>(vocabulary)}, false);
-    layout_.add("ballast", {3, ballast}, true);
-    const auto elements = static_cast<std::size_t>(layout_.elements);
-    pages_ = allocate_pages(elements * sizeof(float));
-    weights_ = {reinterpret_cast<float*>(pages_.get()), elements};
-  }
-  std::string execution_class() const override { return "unigram"; }
-  const FlatLayout& layout() const override { return layout_; }
-  float* weights() override { return weights_.data(); }
-  void publish(std::int64_t, std::int64_t) override {}
-  std::vector<std::span<std::byte>> weight_pages() override {
-    if (!is_near_) return {};
-    return {std::as_writable_bytes(weights_)};
-  }
-  Result<std::span<std::byte>> share(std::vector<std::int64_t>, PassBuckets& buckets) override {
-    buckets_ = &buckets;
-    return std::as_writable_bytes(weights_);
+  static std::unique_ptr<Engine> engine(std::size_t vocabulary, bool is_near = true,
+                                        OnTransfer on_transfer = {},
+                                        std::int64_t ballast = 200'001) {
+    UnigramModel model;
+    model.vocabulary_ = vocabulary;
+    model.on_transfer_ = std::move(on_transfer);
+    model.layout_.add({"logits", {static_cast<std::int64_t>(vocabulary)}});
+    model.layout_.add({"ballast", {3, ballast}});
+    return test::engine_of({.parameters = model.layout_.entries,
+                            .run = model,
+                            .gathers = Gathers::on_demand,
+                            .shares_memory = is_near});
   }
 
-  Result<float> add_gradient(const data::Batch& batch, float* gradient) override {
+  Result<PassResult> operator()(const PassCall& call) {
+    const data::Batch& batch = call.batch;
+    float* const gradient = call.gradient;
+    weights_ = test::floats_of(call.weights.trained);
+    buckets_ = call.buckets;
     const std::array<std::size_t, 2> order = {0, 1};
     TESON_TRY_VOID(transfer(batch, 0, [&] { return buckets_->gather(order, {}); }));
     const auto [log_sum, losses] = loss_of(batch);
@@ -106,26 +102,15 @@ class UnigramEngine final : public Engine {
         transfer(batch, 2, [&] { return buckets_->gather(std::span(order).last(1), {}); }));
     const FlatEntry& ballast = layout_.entries[1];
     // Tests are not optimized, so the inner loop makes no calls.
-    const float* const weights = weights_.data();
     const std::int64_t stride = std::ssize(batch.tokens), end = ballast.offset + ballast.elements;
     for (std::int64_t first = ballast.offset; const std::int64_t token : batch.tokens) {
       const float term = 1e-3F / static_cast<float>(1 + std::max(token, ~token));
       for (std::int64_t i = first++; i < end; i += stride)
-        gradient[i] += term + 1e-4F * weights[i];
+        gradient[i] += term + 1e-4F * weights_[i];
     }
     if (buckets_ != nullptr) buckets_->drop(1);
     TESON_TRY_VOID(transfer(batch, 3, [&] { return buckets_->scatter(1); }));
-    return static_cast<float>(losses);
-  }
-  Result<float> loss(const data::Batch& batch) override {
-    return static_cast<float>(loss_of(batch).second);
-  }
-  Result<void> orthogonalize(float*, std::int64_t, std::int64_t) override {
-    return fail(ErrorKind::unimplemented, "no matrices here");
-  }
-  void parallel_for(std::int64_t count,
-                    const std::function<void(std::int64_t, std::int64_t)>& work) override {
-    work(0, count);
+    return PassResult{static_cast<float>(losses), count};
   }
 
  private:
@@ -152,13 +137,11 @@ class UnigramEngine final : public Engine {
     return {log_sum, losses};
   }
 
-  std::size_t vocabulary_;
-  bool is_near_;
+  std::size_t vocabulary_ = 0;
   OnTransfer on_transfer_;
   PassBuckets* buckets_ = nullptr;
   FlatLayout layout_;
-  std::shared_ptr<std::byte[]> pages_;
-  std::span<float> weights_;
+  const float* weights_ = nullptr;
 };
 
 // What the ranks of a test tell it.
@@ -241,7 +224,7 @@ struct ReplicaGroup {
 };
 
 Result<std::unique_ptr<Engine>> make_engine(const job::Config&, std::size_t vocabulary) {
-  return std::make_unique<UnigramEngine>(vocabulary);
+  return UnigramModel::engine(vocabulary);
 }
 
 class TrainerTest : public quorum::QuorumFixture {
@@ -272,7 +255,7 @@ class TrainerTest : public quorum::QuorumFixture {
     TESON_TRY_VOID(rank.links->meet(group.place));
     const MakeEngine make = [&](const job::Config&,
                                 std::size_t vocabulary) -> Result<std::unique_ptr<Engine>> {
-      return std::make_unique<UnigramEngine>(
+      return UnigramModel::engine(
           vocabulary, is_near,
           [=, this](std::uint64_t step, int transfer) {
             if (on_transfer) on_transfer(number, shard, step, transfer);
@@ -478,7 +461,7 @@ TEST_F(TrainerTest, ranks_on_one_host_have_the_weights_once) {
 
 TEST_F(TrainerTest, a_rank_that_dies_at_a_transfer_takes_its_group_along_and_no_step_is_lost) {
   const std::string expected = finish_alone(1).weights_sha256;
-  for (int place = 0; place < 2 * UnigramEngine::transfers; ++place) {
+  for (int place = 0; place < 2 * UnigramModel::transfers; ++place) {
     const int deadly = place / 2;
     is_near = place % 2 == 0;
     config.cluster.share = job::Share::weights;

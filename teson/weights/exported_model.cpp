@@ -21,26 +21,19 @@ void check_exported_format(JsonFields& fields) {
   if (fields.whole<int>("format") != exported_format) fields.wrong("format", "1");
 }
 
-ExportedParameter parse_exported_parameter(JsonFields& fields) {
-  ExportedParameter parameter{.name = fields.text("name"),
-                              .shape = fields.numbers("shape"),
-                              .base = fields.optional_text("base")};
-  const std::string kind = fields.text("kind");
-  if (kind == "frozen") {
-    parameter.kind = ExportedParameter::Kind::frozen;
-  } else if (kind == "averaged") {
-    parameter.kind = ExportedParameter::Kind::averaged;
-  } else if (kind != "trained") {
-    fields.wrong("kind", "trained, frozen or averaged");
-  }
+job::Parameter parse_exported_parameter(JsonFields& fields) {
+  job::Parameter parameter{
+      .name = fields.text("name"), .shape = fields.numbers("shape"), .elements = 1};
+  const auto kind = job::parameter_kind(fields.text("kind"));
+  if (!kind) fields.wrong("kind", "trained, frozen or averaged");
   for (const std::int64_t size : parameter.shape) {
     if (size < 1 || size > exported_elements_max / parameter.elements) {
       fields.wrong("shape", "sizes of at least 1, and at most 2^40 elements");
-      break;
+      return parameter;
     }
     parameter.elements *= size;
   }
-  return parameter;
+  return {parameter.name, parameter.shape, kind.value_or(parameter.kind)};
 }
 
 // `calls`: how many stand before this argument's.
@@ -110,7 +103,9 @@ Result<ExportedModel> parse_exported_model(std::string_view text) {
   for (const nlohmann::json& one : fields.list("parameters", tensors_max)) {
     JsonFields parameter(one, fields, fmt::format("parameters[{}].", model.parameters.size()));
     model.parameters.push_back(parse_exported_parameter(parameter));
+    model.base_tensors.push_back(parameter.optional_text("base"));
   }
+  if (fields.is_set("batch_size")) model.batch_size = fields.whole<std::int64_t>("batch_size");
   plan::TensorPlan& plan = model.tensor_plan;
   for (const auto& [name, patterns] :
        {std::pair("column_parallel", &plan.column_parallel),

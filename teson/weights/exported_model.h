@@ -8,29 +8,23 @@
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/job/parameter_table.h"
 #include "teson/plan/model_split.h"
 
 namespace teson::weights {
-
-struct ExportedParameter {
-  enum class Kind : std::uint8_t { trained, frozen, averaged };
-  std::string name;
-  Kind kind = Kind::trained;
-  std::vector<std::int64_t> shape;
-  std::int64_t elements = 1;
-  /// The tensor of train.init_from that holds its values. Empty: they are beside model.json.
-  std::string base;
-};
 
 /// What the export of a Python model has found: model.json of docs/formats/model.md.
 struct ExportedModel {
   job::Route route = job::Route::hooks;
   std::string reason;  ///< why it takes hooks
-  std::vector<ExportedParameter> parameters;
+  job::ParameterTable parameters;
+  /// For each, the tensor of train.init_from with its values. Empty: they are beside model.json.
+  std::vector<std::string> base_tensors;
   // The rest is known on the compiler's route only.
   bool packed = false;                           ///< batches of the corpus have positions
   bool recomputes = false;                       ///< the model asks for activation checkpointing
   double forward_flops = 0, backward_flops = 0;  ///< of one microbatch
+  std::int64_t batch_size = 0;                   ///< the samples of one microbatch, if it is known
   plan::TensorPlan tensor_plan{};                ///< that of transformers, if the model has one
 };
 

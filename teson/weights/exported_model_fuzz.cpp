@@ -11,7 +11,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   using namespace teson::weights;
   const std::string_view text(reinterpret_cast<const char*>(data), size);
   if (const auto model = parse_exported_model(text)) {
-    for (const ExportedParameter& parameter : model->parameters)
+    for (const teson::job::Parameter& parameter : model->parameters)
       TESON_CHECK(parameter.elements > 0, parameter.name);
   }
   const auto program = parse_exported_program(text);

@@ -56,10 +56,10 @@ class EvaluatorActor final : public job::Evaluator {
     const auto elements = static_cast<std::uint64_t>(engine_->layout().elements);
     if (checkpoint.section_bytes("weights") != elements * sizeof(float))
       return fail(ErrorKind::invalid, "'" + path + "' holds the weights of another model");
-    TESON_TRY_VOID(engine_->evaluate_with([&](std::size_t first, std::span<float> into) {
+    const auto read = [&](std::size_t first, std::span<float> into) {
       return checkpoint.read("weights", first * sizeof(float), std::as_writable_bytes(into));
-    }));
-    return validation_loss(config_, corpus_ ? &*corpus_ : nullptr, *engine_);
+    };
+    return validation_loss(config_, corpus_ ? &*corpus_ : nullptr, *engine_, read);
   }
 
   const job::RunPaths paths_;
@@ -82,7 +82,9 @@ data::Batch python_validation_batch(const job::BatchSection& shape, std::uint32_
 }  // namespace
 
 Result<double> validation_loss(const job::Config& config, const data::PreparedCorpus* corpus,
-                               train::Engine& engine) {
+                               const train::Engine& engine, train::ReadFloats read) {
+  TESON_TRY(const auto evaluate,
+            engine.backend().open_evaluation(engine, config.cluster, std::move(read)));
   std::optional<data::ValidationSet> set;
   if (corpus != nullptr) {
     TESON_TRY(set, data::validation_set(config, *corpus));
@@ -96,9 +98,9 @@ Result<double> validation_loss(const job::Config& config, const data::PreparedCo
     if (set) {
       TESON_TRY(batch, set->read(index));
     }
-    TESON_TRY(const float sum, engine.loss(batch));
-    loss += sum;
-    targets += engine.targets(batch);
+    TESON_TRY(const train::PassResult result, evaluate(batch));
+    loss += result.loss;
+    targets += result.targets;
   }
   if (targets > 0) return loss / targets;
   return fail(ErrorKind::invalid,

@@ -8,9 +8,10 @@
 
 namespace teson::worker {
 
-/// The mean loss over the validation batches. `corpus` is null where Python makes them.
+/// The mean loss over the validation batches, with the master weights that `read` gives. `corpus`
+/// is null where Python makes the batches.
 Result<double> validation_loss(const job::Config& config, const data::PreparedCorpus* corpus,
-                               train::Engine& engine);
+                               const train::Engine& engine, train::ReadFloats read);
 
 /// The actor behind job::Evaluator. Makes the engine for its first checkpoint.
 std::unique_ptr<job::Evaluator> evaluator(std::string run_dir, std::string prepared,

@@ -192,7 +192,7 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine, const Obser
       [observer](const checkpoint::Outcome& outcome) { report_checkpoint(observer, outcome); },
       writers_of(*rank.links));
   for (const auto& entry : rank.replica->engine().whole_layout().entries)
-    rank.origin.parameters += entry.averaged ? 0 : entry.elements;
+    rank.origin.parameters += entry.is_averaged() ? 0 : entry.elements;
   rank.origin.execution_class = rank.replica->engine().execution_class();
   if (rank.links->group().leads()) {
     if (const auto cleaned = rank.store->clean_stale(); !cleaned)

@@ -231,9 +231,8 @@ void JobScenario::run_worker() {
                                   std::size_t) -> Result<std::unique_ptr<train::Engine>> {
     const auto broken = broken_hosts_.find(scheduler_.process().host);
     if (broken != broken_hosts_.end() && broken->second) return fail(ErrorKind::invalid, "no GPU");
-    return std::make_unique<SmallEngine>(
-        [this](std::uint64_t steps) { compute(steps); },
-        [this](std::uint64_t steps) { return miscomputes(steps); });
+    return small_engine([this](std::uint64_t steps) { compute(steps); },
+                        [this](std::uint64_t steps) { return miscomputes(steps); });
   };
   Duration& work = work_[scheduler_.process().number];
   exit_at_once(worker::run_rank(make_engine, &disk_, [&work] { return work; }));

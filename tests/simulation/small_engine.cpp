@@ -10,6 +10,7 @@
 #include "teson/base/random.h"
 #include "teson/base/thread.h"
 #include "teson/data/batch.h"
+#include "teson/train/testing.h"
 
 namespace teson::simulation {
 namespace {
@@ -21,73 +22,78 @@ std::int64_t slope(std::uint64_t sample, std::int64_t place, float weight) {
   return static_cast<std::int64_t>(of_sample) + of_weight;
 }
 
+// Three blocks, so that ranks of a group have shards of their own. By name in another order. The
+// weight at element i starts as i.
+train::FlatLayout small_layout() {
+  train::FlatLayout layout;
+  layout.add({.name = "c", .shape = {4, 5}, .decay = false});
+  layout.add({"a", {7}});
+  layout.add({"b", {12}});
+  return layout;
+}
+
+struct SmallPass {
+  // With a listener, it reports one parameter before `work`, and pauses between the others.
+  train::PassResult operator()(const train::PassCall& call) const {
+    const data::Batch& batch = call.batch;
+    if (call.kind == train::PassKind::training && call.listener == nullptr) {
+      work(batch.step);
+      for (const train::FlatEntry& entry : layout.entries)
+        add_to(entry, call);
+    } else if (call.listener != nullptr) {
+      // Mostly in a backward pass's order, but replicas need not agree on it.
+      std::array<std::size_t, 3> order = {2, 1, 0};
+      std::swap(order[1], order[mix({batch.step, batch.lane}) % order.size()]);
+      for (const std::size_t entry : order) {
+        if (entry == order[1]) work(batch.step);
+        if (entry == order[2]) sleep_for(std::chrono::milliseconds(1));
+        add_to(layout.entries[entry], call);
+        call.listener->on_final_entry(layout, entry);
+      }
+    }
+    return {static_cast<float>(batch.targets()), static_cast<double>(batch.targets())};
+  }
+
+  void add_to(const train::FlatEntry& entry, const train::PassCall& call) const {
+    const data::Batch& batch = call.batch;
+    const float* const weights = train::test::floats_of(call.weights.trained);
+    for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i) {
+      for (const data::SampleId& sample : batch.samples)
+        call.gradient[i] += static_cast<float>(slope(sample.index, i, weights[i]));
+    }
+    const bool may_be_wrong = &entry == &layout.entries[batch.step % layout.entries.size()];
+    if (may_be_wrong && miscomputes(batch.step)) call.gradient[entry.offset] += 1;
+  }
+
+  std::function<void(std::uint64_t)> work;
+  std::function<bool(std::uint64_t)> miscomputes;
+  train::FlatLayout layout = small_layout();
+};
+
 }  // namespace
 
-SmallEngine::SmallEngine(Work work, Miscomputes miscomputes)
-    : work_(std::move(work)), miscomputes_(std::move(miscomputes)) {
-  // Three blocks, so that ranks of a group have shards of their own. By name in another order.
-  layout_.add("c", {4, 5}, false);
-  layout_.add("a", {7}, false);
-  layout_.add("b", {12}, false);
-  weights_.resize(static_cast<std::size_t>(layout_.elements));
-  for (const train::FlatEntry& entry : layout_.entries) {
+std::unique_ptr<train::Engine> small_engine(std::function<void(std::uint64_t steps)> work,
+                                            std::function<bool(std::uint64_t steps)> miscomputes) {
+  const SmallPass pass{std::move(work), std::move(miscomputes)};
+  auto engine = train::test::engine_of({.parameters = pass.layout.entries, .run = pass});
+  for (const train::FlatEntry& entry : pass.layout.entries) {
     for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i)
-      weights_[static_cast<std::size_t>(i)] = static_cast<float>(i);
+      engine->model().master()[static_cast<std::size_t>(i)] = static_cast<float>(i);
   }
-}
-
-void SmallEngine::add_to(const train::FlatEntry& entry, const data::Batch& batch,
-                         float* gradient) const {
-  for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i) {
-    for (const data::SampleId& sample : batch.samples) {
-      const float weight = weights_[static_cast<std::size_t>(i)];
-      gradient[i] += static_cast<float>(slope(sample.index, i, weight));
-    }
-  }
-  const bool may_be_wrong = &entry == &layout_.entries[batch.step % layout_.entries.size()];
-  if (may_be_wrong && miscomputes_ && miscomputes_(batch.step)) gradient[entry.offset] += 1;
-}
-
-Result<float> SmallEngine::add_gradient(const data::Batch& batch, float* gradient) {
-  work_(batch.step);
-  for (const train::FlatEntry& entry : layout_.entries)
-    add_to(entry, batch, gradient);
-  return loss(batch);
-}
-
-Result<float> SmallEngine::add_and_report_gradient(const data::Batch& batch, float* gradient,
-                                                   train::GradientListener& listener) {
-  // Mostly in a backward pass's order, but replicas need not agree on it.
-  std::array<std::size_t, 3> order = {2, 1, 0};
-  std::swap(order[1], order[mix({batch.step, batch.lane}) % order.size()]);
-  for (const std::size_t entry : order) {
-    if (entry == order[1]) work_(batch.step);
-    if (entry == order[2]) sleep_for(std::chrono::milliseconds(1));
-    add_to(layout_.entries[entry], batch, gradient);
-    listener.on_final_entry(layout_, entry);
-  }
-  return loss(batch);
-}
-
-Result<float> SmallEngine::loss(const data::Batch& batch) {
-  return static_cast<float>(batch.targets());
-}
-
-Result<void> SmallEngine::orthogonalize(float*, std::int64_t, std::int64_t) {
-  return fail(ErrorKind::unimplemented, "no matrix here is trained by Muon");
+  return engine;
 }
 
 std::string weights_sha256(const job::Config& config,
                            const std::vector<std::vector<int>>& lanes_of_steps) {
-  SmallEngine engine([](std::uint64_t) {});
+  const train::FlatLayout layout = small_layout();
   const auto lanes = static_cast<std::uint64_t>(config.batch.lanes);
   const auto rate = static_cast<float>(config.optimizer.learning_rate);
   const auto momentum = static_cast<float>(config.optimizer.beta1);
   const auto weights_of = [&](const std::string& name) {
-    const train::FlatEntry& entry = *engine.layout().find(name);
+    const train::FlatEntry& entry = *layout.find(name);
     std::vector<float> weights;
     for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i) {
-      float weight = engine.weights()[i], moment = 0;
+      float weight = static_cast<float>(i), moment = 0;
       std::uint64_t first = 0;
       for (const std::vector<int>& in_step : lanes_of_steps) {
         std::int64_t sum = 0;

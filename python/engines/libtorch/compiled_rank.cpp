@@ -4,7 +4,7 @@
 #include <span>
 #include <string>
 
-#include "python/engines/python_module.h"
+#include "python/engines/hooks_pass.h"
 #include "teson/data/batch.h"
 #include "teson/engine/exported/exported_engine.h"
 #include "teson/worker/rank.h"

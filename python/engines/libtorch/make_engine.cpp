@@ -2,25 +2,30 @@
 
 #include <vector>
 
-#include "python/engines/host_engine.h"
-#include "python/engines/libtorch/device_engine.h"
+#include <c10/core/StorageImpl.h>
+
 #include "teson/engine/devices.h"
 #include "teson/engine/eager_profile.h"
+#include "teson/engine/torch_backend.h"
 
 namespace teson::python {
 
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config, std::size_t,
                                                    const TesonModule& module) {
   TESON_TRY(const c10::Device device, engine::take_device(config.train));
-  return device.is_cpu() ? host_engine(config, module) : device_engine(config, module, device);
+  if (device.is_cpu()) return hooks_engine(config, module);
+  const auto point = [device](void* storage, void* memory) {
+    static_cast<c10::StorageImpl*>(storage)->set_data_ptr_noswap({memory, device});
+  };
+  return hooks_engine(config, module,
+                      HooksDevice{device.str(), engine::torch_backend(config, device), point});
 }
 
-std::shared_ptr<void> record_operators(profile::Recorder& recorder, const PythonModule& module) {
+std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model& model,
+                                       std::span<void* const> storages) {
   std::vector<engine::EagerProfile::Parameter> parameters;
-  for (const train::FlatLayout* layout : {&module.layout(), &module.frozen_layout()}) {
-    for (const train::FlatEntry& entry : layout->entries)
-      parameters.push_back({.storage = module.storages()[parameters.size()], .name = entry.name});
-  }
+  for (const job::Parameter& parameter : model.parameters())
+    parameters.push_back({.storage = storages[parameters.size()], .name = parameter.name});
   return std::make_shared<engine::EagerProfile>(recorder, parameters);
 }
 

@@ -1,6 +1,6 @@
 #include <c10/core/StorageImpl.h>
 
-#include "python/engines/python_module.h"
+#include "python/engines/hooks_pass.h"
 
 namespace teson::python {
 namespace {

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ctypes
 import json
-import pathlib
 import sys
 from typing import Any
 
@@ -25,9 +24,6 @@ class _Callbacks(ctypes.Structure):
 class _Packer:
     """It imports torch only once the process belongs to its parent, since that takes seconds."""
 
-    def __init__(self, library: ctypes.CDLL) -> None:
-        self._library = library
-
     def open(self, settings: bytes) -> None:
         from .batch_checks import RepeatedBatch
         from .batches import open_batches
@@ -37,9 +33,6 @@ class _Packer:
         seed_all(parsed["train.seed"] % 2**32)
         self._batches = open_batches(parsed)
         self._checked = RepeatedBatch(self._batches)
-        if parsed["data.function"]:  # all of its batches have one shape
-            model = json.loads(pathlib.Path(parsed["model_dir"], "model.json").read_bytes())
-            self._library.teson_set_batch_size(model["batch_size"])
         self._allows_hooks = all(
             parsed[f"cluster.{kind}_parallel"] == 1 for kind in ("tensor", "context", "pipeline")
         )
@@ -73,7 +66,7 @@ def main() -> None:
     library, refusal = open_library(with_libtorch=True)
     if refusal:
         raise refusal
-    packer = _Packer(library)
+    packer = _Packer()
     opens, packs = reporting(library, packer.open), reporting(library, packer.pack)
     run_rank(library.teson_run_compiled_rank, _Callbacks(_OPEN(opens), _PACK(packs)))
 

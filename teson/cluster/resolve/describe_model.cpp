@@ -80,14 +80,11 @@ Result<DescribedModel> describe_model(const Draft& draft, const job::Config& con
   if (draft.folder) dry_runs->add(config, job::model_dir(config));
   TESON_TRY(const auto folder, dry_runs->folder_for(config));
   TESON_TRY(const auto exported, weights::read_exported_model(folder));
-  plan::ParameterTable table{.has_hooks = exported.route == job::Route::hooks,
-                             .reads_tokens = job::has_corpus(config),
-                             .forward_flops = exported.forward_flops,
-                             .backward_flops = exported.backward_flops};
-  for (const weights::ExportedParameter& parameter : exported.parameters) {
-    table.rows.push_back({parameter.name, parameter.shape,
-                          parameter.kind == weights::ExportedParameter::Kind::frozen});
-  }
+  const plan::PythonModel table{.rows = exported.parameters,
+                                .has_hooks = exported.route == job::Route::hooks,
+                                .reads_tokens = job::has_corpus(config),
+                                .forward_flops = exported.forward_flops,
+                                .backward_flops = exported.backward_flops};
   return DescribedModel{plan::describe_table(config, table), dry_run, exported.recomputes};
 }
 

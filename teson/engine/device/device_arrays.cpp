@@ -25,9 +25,9 @@
 #include "teson/engine/device/choose_transport.h"
 #include "teson/engine/device/event_clock.h"
 #include "teson/engine/device/side_stream.h"
-#include "teson/engine/torch_engine.h"
+#include "teson/engine/torch_backend.h"
+#include "teson/engine/torch_error.h"
 #include "teson/plan/device_buffers.h"
-#include "teson/train/engine.h"
 #include "teson/train/optim/adamw.h"
 #include "teson/train/optim/muon.h"
 #include "teson/train/optim/sgd.h"
@@ -96,10 +96,9 @@ auto in_few_words(const Work& work) {
 
 class DeviceArrays final : public train::Arrays {
  public:
-  DeviceArrays(train::Engine& engine, c10::Device device)
-      : engine_(engine),
-        device_(device),
-        at_once_(plan::workspace_elements(engine.layout().elements)),
+  DeviceArrays(c10::Device device, std::int64_t elements)
+      : device_(device),
+        at_once_(plan::workspace_elements(elements)),
         workspace_(at::empty({2, at_once_}, at::device(device).dtype(at::kFloat))),
         keys_(digest_keys(device)) {}
 
@@ -188,7 +187,6 @@ class DeviceArrays final : public train::Arrays {
   using Pieces = std::span<const std::span<const float>>;
   void copy_rows(Pieces pieces, const at::Tensor& rows) const;
 
-  train::Engine& engine_;
   c10::Device device_;
   std::int64_t at_once_;
   at::Tensor workspace_, keys_;
@@ -302,7 +300,7 @@ Result<void> DeviceArrays::update(std::int64_t rows, std::int64_t columns,
     const at::Tensor gradient = of(gradients, elements) * step.gradient_scale;
     momentum.mul_(step.momentum).add_(gradient);
     const at::Tensor direction = gradient + momentum * step.momentum;
-    TESON_TRY_VOID(engine_.orthogonalize(direction.mutable_data_ptr<float>(), rows, columns));
+    TESON_TRY_VOID(orthogonalize(device_, direction.mutable_data_ptr<float>(), rows, columns));
     w.mul_(1.0F - step.learning_rate * step.weight_decay)
         .sub_(direction * train::muon_step_length(rows, columns, step));
     return {};
@@ -323,16 +321,28 @@ void DeviceArrays::average(std::span<const FlatBlock> blocks, const float* chang
 
 }  // namespace
 
-at::Tensor tensor_at(c10::Device device, const float* address, at::IntArrayRef sizes) {
+at::Tensor tensor_at(c10::Device device, const void* address, at::IntArrayRef sizes,
+                     at::ScalarType dtype) {
   // With a target device, libtorch does not ask the driver about the address.
-  return at::for_blob(const_cast<float*>(address), sizes)  // NOLINT(*-const-cast)
-      .options(at::device(device).dtype(at::kFloat))
+  return at::for_blob(const_cast<void*>(address), sizes)  // NOLINT(*-const-cast)
+      .options(at::device(device).dtype(dtype))
       .target_device(device)
       .make_tensor();
 }
 
-std::unique_ptr<train::Arrays> device_arrays(train::Engine& engine, c10::Device device) {
-  return in_few_words([&] { return std::make_unique<DeviceArrays>(engine, device); });
+std::span<std::byte> bytes_of(const at::Tensor& tensor) {
+  if (!tensor.defined()) return {};
+  return {static_cast<std::byte*>(tensor.mutable_data_ptr()), tensor.nbytes()};
+}
+
+Result<void> copy_initial(const train::Model& model, std::int64_t begin, const at::Tensor& into) {
+  return model.visit_initial(begin, begin + into.numel(), [&](std::int64_t first, auto values) {
+    into.narrow(0, first - begin, std::ssize(values)).copy_(host_view(values));
+  });
+}
+
+std::unique_ptr<train::Arrays> device_arrays(c10::Device device, std::int64_t elements) {
+  return in_few_words([&] { return std::make_unique<DeviceArrays>(device, elements); });
 }
 
 }  // namespace teson::engine

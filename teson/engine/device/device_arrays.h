@@ -1,19 +1,28 @@
 #pragma once
 
+#include <cstddef>
+#include <cstdint>
 #include <memory>
+#include <span>
 
 #include <ATen/core/Tensor.h>
 
 #include "teson/train/arrays.h"
+#include "teson/train/model.h"
 
 namespace teson::engine {
 
-/// The fp32 numbers at an address of a device, not copied.
-at::Tensor tensor_at(c10::Device device, const float* address, at::IntArrayRef sizes);
+/// The numbers at an address of a device, not copied.
+at::Tensor tensor_at(c10::Device device, const void* address, at::IntArrayRef sizes,
+                     at::ScalarType dtype = at::kFloat);
+/// The memory of a contiguous tensor; empty for an undefined one.
+std::span<std::byte> bytes_of(const at::Tensor& tensor);
+/// Writes a model's initial values from element `begin` on, but not its gaps, to a flat tensor.
+Result<void> copy_initial(const train::Model& model, std::int64_t begin, const at::Tensor& into);
 
-/// Arrays on a device, worked on by libtorch's own operators: what runs on CUDA runs on ROCm. The
-/// engine, which makes matrices orthogonal for Muon, outlives them. Except for Muon, they
-/// compute in one fixed workspace (plan/device_buffers.h).
-std::unique_ptr<train::Arrays> device_arrays(train::Engine& engine, c10::Device device);
+/// Arrays on a device, worked on by libtorch's own operators: what runs on CUDA runs on ROCm.
+/// Except for Muon, they compute in one fixed workspace, whose size follows from the model's
+/// `elements` (plan/device_buffers.h).
+std::unique_ptr<train::Arrays> device_arrays(c10::Device device, std::int64_t elements);
 
 }  // namespace teson::engine

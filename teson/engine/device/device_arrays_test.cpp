@@ -15,6 +15,7 @@
 #include "teson/train/optim/adamw.h"
 #include "teson/train/optim/muon.h"
 #include "teson/train/optim/sgd.h"
+#include "teson/train/testing.h"
 
 namespace teson::engine {
 namespace {
@@ -25,13 +26,14 @@ constexpr std::size_t vocabulary = 300;
 struct Side {
   explicit Side(std::unique_ptr<train::Engine> made)
       : engine(std::move(made)),
-        arrays(engine->make_arrays()),
+        arrays(engine->backend().make_arrays(engine->layout())),
         elements(static_cast<std::size_t>(engine->layout().elements)) {
-    EXPECT_TRUE(engine->draw());
-    for (train::Array* array : {&gradient, &m, &v}) {
+    train::test::load(*engine);
+    for (train::Array* array : {&weights, &gradient, &m, &v}) {
       *array = arrays->allocate(elements);
       arrays->clear(array->get(), elements);
     }
+    arrays->write(engine->model().master(), weights.get());
   }
   std::vector<float> read(float* array) const {
     std::vector<float> values(elements);
@@ -42,7 +44,7 @@ struct Side {
   std::unique_ptr<train::Engine> engine;
   std::unique_ptr<train::Arrays> arrays;
   std::size_t elements;
-  train::Array gradient, m, v;
+  train::Array weights, gradient, m, v;
 };
 
 class DeviceArraysTest : public testing::Test {
@@ -54,7 +56,7 @@ class DeviceArraysTest : public testing::Test {
     return config;
   }
   void expect_equal(const char* what) {
-    EXPECT_EQ(device_.read(device_.engine->weights()), host_.read(host_.engine->weights())) << what;
+    EXPECT_EQ(device_.read(device_.weights.get()), host_.read(host_.weights.get())) << what;
     EXPECT_EQ(device_.read(device_.m.get()), host_.read(host_.m.get())) << what;
     EXPECT_EQ(device_.read(device_.v.get()), host_.read(host_.v.get())) << what;
   }
@@ -63,7 +65,7 @@ class DeviceArraysTest : public testing::Test {
     CounterRandom random({5});
     for (std::size_t i = 0; i < batch.rows * batch.width; ++i)
       batch.tokens.push_back(static_cast<std::int64_t>(random.below(vocabulary)));
-    ASSERT_TRUE(host_.engine->add_gradient(batch, host_.gradient.get()));
+    ASSERT_TRUE(train::test::add_gradient(*host_.engine, batch, host_.gradient.get()));
     device_.arrays->write(host_.read(host_.gradient.get()), device_.gradient.get());
   }
 
@@ -77,15 +79,14 @@ TEST_F(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
   for (std::int64_t update = 1; update <= 3; ++update) {
     for (Side* side : {&host_, &device_}) {
       side->arrays->update(blocks_, train::adamw_step(config_.optimizer, 1e-2, update, 0.7F),
-                           side->engine->weights(), side->gradient.get(), side->m.get(),
-                           side->v.get());
+                           side->weights.get(), side->gradient.get(), side->m.get(), side->v.get());
     }
   }
   expect_equal("adamw");
   for (Side* side : {&host_, &device_}) {
-    side->arrays->update(blocks_, train::SgdStep{0.1F, 0.9F, 0.01F, 0.3F}, side->engine->weights(),
+    side->arrays->update(blocks_, train::SgdStep{0.1F, 0.9F, 0.01F, 0.3F}, side->weights.get(),
                          side->gradient.get(), side->m.get());
-    side->arrays->average(blocks_, side->gradient.get(), 3, side->engine->weights());
+    side->arrays->average(blocks_, side->gradient.get(), 3, side->weights.get());
     side->arrays->add(side->m.get(), side->gradient.get(), side->elements);
   }
   expect_equal("sgd and averages");
@@ -93,7 +94,7 @@ TEST_F(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
     const auto& matrix = side->engine->layout().entries.front();
     ASSERT_TRUE(side->arrays->update(
         matrix.shape[0], matrix.shape[1], train::MuonStep{0.1F, 0.9F, 0.01F, 0.3F},
-        side->engine->weights() + matrix.offset, side->gradient.get() + matrix.offset,
+        side->weights.get() + matrix.offset, side->gradient.get() + matrix.offset,
         side->m.get() + matrix.offset));
   }
   expect_equal("muon");
@@ -101,7 +102,7 @@ TEST_F(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
 
 TEST_F(DeviceArraysTest, a_digest_depends_on_every_bit_and_place_but_not_on_other_pieces) {
   train::Arrays& arrays = *device_.arrays;
-  float* const array = device_.engine->weights();
+  float* const array = device_.weights.get();
   const auto alone = [&](std::span<const float> piece) {
     std::uint64_t digest = 0;
     arrays.digest({&piece, 1}, {&digest, 1});

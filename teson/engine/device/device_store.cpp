@@ -1,24 +1,36 @@
 #include "teson/engine/device/device_store.h"
 
+#include <functional>
 #include <utility>
 #include <vector>
 
 #include <ATen/ops/zeros.h>
-#include <ATen/record_function.h>
 
 #include "teson/engine/device/collective_stream.h"
 #include "teson/engine/device/device_arrays.h"
+#include "teson/engine/device/device_buckets.h"
+#include "teson/engine/flat_parameters.h"
+#include "teson/engine/torch_error.h"
 #include "teson/train/state/gradient_buffer.h"
 
 namespace teson::engine {
 namespace {
 
+// With several microbatches a lane's whole gradient has to stay, to keep the order of sums.
+plan::Sharding make_transient(plan::Sharding sharding, job::Share share, int microbatches,
+                              const std::vector<std::int64_t>& frozen_cuts) {
+  sharding.transient_weights = share == job::Share::weights;
+  sharding.transient_gradients = microbatches == 1;
+  if (sharding.transient_weights) sharding.add_frozen(frozen_cuts);
+  return sharding;
+}
+
 class DeviceStore final : public train::ParameterStore {
  public:
   using Piece = train::Shards::Piece;
 
-  DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
-              std::unique_ptr<DevicePass> graph, std::unique_ptr<CollectiveStream> stream);
+  DeviceStore(const train::StoreParts& parts, c10::Device device, int microbatches,
+              std::unique_ptr<CollectiveStream> stream);
 
   float* master(const Piece& piece) const override {
     return master_.mutable_data_ptr<float>() + (is_master_whole() ? piece.begin : piece.place);
@@ -26,31 +38,33 @@ class DeviceStore final : public train::ParameterStore {
   Result<void> initialize() override;
   Result<void> weights_changed() override;
   Result<void> visit(const train::FlatEntry& entry, const Visit& show) override;
-  Result<float> add_gradient(const train::Microbatch& microbatch, float* shard) override {
-    return run({microbatch, shard, {}});
+  Result<train::PassResult> add_gradient(const train::Microbatch& microbatch,
+                                         float* shard) override {
+    return run({microbatch, shard, {}}, train::PassKind::training);
   }
-  Result<void> forward(const data::Batch& batch) override;
+  Result<void> forward(const data::Batch& batch) override {
+    return run({{batch}, nullptr, {}}, train::PassKind::stage_forward).map([](const auto&) {});
+  }
   Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) override;
 
  private:
-  using Kind = graph::Collective::Kind;
+  using Kind = plan::BucketStep;
   struct Pass {
     train::Microbatch microbatch;
     float* shard;                      // null if the sum is not wanted
     std::span<std::uint64_t> digests;  // empty unless it is a trial
   };
 
-  Result<float> run(const Pass& pass);
-  Result<float> run_graph(const Pass& pass, float* gradient);
-  Result<float> run_eagerly(const Pass& pass, float* gradient);
+  Result<train::PassResult> run(const Pass& pass, train::PassKind kind);
+  Result<train::PassResult> run_sharded(const Pass& pass, train::PassCall call);
   Result<void> carry_out(const Pass& pass, Kind kind, std::size_t bucket, const at::Tensor& slot);
   Result<void> gather_frozen(std::size_t bucket, const at::Tensor& slot);
   void digest(std::size_t bucket, const float* gradient, std::span<std::uint64_t> digests) const;
 
-  std::int64_t elements() const { return engine_.layout().elements; }
+  std::int64_t elements() const { return model_.layout().elements; }
   bool is_master_whole() const { return master_.numel() == elements(); }
   at::Tensor view(const float* data, std::size_t count) const {
-    return tensor_at(engine_.device(), data, {static_cast<std::int64_t>(count)});
+    return tensor_at(device_, data, {static_cast<std::int64_t>(count)});
   }
   at::Tensor master_of(const Piece& piece) const { return view(master(piece), piece.elements); }
   at::Tensor frozen_of(const Piece& piece) const {
@@ -59,63 +73,75 @@ class DeviceStore final : public train::ParameterStore {
   }
 
   train::StoreParts parts_;
-  TorchEngine& engine_;
-  std::unique_ptr<DevicePass> graph_;
-  std::unique_ptr<CollectiveStream> stream_;  // null in a group of one rank
-  std::vector<Piece> pieces_;                 // by bucket
-  at::Tensor master_;                         // fp32: the shard, or a whole array that contains it
-  at::Tensor weights_;                        // whole, as passes read them; or undefined
-  std::vector<Piece> frozen_pieces_;          // by frozen bucket; none unless they are transient
-  at::Tensor
-      frozen_;  // the shard of the frozen weights, or the end of weights_ if that has them all
-  train::Array gradient_;       // whole, of the running lane; or null
-  std::vector<bool> is_stale_;  // by bucket: other ranks' parts of weights_
+  const train::Model& model_;
+  c10::Device device_;
+  std::unique_ptr<CollectiveStream> stream_;            // null in a group of one rank
+  bool asks_for_buckets_ = false, is_planned_ = false;  // of the pass
+  plan::Sharding sharding_;
+  std::vector<Piece> pieces_;         // by bucket
+  at::Tensor master_;                 // fp32: the shard, or a whole array that contains it
+  at::Tensor weights_;                // whole, as passes read them; or undefined
+  std::vector<Piece> frozen_pieces_;  // by frozen bucket; none unless they are transient
+  at::Tensor frozen_;                 // their shard, or else all frozen weights
+  train::Array gradient_;             // whole, of the running lane; or null
+  std::vector<bool> is_stale_;        // by bucket: other ranks' parts of weights_
 };
 
-DeviceStore::DeviceStore(const train::StoreParts& parts, TorchEngine& engine,
-                         std::unique_ptr<DevicePass> graph,
+DeviceStore::DeviceStore(const train::StoreParts& parts, c10::Device device, int microbatches,
                          std::unique_ptr<CollectiveStream> stream)
     : parts_(parts),
-      engine_(engine),
-      graph_(std::move(graph)),
+      model_(parts.engine.model()),
+      device_(device),
       stream_(std::move(stream)),
+      sharding_{.cuts = parts.shards.buckets(), .prefetch = parts.prefetch},
       pieces_(parts.shards.pieces(parts.group.rank())),
       is_stale_(pieces_.size(), true) {
-  if (stream_ && !(graph_ && graph_->has_transient_gradients()))
+  const train::Gathers gathers = parts.engine.pass().traits().gathers;
+  is_planned_ = gathers == train::Gathers::as_planned;
+  // Under ZeRO-1 a Python model runs without hooks, as it does on a CPU.
+  asks_for_buckets_ =
+      stream_ &&
+      (is_planned_ || (gathers == train::Gathers::on_demand && parts.share != job::Share::update));
+  if (asks_for_buckets_) {
+    sharding_ = make_transient(
+        sharding_, parts.share, microbatches,
+        parts.frozen_shards ? parts.frozen_shards->buckets() : std::vector<std::int64_t>());
+  }
+  if (stream_ && !sharding_.transient_gradients)
     gradient_ = parts.arrays.allocate(static_cast<std::size_t>(elements()));
-  const at::Tensor& modules = engine.parameters().compute_tensor();
-  if (!graph_) {
-    master_ = view(engine.weights(), static_cast<std::size_t>(elements()));
-    weights_ = modules;
-    return;
-  }
-  const at::TensorOptions options = modules.options().device(engine.device());
-  const std::int64_t frozen = engine.frozen() ? engine.frozen()->layout.elements : 0;
-  if (!graph_->has_transient_weights()) {
-    weights_ = at::zeros({elements() + frozen}, options);
-    frozen_ = weights_.narrow(0, elements(), frozen);
-  } else if (frozen > 0) {
+  const auto zeros = [&](auto count, job::Compute dtype) {
+    return at::zeros({static_cast<std::int64_t>(count)},
+                     at::device(device).dtype(scalar_type(dtype)));
+  };
+  const train::Model::Dtypes& dtypes = model_.dtypes();
+  const std::int64_t frozen = model_.frozen_layout().elements;
+  if (sharding_.frozen_buckets > 0) {
     frozen_pieces_ = parts.frozen_shards->pieces(parts.group.rank());
-    const Piece& last = frozen_pieces_.back();
-    frozen_ = at::zeros({static_cast<std::int64_t>(last.place + last.elements)},
-                        options.dtype(graph_->frozen_type().value_or(modules.scalar_type())));
+    frozen_ = zeros(frozen_pieces_.back().place + frozen_pieces_.back().elements, dtypes.frozen);
   }
-  const auto shard = static_cast<std::int64_t>(pieces_.back().place + pieces_.back().elements);
+  if (!sharding_.transient_weights) {
+    // A graph's slots are aligned as if the frozen weights followed the trained ones in one array.
+    const at::Tensor whole = zeros(elements() + (is_planned_ ? frozen : 0), dtypes.trained);
+    weights_ = whole.narrow(0, 0, elements());
+    if (frozen > 0)
+      frozen_ = is_planned_ ? whole.slice(0, elements()) : zeros(frozen, dtypes.frozen);
+  }
   master_ = weights_.defined() && weights_.scalar_type() == at::kFloat
-                ? weights_.narrow(0, 0, elements())
-                : at::zeros({shard}, options.dtype(at::kFloat));
+                ? weights_
+                : zeros(pieces_.back().place + pieces_.back().elements, job::Compute::fp32);
 }
 
 Result<void> DeviceStore::initialize() {
   try {
     for (const Piece& piece : pieces_)
-      engine_.parameters().copy_initial(static_cast<std::int64_t>(piece.begin), master_of(piece));
-    if (engine_.frozen() == nullptr) return {};
-    const FrozenParameters& frozen = *engine_.parameters().frozen();
-    if (frozen_pieces_.empty()) frozen.copy_values(0, frozen_);
-    for (const Piece& piece : frozen_pieces_)
-      frozen.copy_values(static_cast<std::int64_t>(piece.begin), frozen_of(piece));
-    return {};
+      TESON_TRY_VOID(
+          copy_initial(model_, static_cast<std::int64_t>(piece.begin), master_of(piece)));
+    for (const Piece& piece : frozen_pieces_) {
+      TESON_TRY_VOID(copy_initial(model_, elements() + static_cast<std::int64_t>(piece.begin),
+                                  frozen_of(piece)));
+    }
+    if (!frozen_.defined() || !frozen_pieces_.empty()) return {};
+    return copy_initial(model_, elements(), frozen_);
   } catch (const std::exception& error) {
     return from_torch("loading the initial weights", error);
   }
@@ -154,77 +180,57 @@ Result<void> DeviceStore::visit(const train::FlatEntry& entry, const Visit& show
 
 Result<float> DeviceStore::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {
   if (stream_) {
-    TESON_TRY(const float loss, run({{batch}, nullptr, digests}));
+    TESON_TRY(const auto result, run({{batch}, nullptr, digests}, train::PassKind::training));
     // Garbage from a rank that has aborted must not count against the model.
     TESON_TRY_VOID(parts_.group.agree({}));
-    return loss;
+    return result.loss;
   }
   // With the size of a lane's buffer, the caching allocator reuses it for the first lane.
-  const train::GradientBuffer buffer(parts_.arrays, pieces_.front().elements,
-                                     engine_.used().size());
+  const train::GradientBuffer buffer(
+      parts_.arrays, pieces_.front().elements,
+      parts_.engine.pass().traits().reports_use ? digests.size() : 0);
   const train::Array gradient = parts_.arrays.allocate(buffer.elements());
-  TESON_TRY(const float loss, run({{batch}, gradient.get(), digests}));
+  TESON_TRY(const auto result, run({{batch}, gradient.get(), digests}, train::PassKind::training));
   digest(0, gradient.get(), digests);
-  return loss;
+  return result.loss;
 }
 
-Result<void> DeviceStore::forward(const data::Batch& batch) {
+Result<train::PassResult> DeviceStore::run(const Pass& pass, train::PassKind kind) {
+  const bool training = kind == train::PassKind::training;
   try {
-    RECORD_USER_SCOPE("teson::pass");
-    const Pass pass{{batch}, nullptr, {}};
-    return graph_->enqueue_forward(batch, weights_.defined() ? weights_.const_data_ptr() : nullptr,
-                                   [&](const graph::Collective& node, const at::Tensor& slot) {
-                                     return carry_out(pass, node.kind, node.bucket, slot);
-                                   });
+    train::PassCall call{
+        .batch = pass.microbatch.batch, .kind = kind, .is_trial = !pass.digests.empty()};
+    if (weights_.defined()) call.weights = {bytes_of(weights_), bytes_of(frozen_)};
+    if (training) call.gradient = stream_ ? gradient_.get() : pass.shard;
+    if (call.gradient != nullptr && pass.microbatch.first)
+      parts_.arrays.clear(call.gradient, static_cast<std::size_t>(elements()));
+    if (stream_) return run_sharded(pass, call);
+    // From its first report on, a pass must not block the host, which only a graph can promise.
+    if (is_planned_) call.listener = pass.microbatch.listener;
+    return parts_.engine.pass().run(call);
   } catch (const std::exception& error) {
-    return from_torch("forward pass", error);
+    return from_torch(training ? "forward and backward pass" : "forward pass", error);
   }
 }
 
-Result<float> DeviceStore::run(const Pass& pass) {
-  try {
-    float* const gradient = stream_ ? gradient_.get() : pass.shard;
-    if (gradient != nullptr && pass.microbatch.first)
-      parts_.arrays.clear(gradient, static_cast<std::size_t>(elements()));
-    return graph_ ? run_graph(pass, gradient) : run_eagerly(pass, gradient);
-  } catch (const std::exception& error) {
-    return from_torch("forward and backward pass", error);
+Result<train::PassResult> DeviceStore::run_sharded(const Pass& pass, train::PassCall call) {
+  DeviceBuckets buckets(model_, device_, sharding_,
+                        std::bind_front(&DeviceStore::carry_out, this, pass));
+  call.transport = &stream_->transport();
+  if (asks_for_buckets_) {
+    call.buckets = &buckets;
+    call.sharding = &sharding_;
   }
-}
-
-Result<float> DeviceStore::run_graph(const Pass& pass, float* gradient) {
-  train::GradientListener* const listener = stream_ ? nullptr : pass.microbatch.listener;
-  const auto enqueue = [&] {
-    // Over NCCL, the host never waits for the device within teson::pass.
-    const char* const scope = graph_->synchronizes() ? "teson::eager_pass" : "teson::pass";
-    RECORD_USER_SCOPE(pass.digests.empty() ? scope : "teson::trial");
-    const void* const weights = weights_.defined() ? weights_.const_data_ptr() : nullptr;
-    if (listener != nullptr)
-      return graph_->enqueue_and_report(pass.microbatch.batch, weights, gradient, *listener);
-    return graph_->enqueue(pass.microbatch.batch, weights, gradient,
-                           [&](const graph::Collective& node, const at::Tensor& slot) {
-                             return carry_out(pass, node.kind, node.bucket, slot);
-                           });
-  };
-  TESON_TRY(const at::Tensor loss, enqueue());
-  TESON_TRY_VOID(graph_->drain(stream_ ? &stream_->transport() : nullptr));
-  if (listener != nullptr) listener->on_queued();
-  return loss.item<float>();
-}
-
-Result<float> DeviceStore::run_eagerly(const Pass& pass, float* gradient) {
-  const auto for_all_buckets = [&](Kind start, Kind wait) -> Result<void> {
-    if (!stream_) return {};
-    for (std::size_t bucket = 0; bucket < pieces_.size(); ++bucket) {
-      TESON_TRY_VOID(carry_out(pass, start, bucket, {}));
-      TESON_TRY_VOID(carry_out(pass, wait, bucket, {}));
-    }
-    return stream_->drain();
-  };
-  TESON_TRY_VOID(for_all_buckets(Kind::all_gather, Kind::wait_all_gather));
-  TESON_TRY(const float loss, engine_.add_gradient(pass.microbatch.batch, gradient));
-  TESON_TRY_VOID(for_all_buckets(Kind::reduce_scatter, Kind::wait_reduce_scatter));
-  return loss;
+  const std::size_t unasked = asks_for_buckets_ ? 0 : pieces_.size();
+  for (std::size_t bucket = 0; bucket < unasked; ++bucket)
+    TESON_TRY_VOID(buckets.gather({&bucket, 1}, std::nullopt));
+  TESON_TRY(const train::PassResult result, parts_.engine.pass().run(call));
+  if (is_planned_) return result;
+  for (std::size_t bucket = 0; bucket < unasked; ++bucket)
+    TESON_TRY_VOID(buckets.scatter(bucket));
+  TESON_TRY_VOID(buckets.finish());
+  TESON_TRY_VOID(stream_->drain());
+  return result;
 }
 
 Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t bucket,
@@ -269,7 +275,7 @@ void DeviceStore::digest(std::size_t bucket, const float* gradient,
                          std::span<std::uint64_t> digests) const {
   const std::vector<std::int64_t>& cuts = parts_.shards.buckets();
   for (std::size_t i = 0; i < digests.size(); ++i) {
-    const train::FlatEntry& entry = engine_.layout().entries[i];
+    const train::FlatEntry& entry = model_.layout().entries[i];
     if (entry.offset < cuts[bucket] || entry.offset >= cuts[bucket + 1]) continue;
     digests[i] = train::digest_of(parts_.arrays, {gradient + (entry.offset - cuts[bucket]),
                                                   static_cast<std::size_t>(entry.elements)});
@@ -279,17 +285,25 @@ void DeviceStore::digest(std::size_t bucket, const float* gradient,
 }  // namespace
 
 Result<std::unique_ptr<train::ParameterStore>> device_store(const train::StoreParts& parts,
-                                                            TorchEngine& engine,
-                                                            std::unique_ptr<DevicePass> graph) {
+                                                            c10::Device device, int microbatches) {
   try {
     std::unique_ptr<CollectiveStream> stream;
     if (parts.group.size() > 1) {
-      TESON_TRY(stream, CollectiveStream::open(parts, engine.device()));
+      TESON_TRY(stream, CollectiveStream::open(parts, device));
     }
-    return std::make_unique<DeviceStore>(parts, engine, std::move(graph), std::move(stream));
+    return std::make_unique<DeviceStore>(parts, device, microbatches, std::move(stream));
   } catch (const std::exception& error) {
     return from_torch("allocating the weights", error);
   }
+}
+
+std::optional<plan::Sharding> sharding_of(const job::Config& config, const train::Model& model) {
+  const job::ClusterSection& cluster = config.cluster;
+  if (cluster.sharding_degree() == 1) return std::nullopt;
+  return make_transient({.cuts = model.layout().buckets(cluster.buckets, cluster.bucket_mb),
+                         .prefetch = plan::parameters_in(cluster.prefetch_mb)},
+                        cluster.share, config.batch.microbatches,
+                        model.frozen_layout().buckets(cluster.buckets, cluster.bucket_mb));
 }
 
 }  // namespace teson::engine

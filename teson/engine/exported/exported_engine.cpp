@@ -3,18 +3,18 @@
 #include <algorithm>
 #include <cmath>
 #include <exception>
-#include <optional>
 #include <utility>
 
 #include <ATen/Context.h>
 #include <ATen/Parallel.h>
+#include <ATen/ops/zeros.h>
 #include <fmt/format.h>
 
+#include "teson/engine/device/device_arrays.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/exported/exported_module.h"
-#include "teson/engine/graph_engine.h"
 #include "teson/engine/parallel/model_split.h"
-#include "teson/engine/torch_engine.h"
+#include "teson/engine/torch_error.h"
 #include "teson/graph/dry_run.h"
 #include "teson/graph/executor.h"
 #include "teson/graph/passes.h"
@@ -24,61 +24,47 @@ namespace teson::engine {
 namespace {
 
 // The initial values of an exported model. Each rank reads only the ranges that it asks for.
-class InitialValues {
- public:
-  static Result<std::shared_ptr<const InitialValues>> open(const job::Config& config,
-                                                           const weights::ExportedModel& model) {
-    auto values = std::make_shared<InitialValues>();
-    values->parameters_ = model.parameters;
-    TESON_TRY(values->own_, weights::TensorFiles::open(job::model_dir(config)));
-    for (const weights::ExportedParameter& parameter : model.parameters) {
-      if (!parameter.base.empty() && values->base_.tensors().empty()) {
-        TESON_TRY(values->base_, weights::TensorFiles::open(job::base_model_dir(config)));
-      }
-      const auto& stored = values->files_of(parameter).tensors();
-      const auto found = stored.find(name_of(parameter));
-      if (found != stored.end() && std::cmp_equal(found->second.elements(), parameter.elements))
-        continue;
-      return fail(
-          ErrorKind::invalid,
-          fmt::format(
-              "'{}' no longer holds the weights of {}; restore it",
-              (parameter.base.empty() ? job::model_dir : job::base_model_dir)(config).string(),
-              parameter.name));
+Result<train::Model::Draw> open_initial_values(const job::Config& config,
+                                               const weights::ExportedModel& model) {
+  std::map<std::filesystem::path, std::shared_ptr<const weights::TensorFiles>> folders;
+  std::vector<std::pair<std::shared_ptr<const weights::TensorFiles>, std::string>> sources;
+  for (std::size_t i = 0; i < model.parameters.size(); ++i) {
+    const job::Parameter& parameter = model.parameters[i];
+    const std::string& base = model.base_tensors[i];
+    const auto folder = (base.empty() ? job::model_dir : job::base_model_dir)(config);
+    auto& files = folders[folder];
+    if (!files) {
+      TESON_TRY(auto opened, weights::TensorFiles::open(folder));
+      files = std::make_shared<const weights::TensorFiles>(std::move(opened));
     }
-    return values;
+    sources.emplace_back(files, base.empty() ? parameter.name : base);
+    const auto found = files->tensors().find(sources.back().second);
+    if (found != files->tensors().end() &&
+        std::cmp_equal(found->second.elements(), parameter.elements))
+      continue;
+    return fail(ErrorKind::invalid,
+                fmt::format("'{}' no longer holds the weights of {}; restore it", folder.string(),
+                            parameter.name));
   }
+  return [sources](std::size_t index, std::int64_t first, std::span<float> into) -> Result<void> {
+    const auto& [files, name] = sources.at(index);
+    const auto done = files->read(name, static_cast<std::uint64_t>(first), into);
+    if (done) return {};
+    return fail(ErrorKind::failed, "loading the initial weights: " + done.error().message);
+  };
+}
 
-  void read(std::size_t index, std::int64_t first, std::span<float> into) const {
-    const weights::ExportedParameter& parameter = parameters_.at(index);
-    const auto done =
-        files_of(parameter).read(name_of(parameter), static_cast<std::uint64_t>(first), into);
-    if (!done) throw std::runtime_error(done.error().message);
-  }
-
- private:
-  static const std::string& name_of(const weights::ExportedParameter& parameter) {
-    return parameter.base.empty() ? parameter.name : parameter.base;
-  }
-  const weights::TensorFiles& files_of(const weights::ExportedParameter& parameter) const {
-    return parameter.base.empty() ? own_ : base_;
-  }
-
-  std::vector<weights::ExportedParameter> parameters_;
-  weights::TensorFiles own_, base_;
-};
-
-TorchEngine::MakeInput inputs_for(const job::Config& config,
-                                  std::shared_ptr<const ExportedModule> module, PackBatch pack) {
+auto inputs_for(const job::Config& config, std::shared_ptr<const ExportedModule> module,
+                PackBatch pack) {
   return [config, module = std::move(module), pack = std::move(pack)](
-             const data::Batch& batch, bool training) -> Result<TorchEngine::Input> {
+             const data::Batch& batch, bool training) -> Result<Input> {
     const at::Tensor input = pack ? module->empty_input(config, training) : input_of(batch);
-    if (pack) {
-      TESON_TRY_VOID(pack(batch, training, module->batch_signature(training),
-                          {static_cast<std::byte*>(input.mutable_data_ptr()), input.nbytes()}));
-    }
+    if (pack)
+      TESON_TRY_VOID(pack(batch, training, module->batch_signature(training), bytes_of(input)));
     const double targets = module->targets(input, training);
-    if (targets >= 0 && std::isfinite(targets)) return TorchEngine::Input{input, targets};
+    // All batches of a data.function have the exported shape.
+    const std::int64_t samples = config.data.function.empty() ? 0 : module->model().batch_size;
+    if (targets >= 0 && std::isfinite(targets)) return Input{input, targets, samples};
     return fail(ErrorKind::failed,
                 fmt::format("the loss returned the count {}; expected 0 or more", targets));
   };
@@ -88,37 +74,30 @@ graph::Target target_of(const job::Config& config) {
   return config.train.device == job::DeviceKind::cuda ? graph::Target::gpu : graph::Target::cpu;
 }
 
-LossSum loss_sum_of(std::shared_ptr<const ExportedModule> module) {
-  return [module = std::move(module)](const at::Tensor& input, bool training) {
-    return module->loss_sum(input, training);
-  };
+ModelDefinition definition_of(const std::shared_ptr<const ExportedModule>& module,
+                              train::Model::Draw draw) {
+  return {.parameters = module->parameters(),
+          .loss_sum = std::bind_front(&ExportedModule::loss_sum, module),
+          .draw = std::move(draw),
+          .tensor_plan = module->model().tensor_plan};
 }
 
-at::ScalarType compute_type(const job::Config& config) {
-  return config.train.compute == job::Compute::bf16 ? at::kBFloat16 : at::kFloat;
-}
-
-Result<std::unique_ptr<graph::Executor>> load_whole(graph::Graph graph,
-                                                    FlatParameters& parameters) {
-  parameters.draw(0, parameters.elements());
-  parameters.publish(0, parameters.elements());
-  graph::ExecutorOptions options;
-  if (parameters.frozen() != nullptr) {
-    const train::FrozenWeights& frozen = *parameters.frozen()->weights();
-    TESON_TRY_VOID(frozen.load(0, frozen.layout.elements));
-    options.frozen = frozen.pages;
-    options.frozen_position = std::ssize(parameters.compute_weights());
-  }
-  return graph::Executor::create(std::move(graph), parameters.compute_weights().data(), options);
+Result<std::unique_ptr<graph::Executor>> load_whole(graph::Graph graph, train::Model& model) {
+  TESON_TRY_VOID(model.load(0, model.layout().elements));
+  model.publish(0, model.layout().elements);
+  TESON_TRY_VOID(model.load_frozen());
+  const auto& [trained, frozen] = model.weights();
+  return graph::Executor::create(std::move(graph), trained.data(),
+                                 {.frozen = frozen, .frozen_position = std::ssize(trained)});
 }
 
 Result<void> check_split(const job::Config& config, const CapturedModel& model) {
-  TESON_TRY(const auto split, ModelSplit::create(config, model.tensor_plan, *model.parameters,
+  TESON_TRY(const auto split, ModelSplit::create(config, model.tensor_plan, model.model,
                                                  graph::key_value_heads(model.graph)));
   TESON_TRY(const auto layers, split.split_layers(model.graph, 0, 0));
   for (int stage = 0; stage < config.cluster.pipeline_parallel; ++stage) {
-    TESON_TRY(const auto own, split.parameters(stage, 0));
-    TESON_TRY_VOID(split.compile_stage(layers, stage, *own, passes_left_out(config.train)));
+    TESON_TRY_VOID(
+        split.compile_stage(layers, stage, *split.part(stage, 0), passes_left_out(config.train)));
   }
   return {};
 }
@@ -130,16 +109,11 @@ Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config
     at::set_num_threads(config.train.threads);
     TESON_TRY(const auto device, take_device(config.train));
     TESON_TRY(const auto module, ExportedModule::open(job::model_dir(config), target_of(config)));
-    TESON_TRY(const auto values, InitialValues::open(config, module->model()));
-    const auto draw = [values](std::size_t index, std::int64_t first, std::span<float> into) {
-      values->read(index, first, into);
-    };
-    TESON_TRY(auto engine, make_engine_that_reports_use(config, module->parameters(),
-                                                        loss_sum_of(module), draw, device));
-    auto& on_torch = dynamic_cast<TorchEngine&>(*engine);
-    on_torch.make_inputs_with(inputs_for(config, module, std::move(pack)));
-    on_torch.set_tensor_plan(module->model().tensor_plan);
-    return engine;
+    TESON_TRY(auto draw, open_initial_values(config, module->model()));
+    ModelDefinition definition = definition_of(module, std::move(draw));
+    definition.make_input = inputs_for(config, module, std::move(pack));
+    definition.reports_use = true;
+    return make_engine(config, std::move(definition), device);
   } catch (const std::exception& error) {
     return from_torch("loading the exported model", error);
   }
@@ -149,17 +123,10 @@ Result<CapturedModel> capture_exported(const job::Config& config,
                                        const std::filesystem::path& folder, graph::Target target,
                                        bool training) {
   TESON_TRY(const auto module, ExportedModule::open(folder, target));
-  TESON_TRY(auto parameters, FlatParameters::create(module->parameters(), compute_type(config),
-                                                    /*draw=*/[](auto...) {}));
   if (!training && !module->evaluates())
     return fail(ErrorKind::invalid, "the model was not exported for evaluation");
-  const auto loss = [&](const at::Tensor& input) { return module->loss_sum(input, training); };
-  TESON_TRY(auto graph, graph::capture(parameters->captured(),
-                                       module->empty_input(config, training), loss, training));
-  graph.target = target;
-  return CapturedModel{.graph = std::move(graph),
-                       .parameters = std::move(parameters),
-                       .tensor_plan = module->model().tensor_plan};
+  return capture_model(config.train, definition_of(module, [](auto...) { return Result<void>(); }),
+                       module->empty_input(config, training), training, target);
 }
 
 Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder) {
@@ -183,23 +150,23 @@ Result<ExportedPass> run_exported(const job::Config& config, const std::filesyst
                                   const std::map<std::size_t, at::Tensor>& replaced) {
   try {
     TESON_TRY(const auto module, ExportedModule::open(folder, target_of(config)));
-    TESON_TRY(const auto values, InitialValues::open(config, module->model()));
+    TESON_TRY(const auto initial, open_initial_values(config, module->model()));
     const auto draw = [&](std::size_t index, std::int64_t first, std::span<float> into) {
       const auto found = replaced.find(index);
-      if (found == replaced.end()) return values->read(index, first, into);
+      if (found == replaced.end()) return initial(index, first, into);
       const at::Tensor part = found->second.narrow(0, first, std::ssize(into));
       std::copy_n(part.const_data_ptr<float>(), into.size(), into.begin());
+      return Result<void>();
     };
-    TESON_TRY(const auto parameters,
-              FlatParameters::create(module->parameters(), compute_type(config), draw));
-    TESON_TRY(auto graph, compile(config.train, *parameters, loss_sum_of(module), input,
-                                  /*training=*/true, target_of(config)));
-    TESON_TRY(const auto executor, load_whole(std::move(graph), *parameters));
-    const at::Tensor gradient = flat_array(parameters->elements(), at::kFloat);
+    TESON_TRY(const auto bound, BoundModel::create(config.train, definition_of(module, draw)));
+    train::Model& model = *bound->parameters().model();
+    TESON_TRY(auto graph, bound->compile(input, /*training=*/true, target_of(config)));
+    TESON_TRY(const auto executor, load_whole(std::move(graph), model));
+    const at::Tensor gradient = at::zeros({model.layout().elements}, at::kFloat);
     ExportedPass pass{.targets = module->targets(input, /*training=*/true), .gradients = {}};
     at::manual_seed(0);
     TESON_TRY(pass.loss, executor->run(input.const_data_ptr(), gradient.mutable_data_ptr<float>()));
-    for (const train::FlatEntry& entry : parameters->layout().entries)
+    for (const train::FlatEntry& entry : model.layout().entries)
       pass.gradients.push_back(gradient.narrow(0, entry.offset, entry.elements));
     return pass;
   } catch (const std::exception& error) {

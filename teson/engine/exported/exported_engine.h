@@ -10,11 +10,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
-#include "teson/engine/flat_parameters.h"
-#include "teson/graph/graph.h"
-#include "teson/job/config.h"
-#include "teson/plan/model_split.h"
-#include "teson/train/engine.h"
+#include "teson/engine/passes/bound_model.h"
 
 namespace teson::engine {
 
@@ -29,12 +25,7 @@ using PackBatch =
 Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config,
                                                        PackBatch pack = {});
 
-/// A pass before the compiler's passes, and the parameters that it reads, which have no values.
-struct CapturedModel {
-  graph::Graph graph;
-  std::unique_ptr<FlatParameters> parameters;
-  plan::TensorPlan tensor_plan;
-};
+/// Its parameters have no values.
 Result<CapturedModel> capture_exported(const job::Config& config,
                                        const std::filesystem::path& folder, graph::Target target,
                                        bool training);

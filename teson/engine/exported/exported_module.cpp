@@ -12,21 +12,17 @@
 #include "teson/base/file.h"
 #include "teson/base/pages.h"
 #include "teson/engine/exported/interpreter.h"
-#include "teson/engine/torch_engine.h"
+#include "teson/engine/torch_error.h"
 
 namespace teson::engine {
 namespace {
 
-model::NamedParameter without_values(const weights::ExportedParameter& parameter) {
-  using enum weights::ExportedParameter::Kind;
+model::NamedParameter without_values(const job::Parameter& parameter) {
   const auto pages = allocate_pages(static_cast<std::size_t>(parameter.elements) * sizeof(float));
   const at::Tensor tensor =
       at::from_blob(pages.get(), parameter.shape, [pages](void*) {}, at::kFloat);
-  return {.name = parameter.name,
-          .tensor = tensor.set_requires_grad(parameter.kind != frozen),
-          .decay = parameter.kind == trained && parameter.shape.size() > 1,
-          .averaged = parameter.kind == averaged,
-          .frozen = parameter.kind == frozen};
+  return {parameter.name, tensor.set_requires_grad(!parameter.is_frozen()), parameter.decay,
+          parameter.kind};
 }
 
 }  // namespace
@@ -38,7 +34,7 @@ Result<std::shared_ptr<ExportedModule>> ExportedModule::open(const std::filesyst
   if (module->model_.route != job::Route::compiler)
     return fail(ErrorKind::invalid, fmt::format("'{}' holds no exported model", folder.string()));
   try {
-    for (const weights::ExportedParameter& parameter : module->model_.parameters) {
+    for (const job::Parameter& parameter : module->model_.parameters) {
       module->parameters_.push_back(without_values(parameter));
       module->tensors_.push_back(module->parameters_.back().tensor);
     }

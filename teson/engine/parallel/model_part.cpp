@@ -5,24 +5,18 @@
 
 #include <ATen/ops/empty.h>
 
-#include "teson/base/check.h"
-
 namespace teson::engine {
 
-ModelPart::ModelPart(std::unique_ptr<FlatParameters> whole, ModelSplit split,
-                     const FlatParameters& own, Capture capture, std::vector<std::string> without,
-                     const train::ReplicaMesh& mesh, c10::Device device)
-    : whole_(std::move(whole)),
+using train::PassKind;
+
+ModelPart::ModelPart(const BoundModel& whole, ModelSplit split, const train::ReplicaMesh& mesh,
+                     c10::Device device)
+    : whole_(whole),
       split_(std::move(split)),
-      own_(own),
-      capture_(std::move(capture)),
-      without_(std::move(without)),
       mesh_(mesh),
       device_(device),
-      partition_(split_.partition(mesh.pipeline().rank(), mesh.tensor().rank())),
-      used_(std::make_shared<std::vector<std::uint8_t>>(own.layout().entries.size())) {
-  TESON_CHECK(own.layout().entries == partition_.local().entries);
-}
+      own_(split_.part(mesh.pipeline().rank(), mesh.tensor().rank())),
+      used_(own_->layout().entries.size()) {}
 
 Result<void> ModelPart::connect(train::Arrays& arrays) {
   TESON_TRY(transports_, MeshTransports::connect(mesh_, arrays));
@@ -30,16 +24,18 @@ Result<void> ModelPart::connect(train::Arrays& arrays) {
 }
 
 Result<graph::StageGraphs> ModelPart::compile(const at::Tensor& input) {
-  TESON_TRY(graph::Graph captured, capture_(*whole_, input));
+  const graph::Target target = device_.is_cpu() ? graph::Target::cpu : graph::Target::gpu;
+  TESON_TRY(graph::Graph captured, whole_.capture(input, /*training=*/true, target));
   TESON_TRY(
       const graph::Graph layers,
       split_.split_layers(std::move(captured), mesh_.context().rank(), mesh_.tensor().rank()));
-  TESON_TRY(auto stage, split_.compile_stage(layers, mesh_.pipeline().rank(), own_, without_));
+  TESON_TRY(auto stage, split_.compile_stage(layers, mesh_.pipeline().rank(), *own_,
+                                             passes_left_out(whole_.settings())));
   std::set<std::string> with_gradient;
   for (const graph::Storage& storage : stage.backward.storages)
     if (storage.place == graph::Place::gradient) with_gradient.insert(storage.name);
-  for (std::size_t i = 0; i < used_->size(); ++i)
-    (*used_)[i] = with_gradient.contains(own_.layout().entries[i].name) ? 1 : 0;
+  for (std::size_t i = 0; i < used_.size(); ++i)
+    used_[i] = with_gradient.contains(own_->layout().entries[i].name) ? 1 : 0;
   return stage;
 }
 

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include <ATen/ops/empty.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <malloc.h>
@@ -14,28 +13,28 @@
 namespace teson::engine {
 namespace {
 
-void place_parameters(graph::Graph& graph, const FlatParameters& own) {
-  std::map<std::string, graph::Parameter> by_name;
-  for (const graph::Parameter& parameter : own.captured())
-    by_name.emplace(parameter.name, parameter);
+void place_parameters(graph::Graph& graph, const train::Model& own) {
+  std::map<std::string, std::int64_t> offsets;
+  for (const job::Parameter& parameter : own.parameters())
+    offsets.emplace(parameter.name, parameter.offset);
   for (graph::Storage& storage : graph.storages) {
     if (storage.place != graph::Place::parameter && storage.place != graph::Place::gradient)
       continue;
-    const graph::Parameter& parameter = by_name.at(storage.name);
-    storage.position = parameter.position * (storage.place == graph::Place::gradient
-                                                 ? std::int64_t{sizeof(float)}
-                                                 : parameter.tensor.element_size());
+    const std::int64_t offset = offsets.at(storage.name);
+    const std::size_t width =
+        storage.place == graph::Place::gradient ? sizeof(float) : own.width_at(offset);
+    storage.position = offset * static_cast<std::int64_t>(width);
   }
 }
 
 }  // namespace
 
 Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::TensorPlan& own_plan,
-                                      const FlatParameters& whole, std::int64_t heads) {
-  std::vector<plan::NamedShape> shapes;
-  for (const model::NamedParameter& parameter : whole.given()) {
-    shapes.push_back({parameter.name, parameter.tensor.sizes().vec()});
-    if (!parameter.averaged || config.cluster.pipeline_parallel == 1) continue;
+                                      std::shared_ptr<const train::Model> whole,
+                                      std::int64_t heads) {
+  const job::ParameterTable& shapes = whole->parameters();
+  for (const job::Parameter& parameter : shapes) {
+    if (!parameter.is_averaged() || config.cluster.pipeline_parallel == 1) continue;
     return fail(ErrorKind::invalid,
                 fmt::format("cluster.pipeline_parallel: stages cannot update buffers such as {} "
                             "(model.averaged); use cluster.shards",
@@ -43,13 +42,13 @@ Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::Ten
   }
   TESON_TRY(const auto splits, plan::split_tensors(config, own_plan, shapes, heads));
   TESON_TRY(const auto stages, plan::assign_stages(shapes, config.cluster.pipeline_parallel));
-  ModelSplit split(config, whole);
+  ModelSplit split(config, std::move(whole));
   std::vector<bool> trains(static_cast<std::size_t>(config.cluster.pipeline_parallel));
   for (std::size_t i = 0; i < shapes.size(); ++i) {
-    const model::NamedParameter& parameter = whole.given()[i];
+    const job::Parameter& parameter = shapes[i];
     split.splits_[parameter.name] = {splits[i].dimension, splits[i].is_planned};
     split.stages_[parameter.name] = stages[i];
-    if (!parameter.frozen) trains[static_cast<std::size_t>(stages[i])] = true;
+    if (!parameter.is_frozen()) trains[static_cast<std::size_t>(stages[i])] = true;
   }
   const auto idle = std::ranges::find(trains, false);
   if (idle == trains.end()) return split;
@@ -59,37 +58,33 @@ Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::Ten
                           idle - trains.begin()));
 }
 
-train::Partition ModelSplit::partition(int stage, int tensor_rank) const {
-  std::vector<train::Partition::Placement> placements;
-  for (const train::FlatEntry& entry : whole_->layout().entries)
-    placements.push_back({stages_.at(entry.name), splits_.at(entry.name).dimension});
-  return {whole_->layout(), std::move(placements), stage, cluster_.tensor_parallel, tensor_rank};
-}
-
-Result<std::unique_ptr<FlatParameters>> ModelSplit::parameters(int stage, int tensor_rank) const {
+std::shared_ptr<train::Model> ModelSplit::part(int stage, int tensor_rank) const {
   const int parts = cluster_.tensor_parallel;
-  std::vector<model::NamedParameter> own;
+  job::ParameterTable own;
   std::vector<std::pair<std::size_t, train::TensorSlice>> sources;
-  for (std::size_t number = 0; number < whole_->given().size(); ++number) {
-    model::NamedParameter parameter = whole_->given()[number];
-    if (stages_.at(parameter.name) != stage) continue;
+  std::vector<train::Partition::Placement> placements;
+  for (std::size_t number = 0; number < whole_->parameters().size(); ++number) {
+    job::Parameter parameter = whole_->parameters()[number];
     const int dimension = splits_.at(parameter.name).dimension;
-    std::vector<std::int64_t> shape = parameter.tensor.sizes().vec();
-    sources.emplace_back(number, train::TensorSlice::of(shape, dimension, parts, tensor_rank));
-    if (parts > 1) shape[static_cast<std::size_t>(dimension)] /= parts;
-    parameter.tensor = at::empty({}, at::kFloat).expand(shape).detach();
+    if (!parameter.is_frozen()) placements.push_back({stages_.at(parameter.name), dimension});
+    if (stages_.at(parameter.name) != stage) continue;
+    sources.emplace_back(number,
+                         train::TensorSlice::of(parameter.shape, dimension, parts, tensor_rank));
+    if (parts > 1) parameter.shape[static_cast<std::size_t>(dimension)] /= parts;
     own.push_back(std::move(parameter));
   }
   const auto draw = [whole = whole_, sources](std::size_t parameter, std::int64_t first,
                                               std::span<float> values) {
     const auto& [number, slice] = sources[parameter];
-    (void)slice.read(static_cast<std::size_t>(first), values,
-                     [&, source = number](std::size_t element, std::span<float> into) {
-                       whole->read_initial(source, static_cast<std::int64_t>(element), into);
-                       return Result<void>();
-                     });
+    return slice.read(static_cast<std::size_t>(first), values,
+                      [&, source = number](std::size_t element, std::span<float> into) {
+                        return whole->read_initial(source, static_cast<std::int64_t>(element),
+                                                   into);
+                      });
   };
-  return FlatParameters::create(own, whole_->compute_tensor().scalar_type(), draw);
+  return std::make_shared<train::Model>(
+      std::move(own), whole_->dtypes(), draw,
+      train::Partition(whole_->layout(), std::move(placements), stage, parts, tensor_rank));
 }
 
 Result<void> ModelSplit::check_graph(const graph::Graph& captured) const {
@@ -139,7 +134,7 @@ Result<graph::Graph> ModelSplit::split_layers(graph::Graph captured, int context
 }
 
 Result<graph::StageGraphs> ModelSplit::compile_stage(
-    const graph::Graph& layers, int stage, const FlatParameters& own,
+    const graph::Graph& layers, int stage, const train::Model& own,
     const std::vector<std::string>& without) const {
   const auto in_key = [](const Error& error) { return error.in("cluster.pipeline_parallel"); };
   TESON_TRY(graph::Graph graph,

@@ -7,8 +7,10 @@
 #include <fmt/format.h>
 #include <gtest/gtest.h>
 
-#include "teson/engine/device/device_graph.h"
-#include "teson/engine/graph_engine.h"
+#include "teson/engine/device/device_store.h"
+#include "teson/engine/llama_engine.h"
+#include "teson/engine/passes/bound_model.h"
+#include "teson/graph/collectives.h"
 #include "teson/graph/parallel/mesh_operators.h"
 
 namespace teson::engine {
@@ -56,17 +58,13 @@ void expect_matching_ranks(const std::vector<std::string>& sets) {
       job::load_config(TESON_SOURCE_DIR "/configs/llama3_405b.toml", sets).value();
   const job::ClusterSection& cluster = config.cluster;
   const job::ModelShape shape = job::model_shape(config).value();
-  const auto model =
-      model::LanguageModel::create(shape, {.has_values = false, .for_gpu = true}).value();
-  const auto whole =
-      FlatParameters::create(model->parameters(), at::kBFloat16, [](auto...) {}).value();
   const std::int64_t length = config.batch.sequence_length;
-  const graph::Graph captured =
-      capture_pass(
-          *whole, [&](const at::Tensor& tokens, bool) { return model->loss_sum(tokens); },
-          at::empty({1, length + 1}, at::kLong), /*training=*/true, graph::Target::gpu)
+  const auto [captured, whole, tensor_plan] =
+      capture_model({.compute = job::Compute::bf16},
+                    llama_definition(shape, {.for_gpu = true}).value(),
+                    at::empty({1, length + 1}, at::kLong), /*training=*/true, graph::Target::gpu)
           .value();
-  const ModelSplit split = ModelSplit::create(config, plan::llama_tensor_plan(), *whole).value();
+  const ModelSplit split = ModelSplit::create(config, tensor_plan, whole).value();
   const int ranks = cluster.context_parallel * cluster.tensor_parallel;
   std::vector<Schedule> first;
   for (int rank = 0; rank < ranks; ++rank) {
@@ -75,10 +73,10 @@ void expect_matching_ranks(const std::vector<std::string>& sets) {
         split.split_layers(captured, rank / cluster.tensor_parallel, tensor).value();
     std::vector<Schedule> stages;
     for (int stage = 0; stage < cluster.pipeline_parallel; ++stage) {
-      const auto own = split.parameters(stage, tensor).value();
+      const auto own = split.part(stage, tensor);
       stages.push_back(schedule_of(
           split.compile_stage(layers, stage, *own, passes_left_out(config.train)).value(),
-          sharding_of(config, own->layout())));
+          sharding_of(config, *own)));
     }
     if (rank == 0) first = stages;
     EXPECT_TRUE(stages == first) << "rank " << rank;

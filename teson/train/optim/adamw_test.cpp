@@ -15,9 +15,9 @@ struct Storage {
   std::vector<float> weights, gradients, m, v;
 
   Storage() {
-    layout.add("matrix", {300, 401}, true);
-    layout.add("norm", {401}, false);
-    layout.add("scalar", {1}, true);
+    layout.add({"matrix", {300, 401}});
+    layout.add({"norm", {401}});
+    layout.add({.name = "scalar", .shape = {1}, .decay = true});
     const auto size = static_cast<std::size_t>(layout.elements);
     weights.assign(size, 0), gradients.assign(size, 0), m.assign(size, 0), v.assign(size, 0);
     draw(weights, 1, 0.02);

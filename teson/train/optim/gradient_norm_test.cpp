@@ -17,7 +17,7 @@ const std::vector<std::int64_t> sizes_tried = {
 FlatLayout layout_of(const std::vector<std::int64_t>& sizes) {
   FlatLayout layout;
   for (std::size_t i = 0; i < sizes.size(); ++i)
-    layout.add(std::to_string(i), {sizes[i]}, false);
+    layout.add({std::to_string(i), {sizes[i]}});
   return layout;
 }
 

@@ -1,7 +1,7 @@
 #pragma once
 
 #include "teson/base/error.h"
-#include "teson/train/engine.h"
+#include "teson/train/arrays.h"
 
 namespace teson::train {
 
@@ -21,7 +21,8 @@ float muon_step_length(std::int64_t rows, std::int64_t columns, const MuonStep& 
 /// scale:
 ///   m = momentum · m + g
 ///   w = (1 - lr · decay) · w - lr · 0.2 · sqrt(max(rows, columns)) · orthogonal(g + momentum · m)
-Result<void> muon_update(Engine& engine, std::int64_t rows, std::int64_t columns,
-                         const MuonStep& step, float* weights, const float* gradients, float* m);
+Result<void> muon_update(const Orthogonalize& orthogonalize, std::int64_t rows,
+                         std::int64_t columns, const MuonStep& step, float* weights,
+                         const float* gradients, float* m);
 
 }  // namespace teson::train

@@ -132,7 +132,7 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
                     totals.uses};
   const Step step = Step::of(sum, *outcome.update);
   for (std::size_t entry = 0; entry < totals.uses.size(); ++entry) {
-    if (!step.has_gradient(entry) && !state_.layout().entries[entry].averaged)
+    if (!step.has_gradient(entry) && !state_.layout().entries[entry].is_averaged())
       ++training.missed_updates[entry];
   }
   std::size_t first = 0;
@@ -166,7 +166,7 @@ bool Optimizer::are_alike(const Step& step, std::size_t entry, std::size_t other
   const std::vector<FlatEntry>& entries = state_.layout().entries;
   return entry == other ||
          (rules_[entry] == rules_[other] && rules_[entry].method != job::Method::muon &&
-          entries[entry].averaged == entries[other].averaged &&
+          entries[entry].is_averaged() == entries[other].is_averaged() &&
           step.has_gradient(entry) == step.has_gradient(other) &&
           missed_updates(entry) == missed_updates(other));
 }
@@ -179,8 +179,8 @@ Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std
     origin -= piece.place;  // blocks count from the shard's start
   const auto [weights, m, v] = origins;
   const FlatEntry& parameter = state_.layout().entries[entry];
-  if (parameter.averaged) arrays.average(blocks, step.sum, step.passes, weights);
-  if (parameter.averaged || !step.has_gradient(entry)) return {};
+  if (parameter.is_averaged()) arrays.average(blocks, step.sum, step.passes, weights);
+  if (parameter.is_averaged() || !step.has_gradient(entry)) return {};
 
   const UpdateRule& rule = rules_[entry];
   const double rate = step.learning_rate * rule.rate_ratio;

@@ -10,9 +10,9 @@ namespace {
 // By hand, with numbers that floats hold exactly: lr 1/2, momentum 1/2, decay 1/4.
 TEST(Sgd, moves_by_momentum_and_decays_where_asked) {
   FlatLayout layout;
-  layout.add("matrix", {1, 1}, true);
-  layout.add("norm", {1}, false);
-  layout.add_averaged("running_mean", {1});
+  layout.add({"matrix", {1, 1}});
+  layout.add({"norm", {1}});
+  layout.add({"running_mean", {1}, job::ParameterKind::averaged});
   std::vector<float> weights(static_cast<std::size_t>(layout.elements)), m = weights;
   const auto at = [&](const char* name) {
     return static_cast<std::size_t>(layout.find(name)->offset);

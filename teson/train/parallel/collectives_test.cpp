@@ -72,8 +72,7 @@ class DeviceCollectives : public testing::Test {
     return sums;
   }
 
-  ArraysOnlyEngine engine_;
-  const std::unique_ptr<Arrays> arrays_ = host_arrays(engine_);
+  const std::unique_ptr<Arrays> arrays_ = host_arrays(test::serial_kernels());
 };
 
 TEST_F(DeviceCollectives, two_stages_keep_the_bits_and_send_between_nodes_what_a_ring_would) {

@@ -73,8 +73,7 @@ class StateTransfer : public testing::Test {
   }
 
   const TestFolder folder_;
-  ArraysOnlyEngine engine_;
-  const std::unique_ptr<Arrays> arrays_ = host_arrays(engine_);
+  const std::unique_ptr<Arrays> arrays_ = host_arrays(test::serial_kernels());
 };
 
 TEST_F(StateTransfer, learners_end_with_the_bits_and_numbers_of_the_donors) {

@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "teson/comm/communicator.h"
-#include "teson/train/engine.h"
 #include "teson/train/group.h"
+#include "teson/train/pass.h"
 #include "teson/train/sharding/table_rows.h"
 #include "teson/train/state/shards.h"
 

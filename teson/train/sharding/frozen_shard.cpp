@@ -8,7 +8,7 @@ namespace teson::train {
 Result<std::unique_ptr<FrozenShard>> FrozenShard::load(const StoreParts& parts,
                                                        PassBuckets& trained) {
   std::unique_ptr<FrozenShard> shard(new FrozenShard(parts, trained));
-  const std::span<std::byte> pages = shard->weights_.pages;
+  const std::span<std::byte> pages = shard->model_.weights().frozen;
   TESON_TRY(const Fd file, open_group_memory(parts.group, whole_pages(pages.size())));
   if (file) {
     TESON_TRY_VOID(put_group_memory(file, 0, pages, {}));
@@ -22,17 +22,16 @@ Result<std::unique_ptr<FrozenShard>> FrozenShard::load(const StoreParts& parts,
 }
 
 Result<void> FrozenShard::load_pieces(std::span<const Shards::Piece> pieces) {
-  const std::size_t width =
-      weights_.pages.size() / static_cast<std::size_t>(weights_.layout.elements);
+  const std::int64_t first = model_.layout().elements;
   for (std::size_t bucket = 0; bucket < pieces.size(); ++bucket) {
     const Shards::Piece& piece = pieces[bucket];
-    TESON_TRY_VOID(weights_.load(static_cast<std::int64_t>(piece.begin),
-                                 static_cast<std::int64_t>(piece.begin + piece.elements)));
+    TESON_TRY_VOID(model_.load(first + static_cast<std::int64_t>(piece.begin),
+                               first + static_cast<std::int64_t>(piece.begin + piece.elements)));
     if (gatherer_) {
       // Huge pages reach beyond the piece.
-      gatherer_->drop(weights_.pages, bucket);
+      gatherer_->drop(model_.weights().frozen, bucket);
     } else {
-      own_common_bytes_ += piece.elements * width;
+      own_common_bytes_ += piece.elements * model_.width_at(first);
     }
   }
   return {};
@@ -45,13 +44,13 @@ Result<void> FrozenShard::gather(std::span<const std::size_t> buckets,
   for (const std::size_t bucket : buckets)
     if ((bucket >= first_) == is_frozen) same_kind_.push_back(is_frozen ? bucket - first_ : bucket);
   if (!is_frozen) return trained_.gather(same_kind_, lookup);
-  if (gatherer_) TESON_TRY_VOID(gatherer_->gather(weights_.pages, same_kind_, lookup));
+  if (gatherer_) TESON_TRY_VOID(gatherer_->gather(model_.weights().frozen, same_kind_, lookup));
   return {};
 }
 
 void FrozenShard::drop(std::size_t bucket) {
   if (bucket < first_) return trained_.drop(bucket);
-  if (gatherer_) gatherer_->drop(weights_.pages, bucket - first_);
+  if (gatherer_) gatherer_->drop(model_.weights().frozen, bucket - first_);
 }
 
 }  // namespace teson::train

@@ -14,7 +14,7 @@ namespace teson::train {
 /// A rank's shard of the frozen weights, in host memory. Ranks on one host map each other's shards;
 /// otherwise they all-gather a bucket while a pass reads it.
 ///
-/// It serves a pass's frozen buckets (see join_buckets), and forwards the others to `trained`.
+/// It serves a pass's frozen buckets (see plan::Sharding), and forwards the others to `trained`.
 class FrozenShard final : public PassBuckets {
  public:
   /// A collective of the group, for parts with `frozen_shards`. `trained` outlives this.
@@ -32,12 +32,12 @@ class FrozenShard final : public PassBuckets {
   FrozenShard(const StoreParts& parts, PassBuckets& trained)
       : trained_(trained),
         first_(parts.shards.buckets().size() - 1),
-        weights_(*parts.engine.frozen()) {}
+        model_(parts.engine.model()) {}
   Result<void> load_pieces(std::span<const Shards::Piece> pieces);
 
   PassBuckets& trained_;
   std::size_t first_;  ///< the number of the first frozen bucket
-  const FrozenWeights& weights_;
+  const Model& model_;
   std::optional<BucketGatherer> gatherer_;  ///< none if the shards are mapped
   std::size_t own_common_bytes_ = 0;
   std::vector<std::size_t> same_kind_;  ///< scratch of gather()

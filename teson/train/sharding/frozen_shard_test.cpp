@@ -9,65 +9,41 @@
 namespace teson::train {
 namespace {
 
+constexpr std::int64_t frozen_layer = 8 * flat_block, all_frozen = 4 * frozen_layer;
+thread_local std::int64_t frozen_loaded = 0;
+
+std::int64_t count_ones(std::span<const std::byte> frozen, std::int64_t begin, std::int64_t end) {
+  return std::count(test::floats_of(frozen) + begin, test::floats_of(frozen) + end, 1.0F);
+}
+
 // Four frozen layers of eight blocks, all ones. A pass's loss is the sum of what it finds in them.
-class FrozenLayersEngine final : public Engine {
- public:
-  static constexpr std::int64_t layer = 8 * flat_block, all = 4 * layer;
-
-  explicit FrozenLayersEngine(bool fails) {
-    layout_.add("adapter.weight", {16}, true);
-    for (const std::string name : {"a", "b", "c", "d"})
-      frozen_.layout.add(name + ".weight", {layer}, false);
-    frozen_.pages = {pages_.get(), all * sizeof(float)};
-    frozen_.load = [this, fails](std::int64_t begin, std::int64_t end) -> Result<void> {
-      if (fails) return fail(ErrorKind::invalid, "the weights are missing");
-      std::fill(values() + begin, values() + end, 1.0F);
-      loaded += end - begin;
-      return {};
-    };
-  }
-  std::string execution_class() const override { return "frozen layers"; }
-  const FlatLayout& layout() const override { return layout_; }
-  const FrozenWeights* frozen() const override { return &frozen_; }
-  float* weights() override { return weights_.data(); }
-  void publish(std::int64_t, std::int64_t) override {}
-  Result<std::span<std::byte>> share(std::vector<std::int64_t> cuts, PassBuckets& to) override {
-    wanted_.resize(cuts.size() - 1);
-    std::iota(wanted_.begin(), wanted_.end(), 0U);
-    buckets_ = &to;
-    return std::as_writable_bytes(std::span(weights_));
-  }
-  Result<float> add_gradient(const data::Batch& batch, float*) override { return loss(batch); }
-  Result<float> loss(const data::Batch&) override {
-    if (wanted_.size() < 2) return static_cast<float>(held());
-    float sum = 0;
-    for (std::size_t bucket = 0; bucket < wanted_.size(); ++bucket) {
-      TESON_TRY_VOID(buckets_->gather(std::span(wanted_).subspan(bucket), {}));
-      const auto end = static_cast<std::int64_t>(bucket) * layer;
-      if (bucket > 0) sum = std::accumulate(values() + end - layer, values() + end, sum);
-      buckets_->drop(bucket);
+std::unique_ptr<Engine> frozen_layers_engine(bool fails) {
+  job::ParameterTable parameters{{"adapter.weight", {16}}};
+  for (const std::string name : {"a", "b", "c", "d"})
+    parameters.push_back({name + ".weight", {frozen_layer}, job::ParameterKind::frozen});
+  const auto draw = [fails](std::size_t parameter, std::int64_t,
+                            std::span<float> into) -> Result<void> {
+    if (fails) return fail(ErrorKind::invalid, "the weights are missing");
+    std::ranges::fill(into, 1.0F);
+    if (parameter > 0) frozen_loaded += std::ssize(into);
+    return {};
+  };
+  const auto run = [](const PassCall& call) -> Result<PassResult> {
+    if (call.sharding == nullptr || call.sharding->frozen_buckets == 0)
+      return PassResult{static_cast<float>(count_ones(call.weights.frozen, 0, all_frozen))};
+    std::vector<std::size_t> wanted(call.sharding->buckets());
+    std::iota(wanted.begin(), wanted.end(), 0U);
+    std::int64_t sum = 0;
+    for (const std::size_t bucket : wanted) {
+      TESON_TRY_VOID(call.buckets->gather(std::span(wanted).subspan(bucket), {}));
+      const auto end = static_cast<std::int64_t>(bucket) * frozen_layer;
+      if (bucket > 0) sum += count_ones(call.weights.frozen, end - frozen_layer, end);
+      call.buckets->drop(bucket);
     }
-    return sum;
-  }
-  Result<void> orthogonalize(float*, std::int64_t, std::int64_t) override { return {}; }
-  void parallel_for(std::int64_t count,
-                    const std::function<void(std::int64_t, std::int64_t)>& work) override {
-    work(0, count);
-  }
-  std::int64_t held() const { return std::count(values(), values() + all, 1.0F); }
-
-  std::int64_t loaded = 0;
-
- private:
-  float* values() const { return reinterpret_cast<float*>(pages_.get()); }
-
-  FlatLayout layout_;
-  std::vector<float> weights_ = std::vector<float>(16);
-  std::shared_ptr<std::byte[]> pages_ = allocate_pages(all * sizeof(float));
-  FrozenWeights frozen_;
-  std::vector<std::size_t> wanted_;
-  PassBuckets* buckets_ = nullptr;
-};
+    return PassResult{static_cast<float>(sum)};
+  };
+  return test::engine_of({parameters, draw, run, Gathers::on_demand});
+}
 
 job::Config frozen_config(job::Share share) {
   job::Config config;
@@ -80,16 +56,17 @@ job::Config frozen_config(job::Share share) {
 // After a pass on four ranks, each has loaded and can read so many quarters of the frozen weights.
 void expect_quarters(job::Share share, std::int64_t loaded, std::int64_t held) {
   const MakeEngine make = [](const job::Config&, std::size_t) -> Result<std::unique_ptr<Engine>> {
-    return std::make_unique<FrozenLayersEngine>(/*fails=*/false);
+    return frozen_layers_engine(/*fails=*/false);
   };
   const auto body = [&](Replica& replica) {
-    const auto& engine = dynamic_cast<const FrozenLayersEngine&>(replica.engine());
     std::vector<float> gradient(16);
     for (int pass = 0; pass < 2; ++pass)
-      EXPECT_EQ(replica.store().add_gradient({data::Batch()}, gradient.data()).value(), engine.all);
-    EXPECT_EQ(engine.loaded, loaded * engine.all / 4);
-    EXPECT_EQ(engine.held(), held * engine.all / 4);
-    const std::size_t mapped = held > loaded ? engine.all / 4 * sizeof(float) : 0;
+      EXPECT_EQ(replica.store().add_gradient({data::Batch()}, gradient.data()).value().loss,
+                all_frozen);
+    EXPECT_EQ(frozen_loaded, loaded * all_frozen / 4);
+    EXPECT_EQ(count_ones(replica.engine().model().weights().frozen, 0, all_frozen),
+              held * all_frozen / 4);
+    const std::size_t mapped = held > loaded ? all_frozen / 4 * sizeof(float) : 0;
     EXPECT_EQ(replica.store().own_common_bytes(), mapped);
   };
   test::on_each_rank(frozen_config(share), 4, body, make);
@@ -119,7 +96,7 @@ TEST(FrozenShard, fails_on_all_ranks_if_one_cannot_load) {
   for (const Group& group : groups) {
     threads.emplace_back([&group] {
       const MakeEngine make = [&](const auto&, std::size_t) -> Result<std::unique_ptr<Engine>> {
-        return std::make_unique<FrozenLayersEngine>(/*fails=*/group.rank() == 1);
+        return frozen_layers_engine(/*fails=*/group.rank() == 1);
       };
       const auto replica = Replica::create(frozen_config(job::Share::weights), {}, make, group);
       ASSERT_FALSE(replica);

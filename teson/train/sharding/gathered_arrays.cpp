@@ -23,7 +23,7 @@ class GatheredArrays final : public SharedArrays {
   Result<void> weights_changed() override;
   Result<void> fetch(std::size_t begin, std::size_t end) override;
   void forget(std::size_t begin, std::size_t end) override;
-  Result<float> add_to_lane(const data::Batch& batch, const Take& take) override;
+  Result<PassResult> add_to_lane(const data::Batch& batch, const Take& take) override;
   Take sum_into(std::span<float> shard) const override;
 
  private:
@@ -36,7 +36,7 @@ class GatheredArrays final : public SharedArrays {
 
   Result<void> finish_oldest_given();
   void clear_gradient(std::size_t begin, std::size_t end);
-  std::span<float> weights() const { return {parts().engine.weights(), elements()}; }
+  std::span<float> weights() const { return model().master(); }
 
   Array gradient_;
   BucketGatherer gatherer_;
@@ -55,8 +55,7 @@ Result<void> GatheredArrays::weights_changed() {
     TESON_TRY_VOID(group().all_gather_shares(weights().subspan(begin, end - begin),
                                              shards().cuts(begin, end)));
   }
-  parts().engine.publish();
-  return {};
+  return HostStore::weights_changed();
 }
 
 Result<void> GatheredArrays::fetch(std::size_t begin, std::size_t end) {
@@ -79,7 +78,7 @@ Result<void> GatheredArrays::gather(std::span<const std::size_t> wanted,
   return {};
 }
 
-Result<float> GatheredArrays::add_to_lane(const data::Batch& batch, const Take& take) {
+Result<PassResult> GatheredArrays::add_to_lane(const data::Batch& batch, const Take& take) {
   // A pass that fails, or throws, leaves transfers behind. They use memory that its caller frees.
   const struct End {
     GatheredArrays& arrays;

@@ -7,36 +7,47 @@
 
 namespace teson::train {
 
+void publish(const Model& model, std::int64_t begin, std::int64_t end, const ParallelFor& threads) {
+  if (model.dtypes().trained != job::Compute::bf16) return;
+  threads((end - begin + flat_block - 1) / flat_block, [&](std::int64_t first, std::int64_t last) {
+    model.publish(begin + first * flat_block, std::min(end, begin + last * flat_block));
+  });
+}
+
 Result<void> HostStore::initialize() {
   for (const Shards::Piece& piece : parts_.shards.pieces(parts_.group.rank())) {
-    TESON_TRY_VOID(parts_.engine.draw(static_cast<std::int64_t>(piece.begin),
-                                      static_cast<std::int64_t>(piece.begin + piece.elements)));
+    TESON_TRY_VOID(model().load(static_cast<std::int64_t>(piece.begin),
+                                static_cast<std::int64_t>(piece.begin + piece.elements)));
   }
-  return parts_.frozen_shards ? Result<void>() : parts_.engine.load_frozen();
+  return parts_.frozen_shards ? Result<void>() : model().load_frozen();
 }
 
 Result<void> HostStore::weights_changed() {
-  parts_.engine.publish();
+  publish(model(), 0, model().layout().elements, parts_.parallel_for);
   return {};
 }
 
 Result<void> HostStore::visit(const FlatEntry& entry, const Visit& show) {
-  show({parts_.engine.weights() + entry.offset, static_cast<std::size_t>(entry.elements)});
+  show({model().master().data() + entry.offset, static_cast<std::size_t>(entry.elements)});
   return {};
 }
 
-Result<float> HostStore::add_gradient(const Microbatch& microbatch, float* shard) {
+Result<PassResult> HostStore::run(PassCall call) {
+  call.weights = model().weights();
+  return parts_.engine.pass().run(call);
+}
+
+Result<PassResult> HostStore::add_gradient(const Microbatch& microbatch, float* shard) {
   if (microbatch.first)
     profile::in_phase("zeroing gradients", [&] { parts_.arrays.clear(shard, elements()); });
-  if (microbatch.listener == nullptr) return parts_.engine.add_gradient(microbatch.batch, shard);
-  return parts_.engine.add_and_report_gradient(microbatch.batch, shard, *microbatch.listener);
+  return run({.batch = microbatch.batch, .gradient = shard, .listener = microbatch.listener});
 }
 
 Result<float> HostStore::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {
   const Array gradient = parts_.arrays.allocate(elements());
-  TESON_TRY(const float loss, add_gradient({batch}, gradient.get()));
+  TESON_TRY(const PassResult result, add_gradient({batch}, gradient.get()));
   add_digests(0, {gradient.get(), elements()}, digests);
-  return loss;
+  return result.loss;
 }
 
 // A large parameter comes in several parts, and has the same digest however it is cut: see

@@ -168,24 +168,24 @@ Result<void> MappedArrays::end_lane() {
 // The sum of what all ranks show, from element `first` of it on.
 void MappedArrays::add(std::size_t first, std::span<float> sum) const {
   const std::size_t tiles = (sum.size() + tile_elements - 1) / tile_elements;
-  parts().engine.parallel_for(
-      static_cast<std::int64_t>(tiles), [&](std::int64_t tile, std::int64_t last) {
-        static const std::atomic<bool> never = false;
-        std::vector<const float*> terms(static_cast<std::size_t>(group().size()));
-        for (; tile < last; ++tile) {
-          const std::size_t begin = static_cast<std::size_t>(tile) * tile_elements;
-          for (std::size_t rank = 0; rank < terms.size(); ++rank)
-            terms[rank] = window(rank) + first + begin;
-          plan_.run(terms, sum.data() + begin, std::min(tile_elements, sum.size() - begin), never);
-        }
-      });
+  parts().parallel_for(static_cast<std::int64_t>(tiles), [&](std::int64_t tile, std::int64_t last) {
+    static const std::atomic<bool> never = false;
+    std::vector<const float*> terms(static_cast<std::size_t>(group().size()));
+    for (; tile < last; ++tile) {
+      const std::size_t begin = static_cast<std::size_t>(tile) * tile_elements;
+      for (std::size_t rank = 0; rank < terms.size(); ++rank)
+        terms[rank] = window(rank) + first + begin;
+      plan_.run(terms, sum.data() + begin, std::min(tile_elements, sum.size() - begin), never);
+    }
+  });
 }
 
 }  // namespace
 
 Result<std::unique_ptr<SharedArrays>> mapped_arrays(const SharedArrays::Parts& parts) {
-  const std::vector<std::span<std::byte>> weights = parts.engine.weight_pages();
-  if (weights.empty()) return nullptr;
+  const Model& model = parts.engine.model();
+  std::vector<std::span<std::byte>> weights{std::as_writable_bytes(model.master())};
+  if (model.dtypes().trained == job::Compute::bf16) weights.push_back(model.weights().trained);
   auto arrays = std::make_unique<MappedArrays>(parts);
   TESON_TRY(const bool is_mapped, arrays->map(weights));
   if (!is_mapped) return nullptr;

@@ -9,7 +9,7 @@ namespace teson::train {
 
 /// For ranks on one host: weights and the gradients of lanes lie in memory that all of them map, so
 /// nothing is sent. Together. Null, at all ranks alike, where that cannot be: see
-/// Engine::weight_pages and open_group_memory.
+/// open_group_memory.
 ///
 /// All weights are in memory once, and each rank writes its shard of them in place. It meets nobody
 /// who reads them:

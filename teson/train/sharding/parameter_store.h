@@ -20,7 +20,7 @@ namespace teson::train {
 struct StoreParts {
   job::Share share;
   const Group& group;
-  Engine& engine;
+  const Engine& engine;
   Arrays& arrays;  ///< the engine's
   const Shards& shards;
   const Shards* frozen_shards = nullptr;  ///< null: every rank holds all frozen weights
@@ -60,10 +60,10 @@ class ParameterStore {
   /// they are replicated().
   virtual Result<void> visit(const FlatEntry& entry, const Visit& show) = 0;
 
-  /// Runs forward and backward, and returns the loss. After a lane's last microbatch, `shard` holds
-  /// this rank's shard of the sum of all ranks' lanes, added along the lane tree.
-  virtual Result<float> add_gradient(const Microbatch& microbatch, float* shard) = 0;
-  /// See Engine::forward.
+  /// Runs forward and backward. After a lane's last microbatch, `shard` holds this rank's shard of
+  /// the sum of all ranks' lanes, added along the lane tree.
+  virtual Result<PassResult> add_gradient(const Microbatch& microbatch, float* shard) = 0;
+  /// See PassKind::stage_forward.
   virtual Result<void> forward(const data::Batch& batch) = 0;
   /// Runs forward and backward, and keeps only a digest of this rank's gradient for each entry of
   /// the layout. `digests` are zero before.

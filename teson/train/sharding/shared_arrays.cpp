@@ -6,28 +6,42 @@
 
 namespace teson::train {
 
-Result<std::unique_ptr<SharedArrays>> SharedArrays::create(const Parts& parts) {
-  TESON_TRY(auto shared, mapped_arrays(parts));
+Result<std::unique_ptr<SharedArrays>> SharedArrays::create(const Parts& parts, bool may_map) {
+  if (parts.share != job::Share::update && parts.engine.pass().traits().gathers == Gathers::never) {
+    return fail(ErrorKind::invalid,
+                "cluster.share: expected \"update\" for a model that does not run as a graph");
+  }
+  std::unique_ptr<SharedArrays> shared;
+  if (may_map) {
+    TESON_TRY(shared, mapped_arrays(parts));
+  }
   if (!shared) shared = gathered_arrays(parts);
   if (parts.frozen_shards != nullptr) {
     TESON_TRY(shared->frozen_, FrozenShard::load(parts, *shared));
-    auto cuts = join_buckets(parts.shards.buckets(), parts.frozen_shards->buckets());
-    TESON_TRY(shared->pass_weights_, parts.engine.share(std::move(cuts), *shared->frozen_));
-  } else if (shared->in_buckets()) {
-    TESON_TRY(shared->pass_weights_, parts.engine.share(parts.shards.buckets(), *shared));
+    shared->sharding_.add_frozen(parts.frozen_shards->buckets());
   }
   shared->forget(0, shared->elements());
   return shared;
 }
 
 SharedArrays::SharedArrays(const Parts& parts)
-    : HostStore(parts), pieces_(parts.shards.pieces(parts.group.rank())) {}
+    : HostStore(parts),
+      pieces_(parts.shards.pieces(parts.group.rank())),
+      sharding_{.cuts = parts.shards.buckets()} {}
 
 void SharedArrays::publish_pieces() const {
   for (const Shards::Piece& piece : pieces_) {
-    parts().engine.publish(static_cast<std::int64_t>(piece.begin),
-                           static_cast<std::int64_t>(piece.begin + piece.elements));
+    publish(model(), static_cast<std::int64_t>(piece.begin),
+            static_cast<std::int64_t>(piece.begin + piece.elements), parts().parallel_for);
   }
+}
+
+Result<PassResult> SharedArrays::run(PassCall call) {
+  if (in_buckets()) {
+    call.buckets = frozen_ ? static_cast<PassBuckets*>(frozen_.get()) : this;
+    call.sharding = &sharding_;
+  }
+  return HostStore::run(call);
 }
 
 Result<void> SharedArrays::visit(const FlatEntry& entry, const Visit& show) {
@@ -39,12 +53,12 @@ Result<void> SharedArrays::visit(const FlatEntry& entry, const Visit& show) {
   return {};
 }
 
-Result<float> SharedArrays::add_gradient(const Microbatch& microbatch, float* shard) {
+Result<PassResult> SharedArrays::add_gradient(const Microbatch& microbatch, float* shard) {
   const std::span sum(shard, pieces_.back().place + pieces_.back().elements);
   listener_ = microbatch.listener;
-  auto loss = add_to_lane(microbatch.batch, microbatch.last ? sum_into(sum) : Take());
+  auto result = add_to_lane(microbatch.batch, microbatch.last ? sum_into(sum) : Take());
   listener_ = nullptr;
-  return loss;
+  return result;
 }
 
 void SharedArrays::on_taken(std::size_t begin, std::size_t end) const {
@@ -54,22 +68,23 @@ void SharedArrays::on_taken(std::size_t begin, std::size_t end) const {
 }
 
 Result<float> SharedArrays::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {
-  return add_to_lane(batch, [&](std::size_t begin, std::span<const float> part) {
+  const Take digest = [&](std::size_t begin, std::span<const float> part) {
     add_digests(begin, part, digests);
     return comm::ended_work({});
-  });
+  };
+  return add_to_lane(batch, digest).map([](const PassResult& result) { return result.loss; });
 }
 
-Result<float> SharedArrays::add_to_lane(const data::Batch& batch, const Take& take) {
+Result<PassResult> SharedArrays::add_to_lane(const data::Batch& batch, const Take& take) {
   take_ = take ? &take : nullptr;
   taken_.assign(buckets(), false);
-  auto loss = parts().engine.add_gradient(batch, gradient());
-  if (!loss || take_ == nullptr) return loss;
-  // What the engine did not speak of.
+  auto result = run({.batch = batch, .gradient = gradient()});
+  if (!result || take_ == nullptr) return result;
+  // What the pass did not speak of.
   for (std::size_t bucket = 0; bucket < taken_.size(); ++bucket)
     if (!taken_[bucket]) TESON_TRY_VOID(scatter(bucket));
   TESON_TRY_VOID(end_lane());
-  return loss;
+  return result;
 }
 
 Result<void> SharedArrays::scatter(std::size_t bucket) {

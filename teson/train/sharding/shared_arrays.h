@@ -38,16 +38,15 @@ namespace teson::train {
 /// engine; after one the process ends. One thread.
 class SharedArrays : public HostStore, public PassBuckets {
  public:
-  using Parts = StoreParts;
-  /// `invalid`: the engine can share but the update.
-  static Result<std::unique_ptr<SharedArrays>> create(const Parts& parts);
+  /// `invalid`: cluster.share needs a pass that asks for its buckets, and this one does not.
+  static Result<std::unique_ptr<SharedArrays>> create(const Parts& parts, bool may_map);
 
   /// Whether weights or gradients are to take memory only where they are needed.
   bool in_buckets() const { return parts().share != job::Share::update; }
 
   const float* replicated() const final { return in_buckets() ? nullptr : HostStore::replicated(); }
   Result<void> visit(const FlatEntry& entry, const Visit& show) final;
-  Result<float> add_gradient(const Microbatch& microbatch, float* shard) final;
+  Result<PassResult> add_gradient(const Microbatch& microbatch, float* shard) final;
   Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) final;
   std::size_t own_common_bytes() const override {
     return frozen_ ? frozen_->own_common_bytes() : 0;
@@ -61,9 +60,9 @@ class SharedArrays : public HostStore, public PassBuckets {
   /// That is a bucket, or a piece of one that begins some multiple of flat_block behind the
   /// bucket's begin. Pieces come in order. The part stays until the Work has ended.
   using Take = std::function<comm::Work(std::size_t begin, std::span<const float> part)>;
-  /// Adds the gradient of a batch to the lane's; returns the loss. With `take` it is the lane's
-  /// last batch: `take` gets all parts, each as soon as it is whole. Then the next lane may begin.
-  virtual Result<float> add_to_lane(const data::Batch& batch, const Take& take);
+  /// Adds the gradient of a batch to the lane's. With `take` it is the lane's last batch: `take`
+  /// gets all parts, each as soon as it is whole. Then the next lane may begin.
+  virtual Result<PassResult> add_to_lane(const data::Batch& batch, const Take& take);
   /// Sums the lanes of all ranks along the lane tree. `shard`: this rank's part of the sum, in
   /// ordinary memory.
   virtual Take sum_into(std::span<float> shard) const = 0;
@@ -92,14 +91,15 @@ class SharedArrays : public HostStore, public PassBuckets {
     return {static_cast<std::size_t>(shards().buckets()[bucket]),
             static_cast<std::size_t>(shards().buckets()[bucket + 1])};
   }
-  /// The weights as passes read them, where in_buckets().
-  std::span<std::byte> pass_weights() const { return pass_weights_; }
+  /// The weights as passes read them.
+  std::span<std::byte> pass_weights() const { return model().weights().trained; }
 
  private:
+  Result<PassResult> run(PassCall call) final;
   Result<void> scatter(std::size_t bucket) final;
 
   std::vector<Shards::Piece> pieces_;
-  std::span<std::byte> pass_weights_;
+  plan::Sharding sharding_;
   std::unique_ptr<FrozenShard> frozen_;   ///< null unless frozen weights are sharded
   const Take* take_ = nullptr;            ///< of the running pass, if it is a lane's last
   std::vector<bool> taken_;               ///< by bucket

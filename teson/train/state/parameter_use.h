@@ -18,7 +18,7 @@ class ParameterUse {
  public:
   explicit ParameterUse(std::size_t parameters) : counts_(parameters) {}
 
-  /// `used`: Engine::used after a pass.
+  /// `used`: PassResult::used after a pass.
   void add(std::span<const std::uint8_t> used);
   /// A collective: the counts of all ranks of the group together.
   Result<std::vector<float>> sum(const Group& group) const;

@@ -47,11 +47,7 @@ Partition::Partition(FlatLayout whole, std::vector<Placement> placements, int st
     if (placements_[i].stage != stage) continue;
     FlatEntry entry = whole_.entries[i];
     if (parts > 1) entry.shape.at(static_cast<std::size_t>(placements_[i].dimension)) /= parts;
-    if (entry.averaged) {
-      local_.add_averaged(entry.name, entry.shape);
-    } else {
-      local_.add(entry.name, entry.shape, entry.decay);
-    }
+    local_.add(std::move(entry));
   }
 }
 

@@ -15,9 +15,9 @@ Result<void> read_indices(std::size_t first, std::span<float> into) {
 
 TEST(Partition, a_rank_has_a_slice_of_each_parameter_of_its_stage) {
   FlatLayout whole;
-  whole.add("first", {2 * flat_block + 2}, false);
-  whole.add("column", {4, 2}, true);
-  whole.add("row", {2, 6}, true);
+  whole.add({"first", {2 * flat_block + 2}});
+  whole.add({"column", {4, 2}});
+  whole.add({"row", {2, 6}});
   const Partition partition(whole, {{0, 0}, {1, 0}, {1, 1}}, /*stage=*/1, /*parts=*/2, /*part=*/1);
   ASSERT_EQ(partition.local().elements, 32);
   EXPECT_EQ(partition.local().entries[1].shape, (std::vector<std::int64_t>{2, 3}));

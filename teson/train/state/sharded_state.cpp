@@ -22,7 +22,8 @@ ShardedState::ShardedState(const StoreParts& parts, ParameterStore& store, const
     for (float* const place : places_of(piece))
       training_.arrays.emplace_back(place, piece.elements);
   }
-  training_.missed_updates.resize(parts.engine.used().size());
+  if (parts.engine.pass().traits().reports_use)
+    training_.missed_updates.resize(layout().entries.size());
 }
 
 Shards::Piece ShardedState::piece_of(const FlatEntry& entry) const {

@@ -31,7 +31,7 @@ class ShardedState {
 
   const FlatLayout& layout() const { return parts_.engine.layout(); }
   /// Null without model parallelism.
-  const Partition* partition() const { return parts_.engine.partition(); }
+  const Partition* partition() const { return parts_.engine.model().partition(); }
   const ReplicaMesh& mesh() const { return mesh_; }
   const Group& group() const { return mesh_.sharding(); }
   Arrays& arrays() const { return parts_.arrays; }

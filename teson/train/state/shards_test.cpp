@@ -17,8 +17,11 @@ constexpr std::int64_t block_max = flat_block + flat_alignment;
 FlatLayout modules(int count, std::int64_t parameters) {
   FlatLayout layout;
   for (int i = 0; i < count; ++i) {
-    layout.add("layers." + std::to_string(i) + ".up", {parameters / 3}, true);
-    layout.add("layers." + std::to_string(i) + ".down", {parameters - parameters / 3}, true);
+    layout.add(
+        {.name = "layers." + std::to_string(i) + ".up", .shape = {parameters / 3}, .decay = true});
+    layout.add({.name = "layers." + std::to_string(i) + ".down",
+                .shape = {parameters - parameters / 3},
+                .decay = true});
   }
   return layout;
 }

@@ -24,7 +24,7 @@ struct StateCounters {
 struct TrainingState : StateCounters {
   /// Of Arrays: of each piece of the rank's shard the weights and the optimizer's two moments.
   std::vector<std::span<float>> arrays;
-  /// For each entry of Engine::used, the updates in which it had no gradient. AdamW's bias
+  /// For each entry of PassResult::used, the updates in which it had no gradient. AdamW's bias
   /// correction counts only the others.
   std::vector<std::int64_t> missed_updates;
   /// The step of the last clean audit, up to which the history is trusted; unset without audits.

@@ -137,9 +137,9 @@ Result<std::uint64_t> Auditor::own_digest(float* gradient) const {
   const std::int64_t step = std::max<std::int64_t>(replica_.state().step, 1);
   const int wave = audited_wave(config.train.seed, step, replica_.waves());
   std::uint64_t losses = 0;
-  TESON_TRY_VOID(
-      replica_.lanes().run(step - 1, wave, gradient, [&](const data::Batch&, float loss) {
-        losses = mix({losses, std::bit_cast<std::uint32_t>(loss)});
+  TESON_TRY_VOID(replica_.lanes().run(
+      step - 1, wave, gradient, [&](const data::Batch&, const PassResult& pass) {
+        losses = mix({losses, std::bit_cast<std::uint32_t>(pass.loss)});
         membership_.add_progress();
       }));
   if (options_.miscomputes(replica_.state().step)) replica_.shard().buffer().distort(gradient);

@@ -37,8 +37,7 @@ void compute(LaneGradients& gradients, int lane) {
 
 class LaneGradientsTest : public testing::Test {
  protected:
-  ArraysOnlyEngine engine_;
-  const std::unique_ptr<Arrays> arrays_ = host_arrays(engine_);
+  const std::unique_ptr<Arrays> arrays_ = host_arrays(test::serial_kernels());
 };
 
 TEST_F(LaneGradientsTest, any_order_of_lanes_gives_the_bits_of_the_tree) {

@@ -9,7 +9,6 @@
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
 #include "teson/train/state/parameter_use.h"
-#include "teson/train/step/batch_size.h"
 
 namespace teson::train {
 
@@ -88,8 +87,8 @@ Result<void> LaneRunner::run(std::int64_t step, int wave, float* shard, const Do
                           .first = microbatch == 0,
                           .last = last,
                           .listener = last ? listener : nullptr};
-    TESON_TRY(const float loss, state_.store().add_gradient(pass, shard).map_error(in_lane));
-    done(in_flight.front(), loss);
+    TESON_TRY(const auto result, state_.store().add_gradient(pass, shard).map_error(in_lane));
+    done(in_flight.front(), result);
     in_flight.pop_front();
   }
   return {};
@@ -108,11 +107,11 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   Lane own;
   ParameterUse use(state_.training().missed_updates.size());
   std::vector<data::SampleId> ids;
-  const auto count = [&](const data::Batch& batch, float loss) {
-    own.loss += loss;
-    own.targets += static_cast<float>(engine_.targets(batch));
-    own.function_samples += function_batch_size;
-    use.add(engine_.used());
+  const auto count = [&](const data::Batch& batch, const PassResult& result) {
+    own.loss += result.loss;
+    own.targets += static_cast<float>(result.targets);
+    own.function_samples += result.samples;
+    use.add(result.used);
     ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
     on_progress();
   };

@@ -25,9 +25,8 @@ struct LaneSamples {
 /// Calls that return a Result are collectives of the group. The arguments outlive it.
 class LaneRunner {
  public:
-  LaneRunner(const job::BatchSection& batch, const Samples& samples, const Engine& engine,
-             const ShardedState& state)
-      : batch_(batch), samples_(samples), engine_(engine), state_(state) {}
+  LaneRunner(const job::BatchSection& batch, const Samples& samples, const ShardedState& state)
+      : batch_(batch), samples_(samples), state_(state) {}
 
   struct Trial {
     std::uint64_t digest = 0;  ///< of loss and gradient; tells apart ranks that round differently
@@ -49,7 +48,7 @@ class LaneRunner {
                        GradientListener* listener = nullptr) const;
   /// The passes of `compute`, for any step (counted from 0). `done` hears of each microbatch in
   /// order; only the last pipeline stage has its loss.
-  using Done = std::function<void(const data::Batch& batch, float loss)>;
+  using Done = std::function<void(const data::Batch& batch, const PassResult& result)>;
   Result<void> run(std::int64_t step, int wave, float* shard, const Done& done,
                    GradientListener* listener = nullptr) const;
   /// The planned samples of a lane of any step.
@@ -61,7 +60,6 @@ class LaneRunner {
 
   const job::BatchSection& batch_;
   const Samples& samples_;
-  const Engine& engine_;
   const ShardedState& state_;
 };
 

@@ -88,6 +88,7 @@ void Audits::on_audit(const job::AuditReport& report) {
   if (!is_news(report.incarnation)) return;
   if (report.mismatch.empty()) {
     audited_step_ = report.step;
+    if (report.step >= tied_step_) tied_step_.reset();
     return run_.journal.audited(report, "clean");
   }
   incarnation_given_up_ = report.incarnation;
@@ -104,11 +105,36 @@ void Audits::on_audit(const job::AuditReport& report) {
                   finding_, clean_step_text(run_.paths, report.clean_step)));
   if (!may_roll_back(verdict)) return fail_for_too_many();
   blame_hosts(verdict);
-  const char* const cause = verdict.kind == AuditVerdict::Kind::faulty
-                                ? "silent data corruption"
-                                : "suspected of silent data corruption";
+  const bool is_sure = verdict.kind == AuditVerdict::Kind::faulty;
+  audited_step_ = report.clean_step;
+  tied_step_ = is_sure ? std::nullopt : std::optional(report.step);
+  dismiss_all(verdict.replicas,
+              is_sure ? "silent data corruption" : "suspected of silent data corruption");
+}
+
+bool Audits::accept_completion(std::int64_t step) {
+  if (!tied_step_ || step <= audited_step_) return true;
+  if (rolls_back() || stops_.has_ended()) return false;  // it may be reported more than once
+  const auto can_train = [](const Group& group) {
+    return !group.life.is_vacant() && group.life.next().stranded == Stranded::no;
+  };
+  if (std::ranges::count_if(groups_, can_train) < 2) return true;  // they would be unaudited again
+  const std::string text = fmt::format("steps {} to {} were not audited, although {}",
+                                       *audited_step_ + 1, step, finding_);
+  begin_rollback(*audited_step_);
+  (void)failures_.next(0);
+  if (failures_.used(0) > rollbacks_max) {
+    fail_run(text + ". An audit takes two replicas");
+    return false;
+  }
+  run_.journal.warning(text + "; rolling back to repeat them");
+  dismiss_all({}, "");
+  return false;
+}
+
+void Audits::dismiss_all(const std::set<int>& replicas, const char* cause) {
   for (Group& group : groups_) {
-    const bool is_named = verdict.replicas.contains(group.replica);
+    const bool is_named = replicas.contains(group.replica);
     groups_.tell(group, ReplicaLifecycle::Dismissed{is_named ? cause : "goes back with the others",
                                                     /*is_planned=*/true});
   }

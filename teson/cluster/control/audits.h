@@ -25,6 +25,14 @@ class Audits {
   void on_states_differ(const job::StateReport& report);
   /// The present history goes on from the checkpoint of this step.
   void on_resumed(std::int64_t step) { resumed_step_ = step; }
+  /// The workers have committed the last step. Returns whether the run may complete; while a tie
+  /// is open it rolls unaudited steps back instead, if two replicas can repeat them.
+  bool accept_completion(std::int64_t step);
+  /// Whether the host is in a tie that no audit has settled. Its replicas must stay for the next
+  /// one: what they have computed would otherwise never be checked.
+  bool is_in_open_tie(const std::string& host) const {
+    return tied_step_ && suspects_.contains(host);
+  }
   /// Ends the run if a spare is waited for in vain.
   void look_for_spare();
   void warn_of_unaudited_end();
@@ -44,6 +52,8 @@ class Audits {
   /// Counts a failed audit, and returns whether the run may go on.
   bool may_roll_back(const AuditVerdict& verdict);
   void blame_hosts(const AuditVerdict& verdict);
+  /// Ends all workers, those of `replicas` for this cause.
+  void dismiss_all(const std::set<int>& replicas, const char* cause);
   void fail_for_too_many();
   void fail_run(const std::string& reason);
   void begin_rollback(std::int64_t clean_step);
@@ -59,9 +69,10 @@ class Audits {
   std::optional<std::int64_t> audited_step_;  ///< of the last clean audit of this session
   actor::RestartBudget failures_{
       {.restarts_max = 2 * rollbacks_max + 1, .window = std::chrono::hours(24)}};
-  std::string finding_;             ///< of the last failed audit
-  std::set<std::string> suspects_;  ///< its hosts, if it was undecided
-  std::set<std::string> faulty_;    ///< hosts; they are cordoned unless no other was left
+  std::string finding_;                    ///< of the last failed audit
+  std::set<std::string> suspects_;         ///< its hosts, if it was undecided
+  std::set<std::string> faulty_;           ///< hosts; they are cordoned unless no other was left
+  std::optional<std::int64_t> tied_step_;  ///< until an audit of it or a later one is clean
   std::optional<Instant> spare_deadline_;
 };
 

@@ -80,6 +80,43 @@ TEST(AuditsTest, a_spare_that_arrives_late_still_breaks_a_tie) {
   EXPECT_TRUE(parts.stops.has_ended());
 }
 
+TEST(AuditsTest, a_suspect_is_not_moved_until_an_audit_has_settled_the_tie) {
+  AuditedParts parts({.spares = 1});
+  parts.tie(1);
+  ASSERT_TRUE(parts.audits.finish_rollback());
+  for (const std::int64_t step : {4, 9}) {
+    parts.audits.on_audit({.incarnation = 2, .step = step});
+    parts.clock.advance(1s);
+    parts.migration.tick();
+    EXPECT_EQ(parts.calls(), step == 9 ? TestParts::Calls{"move 0"} : TestParts::Calls{});
+  }
+  EXPECT_TRUE(parts.audits.accept_completion(20));
+}
+
+TEST(AuditsTest, a_run_does_not_complete_on_unaudited_steps_while_a_tie_is_open) {
+  AuditedParts parts;
+  EXPECT_TRUE(parts.audits.accept_completion(20));
+  parts.tie(1);
+  for (const bool is_last : {false, false, true}) {
+    ASSERT_TRUE(parts.audits.finish_rollback());
+    parts.workers.signals.clear();
+    EXPECT_FALSE(parts.audits.accept_completion(20));
+    EXPECT_FALSE(parts.audits.accept_completion(20));
+    EXPECT_TRUE(parts.audits.rolls_back());
+    EXPECT_EQ(parts.workers.signals.size(), 2U);
+    ASSERT_EQ(parts.stops.has_ended(), is_last);
+  }
+  EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("steps 6 to 20 were not audited"));
+}
+
+TEST(AuditsTest, steps_are_not_repeated_if_no_second_replica_could_audit_them) {
+  AuditedParts parts;
+  parts.tie(1);
+  ASSERT_TRUE(parts.audits.finish_rollback());
+  parts.groups.vacate(parts.groups[1]);
+  EXPECT_TRUE(parts.audits.accept_completion(20));
+}
+
 TEST(AuditsTest, a_tie_ends_the_run_if_no_spare_comes) {
   for (const bool may_grow : {false, true}) {
     AuditedParts parts;

@@ -88,6 +88,8 @@ class Controller::Observer final : public job::RunObserver {
   }
   void finished(const job::RunEnd& end) override {
     post([told = end](Controller& self) mutable {
+      if (told.kind == job::EndKind::completed && !self.audits_.accept_completion(told.step))
+        return;
       if (told.kind == job::EndKind::failed && self.run_.journal.last_step_skipped())
         told.reason += way_back(self.run_.config);
       self.stops_.end(std::move(told));

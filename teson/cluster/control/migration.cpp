@@ -35,6 +35,7 @@ void Migration::leave_if_unhealthy(Group& group, Instant now) {
   const std::string host = cordon_.unhealthy_host_of(group.replica);
   if (host.empty() || cordon_.has(host, Cordon::Reason::drained)) return;
   const bool is_order = cordon_.has(host, Cordon::Reason::ordered_out);
+  if (!is_order && audits_.is_in_open_tie(host)) return;
   const auto decision = groups_.history().next_on_sick_host(
       host, is_order, groups_.others_that_train(&group),
       groups_.in_use() == 1 ? supply_.has_spare(group, host)

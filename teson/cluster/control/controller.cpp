@@ -9,6 +9,7 @@
 #include "teson/base/random.h"
 #include "teson/cluster/choose_workers.h"
 #include "teson/cluster/resume.h"
+#include "teson/job/python_batches.h"
 
 namespace teson::cluster {
 namespace {

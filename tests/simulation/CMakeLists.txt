@@ -30,7 +30,7 @@ list(APPEND seeds 7261585)
 # Audits of two hosts tie four times before the spare takes part.
 list(APPEND seeds 7261974)
 # A spare arrives while two hosts are tied, and one of them would finish the run alone.
-list(APPEND seeds 64929905608176)
+list(APPEND seeds 64929905608176 30909153100421)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

@@ -46,10 +46,10 @@ class Net(nn.Module):
         return x
 
 
-def export(packed=False, **methods):
+def export(packed=False, resumes=False, **methods):
     globals()["Case"] = type("Case", (Net,), methods)
     settings = collections.defaultdict(lambda: None, SETTINGS)
-    request = dict.fromkeys(["resumes", "keeps_base", "last_rows", "obstacle"])
+    request = dict.fromkeys(["keeps_base", "last_rows", "obstacle"]) | {"resumes": resumes}
     return prepare({**request, "settings": settings, "folder": "model", "packed": packed})
 
 
@@ -133,6 +133,17 @@ def weights_tied_through_their_data_are_refused():
         export(set_up=lambda s: setattr(s.head.weight, "data", s.embed.weight.data))
     except InputError as error:
         assert "share memory, but are two parameters" in str(error), error
+    else:
+        raise AssertionError("it was accepted")
+
+
+def a_damaged_record_of_the_model_is_named():
+    export()
+    pathlib.Path("model", "model.json").write_text('{"format": 1, "rou')
+    try:
+        export(resumes=True)
+    except InputError as error:
+        assert "'model/model.json' is damaged" in str(error), error
     else:
         raise AssertionError("it was accepted")
 
@@ -224,6 +235,7 @@ if __name__ == "__main__":
     mapped_weights_keep_their_changes()
     weights_tied_through_their_data_are_refused()
     what_a_graph_would_lose_takes_hooks()
+    a_damaged_record_of_the_model_is_named()
     activation_checkpointing_becomes_recomputation()
     only_causal_masks_are_replaced()
     deferred_tensors_have_their_values_and_take_no_memory()

@@ -54,6 +54,16 @@ def _replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
         unfinished.unlink(missing_ok=True)
 
 
+def _recorded(path: pathlib.Path) -> Any:
+    try:
+        return json.loads(path.read_bytes())
+    except ValueError as error:
+        raise InputError(
+            f"'{path}' is damaged ({error}); restore it, or remove its folder to export the "
+            "model again, with the frozen weights that its code makes now"
+        ) from None
+
+
 def _one_shape(batches: Iterator[Any], kind: str) -> Any:
     first = next(batches)
     for batch in batches:
@@ -87,7 +97,7 @@ class _Exporter:
             )
         self._warn_of_two_rows()
         path = self._folder / MODEL_FILE
-        before = json.loads(path.read_bytes()) if self._request["resumes"] and path.exists() else {}
+        before = _recorded(path) if self._request["resumes"] and path.exists() else {}
         model = {
             "format": FORMAT,
             "route": "hooks",

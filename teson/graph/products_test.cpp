@@ -1,9 +1,13 @@
+#include <map>
+#include <string>
 #include <vector>
 
 #include <ATen/ATen.h>
+#include <ATen/Parallel.h>
 #include <gtest/gtest.h>
 
 #include "teson/graph/test_loops.h"
+#include "teson/graph/test_model.h"
 
 namespace teson::graph {
 namespace {
@@ -52,6 +56,36 @@ TEST(Products, agree_with_float64) {
         EXPECT_TRUE(whole.narrow(1, columns, 3).eq(7.0F).all().item<bool>()) << "way " << way;
       }
     }
+  }
+}
+
+// Our fp32 products are only chosen on some CPUs, so the test puts them in.
+TEST(Products, threads_share_them_and_an_embeddings_gradient_without_changing_bits) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own on this CPU";
+  at::manual_seed(2);
+  const Model model = [](const at::Tensor& tokens, const Weights& w) {
+    return at::linear(at::embedding(w[0], tokens), w[1]).square().sum({0, 1});
+  };
+  const Trained trained(model, {{50, 256}, {200, 256}});
+  const at::Tensor tokens = at::randint(50, {256}, at::kLong);
+  Graph graph = trained.captured(tokens).value();
+  ASSERT_TRUE(run_passes(graph, {"products", "attention", "fuse"}));
+  ASSERT_TRUE(put_in_products(graph, {.fp32 = loops()}) && sort_nodes(graph));
+  std::map<std::string, int> kernels;
+  for (const Node& node : graph.nodes)
+    ++kernels[node.name()];
+  EXPECT_EQ(kernels["product"], 3);
+  EXPECT_EQ(kernels["embedding_gradient"], 1);
+
+  at::set_num_threads(3);
+  std::vector<float> found = run(trained, graph, tokens);
+  at::set_num_threads(1);
+  EXPECT_EQ(run(trained, graph, tokens), found);
+  const Reference exact(trained, tokens, at::kDouble);
+  for (std::size_t i = 0; i < exact.weights.size(); ++i) {
+    const at::Tensor& expected = exact.weights[i].grad();
+    float* const gradient = found.data() + trained.parameters[i].position;
+    EXPECT_LT(error_of(at::from_blob(gradient, expected.sizes()), expected), 1e-5) << i;
   }
 }
 

@@ -10,11 +10,11 @@
 namespace teson::graph {
 namespace {
 
-// The threads take the ranges in any order. The counters also order their memory accesses.
+// The threads take the ranges in any order.
 struct ParallelLoop {
   const std::function<void(std::int64_t, std::int64_t)>& work;
   std::int64_t count, ranges;
-  std::atomic<std::int64_t> next = 0, done = 0, failures = 0;
+  std::atomic<std::int64_t> next = 0, failures = 0;
   std::exception_ptr error;
 
   static void run(void* data) {
@@ -25,8 +25,10 @@ struct ParallelLoop {
       } catch (...) {
         if (loop.failures++ == 0) loop.error = std::current_exception();
       }
+#ifdef __SANITIZE_THREAD__
+      break;  // TSan sees a race between two ranges only if different threads take them.
+#endif
     }
-    ++loop.done;
   }
 };
 
@@ -43,10 +45,9 @@ void parallel_for(std::int64_t count, std::int64_t grain,
       std::min<std::int64_t>(threads, count / std::max<std::int64_t>(grain, 1));
   if (ranges <= 1) return work(0, count);
   ParallelLoop loop{work, count, ranges};
-  loop.next.store(0);
   // Always the whole team, since GNU's runtime ends the threads that a smaller one leaves out.
   start(ParallelLoop::run, &loop, static_cast<unsigned>(threads), 0);
-  if (loop.done > 0 && loop.error) std::rethrow_exception(loop.error);
+  if (loop.error) std::rethrow_exception(loop.error);
 }
 
 }  // namespace teson::graph

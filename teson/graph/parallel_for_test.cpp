@@ -2,6 +2,7 @@
 
 #include <atomic>
 #include <chrono>
+#include <cstdlib>
 #include <stdexcept>
 #include <thread>
 #include <vector>
@@ -30,6 +31,20 @@ TEST(ParallelFor, runs_ranges_at_the_same_time_and_each_item_once) {
                std::runtime_error);
   at::set_num_threads(1);
 }
+
+#ifdef __SANITIZE_THREAD__
+TEST(ParallelFor, tsan_reports_a_race_between_ranges) {
+  // The child is a new process, whose report must not go where real ones are collected.
+  GTEST_FLAG_SET(death_test_style, "threadsafe");
+  ::setenv("TSAN_OPTIONS", "halt_on_error=1", 1);
+  const auto race = [] {
+    at::set_num_threads(2);
+    std::int64_t last = 0;
+    parallel_for(2, 1, [&](std::int64_t begin, std::int64_t) { last = begin; });
+  };
+  EXPECT_DEATH(race(), "data race");
+}
+#endif
 
 }  // namespace
 }  // namespace teson::graph

@@ -18,21 +18,15 @@ struct ConfigArguments {
   std::vector<std::string> overrides;
 };
 
-int run(const ConfigArguments& arguments) {
-  if (arguments.markdown) {
-    fmt::print("{}", job::configuration_page());
-    return ExitStatus::done;
-  }
-  if (arguments.explain) {
-    const auto text = job::explain_config(arguments.file);
-    if (!text) return report(text.error());
-    fmt::print("{}", *text);
-    return ExitStatus::done;
-  }
-  const auto config = load_job(arguments.file, arguments.overrides);
-  if (!config) return report(config.error());
-  fmt::print("{}", job::to_toml(*config));
-  return ExitStatus::done;
+Result<std::string> text_for(const ConfigArguments& arguments) {
+  if (arguments.markdown) return job::configuration_page();
+  if (arguments.explain) return job::explain_config(arguments.file);
+  TESON_TRY(const auto config, load_job(arguments.file, arguments.overrides));
+  return job::to_toml(config);
+}
+
+Result<void> run(const ConfigArguments& arguments) {
+  return text_for(arguments).map([](const std::string& text) { fmt::print("{}", text); });
 }
 
 }  // namespace
@@ -52,7 +46,7 @@ void add_config(CLI::App& app, int& status) {
                                      "Print docs/configuration.md; takes no other arguments");
   explain->excludes("--set");
   markdown->excludes(explain)->excludes("--set")->excludes(file);
-  command->callback([arguments, &status] { status = run(*arguments); });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -77,7 +77,7 @@ void add_export(CLI::App& app, int& status) {
     std::stop_source interrupted;
     const cluster::Signals signals([&](int) { interrupted.request_stop(); });
     const auto done = run(*arguments, interrupted.get_token());
-    status = done ? ExitStatus::done : report(done.error());
+    status = status_of(done);
     if (!done && interrupted.stop_requested()) status = ExitStatus::interrupted;
   });
 }

@@ -99,17 +99,19 @@ void warn_if_open(const std::string& bind) {
               bind);
 }
 
-void wait_for_signal() {
+// Under a controller: ends with it, or when it asks. Otherwise: until a signal.
+Result<void> run(LighthouseArguments arguments) {
+  if (arguments.torchft.bind.empty() && arguments.job_bind.empty()) {
+    return fail(ErrorKind::invalid,
+                "a lighthouse needs --bind (for torchft clients), --job-bind (for teson's "
+                "workers), or both");
+  }
+  if (actor::Proc::is_child()) job::leave_signals_to_controller();
   sigset_t signals;
   sigemptyset(&signals);
   sigaddset(&signals, SIGINT);
   sigaddset(&signals, SIGTERM);
-  int signal = 0;
-  sigwait(&signals, &signal);
-}
-
-// Under a controller: ends with it, or when it asks. Otherwise: until a signal.
-Result<void> run_until_end(LighthouseArguments arguments) {
+  pthread_sigmask(SIG_BLOCK, &signals, nullptr);
   std::unique_ptr<actor::Proc> proc;
   if (actor::Proc::is_child()) {
     TESON_TRY(proc, actor::Proc::attach());
@@ -143,26 +145,10 @@ Result<void> run_until_end(LighthouseArguments arguments) {
     proc->start();
     proc->wait();
   } else {
-    wait_for_signal();
+    int signal = 0;
+    sigwait(&signals, &signal);
   }
   return {};
-}
-
-int run(const LighthouseArguments& arguments) {
-  if (arguments.torchft.bind.empty() && arguments.job_bind.empty()) {
-    return report({ErrorKind::invalid,
-                   "a lighthouse needs --bind (for torchft clients), --job-bind (for teson's "
-                   "workers), or both"});
-  }
-  if (actor::Proc::is_child()) job::leave_signals_to_controller();
-  sigset_t signals;
-  sigemptyset(&signals);
-  sigaddset(&signals, SIGINT);
-  sigaddset(&signals, SIGTERM);
-  pthread_sigmask(SIG_BLOCK, &signals, nullptr);
-  const auto ended = run_until_end(arguments);
-  if (!ended) return report(ended.error());
-  return ExitStatus::done;
 }
 
 }  // namespace
@@ -214,7 +200,7 @@ void add_lighthouse(CLI::App& app, int& status) {
                    "Heartbeat interval, from which failure timeouts derive")
       ->check(number_from(1, 60'000))
       ->capture_default_str();
-  command->callback([arguments, &status] { status = run(*arguments); });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -2,6 +2,7 @@
 #include <cstdio>
 #include <deque>
 #include <filesystem>
+#include <map>
 #include <memory>
 #include <string>
 #include <thread>
@@ -47,73 +48,58 @@ std::optional<int> rank_of(const std::string& stem) {
 /// The logs that are wanted: those of the ranks by number, then the others by name.
 Result<std::vector<cluster::LogFile>> open_logs(const LogsArguments& arguments) {
   const job::RunPaths paths{arguments.run};
-  std::vector<std::pair<int, std::string>> ranks;
-  std::vector<std::string> others;
+  std::map<int, std::filesystem::path> ranks;
+  std::map<std::string, std::filesystem::path> others;
   std::error_code code;
   for (std::filesystem::directory_iterator entry(paths.logs(), code), end; !code && entry != end;
        entry.increment(code)) {
     if (entry->path().extension() != ".log") continue;
     const std::string stem = entry->path().stem().string();
     if (const auto rank = rank_of(stem)) {
-      ranks.emplace_back(*rank, stem);
+      ranks[*rank] = entry->path();
     } else {
-      others.push_back(stem);
+      others[stem] = entry->path();
     }
   }
   if (code) {
     return fail(ErrorKind::invalid,
                 fmt::format("there is no run at '{}': {}", arguments.run, code.message()));
   }
-  std::sort(ranks.begin(), ranks.end());
-  std::sort(others.begin(), others.end());
   std::vector<cluster::LogFile> files;
   std::vector<int> known;
-  for (const auto& [rank, stem] : ranks) {
+  for (const auto& [rank, path] : ranks) {
     known.push_back(rank);
-    const auto& wanted = arguments.ranks;
-    if (wanted.empty() || std::find(wanted.begin(), wanted.end(), rank) != wanted.end())
-      files.emplace_back(fmt::format("{}", rank), paths.logs() / (stem + ".log"));
+    if (arguments.ranks.empty() || std::ranges::count(arguments.ranks, rank) > 0)
+      files.emplace_back(std::to_string(rank), path);
   }
   for (const int rank : arguments.ranks) {
-    if (std::find(known.begin(), known.end(), rank) != known.end()) continue;
+    if (ranks.contains(rank)) continue;
     return fail(ErrorKind::invalid,
                 fmt::format("there is no log of rank {}; expected {}", rank,
                             known.empty() ? std::string("none yet")
                                           : fmt::format("one of {}", fmt::join(known, ", "))));
   }
   if (arguments.ranks.empty()) {
-    for (const std::string& stem : others)
-      files.emplace_back(stem, paths.logs() / (stem + ".log"));
+    for (const auto& [stem, path] : others)
+      files.emplace_back(stem, path);
   }
   return files;
 }
-
-/// Prints lines with whose they are before them.
-class Printer {
- public:
-  explicit Printer(const std::vector<cluster::LogFile>& files) {
-    for (const cluster::LogFile& file : files)
-      columns_ = std::max(columns_, file.label().size());
-  }
-  std::string prefixed(const std::string& label, const std::string& text) const {
-    return console::shown(fmt::format("{:>{}} | {}\n", label, columns_, text));
-  }
-
- private:
-  std::size_t columns_ = 0;
-};
 
 bool print(const std::string& line) {
   return std::fwrite(line.data(), 1, line.size(), stdout) == line.size();
 }
 
-/// What the files have now. Whether it could be printed.
-bool print_all(std::vector<cluster::LogFile>& files, const Printer& printer, std::size_t tail,
-               bool cut) {
+/// What the files have now, each line after its file's label. Whether it could be printed.
+bool print_all(std::vector<cluster::LogFile>& files, std::size_t tail, bool cut) {
+  std::size_t columns = 0;
+  for (const cluster::LogFile& file : files)
+    columns = std::max(columns, file.label().size());
   std::deque<std::string> last;
   while (const auto next = cluster::next_line(files, cut)) {
     cluster::LogFile& file = files[*next];
-    std::string line = printer.prefixed(file.label(), file.peek(cut)->text);
+    std::string line =
+        console::shown(fmt::format("{:>{}} | {}\n", file.label(), columns, file.peek(cut)->text));
     file.pop();
     if (tail == tail_max) {
       if (!print(line)) return false;
@@ -128,17 +114,13 @@ bool print_all(std::vector<cluster::LogFile>& files, const Printer& printer, std
 int run(const LogsArguments& arguments) {
   auto files = open_logs(arguments);
   if (!files) return report(files.error());
-  const Printer printer(*files);
-  if (!print_all(*files, printer, arguments.tail, !arguments.follow)) return ExitStatus::done;
+  if (!print_all(*files, arguments.tail, !arguments.follow)) return ExitStatus::done;
   for (int round = 0; arguments.follow; ++round) {
-    bool goes_on = true;
-    if (round % run_look_every == 0) {
-      const auto running = cluster::is_running(arguments.run);
-      goes_on = running && *running;
-    }
+    const bool goes_on =
+        round % run_look_every != 0 || cluster::is_running(arguments.run).value_or(false);
     if (goes_on) std::this_thread::sleep_for(follow_interval);
     // What was written before the end is there by now.
-    if (!print_all(*files, printer, tail_max, !goes_on) || !goes_on) break;
+    if (!print_all(*files, tail_max, !goes_on) || !goes_on) break;
   }
   return ExitStatus::done;
 }

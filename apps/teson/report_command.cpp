@@ -54,10 +54,7 @@ void add_report(CLI::App& app, int& status) {
           "--prometheus", arguments->prometheus,
           "Write Prometheus metrics to this file instead, for node_exporter's textfile collector")
       ->excludes(output);
-  command->callback([arguments, &status] {
-    const auto done = run(*arguments);
-    status = done ? ExitStatus::done : report(done.error());
-  });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -212,10 +212,7 @@ void add_simulate(CLI::App& app, int& status) {
   command->add_option("--seed", arguments->seed, "Random seed")->capture_default_str();
   command->add_option("-o,--output", arguments->output,
                       "Also write an HTML report with a plot over cluster size");
-  command->callback([arguments, &status] {
-    const auto done = run(*arguments);
-    status = done ? ExitStatus::done : report(done.error());
-  });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

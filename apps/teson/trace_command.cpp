@@ -31,21 +31,19 @@ std::string describe(std::string_view trace) {
   return fmt::format("{} message{} handled", handlers, handlers == 1 ? "" : "s");
 }
 
-int run(const TraceArguments& arguments) {
+Result<void> run(const TraceArguments& arguments) {
   const auto request = nlohmann::json{{"what", "trace"}, {"seconds", arguments.seconds}}.dump();
   const auto wait = std::chrono::duration<double>(arguments.seconds + extra_seconds);
-  const auto trace =
-      cluster::ask_admin(arguments.run, request, std::chrono::duration_cast<Duration>(wait));
-  if (!trace) return report(trace.error());
+  TESON_TRY(const std::string trace,
+            cluster::ask_admin(arguments.run, request, std::chrono::duration_cast<Duration>(wait)));
   if (arguments.output == "-") {
-    fmt::print("{}\n", *trace);
-    return ExitStatus::done;
+    fmt::print("{}\n", trace);
+    return {};
   }
-  if (const auto written = write_file_atomic(arguments.output, *trace + "\n"); !written)
-    return report(written.error());
+  TESON_TRY_VOID(write_file_atomic(arguments.output, trace + "\n"));
   fmt::print("wrote '{}': {} in {:g} s; open it at https://ui.perfetto.dev\n", arguments.output,
-             describe(*trace), arguments.seconds);
-  return ExitStatus::done;
+             describe(trace), arguments.seconds);
+  return {};
 }
 
 }  // namespace
@@ -61,7 +59,7 @@ void add_trace(CLI::App& app, int& status) {
       ->capture_default_str();
   command->add_option("-o,--output", arguments->output, "Output file; - for stdout")
       ->capture_default_str();
-  command->callback([arguments, &status] { status = run(*arguments); });
+  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <charconv>
 #include <cstdint>
 #include <memory>
 #include <optional>
@@ -13,6 +12,7 @@
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
 #include "teson/base/enum_value.h"
+#include "teson/base/parse_number.h"
 #include "teson/cluster/debugging.h"
 #include "teson/cluster/session.h"
 #include "teson/job/duration.h"
@@ -72,14 +72,11 @@ int run(TrainArguments& arguments) {
 
 void add_rewind(CLI::App& command, cluster::SessionOptions& session) {
   const auto take = [&session](const std::string& text) {
-    session.rewind.emplace();
-    if (text == "latest") return;
-    std::int64_t step = 0;
-    const char* const end = text.data() + text.size();
-    if (std::from_chars(text.data(), end, step).ptr != end || step < 1)
+    const auto step = parse_number<std::int64_t>(text);
+    if (text != "latest" && step.value_or(0) < 1)
       throw CLI::ValidationError("--rewind",
                                  "expected a checkpoint's step or latest, found " + text);
-    session.rewind->step = step;
+    session.rewind = cluster::Rewind{step};
   };
   command
       .add_option_function<std::string>(

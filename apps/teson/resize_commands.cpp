@@ -1,6 +1,8 @@
-#include "apps/teson/resize.h"
+// `teson scale` and `teson drain`.
 
 #include <chrono>
+#include <memory>
+#include <string>
 #include <thread>
 
 #include <CLI/CLI.hpp>
@@ -8,7 +10,9 @@
 #include <fmt/ranges.h>
 
 #include "apps/teson/commands.h"
+#include "apps/teson/number_range.h"
 #include "teson/cluster/admin_client.h"
+#include "teson/cluster/size_request.h"
 #include "teson/console/output.h"
 
 namespace teson::apps {
@@ -17,6 +21,13 @@ namespace {
 // The memory check may export and trace a large model.
 constexpr Duration resize_answer_wait = std::chrono::minutes(15);
 constexpr Duration resize_poll_interval = std::chrono::milliseconds(200);
+
+struct ResizeArguments {
+  std::string run;
+  cluster::SizeRequest request;
+  bool no_wait = false;
+  bool json = false;
+};
 
 Result<cluster::JobSize> ask_size(const std::string& run, const cluster::SizeRequest& request) {
   return cluster::ask_admin(run, to_json(request), resize_answer_wait)
@@ -33,6 +44,7 @@ std::string size_text(const cluster::JobSize& size) {
   return text + "\n";
 }
 
+// Sends the request, waits until no replica is starting or leaving, and prints the job's size.
 Result<void> change_size(const ResizeArguments& arguments) {
   auto first = ask_size(arguments.run, arguments.request);
   if (!first && first.error().kind == ErrorKind::disconnected) {
@@ -65,16 +77,42 @@ Result<void> change_size(const ResizeArguments& arguments) {
                   size.replicas, wanted));
 }
 
-}  // namespace
-
 void add_resize_options(CLI::App& command, ResizeArguments& arguments) {
   command.add_option("run", arguments.run, "Run directory")->required();
   command.add_flag("--no-wait", arguments.no_wait, "Return once the job has accepted the change");
   command.add_flag("--json", arguments.json, "Print one line of JSON (docs/formats/admin.md)");
 }
 
-int resize(const ResizeArguments& arguments) {
-  return status_of(change_size(arguments));
+}  // namespace
+
+void add_scale(CLI::App& app, int& status) {
+  auto arguments = std::make_shared<ResizeArguments>();
+  arguments->request.what = cluster::SizeRequest::What::scale;
+  auto* command = app.add_subcommand(
+      "scale",
+      "Change a running job's number of replicas, without a restart or a different result");
+  add_resize_options(*command, *arguments);
+  command
+      ->add_option("--replicas", arguments->request.replicas,
+                   "The new number of replicas, which a resumed job keeps")
+      ->check(number_from(1, 4096))
+      ->required();
+  command->callback([arguments, &status] { status = status_of(change_size(*arguments)); });
+}
+
+void add_drain(CLI::App& app, int& status) {
+  using enum cluster::SizeRequest::What;
+  auto arguments = std::make_shared<ResizeArguments>();
+  arguments->request.what = drain;
+  auto* command = app.add_subcommand(
+      "drain", "Move a running job's replicas off a host at a step boundary, and stop using it");
+  add_resize_options(*command, *arguments);
+  command->add_option("host", arguments->request.host, "Host name, as teson ps lists it")
+      ->required();
+  command->add_flag_callback(
+      "--undo", [arguments] { arguments->request.what = undrain; },
+      "Let the job use the host again");
+  command->callback([arguments, &status] { status = status_of(change_size(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -26,7 +26,7 @@
 #include "teson/cluster/hosts/machine_health.h"
 #include "teson/cluster/launchers/agents.h"
 #include "teson/cluster/launchers/kubernetes.h"
-#include "teson/cluster/launchers/pod_gpus.h"
+#include "teson/cluster/local_gpus.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
@@ -68,8 +68,7 @@ Result<Owner> read_owner() {
 }
 
 Owner at_address(const std::string& address) {
-  const char* secret = std::getenv(cluster::secret_variable);
-  return {address, secret ? secret : ""};
+  return {address, cluster::variable(cluster::secret_variable)};
 }
 
 // An address, or the folder of a run, where its controller has left its own. Each controller of the

@@ -12,7 +12,6 @@
 #include "apps/teson/commands.h"
 #include "teson/base/file.h"
 #include "teson/cluster/choose_workers.h"
-#include "teson/cluster/installed_torch.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/resolve/resolve.h"
 #include "teson/job/config_keys.h"
@@ -113,8 +112,7 @@ std::string job_text(const InitArguments& arguments, const cluster::WorkerChoice
 
 cluster::Hardware find_hardware() {
   cluster::Hardware hardware{.cores = job::usable_cores(), .memory_bytes = job::usable_memory()};
-  const std::string gpus =
-      cluster::has_gpu_driver() ? cluster::ask_worker({"devices"}).value_or("") : "";
+  const std::string gpus = cluster::list_gpus();
   hardware.gpus = cluster::count_gpus(gpus);
   const auto smallest_known =
       std::ranges::min(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);

@@ -47,15 +47,13 @@ Result<void> submit_script(RunArguments arguments) {
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return {};
   }
-  TESON_TRY(auto job, cluster::KubernetesJob::find(name));
-  if (!job) {
-    TESON_TRY(job, cluster::KubernetesJob::submit(name, objects));
-  }
+  TESON_TRY(const bool is_submitted, cluster::has_kubernetes_job(name));
+  if (!is_submitted) TESON_TRY_VOID(cluster::submit_kubernetes_job(name, objects));
   console::tell(
       fmt::format("teson: Kubernetes Job '{0}'. Ctrl-C detaches, the same command "
                   "reattaches, and `kubectl delete job {0}` ends it\n",
                   name));
-  return job->follow({});
+  return cluster::follow_kubernetes_job(name, {});
 }
 
 /// Returns only on failure. python/teson/actor/controller.py reads TESON_ACTOR_HOSTS.

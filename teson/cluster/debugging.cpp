@@ -15,7 +15,6 @@
 
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/preflight.h"
-#include "teson/cluster/programs.h"
 #include "teson/cluster/resolve/resolve.h"
 #include "teson/cluster/signals.h"
 #include "teson/cluster/worker_program.h"
@@ -54,7 +53,7 @@ Result<void> fill_debug_folder(const job::Config& config, const SessionOptions& 
 
 Result<void> exec_python(const fs::path& folder) {
   TESON_TRY(const auto config, job::load_config(job::RunPaths{folder}.config()));
-  TESON_TRY(const auto python, worker_program(config, program_folder()));
+  TESON_TRY(const auto python, worker_program(config));
   for (const auto& [name, value] : python.environment)
     ::setenv(name.c_str(), value.c_str(), 1);  // NOLINT(concurrency-mt-unsafe): there is one thread
   sigset_t none;

@@ -2,7 +2,7 @@
 
 #include <chrono>
 #include <cstddef>
-#include <cstdlib>
+#include <filesystem>
 #include <system_error>
 
 #include <fmt/format.h>
@@ -35,7 +35,8 @@ std::string torch_release(const std::filesystem::path& torch) {
 
 }  // namespace
 
-Result<std::string> torch_library_path(const std::filesystem::path& programs) {
+Result<std::string> torch_library_path() {
+  const std::filesystem::path programs = program_folder();
   std::error_code code;
   if (!std::filesystem::exists(programs / "torch_version", code)) return "";
   TESON_TRY(const auto wanted, read_file(programs / "torch_version", version_file_bytes_max));
@@ -64,12 +65,12 @@ Result<std::string> torch_library_path(const std::filesystem::path& programs) {
   }
   if (torch == in_rpath) return "";
   const std::string path = (torch / "lib").string();
-  const char* others = std::getenv("LD_LIBRARY_PATH");
-  return others == nullptr || *others == '\0' ? path : path + ':' + others;
+  const std::string others = variable("LD_LIBRARY_PATH");
+  return others.empty() ? path : path + ':' + others;
 }
 
 Result<std::vector<std::string>> worker_command(const std::vector<std::string>& arguments) {
-  TESON_TRY(const std::string path, torch_library_path(program_folder()));
+  TESON_TRY(const std::string path, torch_library_path());
   std::vector<std::string> words;
   if (!path.empty()) words = {"/usr/bin/env", "LD_LIBRARY_PATH=" + path};
   words.push_back((program_folder() / "teson-worker").string());

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <filesystem>
 #include <string>
 #include <vector>
 
@@ -9,14 +8,14 @@
 
 namespace teson::cluster {
 
-/// The LD_LIBRARY_PATH with which the `teson-worker` in `programs` finds libtorch, or an empty
-/// string if its own RPATH suffices. Only the worker should get it, since torch bundles libraries
-/// that would shadow those of ssh or SLURM.
+/// The LD_LIBRARY_PATH with which `teson-worker` finds libtorch, or an empty string if its own
+/// RPATH suffices. Only the worker should get it, since torch bundles libraries that would shadow
+/// those of ssh or SLURM.
 ///
 /// libtorch has no stable ABI, so a packaged worker has a file `torch_version` beside it. The call
 /// fails with `invalid` if torch is missing or has another version. It briefly runs Python if torch
 /// is in another site-packages folder than Tesón.
-Result<std::string> torch_library_path(const std::filesystem::path& programs);
+Result<std::string> torch_library_path();
 
 /// The command that runs `teson-worker arguments…` on this machine, with that library path.
 Result<std::vector<std::string>> worker_command(const std::vector<std::string>& arguments);

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <charconv>
+#include <chrono>
 #include <cstdlib>
 #include <filesystem>
 #include <sstream>
@@ -9,7 +10,26 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/file.h"
+#include "teson/base/thread.h"
+#include "teson/cluster/installed_torch.h"
+#include "teson/cluster/launchers/kubernetes_objects.h"
+#include "teson/cluster/programs.h"
+
 namespace teson::cluster {
+namespace {
+
+// A driver may hang.
+constexpr Duration listing_max = std::chrono::minutes(1);
+
+std::optional<std::filesystem::path> listing_file() {
+  std::error_code code;
+  if (variable("JOB_COMPLETION_INDEX") != "0" || !std::filesystem::is_directory(pod_folder, code))
+    return std::nullopt;
+  return std::filesystem::path(pod_folder) / "gpus";
+}
+
+}  // namespace
 
 // To load libtorch, which knows more, takes a second.
 bool has_gpu_driver() {
@@ -17,6 +37,22 @@ bool has_gpu_driver() {
   return std::getenv("TESON_DEVICE_PLUGIN") != nullptr ||
          std::filesystem::exists("/dev/nvidiactl", code) ||
          std::filesystem::exists("/dev/kfd", code);
+}
+
+std::string list_gpus() {
+  if (has_gpu_driver()) return ask_worker({"devices"}).value_or("");
+  const auto file = listing_file();
+  for (const Instant end = now() + listing_max; file && now() < end;
+       sleep_for(std::chrono::milliseconds(100))) {
+    if (const auto listing = read_file(*file)) return *listing;
+  }
+  return "";
+}
+
+void publish_pod_gpus() {
+  const auto file = listing_file();
+  if (std::error_code code; !file || std::filesystem::exists(*file, code)) return;
+  (void)write_file_atomic(*file, ask_worker({"devices"}, listing_max).value_or(""));
 }
 
 int count_gpus(const std::string& devices) {

@@ -8,6 +8,12 @@ namespace teson::cluster {
 
 bool has_gpu_driver();
 
+/// What `teson-worker devices` prints of this node; empty if that cannot be had.
+std::string list_gpus();
+/// In a run's first pod, the controller's container has no GPUs, but checks the job against their
+/// memory. So the agent leaves it that list, and list_gpus waits for it. Elsewhere it does nothing.
+void publish_pod_gpus();
+
 /// The number of GPUs in what `teson-worker devices` prints.
 int count_gpus(const std::string& devices);
 

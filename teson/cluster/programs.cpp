@@ -5,6 +5,7 @@
 #include <cerrno>
 #include <chrono>
 #include <csignal>
+#include <cstdlib>
 #include <optional>
 
 #include <fcntl.h>
@@ -24,6 +25,11 @@ extern char** environ;
 
 namespace teson::cluster {
 
+std::string variable(const char* name) {
+  const char* const value = std::getenv(name);
+  return value == nullptr ? "" : value;
+}
+
 std::filesystem::path program_folder() {
   std::error_code code;
   const auto self = std::filesystem::read_symlink("/proc/self/exe", code);
@@ -33,8 +39,7 @@ std::filesystem::path program_folder() {
 std::string remote_teson(const std::filesystem::path& programs) {
   std::string settings;
   for (const char* name : {"TESON_TLS_CERT", "TESON_TLS_KEY", "TESON_TLS_CA"}) {
-    const char* const path = std::getenv(name);
-    if (path != nullptr && *path != '\0')
+    if (const std::string path = variable(name); !path.empty())
       settings += fmt::format("{}={} ", name, shell_word(std::filesystem::absolute(path)));
   }
   return (settings.empty() ? "" : "env " + settings) + shell_word(programs / "teson");

@@ -18,6 +18,9 @@ enum ExitStatus { done = 0, failed = 1, user_error = 2, interrupted = 130 };
 /// on the command line, where every user of the machine could read it.
 inline constexpr const char* secret_variable = "TESON_JOB_SECRET";
 
+/// The value of an environment variable; empty if it is not set.
+std::string variable(const char* name);
+
 /// The folder of the running program, where teson and teson-worker lie side by side.
 std::filesystem::path program_folder();
 

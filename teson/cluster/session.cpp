@@ -52,9 +52,10 @@ Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
   return steps;
 }
 
-// --time counts from `began`. Sets `wants_requeue` if the run is to go on in another allocation.
+// Sets `wants_requeue` if the run is to go on in another allocation.
 Result<ExitStatus> train(const job::Config& given, const SessionOptions& options,
-                         SignalTarget& target, Instant began, bool& wants_requeue) {
+                         SignalTarget& target, std::optional<Instant> time_limit,
+                         bool& wants_requeue) {
   const std::stop_token stop = target.preparation.get_token();
   if (options.dry_run) return print_dry_run(given, options, stop);
   if (is_for_slurm(options.hosts)) {
@@ -82,13 +83,13 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   {
     const auto scheduler = hosts.from_here ? salloc_scheduler(hosts.job_mark, hosts.slurm_options)
                                            : current_scheduler(folder.paths());
-    Controller controller(config, folder, job::prepared_dir(config), faults, hosts, *journal,
-                          target.queue, journal->committed_before(), scheduler.get());
+    Controller controller(config, folder, faults, hosts, *journal, target.queue,
+                          {.scheduler = scheduler.get(),
+                           .time_limit = time_limit,
+                           .profile = profiled,
+                           .check_size = resolved->check_size,
+                           .choose_buckets = resolved->choose_buckets});
     target.controller = &controller;
-    controller.check_sizes_with(resolved->check_size);
-    controller.choose_buckets_with(resolved->choose_buckets);
-    if (profiled) controller.profile(*profiled);
-    if (options.time) controller.end_after(began + *options.time);
     end = controller.run();
     time_is_over = controller.time_is_over();
     wants_requeue = controller.wants_requeue();
@@ -100,10 +101,10 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
 // With --from-here there is no batch script to requeue the job, so this process does.
 Result<ExitStatus> train_through_requeues(const job::Config& config, SessionOptions options,
                                           SignalTarget& target) {
-  const Instant began = now();
+  const auto time_limit = options.time ? std::optional(now() + *options.time) : std::nullopt;
   for (int requeues = 0;; ++requeues) {
     bool wants_requeue = false;
-    auto ended = train(config, options, target, began, wants_requeue);
+    auto ended = train(config, options, target, time_limit, wants_requeue);
     if (!options.hosts.from_here || !wants_requeue || ended != ExitStatus::interrupted ||
         target.preparation.stop_requested() || requeues == requeues_max)
       return ended;

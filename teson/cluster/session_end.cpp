@@ -15,10 +15,6 @@
 namespace teson::cluster {
 namespace {
 
-void tell_error(const Error& error) {
-  console::tell_message(error.message);
-}
-
 // A few lines of what the model has learnt.
 void show_sample(const job::Config& config, const job::RunPaths& paths) {
   if (config.train.generate_tokens == 0) return;
@@ -29,7 +25,7 @@ void show_sample(const job::Config& config, const job::RunPaths& paths) {
                       config.train.generate_prompt, fmt::format("{}", config.train.generate_tokens),
                       "0.8", "0.95", "0", "1", "text", config.data.prepared})
           .and_then(run_child);
-  if (!ended) tell_error(ended.error());
+  if (!ended) console::tell_message(ended.error().message);
   fmt::print("\nmore of it: {} generate {} --prompt \"…\"\n", (program_folder() / "teson").string(),
              paths.dir.string());
 }
@@ -39,7 +35,7 @@ void make_report(const job::RunPaths& paths) {
   const auto written = report::make_page({paths.dir}).and_then([&](const std::string& page) {
     return write_file_atomic(paths.report(), page);
   });
-  if (!written) return tell_error(written.error().in("the report"));
+  if (!written) return console::tell_message(written.error().in("the report").message);
   fmt::print("\nreport: {}\n", paths.report().string());
   std::fflush(stdout);
 }
@@ -79,7 +75,7 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
   if (end.kind == job::EndKind::completed) show_sample(config, paths);
   make_report(paths);
   if (end.kind == job::EndKind::failed) {
-    if (!written) tell_error(written.error());
+    if (!written) console::tell_message(written.error().message);
     return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
   }
   TESON_TRY_VOID(written);

@@ -2,7 +2,6 @@
 
 #include <chrono>
 #include <filesystem>
-#include <set>
 #include <string>
 #include <system_error>
 #include <vector>
@@ -54,17 +53,12 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
 BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
                       const SessionOptions& options) {
   const job::RunPaths paths{config.run.dir};
-  const bool remembers = !options.start_anew && hosts.health == HealthMode::act;
-  return batch_job(paths,
-                   {.name = config.run.name,
-                    .nodes = hosts.count,
-                    .nodes_min = hosts.count_min,
-                    .spares = hosts.spares,
-                    .gpus_per_node = hosts.gpus_per_node,
-                    .options = hosts.slurm_options,
-                    .excluded = remembers ? BadHosts(paths).names() : std::set<std::string>(),
-                    .grace = expected_grace(config),
-                    .words = words_for_job(options, config)});
+  SlurmRequest request = slurm_request(hosts, config.run.name);
+  if (!options.start_anew && hosts.health == HealthMode::act)
+    request.excluded = BadHosts(paths).names();
+  request.grace = expected_grace(config);
+  request.words = words_for_job(options, config);
+  return batch_job(paths, request);
 }
 
 // A login node need not mount what the compute nodes do.
@@ -188,18 +182,19 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& given, const SessionOp
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return ExitStatus::done;
   }
-  TESON_TRY(auto job, KubernetesJob::find(kubernetes_name(given.run.name)));
-  if (job && options.rewind)
+  const std::string name = kubernetes_name(given.run.name);
+  TESON_TRY(const bool is_submitted, has_kubernetes_job(name));
+  if (is_submitted && options.rewind)
     console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
-  if (!job) {
+  if (!is_submitted) {
     TESON_TRY(const auto objects, checked_objects(given, options, stop));
-    TESON_TRY(job, KubernetesJob::submit(kubernetes_name(given.run.name), objects));
+    TESON_TRY_VOID(submit_kubernetes_job(name, objects));
   }
   console::tell(
       fmt::format("run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "
                   "again, kubectl delete job {} ends it\n",
-                  job->name(), job->name()));
-  TESON_TRY_VOID(job->follow(stop));
+                  name, name));
+  TESON_TRY_VOID(follow_kubernetes_job(name, stop));
   return ExitStatus::done;
 }
 

@@ -1,6 +1,5 @@
 #include "teson/cluster/worker_program.h"
 
-#include <cstdlib>
 #include <cstring>
 #include <sstream>
 #include <utility>
@@ -10,17 +9,13 @@
 
 #include "teson/base/log.h"
 #include "teson/cluster/installed_torch.h"
+#include "teson/cluster/programs.h"
 #include "teson/data/installed_python.h"
 #include "teson/job/model_kind.h"
 
 namespace teson::cluster {
 namespace {
 namespace fs = std::filesystem;
-
-std::string variable(const char* name) {
-  const char* value = std::getenv(name);
-  return value == nullptr ? "" : value;
-}
 
 // As a shell finds it. Links stay as they are: by its own path a Python knows its environment.
 Result<fs::path> find_program(const std::string& name, const char* key) {
@@ -39,15 +34,14 @@ Result<fs::path> find_program(const std::string& name, const char* key) {
 
 }  // namespace
 
-Result<fs::path> model_python(const job::Config& config, const fs::path& programs) {
+Result<fs::path> model_python(const job::Config& config) {
   std::string name = config.model.python;
   if (config.model.module == job::transformers_module) name = data::choose_python(name);
-  if (name == "python3") name = data::installed_python(programs).value_or(name);
+  if (name == "python3") name = data::installed_python(program_folder()).value_or(name);
   return find_program(name, "model.python");
 }
 
-Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& programs,
-                                     bool is_profiled) {
+Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled) {
   // The kernels' threads are a setting of the job, not of the shell it was started from. OpenMP
   // would bind every worker of a host to the same first core.
   std::map<std::string, std::string> environment{
@@ -59,9 +53,9 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
   const job::ModelKind kind = job::model_kind(config);
   const bool is_compiled = kind == job::ModelKind::python_compiled;
   if (kind == job::ModelKind::built_in || (is_compiled && job::has_corpus(config))) {
-    TESON_TRY(const std::string libraries, torch_library_path(programs));
+    TESON_TRY(const std::string libraries, torch_library_path());
     if (!libraries.empty()) environment["LD_LIBRARY_PATH"] = libraries;
-    return WorkerProgram{programs / "teson-worker", {"rank"}, std::move(environment)};
+    return WorkerProgram{program_folder() / "teson-worker", {"rank"}, std::move(environment)};
   }
   if (kind == job::ModelKind::cpp_module) {
     TESON_TRY(auto program, find_program(config.model.module, "model.module"));
@@ -73,8 +67,8 @@ Result<WorkerProgram> worker_program(const job::Config& config, const fs::path& 
     python.arguments.emplace_back("--libtorch");
   python.environment["PYTHONUNBUFFERED"] = "1";
   if (is_compiled) python.arguments = {"-m", "teson.models.compiled_worker"};
-  TESON_TRY(python.program, model_python(config, programs));
-  if (const fs::path package = programs.parent_path() / "python"; fs::exists(package)) {
+  TESON_TRY(python.program, model_python(config));
+  if (const fs::path package = program_folder().parent_path() / "python"; fs::exists(package)) {
     const std::string others = variable("PYTHONPATH");
     python.environment["PYTHONPATH"] =
         others.empty() ? package.string() : package.string() + ':' + others;

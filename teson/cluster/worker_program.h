@@ -19,15 +19,12 @@ struct WorkerProgram {
 };
 
 /// The interpreter of a Python model.
-Result<std::filesystem::path> model_python(const job::Config& config,
-                                           const std::filesystem::path& programs);
+Result<std::filesystem::path> model_python(const job::Config& config);
 
-/// `teson-worker`, which lies in `programs`; or the program that model.module names; or, for a
-/// model in Python, the configuration's Python with the package `teson`: that of the same build, if
-/// it lies beside `programs`. `invalid` if there is no such program.
-Result<WorkerProgram> worker_program(const job::Config& config,
-                                     const std::filesystem::path& programs,
-                                     bool is_profiled = false);
+/// `teson-worker`; or the program that model.module names; or, for a model in Python, the
+/// configuration's Python with the package `teson`: that of the same build, if it lies beside
+/// program_folder(). `invalid` if there is no such program.
+Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled = false);
 
 /// What workers on GPUs also get: the user's NCCL_* and RCCL_* variables, and the limits that
 /// keep NCCL, which has neither authentication nor TLS, off networks where it is not wanted.

@@ -165,13 +165,11 @@ job::RunEnd JobScenario::run_session() {
     return failed(checked.error());
   (*journal)->started(folder->existed() ? "resumed" : "new");
   const cluster::HostsWanted hosts{.count = hosts_, .listen = door};
-  const std::filesystem::path prepared = job::prepared_dir(config);
   cluster::EventQueue queue;
   job::RunEnd end;
   {
-    cluster::Controller controller(config, *folder, prepared, none, hosts, **journal, queue,
-                                   (*journal)->committed_before());
-    controller.start_by(cluster_->launcher());
+    cluster::Controller controller(config, *folder, none, hosts, **journal, queue,
+                                   {.launcher = cluster_->launcher()});
     tell_controller_ = [&](int signal) {
       queue.post([&controller, signal] { controller.on_signal(signal); });
     };

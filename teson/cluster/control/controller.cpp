@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <chrono>
 #include <csignal>
+#include <utility>
 
 #include <fmt/format.h>
 
@@ -113,17 +114,17 @@ class Controller::Observer final : public job::RunObserver {
 };
 
 Controller::Controller(const job::Config& config, job::RunFolder& folder,
-                       const std::filesystem::path& prepared, const job::FaultPlan& faults,
-                       const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
-                       std::int64_t committed_before, Scheduler* scheduler)
+                       const job::FaultPlan& faults, const HostsWanted& hosts, RunJournal& journal,
+                       EventQueue& queue, ControllerOptions options)
     : folder_(folder),
-      prepared_(prepared),
       queue_(queue),
+      options_(std::move(options)),
       workers_(config, folder, hosts, queue, std::bind_front(&Controller::on_respawned, this)),
-      run_{config, folder.paths(), hosts, journal, workers_, scheduler, committed_before},
+      run_{config, folder.paths(), hosts, journal, workers_, options_.scheduler},
       injector_(run_, groups_, faults) {
-  workers_.order().prepared = prepared.string();
+  workers_.order().prepared = job::prepared_dir(config).string();
   workers_.order().faults = job::to_texts(faults);
+  if (options_.time_limit) stops_.end_after(*options_.time_limit);
 }
 
 job::RunEnd Controller::run() {
@@ -142,9 +143,9 @@ Result<void> Controller::start() {
   options.on_host_lost = queue_.relay([this](const std::string& why) {
     if (!run_.is_ending) run_.journal.warning(why);
   });
-  options.launcher = launcher_;
+  options.launcher = options_.launcher;
   workers_.open_system(std::move(options));
-  resizer_.restore_size(size_check_);
+  resizer_.restore_size(options_.check_size);
   serve_admin();
   if (run_.hosts.count > 0) {
     cordon_.recall();
@@ -158,16 +159,9 @@ Result<void> Controller::start() {
   actor::System& system = workers_.system();
   job::WorkerOrder& order = workers_.order();
   order.observer = system.host<job::RunObserver>("observer", std::make_unique<Observer>(*this));
-  if (profile_) {
-    profile_->serve(system);
-    order.profile = profile_->order();
-  }
-  if (job::has_validation(run_.config))
-    evaluation_.emplace(run_.config, run_.paths, prepared_, run_.journal, [this, &system] {
-      const bool needs_gpu = run_.config.train.device == job::DeviceKind::cuda;
-      return (workers_.hosts() ? workers_.hosts()->evaluation_host(needs_gpu) : std::nullopt)
-          .value_or(actor::this_host(system));
-    });
+  if (options_.profile)
+    order.profile = profile_.emplace(run_.config, run_.paths, *options_.profile, system).order();
+  if (job::has_validation(run_.config)) evaluation_.emplace(run_, workers_);
   if (run_.config.cluster.fault_tolerance)
     TESON_TRY_VOID(lighthouse_.start(system, workers_.hosts()));
   order.lighthouse = lighthouse_.address();
@@ -177,7 +171,7 @@ Result<void> Controller::start() {
 // Without it the run goes on all the same.
 void Controller::serve_admin() {
   const SizeEndpoint sizes{queue_, std::bind_front(&Resizer::preview, &resizer_),
-                           std::bind_front(&Controller::resize, this), size_check_};
+                           std::bind_front(&Controller::resize, this), options_.check_size};
   const auto served = net::Address::unix_path(folder_.admin_socket().string())
                           .and_then([&](const net::Address& address) {
                             return workers_.system().serve_admin(address, sizes);
@@ -202,8 +196,8 @@ Result<void> Controller::start_workers() {
     if (audits_.rolls_back() && now() < run_.began + orphans_end) return {};
   }
   TESON_TRY_VOID(audits_.finish_rollback());
-  if (choose_buckets_) {
-    const plan::BucketSizes sizes = std::exchange(choose_buckets_, {})(hosts);
+  if (options_.choose_buckets) {
+    const plan::BucketSizes sizes = std::exchange(options_.choose_buckets, {})(hosts);
     workers_.order().bucket_mb = sizes.bucket_mb;
     workers_.order().prefetch_mb = sizes.prefetch_mb;
   }
@@ -300,7 +294,7 @@ void Controller::finish() {
   if (profile_) finish_profile();
   if (workers_.exist()) workers_.mesh().stop();
   if (workers_.hosts()) {
-    workers_.hosts()->wait_for_copies();
+    workers_.hosts()->copies().wait();
     queue_.run_until(now());  // what is to be said of them
   }
   record(step_order_.release(Instant::max()));
@@ -377,7 +371,7 @@ void Controller::on_checkpoint(const job::CheckpointReport& report) {
   checkpoint_timer_.ended(report.step, report.written, now());
   if (report.written) {
     stops_.on_checkpoint_written(report.step);
-    if (workers_.hosts()) workers_.hosts()->checkpoint_written(report.text);
+    if (workers_.hosts()) workers_.hosts()->copies().keep_twice(report.text);
     if (evaluation_) evaluation_->add(report.step, report.text);
   }
   migration_.on_checkpoint(report.written);

@@ -1,9 +1,7 @@
 #pragma once
 
-#include <filesystem>
 #include <memory>
 #include <optional>
-#include <utility>
 
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
@@ -18,46 +16,41 @@
 
 namespace teson::cluster {
 
+struct ControllerOptions {
+  Scheduler* scheduler = nullptr;  ///< null outside SLURM and Kubernetes
+  /// What starts processes on this machine; none: the operating system.
+  std::shared_ptr<actor::detail::Launcher> launcher{};
+  /// The run ends at the first step boundary after this instant, with a checkpoint.
+  std::optional<Instant> time_limit{};
+  std::optional<job::StepRange> profile{};  ///< the steps that workers record
+  SizeCheck check_size{};                   ///< without one, any size is taken to fit
+  ChooseBuckets choose_buckets{};  ///< without one, workers take the job's sizes or the defaults
+};
+
 /// Runs one session of a job, on this host or on those that are wanted. It makes the parts that
 /// own the rules, and hands them the workers' reports and the time. It is never on the path of a
 /// step. One thread runs it and its parts; other threads post to its queue.
 class Controller {
  public:
-  /// All outlive it. `committed_before` is the newest step of earlier sessions. `scheduler` is null
-  /// outside SLURM and Kubernetes.
-  Controller(const job::Config& config, job::RunFolder& folder,
-             const std::filesystem::path& prepared, const job::FaultPlan& faults,
+  /// All outlive it, and so does the scheduler.
+  Controller(const job::Config& config, job::RunFolder& folder, const job::FaultPlan& faults,
              const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
-             std::int64_t committed_before, Scheduler* scheduler = nullptr);
+             ControllerOptions options);
   /// Workers end first: the lighthouse must not take their end for a failure.
   ~Controller() { workers_.close(); }
 
   /// Runs the job to its end. Whatever happens, no process is left when the destructor returns.
   job::RunEnd run();
 
-  /// What starts processes on this machine; none: the operating system. Before run().
-  void start_by(std::shared_ptr<actor::detail::Launcher> launcher) {
-    launcher_ = std::move(launcher);
-  }
-
-  /// The run ends at the first step boundary after this instant, with a checkpoint. Before run().
-  void end_after(Instant at) { stops_.end_after(at); }
-  /// Whether it was ended for that.
+  /// Whether it was ended for ControllerOptions::time_limit.
   bool time_is_over() const { return stops_.time_is_over(); }
   /// Whether it was stopped in order to go on in another allocation.
   bool wants_requeue() const { return stops_.wants_requeue(); }
 
-  /// Has the workers record these steps. Before run().
-  void profile(job::StepRange steps) { profile_.emplace(run_.config, run_.paths, steps); }
-
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);
 
-  /// Without one, any size is taken to fit. Before run().
-  void check_sizes_with(SizeCheck check) { size_check_ = std::move(check); }
-  /// Without one, workers take the job's sizes or the defaults. Before run().
-  void choose_buckets_with(ChooseBuckets choose) { choose_buckets_ = std::move(choose); }
-  /// From the queue: begins what `teson scale` or `teson drain` asks for, without that check.
+  /// From the queue: begins what `teson scale` or `teson drain` asks for, without a size check.
   Result<JobSize> resize(const SizeRequest& request);
 
  private:
@@ -83,11 +76,8 @@ class Controller {
   void on_respawned(int replica, const Result<void>& result);
 
   job::RunFolder& folder_;
-  const std::filesystem::path prepared_;
   EventQueue& queue_;
-  std::shared_ptr<actor::detail::Launcher> launcher_;
-  SizeCheck size_check_;
-  ChooseBuckets choose_buckets_;
+  ControllerOptions options_;
   console::RetryNotice hosts_notice_;
   std::int64_t resumed_epoch_ = 0;  ///< the last one that began from a checkpoint
 

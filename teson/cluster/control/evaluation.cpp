@@ -8,7 +8,6 @@
 #include <fmt/format.h>
 
 #include "teson/base/host_name.h"
-#include "teson/cluster/programs.h"
 #include "teson/cluster/worker_program.h"
 
 namespace teson::cluster {
@@ -18,15 +17,6 @@ namespace {
 constexpr Duration evaluation_max = std::chrono::hours(1);
 
 }  // namespace
-
-Evaluation::Evaluation(const job::Config& config, const job::RunPaths& paths,
-                       const std::filesystem::path& prepared, RunJournal& journal,
-                       std::function<actor::Host()> choose_host)
-    : config_(config),
-      paths_(paths),
-      prepared_(prepared),
-      journal_(journal),
-      choose_host_(std::move(choose_host)) {}
 
 void Evaluation::add(std::int64_t step, std::filesystem::path checkpoint) {
   next_ = Checkpoint{step, std::move(checkpoint)};
@@ -55,31 +45,36 @@ Result<void> Evaluation::start() {
   }
   const bool has_ended = measured_.tries > 0 || (procs_ && procs_->exit_of(0));
   if (procs_) return has_ended ? procs_->replace(0) : Result<void>();
-  TESON_TRY(const WorkerProgram worker, worker_program(config_, program_folder()));
+  TESON_TRY(const WorkerProgram worker, worker_program(run_.config));
   actor::ProcOptions options;
   options.name = "evaluation";
   options.program = worker.program;
   options.arguments = [worker](const actor::ProcPlace&) { return worker.arguments; };
   options.environment = [worker](const actor::ProcPlace&) { return worker.environment; };
-  options.log_file = [this](const actor::ProcPlace&) { return paths_.logs() / "evaluation.log"; };
+  options.log_file = [this](const actor::ProcPlace&) {
+    return run_.paths.logs() / "evaluation.log";
+  };
   // There is nothing that it would have to save.
   options.stop_grace = options.term_grace = Duration::zero();
-  host_ = choose_host_();
+  const bool needs_gpu = run_.config.train.device == job::DeviceKind::cuda;
+  host_ = (workers_.hosts() ? workers_.hosts()->evaluation_host(needs_gpu) : std::nullopt)
+              .value_or(actor::this_host(workers_.system()));
   TESON_TRY(procs_, host_->spawn_procs({{"evaluation", 1}}, std::move(options)));
   procs_->on_failure([](const actor::ProcExit&) {});  // the call tells of it
-  evaluator_ = procs_->spawn<job::Evaluator>("evaluator", paths_.dir.string(), prepared_.string());
+  evaluator_ = procs_->spawn<job::Evaluator>("evaluator", run_.paths.dir.string(),
+                                             workers_.order().prepared);
   return {};
 }
 
 void Evaluation::take(Result<double> loss) {
-  if (loss) return journal_.evaluated(measured_.step, *loss);
+  if (loss) return run_.journal.evaluated(measured_.step, *loss);
   const ErrorKind kind = loss.error().kind;
   if (kind == ErrorKind::timed_out) (void)procs_->kill(0, SIGKILL);
   std::error_code code;
   if (next_ && !std::filesystem::exists(measured_.path, code)) return;  // it was slower than they
   const bool again = kind == ErrorKind::disconnected && !next_ && ++measured_.tries < tries_max;
   if (again) next_ = measured_;
-  journal_.warning(fmt::format(
+  run_.journal.warning(fmt::format(
       "{} step {}: {}",
       again ? "measuring the validation loss again of" : "there is no validation loss of",
       measured_.step, loss.error().message));

@@ -2,7 +2,6 @@
 
 #include <cstdint>
 #include <filesystem>
-#include <functional>
 #include <optional>
 #include <string>
 
@@ -11,10 +10,9 @@
 #include "teson/actor/proc_mesh.h"
 #include "teson/actor/system.h"
 #include "teson/base/error.h"
-#include "teson/cluster/telemetry/run_journal.h"
-#include "teson/job/config.h"
+#include "teson/cluster/control/mesh_workers.h"
+#include "teson/cluster/control/run_context.h"
 #include "teson/job/control.h"
-#include "teson/job/run_folder.h"
 
 namespace teson::cluster {
 
@@ -24,10 +22,8 @@ namespace teson::cluster {
 /// thread, the controller's.
 class Evaluation {
  public:
-  /// All outlive it.
-  Evaluation(const job::Config& config, const job::RunPaths& paths,
-             const std::filesystem::path& prepared, RunJournal& journal,
-             std::function<actor::Host()> choose_host);
+  /// Both outlive it.
+  Evaluation(const RunContext& run, MeshWorkers& workers) : run_(run), workers_(workers) {}
 
   /// This one was written, and will soon lie on this machine.
   void add(std::int64_t step, std::filesystem::path checkpoint);
@@ -47,11 +43,8 @@ class Evaluation {
   Result<void> start();
   void take(Result<double> loss);
 
-  const job::Config& config_;
-  const job::RunPaths& paths_;
-  const std::filesystem::path& prepared_;
-  RunJournal& journal_;
-  const std::function<actor::Host()> choose_host_;
+  const RunContext& run_;
+  MeshWorkers& workers_;
   std::optional<actor::Host> host_;
   std::optional<Checkpoint> next_;
   Checkpoint measured_;  ///< by the call

@@ -14,12 +14,10 @@ namespace {
 constexpr int not_loaded = 127;
 
 actor::RestartPolicy run_policy(const job::Config& config) {
-  actor::RestartPolicy policy;
-  policy.restarts_max = static_cast<std::size_t>(config.cluster.restarts_max);
-  policy.window = std::chrono::seconds(config.cluster.restart_window_s);
-  policy.backoff_first = Duration::zero();
-  policy.seed = config.train.seed;
-  return policy;
+  return {.restarts_max = static_cast<std::size_t>(config.cluster.restarts_max),
+          .window = std::chrono::seconds(config.cluster.restart_window_s),
+          .backoff_first = Duration::zero(),
+          .seed = config.train.seed};
 }
 
 /// After how many ends like this one the next would come alike; 0: that is not known.
@@ -48,21 +46,16 @@ bool is_its_own(const GroupEnd& end, const job::FailureLedger& failures) {
 }
 
 actor::RestartPolicy in_an_hour(std::size_t times) {
-  actor::RestartPolicy policy;
-  policy.restarts_max = times;
-  policy.window = std::chrono::hours(1);
-  return policy;
+  return {.restarts_max = times, .window = std::chrono::hours(1)};
 }
 
 }  // namespace
 
 actor::RestartPolicy crash_policy(std::size_t restarts_max) {
-  actor::RestartPolicy policy;
-  policy.restarts_max = restarts_max;
-  policy.window = std::chrono::minutes(10);
-  policy.backoff_first = std::chrono::milliseconds(200);
-  policy.backoff_max = std::chrono::seconds(5);
-  return policy;
+  return {.restarts_max = restarts_max,
+          .window = std::chrono::minutes(10),
+          .backoff_first = std::chrono::milliseconds(200),
+          .backoff_max = std::chrono::seconds(5)};
 }
 
 GroupRestarts::GroupRestarts(const job::Config& config, int machines)

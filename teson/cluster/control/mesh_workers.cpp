@@ -3,7 +3,6 @@
 #include <cstdlib>
 #include <utility>
 
-#include "teson/cluster/programs.h"
 #include "teson/cluster/worker_program.h"
 
 namespace teson::cluster {
@@ -24,8 +23,7 @@ Result<void> MeshWorkers::open_hosts(const std::set<std::string>& excluded, Host
 
 Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int replicas,
                                 std::size_t slots_max) {
-  TESON_TRY(WorkerProgram worker,
-            worker_program(config_, program_folder(), order_.profile.has_value()));
+  TESON_TRY(WorkerProgram worker, worker_program(config_, order_.profile.has_value()));
   if (config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
   if (!wanted_.interface.empty())

@@ -46,9 +46,9 @@ class MeshWorkers final : public Workers {
   void avoid_host(const std::string& host) override { system_->avoid_host(host); }
   void cordon_host(const std::string& host, bool on) override { system_->cordon_host(host, on); }
   void set_right() override {
-    if (hosts_) hosts_->set_right();
+    if (hosts_) hosts_->copies().set_right();
   }
-  Duration copy_time() const override { return hosts_->copy_time(); }
+  Duration copy_time() const override { return hosts_->copies().copy_time(); }
   bool exist() const override { return mesh_.has_value(); }
   std::string host(int replica, int shard) const override {
     return mesh_->host(rank(replica, shard));

@@ -85,7 +85,6 @@ struct FakeScheduler final : Scheduler {
   }
   void exclude(const std::set<std::string>& bad) override { excluded = bad; }
   std::optional<Duration> time_left() override { return end - now(); }
-  std::optional<Limit> eviction_limit() override { return std::nullopt; }
 
   Instant end = now() + std::chrono::hours(1);
   std::set<std::string> excluded;

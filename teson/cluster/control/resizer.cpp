@@ -2,11 +2,15 @@
 
 #include <algorithm>
 #include <chrono>
+#include <filesystem>
+#include <system_error>
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
-#include "teson/cluster/saved_size.h"
+#include "teson/base/file.h"
+#include "teson/base/json.h"
 
 namespace teson::cluster {
 namespace {
@@ -14,8 +18,33 @@ namespace {
 // With --min-nodes, the other hosts get this long to join before the job starts without them.
 constexpr Duration late_hosts_wait = std::chrono::seconds(5);
 constexpr Duration grow_interval = std::chrono::minutes(1);
+// Keeps the number of replicas that `teson scale` has set for later sessions.
+constexpr const char* size_file = "scale.json";
+constexpr std::size_t size_file_bytes_max = 4096;
+
+// Returns nothing if no size was saved, or if cluster.replicas has been changed since.
+std::optional<int> saved_size(const job::RunPaths& paths, int configured) {
+  const auto json = read_file(paths.dir / size_file, size_file_bytes_max).and_then(parse_json);
+  if (!json || !json->is_object()) return std::nullopt;
+  JsonFields fields(*json);
+  const int replicas = fields.whole<int>("replicas");
+  if (fields.whole<int>("configured") != configured || !fields.check()) return std::nullopt;
+  return replicas;
+}
 
 }  // namespace
+
+Result<void> Resizer::save_size(int replicas) const {
+  const std::filesystem::path file = run_.paths.dir / size_file;
+  if (replicas != configured_.replicas) {
+    return write_file_atomic(
+        file, dump_json({{"replicas", replicas}, {"configured", configured_.replicas}}) + "\n");
+  }
+  std::error_code code;
+  std::filesystem::remove(file, code);
+  if (code) return fail_errno(fmt::format("remove '{}'", file.string()), code.value());
+  return {};
+}
 
 void Resizer::restore_size(const SizeCheck& check) {
   const int configured = configured_.replicas;
@@ -31,7 +60,7 @@ void Resizer::restore_size(const SizeCheck& check) {
                                        *saved, valid.error().message));
     }
   }
-  if (scaling_.replicas() == configured) (void)save_size(run_.paths, configured, configured);
+  if (scaling_.replicas() == configured) (void)save_size(configured);
   groups_.resize(std::min(scaling_.replicas(), configured));
 }
 
@@ -88,7 +117,7 @@ Result<SizeChange> Resizer::preview(const SizeRequest& request) const {
 
 Result<void> Resizer::accept(const SizeRequest& request) {
   TESON_TRY(Scaling after, scaling_after(request));
-  TESON_TRY_VOID(save_size(run_.paths, after.replicas(), configured_.replicas));
+  TESON_TRY_VOID(save_size(after.replicas()));
   const Scaling before = std::exchange(scaling_, std::move(after));
   if (scaling_.replicas() != before.replicas()) run_.journal.resized(scaling_.replicas());
   for (const std::string& host : before.drained())
@@ -204,7 +233,7 @@ bool Resizer::forgo(Group& group, const std::string& why) {
   run_.journal.warning("an added replica cannot start, so the job goes on without it: " + why);
   run_.journal.resized(scaling_.replicas());
   // Otherwise the job may be at fault, and not its size.
-  if (groups_.any_trains()) (void)save_size(run_.paths, scaling_.replicas(), configured_.replicas);
+  if (groups_.any_trains()) (void)save_size(scaling_.replicas());
   return true;
 }
 

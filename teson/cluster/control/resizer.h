@@ -35,6 +35,8 @@ class Resizer {
   bool forgo(Group& group, const std::string& why);
 
  private:
+  /// For later sessions. The configured size needs no file.
+  Result<void> save_size(int replicas) const;
   Scaling::Fleet fleet() const;
   std::vector<Scaling::Slot> slots() const;
   Result<Scaling> scaling_after(const SizeRequest& request) const;

@@ -1,7 +1,6 @@
 #include "teson/cluster/control/resizer.h"
 
 #include "teson/cluster/control/parts_fixture.h"
-#include "teson/cluster/saved_size.h"
 
 namespace teson::cluster {
 namespace {
@@ -14,7 +13,9 @@ TEST(ResizerTest, scaling_up_fills_the_spares_and_is_saved) {
   parts.restarter.respawn_due(now());
   EXPECT_EQ(parts.calls(), TestParts::Calls{"respawn 2"});
   EXPECT_EQ(parts.resizer.size().waiting, 1);
-  EXPECT_EQ(saved_size(parts.paths, 2), 4);
+  Resizer later(parts.run, parts.groups, parts.cordon, parts.stops, parts.audits);
+  later.restore_size({});
+  EXPECT_EQ(later.scaling().replicas(), 4);
 }
 
 TEST(ResizerTest, a_drained_replica_leaves_once_its_successor_trains) {

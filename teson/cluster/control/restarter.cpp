@@ -65,7 +65,7 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
     stops_.end_if_nobody_lives();
     return false;
   }
-  const auto restart = groups_.history().next(ended, run_.committed_before);
+  const auto restart = groups_.history().next(ended, run_.journal.committed_before());
   if (!restart) {
     const std::string& why = restart.error().message;
     if (!resizer_.forgo(group, why)) stops_.give_up(why, ended.is_mistake());

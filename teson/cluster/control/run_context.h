@@ -21,14 +21,13 @@ struct RunContext {
   const HostsWanted& hosts;
   RunJournal& journal;
   Workers& workers;
-  Scheduler* scheduler = nullptr;     ///< null outside SLURM and Kubernetes
-  std::int64_t committed_before = 0;  ///< the newest step of earlier sessions
+  Scheduler* scheduler = nullptr;  ///< null outside SLURM and Kubernetes
   Instant began = now();
   std::optional<Instant> first_commit;
   std::int64_t step = 0;   ///< the furthest that this session has committed
   bool is_ending = false;  ///< the last processes are being stopped
 
-  std::int64_t furthest_step() const { return std::max(step, committed_before); }
+  std::int64_t furthest_step() const { return std::max(step, journal.committed_before()); }
   bool acts_on_health() const { return hosts.count > 0 && hosts.health == HealthMode::act; }
   Scheduler::Renewal renewal() const {
     return scheduler != nullptr ? scheduler->renewal() : Scheduler::Renewal::none;

@@ -16,7 +16,6 @@
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
-#include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/net/own_host.h"
@@ -112,6 +111,16 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
               "at which address do other machines reach this one? Name it: --listen tcp:HOST:0");
 }
 
+SlurmRequest slurm_request(const HostsWanted& wanted, const std::string& run) {
+  return {.name = run,
+          .nodes = wanted.count,
+          .nodes_min = wanted.count_min,
+          .spares = wanted.spares,
+          .gpus_per_node = wanted.gpus_per_node,
+          .options = wanted.slurm_options,
+          .mark = wanted.job_mark};
+}
+
 std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
                                          const std::string& run, const std::string& owner,
                                          const std::filesystem::path& programs,
@@ -121,15 +130,9 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
   if (wanted.names.empty() && slurm_nodes() > 0) {
     commands.push_back(slurm_agents(agent, paths, wanted.gpus_per_node));
   } else if (wanted.from_here) {
-    commands.push_back(slurm_agents_alone(agent, paths,
-                                          {.name = run,
-                                           .nodes = wanted.count,
-                                           .nodes_min = wanted.count_min,
-                                           .spares = wanted.spares,
-                                           .gpus_per_node = wanted.gpus_per_node,
-                                           .options = wanted.slurm_options,
-                                           .excluded = excluded,
-                                           .mark = wanted.job_mark}));
+    SlurmRequest request = slurm_request(wanted, run);
+    request.excluded = excluded;
+    commands.push_back(slurm_agents_alone(agent, paths, request));
   }
   for (const std::string& name : wanted.names) {
     std::vector<std::string> words = ssh();
@@ -240,18 +243,6 @@ Result<net::Address> Hosts::free_port() const {
   TESON_TRY(const auto wanted, net::Address::tcp(address_.host(), 0, address_.encrypted()));
   TESON_TRY(const auto listener, net::Listener::listen(wanted, {.has_secret = true}));
   return listener.address();
-}
-
-void Hosts::checkpoint_written(const std::filesystem::path& path) {
-  copies_->keep_twice(path);
-}
-
-void Hosts::wait_for_copies() {
-  copies_->wait();
-}
-
-void Hosts::set_right() {
-  copies_->set_right();
 }
 
 HostCensus Hosts::census(const std::function<bool(const std::string&)>& is_unhealthy) {

@@ -14,6 +14,7 @@
 #include "teson/cluster/hosts/health_watch.h"
 #include "teson/cluster/hosts/host_roster.h"
 #include "teson/cluster/launchers/agents.h"
+#include "teson/cluster/launchers/slurm.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 #include "teson/net/address.h"
@@ -58,6 +59,9 @@ Result<void> check_hosts(const HostsWanted& wanted);
 /// Returns the address at which these machines can reach this one.
 Result<net::Address> listen_address(const HostsWanted& wanted);
 
+/// What the run of this name asks of SLURM for these machines.
+SlurmRequest slurm_request(const HostsWanted& wanted, const std::string& run);
+
 /// Returns one command for each machine that is reached by ssh, or one for all nodes of a SLURM
 /// job. The agents read `owner`, "ADDRESS SECRET", from their input, which no other user sees.
 /// `programs` is the folder of `teson` on every machine. SLURM is not to allocate `excluded`.
@@ -96,14 +100,7 @@ class Hosts {
   HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
   /// The host whose agent is to start the evaluation; unset for the controller itself.
   std::optional<actor::Host> evaluation_host(bool needs_gpu) const;
-  /// A worker has written one; soon it lies on two machines.
-  void checkpoint_written(const std::filesystem::path& path);
-  /// How long that took for the latest one.
-  Duration copy_time() const { return copies_->copy_time(); }
-  /// Until all that were written do.
-  void wait_for_copies();
-  /// No worker lives, and checkpoints of this machine were set aside: those of the others go, too.
-  void set_right();
+  FolderCopies& copies() { return *copies_; }
 
  private:
   Hosts(actor::System& system, HostsWanted wanted, std::filesystem::path address_file)

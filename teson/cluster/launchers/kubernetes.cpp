@@ -6,6 +6,7 @@
 #include <cstdlib>
 #include <ctime>
 #include <thread>
+#include <utility>
 
 #include <fcntl.h>
 #include <fmt/chrono.h>
@@ -171,14 +172,12 @@ std::unique_ptr<Scheduler> kubernetes_scheduler(std::string job) {
   return std::make_unique<KubernetesScheduler>(std::move(job));
 }
 
-Result<std::optional<KubernetesJob>> KubernetesJob::find(const std::string& name) {
+Result<bool> has_kubernetes_job(const std::string& name) {
   TESON_TRY(const std::string state, state_of(name));
-  if (has_ended(state)) return std::nullopt;
-  return KubernetesJob(name);
+  return !has_ended(state);
 }
 
-Result<KubernetesJob> KubernetesJob::submit(const std::string& name,
-                                            const KubernetesObjects& objects) {
+Result<void> submit_kubernetes_job(const std::string& name, const KubernetesObjects& objects) {
   constexpr const char* common = "secret,service,serviceaccount";
   constexpr const char* rights = "role,rolebinding";
   TESON_TRY_VOID(make(name, common, objects.common));
@@ -193,11 +192,10 @@ Result<KubernetesJob> KubernetesJob::submit(const std::string& name,
     return Failure(std::move(made.error()));
   }
   TESON_TRY_VOID(give_to_job(name, common));
-  if (has_rights) TESON_TRY_VOID(give_to_job(name, rights));
-  return KubernetesJob(name);
+  return has_rights ? give_to_job(name, rights) : Result<void>();
 }
 
-Result<void> KubernetesJob::follow(const std::stop_token& stop) const {
+Result<void> follow_kubernetes_job(const std::string& job, const std::stop_token& stop) {
   std::string told;
   const auto tell = [&told](const std::string& news) {
     if (news != told) console::tell(fmt::format("Kubernetes: {}\n", news));
@@ -207,8 +205,8 @@ Result<void> KubernetesJob::follow(const std::stop_token& stop) const {
   for (Instant look = now(); !stop.stop_requested(); std::this_thread::sleep_for(stop_interval)) {
     if (now() < look) continue;
     look = now() + state_interval;
-    const auto state = state_of(name_);
-    const auto pod = first_pod(name_);
+    const auto state = state_of(job);
+    const auto pod = first_pod(job);
     if (!state || !pod) {
       // The cluster may be out of reach for a while.
       tell((!state ? state : pod).error().message);
@@ -232,9 +230,8 @@ Result<void> KubernetesJob::follow(const std::stop_token& stop) const {
       return {};
     } else {
       return fail(ErrorKind::failed,
-                  state->empty()
-                      ? fmt::format("Job '{}' was deleted", name_)
-                      : fmt::format("Job '{}' has failed; its log above says why", name_));
+                  state->empty() ? fmt::format("Job '{}' was deleted", job)
+                                 : fmt::format("Job '{}' has failed; its log above says why", job));
     }
   }
   return fail(ErrorKind::aborted, "asked to stop");
@@ -267,11 +264,10 @@ std::optional<std::string> pod_memory_notice() {
 }
 
 void LostPods::look(bool has_run) {
-  const char* job = std::getenv(pods_job_variable);
-  const char* number = std::getenv("JOB_COMPLETION_INDEX");
+  const std::string job = variable(pods_job_variable), number = variable("JOB_COMPLETION_INDEX");
   if (has_run) run_seen_ = now();
-  if (job == nullptr || number == nullptr || now() < next_) return;
-  if (std::string_view(number) != "0" && now() < run_seen_ + run_gone) return;
+  if (job.empty() || number.empty() || now() < next_) return;
+  if (number != "0" && now() < run_seen_ + run_gone) return;
   next_ = now() + lost_interval;
   const auto tell = [this](const std::string& news) {
     if (news != told_) fmt::print("teson host: {}\n", news);
@@ -286,10 +282,9 @@ void LostPods::look(bool has_run) {
   if (!pods) return tell("pods on lost machines are not replaced: " + pods.error().message);
   const std::string before =
       fmt::format("{:%FT%TZ}", fmt::gmtime(std::time(nullptr) - late_seconds));
-  const char* own = std::getenv("POD");
   for (const std::string& pod : pods_gone_before(*pods, before)) {
     // Its machine is out of reach for the cluster, but not lost.
-    if (own != nullptr && pod == own) continue;
+    if (pod == variable("POD")) continue;
     const auto said = remove_lost_pod(pod);
     tell(fmt::format("pod '{}' should have been gone for {} s: {}", pod, late_seconds,
                      said ? "it is replaced" : said.error().message));

@@ -5,7 +5,6 @@
 #include <stop_token>
 #include <string>
 #include <string_view>
-#include <utility>
 #include <vector>
 
 #include "teson/base/clock.h"
@@ -15,24 +14,16 @@
 
 namespace teson::cluster {
 
-/// A run as a Kubernetes Job, seen from a machine whose kubectl reaches the cluster. The Job starts
-/// again what is lost, the controller too, which resumes.
-class KubernetesJob {
- public:
-  /// That of this name, if it waits or runs.
-  static Result<std::optional<KubernetesJob>> find(const std::string& name);
-  /// Makes the objects. What an earlier Job of the name has left goes; its volume stays.
-  static Result<KubernetesJob> submit(const std::string& name, const KubernetesObjects& objects);
+// A run as a Kubernetes Job, seen from a machine whose kubectl reaches the cluster. The Job starts
+// again what is lost, the controller too, which resumes.
 
-  const std::string& name() const { return name_; }
-  /// Shows what the first pod prints from now on, until the Job has ended: `failed` unless it is
-  /// complete; or until `stop` is requested: `aborted`.
-  Result<void> follow(const std::stop_token& stop) const;
-
- private:
-  explicit KubernetesJob(std::string name) : name_(std::move(name)) {}
-  std::string name_;
-};
+/// Whether the Job of this name waits or runs.
+Result<bool> has_kubernetes_job(const std::string& name);
+/// Makes the objects. What an earlier Job of the name has left goes; its volume stays.
+Result<void> submit_kubernetes_job(const std::string& name, const KubernetesObjects& objects);
+/// Shows what the first pod prints from now on, until the Job has ended: `failed` unless it is
+/// complete; or until `stop` is requested: `aborted`.
+Result<void> follow_kubernetes_job(const std::string& job, const std::stop_token& stop);
 
 /// A pod on a bad node stays, so that no other pod of the run gets that node's GPUs, and the Job
 /// grows by one pod.

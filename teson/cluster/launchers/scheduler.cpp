@@ -6,12 +6,12 @@
 #include "teson/base/parse_number.h"
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/programs.h"
 
 namespace teson::cluster {
 
 Duration Scheduler::notice() const {
-  const char* const text = std::getenv(notice_variable);
-  return std::chrono::seconds(parse_number<std::uint16_t>(text != nullptr ? text : "").value_or(0));
+  return std::chrono::seconds(parse_number<std::uint16_t>(variable(notice_variable)).value_or(0));
 }
 
 // SLURM may send its signal a minute early.

@@ -43,7 +43,7 @@ class Scheduler {
   /// Until the job's time limit, if it has one.
   virtual std::optional<Duration> time_left() { return std::nullopt; }
   /// From SIGTERM to SIGKILL, if the job can be preempted or evicted.
-  virtual std::optional<Limit> eviction_limit() = 0;
+  virtual std::optional<Limit> eviction_limit() { return std::nullopt; }
   /// The value of notice_variable, or zero.
   Duration notice() const;
   /// Whether the notice of the job's time limit is due.

@@ -109,8 +109,7 @@ Result<std::string> state_of(const std::string& id) {
 
 // The partition's default is not known here.
 std::optional<Duration> time_limit_of(const std::vector<std::string>& command) {
-  const char* const inherited = std::getenv("SBATCH_TIMELIMIT");
-  std::string limit = inherited != nullptr ? inherited : "";
+  std::string limit = variable("SBATCH_TIMELIMIT");
   for (const std::string& word : command) {
     if (word.starts_with("--time=")) limit = word.substr(word.find('=') + 1);
   }
@@ -200,14 +199,11 @@ std::string excluded_nodes(const std::vector<std::string>& options) {
   for (const std::string& option : options) {
     if (option.starts_with("--exclude=")) lists.push_back(option.substr(option.find('=') + 1));
   }
-  const char* const inherited = std::getenv("SBATCH_EXCLUDE");
-  if (lists.empty() && inherited != nullptr) return inherited;
-  return fmt::format("{}", fmt::join(lists, ","));
+  return lists.empty() ? variable("SBATCH_EXCLUDE") : fmt::format("{}", fmt::join(lists, ","));
 }
 
 int slurm_nodes() {
-  const char* nodes = std::getenv("SLURM_JOB_NUM_NODES");
-  return parse_number<int>(nodes != nullptr ? nodes : "").value_or(0);
+  return parse_number<int>(variable("SLURM_JOB_NUM_NODES")).value_or(0);
 }
 
 int parse_gpus_per_node(std::string_view text) {
@@ -236,8 +232,7 @@ int slurm_gpus(bool on_all_nodes) {
         parse_gpus_per_node(ask_slurm({"scontrol", "--details", "show", "job", job}).value_or(""));
     if (gpus > 0) return gpus;
   }
-  const char* gpus = std::getenv("SLURM_GPUS_ON_NODE");
-  return parse_number<int>(gpus != nullptr ? gpus : "").value_or(0);
+  return parse_number<int>(variable("SLURM_GPUS_ON_NODE")).value_or(0);
 }
 
 Result<std::string> ask_slurm(const std::vector<std::string>& command) {
@@ -287,8 +282,7 @@ std::string slurm_last_node() {
   constexpr std::string_view key = " NodeAddr=";
   const std::size_t last = nodes.rfind(key);
   if (last == std::string::npos) return "";
-  const std::size_t begin = last + key.size();
-  return nodes.substr(begin, nodes.find(' ', begin) - begin);
+  return std::string(value_of(std::string_view(nodes).substr(last), key, " "));
 }
 
 std::vector<DrainedNode> parse_drained_nodes(std::string_view text) {
@@ -345,10 +339,8 @@ AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths, 
           .log_file = paths.logs() / "hosts.log",
           // SLURM takes failed nodes out of the job, and refuses a step on more than are left.
           .words_again = [=] {
-            const char* const job = std::getenv("SLURM_JOB_ID");
-            const auto left =
-                ask_slurm({"squeue", "--noheader",
-                           fmt::format("--jobs={}", job != nullptr ? job : ""), "--format=%D"});
+            const auto left = ask_slurm(
+                {"squeue", "--noheader", "--jobs=" + variable("SLURM_JOB_ID"), "--format=%D"});
             return srun_agents(parse_number<int>(left.value_or("")).value_or(slurm_nodes()),
                                gpus_per_node, script);
           }};

@@ -1,6 +1,5 @@
 #include <algorithm>
 #include <chrono>
-#include <cstdlib>
 #include <sstream>
 #include <utility>
 
@@ -10,6 +9,7 @@
 #include "teson/base/file.h"
 #include "teson/base/log.h"
 #include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/programs.h"
 
 namespace teson::cluster {
 namespace {
@@ -20,11 +20,6 @@ int number_after(const std::string& text, std::string_view key) {
   int number = 0;
   if (equals != std::string::npos) std::istringstream(text.substr(equals + 1)) >> number;
   return number;
-}
-
-std::string excluded_by_user() {
-  const char* const list = std::getenv(exclude_variable);
-  return list != nullptr ? list : "";
 }
 
 /// Of a job, by squeue's format; empty if it has none, or SLURM does not answer.
@@ -69,7 +64,6 @@ class SallocScheduler final : public Scheduler {
     return partition_supply(id, nodes, bad, excluded_);
   }
   std::optional<Duration> time_left() override { return parse_slurm_time(job_field(job(), "%L")); }
-  std::optional<Limit> eviction_limit() override { return std::nullopt; }
 
  private:
   /// It is looked up each time, since a job that was preempted has a successor.
@@ -98,23 +92,25 @@ class SlurmScheduler final : public Scheduler {
   }
 
   Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) override {
-    return partition_supply(job_, nodes, bad, excluded_by_user());
+    return partition_supply(job_, nodes, bad, variable(exclude_variable));
   }
 
   void exclude(const std::set<std::string>& bad) override {
     if (renewal() != Renewal::requeue) return;
     std::vector<std::string> nodes = known_slurm_nodes(bad);
-    if (std::string list = excluded_by_user(); !list.empty()) nodes.push_back(std::move(list));
+    if (std::string list = variable(exclude_variable); !list.empty())
+      nodes.push_back(std::move(list));
     const auto written =
         write_file_atomic(slurm_exclude_file(paths_), fmt::format("{}", fmt::join(nodes, ",")));
     if (!written) log_warning("slurm", "bad nodes are not excluded: {}", written.error().message);
   }
 
-  std::optional<Duration> time_left() override { return parse_slurm_time(field("%L")); }
+  std::optional<Duration> time_left() override { return parse_slurm_time(job_field(job_, "%L")); }
 
   std::optional<Limit> eviction_limit() override {
     if (std::exchange(has_asked_, true)) return eviction_limit_;
-    const auto partition = ask_slurm({"scontrol", "show", "partition", "--oneliner", field("%P")});
+    const auto partition =
+        ask_slurm({"scontrol", "show", "partition", "--oneliner", job_field(job_, "%P")});
     if (!partition || partition->find("PreemptMode=OFF") != std::string::npos) return std::nullopt;
     const std::string site = ask_slurm({"scontrol", "show", "config"}).value_or("");
     return eviction_limit_ = {std::chrono::seconds(number_after(*partition, "GraceTime") +
@@ -124,8 +120,6 @@ class SlurmScheduler final : public Scheduler {
   }
 
  private:
-  std::string field(const std::string& format) const { return job_field(job_, format); }
-
   const std::string job_;
   const job::RunPaths paths_;
   bool has_asked_ = false;

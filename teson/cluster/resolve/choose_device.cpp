@@ -4,7 +4,6 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/installed_torch.h"
-#include "teson/cluster/launchers/pod_gpus.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/console/output.h"
@@ -30,9 +29,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     device = cpu;
     return "";
   }
-  if (is_wanted && over_hosts)
-    return has_gpu_driver() ? ask_worker({"devices"}).value_or("")
-                            : published_pod_gpus().value_or("");
+  if (is_wanted && over_hosts) return list_gpus();
   TESON_TRY(std::string found, ask_worker({"devices"}));
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {

@@ -1,8 +1,8 @@
-#include <cstdlib>
 #include <optional>
 
 #include "teson/base/parse_number.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
+#include "teson/cluster/programs.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/job/model_kind.h"
 
@@ -44,9 +44,8 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
 
 Result<void> keep_choices(job::Config& config, const std::optional<job::Config>& before) {
   auto& train = config.train;
-  const char* const pod_gpus = std::getenv(pod_gpus_variable);
-  train.device = presumed_device(
-      config, before, pod_gpus != nullptr && parse_number<int>(pod_gpus).value_or(0) > 0);
+  const int pod_gpus = parse_number<int>(variable(pod_gpus_variable)).value_or(0);
+  train.device = presumed_device(config, before, pod_gpus > 0);
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
   choose_engine(config, before);
   if (!before || !job::is_python_model(config) || !job::is_python_model(*before)) return {};

@@ -68,9 +68,9 @@ Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest
 
 std::string obstacle_to_compiler(const job::Config& config) {
   if (config.train.engine == job::EngineKind::eager) return "train.engine = \"eager\"";
-  if (std::error_code code; !std::filesystem::exists(program_folder() / "teson-worker", code))
+  if (!file_exists(program_folder() / "teson-worker"))
     return "this build of Tesón has no teson-worker";
-  const auto torch = torch_library_path(program_folder());
+  const auto torch = torch_library_path();
   return torch ? "" : torch.error().message;
 }
 
@@ -161,7 +161,7 @@ Result<nlohmann::json> ask_model_python(const job::Config& config, nlohmann::jso
                                         const std::stop_token& stop) {
   TESON_TRY(const nlohmann::json settings, parse_json(job::python_settings(config)));
   request["settings"].update(settings);
-  TESON_TRY(const auto interpreter, model_python(config, program_folder()));
+  TESON_TRY(const auto interpreter, model_python(config));
   return data::PythonHelper(interpreter.string(), stop).call(request, "", [](std::string_view) {
     return Result<void>();
   });

@@ -92,7 +92,7 @@ Result<void> place_job(Draft& draft) {
   // The length of train.epochs is only known later.
   if (options.profile && !config.train.epochs)
     TESON_TRY_VOID(steps_to_profile(*options.profile, 0, config.train.steps));
-  if (job::is_built_in(config)) TESON_TRY_VOID(torch_library_path(program_folder()));
+  if (job::is_built_in(config)) TESON_TRY_VOID(torch_library_path());
   TESON_TRY_VOID(check_open_files(config.cluster.workers(), 0));
   return make_absolute(config);
 }

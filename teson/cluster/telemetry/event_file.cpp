@@ -107,23 +107,14 @@ std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
   return record(event);
 }
 
-Result<EventFile> EventFile::create(const std::filesystem::path& folder, std::int64_t wall_ns) {
+Result<Fd> create_event_file(const std::filesystem::path& folder, std::int64_t wall_ns) {
   // Files of one folder are read in the order of their names.
   const std::filesystem::path path =
       folder /
       fmt::format("events.out.tfevents.{}.{}.{}", wall_ns / 1'000'000'000, host_name(), ::getpid());
   TESON_TRY(Fd fd, open_file(path, O_WRONLY | O_CREAT | O_APPEND));
   TESON_TRY_VOID(write_all(fd.get(), first_record(wall_ns), path));
-  return EventFile(std::move(fd), path);
-}
-
-Result<void> EventFile::start_at(std::int64_t wall_ns, std::int64_t step) {
-  return write_all(fd_.get(), start_record(wall_ns, step), path_);
-}
-
-Result<void> EventFile::write(std::int64_t wall_ns, std::int64_t step,
-                              const std::vector<Scalar>& scalars) {
-  return write_all(fd_.get(), scalar_record(wall_ns, step, scalars), path_);
+  return fd;
 }
 
 }  // namespace teson::cluster

@@ -16,25 +16,13 @@ struct Scalar {
   double value = 0;
 };
 
-/// A file that TensorBoard reads: records, each a protobuf message `Event` with its length and
-/// their checksums (tensorflow/core/lib/io/record_writer.h, core/util/event.proto). Move-only; one
-/// thread at a time.
-class EventFile {
- public:
-  /// Makes a new one in the folder.
-  static Result<EventFile> create(const std::filesystem::path& folder, std::int64_t wall_ns);
-  Result<void> write(std::int64_t wall_ns, std::int64_t step, const std::vector<Scalar>& scalars);
-  /// Makes TensorBoard drop what was written of this step and later ones, in any file.
-  Result<void> start_at(std::int64_t wall_ns, std::int64_t step);
+/// Makes a new file that TensorBoard reads, with its first record, and returns it for appending.
+/// Each record is a protobuf message `Event` with its length and their checksums
+/// (tensorflow/core/lib/io/record_writer.h, core/util/event.proto).
+Result<Fd> create_event_file(const std::filesystem::path& folder, std::int64_t wall_ns);
 
- private:
-  EventFile(Fd fd, std::filesystem::path path) : fd_(std::move(fd)), path_(std::move(path)) {}
-  Fd fd_;
-  std::filesystem::path path_;
-};
-
-/// The bytes of one record: the file's first, a session's start, or scalars of a step.
 std::string first_record(std::int64_t wall_ns);
+/// Makes TensorBoard drop what was written of this step and later ones, in any file.
 std::string start_record(std::int64_t wall_ns, std::int64_t step);
 std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
                           const std::vector<Scalar>& scalars);

@@ -216,15 +216,12 @@ Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& want
 }
 
 ProfileCollector::ProfileCollector(const job::Config& config, const job::RunPaths& paths,
-                                   job::StepRange steps)
+                                   job::StepRange steps, actor::Hosting& system)
     : files_(std::make_shared<Files>(paths, config.cluster)) {
   const std::int64_t reports = steps.size() * config.cluster.workers();
   order_.steps = steps;
   order_.spans_max =
       static_cast<std::uint64_t>(std::max(trace_spans_planned / reports, report_spans_min));
-}
-
-void ProfileCollector::serve(actor::Hosting& system) {
   order_.sink = system.host<job::ProfileSink>("profile", std::make_unique<Sink>(files_));
   order_.clock = system.host<job::ControllerClock>("clock", std::make_unique<MonotonicClock>());
 }

@@ -33,10 +33,10 @@ Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& want
 /// the run. The controller's thread.
 class ProfileCollector {
  public:
-  ProfileCollector(const job::Config& config, const job::RunPaths& paths, job::StepRange steps);
+  /// Hosts the actors that workers report to.
+  ProfileCollector(const job::Config& config, const job::RunPaths& paths, job::StepRange steps,
+                   actor::Hosting& system);
 
-  /// Hosts the actors that workers report to. Once, before order().
-  void serve(actor::Hosting& system);
   const job::ProfileOrder& order() const { return order_; }
 
   void committed(std::int64_t step);

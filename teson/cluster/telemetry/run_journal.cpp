@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/lines.h"
 #include "teson/job/size_event.h"
 
 namespace teson::cluster {
@@ -287,10 +288,8 @@ void RunJournal::warning(std::string_view text) {
 }
 
 void RunJournal::show(std::string_view lines) {
-  for (std::size_t end = 0; (end = lines.find('\n')) != std::string_view::npos;) {
-    console_.message(lines.substr(0, end));
-    lines.remove_prefix(end + 1);
-  }
+  while (!lines.empty())
+    console_.message(take_line(lines));
 }
 
 void RunJournal::refused(std::string_view text) {

@@ -4,6 +4,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/file.h"
+
 namespace teson::cluster {
 
 void RunRecords::write(const job::EventRecord& event) {
@@ -14,7 +16,7 @@ void RunRecords::write(const job::EventRecord& event) {
 void RunRecords::write(const job::StepRecord& step, const job::LedgerLine& ledger, bool goes_back) {
   note_outcome(files_.metrics.write(step));
   note_outcome(files_.ledger.write(ledger));
-  if (goes_back && tensorboard_) (void)tensorboard_->start_at(wall_ns(), step.step);
+  if (goes_back) write_to_tensorboard(start_record(wall_ns(), step.step));
   std::vector<Scalar> scalars;
   for (const job::StepMetric& metric : job::step_metrics) {
     if (metric.has_curve && metric.is_in(step))
@@ -50,13 +52,17 @@ std::int64_t RunRecords::missing_lines() const {
   return files_.metrics.missing() + files_.events.missing() + files_.ledger.missing();
 }
 
-// A second copy of the records: where it cannot be written, they tell of it.
 void RunRecords::plot(std::int64_t step, const std::vector<Scalar>& scalars) {
   if (!std::exchange(tensorboard_tried_, true)) {
-    if (auto made = EventFile::create(files_.folder, wall_ns())) tensorboard_ = std::move(*made);
-    if (tensorboard_) (void)tensorboard_->start_at(wall_ns(), step);
+    if (auto made = create_event_file(files_.folder, wall_ns())) tensorboard_ = std::move(*made);
+    write_to_tensorboard(start_record(wall_ns(), step));
   }
-  if (tensorboard_ && !tensorboard_->write(wall_ns(), step, scalars)) tensorboard_.reset();
+  write_to_tensorboard(scalar_record(wall_ns(), step, scalars));
+}
+
+// A second copy of the records: where it cannot be written, they tell of it.
+void RunRecords::write_to_tensorboard(const std::string& record) {
+  if (tensorboard_ && !write_all(tensorboard_.get(), record, files_.folder)) tensorboard_.reset();
 }
 
 }  // namespace teson::cluster

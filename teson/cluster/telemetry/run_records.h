@@ -3,11 +3,12 @@
 #include <cstdint>
 #include <filesystem>
 #include <functional>
-#include <optional>
+#include <string>
 #include <string_view>
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/base/fd.h"
 #include "teson/cluster/telemetry/event_file.h"
 #include "teson/job/records.h"
 
@@ -36,11 +37,12 @@ class RunRecords {
   void note_outcome(const Result<void>& written);
   std::int64_t missing_lines() const;
   void plot(std::int64_t step, const std::vector<Scalar>& scalars);
+  void write_to_tensorboard(const std::string& record);
 
   Files files_;
   std::function<void(std::string_view)> tell_;
   bool write_failed_ = false;
-  std::optional<EventFile> tensorboard_;
+  Fd tensorboard_;
   bool tensorboard_tried_ = false;
 };
 

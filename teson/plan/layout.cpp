@@ -28,27 +28,6 @@ std::vector<job::BatchSection> equal_batches(const job::Config& config) {
   return batches;
 }
 
-std::vector<std::string> overrides_between(const job::Config& from, const job::Config& to) {
-  std::vector<std::string> overrides;
-  const auto add = [&](std::string_view key, auto before, auto after) {
-    if (before != after) overrides.push_back(fmt::format("{}={}", key, after));
-  };
-  add("cluster.share", job::to_string(from.cluster.share), job::to_string(to.cluster.share));
-  add("cluster.shards", from.cluster.shards, to.cluster.shards);
-  add("cluster.tensor_parallel", from.cluster.tensor_parallel, to.cluster.tensor_parallel);
-  add("cluster.pipeline_parallel", from.cluster.pipeline_parallel, to.cluster.pipeline_parallel);
-  add("cluster.replicas", from.cluster.replicas, to.cluster.replicas);
-  add("cluster.min_replicas", from.cluster.min_replicas, to.cluster.min_replicas);
-  add("batch.lanes", from.batch.lanes, to.batch.lanes);
-  add("batch.microbatches", from.batch.microbatches, to.batch.microbatches);
-  add("batch.sequences", from.batch.sequences, to.batch.sequences);
-  add("train.engine", job::to_string(from.train.engine.value_or(job::EngineKind::graph)),
-      job::to_string(*to.train.engine));
-  add("train.recompute", job::to_string(from.train.recompute.value_or(job::Recompute::selective)),
-      job::to_string(*to.train.recompute));
-  return overrides;
-}
-
 // Lists the layouts on one mesh, the smallest change first.
 std::vector<job::Config> layouts_on(job::Config config, int replicas, int shards,
                                     const std::vector<job::BatchSection>& batches,
@@ -138,6 +117,27 @@ class LayoutSearch {
 };
 
 }  // namespace
+
+std::vector<std::string> overrides_between(const job::Config& from, const job::Config& to) {
+  std::vector<std::string> overrides;
+  const auto add = [&](std::string_view key, auto before, auto after) {
+    if (before != after) overrides.push_back(fmt::format("{}={}", key, after));
+  };
+  add("cluster.share", job::to_string(from.cluster.share), job::to_string(to.cluster.share));
+  add("cluster.shards", from.cluster.shards, to.cluster.shards);
+  add("cluster.tensor_parallel", from.cluster.tensor_parallel, to.cluster.tensor_parallel);
+  add("cluster.pipeline_parallel", from.cluster.pipeline_parallel, to.cluster.pipeline_parallel);
+  add("cluster.replicas", from.cluster.replicas, to.cluster.replicas);
+  add("cluster.min_replicas", from.cluster.min_replicas, to.cluster.min_replicas);
+  add("batch.lanes", from.batch.lanes, to.batch.lanes);
+  add("batch.microbatches", from.batch.microbatches, to.batch.microbatches);
+  add("batch.sequences", from.batch.sequences, to.batch.sequences);
+  add("train.engine", job::to_string(from.train.engine.value_or(job::EngineKind::graph)),
+      job::to_string(to.train.engine.value_or(job::EngineKind::graph)));
+  add("train.recompute", job::to_string(from.train.recompute.value_or(job::Recompute::selective)),
+      job::to_string(to.train.recompute.value_or(job::Recompute::selective)));
+  return overrides;
+}
 
 std::optional<Layout> find_layout(const job::Config& config, PassMemoryCache& passes,
                                   double capacity, bool is_resumed) {

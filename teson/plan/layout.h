@@ -17,6 +17,9 @@ struct Layout {
   std::int64_t recovery_peak = 0;
 };
 
+/// The `--set` options that change one layout or batch into another.
+std::vector<std::string> overrides_between(const job::Config& from, const job::Config& to);
+
 /// Searches for a layout that fits `capacity`. It tries sharded weights first, then lanes in place
 /// of microbatches and sequences, full activation checkpointing, more shards, tensor parallelism,
 /// pipeline stages, and last more GPUs. A resumed run keeps [batch] and the tensor-parallel degree.

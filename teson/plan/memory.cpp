@@ -15,7 +15,7 @@ namespace {
 
 // What a sum takes from each other worker before it goes on (comm/tiled_reduce.h).
 constexpr std::int64_t staging_bytes = 4 << 20;
-// What workers of a replica see of each other's gradients (train/mapped_arrays.cpp).
+// What workers of a replica see of each other's gradients (train/sharding/mapped_arrays.cpp).
 constexpr std::int64_t window_bytes = 64 << 20;
 // Of logits that are there at once, in fp32, unless that leaves few tokens (graph/chunk_loss.cpp).
 constexpr std::int64_t chunk_bytes = 16 << 20;
@@ -23,8 +23,8 @@ constexpr std::int64_t chunk_bytes = 16 << 20;
 constexpr std::int64_t huge_page = 2 << 20;
 // Measured: half are pages of libtorch and our own code, half what libtorch notes of its operators.
 constexpr std::int64_t program_bytes = 147'000'000;
-// Measured: the heap is in huge pages and not trimmed (GLIBC_TUNABLES in cluster/controller.cpp),
-// so freed memory stays resident. With glibc's defaults the peak is this much lower.
+// Measured: the heap is in huge pages and not trimmed (cluster/control/mesh_workers.cpp), so freed
+// memory stays resident. With glibc's defaults the peak is this much lower.
 constexpr std::int64_t heap_slack_bytes = 20'000'000;
 // Measured: what Python, torch and transformers add.
 constexpr std::int64_t python_bytes = 300'000'000;
@@ -78,7 +78,7 @@ std::int64_t passing_frozen(const job::Config& config, const Model& model, const
 
 // When there are most: in the backward pass of some bucket. Between machines weights of those
 // before it are on their way meanwhile, and the gradient of the one after it: see
-// train/gathered_arrays.cpp.
+// train/sharding/gathered_arrays.cpp.
 Passing passing_of(const job::Config& config, const Model& model, const Placement& placement,
                    const Mesh& mesh, bool near) {
   if (!placement.gradients || mesh.shards == 1) return {};

@@ -131,7 +131,9 @@ Model describe_llama(const job::Config& config, const job::ModelShape& shape) {
               .dimension = shape.dimension,
               .tied_head = shape.tied_head,
               .block_width = 4 * shape.dimension + 3 * shape.feed_forward,
+              .blocks = shape.layers,
               .llama = shape};
+  model.all_widths = model.blocks * model.block_width;
   for (const job::Parameter& row : llama_rows(shape))
     model.add(row);
   return with_buckets(std::move(model), config.cluster);

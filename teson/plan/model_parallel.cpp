@@ -1,6 +1,7 @@
 #include "teson/plan/model_parallel.h"
 
 #include <algorithm>
+#include <numeric>
 #include <vector>
 
 #include "teson/base/module_name.h"
@@ -12,15 +13,9 @@ namespace {
 
 constexpr double collective_s = 15e-6;  // assumed
 
-std::int64_t block_count(const Model& model) {
-  return model.llama ? model.llama->layers : model.blocks;
-}
-
 // `blocks`: the parameters of each stage's blocks.
 Operations slowest_stage(const Operations& all, const std::vector<double>& blocks, double ranks) {
-  double total = 0;
-  for (const double each : blocks)
-    total += each;
+  const double total = std::accumulate(blocks.begin(), blocks.end(), 0.0);
   Operations slowest;
   for (std::size_t stage = 0; stage < blocks.size(); ++stage) {
     const Operations own{all.blocks * (total > 0 ? blocks[stage] / total : 1) / ranks,
@@ -51,16 +46,14 @@ Model worker_model(const Model& whole, const job::Config& config) {
   const std::int64_t tensor = cluster.tensor_parallel, ranks = tensor * cluster.context_parallel;
   // The first stage keeps the activations of so many microbatches.
   const std::int64_t kept = std::min(cluster.pipeline_parallel, config.batch.microbatches);
-  const std::int64_t widths =
-      whole.llama ? block_count(whole) * whole.block_width : whole.all_widths;
   Model own{.operations = slowest_stage(whole.operations, in_blocks, static_cast<double>(ranks)),
             .constant_bytes = whole.constant_bytes,
             .vocabulary = whole.vocabulary / tensor,
             .dimension = whole.dimension,
             .tied_head = whole.tied_head,
             .block_width = (whole.block_width + ranks - 1) / ranks,
-            .all_widths = widths * kept / cluster.pipeline_parallel / ranks,
-            .blocks = (block_count(whole) * kept / cluster.pipeline_parallel + ranks - 1) / ranks,
+            .all_widths = whole.all_widths * kept / cluster.pipeline_parallel / ranks,
+            .blocks = (whole.blocks * kept / cluster.pipeline_parallel + ranks - 1) / ranks,
             .runs_python = whole.runs_python};
   for (std::size_t i = 0; i < stages.size(); ++i) {
     if (stages[i] != largest) continue;
@@ -76,7 +69,7 @@ ActivationTraffic activation_traffic(const Model& whole, const job::Config& conf
   const job::ClusterSection& cluster = config.cluster;
   const double tensor = cluster.tensor_parallel, context = cluster.context_parallel;
   const bool recomputes = config.train.recompute == job::Recompute::full;
-  const double blocks = static_cast<double>(block_count(whole)) / cluster.pipeline_parallel;
+  const double blocks = static_cast<double>(whole.blocks) / cluster.pipeline_parallel;
   const double column = static_cast<double>(compute_bytes(config)) * config.batch.sequences *
                         config.batch.sequence_length / context;
   const auto hidden = static_cast<double>(whole.dimension);

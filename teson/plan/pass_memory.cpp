@@ -31,7 +31,7 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
     config.train.recompute = recompute;
     const std::int64_t kept = activation_bytes(config, model) + model.constant_bytes;
     if (config.train.engine == job::EngineKind::eager) return {kept, kept, kept};
-    // One bucket is in use while others are in flight: see graph/collectives.h.
+    // One bucket is in use while others are in flight: see BucketSchedule.
     const std::int64_t local = kept + (model.llama ? logits : 0);
     const std::int64_t resident = local + master_bytes * (bucket + leaving);
     return {local, resident, resident + 2 * gathered_bytes + prefetched_bytes};

@@ -38,7 +38,7 @@ struct PassCollectives {
   std::int64_t window = 0;   ///< cluster.prefetch_mb in parameters
   Gathers gathers = Gathers::always;
   bool scatters = true;
-  bool on_device = false;  ///< follows graph/collectives.h instead of train/sharding
+  bool on_device = false;  ///< follows BucketSchedule instead of train/sharding
 };
 
 struct PassTimeline {

@@ -1,9 +1,8 @@
 #include "teson/plan/replica_loss.h"
 
 #include <algorithm>
-#include <utility>
 
-#include <fmt/format.h>
+#include "teson/plan/layout.h"
 
 namespace teson::plan {
 namespace {
@@ -45,14 +44,7 @@ std::vector<job::BatchSection> finer_batches(const job::Config& config) {
 }
 
 BatchLayout batch_layout(const job::Config& from, const job::Config& to) {
-  BatchLayout layout{{}, count_of(to), job::tokens_per_step(to)};
-  for (const auto& [key, field] : {std::pair("lanes", &job::BatchSection::lanes),
-                                   {"microbatches", &job::BatchSection::microbatches},
-                                   {"sequences", &job::BatchSection::sequences}}) {
-    if (from.batch.*field != to.batch.*field)
-      layout.overrides.push_back(fmt::format("batch.{}={}", key, to.batch.*field));
-  }
-  return layout;
+  return {overrides_between(from, to), count_of(to), job::tokens_per_step(to)};
 }
 
 }  // namespace

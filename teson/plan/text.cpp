@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <array>
 #include <cmath>
+#include <functional>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -52,64 +53,57 @@ bool fits_budget(const WorkerPlan& worker, double budget) {
   return static_cast<double>(worker.memory.total()) <= budget;
 }
 
+std::int64_t inter_node_bytes(const WorkerPlan& worker) {
+  return worker.sent_bytes - worker.intra_node_bytes;
+}
+
 // A row a number, a column a plan.
 Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config) {
   Table table;
   const auto add = [&](std::string name, auto cell) {
     std::vector<std::string> row{std::move(name)};
     for (const WorkerPlan& worker : workers)
-      row.push_back(cell(worker));
+      row.emplace_back(cell(worker));
     table.push_back(std::move(row));
   };
+  const auto add_bytes = [&](const std::string& name, auto bytes) {
+    add(name + ", GB", [&](const WorkerPlan& each) { return gigabytes(std::invoke(bytes, each)); });
+  };
+  const auto add_seconds = [&](const std::string& name, auto seconds) {
+    add(name + ", s",
+        [&](const WorkerPlan& each) { return fmt::format("{:.2f}", std::invoke(seconds, each)); });
+  };
   const bool on_gpu = workers.front().gpu.has_value();
-  add("sharding", [](const WorkerPlan& worker) { return strategy_name(worker.placement); });
-  add("cluster.share",
-      [](const WorkerPlan& worker) { return std::string(worker.placement.shared); });
+  add("sharding", [](const auto& worker) { return strategy_name(worker.placement); });
+  add("cluster.share", [](const auto& worker) { return worker.placement.shared; });
   for (std::size_t i = 0; i < holders({}).size(); ++i) {
-    if (on_gpu && holders({})[i].first == "program") continue;
-    add(fmt::format("{}, GB", holders({})[i].first),
-        [i](const WorkerPlan& worker) { return gigabytes(holders(worker.memory)[i].second); });
+    const std::string name(holders({})[i].first);
+    if (on_gpu && name == "program") continue;
+    add_bytes(name, [i](const auto& worker) { return holders(worker.memory)[i].second; });
   }
-  add("activation checkpointing",
-      [](const WorkerPlan& worker) { return std::string(job::to_string(worker.recompute)); });
-  add("peak per worker, GB",
-      [](const WorkerPlan& worker) { return gigabytes(worker.memory.total()); });
+  add("activation checkpointing", [](const auto& each) { return job::to_string(each.recompute); });
+  add_bytes("peak per worker", [](const auto& worker) { return worker.memory.total(); });
   if (on_gpu) {
-    add("peak in recovery, GB",
-        [](const WorkerPlan& worker) { return gigabytes(worker.gpu->recovery_peak); });
-    add("fits", [](const WorkerPlan& worker) { return worker.gpu->fits() ? "yes" : "no"; });
-    add("host memory, GB",
-        [](const WorkerPlan& worker) { return gigabytes(worker.gpu->host_peak()); });
+    add_bytes("peak in recovery", [](const auto& worker) { return worker.gpu->recovery_peak; });
+    add("fits", [](const auto& worker) { return worker.gpu->fits() ? "yes" : "no"; });
+    add_bytes("host memory", [](const auto& worker) { return worker.gpu->host_peak(); });
   } else if (const auto budget = config.train.memory_budget) {
     add("fits train.memory_budget",
-        [&](const WorkerPlan& worker) { return fits_budget(worker, *budget) ? "yes" : "no"; });
+        [&](const auto& worker) { return fits_budget(worker, *budget) ? "yes" : "no"; });
   }
-  add("buckets", [](const WorkerPlan& worker) { return fmt::format("{}", worker.buckets); });
+  add("buckets", [](const auto& worker) { return std::to_string(worker.buckets); });
   if (std::ranges::any_of(workers, [](const auto& each) { return each.bucket_cost.has_value(); })) {
-    add("bucket size, MiB",
-        [&](const WorkerPlan& worker) { return mebibytes(bucket_mb(worker, config)); });
-    add("prefetch, MiB", [](const WorkerPlan& worker) { return mebibytes(prefetch_mb(worker)); });
+    add("bucket size, MiB", [&](const auto& each) { return mebibytes(bucket_mb(each, config)); });
+    add("prefetch, MiB", [](const auto& worker) { return mebibytes(prefetch_mb(worker)); });
   }
-  add("sent per worker, GB", [](const WorkerPlan& worker) { return gigabytes(worker.sent_bytes); });
-  if (on_gpu) {
-    add("of that inter-node, GB", [](const WorkerPlan& worker) {
-      return gigabytes(worker.sent_bytes - worker.intra_node_bytes);
-    });
-  }
-  if (config.cluster.workers_per_lane() > 1) {
-    add("activations sent, GB",
-        [](const WorkerPlan& worker) { return gigabytes(worker.activation_bytes); });
-  }
-  if (config.cluster.pipeline_parallel > 1) {
-    add("pipeline bubble, s",
-        [](const WorkerPlan& worker) { return fmt::format("{:.2f}", worker.bubble_s); });
-  }
-  add("exposed communication, s", [](const WorkerPlan& worker) {
-    return fmt::format("{:.2f}", worker.exposed_communication_s);
-  });
-  add("recomputation, s",
-      [](const WorkerPlan& worker) { return fmt::format("{:.2f}", worker.recompute_s); });
-  add("step, s", [](const WorkerPlan& worker) { return fmt::format("{:.2f}", worker.step_s()); });
+  add_bytes("sent per worker", &WorkerPlan::sent_bytes);
+  if (on_gpu) add_bytes("of that inter-node", inter_node_bytes);
+  if (config.cluster.workers_per_lane() > 1)
+    add_bytes("activations sent", &WorkerPlan::activation_bytes);
+  if (config.cluster.pipeline_parallel > 1) add_seconds("pipeline bubble", &WorkerPlan::bubble_s);
+  add_seconds("exposed communication", &WorkerPlan::exposed_communication_s);
+  add_seconds("recomputation", &WorkerPlan::recompute_s);
+  add_seconds("step", &WorkerPlan::step_s);
   return table;
 }
 
@@ -148,7 +142,7 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   json["recovery_replicas"] = gpu->survivors;
   json["evaluation_bytes"] = gpu->evaluation;
   json["evaluation_fits"] = gpu->evaluation_fits();
-  json["inter_node_bytes_per_rank"] = worker.sent_bytes - worker.intra_node_bytes;
+  json["inter_node_bytes_per_rank"] = inter_node_bytes(worker);
   return json;
 }
 

@@ -35,8 +35,8 @@ class DebugRun {
   /// `dataset_size`: 0 without data.dataset.
   Result<nlohmann::json> build(const TesonModule& module, std::int64_t dataset_size) {
     if (dataset_size > 0) fit_to_dataset(dataset_size);
-    const auto make = [&](const job::Config& config, std::size_t vocabulary) {
-      return make_engine(config, vocabulary, module);
+    const auto make = [&](const job::Config& config, std::size_t) {
+      return make_engine(config, module);
     };
     TESON_TRY(replica_, train::Replica::create(config_, job::prepared_dir(config_), make, group_));
     TESON_TRY_VOID(load_state());

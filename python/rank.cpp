@@ -62,7 +62,7 @@ TESON_EXPORT const char* teson_read_weight_range(float* weights, std::size_t fir
 
 /// Runs this process as one rank; returns its exit status.
 TESON_EXPORT int teson_run_rank(const TesonModule* module) {
-  return teson::worker::run_rank([module](const teson::job::Config& config, std::size_t tokens) {
-    return teson::python::make_engine(config, tokens, *module);
+  return teson::worker::run_rank([module](const teson::job::Config& config, std::size_t) {
+    return teson::python::make_engine(config, *module);
   });
 }

@@ -117,6 +117,12 @@ Result<void> meet_and_time(const std::string& folder, int rank, int size) {
 
 }  // namespace
 
+int run_devices() {
+  for (const auto& line : engine::describe_devices())
+    fmt::print("{}\n", line);
+  return exit_status({});
+}
+
 int run_gradient_checks() {
   int status = 0;
   for (const job::Compute compute : {job::Compute::fp32, job::Compute::bf16}) {

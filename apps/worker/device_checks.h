@@ -5,8 +5,10 @@
 
 namespace teson::apps {
 
-// The parts of `teson devices --test` that need libtorch. Each returns the exit status.
+// The parts of `teson devices` that need libtorch. Each returns the exit status.
 
+/// Prints what there is to compute on.
+int run_devices();
 /// Compares a GPU's gradients with the CPU's, and prints a line for each case.
 int run_gradient_checks();
 /// One rank of those that verify and time the collectives; rank 0 prints. The arguments are a

@@ -10,7 +10,6 @@
 #include <nlohmann/json.hpp>
 
 #include "apps/worker/captured_llama.h"
-#include "apps/worker/exit_status.h"
 #include "teson/engine/device/device_store.h"
 #include "teson/engine/exported/exported_engine.h"
 #include "teson/engine/parallel/model_split.h"
@@ -25,9 +24,7 @@ namespace {
 Result<engine::CapturedModel> capture_pass(const job::Config& config, const std::string& folder,
                                            bool training) {
   if (folder.empty()) return capture_llama(config, graph::Target::gpu, training);
-  const bool on_gpu = config.train.device == job::DeviceKind::cuda;
-  return engine::capture_exported(config, folder, on_gpu ? graph::Target::gpu : graph::Target::cpu,
-                                  training);
+  return engine::capture_exported(config, folder, training);
 }
 
 // The two halves of a stage share an arena if the backward one's is large enough.
@@ -73,6 +70,8 @@ void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
     found[name] = std::max(before, stage_bytes(graphs, in_flight, sharding));
   }
 }
+
+}  // namespace
 
 Result<void> print_dry_run(const std::string& config_text, const std::string& folder) {
   TESON_TRY(auto config, job::parse_config(config_text, "the configuration"));
@@ -125,16 +124,6 @@ Result<void> print_operators() {
     if (!name.starts_with("teson::flash_attention")) fmt::print("{}\n", name);
   }
   return {};
-}
-
-}  // namespace
-
-int run_dry_run(const std::string& config_text, const std::string& folder) {
-  return exit_status(print_dry_run(config_text, folder));
-}
-
-int run_operators() {
-  return exit_status(print_operators());
 }
 
 }  // namespace teson::apps

@@ -9,8 +9,8 @@
 #include "apps/worker/captured_llama.h"
 #include "apps/worker/check_exported.h"
 #include "apps/worker/device_checks.h"
-#include "apps/worker/devices.h"
 #include "apps/worker/dry_run.h"
+#include "apps/worker/exit_status.h"
 #include "apps/worker/generate.h"
 #include "apps/worker/graph.h"
 #include "teson/engine/exported/exported_engine.h"
@@ -64,8 +64,8 @@ int main(int argc, char** argv) {
   if (verb == "generate") return teson::apps::run_generate(arguments);
   if (verb == "graph") return teson::apps::run_graph(arguments);
   if (verb == "dry-run" && (argc == 3 || argc == 4))
-    return teson::apps::run_dry_run(argv[2], argc == 4 ? argv[3] : "");
-  if (verb == "operators") return teson::apps::run_operators();
+    return teson::apps::exit_status(teson::apps::print_dry_run(argv[2], argc == 4 ? argv[3] : ""));
+  if (verb == "operators") return teson::apps::exit_status(teson::apps::print_operators());
   if (verb == "check-gradients") return teson::apps::run_gradient_checks();
   if (verb == "check-collectives") return teson::apps::run_collective_checks(arguments);
   if (verb == "admission" && argc == 3) return teson::apps::run_admission(argv[2]);

@@ -11,7 +11,7 @@ TESON_EXPORT const char* teson_torch_version() {
 
 namespace teson::python {
 
-Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config, std::size_t,
+Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    const TesonModule& module) {
   return hooks_engine(config, module);
 }

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <cstddef>
 #include <memory>
 #include <span>
 
@@ -14,7 +13,6 @@ namespace teson::python {
 /// The engine of a Python worker. rank.so and rank_torch.so differ only in these functions, and
 /// cluster::worker_program says which of them a job needs.
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
-                                                   std::size_t vocabulary,
                                                    const TesonModule& module);
 
 /// Records the module's operators for as long as the result lives, or notes why it cannot.

@@ -35,7 +35,7 @@ class HostArrays final : public Arrays {
   }
 
   bool on_device() const override { return false; }
-  Array allocate_copy(std::size_t) override { return {}; }
+  Array allocate_copy(std::size_t elements) override { return allocate(elements); }
   void read(const float* array, std::span<float> into) override {
     std::copy_n(array, into.size(), into.data());
   }

@@ -58,8 +58,7 @@ class Arrays {
   virtual std::unique_ptr<SideStream> open_side_stream() { return nullptr; }
   /// For a profile of one step. Null for host memory.
   virtual std::unique_ptr<profile::DeviceClock> open_clock() { return nullptr; }
-  /// Ordinary memory from which and to which copies are quick; null if the arrays lie in such
-  /// memory themselves, and need no copies.
+  /// Host memory from which and to which copies are fast: pinned, for a device.
   virtual Array allocate_copy(std::size_t elements) = 0;
   virtual void read(const float* array, std::span<float> into) = 0;
   virtual void write(std::span<const float> from, float* array) = 0;

@@ -26,8 +26,7 @@ std::vector<std::int64_t> FlatLayout::buckets(const std::vector<std::string>& mo
 }
 
 const FlatEntry* FlatLayout::find(const std::string& name) const {
-  const auto found = std::find_if(entries.begin(), entries.end(),
-                                  [&](const FlatEntry& entry) { return entry.name == name; });
+  const auto found = std::ranges::find(entries, name, &FlatEntry::name);
   return found == entries.end() ? nullptr : &*found;
 }
 

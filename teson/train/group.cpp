@@ -11,13 +11,8 @@ Result<void> Group::agree(Result<void> own) const {
   const auto kind = own ? well : static_cast<std::uint8_t>(own.error().kind);
   TESON_TRY(const auto kinds, all_gather(kind));
   // What ends a rank goes before what only ends an epoch.
-  const auto weight = [](std::uint8_t of) {
-    const auto kind_of = static_cast<ErrorKind>(of);
-    const bool epoch = kind_of == ErrorKind::aborted || kind_of == ErrorKind::disconnected;
-    return of == well ? 0 : epoch ? 1 : 2;
-  };
-  const auto first = std::max_element(kinds.begin(), kinds.end(), [&](auto left, auto right) {
-    return weight(left) < weight(right);
+  const auto first = std::ranges::max_element(kinds, {}, [](std::uint8_t of) {
+    return of == well ? 0 : is_interruption(static_cast<ErrorKind>(of)) ? 1 : 2;
   });
   if (*first == well) return {};
   TESON_TRY(const auto messages, gather_texts(own ? "" : own.error().message));
@@ -30,12 +25,10 @@ Result<std::vector<std::string>> Group::gather_texts(const std::string& own) con
   std::vector<std::size_t> cuts{0};
   for (const std::size_t size : sizes)
     cuts.push_back(cuts.back() + size);
-  std::string all(cuts.back(), '\0');
-  own.copy(all.data() + cuts[static_cast<std::size_t>(rank())], own.size());
-  TESON_TRY_VOID(all_gather_shares(std::span(all), cuts));
+  TESON_TRY(const auto all, concatenate(std::vector<char>(own.begin(), own.end()), cuts));
   std::vector<std::string> texts;
   for (std::size_t rank = 0; rank < sizes.size(); ++rank)
-    texts.push_back(all.substr(cuts[rank], sizes[rank]));
+    texts.emplace_back(all.data() + cuts[rank], sizes[rank]);
   return texts;
 }
 

@@ -13,6 +13,21 @@
 
 namespace teson::train {
 
+/// Whether an error of this kind comes from a peer or from the end of an epoch, not from this rank.
+inline bool is_interruption(ErrorKind kind) {
+  return kind == ErrorKind::aborted || kind == ErrorKind::disconnected;
+}
+
+/// A collective: everybody's value, by rank.
+template <typename T>
+Result<std::vector<T>> gather_values(comm::Communicator& ranks, const T& own) {
+  std::vector<T> all(static_cast<std::size_t>(ranks.size()), own);
+  TESON_TRY_VOID(
+      ranks.all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(all)))
+          .wait());
+  return all;
+}
+
 /// The ranks of one replica group, as one of them sees it. They share the optimizer's state and
 /// take every decision together; rank 0, the leader, speaks for them in the quorum. They live and
 /// die together: after an error of any call here the process ends.
@@ -45,13 +60,7 @@ class Group {
   /// Everybody's value, by rank.
   template <typename T>
   Result<std::vector<T>> all_gather(const T& own) const {
-    std::vector<T> all(static_cast<std::size_t>(size()), own);
-    if (size() == 1) return all;
-    TESON_TRY_VOID(
-        ranks_
-            ->all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(all)))
-            .wait());
-    return all;
+    return size() == 1 ? std::vector<T>(1, own) : gather_values(*ranks_, own);
   }
 
   /// The same for texts of any length.
@@ -75,6 +84,14 @@ class Group {
     std::ranges::copy(own, all.data() + cuts[static_cast<std::size_t>(rank())]);
     TESON_TRY_VOID(all_gather_shares(std::span(all), cuts));
     return all;
+  }
+  /// The same where all have equally many.
+  template <typename T>
+  Result<std::vector<T>> concatenate(const std::vector<T>& own) const {
+    std::vector<std::size_t> cuts{0};
+    for (int other = 0; other < size(); ++other)
+      cuts.push_back(cuts.back() + own.size());
+    return concatenate(own, cuts);
   }
 
   /// Of several ranks: for operations that are waited for later.

@@ -41,9 +41,9 @@ std::unique_ptr<Engine> layered_engine(const std::function<void(const data::Batc
                           .shares_memory = true});
 }
 
-class FinalTiles final : public FixedMembership {
+class FinalTiles final : public Membership {
  public:
-  using FixedMembership::FixedMembership;
+  using Membership::Membership;
   Result<void> hold_final(std::int64_t, std::size_t) override {
     finals_.release();
     return {};

@@ -25,7 +25,7 @@ void with_trainer(int shards, const std::function<void(Trainer&, Replica&, StepR
     order.record.epoch = 1;
     order.record.lanes_total = replica.waves();
     order.record.members.emplace_back().lanes = replica.waves();
-    FixedMembership membership(order);
+    Membership membership(order);
     comm::test::TestGroup column(1);
     StepReports reports;
     TrainerOptions options;

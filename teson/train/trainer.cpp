@@ -15,15 +15,6 @@ namespace teson::train {
 
 using quorum::Phase;
 
-namespace {
-
-/// Not caused by a peer, or by the end of an epoch.
-bool is_own(const Error& error) {
-  return error.kind != ErrorKind::aborted && error.kind != ErrorKind::disconnected;
-}
-
-}  // namespace
-
 Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions options)
     : replica_(replica),
       membership_(membership),
@@ -135,7 +126,7 @@ Result<void> Trainer::connect_and_level() {
 Result<void> Trainer::leave_epoch(const Error& error) {
   donor_hold_.reset();
   options_.end_attempt(false);
-  if (is_own(error) || is_updating_ || replica_.mesh().is_broken()) {
+  if (!is_interruption(error.kind) || is_updating_ || replica_.mesh().is_broken()) {
     failed_as_speaker_ = column_.communicator && speaks_for_job();
     column_.close();
     return Failure(error);

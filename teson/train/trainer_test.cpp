@@ -663,9 +663,9 @@ TEST_F(TrainerTest, with_the_optimizers_state_a_new_run_takes_the_step_that_the_
 }
 
 // A single member, whose signs of life can be waited for.
-class Alone final : public FixedMembership {
+class Alone final : public Membership {
  public:
-  Alone() : FixedMembership(order()) {}
+  Alone() : Membership(order()) {}
 
   bool shows_progress(quorum::Phase phase, int times) {
     std::unique_lock lock(mutex_);

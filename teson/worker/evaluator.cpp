@@ -70,15 +70,6 @@ class EvaluatorActor final : public job::Evaluator {
   std::unique_ptr<train::Engine> engine_;
 };
 
-// Without tokens, `step` is the index of a batch that Python makes. Those past its last count 0.
-data::Batch python_validation_batch(const job::BatchSection& shape, std::uint32_t index) {
-  data::Batch batch;
-  batch.rows = static_cast<std::size_t>(shape.sequences);
-  batch.width = static_cast<std::size_t>(shape.sequence_length) + 1;
-  batch.step = index;
-  return batch;
-}
-
 }  // namespace
 
 Result<double> validation_loss(const job::Config& config, const data::PreparedCorpus* corpus,
@@ -94,7 +85,8 @@ Result<double> validation_loss(const job::Config& config, const data::PreparedCo
   double loss = 0;
   double targets = 0;
   for (std::uint32_t index = 0; index < batches; ++index) {
-    data::Batch batch = python_validation_batch(config.batch, index);
+    // For batches that Python makes, `step` is the index. Those past its last one count 0.
+    data::Batch batch = train::batch_without_tokens(config.batch, index);
     if (set) {
       TESON_TRY(batch, set->read(index));
     }

@@ -268,6 +268,14 @@ Result<void> start(Rank& rank, const train::MakeEngine& make_engine, const Obser
   return {};
 }
 
+Result<void> catching(const std::function<Result<void>()>& call) {
+  try {
+    return call();
+  } catch (const std::exception& error) {
+    return fail(ErrorKind::failed, fmt::format("exception: {}", error.what()));
+  }
+}
+
 Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc& proc,
                    ControlState& control) {
   const Observer observer = proc.actor(rank.order.observer);
@@ -302,17 +310,10 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine, actor::Proc
   }
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));
   control.begin(trainer, *rank.links);
-  Result<void> ended;
-  try {
-    ended = train::run_training_loop(trainer, rank.replica->optimizer());
-  } catch (const std::exception& error) {
-    ended = fail(ErrorKind::failed, fmt::format("exception: {}", error.what()));
-  }
+  auto ended =
+      catching([&] { return train::run_training_loop(trainer, rank.replica->optimizer()); });
   control.end();  // before the trainer goes
-  if (ended) return {};
-  const auto kind = ended.error().kind;
-  if (control.stopping() && (kind == ErrorKind::aborted || kind == ErrorKind::disconnected))
-    return {};
+  if (ended || (control.stopping() && train::is_interruption(ended.error().kind))) return {};
   tell_failure(rank, proc, ended.error());
   trainer.save_committed();
   return ended;
@@ -343,16 +344,11 @@ int run_rank(const train::MakeEngine& make_engine, checkpoint::Disk* disk,
   auto order = control->wait_order();
   if (!order) return 0;
 
-  Result<void> ended;
   Rank rank;
   rank.order = std::move(*order);
   rank.work = work;
   if (disk != nullptr) rank.disk = disk;
-  try {
-    ended = train(rank, make_engine, **proc, *control);
-  } catch (const std::exception& error) {
-    ended = fail(ErrorKind::failed, fmt::format("exception: {}", error.what()));
-  }
+  const auto ended = catching([&] { return train(rank, make_engine, **proc, *control); });
   control->end();
   if (!ended) {
     log_error("worker", "{}", ended.error().message);

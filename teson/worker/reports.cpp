@@ -1,13 +1,26 @@
 #include "teson/worker/reports.h"
 
 namespace teson::worker {
+namespace {
+
+template <auto Method>
+auto casting_to(const actor::Actor<job::RunObserver>& observer) {
+  return [observer](const auto& report) { (void)observer.cast<Method>(report); };
+}
+
+std::string trouble_of(const checkpoint::Outcome& outcome) {
+  if (!outcome.tidied) return "old checkpoints were not removed: " + outcome.tidied.error().message;
+  if (outcome.removed_early.empty()) return "";
+  return "the disk has no room for checkpoint.keep checkpoints and one more: the oldest are "
+         "removed before the next is written";
+}
+
+}  // namespace
 
 train::TrainerEvents report_to(const actor::Actor<job::RunObserver>& observer,
                                const job::WorkerOrder& order, const Origin& origin) {
   train::TrainerEvents events;
-  events.committed = [=](const job::StepReport& step) {
-    (void)observer.cast<&job::RunObserver::step_committed>(step);
-  };
+  events.committed = casting_to<&job::RunObserver::step_committed>(observer);
   events.entered = [=, replica = order.replica, instance = order.instance](std::int64_t epoch,
                                                                            bool was_learner) {
     job::EnteredReport report{
@@ -22,32 +35,13 @@ train::TrainerEvents report_to(const actor::Actor<job::RunObserver>& observer,
     (void)observer.cast<&job::RunObserver::checkpoint_ended>(
         job::CheckpointReport{step, false, error.message, ""});
   };
-  events.saving = [=](std::int64_t step) { (void)observer.cast<&job::RunObserver::saving>(step); };
-  events.states_differ = [=](const job::StateReport& found) {
-    (void)observer.cast<&job::RunObserver::states_differ>(found);
-  };
-  events.audited = [=](const job::AuditReport& found) {
-    (void)observer.cast<&job::RunObserver::audited>(found);
-  };
-  events.slow = [=](const job::SlowReport& found) {
-    (void)observer.cast<&job::RunObserver::slow>(found);
-  };
-  events.finished = [=](const job::RunEnd& end) {
-    (void)observer.cast<&job::RunObserver::finished>(end);
-  };
+  events.saving = casting_to<&job::RunObserver::saving>(observer);
+  events.states_differ = casting_to<&job::RunObserver::states_differ>(observer);
+  events.audited = casting_to<&job::RunObserver::audited>(observer);
+  events.slow = casting_to<&job::RunObserver::slow>(observer);
+  events.finished = casting_to<&job::RunObserver::finished>(observer);
   return events;
 }
-
-namespace {
-
-std::string trouble_of(const checkpoint::Outcome& outcome) {
-  if (!outcome.tidied) return "old checkpoints were not removed: " + outcome.tidied.error().message;
-  if (outcome.removed_early.empty()) return "";
-  return "the disk has no room for checkpoint.keep checkpoints and one more: the oldest are "
-         "removed before the next is written";
-}
-
-}  // namespace
 
 void report_checkpoint(const actor::Actor<job::RunObserver>& observer,
                        const checkpoint::Outcome& outcome) {

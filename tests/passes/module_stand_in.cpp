@@ -112,7 +112,7 @@ std::string& answer() {
 Result<std::unique_ptr<train::Engine>> stand_in_engine(const job::Config& config,
                                                        ModuleStandIn module) {
   stand_in = std::move(module);
-  return make_engine(config, 0,
+  return make_engine(config,
                      {build_stand_in, place_stand_in, draw_stand_in, run_stand_in, nullptr});
 }
 

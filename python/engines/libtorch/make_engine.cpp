@@ -10,7 +10,7 @@
 
 namespace teson::python {
 
-Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config, std::size_t,
+Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    const TesonModule& module) {
   TESON_TRY(const c10::Device device, engine::take_device(config.train));
   if (device.is_cpu()) return hooks_engine(config, module);

@@ -4,12 +4,12 @@
 #include <cstdint>
 #include <cstdlib>
 #include <string_view>
-#include <vector>
 
 #include "teson/base/hash.h"
 #include "teson/base/log.h"
 #include "teson/engine/device/nccl_transport.h"
 #include "teson/engine/devices.h"
+#include "teson/train/group.h"
 #include "teson/train/parallel/staged_transport.h"
 
 namespace teson::engine {
@@ -26,10 +26,7 @@ Result<std::unique_ptr<train::Transport>> choose_transport(c10::Device device,
   if (!api && !is_asked) log_warning("nccl", "{}; using host staging", api.error().message);
 
   const std::uint64_t own = api && !is_asked ? hash64(device_identity(device)) : wants_staging;
-  std::vector<std::uint64_t> gpus(static_cast<std::size_t>(peers.size()));
-  TESON_TRY_VOID(
-      peers.all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(gpus)))
-          .wait());
+  TESON_TRY(auto gpus, train::gather_values(peers, own));
   std::ranges::sort(gpus);
   if (gpus.front() != wants_staging) {
     if (std::ranges::adjacent_find(gpus) == gpus.end())

@@ -55,18 +55,14 @@ CollectiveStream::CollectiveStream(const train::StoreParts& parts, c10::Device d
           *transport_, parts.arrays, mesh,
           static_cast<std::size_t>(plan::receive_elements(parts.engine.layout().elements))) {}
 
-Result<void> CollectiveStream::all_gather(const at::Tensor& data, std::size_t begin,
-                                          const at::Tensor& own) {
-  return all_gather(data, shards_.cuts(begin, begin + static_cast<std::size_t>(data.numel())), own);
-}
-
-Result<void> CollectiveStream::all_gather(const at::Tensor& data, std::vector<std::size_t> cuts,
-                                          const at::Tensor& own) {
+Result<void> CollectiveStream::all_gather(const train::Shards& shards, const at::Tensor& data,
+                                          std::size_t begin, const at::Tensor& own) {
   RECORD_USER_SCOPE("teson::all_gather");
   const profile::Scope starting = waiting_for("all-gather");
   follow_compute();
   const c10::StreamGuard on_own_stream(stream_);
   const profile::Scope scope = carrying("all-gather", data);
+  auto cuts = shards.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
   if (own.defined()) own_part(data, cuts).copy_(own);
   for (std::size_t& cut : cuts) {
     TESON_CHECK(cut * data.itemsize() % sizeof(float) == 0, cut);

@@ -4,7 +4,6 @@
 #include <deque>
 #include <memory>
 #include <span>
-#include <vector>
 
 #include <ATen/core/Tensor.h>
 #include <c10/core/Event.h>
@@ -25,10 +24,9 @@ class CollectiveStream {
   static Result<std::unique_ptr<CollectiveStream>> open(const train::StoreParts& parts,
                                                         c10::Device device);
 
-  /// `own`: this rank's part in fp32, or undefined if it is in `data` already.
-  Result<void> all_gather(const at::Tensor& data, std::size_t begin, const at::Tensor& own);
-  /// The same for an array of another layout, where rank r owns [cuts[r], cuts[r + 1]) of `data`.
-  Result<void> all_gather(const at::Tensor& data, std::vector<std::size_t> cuts,
+  /// `shards`: of the trained or the frozen weights. `own`: this rank's part in any dtype, or
+  /// undefined if it is in `data` already.
+  Result<void> all_gather(const train::Shards& shards, const at::Tensor& data, std::size_t begin,
                           const at::Tensor& own);
   void wait_all_gather();
   /// `sum` gets this rank's part, unless it is undefined.

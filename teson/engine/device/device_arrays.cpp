@@ -80,8 +80,7 @@ at::Tensor digest_keys(c10::Device device) {
 }
 
 at::Tensor host_view(std::span<const float> floats) {
-  return at::from_blob(const_cast<float*>(floats.data()),  // NOLINT(*-const-cast)
-                       {static_cast<std::int64_t>(floats.size())}, at::kFloat);
+  return tensor_at(c10::kCPU, floats.data(), {std::ssize(floats)});
 }
 
 // An exception of libtorch carries a page of calls.
@@ -102,14 +101,7 @@ class DeviceArrays final : public train::Arrays {
         workspace_(at::empty({2, at_once_}, at::device(device).dtype(at::kFloat))),
         keys_(digest_keys(device)) {}
 
-  train::Array allocate(std::size_t elements) override {
-    return in_few_words([&] {
-      at::Tensor memory = at::empty({static_cast<std::int64_t>(elements)},
-                                    at::TensorOptions(device_).dtype(at::kFloat));
-      float* const address = memory.mutable_data_ptr<float>();
-      return owned(address, std::move(memory));
-    });
-  }
+  train::Array allocate(std::size_t elements) override { return array_in(device_, elements); }
   void clear(float* array, std::size_t elements) override {
     in_few_words([&] { of(array, elements).zero_(); });
   }
@@ -132,12 +124,7 @@ class DeviceArrays final : public train::Arrays {
     return in_few_words([&] { return event_clock(device_); });
   }
   train::Array allocate_copy(std::size_t elements) override {
-    return in_few_words([&] {
-      at::Tensor memory = at::empty({static_cast<std::int64_t>(elements)},
-                                    at::TensorOptions(at::kFloat).pinned_memory(true));
-      float* const place = memory.mutable_data_ptr<float>();
-      return owned(place, std::move(memory));
-    });
+    return array_in(at::TensorOptions().pinned_memory(true), elements);
   }
   void read(const float* array, std::span<float> into) override {
     in_few_words([&] { host_view(into).copy_(of(array, into.size())); });
@@ -172,8 +159,10 @@ class DeviceArrays final : public train::Arrays {
                float* weights) override;
 
  private:
-  static train::Array owned(float* address, at::Tensor memory) {
-    return {address, [memory = std::move(memory)](float*) mutable { memory.reset(); }};
+  static train::Array array_in(at::TensorOptions place, std::size_t elements) {
+    at::Tensor memory = in_few_words(
+        [&] { return at::empty({static_cast<std::int64_t>(elements)}, place.dtype(at::kFloat)); });
+    return {memory.mutable_data_ptr<float>(), [memory](float*) mutable { memory.reset(); }};
   }
   template <typename Count>
   at::Tensor of(const float* array, Count elements) const {

@@ -58,7 +58,6 @@ class DeviceStore final : public train::ParameterStore {
   Result<train::PassResult> run(const Pass& pass, train::PassKind kind);
   Result<train::PassResult> run_sharded(const Pass& pass, train::PassCall call);
   Result<void> carry_out(const Pass& pass, Kind kind, std::size_t bucket, const at::Tensor& slot);
-  Result<void> gather_frozen(std::size_t bucket, const at::Tensor& slot);
   void digest(std::size_t bucket, const float* gradient, std::span<std::uint64_t> digests) const;
 
   std::int64_t elements() const { return model_.layout().elements; }
@@ -167,7 +166,8 @@ Result<void> DeviceStore::visit(const train::FlatEntry& entry, const Visit& show
     const Piece own = parts_.shards.piece(parts_.group.rank(), begin, begin + values.size());
     const float* const chunk = stream_ ? stream_->scratch().data() : master(own);
     if (stream_) {
-      TESON_TRY_VOID(stream_->all_gather(view(chunk, values.size()), begin, master_of(own)));
+      TESON_TRY_VOID(
+          stream_->all_gather(parts_.shards, view(chunk, values.size()), begin, master_of(own)));
       stream_->wait_all_gather();
       TESON_TRY_VOID(stream_->drain());
     }
@@ -237,16 +237,18 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
                                     const at::Tensor& slot) {
   if (bucket >= pieces_.size()) {
     if (kind == Kind::wait_all_gather) stream_->wait_all_gather();
-    return kind == Kind::all_gather ? gather_frozen(bucket - pieces_.size(), slot) : Result<void>();
+    if (kind != Kind::all_gather) return {};
+    const auto begin = static_cast<std::size_t>(sharding_.cuts[bucket] - elements());
+    const Piece& own = frozen_pieces_[bucket - pieces_.size()];
+    return stream_->all_gather(*parts_.frozen_shards, slot, begin, frozen_of(own));
   }
-  const std::int64_t first = parts_.shards.buckets()[bucket];
-  const std::int64_t count = parts_.shards.buckets()[bucket + 1] - first;
+  const std::int64_t first = sharding_.cuts[bucket], count = sharding_.elements(bucket);
   const auto begin = static_cast<std::size_t>(first);
   const Piece& own = pieces_[bucket];
   const bool gathers = slot.defined() || is_stale_[bucket], scatters = pass.microbatch.last;
   if (kind == Kind::all_gather && gathers) {
-    return slot.defined() ? stream_->all_gather(slot, begin, master_of(own))
-                          : stream_->all_gather(weights_.narrow(0, first, count), begin, {});
+    if (slot.defined()) return stream_->all_gather(parts_.shards, slot, begin, master_of(own));
+    return stream_->all_gather(parts_.shards, weights_.narrow(0, first, count), begin, {});
   }
   if (kind == Kind::reduce_scatter && scatters) {
     const at::Tensor gradient =
@@ -261,14 +263,6 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
   if (kind == Kind::wait_all_gather) is_stale_[bucket] = false;
   if (kind == Kind::wait_reduce_scatter && scatters) stream_->wait_reduce_scatter();
   return {};
-}
-
-Result<void> DeviceStore::gather_frozen(std::size_t bucket, const at::Tensor& slot) {
-  const train::Shards& shards = *parts_.frozen_shards;
-  const auto begin = static_cast<std::size_t>(shards.buckets()[bucket]);
-  return stream_->all_gather(slot,
-                             shards.cuts(begin, begin + static_cast<std::size_t>(slot.numel())),
-                             frozen_of(frozen_pieces_[bucket]));
 }
 
 void DeviceStore::digest(std::size_t bucket, const float* gradient,

@@ -120,28 +120,26 @@ Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config
 }
 
 Result<CapturedModel> capture_exported(const job::Config& config,
-                                       const std::filesystem::path& folder, graph::Target target,
-                                       bool training) {
-  TESON_TRY(const auto module, ExportedModule::open(folder, target));
+                                       const std::filesystem::path& folder, bool training) {
+  TESON_TRY(const auto module, ExportedModule::open(folder, target_of(config)));
   if (!training && !module->evaluates())
     return fail(ErrorKind::invalid, "the model was not exported for evaluation");
   return capture_model(config.train, definition_of(module, [](auto...) { return Result<void>(); }),
-                       module->empty_input(config, training), training, target);
+                       module->empty_input(config, training), training, target_of(config));
 }
 
 Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder) {
-  const graph::Target target = target_of(config);
-  TESON_TRY(auto captured, capture_exported(config, folder, target, /*training=*/true));
+  TESON_TRY(auto captured, capture_exported(config, folder, /*training=*/true));
   if (config.cluster.workers_per_lane() > 1) TESON_TRY_VOID(check_split(config, captured));
   TESON_TRY_VOID(graph::run_passes(captured.graph, passes_left_out(config.train)));
   for (const std::string& name : graph::dry_run(captured.graph).operators) {
     const bool is_for_cpus =
         name.find("mkldnn") != std::string::npos || name.find("_for_cpu") != std::string::npos;
-    if (is_for_cpus && target == graph::Target::gpu)
+    if (is_for_cpus && target_of(config) == graph::Target::gpu)
       return fail(ErrorKind::invalid, fmt::format("its graph has {}, which GPUs lack", name));
   }
   if (std::error_code code; !std::filesystem::exists(folder / "evaluation.json", code)) return {};
-  TESON_TRY_VOID(capture_exported(config, folder, target, /*training=*/false));
+  TESON_TRY_VOID(capture_exported(config, folder, /*training=*/false));
   return {};
 }
 

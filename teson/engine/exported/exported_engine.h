@@ -25,10 +25,9 @@ using PackBatch =
 Result<std::unique_ptr<train::Engine>> exported_engine(const job::Config& config,
                                                        PackBatch pack = {});
 
-/// Its parameters have no values.
+/// For the job's device. Its parameters have no values.
 Result<CapturedModel> capture_exported(const job::Config& config,
-                                       const std::filesystem::path& folder, graph::Target target,
-                                       bool training);
+                                       const std::filesystem::path& folder, bool training);
 
 /// Compiles the model in `folder` for the job's device, without running it.
 /// The error says why the compiler cannot serve the model.

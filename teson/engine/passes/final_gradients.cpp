@@ -25,10 +25,14 @@ FinalGradients::FinalGradients(const graph::Graph& graph, const train::FlatLayou
   std::ranges::stable_sort(finals_, {}, &Final::node);
 }
 
-void FinalGradients::Run::after(const graph::Node& node) {
-  const std::ptrdiff_t done = &node - finals_.graph_.nodes.data();
-  for (; next_ < finals_.finals_.size() && finals_.finals_[next_].node <= done; ++next_)
-    listener_.on_final_entry(finals_.layout_, finals_.finals_[next_].entry);
+void FinalGradients::begin(train::GradientListener* listener) {
+  listener_ = listener;
+  next_ = listener != nullptr ? 0 : finals_.size();
+}
+
+void FinalGradients::after(const graph::Node& node) {
+  for (; next_ < finals_.size() && finals_[next_].node <= &node - graph_.nodes.data(); ++next_)
+    listener_->on_final_entry(layout_, finals_[next_].entry);
 }
 
 }  // namespace teson::engine

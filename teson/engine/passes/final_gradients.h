@@ -15,19 +15,10 @@ class FinalGradients {
  public:
   FinalGradients(const graph::Graph& graph, const train::FlatLayout& layout);
 
-  /// Reports during one run of the graph.
-  class Run {
-   public:
-    Run(const FinalGradients& finals, train::GradientListener& listener)
-        : finals_(finals), listener_(listener) {}
-    /// For the executor's observer.
-    void after(const graph::Node& node);
-
-   private:
-    const FinalGradients& finals_;
-    train::GradientListener& listener_;
-    std::size_t next_ = 0;
-  };
+  /// Starts a run of the graph. `listener` may be null.
+  void begin(train::GradientListener* listener);
+  /// For the executor's observer.
+  void after(const graph::Node& node);
 
  private:
   struct Final {
@@ -37,6 +28,9 @@ class FinalGradients {
   const graph::Graph& graph_;
   const train::FlatLayout& layout_;
   std::vector<Final> finals_;  ///< by node
+  // Of the current run.
+  train::GradientListener* listener_ = nullptr;
+  std::size_t next_ = 0;
 };
 
 }  // namespace teson::engine

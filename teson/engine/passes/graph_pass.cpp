@@ -128,11 +128,10 @@ Result<at::Tensor> GraphPass::execute(Compiled& pass, const at::Tensor& input, c
               graph::run_checked(executor, input.const_data_ptr(), call.gradient));
     return at::scalar_tensor(loss, at::kFloat);
   }
-  std::optional<FinalGradients::Run> finals;
-  if (listener != nullptr) finals.emplace(*pass.finals, *listener);
+  pass.finals->begin(listener);
   if (pass.requests) TESON_TRY_VOID(pass.requests->begin(*call.buckets));
   return executor.enqueue(input.const_data_ptr(), call.gradient, [&](const graph::Node& node) {
-    if (finals) finals->after(node);
+    pass.finals->after(node);
     if (pass.requests) return pass.requests->after(node);
     if (!node.collective) return Result<void>();
     const graph::ValueId slot = node.collective->slot;

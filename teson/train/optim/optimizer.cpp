@@ -69,16 +69,9 @@ Result<std::vector<UpdateRule>> update_rules(const job::OptimizerSection& optimi
   return rules;
 }
 
-struct Optimizer::Step {
+struct Optimizer::Step : UpdateScalars {
   const float* sum;
-  std::span<const float> uses;
-  double learning_rate;
-  float gradient_scale;
-  float passes;
 
-  static Step of(const float* sum, const UpdateScalars& scalars) {
-    return {sum, scalars.uses, scalars.learning_rate, scalars.gradient_scale, scalars.passes};
-  }
   bool has_gradient(std::size_t entry) const { return uses.empty() || uses[entry] > 0; }
 };
 
@@ -130,7 +123,7 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
   const double scale = clip_factor(outcome.gradient_norm, config_.optimizer.clip_norm) / targets;
   outcome.update = {outcome.learning_rate, static_cast<float>(scale), static_cast<float>(passes),
                     totals.uses};
-  const Step step = Step::of(sum, *outcome.update);
+  const Step step{*outcome.update, sum};
   for (std::size_t entry = 0; entry < totals.uses.size(); ++entry) {
     if (!step.has_gradient(entry) && !state_.layout().entries[entry].is_averaged())
       ++training.missed_updates[entry];
@@ -152,7 +145,7 @@ Result<void> Optimizer::replay(const UpdateScalars& scalars, std::size_t entry,
                                const Shards::Piece& piece, const float* gradient) {
   const std::span<const FlatBlock> blocks = state_.blocks_of(piece);
   const auto first = static_cast<std::size_t>(blocks.data() - state_.blocks().data());
-  return update(Step::of(gradient - piece.place, scalars), piece, entry,
+  return update(Step{scalars, gradient - piece.place}, piece, entry,
                 std::span(blocks_).subspan(first, blocks.size()));
 }
 

@@ -1,26 +1,22 @@
 #include "teson/train/parallel/staged_transport.h"
 
 #include <algorithm>
-#include <cstdint>
 #include <vector>
 
 #include "teson/base/check.h"
-#include "teson/train/parallel/column.h"
+#include "teson/train/parallel/socket_transport.h"
 
 namespace teson::train {
 namespace {
 
-constexpr std::uint32_t staged_tag = 16;
-
 class StagedTransport final : public Transport {
  public:
   StagedTransport(comm::Communicator& communicator, Arrays& arrays, std::size_t buffer_elements)
-      : communicator_(communicator),
+      : sockets_(socket_transport(communicator)),
         arrays_(arrays),
         ranks_(static_cast<std::size_t>(communicator.size())),
         chunk_elements_(buffer_elements / (2 * ranks_)),
-        buffer_(arrays.on_device() ? arrays.allocate_copy(buffer_elements)
-                                   : arrays.allocate(buffer_elements)) {
+        buffer_(arrays.allocate_copy(buffer_elements)) {
     TESON_CHECK(chunk_elements_ > 0, buffer_elements, ranks_);
   }
 
@@ -59,23 +55,20 @@ class StagedTransport final : public Transport {
 
   // Copies can throw, so none runs while the communicator uses the buffer.
   Result<void> run_round(const Exchange& round) {
-    for (const auto& send : round.sends)
+    Exchange staged;
+    for (const auto& send : round.sends) {
       arrays_.read(send.data.data(), slot(send, false));
-    std::vector<comm::Work> works;
-    works.reserve(round.receives.size() + round.sends.size());
-    for (const auto& receive : round.receives) {
-      works.push_back(communicator_.recv(std::as_writable_bytes(slot(receive, true)), receive.peer,
-                                         staged_tag));
+      staged.send(slot(send, false), send.peer);
     }
-    for (const auto& send : round.sends)
-      works.push_back(communicator_.send(std::as_bytes(slot(send, false)), send.peer, staged_tag));
-    TESON_TRY_VOID(wait_all(works));
+    for (const auto& receive : round.receives)
+      staged.receive(slot(receive, true), receive.peer);
+    TESON_TRY_VOID(sockets_->run(staged));
     for (const auto& receive : round.receives)
       arrays_.write(slot(receive, true), receive.data.data());
     return {};
   }
 
-  comm::Communicator& communicator_;
+  std::unique_ptr<Transport> sockets_;
   Arrays& arrays_;
   std::size_t ranks_, chunk_elements_;
   Array buffer_;

@@ -18,8 +18,8 @@ namespace {
 // The disk stalls until the test, or a sign of life from the waiting rank, releases it.
 class CheckpointerTest : public ::testing::Test {
  protected:
-  struct Releasing final : FixedMembership {
-    Releasing() : FixedMembership({}) {}
+  struct Releasing final : Membership {
+    Releasing() : Membership(std::nullopt) {}
     void add_progress() override {
       is_released = true;
       is_released.notify_all();

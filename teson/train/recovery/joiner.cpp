@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <chrono>
 #include <map>
-#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -119,13 +118,9 @@ Result<void> Joiner::level(const Column& column, const quorum::StartOrder& order
     TESON_TRY(const bool finishes, can_finish(column, record));
     needs_transfer = finishes ? 0 : 1;
   }
-  std::vector<std::uint8_t> needs(record.members.size());
-  TESON_TRY_VOID(
-      replica_.group().agree(column.communicator
-                                 ->all_gather(std::as_bytes(std::span(&needs_transfer, 1)),
-                                              std::as_writable_bytes(std::span(needs)))
-                                 .wait()));
-  if (std::ranges::count(needs, 1) == 0) return order.learner ? finish(record) : Result<void>();
+  const auto needs = gather_values(*column.communicator, needs_transfer);
+  TESON_TRY_VOID(replica_.group().agree(needs ? Result<void>() : Failure(needs.error())));
+  if (std::ranges::count(*needs, 1) == 0) return order.learner ? finish(record) : Result<void>();
   follower_.reset();
   return replica_.group().agree(transfer_state(column, donors, learners, replica_.arrays(),
                                                replica_.state(),

@@ -207,7 +207,7 @@ Result<void> Links::join_fixed(const std::vector<job::GroupPlace>& groups, int w
     record.members.push_back(std::move(member));
   }
   order.rank = options_.replica;
-  membership_ = group_membership(*group_, nullptr, FixedMembership(std::move(order)));
+  membership_ = group_membership(*group_, nullptr, order);
   return {};
 }
 

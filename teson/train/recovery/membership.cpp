@@ -16,9 +16,9 @@ namespace {
 class GroupMembership final : public Membership {
  public:
   GroupMembership(const Group& group, quorum::MemberClient* client,
-                  std::optional<FixedMembership> fixed)
-      : group_(group), client_(client), fixed_(std::move(fixed)) {
-    TESON_CHECK((group.leads() && !fixed_) == (client != nullptr));
+                  const std::optional<quorum::StartOrder>& fixed)
+      : Membership(fixed), group_(group), client_(client), is_fixed_(fixed.has_value()) {
+    TESON_CHECK((group.leads() && !is_fixed_) == (client != nullptr));
   }
 
   Result<std::optional<quorum::Donors>> wait_donors() override {
@@ -36,13 +36,13 @@ class GroupMembership final : public Membership {
       if (client_ && peer.epoch != 0)
         client_->report_peer_lost(peer.epoch, static_cast<int>(peer.rank), "reported by its peer");
     }
-    return group_.from_leader(fixed_ ? fixed_->wait_start() : wait_for_lighthouse());
+    return group_.from_leader(is_fixed_ ? Membership::wait_start() : wait_for_lighthouse());
   }
   Result<void> check() const override {
     if (!client_ || !client_->fenced()) return group_.agree({});
     return group_.agree(fail(ErrorKind::aborted, "a newer epoch is being formed"));
   }
-  bool votes() const override { return !fixed_; }
+  bool votes() const override { return !is_fixed_; }
   Result<void> set_level(std::int64_t epoch, std::int64_t step, std::uint64_t chain) override {
     return group_.agree(client_ ? client_->set_level(epoch, step, chain) : Result<void>());
   }
@@ -103,7 +103,7 @@ class GroupMembership final : public Membership {
 
   const Group& group_;
   quorum::MemberClient* client_;
-  std::optional<FixedMembership> fixed_;
+  bool is_fixed_;
   Mutex mutex_;
   Lost lost_;
 };
@@ -111,15 +111,15 @@ class GroupMembership final : public Membership {
 }  // namespace
 
 std::unique_ptr<Membership> group_membership(const Group& group, quorum::MemberClient* client,
-                                             std::optional<FixedMembership> fixed) {
-  return std::make_unique<GroupMembership>(group, client, std::move(fixed));
+                                             const std::optional<quorum::StartOrder>& fixed) {
+  return std::make_unique<GroupMembership>(group, client, fixed);
 }
 
-Result<quorum::StartOrder> FixedMembership::wait_start() {
-  if (!order_)
+Result<quorum::StartOrder> Membership::wait_start() {
+  if (!only_)
     return fail(ErrorKind::failed,
                 "a peer was lost, and with cluster.fault_tolerance = false the run cannot go on");
-  return std::move(*std::exchange(order_, std::nullopt));
+  return std::move(*std::exchange(only_, std::nullopt));
 }
 
 }  // namespace teson::train

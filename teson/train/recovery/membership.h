@@ -22,8 +22,12 @@ class Group;
 /// Who trains together, as the step loop sees it: the calls of quorum::MemberClient, whose comments
 /// say what each means. One step loop calls; `hold_final`, `add_progress` and
 /// `report_peer_lost` from any thread.
+///
+/// By itself it is one epoch, given beforehand: no quorum, no vote, no fencing. The second
+/// wait_start fails, since a lost peer ends the run.
 class Membership {
  public:
+  explicit Membership(std::optional<quorum::StartOrder> only) : only_(std::move(only)) {}
   virtual ~Membership() = default;
 
   /// Nothing: this rank does not follow, or no longer.
@@ -33,54 +37,36 @@ class Membership {
 
   /// Blocks until there is an epoch to enter. `aborted`: this rank is to end; `invalid`: it was
   /// refused, for good.
-  virtual Result<quorum::StartOrder> wait_start() = 0;
+  virtual Result<quorum::StartOrder> wait_start();
   /// `aborted` once a newer epoch than the last one returned is being formed.
-  virtual Result<void> check() const = 0;
+  virtual Result<void> check() const { return {}; }
   /// Whether steps are committed by votes. Without: whatever is reduced is committed.
-  virtual bool votes() const = 0;
+  virtual bool votes() const { return false; }
 
-  virtual Result<void> set_level(std::int64_t epoch, std::int64_t step, std::uint64_t chain) = 0;
-  virtual Result<void> begin_step(std::int64_t epoch, std::int64_t step) = 0;
-  virtual Result<void> hold_lane(std::int64_t epoch, std::int32_t lane) = 0;
+  virtual Result<void> set_level(std::int64_t /*epoch*/, std::int64_t /*step*/,
+                                 std::uint64_t /*chain*/) {
+    return {};
+  }
+  virtual Result<void> begin_step(std::int64_t /*epoch*/, std::int64_t /*step*/) { return {}; }
+  virtual Result<void> hold_lane(std::int64_t /*epoch*/, std::int32_t /*lane*/) { return {}; }
   /// Called on the communicator's thread.
-  virtual Result<void> hold_final(std::int64_t epoch, std::size_t tile) = 0;
-  virtual Result<void> prepare(const quorum::Vote& vote) = 0;
-  virtual Result<void> commit(std::int64_t epoch, const quorum::Outcome& outcome) = 0;
-  virtual void set_phase(quorum::Phase phase) = 0;
-  virtual void add_progress() = 0;
-  virtual void report_peer_lost(std::int64_t epoch, int rank, const std::string& what) = 0;
-  virtual void report_mismatch(std::int64_t epoch, std::int64_t step,
-                               const std::vector<int>& ranks) = 0;
-};
-
-/// One epoch, given beforehand; no quorum, no vote, no fencing. The second wait_start fails: a lost
-/// peer ends the run.
-class FixedMembership : public Membership {
- public:
-  explicit FixedMembership(quorum::StartOrder order) : order_(std::move(order)) {}
-
-  Result<quorum::StartOrder> wait_start() override;
-  Result<void> check() const override { return {}; }
-  bool votes() const override { return false; }
-  Result<void> set_level(std::int64_t, std::int64_t, std::uint64_t) override { return {}; }
-  Result<void> begin_step(std::int64_t, std::int64_t) override { return {}; }
-  Result<void> hold_lane(std::int64_t, std::int32_t) override { return {}; }
-  Result<void> hold_final(std::int64_t, std::size_t) override { return {}; }
-  Result<void> prepare(const quorum::Vote&) override { return {}; }
-  Result<void> commit(std::int64_t, const quorum::Outcome&) override { return {}; }
-  void set_phase(quorum::Phase) override {}
-  void add_progress() override {}
-  void report_peer_lost(std::int64_t, int, const std::string&) override {}
-  void report_mismatch(std::int64_t, std::int64_t, const std::vector<int>&) override {}
+  virtual Result<void> hold_final(std::int64_t /*epoch*/, std::size_t /*tile*/) { return {}; }
+  virtual Result<void> prepare(const quorum::Vote&) { return {}; }
+  virtual Result<void> commit(std::int64_t /*epoch*/, const quorum::Outcome&) { return {}; }
+  virtual void set_phase(quorum::Phase) {}
+  virtual void add_progress() {}
+  virtual void report_peer_lost(std::int64_t /*epoch*/, int /*rank*/, const std::string& /*why*/) {}
+  virtual void report_mismatch(std::int64_t /*epoch*/, std::int64_t /*step*/,
+                               const std::vector<int>& /*ranks*/) {}
 
  private:
-  std::optional<quorum::StartOrder> order_;
+  std::optional<quorum::StartOrder> only_;
 };
 
 /// A replica group as one member. All of its ranks make the same calls in the same order, but for
-/// hold_final, and get the same answers: those of `fixed`, or else of the leader's `client` of a
-/// lighthouse, which is null at the others. The group and the client outlive it.
+/// hold_final, and get the same answers: those of a `fixed` epoch, or else of the leader's `client`
+/// of a lighthouse, which is null at the others. The group and the client outlive it.
 std::unique_ptr<Membership> group_membership(const Group& group, quorum::MemberClient* client,
-                                             std::optional<FixedMembership> fixed = std::nullopt);
+                                             const std::optional<quorum::StartOrder>& fixed = {});
 
 }  // namespace teson::train

@@ -145,23 +145,15 @@ Result<std::uint64_t> chain_of(const checkpoint::Reader& checkpoint) {
 }
 
 Result<void> check_same_model(const Replica& replica, const checkpoint::Reader& checkpoint) {
-  const auto& meta = checkpoint.meta();
-  const auto expected = checkpoint_meta(replica);
-  for (std::size_t i = 0; i < std::max(meta.parameters.size(), expected.parameters.size()); ++i) {
-    if (i < meta.parameters.size() && i < expected.parameters.size() &&
-        meta.parameters[i] == expected.parameters[i]) {
-      continue;
-    }
-    const auto name = [i](const auto& list) {
-      return i < list.size() ? list[i].name : std::string("none");
-    };
-    return fail(
-        ErrorKind::invalid,
-        fmt::format(
-            "'{}' is of another model: parameter {} is {} there and {} here, or of another shape",
-            checkpoint.path().string(), i, name(meta.parameters), name(expected.parameters)));
-  }
-  return {};
+  const auto& theirs = checkpoint.meta().parameters;
+  const auto ours = checkpoint_meta(replica).parameters;
+  if (theirs == ours) return {};
+  const auto i = static_cast<std::size_t>(std::ranges::mismatch(theirs, ours).in1 - theirs.begin());
+  const auto name = [i](const auto& list) { return i < list.size() ? list[i].name : "none"; };
+  return fail(ErrorKind::invalid,
+              fmt::format("'{}' is of another model: parameter {} is {} there and {} here, or of "
+                          "another shape",
+                          checkpoint.path().string(), i, name(theirs), name(ours)));
 }
 
 Result<void> read_arrays(Replica& replica, const checkpoint::Reader& checkpoint) {

@@ -7,6 +7,7 @@
 #include "teson/base/pages.h"
 #include "teson/comm/merge_plan.h"
 #include "teson/comm/work.h"
+#include "teson/plan/buckets.h"
 #include "teson/profile/scope.h"
 #include "teson/train/sharding/group_memory.h"
 
@@ -88,15 +89,9 @@ class MappedArrays final : public SharedArrays {
 };
 
 Result<bool> MappedArrays::map(const std::vector<std::span<std::byte>>& weights) {
-  window_elements_ = elements();
-  if (in_buckets()) {
-    window_elements_ = 0;
-    for (std::size_t bucket = 0; bucket < buckets(); ++bucket) {
-      const auto [begin, end] = range(bucket);
-      window_elements_ = std::max(window_elements_, end - begin);
-    }
-    window_elements_ = std::min(window_elements_, window_elements_max);
-  }
+  const auto largest_bucket =
+      static_cast<std::size_t>(plan::prefetch_window(shards().buckets(), {}));
+  window_elements_ = in_buckets() ? std::min(largest_bucket, window_elements_max) : elements();
   const auto ranks = static_cast<std::size_t>(group().size());
   std::size_t bytes = ranks * window_bytes();
   for (const auto array : weights)

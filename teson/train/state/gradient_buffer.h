@@ -9,11 +9,13 @@ namespace teson::train {
 
 /// The scalars of a step that are reduced together with its gradient.
 struct Totals {
-  float loss = 0;           ///< summed over targets, in nats
-  float stops = 0;          ///< positive if a replica asks to stop, in a job without votes
-  float targets = 0;        ///< those that are not masked
-  std::vector<float> uses;  ///< the counts of ParameterUse
-  float samples = 0;        ///< in the batches of data.function
+  float loss = 0;     ///< summed over targets, in nats
+  float stops = 0;    ///< positive if a replica asks to stop, in a job without votes
+  float targets = 0;  ///< those that are not masked
+  /// How many passes gave each parameter a gradient (PassResult::used). The optimizer skips one
+  /// whose count is 0, as torch.optim does when `grad` is None.
+  std::vector<float> uses;
+  float samples = 0;  ///< in the batches of data.function
 };
 
 /// The layout of the buffers that are summed over lanes: a rank's shard of the gradient (a sum over

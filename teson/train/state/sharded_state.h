@@ -61,10 +61,7 @@ class ShardedState {
     std::vector<T> local = parts_.shards.in_order(by_shard);
     if (partition() == nullptr) return local;
     TESON_TRY(const auto slice, mesh_.pipeline().concatenate(local, partition()->block_cuts()));
-    std::vector<std::size_t> cuts{0};
-    for (int part = 0; part < mesh_.tensor().size(); ++part)
-      cuts.push_back(cuts.back() + slice.size());
-    return mesh_.tensor().concatenate(slice, cuts);
+    return mesh_.tensor().concatenate(slice);
   }
 
   /// Reads the elements of a parameter of the whole model from `first` on.

@@ -20,15 +20,8 @@ namespace teson::train {
 template <typename T>
 Result<std::vector<T>> Auditor::from_members(comm::Communicator& column, const T& own) const {
   membership_.set_phase(quorum::Phase::waiting_for_peers);
-  Result<std::vector<T>> all = std::vector<T>(static_cast<std::size_t>(column.size()));
-  if (replica_.group().leads()) {
-    const auto gathered =
-        column
-            .all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(*all)))
-            .wait();
-    if (!gathered) all = Failure(gathered.error());
-  }
-  return replica_.group().from_leader(std::move(all));
+  const Group& group = replica_.group();
+  return group.from_leader(group.leads() ? gather_values(column, own) : std::vector<T>());
 }
 
 bool Auditor::is_on(const Epoch& epoch) const {

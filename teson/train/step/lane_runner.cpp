@@ -8,7 +8,6 @@
 
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
-#include "teson/train/state/parameter_use.h"
 
 namespace teson::train {
 
@@ -21,9 +20,7 @@ Result<std::vector<std::uint64_t>> LaneRunner::digests_of(const data::Batch& bat
     loss = state_.mesh().all().agree({}).map([&] { return *loss; });
   if (!loss) {
     // The loss of another rank says nothing about the model.
-    const bool lost =
-        loss.error().kind == ErrorKind::disconnected || loss.error().kind == ErrorKind::aborted;
-    return fail(lost ? ErrorKind::disconnected : ErrorKind::invalid,
+    return fail(is_interruption(loss.error().kind) ? ErrorKind::disconnected : ErrorKind::invalid,
                 "the first pass: " + loss.error().message);
   }
   if (!std::isfinite(*loss)) {
@@ -105,13 +102,14 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   };
   const ReplicaMesh& mesh = state_.mesh();
   Lane own;
-  ParameterUse use(state_.training().missed_updates.size());
+  std::vector<float> uses(state_.training().missed_updates.size());
   std::vector<data::SampleId> ids;
   const auto count = [&](const data::Batch& batch, const PassResult& result) {
     own.loss += result.loss;
     own.targets += static_cast<float>(result.targets);
     own.function_samples += result.samples;
-    use.add(result.used);
+    for (std::size_t i = 0; i < uses.size(); ++i)
+      uses[i] += static_cast<float>(result.used[i]);
     ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
     on_progress();
   };
@@ -131,7 +129,12 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
     }
   }
   Wave result{.totals = {.loss = lanes.front().loss, .targets = lanes.front().targets}};
-  TESON_TRY(result.totals.uses, use.sum(mesh.sharding()));
+  if (!uses.empty()) {
+    TESON_TRY(const auto of_all_ranks, mesh.sharding().concatenate(uses));
+    result.totals.uses.resize(uses.size());
+    for (std::size_t i = 0; i < of_all_ranks.size(); ++i)
+      result.totals.uses[i % uses.size()] += of_all_ranks[i];
+  }
   for (const Lane& each : lanes) {
     result.lanes.push_back(each.samples);
     result.totals.samples += static_cast<float>(each.function_samples);

@@ -12,6 +12,11 @@ std::uint32_t number(int value) {
 
 }  // namespace
 
+data::Batch batch_without_tokens(const job::BatchSection& shape, std::uint64_t step) {
+  const std::size_t width = number(shape.sequence_length) + std::size_t{1};
+  return {.rows = number(shape.sequences), .width = width, .step = step};
+}
+
 Result<Samples> Samples::open(const job::Config& config, const std::filesystem::path& prepared) {
   Samples samples(config.batch);
   TESON_TRY(samples.skipped_, job::SkippedBatches::parse(config.data.skip_batches));
@@ -34,19 +39,15 @@ Result<Samples> Samples::open(const job::Config& config, const std::filesystem::
 Result<data::Batch> Samples::read(std::int64_t step, int lane, int microbatch) const {
   const auto count = static_cast<std::uint64_t>(batch_of(step));
   if (sampler_) return sampler_->read(count, number(lane), number(microbatch));
-  data::Batch batch;
-  batch.rows = number(batch_.sequences);
-  batch.width = number(batch_.sequence_length) + std::size_t{1};
+  data::Batch batch = batch_without_tokens(batch_, count);
   batch.samples = ids(step, lane, microbatch);
-  batch.step = count, batch.lane = number(lane), batch.microbatch = number(microbatch);
+  batch.lane = number(lane), batch.microbatch = number(microbatch);
   return batch;
 }
 
 Result<data::Batch> Samples::trial() const {
   if (!corpus_) return read(0, 0, 0);
-  data::Batch batch;
-  batch.rows = number(batch_.sequences);
-  batch.width = number(batch_.sequence_length) + std::size_t{1};
+  data::Batch batch = batch_without_tokens(batch_, 0);
   CounterRandom random({0});
   for (std::size_t i = 0; i < batch.rows * batch.width; ++i) {
     const auto token = random.below(corpus_->tokenizer().vocabulary_size());

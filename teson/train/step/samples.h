@@ -15,6 +15,9 @@
 
 namespace teson::train {
 
+/// A microbatch that has only its shape and its step.
+data::Batch batch_without_tokens(const job::BatchSection& shape, std::uint64_t step);
+
 /// What a run trains on: a prepared corpus; or batches that the engine makes itself
 /// (data.function, data.dataset), of which only the sample ids are known here. Threads: any.
 class Samples {

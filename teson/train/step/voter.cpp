@@ -137,12 +137,9 @@ Result<void> Voter::compare_last_states(comm::Communicator& column, const Epoch&
   if (!replica_.group().leads()) return replica_.group().agree({});
   quorum::Vote own;
   own.state_digest = hash64(std::as_bytes(std::span(shards)));
-  std::vector<quorum::Vote> votes(static_cast<std::size_t>(column.size()));
-  const auto gathered =
-      column.all_gather(std::as_bytes(std::span(&own, 1)), std::as_writable_bytes(std::span(votes)))
-          .wait();
-  return replica_.group().agree(gathered ? expect_equal_states(epoch, quorum::decide(votes))
-                                         : Failure(gathered.error()));
+  const auto votes = gather_values(column, own);
+  return replica_.group().agree(votes ? expect_equal_states(epoch, quorum::decide(*votes))
+                                      : Failure(votes.error()));
 }
 
 }  // namespace teson::train

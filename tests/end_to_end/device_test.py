@@ -37,6 +37,13 @@ def the_all_reduce_of_one_shard_runs_within_the_backward_pass(case):
     assert "race: " in "".join(path.read_text() for path in run.folder.glob("logs/*")), run.text()
 
 
+def an_eager_pass_does_not_block_behind_a_stalled_all_gather(case):
+    sets = ["train.engine=eager", "train.steps=2", *mesh(1, 2, "update")]
+    run = train(case, sets, faults=["garbage:all_gather:1:1"])
+    assert "hang: " not in "".join(path.read_text() for path in run.folder.glob("logs/*"))
+    sha_of(run, failures=1)
+
+
 def workers_that_share_a_gpu_stage_through_bounded_host_memory(case):
     expected = sha_of(train(case, mesh(1, 1)))
     run = train(case, mesh(2, 2, "update"), controls={"count": 1, "allow_sync": 1}, inject=["kill:replica=0,step=3"])
@@ -92,7 +99,7 @@ def a_gpu_that_is_not_there_is_refused_before_anything_starts(case):
 
 
 main(meshes_and_faults_keep_the_hash, the_all_reduce_of_one_shard_runs_within_the_backward_pass,
-     workers_that_share_a_gpu_stage_through_bounded_host_memory,
+     an_eager_pass_does_not_block_behind_a_stalled_all_gather, workers_that_share_a_gpu_stage_through_bounded_host_memory,
      packed_microbatches_resume_on_another_mesh_and_match_the_cpu, a_module_in_cpp_trains_eagerly_or_fully_sharded, every_stream_wait_is_needed,
      the_plan_is_the_peak_and_llama_8b_fits_one_node, the_graph_shows_its_collectives,
      a_gpu_that_is_not_there_is_refused_before_anything_starts)

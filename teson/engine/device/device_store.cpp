@@ -224,6 +224,8 @@ Result<train::PassResult> DeviceStore::run_sharded(const Pass& pass, train::Pass
   const std::size_t unasked = asks_for_buckets_ ? 0 : pieces_.size();
   for (std::size_t bucket = 0; bucket < unasked; ++bucket)
     TESON_TRY_VOID(buckets.gather({&bucket, 1}, std::nullopt));
+  // Such a pass blocks the host, and the loss of a peer could not end that.
+  if (unasked > 0) TESON_TRY_VOID(stream_->drain());
   TESON_TRY(const train::PassResult result, parts_.engine.pass().run(call));
   if (is_planned_) return result;
   for (std::size_t bucket = 0; bucket < unasked; ++bucket)

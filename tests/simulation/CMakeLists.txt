@@ -31,6 +31,8 @@ list(APPEND seeds 7261585)
 list(APPEND seeds 7261974)
 # A spare arrives while two hosts are tied, and one of them would finish the run alone.
 list(APPEND seeds 64929905608176 30909153100421)
+# The same, but the faulty one would be migrated before the next audit.
+list(APPEND seeds 64929905608916)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

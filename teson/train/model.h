@@ -24,7 +24,7 @@ struct WholeWeights {
 
 /// A model of any kind without its code: its parameters, their initial values, and a place for each
 /// in host memory. That place is zero and takes no memory until it is written to, so a rank pays
-/// only for what it holds: on a device nothing, unless there is no Draw.
+/// only for what it holds: on a device nothing, once its store has the initial values.
 ///
 /// Elements are numbered through layout() and then through frozen_layout(). A range of them begins
 /// and ends with a block or a gap. Averaged buffers count as trained. One thread at a time.

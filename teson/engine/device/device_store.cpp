@@ -135,6 +135,7 @@ Result<void> DeviceStore::initialize() {
     for (const Piece& piece : pieces_)
       TESON_TRY_VOID(
           copy_initial(model_, static_cast<std::int64_t>(piece.begin), master_of(piece)));
+    model_.clear(0, elements());  // a model without a Draw has kept its values on the host
     for (const Piece& piece : frozen_pieces_) {
       TESON_TRY_VOID(copy_initial(model_, elements() + static_cast<std::int64_t>(piece.begin),
                                   frozen_of(piece)));

@@ -51,7 +51,7 @@ class ParameterStore {
   /// All master weights, if every rank has them in host memory; else null.
   virtual const float* replicated() const { return nullptr; }
 
-  /// Gives this rank's master weights the model's initial values, and loads the frozen ones.
+  /// Gives this rank's master weights the model's initial values, and loads the frozen ones. Once.
   virtual Result<void> initialize() = 0;
   /// Must follow every change of master weights.
   virtual Result<void> weights_changed() = 0;

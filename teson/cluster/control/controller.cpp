@@ -444,7 +444,7 @@ void Controller::on_group_end(Group& group) {
 
 void Controller::on_respawned(int replica, const Result<void>& result) {
   Group& group = groups_[replica];
-  const Group::Respawn respawn = *std::exchange(group.respawn, std::nullopt);
+  const Group::Respawn respawn = std::exchange(group.respawn, std::nullopt).value();
   if (stops_.has_ended()) return;
   if (result) {
     restarter_.on_respawned(group, respawn);

@@ -105,8 +105,8 @@ struct TestParts {
 
   explicit TestParts(PartsOptions wanted = {}) : options(wanted) {
     resizer.restore_size({});
-    for (char host = 'a'; host < 'a' + options.replicas + options.spares; ++host)
-      workers.joined.emplace_back(1, host);
+    for (int host = 0; host < options.replicas + options.spares; ++host)
+      workers.joined.emplace_back(1, static_cast<char>('a' + host));
     for (Group& group : groups) {
       group.instance = 1000 + group.replica;
       workers.placed[group.replica] = workers.joined[group.replica];

@@ -31,7 +31,7 @@ struct FeatureRow {
 const FeatureRow& row_of(Feature feature) {
   using enum Feature;
   using enum Support;
-  constexpr auto use_python = "use a model.module in Python, or train.init_from alone";
+  constexpr auto use_python = "set train.init_from, or a model.module in Python";
   // clang-format off
   static constexpr FeatureRow table[] = {
       {sharded_gradients, "ZeRO-2 and ZeRO-3",             {graph, graph, yes, yes, yes}},

@@ -17,9 +17,10 @@ struct Spelling {
   std::string_view flag, keyword;
 };
 
-constexpr std::array<Spelling, 12> spellings = {{
+constexpr std::array<Spelling, 13> spellings = {{
     {"--start-anew", "start_anew=True"},
     {"--debug", "debug=True"},
+    {"--debug-graph", "train.engine = \"debug\""},
     {"--rewind latest", "rewind=\"latest\""},
     {"--rewind", "rewind="},
     {"--steps", "steps="},

@@ -26,6 +26,7 @@ struct FeatureRow {
   std::string_view name;
   std::array<Support, kind_names.size()> kinds;
   std::string_view remedy = "use a model.module in Python, or the built-in model";
+  std::string_view cause = "{kind} does not support {name}";
 };
 
 const FeatureRow& row_of(Feature feature) {
@@ -51,7 +52,7 @@ const FeatureRow& row_of(Feature feature) {
       {graph_command,     "teson graph",                   {yes, no, no, no, no},
        "it shows only the built-in model"},
       {debugging,         "--debug",                       {no, no, yes, yes, yes},
-       "it is for Python models, so use --debug-graph"},
+       "use --debug-graph", "{name} is for Python models, and this is {kind}"},
   };
   // clang-format on
   return *std::ranges::find(table, feature, &FeatureRow::feature);
@@ -92,9 +93,9 @@ Result<void> require(const Config& config, Feature feature) {
                 fmt::format(R"(train.engine = "{}" does not support {}; set it to "graph")",
                             to_string(config.train.engine.value_or(EngineKind::graph)), row.name));
   }
-  return fail(ErrorKind::invalid,
-              fmt::format("{} does not support {}; {}", kind_names.at(column_of(config)), row.name,
-                          row.remedy));
+  const std::string cause = fmt::format(fmt::runtime(row.cause), fmt::arg("name", row.name),
+                                        fmt::arg("kind", kind_names.at(column_of(config))));
+  return fail(ErrorKind::invalid, fmt::format("{}; {}", cause, row.remedy));
 }
 
 }  // namespace teson::job

@@ -95,7 +95,7 @@ def python_gets_causes_and_advice_in_keywords(case):
             (dict(inject=["kill:replica=7,step=1"]), "RuntimeError", "inject=", "replica"),
             (dict(inject=3), "TypeError", "inject"),
             (dict(inject="kill:replica=1,step=2", debug=True), "ValueError", "inject or debug"),
-            (dict(debug=True), "ValueError: debug=True is for Python models"),
+            (dict(debug=True), "ValueError: debug=True is for Python models", 'engine = "debug"'),
             (dict(steps=0), "ValueError", "train.steps: expected"),
         ]:
             found = cause(**keywords)

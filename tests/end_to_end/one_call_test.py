@@ -151,7 +151,7 @@ def pdb_stops_in_forward_and_ctrl_c_ends_it(case):
 
 def debugging_is_refused_for_the_built_in_model(case):
     run = case.train(status=2, arguments=["--debug"])
-    assert "the built-in model does not support --debug; it is for Python models" in run.text()
+    assert "--debug is for Python models, and this is the built-in model" in run.text()
     assert not run.folder.exists()
 
 

@@ -55,6 +55,7 @@ LedgerCheck check_ledger(const std::vector<LedgerLine>& lines, const LedgerPlan&
   std::int64_t expected = 1;
   const auto report_missing = [&](std::int64_t end) {
     if (expected < end) {
+      check.steps_missing += end - expected;
       report(check,
              fmt::format("steps {} to {}: expected in the ledger, not found", expected, end - 1));
     }

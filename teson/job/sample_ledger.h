@@ -23,6 +23,7 @@ struct LedgerPlan {
 struct LedgerCheck {
   std::int64_t samples_planned = 0;
   std::int64_t samples_used = 0;      ///< of lanes that occur exactly once
+  std::int64_t steps_missing = 0;     ///< that have no line
   std::vector<std::string> problems;  ///< the first 10, each naming step and lane
   bool complete() const { return problems.empty() && samples_planned == samples_used; }
 };

@@ -33,6 +33,8 @@ list(APPEND seeds 7261974)
 list(APPEND seeds 64929905608176 30909153100421)
 # The same, but the faulty one would be migrated before the next audit.
 list(APPEND seeds 64929905608916)
+# A suspended controller is continued and killed before it reads a report, and the run is elastic.
+list(APPEND seeds 15020958013521)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

@@ -117,7 +117,7 @@ class JobScenario {
   bool controller_stands_still_ = false;
   std::vector<int> agents_;  ///< by host: the last one's process
   Instant next_controller_{};
-  Instant reports_are_late_until_{};  ///< those of other hosts
+  Instant reports_are_late_until_{};  ///< held back by the network, or still unread
   std::set<int> workers_, lighthouses_;
   std::set<int> hanging_;  ///< workers whose next pass never ends
   std::set<int> slow_;     ///< workers whose passes take longer

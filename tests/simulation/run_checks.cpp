@@ -27,7 +27,7 @@ class Checks {
   std::vector<std::string> run() {
     if (end_.step != config_.train.steps)
       fault(fmt::format("it ended after step {} of {}", end_.step, config_.train.steps));
-    if (expected_.records) check_metrics();
+    expected_.records ? check_metrics() : check_gaps_are_told();
     check_samples();
     check_failures();
     return std::move(faults_);
@@ -45,6 +45,17 @@ class Checks {
     if (!summary) return fault(summary.error().message);
     if (summary->status != "completed" || summary->steps != config_.train.steps)
       fault(fmt::format("summary.json says: {} after step {}", summary->status, summary->steps));
+  }
+
+  void check_gaps_are_told() {
+    const auto steps = job::read_step_records(paths_.metrics());
+    const auto events = job::read_event_records(paths_.events());
+    if (!steps || !events) return fault("the records cannot be read");
+    const auto tells = [](const job::EventRecord& event) {
+      return event.kind == job::EventKind::warning && event.cause.starts_with("the ledger ");
+    };
+    if (std::ssize(*steps) < end_.step && std::ranges::none_of(*events, tells))
+      fault(fmt::format("no warning says that only {} steps were recorded", steps->size()));
   }
 
   // In elastic mode a lane may be missing in a step, and the ledger says of which samples the

@@ -11,7 +11,8 @@ namespace teson::simulation {
 
 /// What of a run's records can be counted on.
 struct Expected {
-  /// All steps were told to a controller that lived to write them down.
+  /// All steps were told to a controller that lived to write them down. Otherwise some may be
+  /// missing, but the run must say so.
   bool records = true;
   /// Nobody was made to hang or to be slow, or to be silent: then nobody is taken for it.
   bool all_work = true;

@@ -115,7 +115,9 @@ void JobScenario::strike_process() {
     // Workers have trained on meanwhile, and what they told it is lost.
     if (ends && (controller_stands_still_ || now() < reports_are_late_until_))
       expected_.records = false;
-    controller_stands_still_ = signal == SIGSTOP;
+    // It reads what has piled up before any time passes, but not before the next strike of a row.
+    if (std::exchange(controller_stands_still_, signal == SIGSTOP))
+      reports_are_late_until_ = std::max(reports_are_late_until_, now() + 1ns);
   }
   // One that has not begun may be anything.
   const bool is_worker = workers_.contains(victim);
@@ -200,7 +202,8 @@ void JobScenario::strike_host() {
   sim::Network& network = cluster_->network();
   expected_.all_are_heard = false;
   const Instant until = now() + sim::draw(random_, hold_max);
-  if (host == 0 || other == 0) reports_are_late_until_ = until + 1s;
+  if (host == 0 || other == 0)
+    reports_are_late_until_ = std::max(reports_are_late_until_, until + 1s);
   switch (random_.below(4)) {
     case 0:
       tell(fmt::format("host {} is lost", std::max(host, other)));

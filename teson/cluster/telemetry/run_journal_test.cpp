@@ -201,6 +201,31 @@ TEST_F(Journal, a_later_session_counts_the_failures_and_losses_of_the_run) {
   EXPECT_TRUE(summary.failures.empty()) << "none in this session";
 }
 
+TEST_F(Journal, an_elastic_run_warns_of_missing_steps_but_not_of_dropped_lanes) {
+  config.train.mode = job::Mode::elastic;
+  config.batch.lanes = 3;  // of which the replicas report two
+  for (std::int64_t step = 1; step <= 3; ++step)
+    commit(step);
+  finish();
+  EXPECT_EQ(told(), "");
+  journal.reset();
+  (void)testing::internal::GetCapturedStderr();
+  // The reports of steps 4 and 5 died with that controller, but the checkpoint of step 5 did not.
+  open();
+  commit(6, 2);
+  finish();
+  EXPECT_EQ(told(), "teson: the ledger accounts for 8 of 18 samples: steps are missing\n");
+}
+
+TEST_F(Journal, a_run_whose_last_reports_are_lost_says_so_and_completes_at_its_last_step) {
+  for (std::int64_t step = 1; step <= 8; ++step)
+    commit(step);
+  job::Summary summary;
+  ASSERT_TRUE(journal->finish({.kind = job::EndKind::completed, .step = 10}, summary));
+  EXPECT_EQ(summary.steps, 10);
+  EXPECT_THAT(told(), HasSubstr("the ledger accounts for 16 of 20 samples: steps 9 to 10"));
+}
+
 TEST_F(Journal, reports_that_arrive_in_a_burst_do_not_inflate_the_live_rate) {
   for (std::int64_t step = 1; step <= 9; ++step) {
     clock.advance(step == 9 ? 2s : 1us);

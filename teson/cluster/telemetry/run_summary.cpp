@@ -47,6 +47,8 @@ void RunSummary::note_memory(int replica, const std::vector<std::int64_t>& peaks
 
 void RunSummary::ended(const job::RunEnd& end, const std::vector<job::FailureRow>& failures) {
   summary_.status = to_string(end.kind);
+  // The last steps count even if their reports were lost.
+  if (end.kind == job::EndKind::completed) summary_.steps = std::max(summary_.steps, end.step);
   summary_.reason = end.reason;
   summary_.weights_sha256 = end.weights_sha256;
   summary_.unigram_entropy = end.unigram_entropy;
@@ -60,7 +62,7 @@ void RunSummary::ended(const job::RunEnd& end, const std::vector<job::FailureRow
 Result<std::string> RunSummary::read_records(const job::RunPaths& paths) {
   TESON_TRY(const auto steps, job::read_step_records(paths.metrics()));
   if (!steps.empty() && !has_steps()) {
-    summary_.steps = steps.back().step;
+    summary_.steps = std::max(summary_.steps, steps.back().step);
     summary_.tokens = steps.back().tokens;
   }
   for (const auto& step : steps) {
@@ -106,11 +108,12 @@ Result<std::string> RunSummary::read_ledger(const job::RunPaths& paths) {
     summary_.samples_used = summary_.tokens / batch.sequence_length;
     summary_.samples_planned += summary_.samples_used - check.samples_used;
   }
-  // Elastic runs leave lanes out on purpose.
-  if (config_.train.mode != job::Mode::exact || check.complete()) return "";
-  return fmt::format("the ledger accounts for {} of {} samples: {}", check.samples_used,
-                     check.samples_planned,
-                     check.problems.empty() ? "lines are missing" : check.problems.front());
+  // Elastic runs leave lanes out on purpose, but never steps.
+  const bool is_exact = config_.train.mode == job::Mode::exact;
+  if (is_exact ? check.complete() : check.steps_missing == 0) return "";
+  return fmt::format(
+      "the ledger accounts for {} of {} samples: {}", check.samples_used, check.samples_planned,
+      is_exact && !check.problems.empty() ? check.problems.front() : "steps are missing");
 }
 
 }  // namespace teson::cluster

@@ -57,17 +57,17 @@ class Controller::Observer final : public job::RunObserver {
     post([=](Controller& self) { self.run_.journal.saving(step); });
   }
   void states_differ(const job::StateReport& report) override {
-    post([=](Controller& self) { self.audits_.on_states_differ(report); });
+    post([=](Controller& self) { self.parts_.audits.on_states_differ(report); });
   }
   void audited(const job::AuditReport& report) override {
-    post([=](Controller& self) { self.audits_.on_audit(report); });
+    post([=](Controller& self) { self.parts_.audits.on_audit(report); });
   }
   // The others have taken lanes of it, as far as that helps.
   void slow(const job::SlowReport& report) override {
     post([=](Controller& self) {
-      Group& group = self.groups_[report.replica];
+      Group& group = self.parts_.groups[report.replica];
       if (self.run_.is_ending || std::exchange(group.is_slow, true)) return;
-      self.run_.journal.slow(report, self.groups_.host(group));
+      self.run_.journal.slow(report, self.parts_.groups.host(group));
     });
   }
   void checkpoint_damaged(const job::DamagedCheckpoint& report) override {
@@ -78,32 +78,35 @@ class Controller::Observer final : public job::RunObserver {
   void starting(const job::StartReport& report) override {
     post([=](Controller& self) {
       self.workers_.order().pass_ns = std::max(self.workers_.order().pass_ns, report.pass_ns);
-      if (Group* const group = self.groups_.find(report.instance))
-        self.groups_.tell(*group, ReplicaLifecycle::Progress{report.shard, report.has_joined});
+      if (Group* const group = self.parts_.groups.find(report.instance))
+        self.parts_.groups.tell(*group,
+                                ReplicaLifecycle::Progress{report.shard, report.has_joined});
     });
   }
   void listening(const job::ListeningReport& report) override {
-    post([=](Controller& self) { self.groups_.on_listening(report); });
+    post([=](Controller& self) { self.parts_.groups.on_listening(report); });
   }
   void entered(const job::EnteredReport& report) override {
     post([=](Controller& self) { self.on_entered(report); });
   }
   void finished(const job::RunEnd& end) override {
     post([told = end](Controller& self) mutable {
-      if (told.kind == job::EndKind::completed && !self.audits_.accept_completion(told.step))
+      if (told.kind == job::EndKind::completed && !self.parts_.audits.accept_completion(told.step))
         return;
       if (told.kind == job::EndKind::failed && self.run_.journal.last_step_skipped())
         told.reason += way_back(self.run_.config);
-      self.stops_.end(std::move(told));
+      self.parts_.stops.end(std::move(told));
     });
   }
   void failed(std::int32_t replica, const Error& error) override {
     post([=](Controller& self) {
-      self.groups_.tell(self.groups_[replica], ReplicaLifecycle::Failed{error});
+      self.parts_.groups.tell(self.parts_.groups[replica], ReplicaLifecycle::Failed{error});
     });
   }
   void left(std::int32_t replica, std::uint64_t instance, std::int64_t step) override {
-    post([=](Controller& self) { self.resizer_.on_left(self.groups_[replica], instance, step); });
+    post([=](Controller& self) {
+      self.parts_.resizer.on_left(self.parts_.groups[replica], instance, step);
+    });
   }
 
  private:
@@ -121,20 +124,20 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
       options_(std::move(options)),
       workers_(config, folder, hosts, queue, std::bind_front(&Controller::on_respawned, this)),
       run_{config, folder.paths(), hosts, journal, workers_, options_.scheduler},
-      injector_(run_, groups_, faults) {
+      injector_(run_, parts_.groups, faults) {
   workers_.order().prepared = job::prepared_dir(config).string();
   workers_.order().faults = job::to_texts(faults);
-  if (options_.time_limit) stops_.end_after(*options_.time_limit);
+  if (options_.time_limit) parts_.stops.end_after(*options_.time_limit);
 }
 
 job::RunEnd Controller::run() {
   if (auto started = start(); !started) return {.reason = started.error().message};
-  while (!stops_.has_ended()) {
+  while (!parts_.stops.has_ended()) {
     queue_.run_until(next_deadline());
-    if (!stops_.has_ended()) tick();
+    if (!parts_.stops.has_ended()) tick();
   }
   finish();
-  return stops_.outcome();
+  return parts_.stops.outcome();
 }
 
 Result<void> Controller::start() {
@@ -145,16 +148,16 @@ Result<void> Controller::start() {
   });
   options.launcher = options_.launcher;
   workers_.open_system(std::move(options));
-  resizer_.restore_size(options_.check_size);
+  parts_.resizer.restore_size(options_.check_size);
   serve_admin();
   if (run_.hosts.count > 0) {
-    cordon_.recall();
+    parts_.cordon.recall();
     TESON_TRY_VOID(workers_.open_hosts(
-        cordon_.remembered().names(),
+        parts_.cordon.remembered().names(),
         {.say = queue_.relay([this](const std::string& line) { run_.journal.warning(line); }),
-         .sick = queue_.relay(&Cordon::on_unhealthy, &cordon_),
-         .rejected = queue_.relay(&HostSupply::on_rejected, &supply_),
-         .cancelled = queue_.relay(&Stops::on_allocation_cancelled, &stops_)}));
+         .sick = queue_.relay(&Cordon::on_unhealthy, &parts_.cordon),
+         .rejected = queue_.relay(&HostSupply::on_rejected, &parts_.supply),
+         .cancelled = queue_.relay(&Stops::on_allocation_cancelled, &parts_.stops)}));
   }
   actor::System& system = workers_.system();
   job::WorkerOrder& order = workers_.order();
@@ -170,7 +173,7 @@ Result<void> Controller::start() {
 
 // Without it the run goes on all the same.
 void Controller::serve_admin() {
-  const SizeEndpoint sizes{queue_, std::bind_front(&Resizer::preview, &resizer_),
+  const SizeEndpoint sizes{queue_, std::bind_front(&Resizer::preview, &parts_.resizer),
                            std::bind_front(&Controller::resize, this), options_.check_size};
   const auto served = net::Address::unix_path(folder_.admin_socket().string())
                           .and_then([&](const net::Address& address) {
@@ -185,7 +188,7 @@ void Controller::serve_admin() {
 Result<void> Controller::start_workers() {
   std::optional<actor::HostMesh> hosts;
   if (workers_.hosts()) {
-    auto joined = workers_.hosts()->joined(resizer_.first_nodes());
+    auto joined = workers_.hosts()->joined(parts_.resizer.first_nodes());
     if (!joined && hosts_notice_.failed("", now())) {
       run_.journal.warning(joined.error().message +
                            "; or begin with fewer (--nodes), the others may come later");
@@ -193,28 +196,28 @@ Result<void> Controller::start_workers() {
     if (!joined) return {};
     hosts = std::move(*joined);
     // A worker of the last session may still be writing a doubtful checkpoint.
-    if (audits_.rolls_back() && now() < run_.began + orphans_end) return {};
+    if (parts_.audits.rolls_back() && now() < run_.began + orphans_end) return {};
   }
-  TESON_TRY_VOID(audits_.finish_rollback());
+  TESON_TRY_VOID(parts_.audits.finish_rollback());
   if (options_.choose_buckets) {
     const plan::BucketSizes sizes = std::exchange(options_.choose_buckets, {})(hosts);
     workers_.order().bucket_mb = sizes.bucket_mb;
     workers_.order().prefetch_mb = sizes.prefetch_mb;
   }
   const int nodes = hosts ? static_cast<int>(hosts->size()) : 0;
-  groups_.resize(resizer_.scaling().first_replicas(nodes));
-  supply_.on_first_spawn(nodes);
+  parts_.groups.resize(parts_.resizer.scaling().first_replicas(nodes));
+  parts_.supply.on_first_spawn(nodes);
   const Instant began = now();
-  for (Group& group : groups_)
+  for (Group& group : parts_.groups)
     group.instance = entropy64();
-  auto spawned = workers_.spawn(hosts, groups_.size(), resizer_.scaling().slots_max());
+  auto spawned = workers_.spawn(hosts, parts_.groups.size(), parts_.resizer.scaling().slots_max());
   if (!spawned && hosts && spawned.error().kind == ErrorKind::disconnected) {
     // A host is lost again: on with the next that joins.
     run_.journal.warning(spawned.error().message);
     return {};
   }
   TESON_TRY_VOID(spawned);
-  for (const Group& group : groups_) {
+  for (const Group& group : parts_.groups) {
     run_.journal.spawned(group.replica, began);
     workers_.start(group.replica, group.instance, /*others_train=*/false);
   }
@@ -224,11 +227,11 @@ Result<void> Controller::start_workers() {
 
 Instant Controller::next_deadline() {
   Instant deadline = now() + tick_interval;
-  if (audits_.waits_for_spare()) return deadline;  // restarts are due, but held back
-  for (const Group& group : groups_)
+  if (parts_.audits.waits_for_spare()) return deadline;  // restarts are due, but held back
+  for (const Group& group : parts_.groups)
     deadline = std::min(deadline, group.life.deadline());
   return std::min({deadline, run_.journal.next_tick().value_or(deadline),
-                   lighthouse_.restart_at().value_or(deadline), stops_.deadline(),
+                   lighthouse_.restart_at().value_or(deadline), parts_.stops.deadline(),
                    injector_.deadline()});
 }
 
@@ -236,23 +239,23 @@ void Controller::tick() {
   const Instant now = teson::now();
   if (!workers_.exist()) {
     if (const auto started = start_workers(); !started)
-      stops_.end({.reason = started.error().message});
+      parts_.stops.end({.reason = started.error().message});
   }
   record(step_order_.release(now));
   lighthouse_.report_orphans();
-  groups_.tick();
-  audits_.look_for_spare();
-  if (resizer_.steer()) restart_due();
-  supply_.tick();
+  parts_.groups.tick();
+  parts_.audits.look_for_spare();
+  if (parts_.resizer.steer()) restart_due();
+  parts_.supply.tick();
   restart_due();
-  migration_.tick();
-  if (!stops_.is_stopping()) injector_.inject_due();
-  stops_.look_at_limits();
+  parts_.migration.tick();
+  if (!parts_.stops.is_stopping()) injector_.inject_due();
+  parts_.stops.look_at_limits();
   if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
   if (profile_ && profile_->is_due()) finish_profile();
   run_.journal.tick();
-  if (folder_.is_in_place()) return stops_.enforce_grace(now);
-  stops_.end_at_once(
+  if (folder_.is_in_place()) return parts_.stops.enforce_grace(now);
+  parts_.stops.end_at_once(
       {.reason =
            fmt::format("'{}' was moved or removed while the run went on: start it again with the "
                        "folder's new place (--run-dir)",
@@ -260,17 +263,18 @@ void Controller::tick() {
 }
 
 void Controller::restart_due() {
-  if (stops_.is_failing() || stops_.has_ended() || audits_.waits_for_spare()) return;
+  if (parts_.stops.is_failing() || parts_.stops.has_ended() || parts_.audits.waits_for_spare())
+    return;
   const Instant now = teson::now();
-  if (!lighthouse_.restart_at() && !restarter_.any_is_due(now)) return;
+  if (!lighthouse_.restart_at() && !parts_.restarter.any_is_due(now)) return;
   // Until the last worker is dead a doubtful checkpoint may still appear.
-  if (audits_.rolls_back() && !groups_.all_have_ended()) return;
-  if (const auto done = audits_.finish_rollback(); !done)
-    return stops_.give_up(done.error().message);
+  if (parts_.audits.rolls_back() && !parts_.groups.all_have_ended()) return;
+  if (const auto done = parts_.audits.finish_rollback(); !done)
+    return parts_.stops.give_up(done.error().message);
   // A new process needs the folder of sockets. If that was removed, so was the lighthouse's socket:
   // it is started again too; living workers listen again by themselves.
   const auto remade = folder_.restore_sockets();
-  if (!remade) return stops_.give_up("starting a process again: " + remade.error().message);
+  if (!remade) return parts_.stops.give_up("starting a process again: " + remade.error().message);
   if (*remade) {
     run_.journal.warning(fmt::format("the folder of sockets, '{}', was removed; it is made again",
                                      folder_.socket_folder().string()));
@@ -278,13 +282,13 @@ void Controller::restart_due() {
     lighthouse_.schedule_restart();
   }
   if (const auto restarted = lighthouse_.restart_if_due(now); !restarted)
-    return stops_.give_up("starting the lighthouse again: " + restarted.error().message);
-  restarter_.respawn_due(now);
+    return parts_.stops.give_up("starting the lighthouse again: " + restarted.error().message);
+  parts_.restarter.respawn_due(now);
 }
 
 void Controller::finish() {
   run_.is_ending = true;
-  const job::RunEnd& end = stops_.outcome();
+  const job::RunEnd& end = parts_.stops.outcome();
   // The replica that reports the end may have overtaken the reports of others.
   const Instant limit = now() + StepOrder::wait_max;
   while (end.step > 0 && !step_order_.has_reached(end.step) && now() < limit) {
@@ -298,10 +302,10 @@ void Controller::finish() {
     queue_.run_until(now());  // what is to be said of them
   }
   record(step_order_.release(Instant::max()));
-  if (workers_.exist()) (void)audits_.finish_rollback();  // or else the next session does
-  audits_.warn_of_unaudited_end();
-  stops_.refuse_futile_requeue(audits_.saved_before());
-  cordon_.settle(end.users_mistake);
+  if (workers_.exist()) (void)parts_.audits.finish_rollback();  // or else the next session does
+  parts_.audits.warn_of_unaudited_end();
+  parts_.stops.refuse_futile_requeue(parts_.audits.saved_before());
+  parts_.cordon.settle(end.users_mistake);
   if (end.kind != job::EndKind::completed) return;
   // The workers have ended, so the last evaluation has the processors.
   console::RetryNotice notice;
@@ -329,14 +333,14 @@ void Controller::on_signal(int signal) {
     return workers_.checkpoint_now();
   }
   if (run_.is_ending) return evaluation_.reset();  // nothing else is waited for
-  stops_.on_signal(signal);
+  parts_.stops.on_signal(signal);
 }
 
 Result<JobSize> Controller::resize(const SizeRequest& request) {
-  if (request.what == SizeRequest::What::size) return resizer_.size();
-  TESON_TRY_VOID(resizer_.accept(request));
-  if (resizer_.steer()) restart_due();
-  return resizer_.size();
+  if (request.what == SizeRequest::What::size) return parts_.resizer.size();
+  TESON_TRY_VOID(parts_.resizer.accept(request));
+  if (parts_.resizer.steer()) restart_due();
+  return parts_.resizer.size();
 }
 
 void Controller::on_committed(const job::StepReport& report) {
@@ -345,24 +349,25 @@ void Controller::on_committed(const job::StepReport& report) {
   if (profile_) profile_->committed(step.step);
   if (!run_.first_commit) on_first_commit();
   run_.step = std::max(run_.step, step.step);
-  supply_.on_committed();
-  stops_.budget().committed(step.step, step.seconds, report.committed);
+  parts_.supply.on_committed();
+  parts_.stops.budget().committed(step.step, step.seconds, report.committed);
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))
     workers_.checkpoint_now();
 }
 
 void Controller::on_first_commit() {
   run_.first_commit = now();
-  stops_.look_up_allocation_end();
+  parts_.stops.look_up_allocation_end();
   lighthouse_.on_first_commit();
   std::map<std::string, std::set<int>> replicas;
-  for (const Group& group : groups_) {
-    for (const std::string& host : groups_.hosts(group))
+  for (const Group& group : parts_.groups) {
+    for (const std::string& host : parts_.groups.hosts(group))
       if (!host.empty()) replicas[host].insert(group.replica);
   }
   for (const auto& [host, placed] : replicas)
     run_.journal.placed(host, placed);
-  const auto warning = idle_cores_warning(run_.config, groups_.in_use(), host_loads(groups_));
+  const auto warning =
+      idle_cores_warning(run_.config, parts_.groups.in_use(), host_loads(parts_.groups));
   if (!warning.empty()) run_.journal.warning(warning);
 }
 
@@ -370,32 +375,32 @@ void Controller::on_checkpoint(const job::CheckpointReport& report) {
   run_.journal.checkpoint(report);
   checkpoint_timer_.ended(report.step, report.written, now());
   if (report.written) {
-    stops_.on_checkpoint_written(report.step);
+    parts_.stops.on_checkpoint_written(report.step);
     if (workers_.hosts()) workers_.hosts()->copies().keep_twice(report.text);
     if (evaluation_) evaluation_->add(report.step, report.text);
   }
-  migration_.on_checkpoint(report.written);
+  parts_.migration.on_checkpoint(report.written);
 }
 
 void Controller::on_entered(const job::EnteredReport& report) {
   run_.journal.model_built(report.parameters, report.execution_class);
   checkpoint_timer_.entered(report.parameters);
-  stops_.budget().entered(report.parameters);
+  parts_.stops.budget().entered(report.parameters);
   step_order_.loaded(report.checkpoint_step);
-  Group& group = groups_[report.replica];
+  Group& group = parts_.groups[report.replica];
   if (report.instance != group.instance) return;  // it moves
-  groups_.history().entered(report.replica);
+  parts_.groups.history().entered(report.replica);
   if (group.life.entered_epoch() != 0) return;
   if (std::exchange(group.is_added, false)) run_.journal.joined(report.replica);
-  groups_.tell(group, ReplicaLifecycle::Entered{report.epoch});
+  parts_.groups.tell(group, ReplicaLifecycle::Entered{report.epoch});
   if (report.checkpoint.empty() || report.epoch == resumed_epoch_) return;
   // Somebody who was there before has the newer state: then this one only comes back.
-  const bool is_first = std::ranges::all_of(groups_, [&](const Group& other) {
+  const bool is_first = std::ranges::all_of(parts_.groups, [&](const Group& other) {
     return other.life.entered_epoch() == 0 || other.life.entered_epoch() == report.epoch;
   });
   if (!is_first) return;
   resumed_epoch_ = report.epoch;
-  audits_.on_resumed(report.checkpoint_step);
+  parts_.audits.on_resumed(report.checkpoint_step);
   run_.journal.resumed(report.checkpoint_step, report.checkpoint);
 }
 
@@ -405,53 +410,53 @@ void Controller::on_actor_failure(const actor::ActorFailure& failure) {
       fmt::format("actor '{}' of {} ended: {}", failure.name, failure.where, failure.error.message);
   // Without its observer the run would go on, and nobody would hear of its end. A worker without
   // its control actor trains on, but cannot be asked to stop.
-  if (failure.proc == 0) return stops_.end({.reason = text});
+  if (failure.proc == 0) return parts_.stops.end({.reason = text});
   // Such a worker never gets its order, and would wait forever.
   if (failure.name == "control" && failure.error.kind == ErrorKind::invalid) {
-    return stops_.give_up(text + ". Rebuild the worker program against this version of Tesón",
-                          /*users_mistake=*/true);
+    return parts_.stops.give_up(text + ". Rebuild the worker program against this version of Tesón",
+                                /*users_mistake=*/true);
   }
   run_.journal.warning(text);
 }
 
 void Controller::on_worker_exit(const actor::ProcExit& exit) {
-  if (stops_.has_ended()) return;
-  Group& group = groups_[static_cast<int>(exit.rank) / groups_.shards()];
+  if (parts_.stops.has_ended()) return;
+  Group& group = parts_.groups[static_cast<int>(exit.rank) / parts_.groups.shards()];
   if (group.respawn) return group.respawn->exits.push_back(exit);
   if (const auto old = group.predecessor; old && exit.incarnation == old->incarnation) {
-    if (const auto cause = migration_.on_predecessor_exit(group, exit))
+    if (const auto cause = parts_.migration.on_predecessor_exit(group, exit))
       lighthouse_.report_end(old->instance, *cause, exit);
     return;
   }
   // The death may be old news: a replaced process whose end is reported late.
   if (exit.incarnation != workers_.mesh().incarnation(exit.rank)) return;
-  if (groups_.tell(group, ReplicaLifecycle::Exited{exit})) on_group_end(group);
+  if (parts_.groups.tell(group, ReplicaLifecycle::Exited{exit})) on_group_end(group);
 }
 
 void Controller::on_group_end(Group& group) {
   if (group.has_left) {
     lighthouse_.report_end(group.instance, quorum::planned_leave, *group.life.exit());
-    groups_.vacate(group);
-    return stops_.end_if_nobody_lives();
+    parts_.groups.vacate(group);
+    return parts_.stops.end_if_nobody_lives();
   }
   const GroupEnd ended =
-      restarter_.describe_end(group, injector_.take_planned_fault(group.replica));
+      parts_.restarter.describe_end(group, injector_.take_planned_fault(group.replica));
   lighthouse_.report_end(group.instance, group.life.cause(), ended.exit);
-  if (!restarter_.schedule(group, ended)) return;
-  resizer_.steer();  // the job may not want it back
+  if (!parts_.restarter.schedule(group, ended)) return;
+  parts_.resizer.steer();  // the job may not want it back
   restart_due();
 }
 
 void Controller::on_respawned(int replica, const Result<void>& result) {
-  Group& group = groups_[replica];
+  Group& group = parts_.groups[replica];
   const Group::Respawn respawn = std::exchange(group.respawn, std::nullopt).value();
-  if (stops_.has_ended()) return;
+  if (parts_.stops.has_ended()) return;
   if (result) {
-    restarter_.on_respawned(group, respawn);
+    parts_.restarter.on_respawned(group, respawn);
   } else if (respawn.action == reliability::Action::move) {
-    migration_.on_move_failed(group, result.error());
+    parts_.migration.on_move_failed(group, result.error());
   } else {
-    return restarter_.on_not_respawned(group, result.error());
+    return parts_.restarter.on_not_respawned(group, result.error());
   }
   for (const actor::ProcExit& exit : respawn.exits)
     on_worker_exit(exit);

@@ -8,8 +8,7 @@
 #include "teson/cluster/control/fault_injector.h"
 #include "teson/cluster/control/lighthouse_link.h"
 #include "teson/cluster/control/mesh_workers.h"
-#include "teson/cluster/control/migration.h"
-#include "teson/cluster/control/restarter.h"
+#include "teson/cluster/control/parts.h"
 #include "teson/cluster/control/step_order.h"
 #include "teson/cluster/resolve/choose_buckets.h"
 #include "teson/cluster/telemetry/profile_collector.h"
@@ -43,9 +42,9 @@ class Controller {
   job::RunEnd run();
 
   /// Whether it was ended for ControllerOptions::time_limit.
-  bool time_is_over() const { return stops_.time_is_over(); }
+  bool time_is_over() const { return parts_.stops.time_is_over(); }
   /// Whether it was stopped in order to go on in another allocation.
-  bool wants_requeue() const { return stops_.wants_requeue(); }
+  bool wants_requeue() const { return parts_.stops.wants_requeue(); }
 
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);
@@ -81,25 +80,18 @@ class Controller {
   console::RetryNotice hosts_notice_;
   std::int64_t resumed_epoch_ = 0;  ///< the last one that began from a checkpoint
 
-  // Each part uses only those above it.
+  // Each uses only those above it.
   MeshWorkers workers_;
   RunContext run_;
-  Groups groups_{run_};
-  Cordon cordon_{run_};
-  Stops stops_{run_, groups_};
-  Audits audits_{run_, groups_, cordon_, stops_};
-  Resizer resizer_{run_, groups_, cordon_, stops_, audits_};
-  HostSupply supply_{run_, groups_, cordon_, stops_, resizer_};
-  Restarter restarter_{run_, groups_, cordon_, stops_, audits_, resizer_, supply_};
-  Migration migration_{run_, groups_, cordon_, stops_, audits_, supply_};
+  Parts parts_{run_};
   FaultInjector injector_;
   StepOrder step_order_;
   CheckpointTimer checkpoint_timer_{run_.config};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
   std::optional<ProfileCollector> profile_;
-  LighthouseLink lighthouse_{run_,   folder_,
-                             queue_, groups_,
-                             stops_, std::bind_front(&Migration::on_quorum_event, &migration_)};
+  LighthouseLink lighthouse_{
+      run_,          folder_,      queue_,
+      parts_.groups, parts_.stops, std::bind_front(&Migration::on_quorum_event, &parts_.migration)};
 };
 
 }  // namespace teson::cluster

@@ -14,8 +14,7 @@
 
 #include "teson/base/test_clock.h"
 #include "teson/base/test_folder.h"
-#include "teson/cluster/control/migration.h"
-#include "teson/cluster/control/restarter.h"
+#include "teson/cluster/control/parts.h"
 
 namespace teson::cluster {
 
@@ -98,12 +97,39 @@ struct PartsOptions {
   bool has_started = true;  ///< all replicas train, and step 1 is committed
 };
 
+/// What a session gives the parts.
+struct TestSession {
+  explicit TestSession(PartsOptions wanted) : options(wanted) {}
+
+  job::Config make_config() const {
+    job::Config made;
+    made.run.dir = folder.path().string();
+    made.batch.lanes = 8;
+    made.cluster.replicas = options.replicas;
+    std::filesystem::create_directories(paths.checkpoints());
+    return made;
+  }
+
+  const PartsOptions options;
+  const TestFolder folder;
+  TestClock clock;
+  const job::RunPaths paths{folder.path()};
+  const job::Config config = make_config();
+  const HostsWanted hosts{.count = options.replicas, .health = options.health};
+  const job::FaultPlan no_faults;
+  const std::unique_ptr<RunJournal> journal = RunJournal::open(paths, config, no_faults).value();
+  FakeWorkers workers;
+  FakeScheduler scheduler;
+  RunContext run{config,   paths,   hosts,
+                 *journal, workers, options.has_scheduler ? &scheduler : nullptr};
+};
+
 /// The controller's parts, without a process or a thread.
-struct TestParts {
+struct TestParts : TestSession, Parts {
   using Calls = std::vector<std::string>;
   using Names = std::set<std::string>;
 
-  explicit TestParts(PartsOptions wanted = {}) : options(wanted) {
+  explicit TestParts(PartsOptions wanted = {}) : TestSession(wanted), Parts{run} {
     resizer.restore_size({});
     for (int host = 0; host < options.replicas + options.spares; ++host)
       workers.joined.emplace_back(1, static_cast<char>('a' + host));
@@ -117,14 +143,6 @@ struct TestParts {
     run.step = 1;
   }
 
-  job::Config make_config() const {
-    job::Config made;
-    made.run.dir = folder.path().string();
-    made.batch.lanes = 8;
-    made.cluster.replicas = options.replicas;
-    std::filesystem::create_directories(paths.checkpoints());
-    return made;
-  }
   void enter(int replica) {
     groups[replica].is_added = false;
     groups.tell(groups[replica], ReplicaLifecycle::Entered{1});
@@ -151,27 +169,6 @@ struct TestParts {
   }
   /// Since the last time.
   Calls calls() { return std::exchange(workers.calls, {}); }
-
-  const PartsOptions options;
-  const TestFolder folder;
-  TestClock clock;
-  const job::RunPaths paths{folder.path()};
-  const job::Config config = make_config();
-  const HostsWanted hosts{.count = options.replicas, .health = options.health};
-  const job::FaultPlan no_faults;
-  const std::unique_ptr<RunJournal> journal = RunJournal::open(paths, config, no_faults).value();
-  FakeWorkers workers;
-  FakeScheduler scheduler;
-  RunContext run{config,   paths,   hosts,
-                 *journal, workers, options.has_scheduler ? &scheduler : nullptr};
-  Groups groups{run};
-  Cordon cordon{run};
-  Stops stops{run, groups};
-  Audits audits{run, groups, cordon, stops};
-  Resizer resizer{run, groups, cordon, stops, audits};
-  HostSupply supply{run, groups, cordon, stops, resizer};
-  Restarter restarter{run, groups, cordon, stops, audits, resizer, supply};
-  Migration migration{run, groups, cordon, stops, audits, supply};
 };
 
 }  // namespace teson::cluster

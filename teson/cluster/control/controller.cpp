@@ -205,12 +205,12 @@ Result<void> Controller::start_workers() {
     workers_.order().prefetch_mb = sizes.prefetch_mb;
   }
   const int nodes = hosts ? static_cast<int>(hosts->size()) : 0;
-  parts_.groups.resize(parts_.resizer.scaling().first_replicas(nodes));
+  parts_.groups.resize(parts_.scaling.first_replicas(nodes));
   parts_.supply.on_first_spawn(nodes);
   const Instant began = now();
   for (Group& group : parts_.groups)
     group.instance = entropy64();
-  auto spawned = workers_.spawn(hosts, parts_.groups.size(), parts_.resizer.scaling().slots_max());
+  auto spawned = workers_.spawn(hosts, parts_.groups.size(), parts_.scaling.slots_max());
   if (!spawned && hosts && spawned.error().kind == ErrorKind::disconnected) {
     // A host is lost again: on with the next that joins.
     run_.journal.warning(spawned.error().message);

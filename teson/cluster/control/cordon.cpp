@@ -6,21 +6,21 @@ namespace teson::cluster {
 
 void Cordon::add(const std::string& host, Reason reason) {
   hosts_[reason].insert(host);
-  if (reason == Reason::drained || reason == Reason::miscomputes) {
+  if (reason == Reason::miscomputes) {
     run_.workers.cordon_host(host, true);
   } else if (run_.acts_on_health()) {
     run_.workers.avoid_host(host);
   }
 }
 
-void Cordon::remove_drained(const std::string& host) {
-  hosts_[Reason::drained].erase(host);
-  run_.workers.cordon_host(host, has(host, Reason::miscomputes));
+void Cordon::on_drain_changed(const std::string& host) {
+  run_.workers.cordon_host(host, drained().contains(host) || has(host, Reason::miscomputes));
+  run_.journal.drained(host, drained().contains(host));
 }
 
 HostCensus Cordon::census(const std::set<std::string>& besides) {
   return run_.workers.census([&](const std::string& host) {
-    return besides.contains(host) || has(host, Reason::unhealthy) || has(host, Reason::drained);
+    return besides.contains(host) || has(host, Reason::unhealthy) || drained().contains(host);
   });
 }
 

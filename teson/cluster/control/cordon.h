@@ -6,26 +6,28 @@
 
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/run_context.h"
+#include "teson/cluster/control/scaling.h"
 
 namespace teson::cluster {
 
 /// The hosts that new workers are kept away from, and why. Workers that run there are left alone.
 class Cordon {
  public:
-  /// A host may have several. With the last two it gets no workers; with the others, only when no
-  /// other host has room.
+  /// A host may have several. With the last it gets no workers, like one that `scaling` has
+  /// drained; with the others, only when no other host has room.
   enum class Reason : std::uint8_t {
     suspect,      ///< the job, which has started nowhere yet, has failed there
     unhealthy,    ///< by a health check, failed workers or an audit
     ordered_out,  ///< it is also unhealthy, and people or a scheduler said so
-    drained,      ///< by `teson drain`
     miscomputes,
   };
 
-  explicit Cordon(const RunContext& run) : run_(run), bad_hosts_(run.paths) {}
+  Cordon(const RunContext& run, const Scaling& scaling)
+      : run_(run), scaling_(scaling), bad_hosts_(run.paths) {}
 
   void add(const std::string& host, Reason reason);
-  void remove_drained(const std::string& host);
+  void on_drain_changed(const std::string& host);
+  const std::set<std::string>& drained() const { return scaling_.drained(); }
   bool has(const std::string& host, Reason reason) { return hosts_[reason].contains(host); }
   const std::set<std::string>& hosts(Reason reason) { return hosts_[reason]; }
   /// Drained hosts count as unhealthy, and so do `besides`.
@@ -45,6 +47,7 @@ class Cordon {
 
  private:
   const RunContext& run_;
+  const Scaling& scaling_;
   std::map<Reason, std::set<std::string>> hosts_;
   BadHosts bad_hosts_;
 };

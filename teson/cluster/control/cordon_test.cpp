@@ -6,13 +6,14 @@ namespace teson::cluster {
 namespace {
 
 TEST(CordonTest, undoing_a_drain_does_not_free_a_host_that_miscomputes) {
-  TestParts parts;
-  parts.cordon.add("a", Cordon::Reason::drained);
-  parts.cordon.add("b", Cordon::Reason::drained);
+  TestParts parts({.spares = 1});
+  for (const char* host : {"a", "b"})
+    ASSERT_TRUE(parts.resizer.accept({.what = SizeRequest::What::drain, .host = host}));
+  EXPECT_EQ(parts.workers.cordoned, (TestParts::Names{"a", "b"}));
   parts.cordon.add("b", Cordon::Reason::miscomputes);
-  EXPECT_EQ(parts.cordon.census().healthy, 0);
-  parts.cordon.remove_drained("a");
-  parts.cordon.remove_drained("b");
+  EXPECT_EQ(parts.cordon.census().healthy, 1);
+  for (const char* host : {"a", "b"})
+    ASSERT_TRUE(parts.resizer.accept({.what = SizeRequest::What::undrain, .host = host}));
   EXPECT_EQ(parts.workers.cordoned, TestParts::Names{"b"});
 }
 
@@ -31,7 +32,7 @@ TEST(CordonTest, the_health_mode_decides_what_follows_from_evidence) {
 TEST(CordonTest, later_sessions_avoid_a_bad_host_unless_the_user_was_at_fault) {
   TestParts parts({.has_scheduler = true});
   parts.cordon.remember("b", "no GPU");
-  Cordon later(parts.run);
+  Cordon later(parts.run, parts.scaling);
   later.recall();
   EXPECT_EQ(parts.workers.avoided, TestParts::Names{"b"});
   later.settle(/*users_mistake=*/false);

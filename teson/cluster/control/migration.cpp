@@ -33,7 +33,7 @@ void Migration::leave_if_unhealthy(Group& group, Instant now) {
   Stay& stay = stays_[group.instance];
   if (now < stay.until) return;
   const std::string host = cordon_.unhealthy_host_of(group.replica);
-  if (host.empty() || cordon_.has(host, Cordon::Reason::drained)) return;
+  if (host.empty() || cordon_.drained().contains(host)) return;
   const bool is_order = cordon_.has(host, Cordon::Reason::ordered_out);
   if (!is_order && audits_.is_in_open_tie(host)) return;
   const auto decision = groups_.history().next_on_sick_host(

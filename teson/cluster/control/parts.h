@@ -9,10 +9,11 @@ namespace teson::cluster {
 struct Parts {
   const RunContext& context;
   Groups groups{context};
-  Cordon cordon{context};
+  Scaling scaling{context.config, context.hosts.count, context.hosts.gpus_per_node};
+  Cordon cordon{context, scaling};
   Stops stops{context, groups};
   Audits audits{context, groups, cordon, stops};
-  Resizer resizer{context, groups, cordon, stops, audits};
+  Resizer resizer{context, groups, scaling, cordon, stops, audits};
   HostSupply supply{context, groups, cordon, stops, resizer};
   Restarter restarter{context, groups, cordon, stops, audits, resizer, supply};
   Migration migration{context, groups, cordon, stops, audits, supply};

@@ -121,16 +121,11 @@ Result<void> Resizer::accept(const SizeRequest& request) {
   const Scaling before = std::exchange(scaling_, std::move(after));
   if (scaling_.replicas() != before.replicas()) run_.journal.resized(scaling_.replicas());
   for (const std::string& host : before.drained())
-    if (!scaling_.drained().contains(host)) mark_drained(host, false);
+    if (!scaling_.drained().contains(host)) cordon_.on_drain_changed(host);
   for (const std::string& host : scaling_.drained())
-    if (!before.drained().contains(host)) mark_drained(host, true);
+    if (!before.drained().contains(host)) cordon_.on_drain_changed(host);
   ask_for_pods_ = {};
   return {};
-}
-
-void Resizer::mark_drained(const std::string& host, bool is_drained) {
-  is_drained ? cordon_.add(host, Cordon::Reason::drained) : cordon_.remove_drained(host);
-  run_.journal.drained(host, is_drained);
 }
 
 std::vector<Scaling::Slot> Resizer::slots() const {
@@ -165,7 +160,7 @@ bool Resizer::steer() {
   if (groups_.blame() == Blame::undecided) return false;  // FirstStart judges the first replicas
   if (!scaling_.drained().empty()) {
     for (const std::string& pod : scaling_.drain_newcomers(fleet()))
-      mark_drained(pod, true);
+      cordon_.on_drain_changed(pod);
   }
   if (run_.hosts.count > 0) run_.workers.set_ranks_per_host(scaling_.workers_per_host());
   const bool is_short = groups_.in_use() < scaling_.replicas() || !scaling_.drained().empty();
@@ -213,7 +208,7 @@ bool Resizer::cancel_drains(const std::string& why) {
     if (!group.is_training() || group.is_leaving()) continue;
     for (int shard = 0; shard < groups_.shards(); ++shard) {
       if (!scaling_.undrain(groups_.host(group, shard))) continue;
-      mark_drained(groups_.host(group, shard), false);
+      cordon_.on_drain_changed(groups_.host(group, shard));
       any = true;
     }
   }

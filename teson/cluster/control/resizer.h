@@ -5,7 +5,6 @@
 #include <vector>
 
 #include "teson/cluster/control/audits.h"
-#include "teson/cluster/control/scaling.h"
 #include "teson/cluster/control/size_endpoint.h"
 
 namespace teson::cluster {
@@ -13,9 +12,14 @@ namespace teson::cluster {
 /// Carries out what Scaling decides, for `teson scale`, `teson drain` and --min-nodes.
 class Resizer {
  public:
-  Resizer(const RunContext& run, Groups& groups, Cordon& cordon, const Stops& stops,
-          const Audits& audits)
-      : run_(run), groups_(groups), cordon_(cordon), stops_(stops), audits_(audits) {}
+  Resizer(const RunContext& run, Groups& groups, Scaling& scaling, Cordon& cordon,
+          const Stops& stops, const Audits& audits)
+      : run_(run),
+        groups_(groups),
+        scaling_(scaling),
+        cordon_(cordon),
+        stops_(stops),
+        audits_(audits) {}
 
   /// Makes the first groups, for the size of the last session if that passes `check`, if any.
   void restore_size(const SizeCheck& check);
@@ -43,15 +47,14 @@ class Resizer {
   void ask_for_pods();
   /// Of the hosts whose replicas still wait for successors; false if there are none.
   bool cancel_drains(const std::string& why);
-  void mark_drained(const std::string& host, bool is_drained);
 
   const RunContext& run_;
   Groups& groups_;
+  Scaling& scaling_;
   Cordon& cordon_;
   const Stops& stops_;
   const Audits& audits_;
   const job::ClusterSection& configured_ = run_.config.cluster;
-  Scaling scaling_{run_.config, run_.hosts.count, run_.hosts.gpus_per_node};
   std::optional<Instant> enough_hosts_since_;  ///< see HostsWanted::count_min
   Instant ask_for_pods_{};                     ///< next
 };

@@ -13,9 +13,9 @@ TEST(ResizerTest, scaling_up_fills_the_spares_and_is_saved) {
   parts.restarter.respawn_due(now());
   EXPECT_EQ(parts.calls(), TestParts::Calls{"respawn 2"});
   EXPECT_EQ(parts.resizer.size().waiting, 1);
-  Resizer later(parts.run, parts.groups, parts.cordon, parts.stops, parts.audits);
-  later.restore_size({});
-  EXPECT_EQ(later.scaling().replicas(), 4);
+  Parts later{parts.run};
+  later.resizer.restore_size({});
+  EXPECT_EQ(later.scaling.replicas(), 4);
 }
 
 TEST(ResizerTest, a_drained_replica_leaves_once_its_successor_trains) {

@@ -123,10 +123,9 @@ void Restarter::on_not_respawned(Group& group, const Error& error) {
   }
   // No host has room for it until a lost one comes back, or another joins. The others train on.
   if (next.stranded != Stranded::no_host) {
-    const bool any_is_drained = !cordon_.hosts(Cordon::Reason::drained).empty();
     run_.journal.warning(
         fmt::format("replica {} waits for another machine{}", group.replica,
-                    any_is_drained ? ", or for `teson drain RUN HOST --undo`" : ""));
+                    cordon_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`"));
   }
   groups_.tell(group,
                ReplicaLifecycle::Scheduled{now() + host_again, next.action, Stranded::no_host});

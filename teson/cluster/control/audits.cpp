@@ -63,13 +63,9 @@ void Audits::on_states_differ(const job::StateReport& report) {
           ? "the replicas differ from each other"
           : fmt::format("replica {} differs from the others", fmt::join(report.replicas, ", ")),
       report.step));
-  for (Group& group : groups_) {
-    const bool differs = std::ranges::count(report.replicas, group.replica) > 0;
-    groups_.tell(group, ReplicaLifecycle::Dismissed{differs ? "its state differs from the others'"
-                                                            : "goes back with the others"});
-  }
   begin_rollback(std::max(resumed_step_, report.clean_step));
-  groups_.kill_all();
+  dismiss_all({report.replicas.begin(), report.replicas.end()},
+              "its state differs from the others'", /*is_planned=*/false);
 }
 
 std::vector<AuditEvidence> Audits::evidence_of(const job::AuditReport& report) {
@@ -132,11 +128,11 @@ bool Audits::accept_completion(std::int64_t step) {
   return false;
 }
 
-void Audits::dismiss_all(const std::set<int>& replicas, const char* cause) {
+void Audits::dismiss_all(const std::set<int>& replicas, const char* cause, bool is_planned) {
   for (Group& group : groups_) {
     const bool is_named = replicas.contains(group.replica);
     groups_.tell(group, ReplicaLifecycle::Dismissed{is_named ? cause : "goes back with the others",
-                                                    /*is_planned=*/true});
+                                                    is_planned});
   }
   groups_.kill_all();
 }

@@ -53,7 +53,7 @@ class Audits {
   bool may_roll_back(const AuditVerdict& verdict);
   void blame_hosts(const AuditVerdict& verdict);
   /// Ends all workers, those of `replicas` for this cause.
-  void dismiss_all(const std::set<int>& replicas, const char* cause);
+  void dismiss_all(const std::set<int>& replicas, const char* cause, bool is_planned = true);
   void fail_for_too_many();
   void fail_run(const std::string& reason);
   void begin_rollback(std::int64_t clean_step);

@@ -7,18 +7,16 @@
 #include <fmt/ranges.h>
 #include <unistd.h>
 
-#include "teson/job/size_event.h"
-
 namespace teson::cluster {
 namespace {
 
 constexpr double seconds_to_go_by = 2;
 
-// Empty for an event that is only recorded. The causes are those of docs/formats/run_folder.md.
+// Empty unless the kind alone decides how the event is shown.
 std::string message_of(const job::EventRecord& event) {
   using enum job::EventKind;
   const job::EventKind kind = event.kind;
-  const std::string_view cause = event.cause, host = event.host, stay = "stay: ";
+  const std::string_view cause = event.cause;
   const int replica = event.replica.value_or(0);
   const std::int64_t step = event.step.value_or(0);
   if (kind == resumed) return fmt::format("resumed from step {} ({})", step, cause);
@@ -30,28 +28,6 @@ std::string message_of(const job::EventRecord& event) {
   if (kind == warning && event.step)
     return fmt::format("teson: no checkpoint of step {}: {}", step, cause);
   if (kind == warning) return fmt::format("teson: {}", cause);
-
-  if (kind == evidence && !event.replica)
-    return fmt::format("host '{}' is unhealthy: {}", host, cause);
-  if (kind == evidence && cause.starts_with("slow: "))
-    return fmt::format("replica {} on '{}' is {}", replica, host, cause);
-  if (kind == evidence) {
-    return fmt::format("replica {} hangs: {}; events.jsonl has its stack", replica,
-                       cause.substr(0, cause.find('\n')));  // the rest is a stack
-  }
-
-  if (kind != decision && kind != action) return "";
-  if (const auto size = job::size_of(event))
-    return fmt::format("scaled to {} replica{}", *size, *size == 1 ? "" : "s");
-  if (cause == "drain") return fmt::format("host '{}' is draining", host);
-  if (cause == "undrain") return fmt::format("host '{}' may be used again", host);
-  if (cause.starts_with(stay))
-    return fmt::format("replica {} stays on '{}': {}", replica, host, cause.substr(stay.size()));
-  if (kind == decision) return "";
-  if (cause == "move") return fmt::format("replica {} moves to '{}'", replica, host);
-  if (cause == "add") return fmt::format("replica {} is starting on '{}'", replica, host);
-  if (cause == "leave")
-    return fmt::format("replica {} left '{}' after step {}", replica, host, step);
   return "";
 }
 

@@ -222,6 +222,10 @@ void RunJournal::placed(const std::string& host, const std::set<int>& replicas) 
 void RunJournal::evidence(const std::string& host, std::optional<int> replica,
                           const std::string& reason) {
   write({.kind = EventKind::evidence, .host = host, .replica = replica, .cause = reason});
+  const std::string first_line = reason.substr(0, reason.find('\n'));
+  console_.message(replica ? fmt::format("replica {} hangs: {}; events.jsonl has its stack",
+                                         *replica, first_line)
+                           : fmt::format("host '{}' is unhealthy: {}", host, reason));
 }
 
 void RunJournal::audited(const job::AuditReport& report, const std::string& outcome) {
@@ -230,10 +234,11 @@ void RunJournal::audited(const job::AuditReport& report, const std::string& outc
 }
 
 void RunJournal::slow(const job::SlowReport& report, const std::string& host) {
-  evidence(host, report.replica,
-           fmt::format("slow: its steps take {:.1f} times as long as those of the others, most of "
-                       "it in phase {}",
-                       report.ratio, report.phase));
+  const std::string cause = fmt::format(
+      "slow: its steps take {:.1f} times as long as those of the others, most of it in phase {}",
+      report.ratio, report.phase);
+  write({.kind = EventKind::evidence, .host = host, .replica = report.replica, .cause = cause});
+  console_.message(fmt::format("replica {} on '{}' is {}", report.replica, host, cause));
 }
 
 void RunJournal::decided(int replica, const std::string& host,
@@ -241,27 +246,35 @@ void RunJournal::decided(int replica, const std::string& host,
   std::string cause(to_string(decision.action));
   if (!decision.why.empty()) cause += fmt::format(": {}", decision.why);
   write({.kind = EventKind::decision, .host = host, .replica = replica, .cause = cause});
+  if (decision.action == reliability::Action::stay && !decision.why.empty())
+    console_.message(fmt::format("replica {} stays on '{}': {}", replica, host, decision.why));
 }
 
 void RunJournal::acted(int replica, const std::string& host, reliability::Action action) {
   const std::string cause(to_string(action));
   write({.kind = EventKind::action, .host = host, .replica = replica, .cause = cause});
-  if (action == reliability::Action::move) coming_back_.insert(replica);
+  if (action != reliability::Action::move) return;
+  console_.message(fmt::format("replica {} moves to '{}'", replica, host));
+  coming_back_.insert(replica);
 }
 
 void RunJournal::resized(int replicas) {
   summary_.resized(replicas);
   const std::int64_t step = summary_.has_steps() ? summary_.figures().steps : committed_before();
   write({.kind = EventKind::decision, .step = step, .cause = job::size_cause(replicas)});
+  console_.message(fmt::format("scaled to {} replica{}", replicas, replicas == 1 ? "" : "s"));
 }
 
 void RunJournal::drained(const std::string& host, bool is_drained) {
   write({.kind = EventKind::decision, .host = host, .cause = is_drained ? "drain" : "undrain"});
+  console_.message(
+      fmt::format("host '{}' {}", host, is_drained ? "is draining" : "may be used again"));
 }
 
 void RunJournal::added(int replica, const std::string& host) {
   spawned_once_.insert(replica);
   write({.kind = EventKind::action, .host = host, .replica = replica, .cause = "add"});
+  console_.message(fmt::format("replica {} is starting on '{}'", replica, host));
 }
 
 void RunJournal::joined(int replica) {
@@ -274,6 +287,7 @@ void RunJournal::left(int replica, const std::string& host, std::int64_t step) {
          .replica = replica,
          .step = step,
          .cause = "leave"});
+  console_.message(fmt::format("replica {} left '{}' after step {}", replica, host, step));
 }
 
 void RunJournal::vacated(int replica) {

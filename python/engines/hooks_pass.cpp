@@ -1,6 +1,7 @@
 #include "python/engines/hooks_pass.h"
 
 #include <atomic>
+#include <map>
 #include <new>
 #include <utility>
 #include <vector>
@@ -82,11 +83,10 @@ class HooksPass final : public train::Pass {
   void locate(std::int64_t begin, std::int64_t end, const void* memory, const auto& found) const {
     // NOLINTNEXTLINE(*-const-cast): libtorch has no storages that are read-only
     auto* const bytes = static_cast<std::byte*>(const_cast<void*>(memory));
-    for (std::size_t i = 0; bytes != nullptr && i < storages_.size(); ++i) {
-      const std::int64_t offset = model_->parameters()[i].offset;
-      if (offset >= begin && offset < end)
-        found(i, bytes + static_cast<std::size_t>(offset - begin) * model_->width_at(offset));
-    }
+    if (bytes == nullptr) return;
+    for (auto at = entries_.lower_bound(begin); at != entries_.end() && at->first < end; ++at)
+      found(at->second,
+            bytes + static_cast<std::size_t>(at->first - begin) * model_->width_at(begin));
   }
   void locate(const train::WholeWeights& weights, const auto& found) const {
     const std::int64_t trained = model_->layout().elements;
@@ -98,6 +98,7 @@ class HooksPass final : public train::Pass {
   std::shared_ptr<const train::Model> model_;
   std::uint64_t seed_;
   PointStorage point_;
+  std::multimap<std::int64_t, std::size_t> entries_;  // by offset
   std::vector<void*> storages_;
   std::vector<std::uint8_t> used_;
   std::string class_;
@@ -105,8 +106,10 @@ class HooksPass final : public train::Pass {
 
 Result<void> HooksPass::place(const std::string& device) {
   std::vector<std::int64_t> offsets;
-  for (const job::Parameter& parameter : model_->parameters())
+  for (const job::Parameter& parameter : model_->parameters()) {
+    entries_.emplace(parameter.offset, offsets.size());
     offsets.push_back(parameter.offset);
+  }
   std::vector<void*> addresses(offsets.size());
   if (!point_) locate(model_->weights(), [&](std::size_t i, void* at) { addresses[i] = at; });
   TesonPlace place{.device = device.c_str(),

@@ -67,7 +67,7 @@ inline std::vector<std::int64_t> cut_buckets(const std::vector<std::int64_t>& mo
 /// Cuts `elements` where neighbouring entries, which have a `name` and an `offset`, belong to
 /// different modules. `module_of` is given the module that holds the parameter itself.
 template <typename Entries, typename ModuleOf>
-std::vector<std::int64_t> cut_between(const Entries& entries, std::int64_t elements,
+std::vector<std::int64_t> cut_between(Entries& entries, std::int64_t elements,
                                       const ModuleOf& module_of) {
   std::vector<std::int64_t> cuts;
   std::string_view last;
@@ -93,7 +93,7 @@ inline std::string_view part_or_self(std::string_view module) {
 
 /// The buckets of such entries: see train::FlatLayout::buckets.
 template <typename Entries>
-std::vector<std::int64_t> cut_by_name(const Entries& entries, std::int64_t elements,
+std::vector<std::int64_t> cut_by_name(Entries& entries, std::int64_t elements,
                                       const std::vector<std::string>& patterns,
                                       std::optional<double> bucket_mb) {
   if (patterns.empty()) {

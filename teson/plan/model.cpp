@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <map>
+#include <ranges>
 #include <string_view>
 #include <utility>
 
@@ -93,8 +94,8 @@ void Model::add(job::Parameter parameter) {
 
 std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std::string>& patterns,
                                       std::optional<double> bucket_mb, bool frozen) {
-  job::ParameterTable entries = model.parameters;
-  std::erase_if(entries, [&](const job::Parameter& each) { return each.is_frozen() != frozen; });
+  auto entries = std::views::filter(
+      model.parameters, [&](const job::Parameter& each) { return each.is_frozen() == frozen; });
   return cut_by_name(entries, frozen ? model.frozen : model.trained, patterns, bucket_mb);
 }
 

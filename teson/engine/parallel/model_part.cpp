@@ -5,6 +5,8 @@
 
 #include <ATen/ops/empty.h>
 
+#include "teson/engine/device/device_arrays.h"
+
 namespace teson::engine {
 
 using train::PassKind;
@@ -62,8 +64,8 @@ decltype(graph::ExecutorOptions::communicate) ModelPart::communicator() const {
 Result<void> ModelPart::begin(const at::Tensor& input, PassKind kind, graph::Executor& executor) {
   if (kind == PassKind::training && mesh_.later_stages() > 0) {
     const Microbatch& oldest = in_flight_.front();
-    executor.bind_saved(oldest.memory());
-    TESON_TRY_VOID(transports_->receive(1, oldest.memory(), oldest.transfers->gradients_in));
+    executor.bind_saved(bytes_of(oldest.saved));
+    TESON_TRY_VOID(transports_->receive(1, bytes_of(oldest.saved), oldest.transfers->gradients_in));
     return std::ssize(in_flight_) > mesh_.later_stages() ? send_newest() : Result<void>();
   }
   const graph::StageTransfers& transfers = by_shape_.at(input.sizes().vec()).transfers;
@@ -74,8 +76,8 @@ Result<void> ModelPart::begin(const at::Tensor& input, PassKind kind, graph::Exe
   const Microbatch& newest =
       in_flight_.emplace_back(Microbatch{&transfers, std::move(spare_.back())});
   spare_.pop_back();
-  executor.bind_saved(newest.memory());
-  return transports_->receive(-1, newest.memory(), transfers.activations_in);
+  executor.bind_saved(bytes_of(newest.saved));
+  return transports_->receive(-1, bytes_of(newest.saved), transfers.activations_in);
 }
 
 Result<void> ModelPart::end(PassKind kind) {
@@ -84,11 +86,11 @@ Result<void> ModelPart::end(PassKind kind) {
   const Microbatch oldest = std::move(in_flight_.front());
   in_flight_.pop_front();
   spare_.push_back(oldest.saved);
-  return transports_->send(-1, oldest.memory(), oldest.transfers->gradients_out);
+  return transports_->send(-1, bytes_of(oldest.saved), oldest.transfers->gradients_out);
 }
 
 Result<void> ModelPart::send_newest() const {
-  return transports_->send(1, in_flight_.back().memory(),
+  return transports_->send(1, bytes_of(in_flight_.back().saved),
                            in_flight_.back().transfers->activations_out);
 }
 

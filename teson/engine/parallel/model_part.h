@@ -48,10 +48,6 @@ class ModelPart {
   struct Microbatch {
     const graph::StageTransfers* transfers;
     at::Tensor saved;
-
-    std::span<std::byte> memory() const {
-      return {static_cast<std::byte*>(saved.mutable_data_ptr()), saved.nbytes()};
-    }
   };
   Result<graph::StageGraphs> compile(const at::Tensor& input);
   Result<void> send_newest() const;

@@ -97,25 +97,21 @@ Result<void> place_job(Draft& draft) {
   return make_absolute(config);
 }
 
-// What a run that has begun has settled, and its tokens.
-void follow_run(job::Config& config, const job::Config& run) {
-  if (config.train.init_from == run.train.init_from && !run.train.init_revision.empty())
-    config.train.init_revision = run.train.init_revision;
-  if (!config.train.route) config.train.route = run.train.route;
-  if (config.train.compute == job::Compute::automatic) config.train.compute = run.train.compute;
-  if (!config.train.version) config.train.version = run.train.version.value_or(1);
-  if (!config.model.vocabulary) config.model.vocabulary = run.model.vocabulary;
-  if (!config.data.packing) config.data.packing = run.data.packing;
-  if (!config.data.document_masking) config.data.document_masking = run.data.document_masking;
-  if (config.data.corpus != run.data.corpus) return;
-  config.data.version = config.data.version.value_or(run.data.version.value_or(1));
-  config.data.prepared = job::prepared_dir(config).string();
-}
-
-// Makes the job a new run of one worker in `folder`.
-void isolate(Draft& draft, const std::filesystem::path& folder) {
+// Makes the job a new run of one eager worker in `folder`, with the choices and the tokens of the
+// run that has begun.
+Result<void> isolate(Draft& draft, const std::filesystem::path& folder) {
   job::Config& config = draft.config;
-  if (draft.before) follow_run(config, *draft.before);
+  TESON_TRY_VOID(job::require(config, job::Feature::debugging));
+  const job::DeviceKind device = config.train.device;
+  TESON_TRY_VOID(keep_choices(config, draft.before));
+  // A run may be debugged on other hardware, and after its dataset has changed.
+  config.train.device = device;
+  config.data.dataset_size.reset();
+  if (config.train.route) config.train.route = job::Route::hooks;
+  if (const job::Config* const run = std::exchange(draft.record, nullptr)) {
+    if (!config.model.vocabulary) config.model.vocabulary = run->model.vocabulary;
+    config.data.prepared = job::prepared_dir(config).string();
+  }
   draft.before.reset();
   config.run.dir = folder.string();
   config.checkpoint.dir.clear();
@@ -123,15 +119,13 @@ void isolate(Draft& draft, const std::filesystem::path& folder) {
   config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
   config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
   config.cluster.pipeline_parallel = 1;
+  return {};
 }
 
-Result<void> find_pretrained(Draft& draft, Purpose purpose, Needs needs) {
+Result<void> find_pretrained(Draft& draft, const JobRequest& request, Needs needs) {
   if (needs == Needs::nothing) return {};
   TESON_TRY_VOID(choose_model(draft));
-  if (purpose == Purpose::debug) {
-    TESON_TRY_VOID(job::require(draft.config, job::Feature::debugging));
-    if (draft.config.train.route) draft.config.train.route = job::Route::hooks;
-  }
+  if (request.purpose == Purpose::debug) TESON_TRY_VOID(isolate(draft, request.debug_folder));
   if (needs == Needs::weights) TESON_TRY_VOID(find_base_weights(draft));
   TESON_TRY_VOID(take_base_shape(draft));
   if (needs >= Needs::tokenizer && job::has_corpus(draft.config))
@@ -249,8 +243,7 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
   draft.is_resumed = draft.before.has_value();
 
   if (steps.launches) TESON_TRY_VOID(place_job(draft));
-  if (purpose == Purpose::debug) isolate(draft, request.debug_folder);
-  if (const auto found = find_pretrained(draft, purpose, steps.needs); !found) {
+  if (const auto found = find_pretrained(draft, request, steps.needs); !found) {
     // The base model may lie on the cluster, or be a run that is still to come.
     if (steps.needs != Needs::shape) return fail(found.error());
     draft.base_model_error = found.error();

@@ -1,7 +1,5 @@
 // A job's steps in the calling process, for teson/debug.py. Sampler, engine, lane tree and
 // optimizer are a worker's; there are no peers, votes or checkpoints.
-#include <algorithm>
-#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <exception>
@@ -16,6 +14,7 @@
 
 #include "python/engines/make_engine.h"
 #include "teson/base/clock.h"
+#include "teson/job/config_keys.h"
 #include "teson/job/python_batches.h"
 #include "teson/job/run_folder.h"
 #include "teson/train/recovery/replica_checkpoint.h"
@@ -34,7 +33,11 @@ class DebugRun {
 
   /// `dataset_size`: 0 without data.dataset.
   Result<nlohmann::json> build(const TesonModule& module, std::int64_t dataset_size) {
-    if (dataset_size > 0) fit_to_dataset(dataset_size);
+    if (dataset_size > 0) {
+      config_.data.dataset_size = dataset_size;
+      TESON_TRY(const auto length, job::length_of_epochs(config_, dataset_size));
+      config_.train.steps = length.steps;
+    }
     const auto make = [&](const job::Config& config, std::size_t) {
       return make_engine(config, module);
     };
@@ -88,16 +91,6 @@ class DebugRun {
   }
 
  private:
-  void fit_to_dataset(std::int64_t size) {
-    config_.data.dataset_size = size;
-    if (!config_.train.epochs) return;
-    const double samples =
-        std::max(1.0, std::round(*config_.train.epochs * static_cast<double>(size)));
-    const std::int64_t per_step = job::tokens_per_step(config_) / config_.batch.sequence_length;
-    config_.train.steps =
-        static_cast<std::int64_t>(std::ceil(samples / static_cast<double>(per_step)));
-  }
-
   Result<void> load_state() {
     const std::filesystem::path start = job::run_dir(config_) / "start";
     if (std::filesystem::is_symlink(start)) {

@@ -86,4 +86,11 @@ Result<Config> load_users_config(const std::filesystem::path& path,
 /// Fills in data.vocabulary from the preset.
 void resolve(Config& config);
 
+struct RunLength {
+  std::int64_t steps = 0;  ///< by train.epochs if that is given, else train.steps
+  std::string report;      ///< lines for people; may be empty
+};
+/// `invalid` if the job breaks a rule at that length.
+Result<RunLength> length_of_epochs(const Config& config, std::int64_t samples_per_epoch);
+
 }  // namespace teson::job

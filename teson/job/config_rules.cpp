@@ -1,4 +1,5 @@
 #include <algorithm>
+#include <cmath>
 #include <set>
 #include <tuple>
 
@@ -330,6 +331,21 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_features(config, problems);
   if (problems.empty()) return check_model_parallelism(config);
   return problems;
+}
+
+Result<RunLength> length_of_epochs(const Config& config, std::int64_t samples_per_epoch) {
+  if (!config.train.epochs) return RunLength{config.train.steps, ""};
+  const double epochs = *config.train.epochs;
+  const double samples = std::max(1.0, std::round(epochs * static_cast<double>(samples_per_epoch)));
+  Config counted = config;
+  counted.train.steps =
+      static_cast<std::int64_t>(std::ceil(samples / static_cast<double>(samples_per_step(config))));
+  counted.train.epochs.reset();
+  const std::string length =
+      fmt::format("train.epochs = {} is {} steps", epochs, counted.train.steps);
+  if (const auto problems = check_rules(counted); !problems.empty())
+    return fail(ErrorKind::invalid, fmt::format("{}; {}", length, problems.front().text()));
+  return RunLength{counted.train.steps, fmt::format("length: {}\n", length)};
 }
 
 void resolve(Config& config) {

@@ -1,7 +1,6 @@
 #include "teson/cluster/resolve/prepare_corpus.h"
 
 #include <algorithm>
-#include <cmath>
 
 #include <fmt/format.h>
 #include <unistd.h>
@@ -13,7 +12,6 @@
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
-#include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
@@ -147,7 +145,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
                                     describe_corpus(options, *prepared, !line.reused())};
 }
 
-Result<RunLength> check_corpus(const job::Config& config, const data::PreparedCorpus& corpus) {
+Result<job::RunLength> check_corpus(const job::Config& config, const data::PreparedCorpus& corpus) {
   const auto& manifest = corpus.manifest();
   TESON_TRY_VOID(check_open_files(
       config.cluster.workers(), manifest.train.shards.size() + manifest.validation.shards.size()));
@@ -162,23 +160,8 @@ Result<RunLength> check_corpus(const job::Config& config, const data::PreparedCo
     text += describe_too_long(validation.packing(), "validation");
   }
   TESON_TRY(const auto length,
-            length_of_epochs(config, static_cast<std::int64_t>(sampler.samples())));
-  return RunLength{length.steps, text + length.report};
-}
-
-Result<RunLength> length_of_epochs(const job::Config& config, std::int64_t samples_per_epoch) {
-  if (!config.train.epochs) return RunLength{config.train.steps, ""};
-  const double epochs = *config.train.epochs;
-  const double samples = std::max(1.0, std::round(epochs * static_cast<double>(samples_per_epoch)));
-  job::Config counted = config;
-  counted.train.steps = static_cast<std::int64_t>(
-      std::ceil(samples / static_cast<double>(job::samples_per_step(config))));
-  counted.train.epochs.reset();
-  const std::string length =
-      fmt::format("train.epochs = {} is {} steps", epochs, counted.train.steps);
-  if (const auto problems = job::check_rules(counted); !problems.empty())
-    return fail(ErrorKind::invalid, fmt::format("{}; {}", length, problems.front().text()));
-  return RunLength{counted.train.steps, fmt::format("length: {}\n", length)};
+            job::length_of_epochs(config, static_cast<std::int64_t>(sampler.samples())));
+  return job::RunLength{length.steps, text + length.report};
 }
 
 Result<data::Sampler> row_sampler(const job::Config& config, const data::PreparedCorpus& corpus) {

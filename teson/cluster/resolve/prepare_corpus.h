@@ -9,7 +9,7 @@
 #include "teson/base/error.h"
 #include "teson/data/prepare.h"
 #include "teson/data/sampler.h"
-#include "teson/job/config.h"
+#include "teson/job/config_keys.h"
 
 namespace teson::cluster {
 
@@ -32,15 +32,8 @@ struct ReadyCorpus {
 Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& pretrained,
                                    bool verify, std::stop_token stop);
 
-struct RunLength {
-  std::int64_t steps = 0;  ///< by train.epochs if that is given, else train.steps
-  std::string report;      ///< lines for people; may be empty
-};
-
 /// Refuses a corpus that the job cannot train on, which is better said here than by every worker.
-Result<RunLength> check_corpus(const job::Config& config, const data::PreparedCorpus& corpus);
-
-Result<RunLength> length_of_epochs(const job::Config& config, std::int64_t samples_per_epoch);
+Result<job::RunLength> check_corpus(const job::Config& config, const data::PreparedCorpus& corpus);
 
 /// One sequence a step, in the order of training, which does not depend on the batch's size.
 Result<data::Sampler> row_sampler(const job::Config& config, const data::PreparedCorpus& corpus);

@@ -184,7 +184,7 @@ Result<void> prepare_python_model(Draft& draft) {
   TESON_TRY_VOID(take_data_findings(config, found));
   if (has_route) TESON_TRY_VOID(take_route(config, found));
   if (!config.data.dataset_size) return {};
-  TESON_TRY(const RunLength length, length_of_epochs(config, *config.data.dataset_size));
+  TESON_TRY(const auto length, job::length_of_epochs(config, *config.data.dataset_size));
   config.train.steps = length.steps;
   console::tell(length.report);
   return {};

@@ -186,7 +186,7 @@ Result<void> prepare_data(Draft& draft) {
   if (!draft.corpus) return {};
   TESON_TRY_VOID(choose_packing(draft));
   config.data.version = draft.corpus->corpus.manifest().version;
-  TESON_TRY(const RunLength length, check_corpus(config, draft.corpus->corpus));
+  TESON_TRY(const auto length, check_corpus(config, draft.corpus->corpus));
   config.train.steps = length.steps;
   console::tell(length.report);
   return {};

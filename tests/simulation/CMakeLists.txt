@@ -35,6 +35,8 @@ list(APPEND seeds 64929905608176 30909153100421)
 list(APPEND seeds 64929905608916)
 # A suspended controller is continued and killed before it reads a report, and the run is elastic.
 list(APPEND seeds 15020958013521)
+# All hosts count as unhealthy, and only the two that joined first are broken.
+list(APPEND seeds 26122600008817)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

@@ -259,12 +259,12 @@ void Hosts::use(HostLink& link) {
 
 bool Hosts::avoid(const std::string& name) {
   std::lock_guard lock(mutex_);
-  return avoided_.insert(name).second;
+  return ++avoided_[name] == 1;
 }
 
-bool Hosts::is_avoided(const HostLink& link) const {
+int Hosts::times_avoided(const HostLink& link) const {
   std::lock_guard lock(mutex_);
-  return avoided_.contains(link.name());
+  return avoided_.contains(link.name()) ? avoided_.at(link.name()) : 0;
 }
 
 void Hosts::cordon(const std::string& name, bool is_cordoned) {

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -99,9 +100,9 @@ class Hosts {
                        std::shared_ptr<net::Tls> tls);
   /// From now on processes may be started there.
   void use(HostLink& link);
-  /// Others are taken before it. Whether that is new.
+  /// Hosts that were avoided less often are taken before it. Whether it is the first time.
   bool avoid(const std::string& name);
-  bool is_avoided(const HostLink& link) const;
+  int times_avoided(const HostLink& link) const;
   /// Implements System::cordon_host.
   void cordon(const std::string& name, bool is_cordoned);
   bool is_cordoned(const HostLink& link) const;
@@ -127,7 +128,7 @@ class Hosts {
   mutable Mutex mutex_;
   Condition changed_;
   std::vector<std::shared_ptr<HostLink>> links_;  ///< in the order of their joining
-  std::set<std::string> avoided_;                 ///< names, whatever agent they have
+  std::map<std::string, int> avoided_;            ///< by name, whatever agent it has
   std::set<std::string> cordoned_;                ///< likewise
   std::uint64_t joined_ = 0;
   ActorRef<HostObserver> observer_;

@@ -89,7 +89,7 @@ std::size_t MeshState::free_places() const {
   const std::size_t room = room_;
   std::size_t places = 0;
   for (const auto& host : runtime_.hosts.all()) {
-    if (runtime_.hosts.takes_procs(*host) && !runtime_.hosts.is_avoided(*host))
+    if (runtime_.hosts.takes_procs(*host) && runtime_.hosts.times_avoided(*host) == 0)
       places += room - std::min(room, taken[host.get()]);
   }
   return places;
@@ -134,20 +134,20 @@ Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, std::siz
   if (may_stay && !placement_.keeps_room) return own;
   const auto has_room = [&](const HostLink* host) { return load[host] + count <= room_; };
   if (placement_.keeps_room) {
-    if (may_stay && has_room(own.get()) && !runtime_.hosts.is_avoided(*own)) return own;
+    if (may_stay && has_room(own.get()) && runtime_.hosts.times_avoided(*own) == 0) return own;
     hosts = runtime_.hosts.all();
   }
   const auto moved = where == Where::elsewhere ? proc(rank) : nullptr;
   const HostLink* const left = moved ? moved->host_link().get() : nullptr;
   std::shared_ptr<HostLink> best;
-  std::pair<bool, std::int64_t> least;
+  std::pair<int, std::int64_t> least;
   for (const auto& host : hosts) {
     const auto ranks = static_cast<std::int64_t>(load[host.get()]);
-    const bool is_avoided = runtime_.hosts.is_avoided(*host);
+    const int avoided = runtime_.hosts.times_avoided(*host);
     if (!runtime_.hosts.takes_procs(*host) || !has_room(host.get())) continue;
-    if (left && (host.get() == left || is_avoided)) continue;
+    if (left && (host.get() == left || avoided > 0)) continue;
     // Filling hosts up keeps the ranks of a row on few of them.
-    const std::pair cost(is_avoided, placement_.keeps_room ? -ranks : ranks);
+    const std::pair cost(avoided, placement_.keeps_room ? -ranks : ranks);
     if (best && cost >= least) continue;
     best = host;
     least = cost;

@@ -298,6 +298,26 @@ TEST_F(HostTest, ranks_that_are_replaced_together_start_all_or_not_at_all) {
   EXPECT_EQ(mesh->incarnation(1), 1U);
 }
 
+TEST_F(HostTest, of_avoided_hosts_the_one_that_was_avoided_least_often_is_taken) {
+  std::vector<std::unique_ptr<Outsider>> agents;
+  for (const char* name : {"one", "two"}) {
+    agents.push_back(std::make_unique<Outsider>(
+        std::vector<std::string>{"host", address.to_string(), secret, name}));
+    ASSERT_TRUE(system.wait_hosts(agents.size(), in(20s)));
+    EXPECT_TRUE(system.avoid_host(name));
+  }
+  auto mesh = system.wait_hosts(2, in(20s))->spread_procs({{"group", 1}, {"shard", 1}}, on_host());
+  ASSERT_TRUE(mesh) << mesh.error().describe();
+  mesh->on_failure([&](const ProcExit& exit) { exits.add(exit); });
+  ASSERT_TRUE(mesh->wait_attached(in(10s)));
+  EXPECT_EQ(mesh->host(0), "one");
+  ASSERT_TRUE(mesh->kill(0, SIGKILL));
+  exits.wait(1);
+  EXPECT_FALSE(system.avoid_host("one"));
+  ASSERT_TRUE(mesh->replace(0, 1));
+  EXPECT_EQ(mesh->host(0), "two");
+}
+
 TEST_F(HostTest, ranks_that_move_run_on_where_they_were_until_they_are_killed) {
   const auto named = [&](const char* name) {
     return std::make_unique<Outsider>(

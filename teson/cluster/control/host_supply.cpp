@@ -33,6 +33,9 @@ void HostSupply::on_restart(const GroupEnd& ended, const Restart& restart,
                                  ? fmt::format("its workers ended {} times within an hour",
                                                GroupRestarts::ends_on_host_max)
                                  : "a replica fails there: " + cause;
+  // If only unhealthy hosts are left, the next try goes to the one that has failed least.
+  if (ended.host_is_sick && !ended.trained && !ended.is_intended)
+    cordon_.add(ended.exit.host, Cordon::Reason::unhealthy);
   if (ended.blame == Blame::undecided) {
     if (is_stranded) first_start_.failed(ended.replica, ended.exit.host, reason);
   } else if (is_stranded || restart.host_is_sick) {

@@ -19,6 +19,7 @@ using cluster::ExitStatus;
 
 /// Each adds one subcommand; running it sets `status` to an ExitStatus.
 void add_init(CLI::App& app, int& status);
+void add_launch(CLI::App& app, int& status);
 void add_train(CLI::App& app, int& status);
 void add_run(CLI::App& app, int& status);
 void add_lighthouse(CLI::App& app, int& status);

@@ -58,6 +58,7 @@ int run(int argc, char** argv) {
       [&] { log_start("teson", verbose ? LogLevel::info : LogLevel::warning); });
 
   int status = apps::ExitStatus::done;
+  apps::add_launch(app, status);
   apps::add_init(app, status);
   apps::add_train(app, status);
   apps::add_run(app, status);

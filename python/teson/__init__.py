@@ -21,10 +21,20 @@ from teson.resize import drain, scale
 if TYPE_CHECKING:
     import torch
 
+    from teson.launch.job import Job
+
     _Path = Union[str, os.PathLike[str]]
     _Data = Union[_Path, Sized, torch.utils.data.Dataset[Any], Callable[..., Any]]
 
-__all__ = ["drain", "load", "scale", "train"]
+__all__ = ["drain", "join", "load", "scale", "train"]
+
+
+def join() -> Job:
+    """Returns the job of a script that has its own training loop: docs/launch.md. Under plain
+    `python` that is a job of one worker, without checkpoints."""
+    from teson.launch import current
+
+    return current.job()
 
 
 def train(
@@ -102,6 +112,11 @@ def train(
     from teson import keywords, naming, records
 
     naming.refuse_recursion()
+    if int(os.environ.get("WORLD_SIZE") or 1) > 1 and "LOCAL_RANK" in os.environ:
+        raise ValueError(
+            "teson.train starts its own workers, so run this script with plain `python`. For a "
+            "script with its own loop or a Trainer, use `teson launch` in place of torchrun"
+        )
     file, model = keywords.split_first_argument(config, model, init_from, settings)
     if steps is not None and epochs is not None:
         raise ValueError("give steps or epochs, not both")

@@ -2,9 +2,6 @@
 
 import ctypes
 import fnmatch
-import os
-import pathlib
-import runpy
 from contextlib import nullcontext
 from functools import partial
 
@@ -15,12 +12,13 @@ from teson.loss import count_value
 from teson.models.batch_checks import RepeatedBatch
 from teson.models.batches import open_batches
 from teson.models.deferred import build_deferred
+from teson.models.devices import open_device, tensor_at
 from teson.models.hooks import Sharding
 from teson.models.hooks_buckets import Buckets
 from teson.models.hooks_gradients import Gradients
 from teson.models.hooks_overlap import reporting_backward
 from teson.models.hooks_recompute import recompute_blocks
-from teson.models.hooks_weights import Weights, tensor_at
+from teson.models.hooks_weights import Weights
 from teson.models.lazy import initialize_lazy
 from teson.models.mutation import ConstantBuffer, ParameterWatch, buffers_of, refuses_changes
 from teson.models.task import Task, build_module
@@ -28,14 +26,6 @@ from teson.models.user_code import evaluating, import_all, load, seed_all
 from teson.prepare.problems import InputError
 
 CPU = torch.device("cpu")
-
-
-def open_device(name):
-    device = torch.device(name)
-    if device.type not in ("cpu", "cuda") and not hasattr(torch, device.type):
-        # The Python half of the backend lies beside its library.
-        runpy.run_path(str(pathlib.Path(os.environ["TESON_DEVICE_PLUGIN"]).with_suffix(".py")), run_name="__main__")
-    return device
 
 
 class Engine:

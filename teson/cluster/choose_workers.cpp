@@ -114,8 +114,9 @@ std::string idle_cores_warning(const job::Config& config, int replicas,
   }
   std::vector<std::string> remedies;
   // In elastic mode, replicas change the batch.
-  const int waves =
-      config.train.mode == job::Mode::exact ? config.batch.lanes / config.cluster.shards : replicas;
+  const int waves = config.train.mode == job::Mode::exact && !job::is_script(config)
+                        ? config.batch.lanes / config.cluster.shards
+                        : replicas;
   int factor = room;
   while (factor > 1 && waves % (replicas * factor) != 0)
     --factor;

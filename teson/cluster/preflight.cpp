@@ -118,6 +118,7 @@ std::string unused_keys_warning(const job::OptimizerSection& optimizer) {
 }
 
 std::vector<std::string> preflight_warnings(const job::Config& config) {
+  if (job::is_script(config)) return {};
   std::vector<std::string> warnings = {room_warning(config), idle_warning(config),
                                        bubble_warning(config), schedule_warning(config),
                                        unused_keys_warning(config.optimizer)};

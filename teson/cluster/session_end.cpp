@@ -42,11 +42,19 @@ void make_report(const job::RunPaths& paths) {
 
 }  // namespace
 
+bool is_at_step_limit(const job::Config& config, std::int64_t step) {
+  return job::is_script(config) && step >= config.train.steps;
+}
+
 std::optional<job::Summary> finished_before(const job::Config& config,
                                             const job::RunFolder& folder) {
   if (!folder.existed()) return std::nullopt;
   const auto summary = job::read_summary(folder.paths().summary());
-  if (!summary || summary->status != "completed" || summary->steps < config.train.steps)
+  if (!summary) return std::nullopt;
+  // A script that has ended has saved what it wants to keep. At train.steps it only stops.
+  if (job::is_script(config) && summary->status == "completed") return *summary;
+  if (summary->status != (job::is_script(config) ? "stopped" : "completed") ||
+      summary->steps < config.train.steps)
     return std::nullopt;
   // Without its last checkpoint there is something to do.
   if (!has_checkpoint(config, summary->steps)) return std::nullopt;
@@ -56,10 +64,14 @@ std::optional<job::Summary> finished_before(const job::Config& config,
 void tell_finished(const job::Config& config, const job::RunPaths& paths,
                    const job::Summary& summary, const job::FaultPlan& faults) {
   const auto unfired = job::unfired(paths.faults(), faults);
-  console::tell(fmt::format(
-      "this run has done its {} steps. To train on, give more: --steps {}. To begin from nothing: "
-      "--start-anew\n",
-      summary.steps, 2 * summary.steps));
+  if (job::is_script(config) && summary.status == "completed") {
+    console::tell("this run's script has ended. To run it again from its start: --start-anew\n");
+  } else {
+    console::tell(
+        fmt::format("this run has done its {} steps. To train on, give more: --steps {}. To begin "
+                    "from nothing: --start-anew\n",
+                    summary.steps, 2 * summary.steps));
+  }
   if (!unfired.empty()) console::tell(fmt::format("teson: {}\n", job::unfired_text(unfired)));
   fmt::print("{}", job::format_summary(summary));
   std::fflush(stdout);
@@ -70,7 +82,9 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
                                   RunJournal& journal, const job::RunEnd& end, bool time_is_over) {
   job::Summary summary;
   const auto written = journal.finish(end, summary);
-  fmt::print("{}", job::format_summary(summary));
+  // After a script's own usage or traceback, an empty summary would only hide it.
+  if (!job::is_script(config) || end.kind != job::EndKind::failed || summary.steps > 0)
+    fmt::print("{}", job::format_summary(summary));
   std::fflush(stdout);
   if (end.kind == job::EndKind::completed) show_sample(config, paths);
   make_report(paths);
@@ -79,7 +93,8 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
     return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
   }
   TESON_TRY_VOID(written);
-  if (end.kind == job::EndKind::stopped && !time_is_over) return ExitStatus::interrupted;
+  const bool is_at_limit = time_is_over || is_at_step_limit(config, end.step);
+  if (end.kind == job::EndKind::stopped && !is_at_limit) return ExitStatus::interrupted;
   return ExitStatus::done;
 }
 

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <optional>
 
 #include "teson/base/error.h"
@@ -11,6 +12,9 @@
 #include "teson/job/summary.h"
 
 namespace teson::cluster {
+
+/// A script does not complete at train.steps, as other jobs do: it only stops there.
+bool is_at_step_limit(const job::Config& config, std::int64_t step);
 
 /// The summary of a run that has nothing left to do; unset if there is something to do.
 std::optional<job::Summary> finished_before(const job::Config& config,

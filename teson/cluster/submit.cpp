@@ -165,7 +165,8 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
         fmt::format("SLURM job {} ended before it trained; its output is above", job->id()));
   }
   TESON_TRY(const auto summary, job::read_summary(paths.summary()));
-  const bool in_time = options.time && summary.status == job::to_string(job::EndKind::stopped);
+  const bool in_time = (options.time || is_at_step_limit(given, summary.steps)) &&
+                       summary.status == job::to_string(job::EndKind::stopped);
   return in_time || summary.status == job::to_string(job::EndKind::completed) ? ExitStatus::done
                                                                               : ExitStatus::failed;
 }

@@ -36,7 +36,12 @@ Result<fs::path> find_program(const std::string& name, const char* key) {
 
 Result<fs::path> model_python(const job::Config& config) {
   std::string name = config.model.python;
-  if (config.model.module == job::transformers_module) name = data::choose_python(name);
+  // A script's packages are in the environment that its user has activated, if there is one.
+  const bool has_environment =
+      !variable("VIRTUAL_ENV").empty() || !variable("CONDA_PREFIX").empty();
+  if (config.model.module == job::transformers_module ||
+      (job::is_script(config) && !has_environment))
+    name = data::choose_python(name);
   if (name == "python3") name = data::installed_python(program_folder()).value_or(name);
   return find_program(name, "model.python");
 }
@@ -66,6 +71,11 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
   if (has_hooks || is_profiled || config.train.device == job::DeviceKind::cuda)
     python.arguments.emplace_back("--libtorch");
   python.environment["PYTHONUNBUFFERED"] = "1";
+  if (kind == job::ModelKind::script) {
+    python.arguments[1] = "teson.launch.worker";
+    python.environment["PYTHONHASHSEED"] = "0";  // the order of a set must be the same everywhere
+    python.environment["TESON_NO_OVERLAP"] = variable("TESON_NO_OVERLAP");  // for other hosts
+  }
   if (is_compiled) python.arguments = {"-m", "teson.models.compiled_worker"};
   TESON_TRY(python.program, model_python(config));
   if (const fs::path package = program_folder().parent_path() / "python"; fs::exists(package)) {

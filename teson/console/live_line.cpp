@@ -50,7 +50,8 @@ std::string format_progress(const Progress& progress, std::size_t columns) {
     int importance;
     std::string text;
   };
-  std::vector<Part> parts = {{9, fmt::format("step {}/{}", progress.step, progress.steps)}};
+  std::vector<Part> parts = {{9, fmt::format("step {}", progress.step)}};
+  if (progress.steps > 0) parts[0].text += fmt::format("/{}", progress.steps);
   if (progress.loss) {
     parts.push_back({8, std::isfinite(*progress.loss) ? fmt::format("loss {:.4f}", *progress.loss)
                                                       : "loss not finite"});
@@ -129,6 +130,13 @@ void LiveLine::message(std::string_view text) {
   write((visible_ ? "\r\x1b[K" : "") + printable(in_callers_terms(text)) + "\n");
   visible_ = false;
   pending_.reset();
+  if (options_.terminal) drawn_.reset();
+}
+
+void LiveLine::pass_on(std::string_view text, int fd) {
+  const std::lock_guard lock(mutex_);
+  if (std::exchange(visible_, false)) write("\r\x1b[K");
+  (void)write_all(fd, printable(text) + "\n", "the output");
   if (options_.terminal) drawn_.reset();
 }
 

@@ -11,7 +11,7 @@
 namespace teson::console {
 
 struct Progress {
-  std::int64_t step = 0, steps = 0;
+  std::int64_t step = 0, steps = 0;  ///< no `steps`: their number is not known
   std::optional<double> loss;
   double tokens_per_s = 0;
   int replicas_alive = 0, replicas = 0;
@@ -57,6 +57,8 @@ class LiveLine {
   /// A line of text that stays, above the live line. A dropped update is forgotten: it is older
   /// than the text.
   void message(std::string_view text);
+  /// The same for a line of the user's program, which keeps its words and goes to `fd`.
+  void pass_on(std::string_view text, int fd);
   /// Clears the live line; on a plain output writes the last update if it was dropped. Later
   /// updates start anew.
   void finish();

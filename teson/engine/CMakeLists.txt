@@ -10,7 +10,7 @@ if(TESON_BUILD_TESTS)
   target_link_libraries(teson_engine_test PRIVATE teson_test_device nlohmann_json::nlohmann_json)
   target_compile_definitions(teson_engine_test PRIVATE TESON_TEST_DEVICE="$<TARGET_FILE:teson_test_device>"
     TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
-  add_test(NAME engine.collectives_of_405b COMMAND teson_engine_test --gtest_also_run_disabled_tests --gtest_filter=*shipped_405b*)
+  add_test(NAME engine.collectives_of_405b COMMAND teson_engine_test --gtest_also_run_disabled_tests --gtest_filter=ModelSplit.*405b*)
   set_tests_properties(engine.collectives_of_405b PROPERTIES LABELS soak TIMEOUT 1800)
 endif()
 # Without NDEBUG, RecordFunction::inputs() asserts a flag that a release build of libtorch never sets.

@@ -194,6 +194,12 @@ struct CheckpointSection {
   std::string interval = "auto";
 };
 
+/// A program that keeps its own training loop (docs/launch.md).
+struct ScriptSection {
+  std::vector<std::string> command;  ///< Python's arguments; empty: the job is no script
+  int lanes = 1;                     ///< the number of torchrun processes whose batch it takes
+};
+
 struct Config {
   RunSection run;
   ModelSection model;
@@ -204,17 +210,24 @@ struct Config {
   ClusterSection cluster;
   CheckpointSection checkpoint;
   LoraSection lora;
+  ScriptSection script;
 };
 
 /// The model.module of a job whose train.init_from is built by transformers.
 inline constexpr std::string_view transformers_module = "teson.hf:causal_lm";
 
+/// The train.steps of a job whose length is not known yet.
+inline constexpr std::int64_t steps_unknown = 1'000'000'000;
+
+inline bool is_script(const Config& config) {
+  return !config.script.command.empty();
+}
 inline bool is_python_model(const Config& config) {
   return config.model.module.find(':') != std::string::npos;
 }
 /// Whether batches are tokens of a corpus. Otherwise Python makes them.
 inline bool has_corpus(const Config& config) {
-  return config.data.function.empty() && config.data.dataset.empty();
+  return config.data.function.empty() && config.data.dataset.empty() && !is_script(config);
 }
 
 std::string_view to_string(Mode mode);            ///< "exact"

@@ -507,6 +507,16 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
   };
 }
 
+std::vector<ConfigKey> script_keys() {
+  using enum KeyScope;
+  return {
+      key("script.command", identity, length(0, 4096), FIELD(script.command),
+          "Python's arguments: a script or -m MODULE, and then its own.", "no script"),
+      key("script.lanes", identity, whole(1, 1 << 16), FIELD(script.lanes),
+          "--lanes: a Trainer takes the global batch of this many torchrun processes."),
+  };
+}
+
 #undef FIELD
 
 }  // namespace
@@ -516,11 +526,12 @@ const std::vector<ConfigKey>& config_keys() {
     std::vector<ConfigKey> all;
     for (auto part : {run_and_module_keys(), architecture_keys(), lora_keys(), data_keys(),
                       dataset_keys(), batch_keys(), train_keys(), throughput_keys(),
-                      optimizer_keys(), cluster_and_checkpoint_keys()}) {
+                      optimizer_keys(), cluster_and_checkpoint_keys(), script_keys()}) {
       for (ConfigKey& made : part)
         all.push_back(std::move(made));
     }
     for (ConfigKey& made : all) {
+      made.takes_empty = made.name == "script.command";
       made.amendable = made.name == "data.skip_batches" ||
                        (made.name.ends_with("_parallel") && made.scope == KeyScope::identity) ||
                        (made.table() == "optimizer" && made.name != "optimizer.method");
@@ -541,6 +552,7 @@ const std::vector<ConfigTable>& config_tables() {
       {"optimizer", "Optimizer and learning rate schedule."},
       {"cluster", "Data parallelism, sharding and fault tolerance."},
       {"checkpoint", "Checkpoint frequency and retention."},
+      {"script", "What `teson launch` runs: docs/launch.md."},
   };
   return tables;
 }

@@ -41,6 +41,7 @@ struct ConfigKey {
   std::vector<std::string> choices;  ///< of a text; empty: any
   KeyScope scope = KeyScope::free;
   bool amendable = false;    ///< an identity key that `teson train --rewind` may change
+  bool takes_empty = false;  ///< a list that may have empty texts
   std::string explanation;   ///< one sentence
   std::string default_note;  ///< what an empty or unset default means; may be empty
   std::function<ConfigValue(const Config&)> read;

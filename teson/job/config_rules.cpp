@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <cmath>
+#include <iterator>
 #include <set>
 #include <tuple>
 
@@ -14,6 +15,7 @@
 #include "teson/job/parallel_rules.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/job/presets.h"
+#include "teson/job/script_rules.h"
 #include "teson/job/skipped_batches.h"
 #include "teson/net/address.h"
 
@@ -315,6 +317,14 @@ std::string ConfigProblem::text() const {
 std::vector<ConfigProblem> check_rules(const Config& config) {
   Problems problems;
   check_names(config, problems);
+  if (is_script(config)) {
+    std::ranges::move(check_script_keys(config), std::back_inserter(problems));
+    check_interval(config, problems);
+    check_cluster(config, problems);
+    return problems;
+  }
+  if (config.script.lanes != 1)
+    problems.push_back({{"script.lanes"}, "is for `teson launch`; use batch.lanes"});
   check_corpus(config, problems);
   check_first_state(config, problems);
   check_lora(config, problems);

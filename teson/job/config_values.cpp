@@ -113,8 +113,8 @@ bool check_value(const ConfigKey& key, const ConfigValue& value) {
     case ValueKind::list: {
       const auto* list = std::get_if<std::vector<std::string>>(&value);
       return list != nullptr && check_length(key, list->size()) &&
-             std::all_of(list->begin(), list->end(), [](const std::string& entry) {
-               return !entry.empty() && is_plain_text(entry);
+             std::all_of(list->begin(), list->end(), [&](const std::string& entry) {
+               return (key.takes_empty || !entry.empty()) && is_plain_text(entry);
              });
     }
   }

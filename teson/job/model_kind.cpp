@@ -9,7 +9,7 @@
 namespace teson::job {
 namespace {
 
-// In the order of ModelKind, which is also that of the table's columns.
+// In the order of ModelKind, which is also that of the table's columns. A script has none.
 constexpr std::array kind_names = {"the built-in model", "a C++ module", "a compiled Python model",
                                    "the hooks route", "a Python model without train.route"};
 
@@ -65,6 +65,7 @@ std::size_t column_of(const Config& config) {
 }  // namespace
 
 ModelKind model_kind(const Config& config) {
+  if (is_script(config)) return ModelKind::script;
   if (config.model.module.empty()) return ModelKind::built_in;
   if (!is_python_model(config)) return ModelKind::cpp_module;
   if (!config.train.route && config.model.module != transformers_module)
@@ -77,6 +78,7 @@ std::string_view to_string(Feature feature) {
 }
 
 bool supports(const Config& config, Feature feature) {
+  if (is_script(config)) return feature == Feature::overlap || feature == Feature::default_gpus;
   const Support support = row_of(feature).kinds.at(column_of(config));
   const EngineKind engine = config.train.engine.value_or(EngineKind::graph);
   return support == Support::yes || (support == Support::graph && engine == EngineKind::graph) ||
@@ -87,6 +89,12 @@ bool supports(const Config& config, Feature feature) {
 Result<void> require(const Config& config, Feature feature) {
   if (supports(config, feature)) return {};
   const FeatureRow& row = row_of(feature);
+  if (is_script(config)) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("a run of `teson launch` does not support {}, since its script owns the model",
+                    row.name));
+  }
   const Support support = row.kinds.at(column_of(config));
   if (support == Support::graph || support == Support::not_eager) {
     return fail(ErrorKind::invalid,

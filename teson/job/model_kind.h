@@ -15,6 +15,7 @@ enum class ModelKind : std::uint8_t {
   python_compiled,  ///< exported to our graph
   python_hooks,     ///< run eagerly, and sharded by hooks on its modules
   python_whole,     ///< the same without train.route: every worker first builds the whole module
+  script,           ///< any model in a script that has its own loop: `teson launch`
 };
 
 /// Resolving a job may still change the answer: train.route = "auto" counts as compiled until the

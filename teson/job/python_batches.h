@@ -14,7 +14,7 @@ inline const std::string& batch_source(const Config& config) {
 /// Whether checkpoints get a validation loss.
 inline bool has_validation(const Config& config) {
   const DataSection& data = config.data;
-  if (config.train.evaluate_batches == 0) return false;
+  if (config.train.evaluate_batches == 0 || is_script(config)) return false;
   if (!data.function.empty()) return !data.validation_function.empty();
   return data.dataset.empty() || !data.validation_dataset.empty() || data.validation_fraction > 0;
 }

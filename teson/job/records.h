@@ -33,6 +33,9 @@ struct StepRecord {
   std::int64_t batch = 0;  ///< see data.skip_batches; also left out where it equals `step`
   double tflops = 0;       ///< model TFLOP/s per worker
   double mfu = 0;          ///< tflops as a fraction of the device's peak
+
+  /// Unlike a step that merely has no loss, or one whose scaled gradient has overflowed.
+  bool has_diverged() const { return !std::isfinite(loss) && !std::isfinite(gradient_norm); }
 };
 
 /// A real-valued field of StepRecord, under its name in metrics.jsonl, TensorBoard and the report.

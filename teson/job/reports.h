@@ -1,5 +1,6 @@
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -19,6 +20,17 @@ struct StepReport {
   StepRecord step;
   LedgerLine ledger;                       ///< of the whole step, not only this rank's lanes
   std::vector<std::int64_t> memory_peaks;  ///< of each rank of the group, bytes (VmHWM)
+  std::int64_t steps_planned = 0;          ///< by a script; 0: not known
+};
+
+/// A line that a script has printed. All workers print the same lines outside items, and more than
+/// one may report them, so those have a place in the order of the run.
+struct PrintedLine {
+  /// The incarnation, the number of rounds before it, and its number since the last of them.
+  using Place = std::array<std::uint64_t, 3>;
+  std::optional<Place> place;
+  bool is_error = false;  ///< it was for standard error
+  std::string text;
 };
 
 struct CheckpointReport {

@@ -260,7 +260,9 @@ Result<RunFolder> RunFolder::open(const fs::path& dir, const Config& config,
   TESON_TRY(const std::vector<fs::path> entries, entries_of(folder.paths_.dir));
   bool foreign = false, ours = false;
   for (const fs::path& entry : entries) {
-    ours = ours || entry == folder.paths_.config() || entry == folder.paths_.lock();
+    // Many a project has a config.toml of its own.
+    ours = ours || entry == folder.paths_.lock() || entry == folder.paths_.events() ||
+           (entry == folder.paths_.config() && load_config(entry).has_value());
     // `teson prepare` may have been here first.
     const bool is_prepared = name_of(entry) == "data" && fs::exists(entry / "prepare.lock", code);
     foreign = foreign || (!stays(folder.paths_, entry) && !is_prepared);

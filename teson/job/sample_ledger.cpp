@@ -14,6 +14,11 @@ void report(LedgerCheck& check, std::string text) {
 }
 
 void check_line(const LedgerLine& line, const LedgerPlan& plan, LedgerCheck& check) {
+  if (plan.lanes == 0) {
+    for (const LaneEntry& entry : line.lanes)
+      check.samples_used = check.samples_planned += entry.samples;
+    return;
+  }
   std::vector<int> seen(static_cast<std::size_t>(plan.lanes), 0);
   std::vector<std::int64_t> used(static_cast<std::size_t>(plan.lanes), 0);
   for (const LaneEntry& entry : line.lanes) {

@@ -14,7 +14,7 @@ namespace teson::job {
 /// What the committed history should hold: steps 1 … steps, lanes 0 … lanes-1.
 struct LedgerPlan {
   std::int64_t steps = 0;
-  int lanes = 0;
+  int lanes = 0;  ///< 0: each step has its own lanes and samples, as in a script
   std::int64_t samples_per_lane = 0;
   /// The planned hash of a lane's samples; may be empty: hashes are then not compared.
   std::function<std::uint64_t(std::int64_t step, int lane)> sample_hash = {};

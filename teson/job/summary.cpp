@@ -198,19 +198,24 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
       shown(summary.val_loss, 4) +
       (summary.val_loss_step ? fmt::format(" after step {}", *summary.val_loss_step) : "");
   const bool counts_samples = summary.tokens > 0 && summary.tokens == summary.samples_used;
+  const bool lacks_tokens = summary.steps > 0 && summary.tokens == 0;  // a script need not count
   std::vector<Row> rows = {
       {"status",
        console::printable(summary.reason.empty()
                               ? summary.status
                               : summary.status + ": " + console::in_callers_terms(summary.reason))},
       {"the whole run", ""},
-      {"  steps", fmt::format("{} of {}{}", summary.steps, summary.steps_planned,
-                              summary.steps_skipped > 0
-                                  ? fmt::format(", {} without update", summary.steps_skipped)
-                                  : "")},
+      {"  steps",
+       fmt::format("{}{}{}", summary.steps,
+                   summary.steps_planned > 0 ? fmt::format(" of {}", summary.steps_planned) : "",
+                   summary.steps_skipped > 0
+                       ? fmt::format(", {} without update", summary.steps_skipped)
+                       : "")},
       {"  samples",
-       fmt::format("{} used of {} planned", summary.samples_used, summary.samples_planned)},
-      {"  tokens", counts_samples ? "–" : count(summary.tokens)},
+       summary.steps > 0 && summary.samples_planned == 0
+           ? "–"
+           : fmt::format("{} used of {} planned", summary.samples_used, summary.samples_planned)},
+      {"  tokens", counts_samples || lacks_tokens ? "–" : count(summary.tokens)},
       {"  loss",
        fmt::format("{} to {}", shown(summary.loss_first, 4), shown(summary.loss_last, 4))},
       {"  validation loss", val_loss},
@@ -222,7 +227,7 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
       {"  time",
        fmt::format("{} ({:.1f} s)", console::format_seconds(summary.seconds), summary.seconds)},
       {counts_samples ? "  samples a second" : "  tokens a second",
-       console::format_count(summary.tokens_per_s)},
+       lacks_tokens ? "–" : console::format_count(summary.tokens_per_s)},
       {"  replicas", fmt::format("{}", summary.replicas)},
       {"  workers", workers_text(summary)},
       {"  steps lost", fmt::format("{}", summary.steps_lost)},

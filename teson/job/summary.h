@@ -20,8 +20,8 @@ struct Summary {
   std::string reason;                ///< of a failed run
 
   // Of the whole run.
-  std::int64_t steps = 0;  ///< committed
-  std::int64_t steps_planned = 0;
+  std::int64_t steps = 0;          ///< committed
+  std::int64_t steps_planned = 0;  ///< 0: a script has not told
   std::int64_t steps_skipped = 0;  ///< committed without an update
   std::int64_t tokens = 0;
   std::int64_t samples_planned = 0;

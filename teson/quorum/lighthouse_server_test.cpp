@@ -408,12 +408,12 @@ TEST_F(LighthouseServerTest,
   std::int64_t epoch = 0;
   for (auto& member : members)
     epoch = start_of(*member).record.epoch;
-  members[0]->report_peer_lost(epoch, 2, "reset");
+  members[0]->report_peer_lost(epoch, members[2]->instance(), "reset");
   for (auto& member : members)
     epoch = start_of(*member).record.epoch;
   EXPECT_EQ(epoch, make_epoch(1, 2)) << "all again, with new connections";
-  members[0]->report_peer_lost(epoch, 2, "reset");
-  members[1]->report_peer_lost(epoch, 2, "reset");
+  members[0]->report_peer_lost(epoch, members[2]->instance(), "reset");
+  members[1]->report_peer_lost(epoch, members[2]->instance(), "reset");
   EXPECT_THAT(start_of(*members[0]).record.members, SizeIs(2));
   EXPECT_EQ(events_.wait_for(EventKind::expelled).cause, Cause::unreachable);
 }

@@ -512,6 +512,26 @@ TEST_F(LighthouseStateTest, only_who_does_not_wait_is_suspected_of_a_hang) {
   EXPECT_THAT(refused_.at(a).message, HasSubstr("phase compute"));
 }
 
+TEST_F(LighthouseStateTest, a_script_hangs_only_once_another_worker_has_waited_for_it) {
+  make(2);
+  const Link a = join(1, 0);
+  const Link b = join(2, 1);
+  const auto stand_still = [&](Phase other, Duration time) {
+    for (const Instant until = now_ + time; now_ < until && expulsions().empty();) {
+      now_ += milliseconds(50);
+      feed(state_->on_message(a, Beat{state_->record()->epoch, true, 0, Phase::script, 1}, now_));
+      feed(state_->on_message(b, Beat{state_->record()->epoch, true, 0, other, 1}, now_));
+      feed(state_->tick(now_));
+    }
+  };
+  const Duration patience = 600 * Bounds().heartbeat;
+  stand_still(Phase::script, 4 * patience);
+  stand_still(Phase::waiting_for_peers, patience - std::chrono::seconds(1));
+  EXPECT_TRUE(expulsions().empty());
+  stand_still(Phase::waiting_for_peers, std::chrono::seconds(2));
+  EXPECT_THAT(expulsions(), testing::ElementsAre(Cause::hang));
+}
+
 TEST_F(LighthouseStateTest, who_needs_long_for_a_piece_of_work_is_given_the_time) {
   work_ = std::chrono::seconds(5);
   make(2);

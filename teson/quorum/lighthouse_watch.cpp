@@ -125,6 +125,16 @@ void LighthouseState::watch_progress() {
       });
   const Peer& peer = peers_.at(worst);
   if (peer.beat.phase == Phase::idle && waiting.empty()) return;  // nobody has anything to do
+  if (peer.beat.phase == Phase::script) {
+    // A script may pause for any time if it does so everywhere. So what counts is how long all
+    // other workers have waited for this one. A learner waits for the script's next step anyway.
+    std::erase_if(waiting, [&](std::uint64_t i) { return !peers_.at(i).level; });
+    const Duration patience = rules_.bounds.hang(Phase::script, longest_progress_);
+    const auto is_held_up = [&](std::uint64_t i) {
+      return now_ - peers_.at(i).progress_at > patience;
+    };
+    if (waiting.empty() || !std::ranges::all_of(waiting, is_held_up)) return;
+  }
   hangs_ = peer.beat.step == hang_step_ ? hangs_ + 1 : 1;
   hang_step_ = peer.beat.step;
   expel(worst, Cause::hang,

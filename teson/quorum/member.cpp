@@ -191,7 +191,9 @@ void MemberClient::handle(const Fence& fence) {
   if (!*status) return;
   if (options_.on_fence) options_.on_fence(fence.epoch);
   // Whoever waited for peers waits no longer: a step loop that stays where it is now hangs.
-  phase_ = Phase::compute;
+  // A script hears of the epoch only in its next call.
+  if (Phase phase = phase_; phase != Phase::script)
+    phase_.compare_exchange_strong(phase, Phase::compute);
   uplink_.send(**status);
   changed_.notify_all();
 }
@@ -280,27 +282,14 @@ void MemberClient::report(std::int64_t epoch, const ToLighthouse& message) {
   uplink_.send(message);
 }
 
-std::uint64_t MemberClient::instance_of(std::int64_t epoch, int rank) const {
-  const std::lock_guard lock(mutex_);
-  const auto& record = state_.record();
-  const auto index = static_cast<std::size_t>(rank);
-  const bool is_known = record && record->epoch == epoch && index < record->members.size();
-  return is_known ? record->members[index].id.instance : 0;
-}
-
-void MemberClient::report_peer_lost(std::int64_t epoch, int rank, const std::string& what) {
-  const std::uint64_t peer = instance_of(epoch, rank);
+void MemberClient::report_peer_lost(std::int64_t epoch, std::uint64_t peer,
+                                    const std::string& what) {
   if (peer != 0) report(epoch, PeerLost{epoch, peer, what});
 }
 
 void MemberClient::report_mismatch(std::int64_t epoch, std::int64_t step,
-                                   const std::vector<int>& ranks) {
-  Mismatch mismatch{epoch, step, {}};
-  for (const int rank : ranks) {
-    if (const std::uint64_t peer = instance_of(epoch, rank); peer != 0)
-      mismatch.instances.push_back(peer);
-  }
-  report(epoch, mismatch);
+                                   const std::vector<std::uint64_t>& instances) {
+  report(epoch, Mismatch{epoch, step, instances});
 }
 
 Status MemberClient::status() const {

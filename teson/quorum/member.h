@@ -122,11 +122,12 @@ class MemberClient {
     progress_.fetch_add(amount, std::memory_order_relaxed);
   }
 
-  /// A communicator's connection to `rank` of `epoch` is broken. The lighthouse decides; FENCE
+  /// A communicator's connection to the instance `peer` is broken. The lighthouse decides; FENCE
   /// follows within two heartbeats at the latest.
-  void report_peer_lost(std::int64_t epoch, int rank, const std::string& what);
+  void report_peer_lost(std::int64_t epoch, std::uint64_t peer, const std::string& what);
   /// decide() said mismatch. A FENCE follows.
-  void report_mismatch(std::int64_t epoch, std::int64_t step, const std::vector<int>& ranks);
+  void report_mismatch(std::int64_t epoch, std::int64_t step,
+                       const std::vector<std::uint64_t>& instances);
 
   /// Takes no further part, tells the lighthouse (waiting at most `timeout` for it to take the
   /// message) and closes. `finished`: the job's last step is committed here. Idempotent.
@@ -152,8 +153,6 @@ class MemberClient {
   void beat();
   void send_beat();
   void report(std::int64_t epoch, const ToLighthouse& message);
-  /// The member of `rank` in `epoch`, if that is the present one; else 0.
-  std::uint64_t instance_of(std::int64_t epoch, int rank) const;
   template <typename Function>
   auto with_state(Function&& function) {
     const std::lock_guard lock(mutex_);

@@ -99,7 +99,8 @@ Result<void> MemberState::check_epoch(std::int64_t epoch, const char* doing) con
 
 Result<void> MemberState::set_level(std::int64_t epoch, std::int64_t step, std::uint64_t chain) {
   TESON_TRY_VOID(check_epoch(epoch, "catching up"));
-  if (step != active_->base_step || chain != active_->base_chain) {
+  const bool is_base = step == active_->base_step;
+  if (step < active_->base_step || (is_base && chain != active_->base_chain)) {
     return fail(ErrorKind::invalid, fmt::format("catching up in epoch {}: expected the state of "
                                                 "step {} with chain {:016x}, found step {} "
                                                 "with chain {:016x}",
@@ -110,7 +111,7 @@ Result<void> MemberState::set_level(std::int64_t epoch, std::int64_t step, std::
   has_state_ = true;
   step_ = step;
   chain_ = chain;
-  last_outcome_ = active_->base_outcome;
+  last_outcome_ = is_base ? active_->base_outcome : Outcome{.step = -1};
   return {};
 }
 

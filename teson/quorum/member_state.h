@@ -55,8 +55,8 @@ class MemberState {
 
   // From the step loop.
 
-  /// A learner has received the state of the active epoch's base step. `invalid` if step or chain
-  /// are not those of the record.
+  /// A learner has received the state of the active epoch's base step, or of a later one that the
+  /// others have committed without it. `invalid` if step or chain contradict the record.
   Result<void> set_level(std::int64_t epoch, std::int64_t step, std::uint64_t chain);
   /// Work on `step` begins; it must be step() + 1. What is held of it already (after a go_on)
   /// stays.

@@ -54,6 +54,11 @@ Result<void> check_record(const EpochRecord& record) {
   return {};
 }
 
+std::uint64_t instance_of(const EpochRecord& record, int rank) {
+  const auto index = static_cast<std::size_t>(rank);
+  return index < record.members.size() ? record.members[index].id.instance : 0;
+}
+
 bool has_learners(const EpochRecord& record) {
   return std::ranges::any_of(record.members, &Member::learner);
 }

@@ -77,6 +77,9 @@ struct EpochRecord {
 /// Index of an instance in the record's members (its rank in this epoch), or -1.
 int rank_of(const EpochRecord& record, std::uint64_t instance);
 
+/// The reverse: the instance of a rank, or 0 if there is no such rank.
+std::uint64_t instance_of(const EpochRecord& record, int rank);
+
 bool has_learners(const EpochRecord& record);
 
 constexpr std::int64_t make_epoch(std::uint32_t term, std::uint32_t counter) {

@@ -148,7 +148,9 @@ void mark_with_state(EpochRecord& record, std::uint64_t instance) {
 Duration Bounds::hang(Phase phase, Duration longest, bool alone) const {
   const bool may_be_slow = alone || (phase != Phase::compute && phase != Phase::applying &&
                                      phase != Phase::waiting_for_peers);
-  return std::max({10 * heartbeat, 4 * longest, may_be_slow ? 15 * hang_floor : hang_floor});
+  const int heartbeats = phase == Phase::script ? 600 : 10;
+  return std::max(
+      {heartbeats * heartbeat, 4 * longest, may_be_slow ? 15 * hang_floor : hang_floor});
 }
 
 Decision decide_next(const EpochRecord& parent, const Proposal& proposal,

@@ -200,11 +200,18 @@ Json time_of(const Run& run) {
           {"shares", std::move(shares)}};
 }
 
+// Only a script knows its length.
+std::int64_t steps_planned(const Run& run) {
+  if (!job::is_script(run.config)) return run.config.train.steps;
+  return std::max(run.summary ? run.summary->steps_planned : 0,
+                  run.steps.empty() ? 0 : run.steps.back().step);
+}
+
 Json run_json(const Run& run, std::size_t points) {
   Json json = {{"name", run.config.run.name},
                {"folder", run.folder.string()},
                {"status", run.summary ? run.summary->status : "not finished"},
-               {"steps_planned", run.config.train.steps},
+               {"steps_planned", steps_planned(run)},
                {"steps_skipped", std::count_if(run.steps.begin(), run.steps.end(),
                                                [](const auto& step) { return step.skipped; })}};
   if (!run.steps.empty()) {

@@ -126,7 +126,8 @@ Result<std::string> prometheus_text(const fs::path& run) {
 
   std::error_code code;
   Text text(config.run.name, fs::canonical(run, code));
-  text.gauge("steps_planned", "Steps in all.", static_cast<double>(config.train.steps));
+  if (!job::is_script(config) || config.train.steps != job::steps_unknown)
+    text.gauge("steps_planned", "Steps in all.", static_cast<double>(config.train.steps));
   text.gauge("replicas_planned", "Replicas that shall train.", replicas);
   if (const auto step = newest_step(paths.metrics())) {
     struct stat file{};

@@ -110,6 +110,8 @@ class HostArrays final : public Arrays {
 }  // namespace
 
 std::unique_ptr<Arrays> host_arrays(HostKernels kernels) {
+  if (!kernels.parallel_for)
+    kernels.parallel_for = [](std::int64_t count, const auto& work) { work(0, count); };
   return std::make_unique<HostArrays>(std::move(kernels));
 }
 

@@ -5,6 +5,27 @@
 
 namespace teson::train {
 
+Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, const std::string& own,
+                                              const std::function<void()>& on_progress) {
+  constexpr std::size_t at_once = std::size_t{4} << 20;
+  TESON_TRY(const auto sizes, gather_values(ranks, own.size()));
+  const std::size_t piece = at_once / sizes.size();
+  std::vector<std::string> texts(sizes.size());
+  for (std::size_t first = 0; first < std::ranges::max(sizes); first += piece) {
+    std::vector<std::size_t> cuts{0};
+    for (const std::size_t size : sizes)
+      cuts.push_back(cuts.back() + std::min(piece, size - std::min(size, first)));
+    std::string all(cuts.back(), '\0');
+    if (first < own.size())
+      own.copy(&all[cuts[static_cast<std::size_t>(ranks.rank())]], piece, first);
+    TESON_TRY_VOID(ranks.all_gather_shares(std::as_writable_bytes(std::span(all)), cuts).wait());
+    for (std::size_t rank = 0; rank < sizes.size(); ++rank)
+      texts[rank].append(all, cuts[rank], cuts[rank + 1] - cuts[rank]);
+    if (on_progress) on_progress();
+  }
+  return texts;
+}
+
 Result<void> Group::agree(Result<void> own) const {
   if (size() == 1) return own;
   constexpr std::uint8_t well = 0xff;
@@ -21,15 +42,7 @@ Result<void> Group::agree(Result<void> own) const {
 }
 
 Result<std::vector<std::string>> Group::gather_texts(const std::string& own) const {
-  TESON_TRY(const auto sizes, all_gather(own.size()));
-  std::vector<std::size_t> cuts{0};
-  for (const std::size_t size : sizes)
-    cuts.push_back(cuts.back() + size);
-  TESON_TRY(const auto all, concatenate(std::vector<char>(own.begin(), own.end()), cuts));
-  std::vector<std::string> texts;
-  for (std::size_t rank = 0; rank < sizes.size(); ++rank)
-    texts.emplace_back(all.data() + cuts[rank], sizes[rank]);
-  return texts;
+  return size() == 1 ? std::vector{own} : train::gather_texts(*ranks_, own);
 }
 
 Result<void> Group::broadcast(std::string& bytes) const {

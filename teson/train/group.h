@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <span>
 #include <string>
@@ -27,6 +28,10 @@ Result<std::vector<T>> gather_values(comm::Communicator& ranks, const T& own) {
           .wait());
   return all;
 }
+
+/// The same for texts of any length. Calls `on_progress`, if set, after every few megabytes.
+Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, const std::string& own,
+                                              const std::function<void()>& on_progress = {});
 
 /// The ranks of one replica group, as one of them sees it. They share the optimizer's state and
 /// take every decision together; rank 0, the leader, speaks for them in the quorum. They live and

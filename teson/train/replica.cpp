@@ -1,8 +1,12 @@
 #include "teson/train/replica.h"
 
+#include <algorithm>
+#include <bit>
 #include <utility>
 
+#include "teson/base/random.h"
 #include "teson/plan/buckets.h"
+#include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/train/state/partition.h"
 
 namespace teson::train {
@@ -66,6 +70,28 @@ Replica::Replica(const job::Config& config, Samples samples, std::unique_ptr<Eng
   if (frozen.elements > 0 && group.size() > 1 && config.cluster.share == job::Share::weights)
     frozen_shards_.emplace(frozen, frozen.buckets(config.cluster.buckets, config.cluster.bucket_mb),
                            group.size());
+}
+
+// It takes the samples of the step just committed, since there may be none after the last step.
+Result<std::uint64_t> Replica::recompute(int wave, float* gradient, bool distort,
+                                         const std::function<void()>& on_progress) const {
+  std::uint64_t losses = 0;
+  TESON_TRY_VOID(lanes().run(std::max<std::int64_t>(state().step - 1, 0), wave, gradient,
+                             [&](const data::Batch&, const PassResult& pass) {
+                               losses = mix({losses, std::bit_cast<std::uint32_t>(pass.loss)});
+                               on_progress();
+                             }));
+  if (distort) shard_->buffer().distort(gradient);
+  return mix({losses, digest_of(*arrays_, {gradient, shard_->elements()})});
+}
+
+checkpoint::Meta Replica::describe_state() const {
+  return checkpoint_meta(*this);
+}
+
+Result<checkpoint::StateCopy> Replica::copy_state(checkpoint::StateCopy copy,
+                                                  StateLoan* loan) const {
+  return checkpoint_state(*this, std::move(copy), loan);
 }
 
 }  // namespace teson::train

@@ -11,6 +11,7 @@
 #include "teson/job/config.h"
 #include "teson/train/engine.h"
 #include "teson/train/optim/optimizer.h"
+#include "teson/train/participant.h"
 #include "teson/train/state/sharded_state.h"
 #include "teson/train/step/lane_runner.h"
 
@@ -21,7 +22,7 @@ using MakeEngine = std::function<Result<std::unique_ptr<Engine>>(const job::Conf
                                                                  std::size_t vocabulary)>;
 
 /// Builds and owns one rank's part of a replica: data, engine, sharded state and optimizer.
-class Replica {
+class Replica final : public Participant {
  public:
   /// A collective of the mesh, whose groups outlive this. `prepared`: see Samples::open.
   static Result<std::unique_ptr<Replica>> create(const job::Config& config,
@@ -29,21 +30,29 @@ class Replica {
                                                  const MakeEngine& make_engine,
                                                  const ReplicaMesh& mesh);
 
-  const job::Config& config() const { return config_; }
+  const job::Config& config() const override { return config_; }
   const Samples& samples() const { return samples_; }
   /// The tokenizer as a checkpoint keeps it; empty if there is none.
   const std::string& tokenizer() const { return tokenizer_; }
   const Engine& engine() const { return *engine_; }
-  Arrays& arrays() const { return *arrays_; }
+  Arrays& arrays() const override { return *arrays_; }
   const ReplicaMesh& mesh() const { return shard_->mesh(); }
-  const Group& group() const { return mesh().all(); }
+  const Group& group() const override { return mesh().all(); }
   ParameterStore& store() const { return *store_; }
   ShardedState& shard() const { return *shard_; }
-  TrainingState& state() const { return shard_->training(); }
+  TrainingState& state() const override { return shard_->training(); }
   Optimizer& optimizer() const { return *optimizer_; }
   LaneRunner lanes() const { return {config_.batch, samples_, *shard_}; }
   /// Waves of a step: the leaves of the tree over which gradients are reduced between groups.
   int waves() const { return config_.batch.lanes / mesh().shards(); }
+
+  std::size_t own_common_bytes() const override { return store_->own_common_bytes(); }
+  Result<std::uint64_t> digest(bool whole) const override { return shard_->digest(whole); }
+  Result<std::uint64_t> recompute(int wave, float* gradient, bool distort,
+                                  const std::function<void()>& on_progress) const override;
+  checkpoint::Meta describe_state() const override;
+  Result<checkpoint::StateCopy> copy_state(checkpoint::StateCopy copy,
+                                           StateLoan* loan) const override;
 
  private:
   Replica(const job::Config& config, Samples samples, std::unique_ptr<Engine> engine,

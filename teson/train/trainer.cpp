@@ -12,8 +12,22 @@
 #include "teson/train/step/memory_peak.h"
 
 namespace teson::train {
+namespace {
 
 using quorum::Phase;
+
+GradientReducer::Options reducer_options(const Replica& replica) {
+  // The Totals follow the shard. Before them may lie running averages, whose change an eager pass
+  // adds at its very end.
+  const ShardedState& shard = replica.shard();
+  std::size_t late = shard.elements();
+  for (auto block = shard.blocks().rbegin(); block != shard.blocks().rend() && block->averaged;
+       ++block)
+    late = static_cast<std::size_t>(block->begin);
+  return {shard.buffer().elements(), late, replica.engine().layout().elements};
+}
+
+}  // namespace
 
 Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions options)
     : replica_(replica),
@@ -21,7 +35,7 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
       options_(std::move(options)),
       gradients_(replica.arrays(), replica.shard().buffer().elements(), replica.waves()),
       ledger_(replica),
-      reducer_(replica, membership),
+      reducer_(replica, membership, reducer_options(replica)),
       voter_(replica, membership, options_),
       auditor_(replica, membership, options_, gradients_, voter_),
       checkpointer_(replica, membership, options_),
@@ -173,17 +187,21 @@ Result<quorum::Outcome> Trainer::run_step() {
 
   // Without votes the wish travels in the sum, which is the same on all ranks.
   const bool stop = membership_.votes()
-                        ? stop_requested_.load()
+                        ? options_.requests->stop.load()
                         : replica_.shard().buffer().read_totals(reducer_.sum()).stops > 0;
-  const Ballot ballot{.sum = reducer_.sum(),
-                      .sum_digest = reducer_.digest(),
-                      .ledger = ledger_,
-                      .has_computed = computes,
+  const auto take_norm = [this]() -> Result<void> {
+    TESON_TRY(sum_of_squares_, replica_.optimizer().sum_of_squares(reducer_.sum()));
+    return {};
+  };
+  const Ballot ballot{.sum_digest = reducer_.digest(),
+                      .ledger = ledger_.line(),
+                      .planned = std::span(ledger_.planned()).first(computes ? waves.size() : 0),
                       .stop = stop,
-                      .checkpoint = checkpoint_requested_,
+                      .checkpoint = options_.requests->checkpoint,
                       .audit = wants_to_leave(),
                       .compute_time = compute_time_,
-                      .apply_time = apply_time_};
+                      .apply_time = apply_time_,
+                      .meanwhile = take_norm};
   const profile::Scope scope(profile::Label{.name = "vote"});
   return voter_.vote(*column_.communicator, epoch, ballot);
 }
@@ -210,7 +228,7 @@ Result<void> Trainer::compute_waves(const std::vector<std::int32_t>& waves) {
       gradients_.drop_lane();
       return Failure(computed.error());
     }
-    if (!membership_.votes() && stop_requested_) computed->totals.stops = 1;
+    if (!membership_.votes() && options_.requests->stop) computed->totals.stops = 1;
     replica_.shard().buffer().write_totals(computed->totals, buffer);
     if (poison) replica_.shard().buffer().poison(buffer);
     if (distort) replica_.shard().buffer().distort(buffer);
@@ -230,7 +248,7 @@ CommittedStep Trainer::begin_update(const quorum::Outcome& outcome) {
   options_.inject(outcome.step, job::FaultPhase::apply);
   is_updating_ = true;
   if (options_.donor != nullptr) options_.donor->before_update();
-  return {.sum = reducer_.sum(), .sum_of_squares = voter_.sum_of_squares(), .tokens = step_tokens_};
+  return {.sum = reducer_.sum(), .sum_of_squares = sum_of_squares_, .tokens = step_tokens_};
 }
 
 Result<void> Trainer::end_update(const Result<StepOutcome>& update) {
@@ -310,7 +328,7 @@ void Trainer::checkpoint_if_due(bool is_wanted) {
   const bool is_due = every > 0 && replica_.state().step % every == 0;
   if ((is_due || is_wanted) && speaks_for_job())
     profile::in_phase("checkpoint", [&] { checkpointer_.start(epoch()); });
-  if (is_wanted) checkpoint_requested_ = false;
+  if (is_wanted) options_.requests->checkpoint = false;
 }
 
 // Nobody trains any more, so the evaluator can have the memory of the gradients.

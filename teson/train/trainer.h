@@ -1,6 +1,5 @@
 #pragma once
 
-#include <atomic>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -15,6 +14,7 @@
 #include "teson/train/replica.h"
 #include "teson/train/step/auditor.h"
 #include "teson/train/step/gradient_reducer.h"
+#include "teson/train/step/step_ledger.h"
 #include "teson/train/step/voter.h"
 #include "teson/train/trainer_options.h"
 
@@ -49,11 +49,8 @@ class Trainer {
   /// the weights and reports the step; then audits, starts a checkpoint or leaves the job, if due.
   Result<void> applied(const Result<StepOutcome>& update);
 
-  /// Ends the job at the next step boundary, all ranks at the same one; a checkpoint is written
-  /// there. Threads: any.
-  void request_stop() { stop_requested_ = true; }
-  /// A checkpoint at the next step boundary. Threads: any.
-  void request_checkpoint() { checkpoint_requested_ = true; }
+  void request_stop() const { options_.requests->stop = true; }
+  void request_checkpoint() const { options_.requests->checkpoint = true; }
 
   /// After an error, when the others go on without this rank: writes the steps committed here if it
   /// spoke for the job. The others may meet the same error. Takes as long as the disk does.
@@ -100,6 +97,7 @@ class Trainer {
   Voter voter_;
   Auditor auditor_;
   std::int64_t step_tokens_ = 0;  ///< that the sum covers
+  double sum_of_squares_ = 0;
   Instant step_began_{};
   Instant committed_{};       ///< the step before
   Duration compute_time_{};   ///< of this rank's lanes in the running step
@@ -115,8 +113,6 @@ class Trainer {
   bool failed_as_speaker_ = false;  ///< it spoke for the job when it failed
   std::optional<job::EndKind> ended_;
   std::string end_reason_;
-  std::atomic<bool> stop_requested_{false};
-  std::atomic<bool> checkpoint_requested_{false};
 };
 
 }  // namespace teson::train

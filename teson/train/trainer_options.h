@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -57,6 +58,12 @@ struct TrainerEvents {
 /// poisoned; other faults do not return, or throw.
 using InjectFault = std::function<bool(std::int64_t step, job::FaultPhase phase)>;
 
+/// What any thread may ask of a rank. The next vote carries it to all others.
+struct StepRequests {
+  std::atomic<bool> stop = false;        ///< end the job at a step boundary, with a checkpoint
+  std::atomic<bool> checkpoint = false;  ///< write one there and go on
+};
+
 struct TrainerOptions {
   int replica = 0;
   Connect connect;
@@ -64,6 +71,7 @@ struct TrainerOptions {
   Donor* donor = nullptr;                          ///< null: nobody can follow this rank
   std::optional<net::ChannelOptions> to_donors{};  ///< none: it follows nobody
   TrainerEvents events;
+  std::shared_ptr<StepRequests> requests = std::make_shared<StepRequests>();
   InjectFault inject;
   /// Whether an injected fault distorts the gradients that this rank computes in or after a step.
   std::function<bool(std::int64_t step)> miscomputes = [](std::int64_t) { return false; };

@@ -121,6 +121,7 @@ class CheckpointModel final : public ModelSource {
     TESON_TRY(auto checkpoint, open_checkpoint(path));
     TESON_TRY(const auto config,
               job::parse_config(checkpoint.meta().config_text, "the checkpoint's configuration"));
+    if (job::is_script(config)) TESON_TRY_VOID(job::require(config, job::Feature::generation));
     std::optional<job::ModelShape> shape;
     if (job::is_built_in(config)) {
       TESON_TRY(shape, job::model_shape(config));

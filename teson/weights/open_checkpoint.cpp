@@ -8,6 +8,7 @@
 #include "teson/checkpoint/manifest.h"
 #include "teson/console/output.h"
 #include "teson/job/config.h"
+#include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::weights {
@@ -20,6 +21,7 @@ Result<fs::path> checkpoints_of(const fs::path& folder) {
   const job::RunPaths run{folder};
   if (!fs::exists(run.config(), code)) return folder;
   TESON_TRY(auto config, job::load_config(run.config()));
+  if (job::is_script(config)) TESON_TRY_VOID(job::require(config, job::Feature::generation));
   config.run.dir = folder.string();
   return job::checkpoint_dir(config);
 }

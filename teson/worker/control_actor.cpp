@@ -5,7 +5,6 @@
 #include <utility>
 
 #include "teson/train/recovery/links.h"
-#include "teson/train/trainer.h"
 
 namespace teson::worker {
 
@@ -32,19 +31,15 @@ std::optional<std::vector<job::GroupPlace>> ControlState::wait_groups() {
   return stopping_ ? std::nullopt : groups_;
 }
 
-void ControlState::begin(train::Trainer& trainer, train::Links& links) {
+void ControlState::begin(train::Links& links) {
   const std::lock_guard lock(mutex_);
-  trainer_ = &trainer;
   links_ = &links;
-  if (stop_wanted_) trainer.request_stop();
-  if (checkpoint_wanted_) trainer.request_checkpoint();
   changed_.notify_all();
 }
 
 void ControlState::end() {
   std::unique_lock lock(mutex_);
   changed_.wait(lock, [this] { return !leaving_; });
-  trainer_ = nullptr;
   links_ = nullptr;
 }
 
@@ -67,18 +62,6 @@ void ControlState::take_groups(const std::vector<job::GroupPlace>& groups) {
   changed_.notify_all();
 }
 
-void ControlState::stop_at_boundary() {
-  const std::lock_guard lock(mutex_);
-  stop_wanted_ = true;
-  if (trainer_ != nullptr) trainer_->request_stop();
-}
-
-void ControlState::checkpoint_now() {
-  const std::lock_guard lock(mutex_);
-  checkpoint_wanted_ = true;
-  if (trainer_ != nullptr) trainer_->request_checkpoint();
-}
-
 void ControlState::leave_at_boundary(const std::vector<std::uint64_t>& staying) {
   const std::lock_guard lock(mutex_);
   staying_ = staying;
@@ -97,7 +80,7 @@ void ControlState::stop() {
 
 void ControlState::run_stopper() {
   std::unique_lock lock(mutex_);
-  changed_.wait(lock, [this] { return closed_ || (stopping_ && trainer_ != nullptr); });
+  changed_.wait(lock, [this] { return closed_ || (stopping_ && links_ != nullptr); });
   if (closed_) return;
   leaving_ = true;
   auto& links = *links_;
@@ -115,8 +98,8 @@ class ControlActor final : public job::WorkerControl {
   explicit ControlActor(std::shared_ptr<ControlState> state) : state_(std::move(state)) {}
   Result<void> start(const job::WorkerOrder& order) override { return state_->take_order(order); }
   void meet(const std::vector<job::GroupPlace>& groups) override { state_->take_groups(groups); }
-  void stop_at_boundary() override { state_->stop_at_boundary(); }
-  void checkpoint_now() override { state_->checkpoint_now(); }
+  void stop_at_boundary() override { state_->requests()->stop = true; }
+  void checkpoint_now() override { state_->requests()->checkpoint = true; }
   void leave_at_boundary(const std::vector<std::uint64_t>& staying) override {
     state_->leave_at_boundary(staying);
   }

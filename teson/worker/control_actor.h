@@ -7,10 +7,10 @@
 
 #include "teson/base/thread.h"
 #include "teson/job/control.h"
+#include "teson/train/trainer_options.h"
 
 namespace teson::train {
 class Links;
-class Trainer;
 }  // namespace teson::train
 
 namespace teson::worker {
@@ -26,15 +26,14 @@ class ControlState {
   /// The same for those that are to be met, by replica.
   std::optional<std::vector<job::GroupPlace>> wait_groups();
   /// The step loop runs from here …
-  void begin(train::Trainer& trainer, train::Links& links);
-  /// … to here: none of them is touched afterwards. Idempotent.
+  void begin(train::Links& links);
+  /// … to here: the links are not touched afterwards. Idempotent.
   void end();
   bool stopping() const;
+  const std::shared_ptr<train::StepRequests>& requests() const { return requests_; }
 
   Result<void> take_order(const job::WorkerOrder& order);
   void take_groups(const std::vector<job::GroupPlace>& groups);
-  void stop_at_boundary();
-  void checkpoint_now();
   void leave_at_boundary(const std::vector<std::uint64_t>& staying);
   /// The list of the last leave_at_boundary; empty if there was none.
   std::vector<std::uint64_t> staying() const;
@@ -53,9 +52,7 @@ class ControlState {
   bool stopping_ = false;
   bool leaving_ = false;  ///< the stopper is inside `links_`
   bool closed_ = false;
-  bool stop_wanted_ = false;
-  bool checkpoint_wanted_ = false;
-  train::Trainer* trainer_ = nullptr;
+  const std::shared_ptr<train::StepRequests> requests_ = std::make_shared<train::StepRequests>();
   train::Links* links_ = nullptr;
   Thread stopper_;
 };

@@ -6,7 +6,7 @@
 #include "teson/actor/actor.h"
 #include "teson/checkpoint/async_writer.h"
 #include "teson/job/control.h"
-#include "teson/train/trainer.h"
+#include "teson/train/trainer_options.h"
 
 namespace teson::worker {
 

@@ -4,9 +4,16 @@
 
 #include <c10/core/StorageImpl.h>
 
+#include "teson/engine/device/device_arrays.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/eager_profile.h"
 #include "teson/engine/torch_backend.h"
+
+/// Which of this host's GPUs a script is to see. It does not touch their driver.
+TESON_EXPORT int teson_choose_gpu(int count, const char* const* names) {
+  return teson::engine::take_least_used("script-gpu", count,
+                                        [names](int i) { return std::string(names[i]); });
+}
 
 namespace teson::python {
 
@@ -19,6 +26,13 @@ Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
   };
   return hooks_engine(config, module,
                       HooksDevice{device.str(), engine::torch_backend(config, device), point});
+}
+
+Result<ScriptDevice> open_script_device(const job::Config& config) {
+  // The size of the model is not known yet; this one has the largest workspace.
+  constexpr std::int64_t elements = std::int64_t{1} << 30;
+  TESON_TRY(const c10::Device device, engine::take_device(config.train));
+  return ScriptDevice{device.str(), engine::device_arrays(device, elements)};
 }
 
 std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model& model,

@@ -322,6 +322,11 @@ _STANDARD: dict[type, tuple[Callable[[Any], Iterable[object]], Callable[..., obj
         lambda value: (dict(value), getattr(value, "_metadata", None)),
         _ordered_dict,
     ),
+    collections.Counter: (
+        lambda value: [dict(value)],
+        lambda counts: collections.Counter({**counts}),
+    ),
+    collections.deque: (lambda value: (list(value), value.maxlen), collections.deque),
     datetime.timedelta: (
         lambda value: (value.days, value.seconds, value.microseconds),
         datetime.timedelta,

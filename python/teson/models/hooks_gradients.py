@@ -7,7 +7,8 @@ from functools import partial
 
 import torch
 
-from .hooks_weights import Entry, tensor_at
+from .devices import tensor_at
+from .hooks_weights import Entry
 
 
 class Gradients:

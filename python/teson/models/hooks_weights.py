@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import weakref
 from dataclasses import dataclass
 from typing import Any
@@ -11,19 +10,9 @@ import torch
 
 from . import Settings
 from .deferred import InitialValues
+from .devices import tensor_at
 
 _HALF_TYPES = (torch.bfloat16, torch.float16)
-
-
-def tensor_at(
-    address: int, elements: int, dtype: torch.dtype, device: torch.device
-) -> torch.Tensor:
-    """A tensor with a storage of its own over memory that it does not own."""
-    size = elements * dtype.itemsize
-    if device.type == "cpu":
-        return torch.frombuffer((ctypes.c_ubyte * size).from_address(address), dtype=dtype)
-    storage: Any = torch._C._construct_storage_from_data_pointer(address, device, size)
-    return torch.empty(0, dtype=dtype, device=device).set_(storage, 0, (elements,), (1,))
 
 
 @dataclass

@@ -85,6 +85,7 @@ void Audits::on_audit(const job::AuditReport& report) {
   if (report.mismatch.empty()) {
     audited_step_ = report.step;
     if (report.step >= tied_step_) tied_step_.reset();
+    repeats_unaudited_ &= tied_step_.has_value();
     return run_.journal.audited(report, "clean");
   }
   incarnation_given_up_ = report.incarnation;
@@ -111,10 +112,7 @@ void Audits::on_audit(const job::AuditReport& report) {
 bool Audits::accept_completion(std::int64_t step) {
   if (!tied_step_ || step <= audited_step_) return true;
   if (rolls_back() || stops_.has_ended()) return false;  // it may be reported more than once
-  const auto can_train = [](const Group& group) {
-    return !group.life.is_vacant() && group.life.next().stranded == Stranded::no;
-  };
-  if (std::ranges::count_if(groups_, can_train) < 2) return true;  // they would be unaudited again
+  if (!two_can_train()) return true;                     // they would be unaudited again
   const std::string text = fmt::format("steps {} to {} were not audited, although {}",
                                        *audited_step_ + 1, step, finding_);
   begin_rollback(*audited_step_);
@@ -124,8 +122,16 @@ bool Audits::accept_completion(std::int64_t step) {
     return false;
   }
   run_.journal.warning(text + "; rolling back to repeat them");
+  repeats_unaudited_ = true;
   dismiss_all({}, "");
   return false;
+}
+
+bool Audits::two_can_train() const {
+  const auto can_train = [](const Group& group) {
+    return !group.life.is_vacant() && group.life.next().stranded == Stranded::no;
+  };
+  return std::ranges::count_if(groups_, can_train) >= 2;
 }
 
 void Audits::dismiss_all(const std::set<int>& replicas, const char* cause, bool is_planned) {
@@ -187,8 +193,9 @@ void Audits::fail_run(const std::string& reason) {
 void Audits::warn_of_unaudited_end() {
   const job::RunEnd& end = stops_.outcome();
   if (end.kind == job::EndKind::failed || end.step <= audited_step_.value_or(end.step)) return;
-  run_.journal.warning(fmt::format("steps {} to {} were not audited, which takes two replicas",
-                                   *audited_step_ + 1, end.step));
+  run_.journal.warning(
+      fmt::format("steps {} to {} were not audited, which takes two replicas{}", *audited_step_ + 1,
+                  end.step, job::is_script(run_.config) ? " and loops of known length" : ""));
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {

@@ -28,6 +28,10 @@ class Audits {
   /// The workers have committed the last step. Returns whether the run may complete; while a tie
   /// is open it rolls unaudited steps back instead, if two replicas can repeat them.
   bool accept_completion(std::int64_t step);
+  /// While it does so, no replica may train alone: it might finish before the other has started.
+  int replicas_needed() const {
+    return repeats_unaudited_ && tied_step_ && two_can_train() ? 2 : 1;
+  }
   /// Whether the host is in a tie that no audit has settled. Its replicas must stay for the next
   /// one: what they have computed would otherwise never be checked.
   bool is_in_open_tie(const std::string& host) const {
@@ -54,6 +58,7 @@ class Audits {
   void blame_hosts(const AuditVerdict& verdict);
   /// Ends all workers, those of `replicas` for this cause.
   void dismiss_all(const std::set<int>& replicas, const char* cause, bool is_planned = true);
+  bool two_can_train() const;
   void fail_for_too_many();
   void fail_run(const std::string& reason);
   void begin_rollback(std::int64_t clean_step);
@@ -73,6 +78,7 @@ class Audits {
   std::set<std::string> suspects_;         ///< its hosts, if it was undecided
   std::set<std::string> faulty_;           ///< hosts; they are cordoned unless no other was left
   std::optional<std::int64_t> tied_step_;  ///< until an audit of it or a later one is clean
+  bool repeats_unaudited_ = false;
   std::optional<Instant> spare_deadline_;
 };
 

@@ -109,6 +109,17 @@ TEST(AuditsTest, a_run_does_not_complete_on_unaudited_steps_while_a_tie_is_open)
   EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("steps 6 to 20 were not audited"));
 }
 
+TEST(AuditsTest, unaudited_steps_are_repeated_by_two_replicas_for_as_long_as_there_are_two) {
+  AuditedParts parts;
+  parts.tie(1);
+  ASSERT_TRUE(parts.audits.finish_rollback());
+  EXPECT_EQ(parts.audits.replicas_needed(), 1);
+  EXPECT_FALSE(parts.audits.accept_completion(20));
+  EXPECT_EQ(parts.audits.replicas_needed(), 2);
+  parts.groups.vacate(parts.groups[1]);
+  EXPECT_EQ(parts.audits.replicas_needed(), 1);
+}
+
 TEST(AuditsTest, steps_are_not_repeated_if_no_second_replica_could_audit_them) {
   AuditedParts parts;
   parts.tie(1);

@@ -108,6 +108,12 @@ class Controller::Observer final : public job::RunObserver {
       self.parts_.resizer.on_left(self.parts_.groups[replica], instance, step);
     });
   }
+  void printed(const job::PrintedLine& line) override {
+    post([=](Controller& self) { self.run_.journal.printed(line); });
+  }
+  void evaluated(std::int64_t step, double loss) override {
+    post([=](Controller& self) { self.run_.journal.evaluated(step, loss); });
+  }
 
  private:
   void post(std::function<void(Controller&)> function) {
@@ -265,6 +271,7 @@ void Controller::tick() {
 void Controller::restart_due() {
   if (parts_.stops.is_failing() || parts_.stops.has_ended() || parts_.audits.waits_for_spare())
     return;
+  lighthouse_.require_replicas(parts_.audits.replicas_needed());
   const Instant now = teson::now();
   if (!lighthouse_.restart_at() && !parts_.restarter.any_is_due(now)) return;
   // Until the last worker is dead a doubtful checkpoint may still appear.
@@ -349,6 +356,7 @@ void Controller::on_committed(const job::StepReport& report) {
   if (profile_) profile_->committed(step.step);
   if (!run_.first_commit) on_first_commit();
   run_.step = std::max(run_.step, step.step);
+  run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
   parts_.stops.budget().committed(step.step, step.seconds, report.committed);
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))

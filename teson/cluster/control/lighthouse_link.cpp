@@ -27,7 +27,8 @@ LighthouseLink::LighthouseLink(const RunContext& run, const job::RunFolder& fold
       groups_(groups),
       stops_(stops),
       filter_(std::move(filter)),
-      restarts_(crash_policy(lighthouse_crashes_at_start_max)) {}
+      restarts_(crash_policy(lighthouse_crashes_at_start_max)),
+      replicas_min_(run.config.cluster.min_replicas) {}
 
 Result<void> LighthouseLink::start(actor::System& system, const Hosts* hosts) {
   address_ = run_.config.cluster.lighthouse;
@@ -64,8 +65,8 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
     return {"--verbose",      "lighthouse",
             "--job-bind",     address_,
             "--job",          run_.config.run.name,
-            "--replicas",     std::to_string(std::max(groups_.in_use(), cluster.min_replicas)),
-            "--min-replicas", std::to_string(cluster.min_replicas),
+            "--replicas",     std::to_string(std::max(groups_.in_use(), replicas_min_)),
+            "--min-replicas", std::to_string(replicas_min_),
             "--record",       run_.paths.lighthouse_record().string(),
             "--heartbeat-ms", std::to_string(cluster.heartbeat_ms)};
   };
@@ -104,6 +105,11 @@ void LighthouseLink::on_exit(const actor::ProcExit& exit) {
 
 void LighthouseLink::schedule_restart() {
   if (process_) restart_at_ = now();
+}
+
+void LighthouseLink::require_replicas(int count) {
+  count = std::max(count, run_.config.cluster.min_replicas);
+  if (std::exchange(replicas_min_, count) != count) schedule_restart();
 }
 
 Result<void> LighthouseLink::restart_if_due(Instant now) {

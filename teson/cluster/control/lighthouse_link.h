@@ -33,6 +33,8 @@ class LighthouseLink {
   void report_orphans();
 
   void schedule_restart();
+  /// Raises cluster.min_replicas to this number until the next call. A change takes a restart.
+  void require_replicas(int count);
   std::optional<Instant> restart_at() const {
     return stops_.is_failing() ? std::nullopt : restart_at_;
   }
@@ -65,6 +67,7 @@ class LighthouseLink {
   console::RetryNotice notice_;
   actor::RestartBudget restarts_;
   std::optional<Instant> restart_at_;
+  int replicas_min_;
   std::optional<actor::ProcMesh> process_;
   std::optional<quorum::DeathReporter> reporter_;
 };

@@ -68,7 +68,9 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
   const auto restart = groups_.history().next(ended, run_.journal.committed_before());
   if (!restart) {
     const std::string& why = restart.error().message;
-    if (!resizer_.forgo(group, why)) stops_.give_up(why, ended.is_mistake());
+    // A script meets the others before it knows its first step.
+    const bool is_mistake = job::is_script(run_.config) ? ended.is_hopeless : ended.is_mistake();
+    if (!resizer_.forgo(group, why)) stops_.give_up(why, is_mistake);
     return false;
   }
   supply_.on_restart(ended, *restart, cause);

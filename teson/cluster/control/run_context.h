@@ -25,6 +25,7 @@ struct RunContext {
   Instant began = now();
   std::optional<Instant> first_commit;
   std::int64_t step = 0;   ///< the furthest that this session has committed
+  int lanes = 0;           ///< the most that one of its steps has had
   bool is_ending = false;  ///< the last processes are being stopped
 
   std::int64_t furthest_step() const { return std::max(step, journal.committed_before()); }

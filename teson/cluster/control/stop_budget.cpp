@@ -38,6 +38,7 @@ void StopBudget::entered(std::int64_t parameters) {
 void StopBudget::committed(std::int64_t step, double seconds, Instant at) {
   if (std::exchange(step_, step) == step) return;  // every replica reports it
   step_seconds_.push_back(seconds);
+  longest_step_seconds_ = std::max(longest_step_seconds_, seconds);
   if (step_seconds_.size() > recent_steps) step_seconds_.pop_front();
   if (commits_.empty() || at - commits_.back().second >= commit_spacing)
     commits_.emplace_back(step, at);
@@ -63,7 +64,9 @@ Duration StopBudget::needed() const {
 Duration StopBudget::grace() const {
   const Duration configured = from_seconds(config_.cluster.grace_seconds);
   if (has_fixed_grace(config_)) return configured;
-  return std::max({configured, needed(), notice_ - exit_time});
+  // A script may be in an evaluation, which counts as a part of its next step.
+  const Duration pause = from_seconds(job::is_script(config_) ? longest_step_seconds_ : 0);
+  return std::max({configured, needed() + pause, notice_ - exit_time});
 }
 
 Duration expected_grace(const job::Config& config) {

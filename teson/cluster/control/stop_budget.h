@@ -33,6 +33,7 @@ class StopBudget {
   const job::Config& config_;
   Duration notice_;
   std::deque<double> step_seconds_;  ///< of the latest steps
+  double longest_step_seconds_ = 0;
   std::int64_t step_ = 0;
   std::deque<std::pair<std::int64_t, Instant>> commits_;  ///< a sample of them
   double presumed_seconds_ = 0;

@@ -25,6 +25,16 @@ TEST(StopBudget, the_default_grace_follows_the_measurements) {
   EXPECT_EQ(StopBudget(config, 90s).grace(), 80s) << "what the scheduler gives is used";
 }
 
+TEST(StopBudget, a_script_has_time_for_its_longest_evaluation) {
+  job::Config config;
+  config.script.command = {"train.py"};
+  StopBudget budget(config, 0s);
+  measure(budget);
+  for (int step = 8; step <= 20; ++step)
+    budget.committed(step, step == 8 ? 300 : 10, Instant(step * 10s + 290s));
+  EXPECT_EQ(budget.grace(), 110s + 300s);
+}
+
 TEST(StopBudget, a_configured_grace_is_a_limit) {
   job::Config config;
   config.cluster.grace_seconds = 25;

@@ -19,6 +19,7 @@ job::DeviceKind presumed_device(const job::Config& config, const std::optional<j
 
 void choose_engine(job::Config& config, const std::optional<job::Config>& before) {
   using enum job::EngineKind;
+  if (job::is_script(config)) return;
   auto& train = config.train;
   const bool in_cpp =
       job::model_kind(config) == job::ModelKind::cpp_module && train.engine != debug;

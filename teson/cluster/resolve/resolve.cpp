@@ -15,6 +15,7 @@
 #include "teson/cluster/limits.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/job/inject.h"
 #include "teson/job/model_kind.h"
@@ -25,7 +26,6 @@ namespace teson::cluster {
 namespace {
 
 constexpr std::size_t path_bytes_max = 1024;
-constexpr std::int64_t steps_unknown = 1'000'000'000;
 
 // How much of a base model is needed. Each includes those before it.
 enum class Needs : std::uint8_t { nothing, shape, tokenizer, weights };
@@ -54,7 +54,7 @@ constexpr std::array<Steps, 8> steps_by_purpose = {{
 void presume_steps(job::Config& config, const std::optional<job::Config>& before) {
   if (!config.train.epochs) return;
   const bool is_known = before && before->train.epochs == config.train.epochs;
-  config.train.steps = is_known ? before->train.steps : steps_unknown;
+  config.train.steps = is_known ? before->train.steps : job::steps_unknown;
 }
 
 // The folder keeps the configuration, and is used from other working folders. Which corpus it was
@@ -124,6 +124,7 @@ Result<void> isolate(Draft& draft, const std::filesystem::path& folder) {
 
 Result<void> find_pretrained(Draft& draft, const JobRequest& request, Needs needs) {
   if (needs == Needs::nothing) return {};
+  if (job::is_script(draft.config) && request.purpose != Purpose::debug) return {};
   TESON_TRY_VOID(choose_model(draft));
   if (request.purpose == Purpose::debug) TESON_TRY_VOID(isolate(draft, request.debug_folder));
   if (needs == Needs::weights) TESON_TRY_VOID(find_base_weights(draft));
@@ -175,6 +176,11 @@ Result<void> open_folder(Draft& draft) {
 // Prepares the corpus in the run's folder, and settles what follows from it.
 Result<void> prepare_data(Draft& draft) {
   job::Config& config = draft.config;
+  if (job::is_script(config)) {
+    TESON_TRY(const auto python, model_python(config));
+    console::tell(fmt::format("python: {}\n", python.string()));
+    return {};
+  }
   if (job::has_corpus(config)) {
     TESON_TRY(draft.corpus, prepare_corpus(config, draft.pretrained, false, draft.stop));
   }
@@ -223,7 +229,9 @@ void tell_run(const job::Config& config, const job::Config& before) {
       fmt::format("run:    '{}', {} replica{}{}\n", config.run.dir, cluster.replicas,
                   cluster.replicas == 1 ? "" : "s",
                   cluster.workers_per_lane() > 1 ? " of " + job::replica_text(cluster) : ""));
-  if (before.train.steps == config.train.steps || before.train.steps == steps_unknown) return;
+  if (before.train.steps == config.train.steps || before.train.steps == job::steps_unknown ||
+      job::is_script(config))
+    return;
   console::tell(fmt::format("length: {} steps instead of {}{}\n", config.train.steps,
                             before.train.steps,
                             job::steps_move_the_rate(config)
@@ -242,6 +250,10 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
   draft.before = resumed_config(config, request.options.start_anew);
   draft.is_resumed = draft.before.has_value();
 
+  if (job::is_script(config) && (request.options.profile || purpose == Purpose::prepare)) {
+    return fail(ErrorKind::invalid,
+                "a script owns its data and its loop: there is nothing to prepare or to --profile");
+  }
   if (steps.launches) TESON_TRY_VOID(place_job(draft));
   if (const auto found = find_pretrained(draft, request, steps.needs); !found) {
     // The base model may lie on the cluster, or be a run that is still to come.

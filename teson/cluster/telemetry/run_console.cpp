@@ -48,15 +48,23 @@ void RunConsole::show(const job::EventRecord& event) {
 
 void RunConsole::show(const job::StepRecord& step) {
   // A step without a token to learn has no loss.
-  if (step.skipped || std::isfinite(step.loss)) loss_ = step.loss;
+  if (step.skipped || step.has_diverged() || std::isfinite(step.loss)) loss_ = step.loss;
   const double rate = summary_.figures().tokens_per_s;
   const std::int64_t left = config_.train.steps - step.step;
-  if (time_told_ || summary_.seconds_trained() < seconds_to_go_by || rate == 0) return;
+  if (time_told_ || job::is_script(config_) || summary_.seconds_trained() < seconds_to_go_by ||
+      rate == 0)
+    return;
   time_told_ = true;
   if (left <= 0) return;
   message(fmt::format("time:   about {} for the {} steps that are left, at {} {} a second",
                       console::format_seconds(tokens_left() / rate), left,
                       console::format_count(rate), counts_samples() ? "samples" : "tokens"));
+}
+
+void RunConsole::show(const job::PrintedLine& line) {
+  if (line.place && line.place <= printed_) return;
+  if (line.place) printed_ = line.place;
+  live_.pass_on(line.text, line.is_error ? STDERR_FILENO : STDOUT_FILENO);
 }
 
 // Only the steps so far tell how large the batches of a function are.
@@ -73,7 +81,7 @@ void RunConsole::draw_progress(const plan::Utilization& utilization, int replica
   if (!summary_.has_steps()) return;
   const double rate = summary_.recent_tokens_per_s();
   console::Progress progress{.step = summary_.figures().steps,
-                             .steps = config_.train.steps,
+                             .steps = summary_.figures().steps_planned,
                              .loss = loss_,
                              .tokens_per_s = rate,
                              .replicas_alive = replicas_alive,
@@ -82,7 +90,11 @@ void RunConsole::draw_progress(const plan::Utilization& utilization, int replica
                              .tflops = utilization.tflops(rate),
                              .mfu = utilization.mfu(rate),
                              .counts_samples = counts_samples()};
-  if (rate > 0) progress.seconds_left = tokens_left() / rate;
+  if (!job::is_script(config_)) {
+    if (rate > 0) progress.seconds_left = tokens_left() / rate;
+  } else if (const auto left = progress.steps - progress.step; left >= 0) {
+    progress.seconds_left = static_cast<double>(left) * summary_.recent_step_seconds();
+  }
   if (!coming_back.empty()) {
     progress.note = coming_back.size() == 1
                         ? fmt::format("replica {} is coming back", *coming_back.begin())

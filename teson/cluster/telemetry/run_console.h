@@ -23,6 +23,8 @@ class RunConsole {
   void show(const job::EventRecord& event);
   /// After the summary has counted it.
   void show(const job::StepRecord& step);
+  /// Once only, although a new leader repeats its latest lines.
+  void show(const job::PrintedLine& line);
   void message(std::string_view text) { live_.message(text); }
   void draw_progress(const plan::Utilization& utilization, int replicas_alive, int failures,
                      const std::set<int>& coming_back);
@@ -43,6 +45,7 @@ class RunConsole {
   const RunSummary& summary_;
   console::LiveLine live_;
   std::optional<double> loss_;
+  std::optional<job::PrintedLine::Place> printed_;
   bool time_told_ = false;
   std::optional<std::int64_t> wanted_after_, saving_;
   Instant saving_since_{};

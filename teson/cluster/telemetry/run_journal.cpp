@@ -73,7 +73,7 @@ void RunJournal::started(const std::string& how) {
 }
 
 void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
-  if (std::exchange(model_told_, true)) return;
+  if (parameters == 0 || std::exchange(model_told_, true)) return;
   utilization_ = plan::Utilization(config_, parameters, device);
   console_.message(
       fmt::format("model:  {} parameters", console::format_count(static_cast<double>(parameters))));
@@ -189,12 +189,19 @@ void RunJournal::committed(const job::StepReport& report) {
   if (goes_back) evaluated_ = std::min(evaluated_, step.step - 1);
   step_start_ = StepStart{at, step.epoch};
   last_step_skipped_ = step.skipped;
+  const bool had_diverged = std::exchange(has_diverged_, step.has_diverged());
   if (step.skipped) {
     warning(fmt::format("step {}: the loss or the gradient is not finite; the step was skipped",
                         step.step));
+  } else if (has_diverged_ && !had_diverged) {
+    warning(
+        fmt::format("step {}: the loss and the gradient are not finite. While that lasts, "
+                    "periodic checkpoints pause, so that --rewind finds a good one",
+                    step.step));
   }
   records_.write(step, report.ledger, goes_back);
   summary_.committed(step, at, goes_back);
+  if (job::is_script(config_)) summary_.planned(report.steps_planned);
   console_.show(step);
   draw_progress();
 }

@@ -92,6 +92,7 @@ class RunJournal {
   void left(int replica, const std::string& host, std::int64_t step);
   /// Nothing is started in the place of this replica.
   void vacated(int replica);
+  void printed(const job::PrintedLine& line) { console_.show(line); }
   void warning(std::string_view text);
   /// Shows lines to people, without an event.
   void show(std::string_view lines);
@@ -138,7 +139,7 @@ class RunJournal {
     std::uint64_t epoch = 0;
   };
   std::optional<StepStart> step_start_;
-  bool last_step_skipped_ = false;
+  bool last_step_skipped_ = false, has_diverged_ = false;
   std::string checkpoint_trouble_;  ///< that the last checkpoint reported
 
   job::FailureLedger failures_;

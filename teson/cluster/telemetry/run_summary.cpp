@@ -12,7 +12,16 @@ namespace teson::cluster {
 RunSummary::RunSummary(const job::Config& config, std::int64_t committed_before)
     : config_(config),
       committed_before_(committed_before),
-      summary_{.steps_planned = config.train.steps, .replicas = config.cluster.replicas} {}
+      summary_{.steps_planned = config.train.steps, .replicas = config.cluster.replicas} {
+  if (job::is_script(config)) planned(0);
+}
+
+void RunSummary::planned(std::int64_t steps) {
+  const std::int64_t limit = config_.train.steps;
+  summary_.steps_planned = steps > 0                     ? std::min(steps, limit)
+                           : limit == job::steps_unknown ? 0
+                                                         : limit;
+}
 
 void RunSummary::committed(const job::StepRecord& step, Instant at, bool goes_back) {
   const std::int64_t newest = has_steps() ? summary_.steps : committed_before_;
@@ -20,15 +29,19 @@ void RunSummary::committed(const job::StepRecord& step, Instant at, bool goes_ba
   if (has_steps()) {
     std::int64_t tokens = step.tokens - summary_.tokens;
     if (goes_back) {
-      tokens = config_.data.function.empty() ? job::tokens_per_step(config_)
-                                             : std::llround(step.tokens_per_s * step.seconds);
+      tokens = config_.data.function.empty() && !job::is_script(config_)
+                   ? job::tokens_per_step(config_)
+                   : std::llround(step.tokens_per_s * step.seconds);
     }
     tokens_timed_ += tokens;
     // Reports may arrive in bursts, so times are averaged rather than rates.
     const double per_token = std::max(to_seconds(at - last_commit_), step.seconds) /
                              static_cast<double>(std::max<std::int64_t>(tokens, 1));
     double& rate = recent_tokens_per_s_;
-    if (per_token > 0) rate = 1 / (rate == 0 ? per_token : 0.9 / rate + 0.1 * per_token);
+    if (per_token > 0 && step.tokens > 0)
+      rate = 1 / (rate == 0 ? per_token : 0.9 / rate + 0.1 * per_token);
+    double& seconds = recent_step_seconds_;
+    seconds = seconds == 0 ? step.seconds : 0.9 * seconds + 0.1 * step.seconds;
   }
   first_commit_ = first_commit_.value_or(at);
   last_commit_ = at;
@@ -69,7 +82,7 @@ Result<std::string> RunSummary::read_records(const job::RunPaths& paths) {
     if (step.step > summary_.steps) break;  // of a history that was lost
     const auto loss = std::isfinite(step.loss) ? std::optional(step.loss) : std::nullopt;
     if (!summary_.loss_first) summary_.loss_first = loss;
-    if (step.skipped || loss) summary_.loss_last = loss;
+    if (step.skipped || step.has_diverged() || loss) summary_.loss_last = loss;
     if (step.skipped) ++summary_.steps_skipped;
   }
   read_events(paths);
@@ -98,9 +111,12 @@ Result<std::string> RunSummary::read_ledger(const job::RunPaths& paths) {
   const auto& batch = config_.batch;
   const job::LedgerPlan plan{
       .steps = summary_.steps,
-      .lanes = batch.lanes,
+      .lanes = job::is_script(config_) ? 0 : batch.lanes,
       .samples_per_lane = std::int64_t{batch.microbatches} * batch.sequences};
   TESON_TRY(const auto check, job::check_ledger(paths.ledger(), plan));
+  // The ledger of a script counts items, of which nobody knows the size.
+  if (job::is_script(config_))
+    return check.complete() ? "" : "the ledger is incomplete: " + check.problems.front();
   summary_.samples_planned = check.samples_planned;
   summary_.samples_used = check.samples_used;
   // The ledger takes a function's batch for batch.sequences samples; workers count the real ones.

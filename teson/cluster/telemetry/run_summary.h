@@ -25,6 +25,8 @@ class RunSummary {
 
   /// A step that extends the history; or, if it `goes_back`, the first one of a new history.
   void committed(const job::StepRecord& step, Instant at, bool goes_back);
+  /// How many steps a script expects to take; 0: it does not know.
+  void planned(std::int64_t steps);
   void resized(int replicas) { summary_.replicas = replicas; }
   void note_memory(int replica, const std::vector<std::int64_t>& peaks);
   void ended(const job::RunEnd& end, const std::vector<job::FailureRow>& failures);
@@ -38,6 +40,7 @@ class RunSummary {
   bool has_steps() const { return first_commit_.has_value(); }
   /// From the session's first commit to its newest.
   double seconds_trained() const { return to_seconds(last_commit_ - *first_commit_); }
+  double recent_step_seconds() const { return recent_step_seconds_; }
   double recent_tokens_per_s() const { return recent_tokens_per_s_; }
 
  private:
@@ -51,7 +54,7 @@ class RunSummary {
   std::optional<Instant> first_commit_;
   Instant last_commit_{};
   std::int64_t tokens_timed_ = 0;  ///< between these two
-  double recent_tokens_per_s_ = 0;
+  double recent_tokens_per_s_ = 0, recent_step_seconds_ = 0;
   std::map<std::pair<int, int>, std::int64_t> memory_peaks_;  ///< by replica and shard, bytes
 };
 

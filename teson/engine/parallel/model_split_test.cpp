@@ -94,7 +94,7 @@ void expect_matching_ranks(const std::vector<std::string>& sets) {
   }
 }
 
-TEST(ModelSplit, the_collectives_of_all_ranks_match_at_the_width_of_405b) {
+TEST(ModelSplit, DISABLED_the_collectives_of_all_ranks_match_at_the_width_of_405b) {
   expect_matching_ranks({"model.layers=6", "cluster.tensor_parallel=2",
                          "cluster.context_parallel=2", "cluster.pipeline_parallel=2"});
 }

@@ -8,7 +8,6 @@
 #include "teson/base/thread.h"
 #include "teson/checkpoint/async_writer.h"
 #include "teson/plan/checkpoint_staging.h"
-#include "teson/train/recovery/replica_checkpoint.h"
 
 namespace teson::train {
 
@@ -75,14 +74,14 @@ Result<void> Checkpointer::wait() {
 
 Result<void> Checkpointer::start_write(const quorum::EpochRecord& epoch, bool is_last) {
   checkpoint::AsyncWriter& writer = *options_.checkpoints;
-  auto meta = checkpoint_meta(replica_);
+  auto meta = replica_.describe_state();
   meta.incarnation = epoch.incarnation;
   meta.epoch = static_cast<std::uint64_t>(epoch.epoch);
   loan_.reset();
   if (!replica_.arrays().on_device() && (is_last || !plan::stages_checkpoints(replica_.config())))
     loan_.emplace();
-  return writer.start(std::move(meta),
-                      checkpoint_state(replica_, writer.take_memory(), loan_ ? &*loan_ : nullptr));
+  TESON_TRY(auto copy, replica_.copy_state(writer.take_memory(), loan_ ? &*loan_ : nullptr));
+  return writer.start(std::move(meta), std::move(copy));
 }
 
 }  // namespace teson::train

@@ -4,9 +4,9 @@
 
 #include "teson/base/error.h"
 #include "teson/quorum/record.h"
+#include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
 #include "teson/train/recovery/state_loan.h"
-#include "teson/train/replica.h"
 #include "teson/train/trainer_options.h"
 
 namespace teson::train {
@@ -15,7 +15,7 @@ namespace teson::train {
 /// of one replica make the same calls. The arguments outlive it.
 class Checkpointer {
  public:
-  Checkpointer(const Replica& replica, Membership& membership, const TrainerOptions& options)
+  Checkpointer(const Participant& replica, Membership& membership, const TrainerOptions& options)
       : replica_(replica), membership_(membership), options_(options) {}
 
   /// Starts an asynchronous checkpoint, or reports that it was skipped. The writer may read the
@@ -35,7 +35,7 @@ class Checkpointer {
  private:
   Result<void> start_write(const quorum::EpochRecord& epoch, bool is_last);
 
-  const Replica& replica_;
+  const Participant& replica_;
   Membership& membership_;
   const TrainerOptions& options_;
   std::optional<StateLoan> loan_;

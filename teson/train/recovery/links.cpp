@@ -19,6 +19,11 @@ namespace {
 // Far beyond any lane: a peer that never comes is found otherwise.
 constexpr Duration peers_wait_max = std::chrono::hours(24);
 
+// The transport makes one communicator for each of its epochs, so each of ours has two of them.
+std::uint64_t transport_epoch(std::int64_t epoch, Among among) {
+  return 2 * static_cast<std::uint64_t>(epoch) + (among == Among::all ? 1 : 0);
+}
+
 Result<std::unique_ptr<comm::HostTransport>> listen_at(const std::string& address,
                                                        const LinkOptions& options) {
   TESON_TRY(auto parsed, net::Address::parse(address));
@@ -99,7 +104,7 @@ Links::~Links() {
 }
 
 void Links::abort_below(std::int64_t epoch) {
-  transport_->abort_below(static_cast<std::uint64_t>(epoch),
+  transport_->abort_below(transport_epoch(epoch, Among::holders),
                           {ErrorKind::aborted, "a newer epoch is being formed"});
 }
 
@@ -212,9 +217,9 @@ Result<void> Links::join_fixed(const std::vector<job::GroupPlace>& groups, int w
 }
 
 Result<std::unique_ptr<comm::Communicator>> Links::connect(const quorum::EpochRecord& record,
-                                                           int rank) {
+                                                           int rank, Among among) {
   comm::GroupOptions group;
-  group.epoch = static_cast<std::uint64_t>(record.epoch);
+  group.epoch = transport_epoch(record.epoch, among);
   group.rank = rank;
   for (const auto& member : record.members) {
     TESON_TRY(auto address, net::Address::parse(communicator_address(member, options_.shard)));
@@ -225,8 +230,10 @@ Result<std::unique_ptr<comm::Communicator>> Links::connect(const quorum::EpochRe
   // once, a lost one is fenced.
   group.connect_timeout = peers_wait_max;
   if (!membership_->votes()) return transport_->connect(std::move(group));
-  group.on_peer_lost = [membership = membership_.get(), epoch = record.epoch](int peer) {
-    membership->report_peer_lost(epoch, peer, "its data connection ended");
+  group.on_peer_lost = [membership = membership_.get(), epoch = record.epoch,
+                        instances = group.instances](int peer) {
+    membership->report_peer_lost(epoch, instances.at(static_cast<std::size_t>(peer)),
+                                 "its data connection ended");
   };
   return transport_->connect(std::move(group));
 }

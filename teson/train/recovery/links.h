@@ -45,6 +45,10 @@ struct StartingPoint {
   bool has_state = true;          ///< false: it expects the state from others
 };
 
+/// Whom a communicator connects. That of an epoch's `holders`, its members without the learners,
+/// can only precede that of `all`.
+enum class Among : std::uint8_t { holders, all };
+
 /// A rank's connections: to the others of its group, to the same shard of other groups (a new
 /// communicator each epoch) and, from the group's leader, to the lighthouse. In the order of its
 /// calls; `close` from any thread.
@@ -86,7 +90,8 @@ class Links {
 
   /// The communicator of an epoch, among the ranks with this shard; `rank` of record.members is
   /// this group. Ends early, with `aborted`, when the epoch is fenced.
-  Result<std::unique_ptr<comm::Communicator>> connect(const quorum::EpochRecord& record, int rank);
+  Result<std::unique_ptr<comm::Communicator>> connect(const quorum::EpochRecord& record, int rank,
+                                                      Among among = Among::all);
 
   /// Tells the lighthouse, which waits at most `timeout` for it, and ends every wait. `finished`:
   /// nobody needs to go on without this rank.

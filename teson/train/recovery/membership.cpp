@@ -34,7 +34,7 @@ class GroupMembership final : public Membership {
     TESON_TRY(const auto lost, group_.all_gather(group_.size() > 1 ? take_lost() : Lost{}));
     for (const Lost& peer : lost) {
       if (client_ && peer.epoch != 0)
-        client_->report_peer_lost(peer.epoch, static_cast<int>(peer.rank), "reported by its peer");
+        client_->report_peer_lost(peer.epoch, peer.instance, "reported by its peer");
     }
     return group_.from_leader(is_fixed_ ? Membership::wait_start() : wait_for_lighthouse());
   }
@@ -69,14 +69,14 @@ class GroupMembership final : public Membership {
   void add_progress() override {
     if (client_) client_->add_progress();
   }
-  void report_peer_lost(std::int64_t epoch, int rank, const std::string& what) override {
-    if (client_) return client_->report_peer_lost(epoch, rank, what);
+  void report_peer_lost(std::int64_t epoch, std::uint64_t peer, const std::string& what) override {
+    if (client_) return client_->report_peer_lost(epoch, peer, what);
     const std::lock_guard lock(mutex_);
-    lost_ = {epoch, rank};
+    lost_ = {epoch, peer};
   }
   void report_mismatch(std::int64_t epoch, std::int64_t step,
-                       const std::vector<int>& ranks) override {
-    if (client_) client_->report_mismatch(epoch, step, ranks);
+                       const std::vector<std::uint64_t>& instances) override {
+    if (client_) client_->report_mismatch(epoch, step, instances);
   }
 
  private:
@@ -94,7 +94,7 @@ class GroupMembership final : public Membership {
   // that.
   struct Lost {
     std::int64_t epoch = 0;  // 0: nobody
-    std::int64_t rank = 0;
+    std::uint64_t instance = 0;
   };
   Lost take_lost() {
     const std::lock_guard lock(mutex_);

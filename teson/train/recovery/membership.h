@@ -55,9 +55,10 @@ class Membership {
   virtual Result<void> commit(std::int64_t /*epoch*/, const quorum::Outcome&) { return {}; }
   virtual void set_phase(quorum::Phase) {}
   virtual void add_progress() {}
-  virtual void report_peer_lost(std::int64_t /*epoch*/, int /*rank*/, const std::string& /*why*/) {}
+  virtual void report_peer_lost(std::int64_t /*epoch*/, std::uint64_t /*peer*/,
+                                const std::string& /*why*/) {}
   virtual void report_mismatch(std::int64_t /*epoch*/, std::int64_t /*step*/,
-                               const std::vector<int>& /*ranks*/) {}
+                               const std::vector<std::uint64_t>& /*instances*/) {}
 
  private:
   std::optional<quorum::StartOrder> only_;

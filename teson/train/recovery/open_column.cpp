@@ -12,10 +12,11 @@ Result<void> connect_devices(Column& column, const quorum::StartOrder& order, Ar
   const bool has_learners = quorum::has_learners(order.record);
   TransportOptions options;
   options.on_progress = [&membership] { membership.add_progress(); };
-  options.on_broken = [&membership, has_learners, epoch = order.record.epoch](const Error& error,
-                                                                              int peer) {
+  options.on_broken = [&membership, has_learners, record = order.record](const Error& error,
+                                                                         int peer) {
     const bool learners_give_way = has_learners && error.kind == ErrorKind::failed;
-    if (!learners_give_way) membership.report_peer_lost(epoch, peer, error.message);
+    if (!learners_give_way)
+      membership.report_peer_lost(record.epoch, quorum::instance_of(record, peer), error.message);
   };
   auto transport = arrays.connect(*column.communicator, options);
   if (transport) {
@@ -29,7 +30,7 @@ Result<void> connect_devices(Column& column, const quorum::StartOrder& order, Ar
 }
 
 // The lighthouse hears only the leader, which has to show progress for the slowest column.
-void wait_for_other_columns(const Replica& replica, Membership& membership) {
+void wait_for_other_columns(const Participant& replica, Membership& membership) {
   if (!replica.arrays().on_device() || replica.group().size() == 1) return;
   const comm::Work all = replica.group().ranks().barrier();
   for (const Instant end = now() + 2 * connect_max; !all.done() && now() < end;) {
@@ -41,7 +42,7 @@ void wait_for_other_columns(const Replica& replica, Membership& membership) {
 }  // namespace
 
 Result<void> open_column(Column& column, const quorum::StartOrder& order, const Connect& connect,
-                         const Replica& replica, Membership& membership) {
+                         const Participant& replica, Membership& membership) {
   membership.set_phase(quorum::Phase::waiting_for_peers);
   column.close();
   auto opened = attempt([&]() -> Result<void> {
@@ -53,7 +54,7 @@ Result<void> open_column(Column& column, const quorum::StartOrder& order, const 
   return replica.group().agree(std::move(opened));
 }
 
-void close_column(Column& column, const Replica& replica, Membership& membership) {
+void close_column(Column& column, const Participant& replica, Membership& membership) {
   membership.set_phase(quorum::Phase::waiting_for_peers);
   column.close();
   wait_for_other_columns(replica, membership);

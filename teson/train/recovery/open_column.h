@@ -2,8 +2,8 @@
 
 #include "teson/base/error.h"
 #include "teson/train/parallel/column.h"
+#include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
-#include "teson/train/replica.h"
 #include "teson/train/trainer_options.h"
 
 namespace teson::train {
@@ -14,9 +14,9 @@ namespace teson::train {
 /// expels the member that most reports name. Only a learner that cannot connect fails by itself,
 /// since it has no state to lose.
 Result<void> open_column(Column& column, const quorum::StartOrder& order, const Connect& connect,
-                         const Replica& replica, Membership& membership);
+                         const Participant& replica, Membership& membership);
 
 /// A collective of the group. Aborting NCCL can take seconds, which must not count as a hang.
-void close_column(Column& column, const Replica& replica, Membership& membership);
+void close_column(Column& column, const Participant& replica, Membership& membership);
 
 }  // namespace teson::train

@@ -9,8 +9,7 @@
 
 #include <fmt/format.h>
 
-#include "teson/base/hash.h"
-#include "teson/job/config_keys.h"
+#include "teson/train/recovery/checkpoint_meta.h"
 #include "teson/train/recovery/stored_ranges.h"
 
 namespace teson::train {
@@ -70,21 +69,11 @@ void add_missed_updates(const Replica& replica, checkpoint::StateCopy& copy) {
 }  // namespace
 
 checkpoint::Meta checkpoint_meta(const Replica& replica) {
-  checkpoint::Meta meta;
-  meta.step = static_cast<std::uint64_t>(replica.state().step);
-  meta.chain_hash = fmt::format("{:016x}", replica.state().chain);
-  meta.config_text = job::to_toml(replica.config());
-  meta.plan_hash = fmt::format("{:016x}", job::plan_hash(replica.config()));
+  checkpoint::Meta meta = meta_of(replica.config(), replica.state());
   if (const auto* corpus = replica.samples().corpus()) {
     meta.tokenizer_hash = corpus->tokenizer().fingerprint();
     meta.corpus_hash = corpus->fingerprint();
   }
-  meta.seed = replica.config().train.seed;
-  meta.counters = {{"tokens", replica.state().tokens},
-                   {"updates", replica.state().updates},
-                   {"skipped_in_a_row", replica.state().skipped_in_a_row}};
-  if (const auto audited = replica.state().audited_step)
-    meta.counters[checkpoint::audited_step_counter] = *audited;
   for (const auto& entry : replica.engine().whole_layout().entries) {
     meta.parameters.push_back({entry.name, static_cast<std::uint64_t>(entry.offset),
                                static_cast<std::uint64_t>(entry.elements), entry.shape});
@@ -109,40 +98,6 @@ checkpoint::StateCopy checkpoint_state(const Replica& replica, checkpoint::State
 }
 
 namespace {
-
-// A folder of checkpoints may be shared by mistake: the state of another run is never taken.
-Result<void> check_same_run(const checkpoint::Reader& checkpoint, const job::Config& config) {
-  const std::string name = fmt::format("'{}'", checkpoint.path().string());
-  TESON_TRY(const auto theirs,
-            job::parse_config(checkpoint.meta().config_text, name + ": its configuration"));
-  const auto differences = job::config_difference(theirs, config);
-  if (differences.empty()) return {};
-  const auto& first = differences.front();
-  const std::string rewind =
-      job::find_key(first.key)->amendable
-          ? fmt::format(", or, if it is from before a rewind, give --rewind {}",
-                        checkpoint.meta().step)
-          : "";
-  return fail(ErrorKind::invalid,
-              fmt::format("{} is of another run: {} is {} there and {} here; name another "
-                          "checkpoint.dir or another run folder{}",
-                          name, first.key, first.left, first.right, rewind));
-}
-
-Result<std::int64_t> counter_of(const checkpoint::Reader& checkpoint, const char* name) {
-  const auto& counters = checkpoint.meta().counters;
-  const auto found = counters.find(name);
-  if (found != counters.end()) return found->second;
-  return fail(ErrorKind::invalid,
-              fmt::format("'{}' has no counter {}", checkpoint.path().string(), name));
-}
-
-Result<std::uint64_t> chain_of(const checkpoint::Reader& checkpoint) {
-  const std::string& text = checkpoint.meta().chain_hash;
-  if (const auto chain = parse_hash(text)) return *chain;
-  return fail(ErrorKind::invalid, fmt::format("'{}' has the chain hash '{}', expected 16 digits",
-                                              checkpoint.path().string(), text));
-}
 
 Result<void> check_same_model(const Replica& replica, const checkpoint::Reader& checkpoint) {
   const auto& theirs = checkpoint.meta().parameters;
@@ -200,13 +155,7 @@ Result<void> load_checkpoint(Replica& replica, const checkpoint::Reader& checkpo
                     checkpoint.path().string(), replica.samples().corpus()->folder().string()));
   }
   TESON_TRY_VOID(read_arrays(replica, checkpoint));
-  replica.state().step = static_cast<std::int64_t>(meta.step);
-  TESON_TRY(replica.state().chain, chain_of(checkpoint));
-  TESON_TRY(replica.state().tokens, counter_of(checkpoint, "tokens"));
-  TESON_TRY(replica.state().updates, counter_of(checkpoint, "updates"));
-  TESON_TRY(replica.state().skipped_in_a_row, counter_of(checkpoint, "skipped_in_a_row"));
-  replica.state().audited_step = checkpoint.audited_step();
-  return {};
+  return read_counters(checkpoint, replica.state());
 }
 
 Result<void> begin_with(Replica& replica, const checkpoint::Reader& checkpoint) {

@@ -87,10 +87,11 @@ class Transfers {
 };
 
 // `transfers`: the small messages that are under way already.
-Result<void> move_pieces(const Column& column, const std::vector<Exchange>& rounds,
-                         Transfers& transfers, const std::function<void()>& on_progress) {
+Result<void> move_pieces(const Column& column, const Arrays& arrays,
+                         const std::vector<Exchange>& rounds, Transfers& transfers,
+                         const std::function<void()>& on_progress) {
   comm::Communicator& communicator = *column.communicator;
-  if (column.transport) {
+  if (column.transport && arrays.on_device()) {
     TESON_TRY_VOID(transfers.wait_all());
     for (const Exchange& round : rounds) {
       TESON_TRY_VOID(column.transport->run(round));
@@ -128,7 +129,7 @@ Result<void> send_shares(const Column& column, std::size_t donor, std::size_t do
     for (const int learner : learners)
       rounds[round].send(pieces[round], learner);
   }
-  return move_pieces(column, rounds, transfers, on_progress);
+  return move_pieces(column, arrays, rounds, transfers, on_progress);
 }
 
 Result<void> receive_shares(const Column& column, const std::vector<int>& donors,
@@ -150,7 +151,7 @@ Result<void> receive_shares(const Column& column, const std::vector<int>& donors
   // The next vote compares these, as part of the state's digest.
   const auto missed = std::as_writable_bytes(std::span(state.missed_updates));
   if (!missed.empty()) transfers.add(communicator.recv(missed, donors.front(), missed_tag));
-  TESON_TRY_VOID(move_pieces(column, rounds, transfers, on_progress));
+  TESON_TRY_VOID(move_pieces(column, arrays, rounds, transfers, on_progress));
   const StateCounters& first = headers[0].counters;
   for (std::size_t donor = 0; donor < donors.size(); ++donor) {
     const StateCounters& other = headers[donor].counters;

@@ -1,7 +1,6 @@
 #include "teson/train/step/auditor.h"
 
 #include <algorithm>
-#include <bit>
 #include <functional>
 #include <span>
 #include <utility>
@@ -10,7 +9,6 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/hash.h"
-#include "teson/base/random.h"
 #include "teson/profile/scope.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/step/audit_schedule.h"
@@ -75,7 +73,7 @@ bool Auditor::has_unaudited_steps(const Epoch& epoch) const {
 Result<void> Auditor::audit(comm::Communicator& column, const Epoch& epoch) {
   TrainingState& state = replica_.state();
   const Instant began = now();
-  TESON_TRY(const auto found, digests(column));
+  TESON_TRY(const auto found, digests(column, epoch));
   job::AuditReport report{.incarnation = epoch.incarnation,
                           .step = state.step,
                           .clean_step = state.audited_step.value_or(0),
@@ -104,7 +102,7 @@ Result<void> Auditor::audit(comm::Communicator& column, const Epoch& epoch) {
 Result<void> Auditor::examine_mismatch(comm::Communicator& column, const Epoch& epoch) {
   // A bit flip in the weights also changes the gradient. Its report goes first, and so counts.
   TESON_TRY_VOID(voter_.compare_last_states(column, epoch));
-  TESON_TRY(const auto repeated, digests(column));
+  TESON_TRY(const auto repeated, digests(column, epoch));
   for (std::size_t rank = 0; mismatch_ && rank < repeated.size(); ++rank)
     mismatch_->mismatch[rank].repeated = repeated[rank];
   return {};
@@ -115,28 +113,18 @@ Result<void> Auditor::report_mismatch() const {
   return fail(ErrorKind::aborted, "the replicas computed different gradients in an audit");
 }
 
-Result<std::vector<std::uint64_t>> Auditor::digests(comm::Communicator& column) {
+Result<std::vector<std::uint64_t>> Auditor::digests(comm::Communicator& column,
+                                                    const Epoch& epoch) {
   membership_.set_phase(quorum::Phase::compute);
-  const auto own = own_digest(gradients_.begin_lane());
+  const std::int64_t step = replica_.state().step;
+  const int wave = audited_wave(replica_.config().train.seed, std::max<std::int64_t>(step, 1),
+                                epoch.lanes_total);
+  const auto own = replica_.recompute(wave, gradients_.begin_lane(), options_.miscomputes(step),
+                                      [this] { membership_.add_progress(); });
   gradients_.drop_lane();
   TESON_TRY_VOID(own);
   TESON_TRY(const auto shards, replica_.group().all_gather(*own));
   return from_members(column, hash64(std::as_bytes(std::span(shards))));
-}
-
-// It takes the samples of the step just committed, since there may be none after the last step.
-Result<std::uint64_t> Auditor::own_digest(float* gradient) const {
-  const job::Config& config = replica_.config();
-  const std::int64_t step = std::max<std::int64_t>(replica_.state().step, 1);
-  const int wave = audited_wave(config.train.seed, step, replica_.waves());
-  std::uint64_t losses = 0;
-  TESON_TRY_VOID(replica_.lanes().run(
-      step - 1, wave, gradient, [&](const data::Batch&, const PassResult& pass) {
-        losses = mix({losses, std::bit_cast<std::uint32_t>(pass.loss)});
-        membership_.add_progress();
-      }));
-  if (options_.miscomputes(replica_.state().step)) replica_.shard().buffer().distort(gradient);
-  return mix({losses, digest_of(replica_.arrays(), {gradient, replica_.shard().elements()})});
 }
 
 }  // namespace teson::train

@@ -8,8 +8,8 @@
 #include "teson/comm/communicator.h"
 #include "teson/job/reports.h"
 #include "teson/quorum/record.h"
+#include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
-#include "teson/train/replica.h"
 #include "teson/train/step/lane_gradients.h"
 #include "teson/train/step/voter.h"
 #include "teson/train/trainer_options.h"
@@ -26,7 +26,7 @@ class Auditor {
  public:
   using Epoch = quorum::EpochRecord;
 
-  Auditor(const Replica& replica, Membership& membership, const TrainerOptions& options,
+  Auditor(const Participant& replica, Membership& membership, const TrainerOptions& options,
           LaneGradients& gradients, Voter& voter)
       : replica_(replica),
         membership_(membership),
@@ -50,13 +50,12 @@ class Auditor {
   Result<void> examine_mismatch(comm::Communicator& column, const Epoch& epoch);
   Result<void> report_mismatch() const;
   /// Computes the sampled wave, and returns each member's digest of it.
-  Result<std::vector<std::uint64_t>> digests(comm::Communicator& column);
-  Result<std::uint64_t> own_digest(float* gradient) const;
+  Result<std::vector<std::uint64_t>> digests(comm::Communicator& column, const Epoch& epoch);
   /// Each member's value, on all ranks of the group.
   template <typename T>
   Result<std::vector<T>> from_members(comm::Communicator& column, const T& own) const;
 
-  const Replica& replica_;
+  const Participant& replica_;
   Membership& membership_;
   const TrainerOptions& options_;
   LaneGradients& gradients_;

@@ -12,28 +12,15 @@
 #include "teson/train/parallel/host_all_reduce.h"
 
 namespace teson::train {
-namespace {
 
-// The Totals follow the shard. Before them may lie running averages, whose change an eager pass
-// adds at its very end.
-std::size_t first_late_element(const ShardedState& shard) {
-  std::size_t late = shard.elements();
-  for (auto block = shard.blocks().rbegin(); block != shard.blocks().rend() && block->averaged;
-       ++block)
-    late = static_cast<std::size_t>(block->begin);
-  return late;
-}
-
-}  // namespace
-
-GradientReducer::GradientReducer(const Replica& replica, Membership& membership)
+GradientReducer::GradientReducer(const Participant& replica, Membership& membership,
+                                 const Options& options)
     : replica_(replica),
       membership_(membership),
-      elements_(replica.shard().buffer().elements()),
-      tile_elements_(std::clamp(std::bit_floor(elements_ / tiles_min),
+      options_(options),
+      tile_elements_(std::clamp(std::bit_floor(options_.elements / tiles_min),
                                 static_cast<std::size_t>(flat_alignment), tile_elements_max)),
-      late_(first_late_element(replica.shard())),
-      tile_digests_((elements_ + tile_elements_ - 1) / tile_elements_) {}
+      tile_digests_((options_.elements + tile_elements_ - 1) / tile_elements_) {}
 
 bool GradientReducer::is_final(const quorum::EpochRecord& epoch) const {
   const auto finals = quorum::finals_by_member(epoch, step(), tile_digests_.size());
@@ -77,8 +64,9 @@ Result<void> GradientReducer::reduce(const Column& column, const quorum::EpochRe
     if (std::exchange(overlapped_in_, std::nullopt) != epoch.epoch)
       start(column, epoch, std::move(held), own);
     if (reduction_) TESON_TRY_VOID(reduction_->finish());
-    digest_ = replica_.arrays().on_device() ? digest_of(replica_.arrays(), {sum_, elements_})
-                                            : hash64(std::as_bytes(std::span(tile_digests_)));
+    digest_ = replica_.arrays().on_device()
+                  ? digest_of(replica_.arrays(), {sum_, options_.elements})
+                  : hash64(std::as_bytes(std::span(tile_digests_)));
     reduced_in_ = epoch.epoch;
     return {};
   });
@@ -87,18 +75,18 @@ Result<void> GradientReducer::reduce(const Column& column, const quorum::EpochRe
 void GradientReducer::start(const Column& column, const quorum::EpochRecord& epoch, Held held,
                             const std::vector<float*>& own) {
   const bool is_here = held.size() == 1 && own.size() == 1;
-  if (!is_here && !buffer_) buffer_ = replica_.arrays().allocate(elements_);
+  if (!is_here && !buffer_) buffer_ = replica_.arrays().allocate(options_.elements);
   sum_ = is_here ? own.front() : buffer_.get();
-  reduction_ = replica_.arrays().on_device() ? on_device(column, std::move(held), own)
+  reduction_ = replica_.arrays().on_device() ? on_device(column, epoch, std::move(held), own)
                                              : on_host(column, epoch, std::move(held), own);
 }
 
 std::unique_ptr<Reduction> GradientReducer::on_host(const Column& column,
                                                     const quorum::EpochRecord& epoch, Held held,
                                                     const std::vector<float*>& own) {
-  comm::ReduceParts parts{.elements = elements_,
+  comm::ReduceParts parts{.elements = options_.elements,
                           .tile_elements = tile_elements_,
-                          .lanes = replica_.waves(),
+                          .lanes = epoch.lanes_total,
                           .held = std::move(held),
                           .own_parts = {own.begin(), own.end()},
                           .finals = quorum::finals_by_member(epoch, step(), tile_digests_.size()),
@@ -107,25 +95,26 @@ std::unique_ptr<Reduction> GradientReducer::on_host(const Column& column,
   parts.on_final = [this, number = epoch.epoch](std::size_t tile) {
     // Only tiles of buffer_ can be given to others in a later epoch. A refusal means that the epoch
     // is over, and the reduction is about to be aborted.
-    if (sum_ == buffer_.get()) (void)membership_.hold_final(number, tile);
+    if (options_.keeps_tiles && sum_ == buffer_.get()) (void)membership_.hold_final(number, tile);
     // The hang timeout is learned from the pauses of a pass, which tiles would cut short.
     if (!is_computing_) membership_.add_progress();
   };
-  return std::make_unique<HostAllReduce>(*column.communicator, std::move(parts), late_);
+  return std::make_unique<HostAllReduce>(*column.communicator, std::move(parts), options_.late);
 }
 
-std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column, Held held,
+std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column,
+                                                      const quorum::EpochRecord& epoch, Held held,
                                                       const std::vector<float*>& own) {
   if (sum_ != buffer_.get()) return nullptr;
   const auto scratch_elements =
-      static_cast<std::size_t>(plan::receive_elements(replica_.engine().layout().elements));
+      static_cast<std::size_t>(plan::receive_elements(options_.model_elements));
   if (!scratch_) scratch_ = replica_.arrays().allocate(scratch_elements);
-  AllReduce job{.lanes = replica_.waves(),
+  AllReduce job{.lanes = epoch.lanes_total,
                 .held = std::move(held),
                 .parts = own,
-                .sum = {sum_, elements_},
+                .sum = {sum_, options_.elements},
                 .scratch = {scratch_.get(), scratch_elements},
-                .late = late_,
+                .late = options_.late,
                 .on_progress = [this] { membership_.add_progress(); },
                 .on_waiting = [this](bool is_waiting) { set_waiting(is_waiting); }};
   return std::make_unique<DeviceAllReduce>(column, replica_.arrays(), std::move(job),

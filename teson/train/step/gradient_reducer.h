@@ -12,8 +12,8 @@
 #include "teson/base/error.h"
 #include "teson/quorum/record.h"
 #include "teson/train/parallel/column.h"
+#include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
-#include "teson/train/replica.h"
 #include "teson/train/step/lane_gradients.h"
 #include "teson/train/step/overlapped_wave.h"
 
@@ -27,7 +27,15 @@ class GradientReducer {
   static constexpr std::size_t tile_elements_max = std::size_t{256} * 1024;
   static constexpr std::size_t tiles_min = 4;
 
-  GradientReducer(const Replica& replica, Membership& membership);
+  struct Options {
+    std::size_t elements = 0;  ///< of a GradientBuffer
+    std::size_t late = 0;      ///< the elements from here on are known only after the pass
+    std::int64_t model_elements = 0;
+    /// Whether a later epoch may use the final tiles of an interrupted sum. It cannot if lanes also
+    /// have results outside the sum.
+    bool keeps_tiles = true;
+  };
+  GradientReducer(const Participant& replica, Membership& membership, const Options& options);
 
   /// Whether every tile of the running step's sum is final at some member, so that nothing is left
   /// to compute. Never on a device, where no part of an interrupted all-reduce can be trusted.
@@ -56,16 +64,16 @@ class GradientReducer {
              const std::vector<float*>& own);
   std::unique_ptr<Reduction> on_host(const Column& column, const quorum::EpochRecord& epoch,
                                      Held held, const std::vector<float*>& own);
-  std::unique_ptr<Reduction> on_device(const Column& column, Held held,
-                                       const std::vector<float*>& own);
+  std::unique_ptr<Reduction> on_device(const Column& column, const quorum::EpochRecord& epoch,
+                                       Held held, const std::vector<float*>& own);
   bool can_overlap(const Column& column, const quorum::EpochRecord& epoch) const;
   void set_waiting(bool is_waiting);
   std::int64_t step() const { return replica_.state().step + 1; }
 
-  const Replica& replica_;
+  const Participant& replica_;
   Membership& membership_;
-  std::size_t elements_, tile_elements_;
-  std::size_t late_;  ///< the elements from here on are known only after the pass
+  Options options_;
+  std::size_t tile_elements_;
   float* sum_ = nullptr;
   Array buffer_, scratch_;  ///< empty until there are several replicas
   std::vector<std::uint64_t> tile_digests_;

@@ -101,4 +101,10 @@ void LaneGradients::free() {
   spare_.clear();
 }
 
+void LaneGradients::reshape(std::size_t elements, int lanes) {
+  elements == elements_ ? clear() : free();
+  elements_ = elements;
+  lanes_ = lanes;
+}
+
 }  // namespace teson::train

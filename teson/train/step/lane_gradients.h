@@ -42,6 +42,8 @@ class LaneGradients {
   void clear();
   /// The same; takes no memory until the next lane.
   void free();
+  /// Forgets all nodes, and takes other sizes.
+  void reshape(std::size_t elements, int lanes);
 
  private:
   /// What a lane turns into when it is finished.

@@ -10,6 +10,7 @@
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
 #include "teson/profile/scope.h"
+#include "teson/train/state/sharded_state.h"
 #include "teson/train/step/memory_peak.h"
 
 namespace teson::train {
@@ -20,10 +21,10 @@ Result<quorum::Vote> Voter::own_vote(const Epoch& epoch, const Ballot& ballot) {
     std::uint64_t state = 0;
     std::int64_t memory_peak = 0;
   };
-  const Shard own{ballot.sum_digest,
-                  profile::in_phase("state digest",
-                                    [&] { return replica_.shard().digest(follows_checkpoint()); }),
-                  memory_peak(replica_.store().own_common_bytes())};
+  TESON_TRY(const auto state, profile::in_phase("state digest", [&] {
+              return replica_.digest(follows_checkpoint());
+            }));
+  const Shard own{ballot.sum_digest, state, memory_peak(replica_.own_common_bytes())};
   TESON_TRY(const auto shards, replica_.group().all_gather(own));
   quorum::Vote vote;
   vote.epoch = epoch.epoch;
@@ -34,7 +35,7 @@ Result<quorum::Vote> Voter::own_vote(const Epoch& epoch, const Ballot& ballot) {
     vote.state_digest = mix({vote.state_digest, shard.state});
     memory_peaks_.push_back(shard.memory_peak);
   }
-  for (const auto& entry : ballot.ledger.line().lanes) {
+  for (const auto& entry : ballot.ledger.lanes) {
     if (entry.replica != options_.replica) continue;
     vote.sample_hash += entry.sample_hash;
     ++vote.lanes_computed;
@@ -51,7 +52,7 @@ Result<quorum::Outcome> Voter::vote(comm::Communicator& column, Epoch& epoch,
                                     const Ballot& ballot) {
   TESON_TRY(const auto own, own_vote(epoch, ballot));
   if (!membership_.votes()) {
-    TESON_TRY(sum_of_squares_, replica_.optimizer().sum_of_squares(ballot.sum));
+    TESON_TRY_VOID(ballot.meanwhile());
     return replica_.group().from_leader<quorum::Outcome>(
         quorum::decide(std::span(&own, 1)).outcome);
   }
@@ -63,10 +64,10 @@ Result<quorum::Outcome> Voter::vote(comm::Communicator& column, Epoch& epoch,
     exchange = column.all_gather(std::as_bytes(std::span(&own, 1)),
                                  std::as_writable_bytes(std::span(votes)));
   }
-  auto norm = attempt([&] { return replica_.optimizer().sum_of_squares(ballot.sum); });
+  const auto worked = attempt(ballot.meanwhile);
   Result<void> exchanged =
       exchange ? exchange->wait() : Result<void>();  // `votes` is in use till then
-  TESON_TRY(sum_of_squares_, std::move(norm));
+  TESON_TRY_VOID(worked);
   Result<Decided> decided;
   if (replica_.group().leads())
     decided =
@@ -85,13 +86,13 @@ Result<Voter::Decided> Voter::decide(const Epoch& epoch, const std::vector<quoru
   const auto result = quorum::decide(votes);
   TESON_TRY_VOID(expect_equal_states(epoch, result));
   if (!result.unanimous()) {
-    membership_.report_mismatch(epoch.epoch, step, result.mismatched);
+    report_mismatch(epoch, result.mismatched);
     return fail(ErrorKind::aborted, fmt::format("the votes on step {} differ", step));
   }
-  const auto off_plan = ballot.has_computed ? quorum::ranks_off_plan(votes, ballot.ledger.planned())
-                                            : std::vector<int>{};
+  const auto off_plan =
+      ballot.planned.empty() ? std::vector<int>() : quorum::ranks_off_plan(votes, ballot.planned);
   if (!off_plan.empty()) {
-    membership_.report_mismatch(epoch.epoch, step, off_plan);
+    report_mismatch(epoch, off_plan);
     return fail(ErrorKind::aborted,
                 fmt::format("ranks {} computed other samples than step {} is made of",
                             fmt::join(off_plan, ", "), step));
@@ -109,7 +110,13 @@ Result<Voter::Decided> Voter::decide(const Epoch& epoch, const std::vector<quoru
                  std::ranges::any_of(votes, &quorum::Vote::audit_requested)};
 }
 
-// The vote after a checkpoint compares the whole state that it holds.
+void Voter::report_mismatch(const Epoch& epoch, const std::vector<int>& ranks) const {
+  std::vector<std::uint64_t> instances;
+  for (const int rank : ranks)
+    instances.push_back(quorum::instance_of(epoch, rank));
+  membership_.report_mismatch(epoch.epoch, replica_.state().step + 1, instances);
+}
+
 bool Voter::follows_checkpoint() const {
   const std::int64_t every = replica_.config().checkpoint.every;
   return every > 0 && replica_.state().step % every == 0;
@@ -132,8 +139,8 @@ Result<void> Voter::expect_equal_states(const Epoch& epoch,
 
 Result<void> Voter::compare_last_states(comm::Communicator& column, const Epoch& epoch) {
   if (!membership_.votes()) return {};
-  TESON_TRY(const auto shards,
-            replica_.group().all_gather(replica_.shard().digest(/*whole=*/true)));
+  TESON_TRY(const auto digest, replica_.digest(/*whole=*/true));
+  TESON_TRY(const auto shards, replica_.group().all_gather(digest));
   if (!replica_.group().leads()) return replica_.group().agree({});
   quorum::Vote own;
   own.state_digest = hash64(std::as_bytes(std::span(shards)));

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <vector>
 
@@ -8,21 +9,22 @@
 #include "teson/comm/communicator.h"
 #include "teson/quorum/lane_balance.h"
 #include "teson/quorum/vote.h"
+#include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
-#include "teson/train/replica.h"
-#include "teson/train/step/step_ledger.h"
 #include "teson/train/trainer_options.h"
 
 namespace teson::train {
 
 /// What a rank brings to the vote on the running step.
 struct Ballot {
-  const float* sum;          ///< the all-reduced GradientBuffer
   std::uint64_t sum_digest;  ///< of this rank's shard
-  const StepLedger& ledger;
-  bool has_computed;  ///< in this epoch; otherwise the votes say nothing about samples
+  const job::LedgerLine& ledger;
+  /// By member of the epoch. Empty if the votes say nothing about samples.
+  std::span<const quorum::PlannedLanes> planned;
   bool stop, checkpoint, audit;
   Duration compute_time, apply_time;
+  /// Work for the time in which the votes travel. Its failure is that of the vote.
+  std::function<Result<void>()> meanwhile = [] { return Result<void>(); };
 };
 
 /// Commits a step if all replicas have the same sum, state and samples. A replica has one vote,
@@ -32,7 +34,7 @@ class Voter {
  public:
   using Epoch = quorum::EpochRecord;
 
-  Voter(const Replica& replica, Membership& membership, const TrainerOptions& options)
+  Voter(const Participant& replica, Membership& membership, const TrainerOptions& options)
       : replica_(replica), membership_(membership), options_(options) {}
 
   void begin_epoch() {
@@ -47,8 +49,8 @@ class Voter {
   /// Compares the whole state after the latest step, which no vote has covered yet.
   Result<void> compare_last_states(comm::Communicator& column, const Epoch& epoch);
 
-  /// Of the last ballot's sum. It is computed while the votes travel.
-  double sum_of_squares() const { return sum_of_squares_; }
+  /// Whether the next vote compares the whole state, which a checkpoint holds.
+  bool follows_checkpoint() const;
   /// In bytes, by rank of the group, as of the last vote.
   const std::vector<std::int64_t>& memory_peaks() const { return memory_peaks_; }
   /// Whether any replica asked for an audit in the last vote.
@@ -65,13 +67,12 @@ class Voter {
   Result<Decided> decide(const Epoch& epoch, const std::vector<quorum::Vote>& votes,
                          const Ballot& ballot, bool speaks_for_job);
   Result<void> expect_equal_states(const Epoch& epoch, const quorum::VoteResult& result) const;
-  bool follows_checkpoint() const;
+  void report_mismatch(const Epoch& epoch, const std::vector<int>& ranks) const;
 
-  const Replica& replica_;
+  const Participant& replica_;
   Membership& membership_;
   const TrainerOptions& options_;
   quorum::LaneBalance balance_;
-  double sum_of_squares_ = 0;
   std::vector<std::int64_t> memory_peaks_;
   bool is_audit_requested_ = false;
   std::int64_t verified_step_ = -1;  ///< after which all of the state was found equal

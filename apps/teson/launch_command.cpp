@@ -1,0 +1,129 @@
+#include <algorithm>
+#include <cctype>
+#include <filesystem>
+#include <memory>
+#include <optional>
+#include <string>
+#include <system_error>
+#include <vector>
+
+#include <CLI/CLI.hpp>
+#include <fmt/format.h>
+
+#include "apps/teson/number_range.h"
+#include "apps/teson/session_arguments.h"
+#include "teson/base/hash.h"
+#include "teson/cluster/check_script.h"
+#include "teson/job/config_keys.h"
+
+namespace teson::apps {
+namespace {
+
+struct LaunchArguments : SessionArguments {
+  std::optional<int> replicas;
+  int lanes = 1;
+  bool is_module = false;
+  bool check = false;
+};
+
+// "train" for train.py, and "sft" for trl.scripts.sft.
+std::string default_name(const std::string& script, bool is_module) {
+  std::string name = is_module ? script.substr(script.rfind('.') + 1)
+                               : std::filesystem::path(script).stem().string();
+  const std::string whole = name;
+  std::erase_if(name, [](unsigned char c) { return std::isalnum(c) == 0 && c != '_' && c != '-'; });
+  name = name.substr(std::min(name.find_first_not_of("_-"), name.size()), 48);
+  if (name == whole && !name.empty()) return name;
+  return fmt::format("{}-{:08x}", name.empty() ? "run" : name, hash64(whole) >> 32);
+}
+
+Result<void> check_command(const std::vector<std::string>& command, bool is_module) {
+  if (command.empty())
+    return fail(ErrorKind::invalid, "expected a script: teson launch [OPTIONS] SCRIPT [ARGS...]");
+  const std::string& script = command.front();
+  if (script.starts_with("--nproc") || script.starts_with("--num_processes")) {
+    return fail(ErrorKind::invalid,
+                "give --replicas N for N workers, and also --lanes N for the global batch that a "
+                "Trainer has on N processes");
+  }
+  if (script.starts_with('-')) {
+    return fail(ErrorKind::invalid,
+                fmt::format("`teson launch` has no option {}; the script's own options follow its "
+                            "name, and --help lists ours",
+                            script.substr(0, script.find('='))));
+  }
+  if (is_module) return {};
+  if (script.ends_with(".sh") || script.ends_with(".ipynb"))
+    return fail(ErrorKind::invalid, fmt::format("'{}' is not a Python script", script));
+  if (std::error_code code; std::filesystem::is_regular_file(script, code)) return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("there is no script '{}'; name a Python file, without `python` before "
+                          "it, or give -m and a module",
+                          script));
+}
+
+Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::string> command) {
+  if (!command.empty() && command.front() == "--") command.erase(command.begin());
+  TESON_TRY_VOID(check_command(command, arguments.is_module));
+  if (std::ranges::any_of(arguments.overrides,
+                          [](auto& set) { return set.starts_with("script."); }))
+    return fail(ErrorKind::invalid, "--set script.*: name the script itself, and give --lanes");
+  if (arguments.replicas)
+    arguments.overrides.push_back(fmt::format("cluster.replicas={}", *arguments.replicas));
+  settle(arguments);
+  const std::string name = default_name(command.front(), arguments.is_module);
+  if (arguments.is_module)
+    command.insert(command.begin(), "-m");
+  else if (command.front().find("..") == std::string::npos)  // "./a.py" is "a.py"
+    command.front() = std::filesystem::path(command.front()).lexically_normal().string();
+  // The steps of a script say how many lanes they have, and it ends when it will.
+  const std::string defaults = fmt::format(
+      "run.name = \"{}\"\nscript.command = {}\nscript.lanes = {}\nbatch.lanes = 1024\n"
+      "train.steps = {}\ncluster.replicas = 1\n",
+      name, job::toml_value(command), arguments.lanes, job::steps_unknown);
+  auto config = job::parse_config(defaults, "the command line", arguments.overrides);
+  if (config && !arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
+  return config;
+}
+
+int launch(LaunchArguments& arguments, const std::vector<std::string>& command) {
+  const auto status = script_job(arguments, command).and_then([&](const job::Config& config) {
+    return arguments.check ? cluster::check_script(config, arguments.session)
+                           : cluster::run_session(config, arguments.session);
+  });
+  return status ? *status : report(status.error());
+}
+
+}  // namespace
+
+void add_launch(CLI::App& app, int& status) {
+  auto arguments = std::make_shared<LaunchArguments>();
+  auto* command = app.add_subcommand(
+      "launch",
+      "Run your own training script with fault tolerance, in place of torchrun: teson launch "
+      "[OPTIONS] SCRIPT [ARGS...]. Rerun the command to resume");
+  command->prefix_command();  // the script's arguments must reach it as they are
+  command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
+  command
+      ->add_option("--replicas", arguments->replicas,
+                   "Workers, which share each step's microbatches; default: 1, or one per node or "
+                   "requested GPU. The result does not depend on it")
+      ->check(number_from(1, 1024));
+  command
+      ->add_option("--lanes", arguments->lanes,
+                   "Give a Trainer the global batch that it has under torchrun with this many "
+                   "processes, by multiplying its gradient accumulation steps")
+      ->check(number_from(1, 1 << 16));
+  add_session_options(*command, *arguments);
+  command->get_option("--steps")->description("Checkpoint and stop after this step");
+  for (const char* list : {"--hosts", "--limits"})
+    command->get_option(list)->allow_extra_args(false);
+  command
+      ->add_flag("--check", arguments->check,
+                 "Run the first steps (--steps, default 4) twice, once with a restart, and compare "
+                 "the results")
+      ->excludes("--nodes", "--hosts", "--on", "--dry-run", "--rewind", "--time");
+  command->callback([=, &status] { status = launch(*arguments, command->remaining()); });
+}
+
+}  // namespace teson::apps

@@ -1,0 +1,30 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "apps/teson/commands.h"
+#include "teson/cluster/session.h"
+
+namespace teson::apps {
+
+/// The options that `teson train` and `teson launch` share.
+struct SessionArguments {
+  std::vector<std::string> overrides;
+  std::optional<std::int64_t> steps;
+  std::string time;
+  std::string run_dir;
+  std::string health = "act";
+  std::string on;
+  cluster::PodsWanted pods;
+  cluster::SessionOptions session;
+};
+
+void add_session_options(CLI::App& command, SessionArguments& arguments);
+
+/// After parsing: completes `overrides` and `session`.
+void settle(SessionArguments& arguments);
+
+}  // namespace teson::apps

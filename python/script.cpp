@@ -1,0 +1,196 @@
+// A worker of `teson launch`: the calls that teson/launch/library.py makes with ctypes. They come
+// from the script's thread, and any error ends the process, since a script that went on would
+// differ from the other workers.
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <type_traits>
+#include <utility>
+
+#include "python/engines/make_engine.h"
+#include "teson/base/hash.h"
+#include "teson/worker/script_rank.h"
+
+/// train::Script. Each function gives its text or bytes to teson_script_answer. One that fails
+/// calls teson_script_fail, and so does not return.
+struct TesonScript {
+  void (*compute)(const teson::train::Item* item);
+  void (*take_gradient)(const float* sum, teson::train::StepFigures* figures);
+  void (*digests)(bool whole);
+  void (*save)();
+  void (*weights_sha256)();
+  void (*flip_bit)(std::uint64_t key);
+  void (*clean_up)();
+};
+
+struct TesonRound {
+  std::uint8_t kind;
+  const char* claims;
+  const std::uint64_t* items;
+  std::size_t item_count, elements;
+  std::int64_t steps_planned;
+  bool is_last;
+};
+
+struct TesonStanding {
+  std::int64_t step;
+  std::uint64_t incarnation;
+  bool leads;
+};
+
+namespace teson::python {
+namespace {
+
+struct PythonScript final : train::Script {
+  Result<std::string> compute(const train::Item& item) override {
+    calls->compute(&item);
+    return std::exchange(answer(), {});
+  }
+  Result<train::StepFigures> take_gradient(const float* sum, const train::Values& all) override {
+    values = all;
+    train::StepFigures figures;
+    calls->take_gradient(sum, &figures);
+    return figures;
+  }
+  Result<train::Claims> digests(bool whole) override {
+    calls->digests(whole);
+    return answer();
+  }
+  Result<void> save(const Allocate& into) override {
+    allocate = into;
+    calls->save();
+    return {};
+  }
+  Result<std::string> weights_sha256() override {
+    calls->weights_sha256();
+    return answer();
+  }
+
+  // An injected fault, or a lack of memory, is thrown.
+  template <typename Call>
+  auto or_exit(const Call& call) {
+    auto result = train::attempt(call);
+    if (!result) rank.exit(result.error());
+    if constexpr (!std::is_same_v<decltype(result), Result<void>>) return std::move(*result);
+  }
+
+  worker::ScriptRank rank;
+  ScriptDevice device;
+  const TesonScript* calls = nullptr;
+  std::optional<checkpoint::Source> saved;
+  Allocate allocate;
+  train::Values values;
+};
+
+// It is never destroyed: the process ends in ScriptRank::exit.
+PythonScript& script() {
+  static auto* const only = new PythonScript;
+  return *only;
+}
+
+}  // namespace
+}  // namespace teson::python
+
+using teson::python::script;
+
+/// Waits for the controller's order, and returns python_settings.
+TESON_EXPORT const char* teson_script_attach(std::int32_t* replica, bool* others_train) {
+  const teson::worker::ScriptRank& rank = script().rank;
+  *replica = rank.order().replica;
+  *others_train = rank.order().others_train;
+  return (teson::python::answer() = teson::job::python_settings(rank.config())).c_str();
+}
+
+/// Returns the name of the worker's device.
+TESON_EXPORT const char* teson_script_open_device() {
+  auto& self = script();
+  self.device = self.or_exit([&] { return teson::python::open_script_device(self.rank.config()); });
+  return self.device.name.c_str();
+}
+
+/// Returns the size of the state at which the script is to enter, or 0 for its start.
+TESON_EXPORT std::uint64_t teson_script_join(const TesonScript* calls, const char* execution_class,
+                                             std::int64_t parameters) {
+  auto& self = script();
+  self.calls = calls;
+  self.saved = self.or_exit([&] {
+    return self.rank.join(
+        {self, *self.device.arrays, execution_class, parameters, calls->flip_bit, calls->clean_up});
+  });
+  return self.saved ? self.saved->bytes : 0;
+}
+
+TESON_EXPORT void teson_script_read(std::uint64_t offset, std::byte* into, std::size_t bytes) {
+  script().or_exit([&] { return script().saved.value().read(offset, {into, bytes}); });
+}
+
+/// teson_script_value then has the values.
+TESON_EXPORT void teson_script_round(const TesonRound* round) {
+  auto& self = script();
+  self.values = self.or_exit([&] {
+    return self.rank.rounds().run({static_cast<teson::train::Round::Kind>(round->kind),
+                                   round->claims,
+                                   {round->items, round->items + round->item_count},
+                                   round->elements,
+                                   round->steps_planned,
+                                   round->is_last});
+  });
+}
+
+TESON_EXPORT const char* teson_script_value(std::size_t index, std::size_t* bytes) {
+  const std::string& value = script().values.at(index);
+  *bytes = value.size();
+  return value.data();
+}
+
+/// It also frees the state that teson_script_read reads.
+TESON_EXPORT void teson_script_boundary() {
+  script().saved.reset();
+  script().or_exit([] { return script().rank.rounds().boundary(); });
+}
+
+TESON_EXPORT void teson_script_end(const char* claims) {
+  script().or_exit(
+      [=]() -> teson::Result<void> { return teson::fail(script().rank.rounds().end(claims)); });
+}
+
+/// `is_mistake`: another try would not help.
+TESON_EXPORT void teson_script_fail(const char* message, bool is_mistake) {
+  script().rank.exit({is_mistake ? teson::ErrorKind::invalid : teson::ErrorKind::failed, message});
+}
+
+TESON_EXPORT void teson_script_standing(TesonStanding* standing) {
+  teson::worker::ScriptRank& rank = script().rank;
+  *standing = {rank.step(), rank.rounds().incarnation(), rank.rounds().leads()};
+}
+
+TESON_EXPORT void teson_script_answer(const char* bytes, std::size_t size) {
+  teson::python::answer().assign(bytes, size);
+}
+
+/// Within TesonScript::save.
+TESON_EXPORT void* teson_script_allocate(std::size_t bytes) {
+  return script().or_exit([=]() -> teson::Result<std::byte*> { return script().allocate(bytes); });
+}
+
+TESON_EXPORT void teson_script_final(teson::train::GradientListener* listener, std::size_t begin,
+                                     std::size_t end) {
+  listener->on_final(begin, end);
+}
+
+/// `place`: see job::PrintedLine; may be null. Threads: any.
+TESON_EXPORT void teson_script_print(const std::uint64_t* place, bool is_error, const char* text) {
+  teson::job::PrintedLine line{.place = {}, .is_error = is_error, .text = text};
+  if (place != nullptr) line.place = {place[0], place[1], place[2]};
+  script().rank.print(line);
+}
+
+TESON_EXPORT void teson_script_validation_loss(double loss) {
+  script().rank.report_validation_loss(loss);
+}
+
+TESON_EXPORT std::uint64_t teson_hash(const char* bytes, std::size_t size) {
+  return teson::hash64(std::string_view(bytes, size));
+}

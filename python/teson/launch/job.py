@@ -1,0 +1,237 @@
+"""What `teson.join()` returns."""
+
+from __future__ import annotations
+
+import linecache
+import math
+import os
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any, Callable, TypeVar
+
+import torch
+
+from . import Refusal, randomness
+from .gradients import Gradients
+from .isolation import Isolation
+from .kept import Kept
+from .loop_source import check_loop
+from .position import took_another_path
+from .progress import Progress
+from .rounds import Figures, Item, Kind, Round, Workers
+from .unkept import UnkeptState, parts_of, variables_of
+from .values import Packed, from_bytes
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Job:
+    """Every worker runs the whole script. Only the items of `accumulate`, `map` and `once` are
+    divided: each runs on one worker under a seed of its own, and again if that worker dies. All
+    workers get all values, which must be data: numbers, strings, tensors and containers of them.
+    """
+
+    def __init__(self, workers: Workers) -> None:
+        self._workers = workers
+        self._kept = Kept()
+        self._progress = Progress(workers, self._kept)
+        self._unkept = UnkeptState(self._kept)
+        self._is_local = False  # in an item, where nested calls just run their function
+        self._is_everywhere = False  # all workers run that function, as they do a callback
+        self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
+        self._is_checked = False
+        self._loops: set[object] = set()  # whose source has been looked at
+
+    @property
+    def device(self) -> torch.device:
+        """Where this worker's model belongs."""
+        return self._workers.device
+
+    def keep(self, **objects: Any) -> None:
+        """Names the state that changes from step to step: modules, optimizers, schedulers, tensors,
+        generators, dicts, lists, and anything with `state_dict` and `load_state_dict`. It is
+        compared between workers, saved in checkpoints, and given to replacements."""
+        for name, kept in objects.items():
+            self._kept.add(name, kept, is_initial=self._workers.step == 0)
+        self._is_checked = False
+
+    def steps(self, iterable: Iterable[T]) -> Iterator[T]:
+        """Iterates, and marks where the job can be saved, stopped and entered. A worker that enters
+        skips the earlier iterations. Loops may nest and follow each other."""
+        if self._is_local:
+            return iter(iterable)
+        frame = _caller()
+        if (frame.f_code, frame.f_lineno) not in self._loops:
+            self._loops.add((frame.f_code, frame.f_lineno))
+            check_loop(frame, _place(frame))
+
+        def look() -> None:
+            self._unkept.look(lambda: variables_of(frame), self._workers.step)
+
+        return self._progress.loop(iterable, _place(frame), look)
+
+    def accumulate(
+        self, function: Callable[[T], R], items: Iterable[T], *, overlap: bool = True
+    ) -> list[R]:
+        """Takes one step: calls `function`, which calls `backward()`, on each item, and adds the
+        sum of the gradients to `.grad`. Returns the values in order. Their sum is recorded as the
+        step's loss if they are numbers, or dicts with a "loss".
+
+        Pass `overlap=False` if only some items call `backward()` twice or change `.grad`."""
+        items = list(items)
+        if self._is_local or not items:
+            return [function(item) for item in items]
+        position = self._progress.position
+        if len(position.frames) == 1:
+            raise Refusal(
+                f"job.accumulate() at {_place(_caller())} is outside any `for ... in "
+                "job.steps(...)`, so the job could be neither saved nor joined"
+            )
+        if self._workers.lanes > 1:
+            raise Refusal("--lanes is for a Trainer; give job.accumulate() more items instead")
+        if self._workers.step == 0 and len(items) < self._workers.replicas:
+            raise Refusal(
+                f"{self._workers.replicas} workers need as many microbatches in a step, but "
+                f"{_place(_caller())} has {len(items)}; give it more items (--lanes does that for "
+                "a Trainer), or lower --replicas"
+            )
+        return self._step(lambda n: function(items[n]), items, overlap, position.iterations_left())
+
+    def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+        """Calls `function` on each item, as for evaluation, and returns the values in order."""
+        items = list(items)
+        return self._divide(Kind.map, lambda number: function(items[number]), items)
+
+    def once(self, function: Callable[[], R]) -> R:
+        """Calls `function` on the leader: for files, trackers, clocks, and whatever else differs
+        between processes. It is repeated if the leader dies in it, or the job rolls back."""
+        return self._divide(Kind.once, lambda _: function(), [None])[0]
+
+    @contextmanager
+    def _locally(self, *key: object, everywhere: bool = False) -> Iterator[None]:
+        before = self._is_local, self._is_everywhere
+        self._is_local, self._is_everywhere = True, before[1] if before[0] else everywhere
+        try:
+            with randomness.seeded(torch.initial_seed(), self._workers.step, *key):
+                yield
+        finally:
+            self._is_local, self._is_everywhere = before
+
+    def _divide(self, kind: Kind, function: Callable[[int], R], items: list[Any]) -> list[R]:
+        """Here and in `_step`, `function` takes the number of an item."""
+        if self._is_local or not items:
+            return [function(number) for number in range(len(items))]
+        call = f"job.{kind.name}() at {_place(_caller())}"
+        isolation = Isolation(self._kept, call, may_write=kind == Kind.once)
+        frame = self._progress.position.frames[-1]
+        key = kind.name, frame.index, sum(each == kind for each, _ in frame.rounds)
+
+        def compute(item: Item) -> bytes:
+            with self._locally(key, item.number), isolation.item() as changes:
+                value = function(item.number)
+            return Packed((value, changes), f"the value of {call}").to_bytes()
+
+        values = self._progress.run(Round(kind, _claims(call), items, compute))
+        results = [from_bytes(value, self.device) for value in values]
+        isolation.merge([changes for _, changes in results])
+        return [value for value, _ in results]
+
+    def _step(
+        self, function: Callable[[int], R], items: list[Any], overlap: bool, steps_left: int | None
+    ) -> list[R]:
+        call = f"job.accumulate() at {_place(_caller())}"
+        isolation = Isolation(self._kept, call, may_write=False)
+        gradients = Gradients(self._trainable(call), self._may_overlap if overlap else False)
+
+        def compute(item: Item) -> bytes:
+            with self._locally(item.number), isolation.item() as changes:
+                with gradients.collecting(item) as unused:
+                    value = function(item.number)
+            return Packed((value, changes, unused), f"the value of {call}").to_bytes()
+
+        def take_gradient(total: torch.Tensor, values: list[bytes]) -> Figures:
+            results = [from_bytes(value, self.device) for value in values]
+            gradients.take(total, set.intersection(*(set(result[2]) for result in results)))
+            isolation.merge([result[1] for result in results])
+            return self._figures(items, [result[0] for result in results], total)
+
+        round_ = Round(Kind.accumulate, _claims(call), items, compute, take_gradient)
+        round_.elements, round_.steps_left = gradients.elements, steps_left
+        values = self._progress.run(round_)
+        if overlap:
+            self._may_overlap = gradients.may_overlap
+        return [from_bytes(value, self.device)[0] for value in values]
+
+    def _trainable(self, call: str) -> dict[torch.Tensor, str]:
+        trainable = self._progress.trainable()
+        if not any(parameter.numel() for parameter in trainable):
+            raise Refusal(f"{call} has no parameter to train; call job.keep(model=model) first")
+        if not self._is_checked:
+            self._is_checked, tensors = True, self._kept.tensors()
+            self._kept.check_data()
+            for name, optimizer in self._kept.of_type(torch.optim.Optimizer).items():
+                if any(p not in tensors for g in optimizer.param_groups for p in g["params"]):
+                    raise Refusal(
+                        f"{name} has a parameter that is in no kept module; pass its module, or "
+                        "the tensor, to job.keep()"
+                    )
+        return trainable
+
+    def _check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """It is about to step."""
+        if self._is_local:
+            return
+        if self._workers.step == 0:
+            raise Refusal(
+                "the script steps an optimizer outside the loop of transformers.Trainer, and has "
+                "not called job.accumulate(), so each worker would do all the work alone"
+            )
+        if len(self._progress.position.frames) > 1 and id(optimizer) not in parts_of(self._kept):
+            raise Refusal(
+                f"the script steps a {type(optimizer).__name__} whose state a restart would lose; "
+                "pass it to job.keep() before the loop"
+            )
+
+    def _end(self) -> None:
+        if self._progress.position.target:
+            raise took_another_path("it has ended before the saved step")
+        self._workers.end()
+
+    def _figures(self, items: list[Any], values: list[Any], total: torch.Tensor) -> Figures:
+        losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
+        try:
+            loss = sum(float(each) for each in losses)
+        except (TypeError, ValueError, RuntimeError):
+            loss = math.nan
+        optimizers = list(self._kept.of_type(torch.optim.Optimizer).values())
+        rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
+        # In pieces, since one long sum in fp32 loses digits.
+        norms = [torch.linalg.vector_norm(piece) for piece in torch.split(total, 1 << 20)]
+        norm = float(torch.linalg.vector_norm(torch.stack(norms)))
+        return Figures(loss, math.nan if rate is None else float(rate), norm, _tokens(items))
+
+
+def _tokens(items: list[Any]) -> int:
+    batches = (item for item in items if isinstance(item, Mapping))
+    ids = (batch.get(key) for batch in batches for key in ("input_ids", "completion_ids"))
+    return sum(each.numel() for each in ids if isinstance(each, torch.Tensor))
+
+
+def _caller() -> FrameType:
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+    return frame
+
+
+def _claims(call: str) -> dict[str, Any]:
+    frame = _caller()
+    line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+    return {"call": call, "the code": line.partition("#")[0].strip()}
+
+
+def _place(frame: FrameType) -> str:
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"

@@ -1,0 +1,95 @@
+"""Sends what a script prints to the controller, so that its terminal shows each line once.
+
+All workers print the same outside items, so only the leader sends that. The others hold on to their
+latest lines, in case the leader dies before it has sent them. Every worker's log has its own.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, TextIO
+
+_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\0")
+_LINE_MAX = 64 << 10
+_HELD_MAX = 1000
+
+
+class Output:
+    def __init__(self, library: ctypes.CDLL, speaks: bool) -> None:
+        self._library, self._speaks = library, speaks
+        self._process = os.getpid()
+        self._place = [0, 0, 0]  # job::PrintedLine::Place
+        self._held: collections.deque[tuple[list[int], bool, bytes]]
+        self._held = collections.deque(maxlen=_HELD_MAX)
+        self._in_item: bool | None = False  # None: in an audit
+        self.is_replaying = False
+        self._streams = _Tee(sys.stdout, self, False), _Tee(sys.stderr, self, True)
+        sys.stdout, sys.stderr = self._streams
+
+    def end_lines(self) -> None:
+        for stream in self._streams:
+            stream.end_line()
+
+    def move_on(self, incarnation: int, rounds: int, leads: bool) -> None:
+        self._speaks = leads
+        while self._held and (leads or self._held[0][0][1] + 1 < rounds):
+            line = self._held.popleft()
+            if leads:
+                self._send(*line)
+        if self._place[:2] != [incarnation, rounds]:
+            self._place = [incarnation, rounds, 0]
+
+    @contextmanager
+    def item(self, is_audit: bool) -> Iterator[None]:
+        self._in_item = None if is_audit else True
+        try:
+            yield
+        finally:
+            self._in_item = False
+
+    def take(self, is_error: bool, line: str) -> None:
+        if self.is_replaying or self._in_item is None or os.getpid() != self._process:
+            return
+        text = _ESCAPE.sub("", line).expandtabs().encode(errors="replace")
+        if self._in_item:
+            self._send(None, is_error, text)
+            return
+        self._place[2] += 1
+        if self._speaks:
+            self._send(self._place, is_error, text)
+        else:
+            self._held.append((self._place.copy(), is_error, text))
+
+    def _send(self, place: list[int] | None, is_error: bool, text: bytes) -> None:
+        self._library.teson_script_print(place and (ctypes.c_uint64 * 3)(*place), is_error, text)
+
+
+class _Tee:
+    def __init__(self, stream: TextIO, output: Output, is_error: bool) -> None:
+        self._stream, self._output, self._is_error = stream, output, is_error
+        self._open_line = ""
+
+    def write(self, text: str) -> int:
+        written = self._stream.write(text)
+        *lines, rest = (self._open_line + text).split("\n")
+        # Of a progress bar, only the last state is shown.
+        self._open_line = rest[rest.rstrip("\r").rfind("\r") + 1 :][:_LINE_MAX]
+        for line in lines:
+            self._output.take(self._is_error, line.rstrip("\r").rpartition("\r")[2][:_LINE_MAX])
+        return written
+
+    def end_line(self) -> None:
+        if self._open_line:
+            self._output.take(self._is_error, self._open_line.rstrip("\r"))
+
+    def writelines(self, lines: list[str]) -> None:
+        self.write("".join(lines))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)

@@ -1,0 +1,159 @@
+"""Runs a job's rounds together with the other workers of `teson launch`."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import random
+import threading
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Callable
+
+import torch
+
+from teson.models.devices import open_device, tensor_at
+
+from . import Refusal, library
+from .process import Process, run_exit_handlers
+from .rounds import Item, Round, Script, Workers
+from .values import Packed, Unpacked, digest
+
+
+def _claims(claims: dict[str, Any]) -> bytes:
+    lines = (f"{name}\t{value}".replace("\n", " ") + "\n" for name, value in claims.items())
+    return "".join(lines).encode(errors="replace")
+
+
+class Quorum(Workers):
+    """An error in an item ends the worker, since no other worker would see it."""
+
+    def __init__(self, process: Process) -> None:
+        self._process, self._library = process, process.library
+        self.device = open_device(self._library.teson_script_open_device().decode())
+        self.replicas = process.settings["cluster.replicas"]
+        self.lanes = process.settings["script.lanes"]
+        self.step = self._rounds = 0
+        self.leads = False
+
+    def join(self, script: Script) -> Unpacked | None:
+        self._check_caller()
+        self._process.end_startup()
+        self._script = script
+        callbacks = (kind(self._guarded(name)) for name, kind in library.CALLBACKS.items())
+        self._callbacks = library.Script(*callbacks)
+        arithmetic = f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}"
+        if self.device.type == "cuda":
+            arithmetic += f", {torch.cuda.get_device_name(self.device)}"
+        arithmetic += f", {torch.get_num_threads()} threads"
+        parameters = sum(each.numel() for each in script.trainable())
+        size = self._library.teson_script_join(self._callbacks, arithmetic.encode(), parameters)
+        self._update()
+        self._process.output.is_replaying = size > 0
+        return Unpacked(self._library.teson_script_read, size, self.device) if size else None
+
+    def boundary(self, rounds: int) -> None:
+        self._check_caller()
+        self._rounds, self._process.output.is_replaying = rounds, False
+        self._library.teson_script_boundary()
+        self._update()
+
+    def run(self, round_: Round) -> list[bytes]:
+        self._check_caller()
+        self._round, count, left = round_, len(round_.items), round_.steps_left
+        items = (ctypes.c_uint64 * count)(*map(digest, round_.items))
+        planned = 0 if left is None else self.step + 1 + left
+        self._library.teson_script_round(
+            library.Round(
+                round_.kind,
+                _claims(round_.claims),
+                items,
+                count,
+                round_.elements,
+                planned,
+                left == 0,
+            )
+        )
+        values = self._values()
+        del self._round
+        self._rounds += 1
+        self._update()
+        return values
+
+    def end(self) -> None:
+        """It does not return."""
+        self._library.teson_script_end(_claims({"call": "the end of the script"}))
+
+    def report_validation_loss(self, loss: float) -> None:
+        self._library.teson_script_validation_loss(loss)
+
+    def _check_caller(self) -> None:
+        if (
+            os.getpid() != self._process.pid
+            or threading.current_thread() != threading.main_thread()
+        ):
+            raise Refusal("only the script's main thread may call the job")
+
+    def _update(self) -> None:
+        standing = library.Standing()
+        self._library.teson_script_standing(standing)
+        self.step, self.leads = standing.step, standing.leads
+        self._process.output.move_on(standing.incarnation, self._rounds, self.leads)
+
+    def _values(self) -> list[bytes]:
+        values, size = [], ctypes.c_size_t()
+        for index in range(len(self._round.items)):
+            address = self._library.teson_script_value(index, size)
+            values.append((ctypes.c_char * size.value).from_address(address).raw)
+        return values
+
+    def _guarded(self, name: str) -> Callable[..., None]:
+        def call(*arguments: Any) -> None:
+            try:
+                if (answer := getattr(self, f"_on_{name}")(*arguments)) is not None:
+                    self._library.teson_script_answer(answer, len(answer))
+            except BaseException as error:
+                with self._process.output.item(is_audit=False):
+                    self._process.fail(error)
+
+        return call
+
+    def _flat(self, address: int) -> torch.Tensor:
+        return tensor_at(address, self._round.elements, torch.float32, self.device)
+
+    def _on_compute(self, pointer: Any) -> bytes:
+        given = pointer.contents
+        self._update()
+        listener: Any = None
+        if given.listener:
+            on_final = partial(self._library.teson_script_final, given.listener)
+            listener = SimpleNamespace(on_final=on_final)
+        gradient = self._flat(given.gradient) if given.gradient else None
+        with self._process.output.item(given.is_audit):
+            return self._round.compute(Item(given.index, gradient, given.is_first, listener))
+
+    def _on_take_gradient(self, address: int, figures: Any) -> None:
+        assert self._round.take_gradient is not None
+        self._process.is_first_try = False
+        figures[0] = library.Figures(
+            *self._round.take_gradient(self._flat(address), self._values())
+        )
+
+    def _on_digests(self, whole: bool) -> bytes:
+        return _claims(self._script.digests(whole))
+
+    def _on_save(self) -> None:
+        packed = Packed(self._script.save(), "the kept state")
+        packed.write(self._library.teson_script_allocate(packed.size))
+
+    def _on_weights_sha256(self) -> bytes:
+        self._update()  # A new leader may have last lines to show.
+        return self._script.weights_sha256().encode()
+
+    def _on_clean_up(self) -> None:
+        run_exit_handlers()
+
+    def _on_flip_bit(self, key: int) -> None:
+        choice = random.Random(key)
+        data = choice.choice(list(self._script.trainable())).data.view(-1).view(torch.uint8)
+        data[choice.randrange(len(data))] ^= 1 << choice.randrange(8)

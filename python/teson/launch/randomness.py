@@ -1,0 +1,52 @@
+"""The global random number generators of Python, NumPy and torch, treated as one."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy
+import torch
+
+State = tuple[Any, ...]
+
+
+def _torch_generators() -> list[torch.Generator]:
+    # torch.manual_seed also queues a call for every backend that is not in use, which is slow.
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return [torch.default_generator]
+    return [torch.default_generator, torch.cuda.default_generators[torch.cuda.current_device()]]
+
+
+def get_state() -> State:
+    states = [generator.get_state() for generator in _torch_generators()]
+    return random.getstate(), numpy.random.get_state(), *states
+
+
+def set_state(state: State) -> None:
+    random.setstate(state[0])
+    numpy.random.set_state(state[1])
+    for generator, saved in zip(_torch_generators(), state[2:]):
+        generator.set_state(saved)
+
+
+def seed(*key: object) -> None:
+    number = int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=8).digest(), "little")
+    random.seed(number)
+    numpy.random.seed([number >> 32, number & 0xFFFFFFFF])
+    for generator in _torch_generators():
+        generator.manual_seed(number)
+
+
+@contextmanager
+def seeded(*key: object) -> Iterator[None]:
+    """Random numbers that depend only on `key`. The surrounding stream is left as it was."""
+    outer = get_state()
+    seed(*key)
+    try:
+        yield
+    finally:
+        set_state(outer)

@@ -1,0 +1,110 @@
+"""What a Job needs of the workers that run its rounds, and the job of one process."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
+
+import torch
+
+if TYPE_CHECKING:
+    from .values import Unpacked
+
+LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
+
+
+class Kind(enum.IntEnum):
+    """train::Round::Kind."""
+
+    map = 0
+    once = 1
+    accumulate = 2
+
+
+class Listener(Protocol):
+    def on_final(self, begin: int, end: int) -> None: ...
+
+
+class Item(NamedTuple):
+    """train::Item."""
+
+    number: int
+    gradient: torch.Tensor | None = None
+    is_first: bool = False
+    listener: Listener | None = None
+
+
+class Figures(NamedTuple):
+    """train::StepFigures."""
+
+    loss: float
+    learning_rate: float
+    gradient_norm: float
+    tokens: int
+
+
+@dataclasses.dataclass
+class Round:
+    """train::Round, with the script's half of it."""
+
+    kind: Kind
+    claims: dict[str, object]
+    items: Sequence[Any]
+    compute: Callable[[Item], bytes]
+    take_gradient: Callable[[torch.Tensor, list[bytes]], Figures] | None = None
+    elements: int = 0
+    steps_left: int | None = None  # after this one
+
+
+class Script(Protocol):
+    """The rest of train::Script."""
+
+    def digests(self, whole: bool) -> dict[str, int]: ...
+    def save(self) -> Any: ...
+    def weights_sha256(self) -> str: ...
+    def trainable(self) -> dict[torch.Tensor, str]: ...
+
+
+class Workers:
+    """By itself it is the one process of plain `python`, in which errors reach the script."""
+
+    def __init__(self) -> None:
+        self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
+        self.replicas = self.lanes = 1
+        self.step = 0
+        self.leads = True
+
+    def join(self, script: Script) -> Unpacked | None:
+        return None
+
+    def boundary(self, rounds: int) -> None:
+        """`rounds`: how many the run has had so far."""
+
+    def end(self) -> None:
+        pass
+
+    def report_validation_loss(self, loss: float) -> None:
+        pass
+
+    def run(self, round_: Round) -> list[bytes]:
+        count = len(round_.items)
+        if round_.take_gradient is None:
+            return [round_.compute(Item(number)) for number in range(count)]
+        lanes = min(count, LANES_DEFAULT)
+        values: list[bytes] = []
+
+        # Along the lane tree, so that the bits are those of `teson launch`.
+        def total(first: int, end: int) -> torch.Tensor:
+            if end - first > 1:
+                middle = first + (1 << (end - first - 1).bit_length() - 1)
+                return total(first, middle).add_(total(middle, end))
+            gradient = torch.empty(round_.elements, dtype=torch.float32, device=self.device)
+            numbers = range(first * count // lanes, end * count // lanes)
+            values.extend(round_.compute(Item(n, gradient, n == numbers[0])) for n in numbers)
+            return gradient
+
+        round_.take_gradient(total(0, lanes), values)
+        self.step += 1
+        return values

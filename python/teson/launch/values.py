@@ -1,0 +1,212 @@
+"""Values and state as bytes: data, never code (docs/formats/checkpoint.md).
+
+A packed value is the length of its skeleton, the skeleton in the format of actors' messages, and
+the elements of its tensors. So large tensors go straight from and to their own memory.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import dataclasses
+import functools
+from collections.abc import Iterable, Mapping
+from typing import Any, Callable
+
+import numpy
+import torch
+
+from teson.actor import codec
+from teson.program import LIBRARY
+
+from . import Refusal
+
+Read = Callable[[int, int, int], None]  # offset, address, size
+_LENGTH_BYTES = 8
+_SCALARS = (type(None), bool, int, float, str, bytes)
+
+
+@dataclasses.dataclass(frozen=True)
+class Slot:
+    """A tensor in a skeleton."""
+
+    offset: int
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    on_device: bool
+
+
+def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
+    """Copies containers. Mappings of other classes, such as a model's output, become dicts."""
+    cls = type(value)
+    if cls in _SCALARS:
+        return value
+    if isinstance(value, Mapping):
+        entries = {key: map_leaves(function, item) for key, item in value.items()}
+        return cls(entries) if cls in (collections.OrderedDict, collections.Counter) else entries
+    is_named = isinstance(value, tuple) and hasattr(cls, "_fields")
+    if cls not in (list, tuple, collections.deque) and not is_named:
+        return function(value)
+    items = [map_leaves(function, item) for item in value]
+    if cls is collections.deque:
+        return cls(items, value.maxlen)
+    return cls(*items) if is_named else cls(items)
+
+
+def is_data(value: Any) -> bool:
+    """A parameter is not: a copy of it would no longer be the model's."""
+    others: list[Any] = []
+    map_leaves(others.append, value)
+    kinds = (torch.Tensor, numpy.ndarray, numpy.generic, set)
+    return all(
+        isinstance(each, kinds) and not isinstance(each, torch.nn.Parameter) for each in others
+    )
+
+
+def as_data(value: Any) -> Any:
+    """Puts None in the place of all that is not data, such as a tracker's image."""
+    return map_leaves(lambda leaf: leaf if is_data(leaf) else None, value)
+
+
+def restore(target: Any, saved: Any) -> Any:
+    """Returns `saved`, in the containers of `target` if it has the same kinds."""
+    if isinstance(target, dict) and isinstance(saved, dict):
+        for key in target.keys() - saved.keys():
+            del target[key]
+        for key, item in saved.items():
+            has_key = key in target or isinstance(target, collections.defaultdict)
+            target[key] = restore(target[key], item) if has_key else item
+    elif isinstance(target, (list, collections.deque)) and type(saved) is type(target):
+        target.clear()
+        target.extend(saved)
+    else:
+        return saved
+    return target
+
+
+def dense(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to_dense().resolve_conj().resolve_neg().contiguous()
+
+
+class Packed:
+    """`subject` names the value in a refusal. Its tensors must not change until it is written."""
+
+    def __init__(self, value: Any, subject: str) -> None:
+        self._tensors: list[torch.Tensor] = []
+        self.size = 0
+        try:
+            skeleton = codec.to_bytes(*codec.encode(map_leaves(self._take, value)))
+        except (TypeError, RecursionError) as error:
+            reason = str(error).partition("the result")[2].partition("): ")[0]
+            raise Refusal(
+                f"{subject}{reason}{')' * ('(' in reason)} is not data, and so can be neither sent "
+                "nor saved; use numbers, strings, tensors, arrays, and containers or dataclasses"
+            ) from None
+        self._head = len(skeleton).to_bytes(_LENGTH_BYTES, "little") + skeleton
+        self.size += len(self._head)
+
+    def _take(self, leaf: Any) -> Any:
+        if not isinstance(leaf, torch.Tensor):
+            return leaf
+        self._tensors.append(leaf)
+        slot = Slot(self.size, leaf.dtype, tuple(leaf.shape), leaf.device.type != "cpu")
+        self.size += leaf.numel() * leaf.element_size()
+        return slot
+
+    def write(self, address: int) -> None:
+        ctypes.memmove(address, self._head, len(self._head))
+        address += len(self._head)
+        for tensor in self._tensors:
+            elements = dense(tensor).cpu()
+            ctypes.memmove(address, elements.data_ptr(), elements.nbytes)
+            address += elements.nbytes
+
+    def to_bytes(self) -> bytes:
+        buffer = ctypes.create_string_buffer(self.size)
+        self.write(ctypes.addressof(buffer))
+        return buffer.raw
+
+
+class Unpacked:
+    """Reads the skeleton at once and tensors on demand. Raises ValueError for damaged bytes."""
+
+    def __init__(self, read: Read, size: int, device: torch.device) -> None:
+        self._read, self._size, self._device = read, size, device
+        length = int.from_bytes(self._bytes(0, _LENGTH_BYTES), "little")
+        self.skeleton = codec.decode(memoryview(self._bytes(_LENGTH_BYTES, length)))
+        self._start = _LENGTH_BYTES + length
+
+    def _check(self, offset: int, size: int) -> None:
+        if min(offset, size) < 0 or offset + size > self._size:
+            raise ValueError(f"{size} bytes at {offset} lie outside a value of {self._size}")
+
+    def _bytes(self, offset: int, size: int) -> bytes:
+        self._check(offset, size)
+        buffer = ctypes.create_string_buffer(size)
+        self._read(offset, ctypes.addressof(buffer), size)
+        return buffer.raw
+
+    def load(self, part: Any) -> Any:
+        """Returns a part of the skeleton with its tensors."""
+        return map_leaves(lambda leaf: self._tensor(leaf) if type(leaf) is Slot else leaf, part)
+
+    def _tensor(self, slot: Slot) -> torch.Tensor:
+        try:
+            size = torch.empty(slot.shape, dtype=slot.dtype, device="meta").nbytes
+            self._check(self._start + slot.offset, size)
+        except (TypeError, RuntimeError) as error:
+            raise ValueError(f"no tensor: {slot}") from error
+        tensor = torch.empty(slot.shape, dtype=slot.dtype, device="cpu")
+        if size:
+            self._read(self._start + slot.offset, tensor.data_ptr(), size)
+        return tensor.to(self._device) if slot.on_device else tensor
+
+
+def from_bytes(data: bytes, device: torch.device) -> Any:
+    start = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
+
+    def read(offset: int, address: int, size: int) -> None:
+        ctypes.memmove(address, start + offset, size)
+
+    unpacked = Unpacked(read, len(data), device)
+    return unpacked.load(unpacked.skeleton)
+
+
+@functools.cache
+def _hash_function() -> Any:
+    function = ctypes.CDLL(str(LIBRARY)).teson_hash
+    function.argtypes, function.restype = [ctypes.c_void_p, ctypes.c_size_t], ctypes.c_uint64
+    return function
+
+
+def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
+    """Of any object that is not data, only the class counts. Tensors go to `tensors`, if given."""
+
+    def describe(leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor) and tensors is not None:
+            tensors.append(leaf)
+            return leaf.shape
+        if isinstance(leaf, torch.Tensor):
+            elements = dense(leaf).cpu()
+            return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
+        if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
+            return leaf.shape, _hash_function()(leaf.tobytes(), leaf.nbytes)
+        if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):
+            return (
+                type(leaf).__name__ if isinstance(leaf, type) else map_leaves(describe, vars(leaf))
+            )
+        return leaf if isinstance(leaf, (numpy.generic, range, slice)) else type(leaf).__name__
+
+    text = repr(map_leaves(describe, value)).encode(errors="replace")
+    return int(_hash_function()(text, len(text)))
+
+
+def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Sums of each tensor's bits, taken on its device. Any flipped bit changes them."""
+    sums = []
+    for tensor in tensors:
+        data = dense(tensor).view(-1)
+        data = (data.clone() if data.storage_offset() else data).view(torch.uint8)
+        words = len(data) // 8 * 8
+        sums.append(data[:words].view(torch.int64).sum() + data[words:].sum())
+    return [int(each) for each in sums]

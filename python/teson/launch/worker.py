@@ -1,0 +1,107 @@
+"""`python -m teson.launch.worker`: runs a user's script as one worker of `teson launch`."""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import gc
+import linecache
+import os
+import runpy
+import signal
+import sys
+import threading
+from typing import Any, NoReturn
+
+from . import Refusal, libraries, process
+
+# With any of these, accelerate would start a process group of its own.
+_LAUNCHER_VARIABLES = (
+    *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK", "LOCAL_RANK", "PMI_SIZE", "PMI_RANK"),
+    *("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
+)
+
+
+def _show_one_gpu(worker: process.Process) -> None:
+    """The script then finds its GPU as "cuda:0", also with device_map="auto"."""
+    if worker.settings["train.device"] != "cuda":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        return
+    import torch
+
+    variable = "HIP_VISIBLE_DEVICES" if torch.version.hip else "CUDA_VISIBLE_DEVICES"
+    if count := torch.cuda.device_count():  # It asks NVML, and does not initialize CUDA.
+        visible = os.environ.get(variable) or os.environ.get("CUDA_VISIBLE_DEVICES")
+        names = visible.split(",")[:count] if visible else [str(i) for i in range(count)]
+        texts = (ctypes.c_char_p * count)(*(name.encode() for name in names))
+        os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
+
+
+def _run(command: list[str]) -> None:
+    is_module = command[0] == "-m"
+    sys.argv = command[1:] if is_module else list(command)
+    try:
+        if is_module:
+            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        else:
+            sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
+            linecache.getlines(command[0])  # as they are now, whatever happens to the file
+            runpy.run_path(command[0], run_name="__main__")
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            raise
+
+
+def _finish() -> None:
+    """The job counts as completed only after the script's threads and exit handlers."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    process.run_exit_handlers()
+    gc.collect()  # It closes the files that the script has left open.
+    _end_job()
+
+
+def _end_job() -> None:
+    assert process.current is not None
+    process.current.output.end_lines()
+    current: Any = sys.modules.get(f"{__package__}.current")
+    if not current or not current.has_job() or not current.job()._progress.has_joined:
+        raise Refusal(f"the script has ended, but {libraries.NEVER_JOINED}")
+    current.job()._end()
+
+
+def _follow_exit(worker: process.Process) -> None:
+    """Some scripts end with os._exit(0), to get past a library's threads."""
+    exit_at_once = os._exit
+
+    def _exit(status: int) -> NoReturn:
+        if status == 0 and os.getpid() == worker.pid:
+            _end_job()
+        exit_at_once(status)
+
+    os._exit = _exit
+
+
+def main() -> None:
+    faulthandler.register(signal.SIGQUIT, all_threads=False)  # for the stack of a hang
+    worker = process.current = process.Process(with_libtorch="--libtorch" in sys.argv[1:])
+    # A worker leaves SIGTERM to the controller, but the script's children must not ignore it.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    signal.siginterrupt(signal.SIGTERM, False)
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    for name in _LAUNCHER_VARIABLES:
+        os.environ.pop(name, None)
+    try:
+        _show_one_gpu(worker)
+        libraries.adapt(worker.settings["train.seed"])
+        _follow_exit(worker)
+        _run(worker.settings["script.command"])
+        if os.getpid() == worker.pid:  # and not a child that the script has forked
+            _finish()
+    except BaseException as error:
+        if os.getpid() != worker.pid:
+            raise
+        worker.fail(error)
+
+
+if __name__ == "__main__":
+    main()

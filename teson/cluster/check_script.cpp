@@ -1,0 +1,102 @@
+#include "teson/cluster/check_script.h"
+
+#include <algorithm>
+#include <cstdint>
+#include <cstdlib>
+#include <filesystem>
+#include <string>
+#include <system_error>
+#include <utility>
+#include <vector>
+
+#include <fmt/format.h>
+
+#include "teson/console/output.h"
+#include "teson/job/records.h"
+#include "teson/job/run_folder.h"
+#include "teson/job/summary.h"
+
+namespace teson::cluster {
+namespace {
+
+constexpr std::int64_t default_steps = 4;
+
+Result<void> run_up_to(job::Config config, const SessionOptions& options, std::int64_t step) {
+  config.train.steps = step;
+  console::tell(fmt::format("\ncheck: up to step {}\n", step));
+  TESON_TRY(const ExitStatus status, run_session(config, options));
+  return status == ExitStatus::done ? Result<void>() : fail(ErrorKind::aborted, "asked to stop");
+}
+
+// Returns nothing if the runs are equal.
+Result<std::string> first_difference(const job::RunPaths& plain, const job::RunPaths& restarted) {
+  TESON_TRY(const auto left, job::read_step_records(plain.metrics()));
+  TESON_TRY(const auto right, job::read_step_records(restarted.metrics()));
+  for (std::size_t i = 0; i < std::min(left.size(), right.size()); ++i) {
+    for (const auto& [name, field] :
+         {std::pair("loss", &job::StepRecord::loss),
+          std::pair("learning rate", &job::StepRecord::learning_rate),
+          std::pair("gradient norm", &job::StepRecord::gradient_norm)}) {
+      const auto was = fmt::to_string(left[i].*field), is = fmt::to_string(right[i].*field);
+      if (was != is)
+        return fmt::format("the {} of step {} is {} instead of {}", name, left[i].step, is, was);
+    }
+  }
+  TESON_TRY(const auto first, job::read_summary(plain.summary()));
+  TESON_TRY(const auto second, job::read_summary(restarted.summary()));
+  return first.weights_sha256 == second.weights_sha256 ? "" : "the last weights differ";
+}
+
+Result<void> compare_runs(job::Config config, SessionOptions options,
+                          const std::filesystem::path& folder) {
+  const std::int64_t limit = config.train.steps == job::steps_unknown
+                                 ? default_steps
+                                 : std::max<std::int64_t>(config.train.steps, 2);
+  config.checkpoint.dir.clear();
+  job::Config plain = config;
+  plain.run.dir = folder / "plain";
+  plain.cluster.replicas = plain.cluster.min_replicas = 1;
+  SessionOptions alone;
+  alone.hosts.gpus_per_node = options.hosts.gpus_per_node;
+  alone.keeps_replicas = true;
+  TESON_TRY_VOID(run_up_to(plain, alone, limit));
+  TESON_TRY(const auto summary, job::read_summary(job::RunPaths{plain.run.dir}.summary()));
+  const std::int64_t steps = summary.steps;  // The script may end sooner.
+  if (steps < 2) return fail(ErrorKind::invalid, "--check needs a script of at least two steps");
+  config.run.dir = folder / "restarted";
+  const auto faults = std::exchange(options.faults, {});
+  TESON_TRY_VOID(run_up_to(config, options, steps / 2));
+  options.faults = faults;
+  TESON_TRY_VOID(run_up_to(config, options, limit));
+  TESON_TRY(const std::string difference, first_difference({plain.run.dir}, {config.run.dir}));
+  if (difference.empty()) {
+    fmt::print("\ncheck passed: the restart after step {} has changed no bit\n", steps / 2);
+    return {};
+  }
+  return fail(ErrorKind::invalid,
+              fmt::format("check failed: with a restart after step {}, {}. The script has state "
+                          "that it does not pass to job.keep(), or depends on the time or the "
+                          "process. Both runs are in '{}'",
+                          steps / 2, difference, folder.string()));
+}
+
+}  // namespace
+
+Result<ExitStatus> check_script(const job::Config& config, SessionOptions options) {
+  std::error_code code;
+  std::string folder = std::filesystem::absolute(job::run_dir(config)).lexically_normal().string();
+  if (folder.ends_with('/')) folder.pop_back();
+  folder += ".check-XXXXXX";
+  std::filesystem::create_directories(std::filesystem::path(folder).parent_path(), code);
+  if (::mkdtemp(folder.data()) == nullptr)
+    return fail_errno(fmt::format("make '{}'", folder), errno);
+  ::setenv("TESON_NO_TRACKERS", "1", 1);
+  options.start_anew = false;
+  const auto compared = compare_runs(config, options, folder);
+  if (!compared && compared.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
+  TESON_TRY_VOID(compared);
+  std::filesystem::remove_all(folder, code);
+  return ExitStatus::done;
+}
+
+}  // namespace teson::cluster

@@ -1,0 +1,11 @@
+#pragma once
+
+#include "teson/cluster/session.h"
+
+namespace teson::cluster {
+
+/// `teson launch --check`: runs a script's first steps on one worker, and again on all with a
+/// restart halfway. `invalid` if the results differ. It leaves the run's own folder alone.
+Result<ExitStatus> check_script(const job::Config& config, SessionOptions options);
+
+}  // namespace teson::cluster

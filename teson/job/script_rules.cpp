@@ -1,0 +1,52 @@
+#include "teson/job/script_rules.h"
+
+#include <algorithm>
+#include <array>
+#include <string>
+#include <string_view>
+
+#include <fmt/format.h>
+
+namespace teson::job {
+
+std::vector<ConfigProblem> check_script_keys(const Config& config) {
+  std::vector<ConfigProblem> out;
+  constexpr std::array applying = {"model.python",          "batch.lanes",
+                                   "train.steps",           "train.seed",
+                                   "train.threads",         "train.device",
+                                   "cluster.replicas",      "cluster.min_replicas",
+                                   "cluster.lighthouse",    "cluster.heartbeat_ms",
+                                   "cluster.restarts_max",  "cluster.restart_window_s",
+                                   "cluster.grace_seconds", "cluster.audit_cost"};
+  Config defaults;
+  if (config.data.vocabulary != 0) resolve(defaults);
+  for (const ConfigKey& key : config_keys()) {
+    const std::string_view table = key.table();
+    if (table == "run" || table == "checkpoint" || table == "script" ||
+        std::ranges::count(applying, key.name) > 0 || key.read(config) == key.read(defaults))
+      continue;
+    out.push_back({{key.name},
+                   "`teson launch` does not support this key; leave it out "
+                   "(docs/launch.md lists those that apply to a script)"});
+  }
+  const std::vector<std::string>& command = config.script.command;
+  if (command.size() == 1 && command.front() == "-m")
+    out.push_back({{"script.command"}, "expected the name of a module after -m"});
+  // The command is kept in the run folder, in checkpoints and in the report.
+  constexpr std::array secrets = {"--token",    "hub-token", "hf-token", "access-token",
+                                  "auth-token", "api-key",   "password"};
+  for (const std::string& word : command) {
+    std::string option = word.substr(0, word.find('='));
+    std::ranges::replace(option, '_', '-');
+    if (!option.starts_with("--") ||
+        std::ranges::none_of(secrets, [&](const char* end) { return option.ends_with(end); }))
+      continue;
+    out.push_back({{"script.command"},
+                   fmt::format("{} would put a secret into the run's records; give it in an "
+                               "environment variable, such as HF_TOKEN",
+                               option)});
+  }
+  return out;
+}
+
+}  // namespace teson::job

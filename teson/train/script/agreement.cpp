@@ -1,0 +1,101 @@
+#include "teson/train/script/agreement.h"
+
+#include <algorithm>
+#include <map>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include <fmt/format.h>
+
+#include "teson/base/hash.h"
+#include "teson/base/lines.h"
+
+namespace teson::train {
+namespace {
+
+struct RoundHeader {
+  std::uint64_t claims = 0, tensors = 0;
+  bool operator==(const RoundHeader&) const = default;
+};
+
+Claims all_claims(const Round& round) {
+  return fmt::format("{}the number of items\t{}\nthe items\t{}\nthe trainable parameters\t{}\n",
+                     round.claims, round.items.size(),
+                     hash64(std::as_bytes(std::span(round.items))), round.elements);
+}
+
+// Returns the name and the value.
+std::pair<std::string_view, std::string_view> split_claim(std::string_view line) {
+  const std::size_t tab = std::min(line.find('\t'), line.size());
+  return {line.substr(0, tab), line.substr(std::min(tab + 1, line.size()))};
+}
+
+// An edit of the script moves its lines under a replacement, so their numbers are not compared.
+std::string_view without_line_number(std::string_view call) {
+  return call.substr(0, call.rfind(':'));
+}
+
+std::string difference(std::string_view own, std::string_view leaders) {
+  const auto call = split_claim(take_line(own)).second;
+  const auto other_call = split_claim(take_line(leaders)).second;
+  std::string_view line, other;
+  while (line == other && !(own.empty() && leaders.empty())) {
+    line = take_line(own);
+    other = take_line(leaders);
+  }
+  if (without_line_number(call) != without_line_number(other_call) ||
+      (call != other_call && split_claim(line).first == "the code"))
+    return fmt::format("this worker is at {}, and the leader at {}", call, other_call);
+  return fmt::format("at {}, this worker differs from the leader in {}", call,
+                     split_claim(line.empty() ? other : line).first);
+}
+
+bool is_memory_fault(const Holders& holders, const std::vector<RoundHeader>& headers,
+                     std::int64_t step) {
+  std::map<std::int64_t, std::uint64_t> by_joined_at;
+  for (std::size_t rank = 0; rank < headers.size(); ++rank) {
+    const std::int64_t joined_at = holders.joined_at(static_cast<int>(rank));
+    const std::uint64_t tensors = headers[rank].tensors;
+    if (joined_at < step && by_joined_at.emplace(joined_at, tensors).first->second != tensors)
+      return true;
+  }
+  return false;
+}
+
+}  // namespace
+
+std::uint64_t claims_digest(const Round& round) {
+  const Claims claims = all_claims(round);
+  std::string_view rest = claims;
+  const std::uint64_t call = hash64(without_line_number(take_line(rest)));
+  return hash64(rest, call);
+}
+
+std::string_view call_of(const Round& round) {
+  std::string_view claims = round.claims;
+  return split_claim(take_line(claims)).second;
+}
+
+Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
+                              std::int64_t step) {
+  const RoundHeader own{claims_digest(round), hash64(digests)};
+  TESON_TRY(const auto headers, gather_values(holders.ranks(), own));
+  if (std::ranges::count(headers, own) == std::ssize(headers)) return {};
+  const bool same_claims =
+      std::ranges::count(headers, own.claims, &RoundHeader::claims) == std::ssize(headers);
+  if (same_claims && is_memory_fault(holders, headers, step)) return {};
+
+  TESON_TRY(const auto texts, gather_texts(holders.ranks(), all_claims(round) + digests));
+  const auto leader = static_cast<std::size_t>(holders.leader());
+  if (own == headers[leader]) return fail(ErrorKind::aborted, "another worker has diverged");
+  return fail(
+      ErrorKind::invalid,
+      fmt::format("the workers have diverged after step {}: {}. Pass everything that changes from "
+                  "step to step to job.keep(), and compute what varies between processes in "
+                  "job.once(). An edit of the script during a run has the same effect{}",
+                  step, difference(all_claims(round) + digests, texts[leader]),
+                  same_claims && step > 0 ? ". Otherwise memory is faulty: --rewind" : ""));
+}
+
+}  // namespace teson::train

@@ -1,0 +1,45 @@
+#include "teson/train/script/round_log.h"
+
+#include <algorithm>
+#include <iterator>
+#include <utility>
+
+#include "teson/base/check.h"
+#include "teson/train/group.h"
+
+namespace teson::train {
+
+void RoundLog::reset(std::uint64_t passed) {
+  first_ = passed_ = passed;
+  entries_.clear();
+}
+
+const RoundLog::Entry* RoundLog::next() const {
+  return passed_ - first_ < entries_.size() ? &entries_[passed_ - first_] : nullptr;
+}
+
+void RoundLog::add(Entry entry) {
+  entries_.push_back(std::move(entry));
+  ++passed_;
+}
+
+Result<void> RoundLog::reconcile(comm::Communicator& column,
+                                 const std::function<void()>& on_progress) {
+  const std::uint64_t own_end = first_ + entries_.size();
+  TESON_TRY(const auto ends, gather_values(column, own_end));
+  const std::uint64_t from = std::ranges::min(ends);
+  const auto source = std::ranges::max_element(ends);
+  if (from == *source) return {};
+  TESON_CHECK(first_ <= from, first_, from);
+  const auto rank = source - ends.begin();
+  std::vector<Entry> missed;
+  if (rank == column.rank())
+    missed.assign(entries_.end() - static_cast<std::ptrdiff_t>(own_end - from), entries_.end());
+  TESON_TRY(const auto texts, gather_texts(column, net::encode(missed), on_progress));
+  TESON_TRY(missed, net::decode<std::vector<Entry>>(texts[static_cast<std::size_t>(rank)]));
+  std::move(missed.begin() + static_cast<std::ptrdiff_t>(own_end - from), missed.end(),
+            std::back_inserter(entries_));
+  return {};
+}
+
+}  // namespace teson::train

@@ -1,0 +1,39 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/comm/communicator.h"
+#include "teson/train/script/script.h"
+
+namespace teson::train {
+
+/// The rounds since the last step or the start. They need no vote: a round is over for a worker
+/// once it has all values, and one that a failure has left behind replays what others have logged.
+class RoundLog {
+ public:
+  struct Entry {
+    std::uint64_t claims = 0;  ///< their digest
+    Values values;
+  };
+
+  /// Forgets all. `passed` rounds lie behind this worker, and behind all others too.
+  void reset(std::uint64_t passed);
+  std::uint64_t passed() const { return passed_; }
+  /// The worker's next round, if that is in the log; else null.
+  const Entry* next() const;
+  void skip() { ++passed_; }
+  /// Logs the worker's next round, and passes it.
+  void add(Entry entry);
+
+  /// A collective of workers at the same step: all get the rounds that any of them has.
+  Result<void> reconcile(comm::Communicator& column, const std::function<void()>& on_progress);
+
+ private:
+  std::uint64_t first_ = 0, passed_ = 0;
+  std::vector<Entry> entries_;
+};
+
+}  // namespace teson::train

@@ -1,0 +1,221 @@
+#include "teson/train/script/rounds.h"
+
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/base/check.h"
+#include "teson/train/script/agreement.h"
+
+namespace teson::train {
+namespace {
+
+// Only the top of a loop can be saved. The last one covers a mistake in the code after the loop.
+bool is_checkpoint_due(const job::CheckpointSection& wanted, std::int64_t step,
+                       const Round& round) {
+  if (wanted.every > 0 && step % wanted.every == 0) return true;
+  return step + 1 == round.steps_planned && (wanted.every > 0 || wanted.interval != "off");
+}
+
+}  // namespace
+
+Rounds::Rounds(ScriptReplica& replica, Membership& membership, TrainerOptions options,
+               Connect connect_holders)
+    : replica_(replica),
+      membership_(membership),
+      options_(std::move(options)),
+      holders_(replica, membership, options_, std::move(connect_holders)),
+      step_(replica, membership, options_, holders_),
+      checkpointer_(replica, membership, options_) {
+  if (!options_.inject) options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
+  replica.join(membership);
+}
+
+// The column may still be running an all-reduce in the step's buffers.
+Rounds::~Rounds() {
+  (void)holders_.leave({ErrorKind::failed, ""});
+}
+
+template <typename Attempt>
+auto Rounds::in_any_epoch(const Attempt& attempt) -> decltype(attempt()) {
+  replica_.set_in_script(false);
+  while (true) {
+    TESON_TRY_VOID(holders_.wait_for_epoch());
+    auto result = attempt();
+    if (result) {
+      replica_.set_in_script(true);
+      return result;
+    }
+    TESON_TRY_VOID(holders_.leave(result.error()));
+  }
+}
+
+Result<std::optional<checkpoint::Source>> Rounds::begin() {
+  using State = std::optional<checkpoint::Source>;
+  return in_any_epoch([this]() -> Result<State> {
+    if (!holders_.order().learner) return State();
+    TESON_TRY(State state, holders_.learn(log_));
+    // From here on the others count on this rank, so it keeps the state whatever happens.
+    if (const auto begun = begin_epoch(/*was_learner=*/true); !begun)
+      TESON_TRY_VOID(holders_.leave(begun.error()));
+    return state;
+  });
+}
+
+Result<void> Rounds::enter_epoch() {
+  if (holders_.is_connected()) return membership_.check();
+  TESON_TRY_VOID(holders_.connect());
+  return begin_epoch(/*was_learner=*/false);
+}
+
+Result<void> Rounds::begin_epoch(bool was_learner) {
+  is_new_epoch_ = true;
+  if (options_.events.entered) options_.events.entered(holders_.epoch().epoch, was_learner);
+  TESON_TRY_VOID(holders_.meet());
+  TESON_TRY_VOID(log_.reconcile(holders_.ranks(), [this] { membership_.add_progress(); }));
+  return step_.begin_epoch();
+}
+
+Result<Values> Rounds::run(const Round& round) {
+  TESON_CHECK(!round.items.empty());
+  replica_.begin_round(round);
+  if (round.kind == Round::Kind::step) {
+    step_.begin();
+    return in_any_epoch([this] { return step(); });
+  }
+  ItemValues known;
+  return in_any_epoch([&] { return map(known); });
+}
+
+// `known` outlives the epoch, so only the items of a lost worker are computed again.
+Result<Values> Rounds::map(ItemValues& known) {
+  const Round& round = replica_.round();
+  if (log_.next() == nullptr) TESON_TRY_VOID(enter_epoch());
+  if (const RoundLog::Entry* const logged = log_.next()) {
+    if (logged->claims != claims_digest(round)) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("the workers have diverged: the others have made another call, or "
+                              "passed other items, where this one is at {}",
+                              call_of(round)));
+    }
+    log_.skip();
+    return logged->values;
+  }
+  TESON_TRY_VOID(expect_agreement(holders_, round, "", replica_.state().step));
+  comm::Communicator& ranks = holders_.ranks();
+  const auto progress = [this] { membership_.add_progress(); };
+  ItemValues all;
+  if (std::exchange(is_new_epoch_, false)) {
+    TESON_TRY(all, gather_items(ranks, known, progress));
+  }
+  ItemValues computed;
+  int turn = round.kind == Round::Kind::once ? holders_.leader() : 0;
+  for (std::size_t index = 0; index < round.items.size(); ++index) {
+    if (all.contains(index) || turn++ % ranks.size() != ranks.rank()) continue;
+    TESON_TRY(known[index], replica_.compute({.index = index}));
+    computed[index] = known[index];
+    TESON_TRY_VOID(membership_.check());
+  }
+  TESON_TRY(auto others, gather_items(ranks, computed, progress));
+  all.merge(others);
+  TESON_TRY(auto values, in_order(std::move(all), round.items.size()));
+  log_.add({claims_digest(round), values});
+  return values;
+}
+
+Result<Values> Rounds::step() {
+  const Round& round = replica_.round();
+  quorum::Outcome outcome = holders_.order().outcome;
+  committed_in_.reset();
+  if (!std::exchange(holders_.order().apply_prepared, false)) {
+    TESON_TRY_VOID(enter_epoch());
+    TESON_TRY(const Claims digests, replica_.digests(step_.compares_whole()));
+    TESON_TRY_VOID(expect_agreement(holders_, round, digests, replica_.state().step));
+    is_new_epoch_ = false;
+    TESON_TRY(outcome, step_.commit());
+    committed_in_ = holders_.epoch().epoch;
+  }
+  TESON_TRY(auto values, step_.apply(outcome));
+  log_.reset(0);
+  // What an earlier step has asked for is still due if no boundary has come since.
+  outcome.stop |= (outcome_ && outcome_->stop) || outcome.step >= replica_.config().train.steps;
+  outcome.checkpoint |= (outcome_ && outcome_->checkpoint) ||
+                        is_checkpoint_due(replica_.config().checkpoint, outcome.step, round);
+  outcome.checkpoint &= !step_.has_diverged();  // or it would replace the last good one
+  has_taken_last_step_ = round.is_last;
+  outcome_ = outcome;
+  if (!committed_in_) return values;
+  // The step stands, whatever becomes of the audit.
+  if (const auto audited = step_.audit_if_due(round.is_last || outcome.stop); !audited)
+    TESON_TRY_VOID(holders_.leave(audited.error()));
+  return values;
+}
+
+Result<void> Rounds::boundary() {
+  if ((outcome_ && outcome_->stop) || replica_.state().step >= replica_.config().train.steps)
+    return Failure(finish({.kind = Round::Kind::stop, .claims = "call\ta stop\n"}));
+  if (!outcome_) return {};
+  replica_.set_in_script(false);
+  if (const auto done = at_boundary(); !done) TESON_TRY_VOID(holders_.leave(done.error()));
+  replica_.set_in_script(true);
+  return {};
+}
+
+// It enters no epoch, since the others may have passed the boundary before they heard of one.
+Result<void> Rounds::at_boundary() {
+  if (std::exchange(outcome_, std::nullopt).value().checkpoint) {
+    options_.requests->checkpoint = false;
+    if (holders_.leads()) checkpointer_.start(holders_.epoch());
+  }
+  if (!holders_.is_connected() || committed_in_ != holders_.epoch().epoch) return {};
+  if (holders_.has_learners()) {
+    TESON_TRY_VOID(holders_.admit(log_));
+    TESON_TRY_VOID(begin_epoch(/*was_learner=*/false));
+  }
+  const TrainerEvents& events = options_.events;
+  if (events.wants_to_leave && events.wants_to_leave(holders_.epoch()) &&
+      !step_.has_unaudited_steps())
+    events.may_leave(replica_.state().step);
+  return {};
+}
+
+Error Rounds::end(Claims claims) {
+  return finish({.kind = Round::Kind::end, .claims = std::move(claims)});
+}
+
+// The leader of each later epoch does what the one before it may have left undone.
+Error Rounds::finish(const Round& round) {
+  replica_.begin_round(round);
+  while (true) {
+    const auto reported = in_any_epoch([&] { return report_end(round); });
+    if (!reported) return reported.error();
+    replica_.set_in_script(false);
+    holders_.finish_epoch();
+  }
+}
+
+Result<void> Rounds::report_end(const Round& round) {
+  TESON_TRY_VOID(enter_epoch());
+  TESON_TRY(const Claims digests, replica_.digests(/*whole=*/true));
+  TESON_TRY_VOID(expect_agreement(holders_, round, digests, replica_.state().step));
+  TESON_TRY_VOID(step_.compare_last_states());
+  if (!holders_.leads()) return {};
+  const bool stops = round.kind == Round::Kind::stop;
+  job::RunEnd end{.kind = stops ? job::EndKind::stopped : job::EndKind::completed,
+                  .step = replica_.state().step,
+                  .replica = options_.replica};
+  membership_.set_phase(quorum::Phase::checkpointing);
+  // Without a step before the stop, its checkpoint is the one that the job has started from.
+  const auto written =
+      stops && outcome_ ? checkpointer_.write_final(holders_.epoch()) : checkpointer_.wait();
+  if (!written) {
+    end.kind = job::EndKind::failed;
+    end.reason = fmt::format("the checkpoint of the last step, {}, was not written: {}", end.step,
+                             written.error().message);
+  }
+  TESON_TRY(end.weights_sha256, replica_.weights_sha256());
+  if (options_.events.finished) options_.events.finished(end);
+  return {};
+}
+
+}  // namespace teson::train

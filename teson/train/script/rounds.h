@@ -1,0 +1,65 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+
+#include "teson/train/recovery/checkpointer.h"
+#include "teson/train/script/holders.h"
+#include "teson/train/script/round_log.h"
+#include "teson/train/script/script_step.h"
+
+namespace teson::train {
+
+/// Runs the rounds of a script that keeps its own loop: Trainer's counterpart for `teson launch`.
+/// The protocol is that of docs/fault_tolerance.md.
+///
+/// The script drives it, on one thread and alike on all workers. Lost peers are dealt with inside
+/// these calls. After an error the process should end: `aborted` means that the job is over for it.
+class Rounds {
+ public:
+  /// The replica and the membership outlive it. `connect_holders`: see Holders.
+  Rounds(ScriptReplica& replica, Membership& membership, TrainerOptions options,
+         Connect connect_holders);
+  ~Rounds();
+
+  /// Comes first. If the others are ahead of the replica's own state, this returns theirs: the
+  /// script then goes to the boundary at which it was saved, without calling `run`.
+  Result<std::optional<checkpoint::Source>> begin();
+  /// Returns once this worker has the values of all items, of which there is at least one.
+  Result<Values> run(const Round& round);
+  /// The script is at the top of a loop, where it can be saved and entered. At the first one after
+  /// a step, the job writes checkpoints, admits learners, lets replicas leave, and stops.
+  Result<void> boundary();
+  /// The script has ended. This returns only once the controller ends the process.
+  Error end(Claims claims);
+
+  /// As of the latest round, or of the running one.
+  bool leads() const { return holders_.leads(); }
+  bool has_taken_last_step() const { return has_taken_last_step_; }
+  std::uint64_t incarnation() { return holders_.epoch().incarnation; }
+
+ private:
+  template <typename Attempt>
+  auto in_any_epoch(const Attempt& attempt) -> decltype(attempt());
+  Result<void> enter_epoch();
+  Result<void> begin_epoch(bool was_learner);
+  Result<Values> map(ItemValues& known);
+  Result<Values> step();
+  Result<void> at_boundary();
+  Error finish(const Round& round);
+  Result<void> report_end(const Round& round);
+
+  ScriptReplica& replica_;
+  Membership& membership_;
+  TrainerOptions options_;
+  Holders holders_;
+  RoundLog log_;
+  ScriptStep step_;
+  Checkpointer checkpointer_;
+  bool has_taken_last_step_ = false;
+  bool is_new_epoch_ = false;                 ///< no round has been computed in it yet
+  std::optional<quorum::Outcome> outcome_;    ///< of a step that no boundary has followed yet
+  std::optional<std::int64_t> committed_in_;  ///< the epoch whose votes have committed that step
+};
+
+}  // namespace teson::train

@@ -1,0 +1,72 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "teson/base/error.h"
+#include "teson/train/gradient_listener.h"
+
+namespace teson::train {
+
+/// What workers must agree on: lines of a name, a tab and a value, in the same order everywhere.
+/// Those of a round begin with "call", whose value is a place in the script.
+using Claims = std::string;
+/// What the items of a round have returned, in their order. Only the script can read them.
+using Values = std::vector<std::string>;
+
+/// Every worker runs the whole script, and only the items of its rounds are divided.
+struct Round {
+  enum class Kind : std::uint8_t {
+    map,   ///< any worker computes an item
+    once,  ///< the leader does
+    step,  ///< the items' gradients are summed, and the quorum commits the sum
+    stop,  ///< no items: the job stops at a boundary
+    end,   ///< no items: the script has ended
+  };
+  Kind kind = Kind::map;
+  Claims claims;
+  std::vector<std::uint64_t> items{};  ///< a digest of each
+  // Of a step.
+  std::size_t elements = 0;        ///< of the gradient; a positive multiple of flat_alignment
+  std::int64_t steps_planned = 0;  ///< for the whole run; 0: not known
+  bool is_last = false;            ///< as far as the script knows
+};
+
+/// One computation of an item of the running round.
+struct Item {
+  std::size_t index = 0;
+  float* gradient = nullptr;  ///< in a step: its lane's, in the memory of Arrays
+  bool is_first = false;  ///< in its lane: it writes all of `gradient`, and later ones add to it
+  GradientListener* listener = nullptr;  ///< set if the all-reduce may overlap it
+  bool is_audit = false;
+};
+
+/// What a step's line in metrics.jsonl says. Figures that the script does not have are NaN.
+struct StepFigures {
+  double loss = 0, learning_rate = 0, gradient_norm = 0;
+  std::int64_t tokens = 0;
+};
+
+/// The script's half of a job. All calls come from within those of Rounds, on their thread. An
+/// error ends the rank, and so is neither `aborted` nor `disconnected`.
+class Script {
+ public:
+  virtual ~Script() = default;
+
+  /// Returns the item's value. It changes no state, and may be asked for the same item again.
+  virtual Result<std::string> compute(const Item& item) = 0;
+  /// Takes a committed gradient, which is valid only during the call.
+  virtual Result<StepFigures> take_gradient(const float* sum, const Values& values) = 0;
+  /// A digest of each object's tensors: all of them, or a part as for Participant::digest.
+  virtual Result<Claims> digests(bool whole) = 0;
+  /// At a boundary: writes its state and its position into what one call of `allocate` returns.
+  using Allocate = std::function<std::byte*(std::size_t bytes)>;
+  virtual Result<void> save(const Allocate& allocate) = 0;
+  virtual Result<std::string> weights_sha256() = 0;
+};
+
+}  // namespace teson::train

@@ -1,0 +1,79 @@
+#pragma once
+
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+
+#include "teson/checkpoint/source.h"
+#include "teson/train/participant.h"
+#include "teson/train/recovery/membership.h"
+#include "teson/train/script/script.h"
+#include "teson/train/state/gradient_buffer.h"
+
+namespace teson::train {
+
+/// A replica whose model and optimizer are a script's. It keeps the counters, and makes every call
+/// into the script, so that the lighthouse knows when the script's code runs.
+class ScriptReplica final : public Participant {
+ public:
+  /// The arguments outlive it.
+  ScriptReplica(const job::Config& config, const Group& group, Arrays& arrays, Script& script)
+      : config_(config), group_(group), arrays_(arrays), script_(script) {}
+
+  /// Takes the counters from a checkpoint, and returns what Script::save has written to it.
+  Result<checkpoint::Source> load(checkpoint::Reader checkpoint);
+  /// Precedes all calls below. The membership outlives this.
+  void join(Membership& membership) { membership_ = &membership; }
+
+  /// Between the rounds, and within calls of the script, any activity counts as progress.
+  void set_in_script(bool is_in_script) const;
+  /// Threads: any.
+  void note_activity() const;
+
+  /// The round outlives all calls that depend on it.
+  void begin_round(const Round& round);
+  const Round& round() const { return *round_; }
+  /// A step has a lane for each item, up to batch.lanes. Beyond that, neighbours share one.
+  int lanes() const;
+  std::size_t first_item(int lane) const;
+  GradientBuffer buffer() const { return {arrays_, round_->elements, 0}; }
+
+  Result<std::string> compute(const Item& item) const;
+  /// Computes a lane's items. `first` has what they share; only the last gets its listener.
+  Result<Values> compute_lane(int lane, Item first) const;
+  Result<StepFigures> take_gradient(const float* sum, const Values& values) const;
+  /// Script::digests, computed once in a round.
+  Result<Claims> digests(bool whole) const;
+  Result<void> save(const Script::Allocate& allocate) const;
+  Result<std::string> weights_sha256() const;
+
+  const job::Config& config() const override { return config_; }
+  const Group& group() const override { return group_; }
+  Arrays& arrays() const override { return arrays_; }
+  TrainingState& state() const override { return state_; }
+  Result<std::uint64_t> digest(bool whole) const override;
+  Result<std::uint64_t> recompute(int wave, float* gradient, bool distort,
+                                  const std::function<void()>& on_progress) const override;
+  checkpoint::Meta describe_state() const override;
+  Result<checkpoint::StateCopy> copy_state(checkpoint::StateCopy copy, StateLoan*) const override;
+
+ private:
+  template <typename Call>
+  auto in_script(const Call& call) const;
+
+  const job::Config& config_;
+  const Group& group_;
+  Arrays& arrays_;
+  Script& script_;
+  Membership* membership_ = nullptr;
+  mutable TrainingState state_;  ///< without arrays
+  const Round* round_ = nullptr;
+  mutable std::optional<Claims> part_digests_, whole_digests_;
+  mutable std::atomic<bool> is_in_script_ = false;
+};
+
+}  // namespace teson::train

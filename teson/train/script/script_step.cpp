@@ -1,0 +1,172 @@
+#include "teson/train/script/script_step.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "teson/base/check.h"
+#include "teson/base/hash.h"
+#include "teson/quorum/deal.h"
+
+namespace teson::train {
+
+ScriptStep::ScriptStep(ScriptReplica& replica, Membership& membership,
+                       const TrainerOptions& options, Holders& holders)
+    : replica_(replica),
+      membership_(membership),
+      options_(options),
+      holders_(holders),
+      gradients_(replica.arrays(), 0, 1),
+      voter_(replica, membership, options),
+      auditor_(replica, membership, options, gradients_, voter_) {}
+
+Result<void> ScriptStep::begin_epoch() {
+  gradients_.drop_lane();
+  if (holders_.order().discard) {
+    gradients_.clear();
+    own_values_.clear();
+  }
+  is_dealt_ = false;
+  for (int rank = 0; rank < holders_.ranks().size(); ++rank) {
+    if (holders_.joined_at(rank) == replica_.state().step)
+      voter_.state_copied(replica_.state().step);
+  }
+  return auditor_.begin_epoch(holders_.ranks(), holders_.epoch(), /*is_last=*/false);
+}
+
+void ScriptStep::begin() {
+  began_ = now();
+  const std::size_t elements = replica_.round().elements;
+  gradients_.reshape(replica_.buffer().elements(), replica_.lanes());
+  own_values_.clear();
+  if (std::exchange(elements_, elements) == elements) return;
+  reducer_.emplace(replica_, membership_,
+                   GradientReducer::Options{.elements = replica_.buffer().elements(),
+                                            .late = elements,
+                                            .model_elements = static_cast<std::int64_t>(elements),
+                                            .keeps_tiles = false});
+}
+
+// The lighthouse knows neither how many lanes a step has, nor that learners take none.
+void ScriptStep::deal_lanes() {
+  quorum::EpochRecord& epoch = holders_.epoch();
+  if (std::exchange(is_dealt_, true) && epoch.lanes_total == replica_.lanes()) return;
+  epoch.lanes_total = replica_.lanes();
+  const auto weights = quorum::choose_weights(epoch.lanes_total, holders_.ranks().size());
+  for (std::size_t rank = 0; rank < weights.size(); ++rank)
+    epoch.members[rank].lanes = weights[rank];
+  voter_.begin_epoch();
+}
+
+Result<quorum::Outcome> ScriptStep::commit() {
+  quorum::EpochRecord& epoch = holders_.epoch();
+  const std::int64_t step = replica_.state().step + 1;
+  deal_lanes();
+  TESON_TRY_VOID(audit_if_due(/*is_last=*/false));
+  TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
+  const auto lanes = quorum::lanes_by_member(epoch, step);
+  const Instant began = now();
+  TESON_TRY_VOID(compute_lanes(lanes[static_cast<std::size_t>(holders_.ranks().rank())]));
+  const Duration compute_time = now() - began;
+
+  replica_.set_in_script(false);
+  options_.inject(step, job::FaultPhase::reduce);
+  TESON_TRY_VOID(reducer_->reduce(holders_.column(), epoch, gradients_));
+  TESON_TRY(auto all,
+            gather_items(holders_.ranks(), own_values_, [this] { membership_.add_progress(); }));
+  TESON_TRY(values_, in_order(std::move(all), replica_.round().items.size()));
+  ledger_ = ledger_of(lanes);
+  const auto& wants_to_leave = options_.events.wants_to_leave;
+  return voter_.vote(holders_.ranks(), epoch,
+                     {.sum_digest = reducer_->digest(),
+                      .ledger = ledger_,
+                      .planned = {},  // the items were compared before
+                      .stop = options_.requests->stop,
+                      .checkpoint = options_.requests->checkpoint,
+                      .audit = wants_to_leave && wants_to_leave(epoch),
+                      .compute_time = compute_time,
+                      .apply_time = {}});
+}
+
+Result<void> ScriptStep::compute_lanes(const std::vector<int>& lanes) {
+  const std::int64_t step = replica_.state().step + 1;
+  if (lanes.empty()) options_.inject(step, job::FaultPhase::compute);  // users cannot know the deal
+  for (const int lane : lanes) {
+    if (gradients_.holds(lane)) continue;
+    TESON_TRY_VOID(membership_.hold_lane(holders_.epoch().epoch, lane));
+    const bool poison = options_.inject(step, job::FaultPhase::compute);
+    const bool distort = options_.miscomputes(step);
+    Item item{.gradient = gradients_.begin_lane()};
+    const auto is_done = [&](int other) { return other == lane || gradients_.holds(other); };
+    // A script waits for its device whenever it likes, and that must not depend on a peer.
+    if (!poison && !distort && !replica_.arrays().on_device() &&
+        std::ranges::all_of(lanes, is_done)) {
+      TESON_TRY(item.listener,
+                reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, lane));
+    }
+    TESON_TRY(Values values, replica_.compute_lane(lane, item));
+    if (poison) replica_.buffer().poison(item.gradient);
+    if (distort) replica_.buffer().distort(item.gradient);
+    gradients_.finish_lane(lane);
+    for (std::size_t index = replica_.first_item(lane); std::string& value : values)
+      own_values_[index++] = std::move(value);
+    TESON_TRY_VOID(membership_.check());
+  }
+  return {};
+}
+
+job::LedgerLine ScriptStep::ledger_of(const std::vector<std::vector<int>>& lanes) const {
+  const quorum::EpochRecord& epoch = holders_.epoch();
+  job::LedgerLine line{replica_.state().step + 1, static_cast<std::uint64_t>(epoch.epoch), {}};
+  line.lanes.resize(static_cast<std::size_t>(epoch.lanes_total));
+  for (std::size_t rank = 0; rank < lanes.size(); ++rank) {
+    for (const int lane : lanes[rank]) {
+      const std::size_t first = replica_.first_item(lane);
+      const auto items =
+          std::span(replica_.round().items).subspan(first, replica_.first_item(lane + 1) - first);
+      line.lanes[static_cast<std::size_t>(lane)] = {
+          lane, epoch.members[rank].id.replica, std::ssize(items), hash64(std::as_bytes(items))};
+    }
+  }
+  return line;
+}
+
+Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
+  TrainingState& state = replica_.state();
+  TESON_CHECK(outcome.step == state.step + 1, outcome.step, state.step);
+  const Instant committed = now();
+  const double seconds = to_seconds(committed - committed_.value_or(began_));
+  committed_ = committed;
+  options_.inject(outcome.step, job::FaultPhase::apply);
+  TESON_TRY(const StepFigures figures, replica_.take_gradient(reducer_->sum(), values_));
+  gradients_.clear();
+  state.updates = ++state.step;
+  state.chain = quorum::chain_next(state.chain, outcome);
+  state.tokens += figures.tokens;
+  const quorum::EpochRecord& epoch = holders_.epoch();
+  const job::StepRecord record{
+      .step = state.step,
+      .loss = figures.loss,
+      .tokens = state.tokens,
+      .tokens_per_s = seconds > 0 ? static_cast<double>(figures.tokens) / seconds : 0,
+      .learning_rate = figures.learning_rate,
+      .gradient_norm = figures.gradient_norm,
+      .seconds = seconds,
+      .replicas = static_cast<int>(epoch.members.size()),
+      .epoch = static_cast<std::uint64_t>(epoch.epoch)};
+  has_diverged_ = record.has_diverged();
+  if (options_.events.committed) {
+    options_.events.committed({options_.replica, committed, epoch.incarnation, record, ledger_,
+                               voter_.memory_peaks(), replica_.round().steps_planned});
+  }
+  return std::move(values_);
+}
+
+Result<void> ScriptStep::audit_if_due(bool is_last) {
+  return auditor_.audit_if_due(holders_.ranks(), holders_.epoch(), is_last);
+}
+
+Result<void> ScriptStep::compare_last_states() {
+  return voter_.compare_last_states(holders_.ranks(), holders_.epoch());
+}
+
+}  // namespace teson::train

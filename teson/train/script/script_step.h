@@ -1,0 +1,65 @@
+#pragma once
+
+#include <optional>
+#include <vector>
+
+#include "teson/base/clock.h"
+#include "teson/train/script/holders.h"
+#include "teson/train/script/item_values.h"
+#include "teson/train/step/auditor.h"
+#include "teson/train/step/gradient_reducer.h"
+#include "teson/train/step/voter.h"
+
+namespace teson::train {
+
+/// Makes a round that sums gradients a step of the quorum, with the lane tree, the votes and the
+/// audits of Trainer. Its calls are collectives of the holders, and the arguments outlive it.
+///
+/// An item can be computed only while the script is in its round. So audits take place before a
+/// step's lanes and after its vote, not after its update.
+class ScriptStep {
+ public:
+  ScriptStep(ScriptReplica& replica, Membership& membership, const TrainerOptions& options,
+             Holders& holders);
+
+  /// The holders have connected.
+  Result<void> begin_epoch();
+  /// The replica has begun a round that is a step.
+  void begin();
+  /// Whether the workers compare all their tensors in it.
+  bool compares_whole() const { return replica_.state().step == 0 || voter_.follows_checkpoint(); }
+  /// One attempt to commit it. Lanes that this rank has computed outlive the epoch.
+  Result<quorum::Outcome> commit();
+  /// Gives the script the gradient, counts the step, and reports it.
+  Result<Values> apply(const quorum::Outcome& outcome);
+  bool has_diverged() const { return has_diverged_; }  ///< the step that was applied last
+  Result<void> audit_if_due(bool is_last);
+
+  bool has_unaudited_steps() const { return auditor_.has_unaudited_steps(holders_.epoch()); }
+  Result<void> compare_last_states();
+
+ private:
+  void deal_lanes();
+  Result<void> compute_lanes(const std::vector<int>& lanes);
+  job::LedgerLine ledger_of(const std::vector<std::vector<int>>& lanes) const;
+
+  ScriptReplica& replica_;
+  Membership& membership_;
+  const TrainerOptions& options_;
+  Holders& holders_;
+  LaneGradients gradients_;
+  std::optional<GradientReducer> reducer_;
+  std::size_t elements_ = 0;  ///< of the reducer's gradient
+  Voter voter_;
+  Auditor auditor_;
+  bool is_dealt_ = false;  ///< in this epoch
+
+  ItemValues own_values_;
+  Values values_;  ///< of the last attempt that came as far as the vote, as is the ledger
+  job::LedgerLine ledger_;
+  std::optional<Instant> committed_;  ///< the step before
+  Instant began_{};
+  bool has_diverged_ = false;
+};
+
+}  // namespace teson::train

@@ -1,0 +1,188 @@
+#include "teson/worker/rank_process.h"
+
+#include <chrono>
+#include <cstdlib>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/base/log.h"
+#include "teson/base/thread.h"
+#include "teson/base/world.h"
+#include "teson/job/resources.h"
+#include "teson/job/run_signals.h"
+#include "teson/net/address.h"
+#include "teson/net/own_host.h"
+#include "teson/worker/departure.h"
+#include "teson/worker/fault_injector.h"
+#include "teson/worker/stack.h"
+
+namespace teson::worker {
+namespace {
+
+using Observer = actor::Actor<job::RunObserver>;
+
+struct Newest {
+  std::string path;  // empty: there is no checkpoint
+  std::uint64_t incarnation = 0;
+};
+
+Result<Newest> find_newest_checkpoint(const checkpoint::Store& store, const Observer& observer) {
+  TESON_TRY(const auto entries, store.list());
+  TESON_TRY(const auto newest, store.newest_complete());
+  for (const auto& skipped : newest.skipped) {
+    log_warning("checkpoint", "passed over '{}': {}", skipped.path.string(), skipped.reason);
+    (void)observer.cast<&job::RunObserver::checkpoint_damaged>(
+        job::DamagedCheckpoint{skipped.path.string(), skipped.reason});
+  }
+  return Newest{newest.checkpoint ? newest.checkpoint->path().string() : "",
+                entries.empty() ? 0 : entries.front().id.incarnation};
+}
+
+// The ranks of a group write its checkpoints together.
+checkpoint::WriteTeam writers_of(const train::Links& links) {
+  const train::Group& group = links.writers();
+  return {group.rank(), group.size(),
+          [&group](const std::string& own) { return group.gather_texts(own); }};
+}
+
+}  // namespace
+
+std::optional<int> RankProcess::attach(const std::function<void(actor::Proc&)>& serve) {
+  job::leave_signals_to_controller();
+  tell_stack_at_quit();
+  log_start(fmt::format("worker {}", own_pid()),
+            std::getenv("TESON_VERBOSE") ? LogLevel::info : LogLevel::warning);
+  auto attached = actor::Proc::attach();
+  if (!attached) {
+    log_error("worker", "{}", attached.error().message);
+    return 1;
+  }
+  proc = std::move(*attached);
+  proc->serve<job::WorkerControl>(
+      [state = control](const actor::ProcContext&) { return control_actor(state); });
+  if (serve) serve(*proc);
+  proc->on_stop([state = control](actor::StopReason) { state->stop(); });
+  proc->start();
+  auto given = control->wait_order();
+  if (!given) return 0;
+  order = std::move(*given);
+  return std::nullopt;
+}
+
+void RankProcess::tell_starting(bool has_joined, Duration pass) const {
+  (void)observer().cast<&job::RunObserver::starting>(
+      job::StartReport{order.replica, order.shard, order.instance, has_joined, pass.count()});
+}
+
+// Within one host ranks talk over Unix sockets, whose names tell them apart. Between hosts each
+// listens where its host reaches the controller.
+Result<std::string> RankProcess::listen_address(std::string_view kind) const {
+  if (!order.socket_folder.empty()) {
+    return fmt::format("unix:{}/{}{}.{}-{:08x}", order.socket_folder, kind, order.replica,
+                       order.shard, order.instance & 0xffffffff);
+  }
+  TESON_TRY(const auto controller, net::Address::parse(order.controller));
+  TESON_TRY(auto host, net::own_host_towards(controller));
+  TESON_TRY(const auto address, net::Address::tcp(std::move(host), 0, controller.encrypted()));
+  return address.to_string();
+}
+
+Result<void> RankProcess::open_links() {
+  paths.dir = order.run_dir;
+  TESON_TRY(config, job::load_config(paths.config()));
+  if (order.bucket_mb) config.cluster.bucket_mb = order.bucket_mb;
+  if (order.prefetch_mb) config.cluster.prefetch_mb = order.prefetch_mb;
+  train::LinkOptions options{.job = config.run.name,
+                             .replica = order.replica,
+                             .shard = order.shard,
+                             .instance = order.instance};
+  // A job has at most so many ranks.
+  options.expected_peers = static_cast<std::size_t>(config.batch.lanes) *
+                           static_cast<std::size_t>(config.cluster.workers_per_lane());
+  TESON_TRY(secret, job::read_secret(paths.secret()));
+  options.secret = secret;
+  TESON_TRY(options.data_address, listen_address("data"));
+  if (config.cluster.workers_per_replica() > 1) {
+    TESON_TRY(options.group_address, listen_address("group"));
+  }
+  TESON_TRY(links, train::Links::listen(std::move(options)));
+  (void)observer().cast<&job::RunObserver::listening>(job::ListeningReport{
+      order.replica, order.shard, order.instance, links->data_address(), links->group_address(),
+      World::current() == nullptr ? job::usable_cores() : 0});
+  auto met = control->wait_groups();
+  if (!met) return fail(ErrorKind::aborted, "asked to stop");
+  groups = std::move(*met);
+  return links->meet(
+      groups.at(order.lighthouse.empty() ? static_cast<std::size_t>(order.replica) : 0),
+      config.cluster);
+}
+
+void RankProcess::open_checkpoints() {
+  store = std::make_unique<checkpoint::Store>(job::checkpoint_dir(config), *disk);
+  writer = std::make_unique<checkpoint::AsyncWriter>(
+      *store, static_cast<std::size_t>(config.checkpoint.keep),
+      [to = observer()](const checkpoint::Outcome& outcome) { report_checkpoint(to, outcome); },
+      writers_of(*links));
+  if (!links->group().leads()) return;
+  if (const auto cleaned = store->clean_stale(); !cleaned)
+    log_warning("checkpoint", "{}", cleaned.error().message);
+}
+
+// The leader chooses: while a group starts, the others go on writing checkpoints.
+Result<std::optional<checkpoint::Reader>> RankProcess::newest_checkpoint() {
+  const train::Group& group = links->group();
+  TESON_TRY(
+      const auto newest,
+      group.from_leader(group.leads() ? find_newest_checkpoint(*store, observer()) : Newest{}));
+  start.incarnation = newest.incarnation;
+  if (newest.path.empty()) return std::nullopt;
+  log_info("checkpoint", "resuming from '{}'", newest.path);
+  auto checkpoint = checkpoint::Reader::open(newest.path);
+  // It was whole a moment ago: if it is gone, there is a newer one, which the next try will find.
+  if (!checkpoint) return fail(ErrorKind::failed, checkpoint.error().message);
+  origin.checkpoint = newest.path;
+  origin.step = static_cast<std::int64_t>(checkpoint->meta().step);
+  return std::move(*checkpoint);
+}
+
+Result<train::TrainerOptions> RankProcess::trainer_options(
+    std::function<void(std::uint64_t key)> flip_bit) {
+  TESON_TRY(auto plan, job::parse_faults(order.faults));
+  train::TrainerOptions options;
+  options.replica = order.replica;
+  options.checkpoints = writer.get();
+  options.requests = control->requests();
+  options.connect = [this](const quorum::EpochRecord& record, int rank) {
+    return links->connect(record, rank);
+  };
+  options.events = report_to(observer(), order, origin);
+  const Departure departure{order,     config.cluster.min_replicas, *control, *links, *writer,
+                            observer()};
+  options.events.wants_to_leave = std::bind_front(&Departure::is_due, departure);
+  options.events.may_leave = std::bind_front(&Departure::leave_if_asked, departure);
+  options.events.following = options.events.may_leave;
+  const FaultInjector injector(std::move(plan), paths.faults(), order.replica,
+                               order.socket_folder.empty(), std::move(flip_bit));
+  options.inject = injector;
+  options.miscomputes = [injector](std::int64_t step) { return injector.miscomputes(step); };
+  return options;
+}
+
+void RankProcess::tell_failure(const Error& error) {
+  if (std::exchange(has_told_failure, true)) return;
+  if (error.kind == ErrorKind::disconnected) {
+    // Another rank of the group has ended before, and its end tells why. The controller is about to
+    // hear of it, and then ends this process, too.
+    if (config.cluster.workers_per_replica() > 1) sleep_for(std::chrono::milliseconds(500));
+    return;
+  }
+  auto told = observer()
+                  .within(std::chrono::seconds(1))
+                  .call<&job::RunObserver::failed>(order.replica, error);
+  // The others go on at once: this is as good as a proof of death.
+  if (links) links->close(false, error.message, std::chrono::milliseconds(200));
+  (void)told.wait();
+}
+
+}  // namespace teson::worker

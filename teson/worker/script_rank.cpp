@@ -1,0 +1,79 @@
+#include "teson/worker/script_rank.h"
+
+#include <utility>
+
+#include "teson/base/hash.h"
+#include "teson/base/log.h"
+#include "teson/base/world.h"
+#include "teson/net/address.h"
+
+namespace teson::worker {
+
+ScriptRank::ScriptRank(checkpoint::Disk* disk, std::function<Duration()> work)
+    : work_(std::move(work)) {
+  if (const auto status = process_.attach()) exit_at_once(*status);
+  if (disk != nullptr) process_.disk = disk;
+  activity_.emplace(process_.proc->loop(), work_, [this] { process_.tell_starting(false); });
+  if (const auto opened = process_.open_links(); !opened) exit(opened.error());
+  process_.open_checkpoints();
+}
+
+Result<std::optional<checkpoint::Source>> ScriptRank::join(const Parts& parts) {
+  train::Links& links = *process_.links;
+  train::StartingPoint& start = process_.start;
+  replica_.emplace(config(), links.group(), parts.arrays, parts.script);
+  clean_up_ = parts.clean_up;
+  process_.origin.parameters = parts.parameters;
+  process_.origin.execution_class = parts.execution_class;
+  replica_->state().chain = start.plan_hash =
+      hash64(parts.execution_class, job::plan_hash(config()));
+  start.has_state = !order().others_train;
+  std::optional<checkpoint::Source> own;
+  if (start.has_state) {
+    TESON_TRY(auto checkpoint, process_.newest_checkpoint());
+    if (checkpoint) {
+      TESON_TRY(own, replica_->load(std::move(*checkpoint)));
+    }
+  }
+  start.step = replica_->state().step;
+  start.chain = replica_->state().chain;
+
+  net::Loop& loop = process_.proc->loop();
+  TESON_TRY(const auto lighthouse, net::Address::parse(order().lighthouse));
+  TESON_TRY(auto options, process_.trainer_options(parts.flip_bit));
+  TESON_TRY_VOID(
+      links.join_quorum(loop, lighthouse, quorum::Mode::exact, config().batch.lanes, start));
+  rounds_.emplace(*replica_, links.membership(), std::move(options),
+                  [&links](const quorum::EpochRecord& record, int rank) {
+                    return links.connect(record, rank, train::Among::holders);
+                  });
+  activity_.emplace(loop, work_, [this] { replica_->note_activity(); });
+  process_.tell_starting(true);
+  process_.control->begin(links);
+  TESON_TRY(auto others, rounds_->begin());
+  return others ? others : own;
+}
+
+void ScriptRank::print(const job::PrintedLine& line) const {
+  (void)process_.observer().cast<&job::RunObserver::printed>(line);
+}
+
+void ScriptRank::report_validation_loss(double loss) const {
+  (void)process_.observer().cast<&job::RunObserver::evaluated>(step(), loss);
+}
+
+void ScriptRank::exit(const Error& error) {
+  process_.control->end();
+  if (process_.control->stopping() && train::is_interruption(error.kind)) {
+    process_.writer.reset();
+    if (const auto clean_up = std::exchange(clean_up_, {})) clean_up();
+    process_.proc->wait();
+    exit_at_once(0);
+  }
+  if (rounds_ && rounds_->has_taken_last_step()) process_.writer.reset();  // finishes its write
+  log_error("worker", "{}", error.message);
+  process_.tell_failure(error);
+  exit_at_once(1);
+}
+
+}  // namespace teson::worker

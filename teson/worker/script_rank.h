@@ -1,0 +1,54 @@
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "teson/train/script/rounds.h"
+#include "teson/worker/rank_process.h"
+
+namespace teson::worker {
+
+/// This process as one worker of `teson launch`. The script makes the calls, in their order here.
+class ScriptRank {
+ public:
+  /// Waits for the controller's order, or ends the process. `disk`, `work`: see run_rank.
+  explicit ScriptRank(checkpoint::Disk* disk = nullptr,
+                      std::function<Duration()> work = time_of_other_threads);
+
+  const job::Config& config() const { return process_.config; }
+  const job::WorkerOrder& order() const { return process_.order; }
+
+  struct Parts {
+    train::Script& script;
+    train::Arrays& arrays;
+    std::string execution_class;  ///< see Engine::execution_class
+    std::int64_t parameters = 0;  ///< trainable ones, as far as the script has kept them by now
+    std::function<void(std::uint64_t key)> flip_bit;  ///< see FaultInjector
+    /// Called before the process ends because the session stops. It has a few seconds.
+    std::function<void()> clean_up = {};
+  };
+  /// Joins the quorum. The others then wait for this worker, so the script calls it as late as it
+  /// can. Returns the state at which the script is to enter, unless that is its start.
+  Result<std::optional<checkpoint::Source>> join(const Parts& parts);
+  train::Rounds& rounds() { return *rounds_; }
+  std::int64_t step() const { return replica_->state().step; }
+
+  /// For the controller's terminal. Threads: any.
+  void print(const job::PrintedLine& line) const;
+  void report_validation_loss(double loss) const;
+
+  /// Ends the process, after an error of the script or of its rounds.
+  [[noreturn]] void exit(const Error& error);
+
+ private:
+  RankProcess process_;
+  std::function<Duration()> work_;
+  std::function<void()> clean_up_;
+  std::optional<train::ScriptReplica> replica_;
+  std::optional<train::Rounds> rounds_;
+  std::optional<StartReports> activity_;
+};
+
+}  // namespace teson::worker

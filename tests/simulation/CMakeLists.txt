@@ -1,6 +1,7 @@
 # Whole jobs in simulations, a seed each: some in every test run, half an hour of fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
-add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp small_engine.cpp strikes.cpp)
+add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
+  small_config.cpp small_engine.cpp small_script.cpp strikes.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
 foreach(call accept4 close epoll_ctl getsockopt poll readv recv send sendmsg)
@@ -12,7 +13,9 @@ if(TESON_SANITIZE)
 endif()
 add_test(NAME jobs_simulated COMMAND teson_simulated_jobs --seeds ${seeds})
 add_test(NAME jobs_simulated_twice COMMAND teson_simulated_jobs --seeds 5 --first 1000 --twice)
-set_tests_properties(jobs_simulated jobs_simulated_twice PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
+math(EXPR seeds "${seeds} * 3 / 5")
+add_test(NAME jobs_simulated.scripted COMMAND teson_simulated_jobs --scripted --seeds ${seeds})
+set_tests_properties(jobs_simulated jobs_simulated_twice jobs_simulated.scripted PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
 # A restarted lighthouse refuses a worker whose expulsion the controller has not heard of.
 set(seeds 256668316468373 256668316469043)
 # Every replica's first start is on a broken host, while spares stand by.
@@ -40,10 +43,29 @@ list(APPEND seeds 26122600008817)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()
+# Scripts. All pause for a minute, and one is done a moment before the others.
+set(seeds 22)
+# The same, while a late worker waits for them all.
+list(APPEND seeds 26122700006786)
+# An epoch ends during such a pause.
+list(APPEND seeds 70)
+# Learners are admitted in an epoch whose record has committed a step.
+list(APPEND seeds 17)
+# The records of some steps are lost with a controller.
+list(APPEND seeds 258)
+# A checkpoint is damaged after a worker has chosen it, and before the script reads it.
+list(APPEND seeds 26122760003906)
+# During a tie, one replica is late twice, and the other would finish alone.
+list(APPEND seeds 26122760004027)
+foreach(seed ${seeds})
+  add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
+endforeach()
 # More than the handshakes that a listener allows to strangers.
 add_test(NAME jobs_simulated.128_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 128)
 add_test(NAME jobs_simulated_256_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 256)
 set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 7200)
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --minutes 30)
+add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --minutes 10)
 add_test(NAME jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR})
-set_tests_properties(jobs_simulated_soak jobs_planted_bugs PROPERTIES LABELS soak TIMEOUT 7200 ENVIRONMENT "PYTHONDONTWRITEBYTECODE=1")
+set_tests_properties(jobs_simulated_soak jobs_simulated_scripted_soak jobs_planted_bugs
+  PROPERTIES LABELS soak TIMEOUT 7200 ENVIRONMENT "PYTHONDONTWRITEBYTECODE=1")

@@ -30,6 +30,7 @@
 #include "teson/sim/draw.h"
 #include "teson/worker/rank.h"
 #include "tests/simulation/run_checks.h"
+#include "tests/simulation/small_config.h"
 #include "tests/simulation/small_engine.h"
 
 namespace teson::simulation {
@@ -46,36 +47,6 @@ constexpr Duration restart_max = 3s;
 /// From the last fault to the end of the run, and from there to the end of its last process.
 constexpr Duration finish_max = std::chrono::minutes(5);
 constexpr Duration leave_max = 15s;
-
-/// A run may be resumed with any other mesh.
-void choose_mesh(CounterRandom& random, job::Config& config, int hosts) {
-  config.cluster.shards = random.below(2) == 0 ? 1 : 2;
-  config.cluster.replicas = std::max(hosts, 1 + static_cast<int>(random.below(4)));
-  if (hosts == 2 && config.cluster.shards == 2 && random.below(3) == 0)
-    config.cluster.replicas = 1;  // it spans both hosts
-}
-
-job::Config make_config(CounterRandom& random, const std::filesystem::path& folder, int hosts) {
-  const std::string program = std::filesystem::read_symlink("/proc/self/exe").string();
-  const std::uint64_t steps = 10 + random.below(15);
-  const std::uint64_t checkpoint_every = random.below(6);
-  const bool is_elastic = random.below(3) == 0;
-  const std::string text = fmt::format(
-      "[run]\nname = \"job\"\ndir = \"{}\"\n"
-      "[model]\nmodule = \"small.py:model\"\npython = \"{}\"\n"
-      "[data]\nfunction = \"small.py:data\"\n"
-      "[batch]\nlanes = 8\nsequences = 1\nsequence_length = 1\n"
-      "[train]\nsteps = {}\nmode = \"{}\"\nevaluate_batches = 0\n"
-      "[optimizer]\nmethod = \"sgd\"\nlearning_rate = 0.125\nbeta1 = 0.5\nclip_norm = 0.0\n"
-      "schedule = \"wsd\"\nweight_decay = 0.0\n"
-      "[checkpoint]\nevery = {}\n",
-      (folder / "run").string(), program, steps, is_elastic ? "elastic" : "exact",
-      checkpoint_every);
-  auto config = job::parse_config(text, "the simulated run");
-  TESON_CHECK(config.has_value(), config ? "" : config.error().message);
-  choose_mesh(random, *config, hosts);
-  return *config;
-}
 
 /// What stands behind `name` among the arguments of a process.
 std::string argument(const sim::Process& process, std::string_view name) {
@@ -97,7 +68,7 @@ void unlock(const std::vector<std::filesystem::path>& paths) {
 }  // namespace
 
 JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
-                         std::filesystem::path folder, int replicas)
+                         std::filesystem::path folder, int replicas, bool is_scripted)
     : scheduler_(scheduler),
       random_({seed, 1}),
       size_random_({seed, 0x5ca1e}),
@@ -112,6 +83,8 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
   is_large_ ? enlarge(replicas) : plan_audits(seed);
+  // wait_for_verdict neither starts another session nor is made for long times.
+  if (is_scripted) script_.emplace(random_, config_, hosts_, miscomputing_.has_value());
 }
 
 void JobScenario::run() {
@@ -126,7 +99,7 @@ void JobScenario::run() {
   if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
   if (!is_only_resized_) is_large_ ? count_traffic() : disturb();
   heal();
-  const Instant limit = now() + finish_max;
+  const Instant limit = now() + finish_max + (script_ ? 3 * ScriptedJob::hang : Duration());
   while (!end_ && now() < limit) {
     keep_going();
     undrain_if_needed();
@@ -143,7 +116,12 @@ void JobScenario::run() {
   if (hosts_ > 0 || strikes_ > 1 || sessions_ > 1 || now() < struck_ + leave_max + 1s)
     expected_.failures.reset();
   if (resizes_ > 0) check_resizes();
-  for (std::string& text : check_run(config_, *end_, expected_))
+  if (script_ && script_->pause_seems_a_hang()) {
+    expected_.all_work = false;
+    expected_.failures.reset();
+  }
+  for (std::string& text : script_ ? check_script_run(config_, *end_, expected_, *script_)
+                                   : check_run(config_, *end_, expected_))
     fault(std::move(text));
   cluster_.reset();
 }
@@ -195,6 +173,8 @@ void JobScenario::run_controller() {
   const job::RunEnd end = run_session();
   tell(fmt::format("the session ends: {} {}", to_string(end.kind), end.reason));
   if (end.kind == job::EndKind::completed) end_ = end;
+  // A script goes on once it is no longer told where to stop.
+  if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
   if (end.kind == job::EndKind::failed && !may_fail_) fault("a session fails: " + end.reason);
 }
 
@@ -225,6 +205,7 @@ void JobScenario::run_lighthouse() {
 
 void JobScenario::run_worker() {
   workers_.insert(scheduler_.process().number);
+  if (script_) return run_script_worker();
   const auto make_engine = [this](const job::Config&,
                                   std::size_t) -> Result<std::unique_ptr<train::Engine>> {
     const auto broken = broken_hosts_.find(scheduler_.process().host);
@@ -234,6 +215,23 @@ void JobScenario::run_worker() {
   };
   Duration& work = work_[scheduler_.process().number];
   exit_at_once(worker::run_rank(make_engine, &disk_, [&work] { return work; }));
+}
+
+void JobScenario::run_script_worker() {
+  const int self = scheduler_.process().number;
+  worker::ScriptRank rank(&disk_, [this, self] { return work_[self]; });
+  const auto broken = broken_hosts_.find(scheduler_.process().host);
+  if (broken != broken_hosts_.end() && broken->second) rank.exit({ErrorKind::invalid, "no GPU"});
+  script_->delay_start();
+  for (int trial = 0; trial < trials_of_start; ++trial)
+    compute(0);
+  const auto work = [this, self] {
+    while (hanging_.erase(self) > 0)
+      sleep_for(ScriptedJob::hang);
+    compute(1);
+  };
+  script_->run(rank, {self, work, [this](std::uint64_t steps) { return miscomputes(steps); },
+                      [this] { passed_.notify_all(); }});
 }
 
 void JobScenario::run_agent() {
@@ -295,11 +293,12 @@ void JobScenario::keep_going() {
 
 std::string JobScenario::summary() const {
   const auto& wanted = config_.cluster;
+  const std::int64_t steps = script_ ? script_->steps() : config_.train.steps;
   return fmt::format(
       "{} hosts, {} broken, {} miscomputing, {} x {} ranks, {} steps, {} strikes, {} resizes, {} "
       "sessions",
-      hosts_, broken_hosts_.size(), miscomputing_ ? 1 : 0, wanted.replicas, wanted.shards,
-      config_.train.steps, strikes_, resizes_, sessions_);
+      hosts_, broken_hosts_.size(), miscomputing_ ? 1 : 0, wanted.replicas, wanted.shards, steps,
+      strikes_, resizes_, sessions_);
 }
 
 void JobScenario::tell(const std::string& line) {

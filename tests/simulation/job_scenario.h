@@ -17,6 +17,7 @@
 #include "teson/sim/cluster.h"
 #include "teson/sim/scheduler.h"
 #include "tests/simulation/run_checks.h"
+#include "tests/simulation/scripted_job.h"
 #include "tests/simulation/troubled_disk.h"
 
 namespace teson::simulation {
@@ -29,8 +30,9 @@ class JobScenario {
  public:
   /// `folder`: an empty one, for all files. What the run is like follows from the seed.
   /// With `replicas` it is a job of that size without faults, whose traffic is counted.
+  /// `is_scripted`: it is a run of `teson launch`.
   JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder,
-              int replicas = 0);
+              int replicas = 0, bool is_scripted = false);
 
   /// The body of the simulation.
   void run();
@@ -49,8 +51,11 @@ class JobScenario {
   void run_controller();
   void run_lighthouse();
   void run_worker();
+  void run_script_worker();
   void run_agent();
   job::RunEnd run_session();
+  /// Passes that a worker tries before it joins.
+  static constexpr int trials_of_start = 2;
   void compute(std::uint64_t steps);
 
   // What happens to them.
@@ -64,6 +69,7 @@ class JobScenario {
   void strike_in_a_row();
   void strike_while_one_joins();
   void strike_donor();
+  void strike_in_script();
   void kill_workers();
   void strike_host();
   /// From now on no worker can start or compute on a host, for as long as there are spares.
@@ -130,12 +136,12 @@ class JobScenario {
     std::optional<int> victim;      ///< a host, or a process if there is only one host
   };
   std::optional<Miscomputing> miscomputing_;
+  std::optional<ScriptedJob> script_;
   int passes_ = 0;
   int trials_ = 0;                ///< passes before the first step of a worker
   std::map<int, Duration> work_;  ///< of each worker: the time of its passes
   Condition passed_;
   TroubledDisk disk_;
-  bool damaged_ = false;
   bool may_fail_ = false;  ///< the disk was full, or too few hosts were healthy
   Expected expected_;
   int strikes_ = 0;

@@ -57,8 +57,8 @@ BUGS = {
         ("teson/comm/tiled_reduce.cpp", "first_open_ < owned_released_", "first_open_ < owned_.size()")],
     # Checkpoints.
     "a checkpoint's step is counted once more": [
-        ("teson/train/recovery/replica_checkpoint.cpp", "replica.state().step = static_cast<std::int64_t>(meta.step);",
-         "replica.state().step = static_cast<std::int64_t>(meta.step) + 1;")],
+        ("teson/train/recovery/checkpoint_meta.cpp", "state.step = static_cast<std::int64_t>(meta.step);",
+         "state.step = static_cast<std::int64_t>(meta.step) + 1;")],
     "a damaged checkpoint is not passed over": [
         ("teson/checkpoint/checkpoint.cpp", "      if (!is_damage(reader.error())) return", "      return")],
     # Audits.
@@ -82,6 +82,20 @@ BUGS = {
         ("teson/cluster/control/resizer.cpp",
          "run_.workers.leave_at_boundary(replica, holders);",
          "on_left(groups_[replica], groups_[replica].instance, run_.step);")],
+}
+# These are looked for in jobs of `teson launch`.
+SCRIPT_BUGS = {
+    "a worker that is behind does not get the logged rounds": [
+        ("teson/train/script/round_log.cpp", "if (from == *source) return {};", "return {};")],
+    "a learner counts the rounds from its boundary": [
+        ("teson/train/script/holders.cpp", "log.reset(offer->rounds);", "log.reset(0);")],
+    "a worker from a checkpoint of the running step is no learner": [
+        ("teson/train/script/script_replica.cpp", "state_.chain = mix({state_.chain});", "")],
+    "the values of an interrupted step are forgotten": [
+        ("teson/train/script/script_step.cpp", "gradients_.drop_lane();",
+         "gradients_.drop_lane(); own_values_.clear();")],
+    "only the last item of a lane is in the gradient": [
+        ("teson/train/script/script_replica.cpp", "first = values.empty();", "first = true;")],
 }
 
 
@@ -120,7 +134,8 @@ def link_with(build, texts, target):
 def main():
     build = pathlib.Path(sys.argv[1]).resolve()
     parts = sys.argv[2:] or [""]
-    bugs = {name: changed_texts(BUGS[name]) for name in BUGS if any(part in name for part in parts)}
+    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS}.items()
+            if any(part in name for part in parts)}
     for part in parts:
         if not any(part in name for name in bugs):
             sys.exit(f"no bug's name contains '{part}'")
@@ -131,9 +146,10 @@ def main():
         with tempfile.TemporaryDirectory() as folder:
             link_with(build, texts, pathlib.Path(folder))
             began = time.monotonic()
-            found = run(f"./{PROGRAM} --seeds 1 --first {seeds.get(name, 1)}", folder)
+            program = f"./{PROGRAM} --scripted" if name in SCRIPT_BUGS else f"./{PROGRAM}"
+            found = run(f"{program} --seeds 1 --first {seeds.get(name, 1)}", folder)
             if found.returncode == 0:
-                found = run(f"./{PROGRAM} --seeds {SEEDS_MAX} --until-fault", folder)
+                found = run(f"{program} --seeds {SEEDS_MAX} --until-fault", folder)
         if seed := re.match(r"seed (\d+):", found.stdout):
             seeds[name] = int(seed[1])
             seeds_file.write_text(json.dumps(seeds, indent=2))

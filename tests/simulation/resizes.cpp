@@ -59,6 +59,9 @@ void JobScenario::check_resizes() {
   if (reports_are_late_until_ != Instant()) expected_.records = false;
   if (strikes_ > 0 || !broken_hosts_.empty()) return;
   expected_.failures.emplace();
+  if (script_ && script_->items_repeated() != 0)
+    fault(fmt::format("{} items were computed again", script_->items_repeated()));
+  if (script_) return;
   if (config_.cluster.audit_cost > 0) return;  // audits add passes
   // Passes of the first step cannot be told from trials.
   const std::int64_t planned = (config_.train.steps - 1) * config_.batch.lanes;

@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/hash.h"
 #include "teson/data/sampler.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/sample_ledger.h"
@@ -25,10 +26,22 @@ class Checks {
       : config_(config), end_(end), expected_(expected), paths_{config.run.dir} {}
 
   std::vector<std::string> run() {
-    if (end_.step != config_.train.steps)
-      fault(fmt::format("it ended after step {} of {}", end_.step, config_.train.steps));
-    expected_.records ? check_metrics() : check_gaps_are_told();
+    check_end(config_.train.steps);
     check_samples();
+    check_failures();
+    return std::move(faults_);
+  }
+
+  std::vector<std::string> run(const ScriptedJob& script) {
+    ScriptCalls calls = script.calls();
+    const auto gives_weights = [&](std::uint64_t process) {
+      return script_weights_sha256(calls, process) == end_.weights_sha256;
+    };
+    if (std::ranges::none_of(script.first_leaders(), gives_weights))
+      fault("the weights are not those of the script in one process");
+    std::erase_if(calls, [](const auto& call) { return call.kind != ScriptCall::Kind::step; });
+    check_end(std::ssize(calls));
+    if (expected_.records) check_script_records(calls);
     check_failures();
     return std::move(faults_);
   }
@@ -36,14 +49,19 @@ class Checks {
  private:
   void fault(std::string text) { faults_.push_back(std::move(text)); }
 
-  void check_metrics() {
+  void check_end(std::int64_t steps) {
+    if (end_.step != steps) fault(fmt::format("it ended after step {} of {}", end_.step, steps));
+    expected_.records ? check_metrics(steps) : check_gaps_are_told();
+  }
+
+  void check_metrics(std::int64_t planned) {
     const auto steps = job::read_step_records(paths_.metrics());
     if (!steps) return fault(steps.error().message);
-    if (static_cast<std::int64_t>(steps->size()) != config_.train.steps)
-      fault(fmt::format("metrics.jsonl has {} of {} steps", steps->size(), config_.train.steps));
+    if (std::ssize(*steps) != planned)
+      fault(fmt::format("metrics.jsonl has {} of {} steps", steps->size(), planned));
     const auto summary = job::read_summary(paths_.summary());
     if (!summary) return fault(summary.error().message);
-    if (summary->status != "completed" || summary->steps != config_.train.steps)
+    if (summary->status != "completed" || summary->steps != planned)
       fault(fmt::format("summary.json says: {} after step {}", summary->status, summary->steps));
   }
 
@@ -116,6 +134,35 @@ class Checks {
     return lanes;
   }
 
+  void check_script_records(const ScriptCalls& steps) {
+    const auto metrics = job::read_step_records(paths_.metrics());
+    const auto ledger = job::read_ledger(paths_.ledger());
+    if (!metrics || !ledger || metrics->size() != steps.size() || ledger->size() != steps.size())
+      return fault("the metrics or the ledger do not have one line for each step");
+    std::int64_t tokens = 0;  // one for each item
+    for (std::size_t i = 0; i < steps.size(); ++i) {
+      const job::StepRecord& record = (*metrics)[i];
+      tokens += std::ssize(steps[i].items);
+      if (std::cmp_not_equal(record.step, i + 1) || record.loss != script_loss(steps[i]) ||
+          record.tokens != tokens)
+        fault("metrics.jsonl has the wrong line " + job::to_json(record));
+      if ((*ledger)[i].step != record.step || !has_each_once((*ledger)[i], steps[i].items))
+        fault("the ledger has the wrong line " + job::to_json((*ledger)[i]));
+    }
+  }
+
+  bool has_each_once(const job::LedgerLine& line, std::span<const std::uint64_t> items) const {
+    if (std::ssize(line.lanes) != std::min<std::ptrdiff_t>(std::ssize(items), config_.batch.lanes))
+      return false;
+    for (const job::LaneEntry& lane : line.lanes) {
+      const auto count = static_cast<std::size_t>(lane.samples);
+      if (count > items.size() || lane.sample_hash != hash64(std::as_bytes(items.first(count))))
+        return false;
+      items = items.subspan(count);
+    }
+    return items.empty();
+  }
+
   // Who works is not taken for somebody who does not, and who was killed is missed.
   void check_failures() {
     const auto events = job::read_event_records(paths_.events());
@@ -154,6 +201,11 @@ class Checks {
 std::vector<std::string> check_run(const job::Config& config, const job::RunEnd& end,
                                    const Expected& expected) {
   return Checks(config, end, expected).run();
+}
+
+std::vector<std::string> check_script_run(const job::Config& config, const job::RunEnd& end,
+                                          const Expected& expected, const ScriptedJob& script) {
+  return Checks(config, end, expected).run(script);
 }
 
 }  // namespace teson::simulation

@@ -6,6 +6,7 @@
 
 #include "teson/job/config.h"
 #include "teson/job/reports.h"
+#include "tests/simulation/scripted_job.h"
 
 namespace teson::simulation {
 
@@ -26,5 +27,8 @@ struct Expected {
 /// folder says of it.
 std::vector<std::string> check_run(const job::Config& config, const job::RunEnd& end,
                                    const Expected& expected);
+/// The same for a script.
+std::vector<std::string> check_script_run(const job::Config& config, const job::RunEnd& end,
+                                          const Expected& expected, const ScriptedJob& script);
 
 }  // namespace teson::simulation

@@ -1,6 +1,6 @@
 // simulated_jobs, with options as of run_seeds: whole jobs in simulations, a seed each
 // (job_scenario.h). --verbose: shows what processes say. --replicas N: a job of that size without
-// faults, whose messages and bytes are printed.
+// faults, whose messages and bytes are printed. --scripted: jobs of `teson launch`.
 #include <filesystem>
 #include <string>
 
@@ -28,7 +28,7 @@ void be_silent() {
   if (nowhere >= 0) ::dup2(nowhere, STDERR_FILENO);
 }
 
-sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas) {
+sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas, bool is_scripted) {
   const TestFolder folder(folders());
   return sim::testing::outcome_of(
       [&] {
@@ -36,7 +36,8 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas) {
         sim::Scheduler scheduler(seed);
         // What a simulation leaves that has failed stands still: it cannot be ended, but with its
         // process.
-        auto& scenario = *new simulation::JobScenario(scheduler, seed, folder.path(), replicas);
+        auto& scenario =
+            *new simulation::JobScenario(scheduler, seed, folder.path(), replicas, is_scripted);
         const auto stuck = scheduler.run([&] { scenario.run(); }, std::chrono::hours(1));
         const bool good = scenario.faults().empty() && !stuck;
         std::string text =
@@ -58,8 +59,9 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas) {
 int main(int argc, char** argv) {
   cluster::raise_open_files_limit();
   const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
+  const bool is_scripted = actor::testing::has_flag(argc, argv, "--scripted");
   return sim::testing::run_seeds(argc, argv, [&](std::uint64_t seed, bool verbose) {
-    auto outcome = simulate(seed, verbose, replicas);
+    auto outcome = simulate(seed, verbose, replicas, is_scripted);
     if (replicas > 0 && outcome.good && !verbose) fmt::print("{}\n", outcome.summary);
     return outcome;
   });

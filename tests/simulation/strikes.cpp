@@ -3,7 +3,6 @@
 #include <array>
 #include <chrono>
 #include <filesystem>
-#include <fstream>
 #include <mutex>
 #include <utility>
 #include <vector>
@@ -27,10 +26,10 @@ constexpr std::uint64_t strikes_max = 6;
 constexpr Duration strike_interval = 500ms;
 constexpr Duration reduction_max = 2ms;
 constexpr Duration row_interval = 20ms;
-/// Passes that a worker tries before it joins, and how long it then takes.
-constexpr int trials_of_start = 2;
+/// From a worker's trials until it has joined.
 constexpr Duration joining_max = 10ms;
 constexpr Duration following_max = 60ms;
+constexpr Duration moment_max = 500us;
 constexpr Duration hold_max = 4s;
 constexpr Duration disk_trouble_max = 2s;
 
@@ -40,6 +39,7 @@ void JobScenario::disturb() {
   if (random_.below(4) == 0) break_host(1);
   keep_going();
   if (miscomputing_) wait_for_verdict();
+  if (script_ && script_->first_step_delay() > 0s) sleep_for(script_->first_step_delay());
   if (config_.cluster.replicas > 2 && donor_random_.below(3) == 0) strike_donor();
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
@@ -49,7 +49,8 @@ void JobScenario::disturb() {
     if (random_.below(2) == 0) wait_until_after(passes_, 1, reduction_max);
     // Now and then several at once.
     do {
-      strike();
+      const bool is_aimed = script_ && random_.below(3) == 0;
+      is_aimed ? strike_in_script() : strike();
       ++strikes_;
       struck_ = now();
     } while (strikes_ < strikes && random_.below(4) == 0);
@@ -178,6 +179,21 @@ void JobScenario::strike_donor() {
   struck_ = now();
 }
 
+// A script's moments are too short for a strike at a random time to hit them.
+void JobScenario::strike_in_script() {
+  expected_.failures.reset();
+  const auto kill = [this](int victim) {
+    tell(fmt::format("process {} is killed", victim));
+    cluster_->signal(victim, SIGKILL);
+    cluster_->wake_kernel();
+  };
+  if (random_.below(2) == 0) kill(choose(workers_));  // so that there is a learner
+  const ScriptedJob::Visits& visits = script_->draw_moment();
+  const Duration then_max = random_.below(2) == 0 ? moment_max : Duration();
+  wait_until_after(visits.count, 1 + static_cast<int>(random_.below(2)), then_max);
+  kill(random_.below(2) == 0 ? choose({visits.process}) : choose(workers_));
+}
+
 void JobScenario::signal_run() {
   const auto living = cluster_->living();
   const bool lives = std::find(living.begin(), living.end(), controller_) != living.end();
@@ -257,28 +273,9 @@ void JobScenario::strike_disk() {
 void JobScenario::damage_checkpoint() {
   checkpoint::SystemDisk disk;
   const auto entries = checkpoint::Store(job::checkpoint_dir(config_), disk).list();
-  if (damaged_ || miscomputing_ || !entries || entries->size() < 2) return;
-  damaged_ = true;
-  std::vector<std::filesystem::path> files;
-  for (const auto& file : std::filesystem::directory_iterator(entries->front().path))
-    files.push_back(file.path());
-  std::sort(files.begin(), files.end());
-  const auto& file = files.at(random_.below(files.size()));
-  const auto bytes = std::filesystem::file_size(file);
+  if (disk_.has_damage || miscomputing_ || !entries || entries->size() < 2) return;
+  const std::filesystem::path file = disk_.damage(entries->front().path);
   tell(fmt::format("'{}' of the newest checkpoint is damaged", file.filename().string()));
-  switch (random_.below(3)) {
-    case 0:
-      std::filesystem::remove(file);
-      break;
-    case 1:
-      std::filesystem::resize_file(file, bytes / 2);
-      break;
-    default: {
-      std::fstream stream(file, std::ios::binary | std::ios::in | std::ios::out);
-      stream.seekp(static_cast<std::streamoff>(random_.below(std::max<std::uint64_t>(bytes, 1))));
-      stream.put('\x7e');
-    }
-  }
   // Else it is seldom read.
   if (random_.below(2) == 0) kill_workers();
 }

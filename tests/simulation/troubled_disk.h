@@ -1,9 +1,12 @@
 #pragma once
 
+#include <algorithm>
 #include <cerrno>
 #include <cstddef>
 #include <filesystem>
+#include <fstream>
 #include <span>
+#include <vector>
 
 #include <fmt/format.h>
 
@@ -22,6 +25,7 @@ class TroubledDisk final : public checkpoint::SystemDisk {
 
   Instant full_until{};
   Instant slow_until{};
+  bool has_damage = false;
 
   Result<Fd> create(const std::filesystem::path& path) override {
     take_time();
@@ -43,6 +47,31 @@ class TroubledDisk final : public checkpoint::SystemDisk {
   Result<void> remove(const std::filesystem::path& path) override {
     take_time();
     return SystemDisk::remove(path);
+  }
+
+  /// Removes, cuts or changes one of the folder's files, and returns which.
+  std::filesystem::path damage(const std::filesystem::path& folder) {
+    has_damage = true;
+    std::vector<std::filesystem::path> files;
+    for (const auto& file : std::filesystem::directory_iterator(folder))
+      files.push_back(file.path());
+    std::sort(files.begin(), files.end());
+    const auto& file = files.at(random_.below(files.size()));
+    const auto bytes = std::filesystem::file_size(file);
+    switch (random_.below(3)) {
+      case 0:
+        std::filesystem::remove(file);
+        break;
+      case 1:
+        std::filesystem::resize_file(file, bytes / 2);
+        break;
+      default: {
+        std::fstream stream(file, std::ios::binary | std::ios::in | std::ios::out);
+        stream.seekp(static_cast<std::streamoff>(random_.below(std::max<std::uint64_t>(bytes, 1))));
+        stream.put('\x7e');
+      }
+    }
+    return file;
   }
 
  private:

@@ -1,0 +1,90 @@
+#include "tests/simulation/scripted_job.h"
+
+#include <algorithm>
+#include <cstddef>
+#include <string>
+
+#include <fmt/format.h>
+
+#include "teson/base/check.h"
+#include "teson/base/thread.h"
+#include "teson/quorum/rules.h"
+#include "teson/sim/draw.h"
+
+namespace teson::simulation {
+namespace {
+
+/// Longer than a script may keep the others waiting.
+constexpr Duration script_pause = std::chrono::seconds(70);
+/// A late worker comes while the others are in their first steps.
+constexpr Duration lateness_max = std::chrono::milliseconds(200);
+
+}  // namespace
+
+ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, bool is_brief)
+    : random_(random), steps_(config.train.steps) {
+  const int lanes = 4 + static_cast<int>(random.below(5));
+  calls_ = draw_script(random, steps_, lanes);
+  has_late_workers_ = random.below(6) == 0;
+  if (!is_brief && random.below(8) == 0) {
+    const auto place = 1 + static_cast<std::ptrdiff_t>(random.below(calls_.size()));
+    calls_.insert(calls_.begin() + place, {ScriptCall::Kind::pause});
+  }
+  std::int64_t limit = job::steps_unknown;
+  if (!is_brief && random.below(6) == 0)
+    limit = 1 + static_cast<std::int64_t>(random.below(static_cast<std::uint64_t>(steps_)));
+  const std::string text = fmt::format(
+      "run.name = \"job\"\nrun.dir = \"{}\"\nscript.command = [\"small.py\"]\n"
+      "model.python = \"{}\"\nbatch.lanes = {}\ntrain.steps = {}\ncheckpoint.every = {}\n"
+      "cluster.replicas = {}\ncluster.audit_cost = {:f}\n",
+      config.run.dir, config.model.python, lanes, limit, config.checkpoint.every,
+      std::max(config.cluster.replicas, hosts), config.cluster.audit_cost);
+  const auto parsed = job::parse_config(text, "the simulated script");
+  TESON_CHECK(parsed.has_value(), parsed ? "" : parsed.error().message);
+  config = *parsed;
+}
+
+Duration ScriptedJob::first_step_delay() const {
+  return has_late_workers_ ? quorum::Bounds().forming_grace() : Duration();
+}
+
+void ScriptedJob::delay_start() const {
+  if (has_late_workers_ && random_.below(3) == 0)
+    sleep_for(first_step_delay() + sim::draw(random_, lateness_max));
+}
+
+void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
+  ScriptHost host;
+  host.process = static_cast<std::uint64_t>(worker.process);
+  host.work = [&](const ScriptCall& call, const train::Item& item) {
+    worker.work();
+    if (&call == &calls_.front()) first_leaders_.insert(host.process);
+    if (call.kind == ScriptCall::Kind::step && !item.is_audit) ++step_items_;
+  };
+  host.miscomputes = worker.miscomputes;
+  host.pause = [this] { pause(); };
+  host.reached = [&](ScriptHost::Moment moment) {
+    Visits& visits = visits_.at(static_cast<std::size_t>(moment));
+    visits = {visits.count + 1, worker.process};
+    worker.on_moment();
+  };
+  run_script(rank, calls_, host);
+}
+
+// All wait for the same thing, as for a download, and do not notice it at quite the same time.
+void ScriptedJob::pause() {
+  if (!pause_end_) pause_end_ = now() + script_pause;
+  const bool is_late = *pause_end_ - now() < script_pause / 2;
+  has_latecomer_ |= is_late;
+  if (now() < *pause_end_) sleep_for(*pause_end_ - now() + sim::draw(random_, lateness_max));
+  if (!is_late) ++paused_throughout_;
+}
+
+std::int64_t ScriptedJob::items_repeated() const {
+  std::int64_t items = step_items_;
+  for (const ScriptCall& call : calls_)
+    items -= call.kind == ScriptCall::Kind::step ? std::ssize(call.items) : 0;
+  return items;
+}
+
+}  // namespace teson::simulation

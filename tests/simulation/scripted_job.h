@@ -1,0 +1,70 @@
+#pragma once
+
+#include <array>
+#include <chrono>
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <set>
+
+#include "teson/base/clock.h"
+#include "teson/base/random.h"
+#include "teson/job/config.h"
+#include "tests/simulation/small_script.h"
+
+namespace teson::simulation {
+
+/// What makes a simulated run one of `teson launch`: its script, and what its workers have done.
+class ScriptedJob {
+ public:
+  /// Nobody is taken for a hang unless another worker waits for it, so a hang ends by itself.
+  static constexpr Duration hang = std::chrono::seconds(200);
+
+  /// Makes `config` that of a script with as many steps. Unless the run `is_brief`, the script may
+  /// pause, and its first sessions may have a limit of steps. `random` outlives this.
+  ScriptedJob(CounterRandom& random, job::Config& config, int hosts, bool is_brief);
+
+  /// Comes first in a worker. Some are so late that the others begin without them.
+  void delay_start() const;
+  Duration first_step_delay() const;
+  struct Worker {
+    int process = 0;
+    std::function<void()> work;  ///< takes the time of an item
+    std::function<bool(std::uint64_t steps)> miscomputes;
+    std::function<void()> on_moment;
+  };
+  [[noreturn]] void run(worker::ScriptRank& rank, const Worker& worker);
+
+  struct Visits {
+    int count = 0;
+    int process = 0;  ///< of the last one
+  };
+  /// Those of a ScriptHost::Moment, chosen at random.
+  const Visits& draw_moment() const { return visits_.at(random_.below(visits_.size())); }
+
+  const ScriptCalls& calls() const { return calls_; }
+  std::int64_t steps() const { return steps_; }
+  /// The processes that have computed the script's first call.
+  const std::set<std::uint64_t>& first_leaders() const { return first_leaders_; }
+  /// How many more items of steps were computed than the script has, without those of audits.
+  std::int64_t items_repeated() const;
+  /// Whether a worker that was behind may have waited out the pause for one other alone, which
+  /// nobody can tell from a hang.
+  bool pause_seems_a_hang() const { return has_latecomer_ && paused_throughout_ < 2; }
+
+ private:
+  void pause();
+
+  CounterRandom& random_;
+  std::int64_t steps_;
+  ScriptCalls calls_;
+  bool has_late_workers_ = false;
+  std::optional<Instant> pause_end_;
+  bool has_latecomer_ = false;  ///< to the pause
+  int paused_throughout_ = 0;
+  std::set<std::uint64_t> first_leaders_;
+  std::int64_t step_items_ = 0;
+  std::array<Visits, ScriptHost::moments> visits_{};
+};
+
+}  // namespace teson::simulation

@@ -1,0 +1,233 @@
+#include "tests/simulation/small_script.h"
+
+#include <algorithm>
+#include <array>
+#include <cstring>
+#include <memory>
+#include <span>
+
+#include <fmt/format.h>
+
+#include "teson/base/hash.h"
+#include "teson/net/codec.h"
+
+namespace teson::simulation {
+namespace {
+
+constexpr auto part_elements = static_cast<std::size_t>(train::flat_alignment);
+using ScriptWeights = std::array<std::uint64_t, 4 * part_elements>;
+
+// Whole numbers, so that their sums are exact in any order.
+std::uint64_t item_slope(std::uint64_t item, std::uint64_t weight) {
+  return mix({item, weight}) % 16;
+}
+
+std::uint64_t item_loss(std::uint64_t item) {
+  return item % 100;
+}
+
+std::uint64_t item_result(std::uint64_t item, const ScriptWeights& weights) {
+  return mix({item, weights.front()});
+}
+
+void stir(ScriptWeights& weights, std::uint64_t result) {
+  for (std::uint64_t& weight : weights)
+    weight = result = mix({weight, result});
+}
+
+std::string sha256_of(const ScriptWeights& weights) {
+  Sha256 sha;
+  sha.update(std::as_bytes(std::span(weights)));
+  return sha.finish();
+}
+
+class SmallScript final : public train::Script {
+ public:
+  SmallScript(worker::ScriptRank& rank, const ScriptCalls& calls, const ScriptHost& host)
+      : rank_(rank), calls_(calls), host_(host) {}
+
+  Error run() {
+    const auto ran = run_calls();
+    return ran ? rank_.rounds().end("call\tthe end\n") : ran.error();
+  }
+
+  Result<std::string> compute(const train::Item& item) override {
+    const std::uint64_t digest = call().items.at(item.index);
+    const std::size_t parts = call().elements / part_elements;
+    if (parts == 0) host_.work(call(), item);
+    // As in a backward pass, the last parameters come first, and most of the time goes by between.
+    for (std::size_t part = parts; part-- > 0;) {
+      if (part + 2 == parts) host_.work(call(), item);
+      add_gradient(item, part * part_elements, (part + 1) * part_elements);
+    }
+    const std::uint64_t result = state_.call == 0 ? host_.process : item_result(digest, weights());
+    return net::encode(Value{result, item_loss(digest), host_.process});
+  }
+
+  // An audit may follow, so the weights change only after the round.
+  Result<train::StepFigures> take_gradient(const float* sum, const train::Values& values) override {
+    host_.reached(Moment::gradient);
+    gradient_.assign(sum, sum + call().elements);
+    train::StepFigures figures{.tokens = std::ssize(values)};
+    for (const std::string& text : values) {
+      TESON_TRY(const auto value, net::decode<Value>(text));
+      figures.loss += static_cast<double>(value.loss);
+    }
+    return figures;
+  }
+
+  Result<train::Claims> digests(bool) override {
+    return fmt::format("the weights\t{}\nthe timings\t{}\n", sha256_of(weights()), state_.timings);
+  }
+
+  Result<void> save(const Allocate& allocate) override {
+    host_.reached(Moment::save);
+    std::memcpy(allocate(sizeof state_), &state_, sizeof state_);
+    return {};
+  }
+
+  Result<std::string> weights_sha256() override { return sha256_of(weights()); }
+
+ private:
+  using Kind = ScriptCall::Kind;
+  using Moment = ScriptHost::Moment;
+  struct Value {
+    std::uint64_t result = 0, loss = 0;
+    std::uint64_t timing = 0;  ///< depends on who computes it, and all workers must get the same
+  };
+
+  const ScriptCall& call() const { return calls_.at(state_.call); }
+  const ScriptWeights& weights() const { return state_.weights; }
+
+  Result<void> run_calls() {
+    TESON_TRY(const auto saved, rank_.join({*this, *arrays_, "small", 0, {}}));
+    if (saved) {
+      TESON_TRY_VOID(saved->read(0, std::as_writable_bytes(std::span(&state_, 1))));
+      host_.reached(Moment::entry);
+    }
+    for (; state_.call < calls_.size(); ++state_.call) {
+      if (call().kind == Kind::pause) {
+        host_.pause();
+      } else if (call().kind == Kind::boundary) {
+        host_.reached(Moment::boundary);
+        TESON_TRY_VOID(rank_.rounds().boundary());
+      } else {
+        TESON_TRY_VOID(run_round());
+      }
+    }
+    return {};
+  }
+
+  Result<void> run_round() {
+    using enum train::Round::Kind;
+    const auto steps = std::ranges::count(calls_, Kind::step, &ScriptCall::kind);
+    const train::Round round{.kind = call().kind == Kind::step   ? step
+                                     : call().kind == Kind::once ? once
+                                                                 : map,
+                             .claims = fmt::format("call\tline {}\n", state_.call),
+                             .items = call().items,
+                             .elements = call().elements,
+                             .steps_planned = steps,
+                             .is_last = rank_.step() + 1 == steps};
+    TESON_TRY(const train::Values values, rank_.rounds().run(round));
+    for (std::size_t i = 0; i < call().elements; ++i)
+      state_.weights[i] += static_cast<std::uint64_t>(gradient_[i]);
+    for (const std::string& text : values) {
+      TESON_TRY(const auto value, net::decode<Value>(text));
+      stir(state_.weights, value.result);
+      state_.timings = mix({state_.timings, value.timing});
+    }
+    host_.reached(Moment::after_round);
+    return {};
+  }
+
+  void add_gradient(const train::Item& item, std::size_t begin, std::size_t end) const {
+    for (std::size_t i = begin; i < end; ++i) {
+      const auto slope = static_cast<float>(item_slope(call().items[item.index], weights()[i]));
+      item.gradient[i] = item.is_first ? slope : item.gradient[i] + slope;
+    }
+    if (begin == 0 && host_.miscomputes(static_cast<std::uint64_t>(rank_.step())))
+      item.gradient[0] += 1;
+    if (item.listener != nullptr) item.listener->on_final(begin, end);
+  }
+
+  worker::ScriptRank& rank_;
+  const ScriptCalls& calls_;
+  const ScriptHost& host_;
+  std::unique_ptr<train::Arrays> arrays_ = train::host_arrays(
+      {.parallel_for = [](std::int64_t count, const auto& work) { work(0, count); },
+       .orthogonalize = {}});
+  struct {
+    std::size_t call = 0;
+    ScriptWeights weights{};
+    std::uint64_t timings = 0;
+  } state_;
+  std::vector<float> gradient_;
+};
+
+}  // namespace
+
+ScriptCalls draw_script(CounterRandom& random, std::int64_t steps, int lanes) {
+  using enum ScriptCall::Kind;
+  ScriptCalls calls;
+  const auto one_in = [&](std::uint64_t times) { return random.below(times) == 0; };
+  const auto add_round = [&](ScriptCall::Kind kind, std::uint64_t items) {
+    calls.push_back({kind});
+    for (; items > 0; --items)
+      calls.back().items.push_back(random.below(std::uint64_t{1} << 48));
+  };
+  const auto add_other_rounds = [&] {
+    while (one_in(3))
+      one_in(2) ? add_round(once, 1) : add_round(map, 1 + random.below(7));
+  };
+  const auto draw_items = [&] {
+    return 1 + random.below(static_cast<std::uint64_t>(lanes) * (one_in(4) ? 3 : 1));
+  };
+  add_round(once, 1);
+  add_other_rounds();
+  // Lanes move away from stragglers only while the steps stay alike.
+  const std::uint64_t usual_items = one_in(4) ? draw_items() : 0;
+  for (std::int64_t done = 0; done < steps; ++done) {
+    if (done == 0 || !one_in(6)) {
+      do {
+        calls.push_back({boundary});
+        add_other_rounds();
+      } while (one_in(6));
+    }
+    add_round(step, usual_items > 0 ? usual_items : draw_items());
+    calls.back().elements = (one_in(8) ? 2 : 4) * part_elements;
+    add_other_rounds();
+  }
+  if (one_in(2)) calls.push_back({boundary});
+  add_other_rounds();
+  return calls;
+}
+
+void run_script(worker::ScriptRank& rank, const ScriptCalls& calls, const ScriptHost& host) {
+  SmallScript script(rank, calls, host);
+  rank.exit(script.run());
+}
+
+std::string script_weights_sha256(const ScriptCalls& calls, std::uint64_t process) {
+  ScriptWeights weights{};
+  stir(weights, process);
+  for (const ScriptCall& call : std::span(calls).subspan(1)) {
+    const ScriptWeights before = weights;
+    for (const std::uint64_t item : call.items) {
+      for (std::size_t i = 0; i < call.elements; ++i)
+        weights[i] += item_slope(item, before[i]);
+    }
+    for (const std::uint64_t item : call.items)
+      stir(weights, item_result(item, before));
+  }
+  return sha256_of(weights);
+}
+
+double script_loss(const ScriptCall& step) {
+  double loss = 0;
+  for (const std::uint64_t item : step.items)
+    loss += static_cast<double>(item_loss(item));
+  return loss;
+}
+
+}  // namespace teson::simulation

@@ -12,14 +12,14 @@ from python_test import PACKAGE, PYTHON, needs_python
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
 # Installation has tests of its own; here the programs are built already.
-BUILDING = ("pip install", "make ", "cmake ", "tools/setup", "export PATH")
+BUILDING = ("pip install", "python3 -m venv", "make ", "cmake ", "tools/setup", "export PATH")
 SETS = " ".join(f"--set {setting}" for setting in LENIENT)
 
 
 def shell(case, command, script=None, status=0):
     path = os.pathsep.join([str(TESON.absolute().parent), str(PYTHON.parent), os.environ["PATH"]])
     done = subprocess.run(
-        ["sh", "-c", re.sub(r"^teson train \S+", rf"\g<0> {SETS}", command)],
+        ["sh", "-c", re.sub(r"^teson (train \S+|launch)", rf"\g<0> {SETS}", command)],
         input=script,
         cwd=case.folder,
         env={**os.environ, "PATH": path, "PYTHONPATH": f"{PACKAGE}:examples/python"},
@@ -57,7 +57,10 @@ def summary(case, name):
 
 
 def the_readme_works_outside_a_checkout(case):
-    assert "TFLOP/s" in follow(case, "README.md")
+    (case.folder / "examples").symlink_to(SOURCE / "examples")
+    printed = follow(case, "README.md")
+    assert "TFLOP/s" in printed and printed.count("step 1000: loss 0.00") == 1, printed
+    assert len(summary(case, "own_loop")["failures"]) == 1
     assert summary(case, "job")["loss_last"] < summary(case, "job")["unigram_entropy"]
     assert 'interval = "auto"' in (case.folder / "runs/job/config.toml").read_text()
     assert "exists already" in shell(case, "teson init", status=2)

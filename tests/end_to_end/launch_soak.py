@@ -1,0 +1,219 @@
+"""`teson launch` with a hand-written loop: faults, mistakes, signals, clusters and devices."""
+
+import signal
+import subprocess
+
+import on_device
+from harness import TESON, main
+from launching import SCRIPTS, launch, sha_of, start
+from namespaces import Cluster
+from slurm import Slurm
+
+LOOP = SCRIPTS / "loop.py"
+WAITING = ["cluster.min_replicas=2"]  # so that a replacement cannot miss the end
+
+
+def loop(*options):
+    return [LOOP, "out.json", *options]
+
+
+def teson(*words, status=0):
+    done = subprocess.run([TESON, *words], capture_output=True, text=True, check=False)
+    assert done.returncode == status, done
+    return done.stdout + done.stderr
+
+
+def faults_change_no_bit(case):
+    expected = sha_of(launch(case, "one", loop("dropout")))
+    quick = ["cluster.heartbeat_ms=50", "checkpoint.every=4"]
+    for name, replicas, inject, *parts in [
+        ("bitflip", 3, "bitflip:replica=1,step=5", "replica 1 differs from the others"),
+        ("miscompute", 3, "miscompute:replica=1,step=6", "silent data corruption"),
+        ("hang", 2, "hang:replica=0,step=3", "no progress for"),
+        ("stop", 2, "stop:replica=0,step=3,phase=vote", "replica 0 failed"),
+        ("exception", 2, "exception:replica=1,step=7", "injected exception"),
+        ("checkpoint", 2, "kill:replica=0,step=4,phase=checkpoint", "replica 0 failed"),
+    ]:
+        # The last audit must be due although the loop has no length.
+        sets = [*quick, "cluster.audit_cost=0.2", f"cluster.min_replicas={replicas}"]
+        run = launch(case, name, loop("dropout"), replicas=replicas, inject=[inject], sets=sets)
+        assert sha_of(run) == expected and all(part in run.text() for part in parts), run.text()
+    run = launch(case, "map", loop("dropout", "dies_in_map"), replicas=3)
+    assert sha_of(run) == expected and len(run.summary()["failures"]) == 1, run.text()
+
+
+def dtypes_autocast_and_compile_keep_their_bits(case):
+    kill = ["kill:replica=1,step=5,phase=reduce"]
+    for options in (["bf16", "no_norm"], ["autocast", "compile"]):
+        alone = launch(case, f"{options[0]}-one", loop(*options))
+        run = launch(case, options[0], loop(*options), replicas=2, sets=WAITING, inject=kill)
+        assert sha_of(run) == sha_of(alone) and "is back" in run.text(), run.text()
+
+
+def mistakes_are_refused_by_line_or_name(case):
+    for option, *parts in [
+        ("own_items", "after step 2: at job.accumulate() at loop.py:", "in the items"),
+        ("own_branch", "is at job.accumulate() at loop.py:", "leader at job.map() at loop.py:"),
+        ("unkept_count", "differs from the leader in the state of optimizers[0]"),
+        ("late_backward", "the gradient of model.", "overlap=False"),
+        ("raises", "ZeroDivisionError: the script's own", "loop.py:"),
+    ]:
+        kill = ["kill:replica=1,step=3"] * (option == "unkept_count")
+        sets = [*WAITING, "cluster.grace_seconds=5"] if kill else []
+        run = launch(case, option, loop(option), replicas=2, sets=sets, inject=kill, status=1)
+        assert all(part in run.text() for part in parts), run.text()
+    assert "--lanes" in launch(case, "five", loop(), replicas=5, status=2).text()
+    for name, text, part in [
+        ("alone", "import torch\ntorch.optim.SGD([torch.ones(1)]).step()", "steps an optimizer"),
+        ("ddp", "import torch\ntorch.distributed.init_process_group()", "and DDP with it"),
+        ("syntax", "def", "SyntaxError"),
+        ("flags", "import argparse\nargparse.ArgumentParser().parse_args()", "unrecognized"),
+    ]:
+        (case.folder / f"{name}.py").write_text(text)
+        run = launch(case, name, [f"{name}.py", "--flag"], status=2)
+        assert part in run.text() and len(run.summary()["failures"]) == 1, run.text()
+
+
+def a_changed_script_is_not_resumed_in_silence(case):
+    script, text = case.folder / "loop.py", LOOP.read_text()
+    script.write_text(text)
+    launch(case, "run", ["loop.py", "out.json"], options=["--steps=8"])
+    assert "script.command" in launch(case, "run", ["loop.py", "other.json"], status=2).text()
+    for old, new, part in [
+        ("batch_size=8", "batch_size=4", "yields other data"),
+        (
+            "middle.bias.requires_grad = False",
+            "middle.bias.requires_grad_(False).add_(1)",
+            "model.4.bias",
+        ),
+    ]:
+        script.write_text(text.replace(old, new))
+        assert part in launch(case, "run", ["loop.py", "out.json"], status=2).text()
+    script.write_text(text)
+    assert sha_of(launch(case, "run", ["loop.py", "out.json"])) == sha_of(
+        launch(case, "one", loop())
+    )
+
+
+def a_comment_that_is_added_during_a_run_does_not_stop_a_replacement(case):
+    script, text = case.folder / "loop.py", LOOP.read_text()
+    moved = "# moved\n\n\n" + text
+    edit = f"    pathlib.Path(__file__).write_text({moved!r})\n"
+    script.write_text(text.replace("def append_line():\n", "def append_line():\n" + edit))
+    kill = ["kill:replica=1,step=4"]
+    run = launch(case, "run", ["loop.py", "out.json"], replicas=2, sets=WAITING, inject=kill)
+    assert script.read_text().startswith("# moved") and "replica 1 is back" in run.text()
+    assert sha_of(run) == sha_of(launch(case, "one", loop()))
+
+
+def odd_ends_of_a_script_cost_no_training(case):
+    example = (SCRIPTS.parents[2] / "examples/launch/own_loop.py").read_text()
+    script, text = case.folder / "train.py", example.replace("range(1, 1001)", "range(1, 31)")
+    script.write_text(text)
+    expected = sha_of(launch(case, "one", ["train.py"]))
+    script.write_text(text + "misspelt()\n")
+    failed = launch(case, "run", ["./train.py"], status=1)
+    assert "NameError" in failed.text() and failed.summary()["steps_lost"] == 3, failed.text()
+    script.write_text(
+        text + "import os\nif not os.fork():\n    raise SystemExit\nos.wait()\nos._exit(0)\n"
+    )
+    mended = launch(case, "run", ["train.py"])
+    assert "resumed from step 29" in mended.text() and sha_of(mended) == expected, mended.text()
+
+
+def a_loss_that_is_not_finite_is_told_and_replaces_no_checkpoint(case):
+    run = launch(case, "run", loop("diverges"), sets=["checkpoint.every=2"])
+    assert run.text().count("the loss and the gradient are not finite") == 1, run.text()
+    assert "step 6: the loss and" in run.text() and run.summary()["loss_last"] is None
+    saved = [int(path.name[-4:]) for path in (run.folder / "checkpoints").glob("inc-*")]
+    assert saved and max(saved) <= 4, saved
+
+
+def the_check_finds_state_that_is_not_kept(case):
+    good = launch(case, "good", loop("dropout"), replicas=2, options=["--check"])
+    assert "check passed" in good.text() and not list(case.folder.glob("good.*")), good.text()
+    bad = launch(case, "bad", loop("unkept_count"), options=["--check", "--steps=99"], status=2)
+    assert "check failed" in bad.text() and "learning rate of step 10" in bad.text(), bad.text()
+
+
+def signals_and_commands_work_as_for_any_run(case):
+    env = {"EPOCHS": "100"}
+    run = start(case, "run", loop("dropout"), replicas=3, env=env)
+    run.wait_step(3)
+    assert "--lanes" in teson("scale", run.folder, "--replicas=5", status=2)
+    assert "workers" in teson("ps", run.folder) and "after step 1 " in teson("logs", run.folder)
+    teson("scale", run.folder, "--replicas=2")
+    run.process.send_signal(signal.SIGUSR1)
+    run.wait_text("checkpoint of step")
+    run.signal_all(signal.SIGTERM)
+    assert run.wait().status == 130 and not run.summary()["failures"], run.text()
+    steps = run.summary()["steps"]
+    again = launch(
+        case, "run", loop("dropout"), replicas=2, env=env, options=[f"--steps={steps + 3}"]
+    )
+    assert f"resumed from step {steps} " in again.text(), again.text()
+    alone = launch(case, "one", loop("dropout"), env=env, options=[f"--steps={steps + 3}"])
+    assert again.summary()["weights_sha256"] == alone.summary()["weights_sha256"]
+    assert "script owns the model" in teson("export", run.folder, case.folder / "x", status=2)
+
+
+def across_network_namespaces(case):
+    with Cluster(2, case.folder) as cluster:
+        run = launch(
+            case,
+            "hosts",
+            loop("dropout"),
+            replicas=2,
+            sets=WAITING,
+            inject=["kill:replica=0,step=5"],
+            options=["--hosts", ",".join(cluster.hosts)],
+            prefix=cluster.on_near(),
+            env={"TESON_SSH": str(cluster.ssh)},
+        )
+    assert "is back" in run.text() and run.text().count("after step 18 of") == 1, run.text()
+    assert sha_of(run) == sha_of(launch(case, "one", loop("dropout")))
+
+
+def under_slurm(case):
+    with Slurm(2, case.folder) as slurm:
+        run = launch(
+            case,
+            "nodes",
+            loop("dropout"),
+            replicas=2,
+            sets=WAITING,
+            inject=["kill:replica=1,step=5"],
+            options=["--nodes", "2", "--steps=15"],
+            prefix=slurm.prefix,
+            env=slurm.environment(),
+        )
+    assert "SLURM job" in run.text() and "is back" in run.text(), run.text()
+    alone = launch(case, "one", loop("dropout"), options=["--steps=15"])
+    assert run.summary()["weights_sha256"] == alone.summary()["weights_sha256"] != ""
+
+
+def on_the_test_device(case):
+    arguments = {"env": on_device.environment(), "command": loop("no_norm")}
+    sets, kill = ["train.device=cuda"], ["kill:replica=0,step=5,phase=reduce"]
+    alone = launch(case, "one", sets=sets, **arguments)
+    run = launch(case, "two", replicas=2, sets=sets + WAITING, inject=kill, **arguments)
+    assert sha_of(run) == sha_of(alone) and "is back" in run.text(), run.text()
+    on_cpu = launch(case, "cpu", loop("no_norm"))
+    for found, expected in zip(run.lines("metrics.jsonl"), on_cpu.lines("metrics.jsonl")):
+        assert abs(found["loss"] - expected["loss"]) < 1e-4, (found, expected)
+
+
+main(
+    faults_change_no_bit,
+    dtypes_autocast_and_compile_keep_their_bits,
+    mistakes_are_refused_by_line_or_name,
+    a_changed_script_is_not_resumed_in_silence,
+    a_comment_that_is_added_during_a_run_does_not_stop_a_replacement,
+    odd_ends_of_a_script_cost_no_training,
+    a_loss_that_is_not_finite_is_told_and_replaces_no_checkpoint,
+    the_check_finds_state_that_is_not_kept,
+    signals_and_commands_work_as_for_any_run,
+    across_network_namespaces,
+    under_slurm,
+    on_the_test_device,
+)

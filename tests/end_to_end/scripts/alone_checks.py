@@ -1,0 +1,194 @@
+"""The job of one process. It has all checks that need no other worker, since torch loads slowly."""
+
+import collections
+import contextlib
+import copy
+import io
+import json
+import os
+import pathlib
+import random
+import runpy
+import sys
+import types
+
+import numpy
+import torch
+
+import teson
+from teson.launch import Refusal, current
+from teson.launch.files import write_whole
+from teson.launch.trainer_changes import Recording, apply_changes
+from teson.launch.values import Packed, from_bytes
+
+CPU = torch.device("cpu")
+
+
+def run_loop(*options):
+    current.job.cache_clear()
+    sys.argv[1:] = ["out.json", *options]
+    variables = runpy.run_path(str(pathlib.Path(__file__).with_name("loop.py")))
+    return json.loads(pathlib.Path("out.json").read_text()), variables["model"].state_dict()
+
+
+def refusal_of(function, *arguments, kind=Refusal):
+    try:
+        function(*arguments)
+    except kind as error:
+        return str(error)
+    raise AssertionError(f"{arguments} was not refused")
+
+
+def the_loop_is_that_of_plain_pytorch():
+    with contextlib.redirect_stderr(io.StringIO()) as warnings:
+        (found, weights), (expected, plain_weights) = run_loop(), run_loop("plain")
+    assert warnings.getvalue().count(" carries unkept_count from one ") == 2, warnings.getvalue()
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
+    torch.testing.assert_close(weights, plain_weights, rtol=0, atol=1e-4)
+    # Without batch norm, Muon's bf16 iteration is all that amplifies rounding.
+    found, expected = (run_loop("muon", "no_norm", *more)[0] for more in ((), ("plain",)))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-3)
+
+
+def generators_that_the_script_neither_seeds_nor_uses_change_nothing():
+    first = run_loop("dropout")[0]
+    numpy.random.seed(None)
+    assert run_loop("dropout")[0] == first
+
+
+def mistakes_are_named():
+    for option, *parts in [
+        ("unkept_ema", "`ema` changes", "job.keep()"),
+        ("unkept_optimizer", "`optimizers[0]` changes"),
+        ("spectral_norm", "job.accumulate() at loop.py:", "has changed model.4.parametrizations"),
+        ("no_data", "the value of job.accumulate() at loop.py:", "(object) is not data"),
+    ]:
+        message = refusal_of(run_loop, option)
+        assert all(part in message for part in parts), message
+    current.job.cache_clear()
+    job = teson.join()
+    assert "into a dict" in refusal_of(lambda: job.keep(step=0))
+    assert "outside any" in refusal_of(job.accumulate, print, [1])
+    for _ in job.steps([1]):
+        assert "job.keep(model=model)" in refusal_of(job.accumulate, print, [1])
+    os.environ.update(WORLD_SIZE="2", LOCAL_RANK="0")
+    assert "teson launch" in refusal_of(teson.train, "job.toml", kind=ValueError)
+
+
+def gradients_and_statistics_are_those_of_a_plain_loop():
+    current.job.cache_clear()
+    job, layers = teson.join(), torch.nn
+    model = layers.ModuleList(
+        [layers.Embedding(9, 3, sparse=True), layers.BatchNorm1d(3, momentum=None)]
+    )
+    model += [layers.BatchNorm1d(3), layers.Linear(3, 3)]
+    twin = copy.deepcopy(model)
+    job.keep(model=model)
+
+    def train(of, ids):
+        for _ in range(2):
+            of[2](of[1](of[0](ids)) + of[0](ids)).exp().sum().backward()
+
+    batches = list(torch.randint(9, (5, 6)))
+    for _ in job.steps(range(2)):  # without zero_grad
+        job.accumulate(lambda ids: train(model, ids), batches)
+        for ids in batches:
+            train(twin, ids)
+    torch.testing.assert_close(model.state_dict(), twin.state_dict())
+    for found, expected in zip(model[:3].parameters(), twin.parameters()):
+        torch.testing.assert_close(found.grad, expected.grad.to_dense(), rtol=1e-4, atol=1e-4)
+    assert model[3].weight.grad is None
+
+
+def every_epoch_has_its_own_shuffle_whatever_the_body_draws():
+    current.job.cache_clear()
+    job, loader = teson.join(), torch.utils.data.DataLoader(range(20), batch_size=20, shuffle=True)
+    orders = set()
+    for _ in job.steps(range(4)):
+        for batch in job.steps(loader):
+            orders.add(tuple(batch.tolist()))
+            numpy.random.beta(1, 1)
+            break
+    assert len(orders) == 4
+    for data in job.steps(torch.randn(3) for _ in range(3)):
+        assert not torch.equal(data, torch.randn(3))
+    assert "enumerate(loader)" in refusal_of(lambda: list(enumerate(job.steps(loader))))
+
+
+def what_an_item_does_to_a_module_is_undone_or_refused():
+    current.job.cache_clear()
+    job, model = teson.join(), torch.nn.Linear(1, 1)
+    model.register_buffer("table", torch.zeros(1), persistent=False)
+    model.length = 1
+    job.keep(model=model)
+
+    def grow(length):
+        seen, model.table, model.length = model.length, torch.zeros(length), length
+        return seen
+
+    assert job.map(grow, [5, 3]) == [1, 1] and len(model.table) == model.length == 1
+    assert "Linear.length" in refusal_of(job.map, lambda n: setattr(model, "length", n), [2])
+    job.once(lambda: setattr(model, "length", 7))
+    assert model.length == 7
+
+
+def a_trainer_may_collect_but_not_read_what_it_collects():
+    def changes_of(change):
+        owner = types.SimpleNamespace(sums={"a": 1.0}, seen=[1], by=collections.defaultdict(list))
+        recording = Recording(owner, {})
+        change(owner)
+        for changes in [recording.finish(has_siblings=True)] * 2:
+            apply_changes(owner, changes)
+        return vars(owner)
+
+    def collect(owner):
+        owner.sums["a"] += 2
+        owner.sums["b"] = owner.sums.get("b", 0) + 3
+        owner.seen.append(4)
+        owner.by["c"].append(owner.seen[-1] + 1)
+
+    assert changes_of(collect) == {"sums": {"a": 5, "b": 6}, "seen": [1, 4, 4], "by": {"c": [5, 5]}}
+    assert "`sums`" in refusal_of(changes_of, lambda o: o.sums.update(a=o.sums["a"] / 2 + 1))
+    assert "`seen`" in refusal_of(changes_of, lambda o: o.seen.append(len(o.seen)))
+    assert "`seen`" in refusal_of(changes_of, lambda o: o.seen.append(o.seen[-1]))
+
+
+def saving_replaces_only_the_files_of_a_model():
+    folder = pathlib.Path("saved")
+    folder.mkdir()
+    kept = ["model.fp16.safetensors", "model_best.safetensors"]
+    for name in ("model-00001-of-00002.safetensors", "model.safetensors.index.json", *kept):
+        (folder / name).touch()
+    write_whole(folder, lambda to: pathlib.Path(to, "model.safetensors").touch())
+    assert sorted(os.listdir(folder)) == sorted(["model.safetensors", *kept])
+
+
+def values_come_back_as_they_were_and_damage_is_an_error():
+    value = {
+        (1, "key"): [None, 2**80, -0.5, b"\0", "é", {3}],
+        "tensors": (torch.arange(6).view(2, 3).T, torch.tensor(1.5).bfloat16(), torch.empty(0, 2)),
+        "others": [numpy.arange(3.0), collections.deque([1], 4), collections.Counter("aab")],
+    }
+    data = Packed(value, "it").to_bytes()
+    assert repr(from_bytes(data, CPU)) == repr(value)
+    choice = random.Random(54)
+    for _ in range(3000):
+        damaged = bytearray(data[: choice.choice([len(data), choice.randrange(len(data))])])
+        for _ in range(choice.randrange(3) if damaged else 0):
+            damaged[choice.randrange(len(damaged))] = choice.randrange(256)
+        try:
+            from_bytes(bytes(damaged), CPU)
+        except ValueError:
+            continue
+        assert len(damaged) > len(data) - 50
+
+
+the_loop_is_that_of_plain_pytorch()
+generators_that_the_script_neither_seeds_nor_uses_change_nothing()
+mistakes_are_named()
+gradients_and_statistics_are_those_of_a_plain_loop()
+every_epoch_has_its_own_shuffle_whatever_the_body_draws()
+what_an_item_does_to_a_module_is_undone_or_refused()
+a_trainer_may_collect_but_not_read_what_it_collects()
+saving_replaces_only_the_files_of_a_model()
+values_come_back_as_they_were_and_damage_is_an_error()

@@ -1,0 +1,278 @@
+"""TRL's own scripts, a Trainer and a hand-written loop under `teson launch`, in every layout."""
+
+import json
+import os
+import random
+import signal
+import subprocess
+
+import tiny_models
+from reference import transformers
+from support import TESON, main, need, write_lines
+
+# isort: split
+from harness import wait_until
+from launching import (
+    SCRIPTS,
+    assert_close,
+    epochs_with,
+    held,
+    launch,
+    plain,
+    read_lines,
+    send,
+    sha_of,
+    start,
+    workers,
+)
+
+need("trl")
+CLASSIFIER, LOOP = SCRIPTS / "classifier.py", SCRIPTS / "loop.py"
+PHASES = ("compute", "reduce", "vote", "apply")
+
+
+def scale(run, replicas):
+    command = [TESON, "scale", "--no-wait", run.folder, f"--replicas={replicas}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def with_random_kills(case, command):
+    seed = int.from_bytes(os.urandom(4), "little")
+    choice = random.Random(seed)
+    # The leader dies first. With min_replicas the others wait, so that no replacement comes late.
+    steps = choice.randint(2, 5), choice.randint(9, 12)
+    kills = [
+        f"kill:replica={replica},step={step},phase={choice.choice(PHASES)}"
+        for replica, step in zip((0, choice.randrange(3)), steps)
+    ]
+    print(f"    {kills}", flush=True)
+    sets = ["cluster.min_replicas=3"]
+    run = launch(case, "killed", command("killed"), replicas=3, inject=kills, sets=sets)
+    assert run.summary()["steps_lost"] == 0 and run.text().count("is back at step") == 2, run.text()
+    return run
+
+
+def scaled_and_then_all_killed(case, command):
+    run = start(case, "scaled", command("scaled"), sets=["checkpoint.every=4"])
+    run.wait_step(1, seconds=180)
+    with held(run) as wait:
+        scale(run, 2)
+        wait(lambda: epochs_with(run, 2) > 0)
+    joined = lambda: [line["step"] for line in run.lines("metrics.jsonl") if line["replicas"] == 2]  # noqa: E731
+    wait_until(lambda: joined() and run.step() >= 6 and run.step() % 4 > 1, 120, run.text)
+    send(workers(run), signal.SIGKILL)
+    assert run.wait(180).status == 0, run.text()
+    assert "resumed from step" in run.text() and run.summary()["steps_lost"] > 0, run.text()
+    return run
+
+
+def assert_one_result(case, command, lines_of, tolerance=1e-5):
+    """`command` and `lines_of` take the name of an output folder."""
+    alone = launch(case, "one", command("one"))
+    if tolerance:
+        plain(case, command("plain"))
+        assert_close(lines_of("one"), lines_of("plain"), tolerance)
+    for run in (with_random_kills(case, command), scaled_and_then_all_killed(case, command)):
+        assert sha_of(run) == sha_of(alone), run.text()
+        assert_close(lines_of(run.folder.name), lines_of("one"), 0)
+
+
+def history(case):
+    def lines_of(name):
+        last = max((case.folder / f"{name}-out").glob("checkpoint-*"), key=os.path.getmtime)
+        return json.loads((last / "trainer_state.json").read_text())["log_history"]
+
+    return lines_of
+
+
+def trl_command(case, script, record, *options):
+    transformers.set_seed(0)
+    tokenizer = tiny_models.tokenizer()
+    tokenizer.pad_token = "<|endoftext|>"
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(
+        vocab_size=259, num_hidden_layers=1, **sizes, **tiny_models.IDS
+    )
+    transformers.LlamaForCausalLM(config).save_pretrained(case.folder / "model")
+    tokenizer.save_pretrained(case.folder / "model")
+    (case.folder / "data").mkdir()
+    # An epoch has 10 steps, of which the last is short.
+    for split, numbers in (("train", range(76)), ("test", range(100, 112))):
+        write_lines(case.folder / "data" / f"{split}.jsonl", [record(n) for n in numbers])
+    (case.folder / "rewards.py").write_text(
+        "def letters(completions, **_):\n"
+        "    return [sum(map(str.isalpha, text)) / 4 for text in completions]\n"
+    )
+    os.environ["HF_DATASETS_CACHE"] = str(case.folder / "cache")
+    return lambda name: [
+        *("-m", f"trl.scripts.{script}", "--model_name_or_path=model", "--dataset_name=data"),
+        *(f"--output_dir={name}-out", "--use_cpu", "--bf16=false", "--report_to=none"),
+        *("--per_device_train_batch_size=2", "--gradient_accumulation_steps=4", "--max_steps=24"),
+        *("--per_device_eval_batch_size=4", "--eval_strategy=steps", "--eval_steps=8"),
+        *("--logging_steps=2", "--save_steps=12", "--learning_rate=1e-3", *options),
+    ]
+
+
+def question(n):
+    return {"prompt": f"What follows {n * n}?"}
+
+
+def preference(n):
+    return question(n) | {"chosen": f" {n * n + 1}", "rejected": " no idea" + "!" * (n % 5)}
+
+
+def sft(case):
+    command = trl_command(
+        case, "sft", lambda n: {"text": f"{n} squared is {n * n}. " * (1 + n % 3)}
+    )
+    assert_one_result(case, command, history(case))
+
+
+def dpo(case):
+    assert_one_result(case, trl_command(case, "dpo", preference), history(case))
+
+
+def kto(case):
+    def record(n):
+        return question(n) | {"completion": f" {n * n + n % 2}", "label": n % 2 == 1}
+
+    assert_one_result(case, trl_command(case, "kto", record), history(case))
+
+
+GRPO = ("--reward_funcs=rewards.letters", "--num_generations=4", "--max_completion_length=6")
+
+
+def grpo(case):
+    command = trl_command(case, "grpo", question, *GRPO, "--num_iterations=2", "--beta=0.1")
+    assert_one_result(case, command, history(case), tolerance=None)
+
+
+SEEDED_SAMPLING = """
+import torch, transformers
+
+generate = transformers.GenerationMixin.generate
+
+
+def row_by_row(self, input_ids, attention_mask, **others):
+    rows = []
+    for number, (ids, mask) in enumerate(zip(input_ids, attention_mask)):
+        with torch.random.fork_rng():
+            torch.manual_seed(int(ids[mask > 0].sum()) * 4 + number % 4)
+            rows.append(generate(self, ids[None], attention_mask=mask[None], **others)[0])
+    return torch.nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=256)
+
+
+transformers.GenerationMixin.generate = row_by_row
+"""
+
+
+def grpo_with_the_same_samples(case):
+    """The module of the reward makes each completion's seed follow from its prompt."""
+    command = trl_command(case, "grpo", question, *GRPO, "--num_iterations=2")
+    with (case.folder / "rewards.py").open("a") as file:
+        file.write(SEEDED_SAMPLING)
+    plain(case, command("plain"))
+    launch(case, "two", command("two"), replicas=2)
+    assert_close(history(case)("two"), history(case)("plain"))
+
+
+def other_trainers(case):
+    """With LoRA, packing and bf16 autocast, and with RLOO's generation."""
+    lora = ("--use_peft", "--lora_r=2", "--packing", "--max_length=32", "--bf16=true")
+    base = trl_command(case, "sft", lambda n: preference(n) | {"completion": f" {n}"})
+    for script, options in (("sft", lora), ("rloo", GRPO), ("reward", ())):
+        words = ["-m", f"trl.scripts.{script}", *base(script)[2:], *options, "--max_steps=8"]
+        sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=3"]
+        killed = launch(case, f"{script}-killed", words, replicas=2, sets=sets, inject=kill)
+        assert sha_of(killed) == sha_of(launch(case, script, words)), script
+
+
+def classifier(case):
+    assert_one_result(case, lambda name: [CLASSIFIER, f"{name}-out"], history(case))
+
+
+def hand_written_loop(case):
+    def lines_of(name):
+        results = json.loads((case.folder / f"{name}.json").read_text())
+        return [{key: value} for key, values in results.items() for value in values]
+
+    os.environ["EPOCHS"] = "8"
+    assert_one_result(case, lambda name: [LOOP, f"{name}.json", "muon"], lines_of)
+    del os.environ["EPOCHS"]
+
+
+def trainer_variants(case):
+    sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=8"]
+    for options in (
+        ["stream", "lora", "stops_early"],
+        ["workers"],
+        ["random", "workers", "bf16"],
+        ["random", "stream"],
+    ):
+        name = "-".join(options)
+        run = launch(
+            case, name, [CLASSIFIER, f"{name}-out", *options], replicas=2, sets=sets, inject=kill
+        )
+        command = [CLASSIFIER, f"{name}-alone", *options]
+        if "random" in options:
+            assert sha_of(run) == sha_of(launch(case, f"{name}-one", command)), options
+        else:
+            plain(case, command)
+        lines = [
+            read_lines(case.folder / f"{name}-{each}/lines.jsonl") for each in ("out", "alone")
+        ]
+        assert_close(*lines)
+        assert "is back at step" in run.text(), run.text()
+        assert (run.summary()["steps"] < 18) == ("stops_early" in options), run.text()
+
+
+def a_replacement_enters_the_second_of_two_trainings(case):
+    command = [SCRIPTS / "two_trainers.py"]
+    plain(case, [*command, "plain-out"])
+    # Replica 0 comes back in the middle of an epoch, and is the last to survive.
+    kills = ["kill:replica=0,step=9", "kill:replica=1,step=13"]
+    run = launch(
+        case, "run", [*command, "out"], replicas=2, inject=kills, sets=["cluster.min_replicas=2"]
+    )
+    found, expected = (
+        read_lines(case.folder / name / "result.json") for name in ("out", "plain-out")
+    )
+    assert "replica 0 is back" in run.text(), run.text()
+    assert_close(found, expected)
+
+
+def lanes_give_the_batch_of_torchrun(case):
+    env = {"ACCUMULATION": "2"}
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
+    plain(
+        case,
+        [*torchrun, "--standalone", "--local-addr=127.0.0.1", CLASSIFIER, "ddp-out", "even"],
+        env=env | {"GLOO_SOCKET_IFNAME": "lo"},
+    )
+    command = [CLASSIFIER, "lanes-out", "even"]
+    refused = launch(case, "refused", command, replicas=3, env=env, status=2)
+    assert "--lanes 2" in refused.text(), refused.text()
+    launch(case, "lanes", command, replicas=3, env=env, options=["--lanes=2"])
+    # Under torchrun, the subclass's own numbers cover the samples of one rank only.
+    keys = ("step", "epoch", "learning_rate", "loss", "grad_norm", "eval_loss", "eval_accuracy")
+    found, expected = (
+        [{key: line[key] for key in keys if key in line} for line in history(case)(name)]
+        for name in ("lanes", "ddp")
+    )
+    assert_close(found, expected)
+
+
+main(
+    hand_written_loop,
+    classifier,
+    sft,
+    dpo,
+    kto,
+    grpo,
+    grpo_with_the_same_samples,
+    other_trainers,
+    trainer_variants,
+    a_replacement_enters_the_second_of_two_trainings,
+    lanes_give_the_batch_of_torchrun,
+)

@@ -28,7 +28,7 @@ from typing import Any
 
 from bench_smollm import OwnRun, take_turns, tell
 from harness import Case, Skip  # type: ignore[import-not-found]
-from namespaces import Cluster  # type: ignore[import-not-found]
+from namespaces import Cluster
 
 TOKENS = 2 * 2 * 256
 # An embedding and a head of 8 MiB, and eight blocks of 2.8 MiB.

@@ -259,16 +259,19 @@ def parse_arguments():
     return asked
 
 
-def report(asked, make_bench, figures):
+def peers_python():
     setup = subprocess.run(
         [HERE / "peers/setup", "fsdp"], stdout=subprocess.PIPE, text=True, check=False
     )
+    return setup.stdout.strip() if setup.returncode == 0 else None
+
+
+def report(asked, make_bench, figures, needs_peers=True):
+    python = peers_python() if needs_peers else None
     folder = pathlib.Path(tempfile.mkdtemp(prefix="teson-bench-"))
     case = Case(folder)
     try:
-        for line in figures(
-            make_bench(case, asked, setup.stdout.strip() if setup.returncode == 0 else None)
-        ):
+        for line in figures(make_bench(case, asked, python)):
             beside = (
                 f"   {line['peer']} {line['peer_value']:.4g} (ratio {line['ratio']:.3f})"
                 if "peer" in line

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "tests" / "end_to_end"))
 from chain import events  # type: ignore[import-not-found]
 from harness import ENDLESS, TESON, Case, Skip  # type: ignore[import-not-found]
-from namespaces import Cluster  # type: ignore[import-not-found]
+from namespaces import Cluster
 
 STATE_BYTES, GRADIENT_BYTES = 12, 4  # per parameter
 

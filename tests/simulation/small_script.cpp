@@ -154,9 +154,7 @@ class SmallScript final : public train::Script {
   worker::ScriptRank& rank_;
   const ScriptCalls& calls_;
   const ScriptHost& host_;
-  std::unique_ptr<train::Arrays> arrays_ = train::host_arrays(
-      {.parallel_for = [](std::int64_t count, const auto& work) { work(0, count); },
-       .orthogonalize = {}});
+  std::unique_ptr<train::Arrays> arrays_ = train::host_arrays({});
   struct {
     std::size_t call = 0;
     ScriptWeights weights{};

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
 from . import Refusal, randomness
@@ -90,7 +90,7 @@ class Position:
             first, entry = goal.index, goal.entry
             for name in generators.keys() & entry[1].keys():
                 load_state(generators[name], entry[1][name])
-        length = len(iterable) if _has_length(iterable) and isinstance(iterable, Sized) else None
+        length = _length(iterable)
         values, stream = _skipping(iterable, first), _Stream(entry[0])
         try:
             while (
@@ -113,12 +113,11 @@ def took_another_path(how: str) -> Refusal:
     )
 
 
-def _has_length(iterable: Any) -> bool:
+def _length(iterable: Any) -> int | None:
     try:
-        len(iterable)
+        return len(iterable)
     except TypeError:  # A DataLoader of a stream has __len__, too.
-        return False
-    return True
+        return None
 
 
 def _skipping(iterable: Iterable[T], first: int) -> Iterator[tuple[int, T]]:

@@ -89,11 +89,19 @@ class _Dict(dict[Any, Any]):
         return self[key] if key in self else _watched(default)
 
 
+_WATCHED: dict[type, Any] = {
+    int: _IntTally,
+    float: _FloatTally,
+    list: _List,
+    dict: _Dict,
+    collections.defaultdict: _Dict,
+    collections.Counter: _Dict,
+    collections.deque: collections.deque,  # without its bound, so that appends show
+}
+
+
 def _watched(value: Any) -> Any:
-    kinds: dict[type, Any] = {int: _IntTally, float: _FloatTally, list: _List}
-    kinds |= dict.fromkeys((dict, collections.defaultdict, collections.Counter), _Dict)
-    kinds[collections.deque] = collections.deque  # without its bound, so that appends show
-    return kinds[type(value)](value) if type(value) in kinds else value
+    return _WATCHED[type(value)](value) if type(value) in _WATCHED else value
 
 
 def plain(value: Any) -> Any:

@@ -55,7 +55,6 @@ class Subclass(transformers.Trainer):
     def __init__(self, **arguments):
         super().__init__(**arguments)
         self.seen, self.margins = 0, []
-        self.average = 0.0
         if "even" in options:  # The mean below is then scaled alike for any number of ranks.
             self.model_accepts_loss_kwargs = False
 
@@ -64,8 +63,6 @@ class Subclass(transformers.Trainer):
         if model.training:
             self.seen += len(inputs["labels"])
             self.margins.append(outputs.logits.diff().abs().mean().item())
-            if "carries" in options:
-                self.average = 0.9 * self.average + 0.1 * outputs.loss.item()
         return (outputs.loss, outputs) if return_outputs else outputs.loss
 
     def log(self, logs, *others):

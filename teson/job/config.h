@@ -192,6 +192,7 @@ struct CheckpointSection {
   std::string dir;         ///< empty: <run folder>/checkpoints
   /// "auto", "off" or a duration. Loading makes it "off" where only `every` is given.
   std::string interval = "auto";
+  int keep_best = 0;  ///< so many with the lowest validation loss stay too
 };
 
 /// A program that keeps its own training loop (docs/launch.md).

@@ -8,6 +8,7 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/processor.h"
+#include "teson/base/url.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
 #include "teson/job/duration.h"
@@ -250,6 +251,14 @@ void check_interval(const Config& config, Problems& out) {
                              toml_value(interval))});
 }
 
+void check_places(const Config& config, Problems& out) {
+  for (const auto& [key, place] :
+       {std::pair("run.dir", &config.run.dir), std::pair("data.prepared", &config.data.prepared),
+        std::pair("checkpoint.dir", &config.checkpoint.dir)}) {
+    if (is_url(*place)) out.push_back({{key}, "expected a folder, found a URL"});
+  }
+}
+
 void check_groups(const Config& config, Problems& out) {
   bool muon = config.optimizer.method == Method::muon;
   for (const std::string& text : config.optimizer.groups) {
@@ -317,6 +326,7 @@ std::string ConfigProblem::text() const {
 std::vector<ConfigProblem> check_rules(const Config& config) {
   Problems problems;
   check_names(config, problems);
+  check_places(config, problems);
   if (is_script(config)) {
     std::ranges::move(check_script_keys(config), std::back_inserter(problems));
     check_interval(config, problems);

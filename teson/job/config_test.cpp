@@ -200,6 +200,8 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
   EXPECT_THAT(error_of(parse("[cluster]\nmin_replicas = 3")),
               HasSubstr("expected at most cluster.replicas = 2, found 3"));
   EXPECT_THAT(error_of(parse("[checkpoint]\ninterval = \"10\"")), HasSubstr("a time such as"));
+  for (const char* key : {"run.dir", "data.prepared", "checkpoint.dir"})
+    EXPECT_THAT(error_of(parse("", {std::string(key) + "=ftp://a/b"})), HasSubstr("a folder"));
   EXPECT_THAT(error_of(parse("[data]\nvocabulary = 256")), HasSubstr("expected at least 257"));
   EXPECT_THAT(error_of(parse("[data]\nvalidation_fraction = 0")),
               HasSubstr("train.evaluate_batches = 0"));

@@ -1,6 +1,7 @@
 #include "teson/cluster/session_end.h"
 
 #include <cstdio>
+#include <cstdlib>
 #include <string>
 
 #include <fmt/format.h>
@@ -31,7 +32,15 @@ void show_sample(const job::Config& config, const job::RunPaths& paths) {
 }
 
 // The page is a help to look at the run, and no part of it.
-void make_report(const job::RunPaths& paths) {
+void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t steps_before) {
+  // It reads all steps, for which a short session of a long run should not keep its nodes.
+  constexpr std::int64_t steps_read_anyway = 10'000, steps_read_per_new_step = 10;
+  if (steps > steps_read_anyway + steps_read_per_new_step * std::abs(steps - steps_before)) {
+    std::error_code code;
+    std::filesystem::remove(paths.report(), code);
+    fmt::print("\nfor a report: teson report {}\n", shell_command({paths.dir.string()}));
+    return (void)std::fflush(stdout);
+  }
   const auto written = report::make_page({paths.dir}).and_then([&](const std::string& page) {
     return write_file_atomic(paths.report(), page);
   });
@@ -87,7 +96,7 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
     fmt::print("{}", job::format_summary(summary));
   std::fflush(stdout);
   if (end.kind == job::EndKind::completed) show_sample(config, paths);
-  make_report(paths);
+  make_report(paths, summary.steps, journal.committed_before());
   if (end.kind == job::EndKind::failed) {
     if (!written) console::tell_message(written.error().message);
     return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);

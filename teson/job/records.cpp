@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/job/record_totals.h"
 
 namespace teson::job {
 namespace {
@@ -57,12 +58,14 @@ Result<void> mend_end(int fd, const std::filesystem::path& path) {
 }
 
 /// Calls `take(line)` for each whole line; a last one without newline is left out unless it can be
-/// parsed.
+/// parsed. For `offset`, see read_new_lines; lines are then counted from there.
 template <typename Take>
-Result<void> for_each_line(const std::filesystem::path& path, const Take& take) {
+Result<void> for_each_line(const std::filesystem::path& path, const Take& take,
+                           std::uint64_t* offset = nullptr) {
   std::error_code code;
   if (!std::filesystem::exists(path, code) && !code) return {};
   TESON_TRY(const Fd file, open_file(path, O_RDONLY));
+  if (offset != nullptr) ::lseek(file.get(), static_cast<off_t>(*offset), SEEK_SET);
   std::vector<char> block(block_bytes);
   std::string text;  // from the beginning of line `number`
   for (std::int64_t number = 1;;) {
@@ -70,7 +73,7 @@ Result<void> for_each_line(const std::filesystem::path& path, const Take& take) 
     if (got < 0 && errno == EINTR) continue;
     if (got < 0) return fail_errno(fmt::format("read '{}'", path.string()), errno);
     if (got == 0) {
-      if (!text.empty()) (void)take(std::string_view(text));
+      if (!text.empty() && offset == nullptr) (void)take(std::string_view(text));
       return {};
     }
     const std::size_t searched = text.size();
@@ -87,6 +90,7 @@ Result<void> for_each_line(const std::filesystem::path& path, const Take& take) 
       if (end == std::string::npos) break;
       const Result<void> taken = take(std::string_view(text).substr(begin, length));
       if (!taken) return fail(taken.error().in(place()));
+      if (offset != nullptr) *offset += length + 1;
       begin = end + 1;
       ++number;
     }
@@ -111,6 +115,11 @@ Result<std::vector<Record>> read_by_step(const std::filesystem::path& path, cons
 }
 
 }  // namespace
+
+Result<void> read_new_lines(const std::filesystem::path& path, std::uint64_t& offset,
+                            const std::function<Result<void>(std::string_view)>& take) {
+  return for_each_line(path, take, &offset);
+}
 
 Result<RecordWriter> RecordWriter::open(const std::filesystem::path& path) {
   TESON_TRY(Fd fd, open_file(path, O_RDWR | O_CREAT | O_APPEND));

@@ -1,6 +1,8 @@
 #include "teson/job/sample_ledger.h"
 
-#include <map>
+#include <algorithm>
+#include <iterator>
+#include <utility>
 
 #include <fmt/format.h>
 
@@ -14,11 +16,9 @@ void report(LedgerCheck& check, std::string text) {
 }
 
 void check_line(const LedgerLine& line, const LedgerPlan& plan, LedgerCheck& check) {
-  if (plan.lanes == 0) {
-    for (const LaneEntry& entry : line.lanes)
-      check.samples_used = check.samples_planned += entry.samples;
-    return;
-  }
+  if (line.step < 1) report(check, fmt::format("step {} does not exist", line.step));
+  if (plan.lanes == 0 || line.step < 1) return;
+  check.samples_planned = plan.lanes * plan.samples_per_lane;
   std::vector<int> seen(static_cast<std::size_t>(plan.lanes), 0);
   std::vector<std::int64_t> used(static_cast<std::size_t>(plan.lanes), 0);
   for (const LaneEntry& entry : line.lanes) {
@@ -51,32 +51,70 @@ void check_line(const LedgerLine& line, const LedgerPlan& plan, LedgerCheck& che
 
 }  // namespace
 
-LedgerCheck check_ledger(const std::vector<LedgerLine>& lines, const LedgerPlan& plan) {
-  LedgerCheck check;
-  check.samples_planned = plan.steps * plan.lanes * plan.samples_per_lane;
-  std::map<std::int64_t, const LedgerLine*> by_step;
-  for (const LedgerLine& line : lines)
-    by_step[line.step] = &line;
-  std::int64_t expected = 1;
-  const auto report_missing = [&](std::int64_t end) {
-    if (expected < end) {
-      check.steps_missing += end - expected;
-      report(check,
-             fmt::format("steps {} to {}: expected in the ledger, not found", expected, end - 1));
-    }
-    expected = end + 1;
-  };
-  for (const auto& [step, line] : by_step) {
-    if (step > plan.steps) break;
-    if (step < 1) {
-      report(check, fmt::format("step {} does not exist", step));
-      continue;
-    }
-    report_missing(step);
-    check_line(*line, plan, check);
+void set_step(StepRanges& ranges, std::int64_t step, bool is_member) {
+  if (auto at = ranges.upper_bound(step); at != ranges.begin() && (--at)->second >= step) {
+    if (is_member) return;
+    const std::int64_t last = std::exchange(at->second, step - 1);
+    if (at->first == step) ranges.erase(at);
+    if (last > step) ranges.emplace(step + 1, last);
+  } else if (is_member) {
+    at = ranges.emplace(step, step).first;
+    if (const auto next = std::next(at); next != ranges.end() && next->first - 1 == step)
+      at->second = ranges.extract(next).mapped();
+    if (at == ranges.begin() || std::prev(at)->second != step - 1) return;
+    std::prev(at)->second = at->second;
+    ranges.erase(at);
   }
-  report_missing(plan.steps + 1);
+}
+
+std::int64_t count_steps(const StepRanges& ranges, std::int64_t last) {
+  std::int64_t count = 0;
+  for (const auto& [from, to] : ranges)
+    count += std::max<std::int64_t>(0, std::min(to, last) - std::max<std::int64_t>(from - 1, 0));
+  return count;
+}
+
+void LedgerTally::add(const LedgerLine& line, const LedgerPlan& plan) {
+  LedgerCheck found;
+  check_line(line, plan, found);
+  if (line.step > 0) set_step(present, line.step, true);
+  irregular.erase(line.step);
+  if (found.complete()) return;
+  // An elastic run may have any number of these.
+  if (irregular.size() > problems_max) found.problems.resize(1);
+  irregular.emplace(line.step, std::move(found));
+}
+
+LedgerCheck LedgerTally::check(const LedgerPlan& plan) const {
+  const std::int64_t samples_per_step = plan.lanes * plan.samples_per_lane;
+  const std::int64_t steps = count_steps(present, plan.steps);
+  LedgerCheck check{
+      plan.steps * samples_per_step, steps * samples_per_step, plan.steps - steps, {}};
+  std::int64_t done = 0;
+  const auto report_missing = [&](std::int64_t last) {
+    if (done < last)
+      report(check,
+             fmt::format("steps {} to {}: expected in the ledger, not found", done + 1, last));
+  };
+  for (const auto& [first, last] : present) {
+    report_missing(std::min(first - 1, plan.steps));
+    done = std::min(last, plan.steps);
+  }
+  report_missing(plan.steps);
+  for (const auto& [step, found] : irregular) {
+    if (step > plan.steps) break;
+    check.samples_used -= found.samples_planned - found.samples_used;
+    for (const std::string& problem : found.problems)
+      report(check, problem);
+  }
   return check;
+}
+
+LedgerCheck check_ledger(const std::vector<LedgerLine>& lines, const LedgerPlan& plan) {
+  LedgerTally tally;
+  for (const LedgerLine& line : lines)
+    if (line.step <= plan.steps) tally.add(line, plan);
+  return tally.check(plan);
 }
 
 Result<LedgerCheck> check_ledger(const std::filesystem::path& ledger, const LedgerPlan& plan) {

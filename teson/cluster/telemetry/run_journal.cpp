@@ -21,11 +21,11 @@ constexpr Duration cause_wait = std::chrono::milliseconds(50);
 
 RunJournal::RunJournal(const job::RunPaths& paths, const job::Config& config,
                        const job::FaultPlan& faults, RunRecords::Files files,
-                       std::int64_t committed_before)
+                       job::RecordTotals totals)
     : paths_(paths),
       config_(config),
       faults_(faults),
-      summary_(config, committed_before),
+      summary_(config, std::move(totals)),
       console_(config, summary_),
       records_(std::move(files), [this](std::string_view text) { console_.message(text); }) {
   // Faults that fired in an earlier session are not this one's.
@@ -39,19 +39,21 @@ Result<std::unique_ptr<RunJournal>> RunJournal::open(const job::RunPaths& paths,
                                                      const job::FaultPlan& faults) {
   // A damaged line must not cost the run. Where it was one of the ledger, its samples are missing
   // in the account at the end.
-  const Result<job::DamagedLines> mended[] = {
-      job::set_aside_damaged_lines<job::StepRecord>(paths.metrics()),
-      job::set_aside_damaged_lines<job::EventRecord>(paths.events()),
-      job::set_aside_damaged_lines<job::LedgerLine>(paths.ledger())};
+  job::RecordTotals totals(paths, config);
+  std::vector mended{job::set_aside_damaged_lines<job::EventRecord>(paths.events())};
+  if (!totals.update()) {
+    mended.push_back(job::set_aside_damaged_lines<job::StepRecord>(paths.metrics()));
+    mended.push_back(job::set_aside_damaged_lines<job::LedgerLine>(paths.ledger()));
+  }
   TESON_TRY(auto metrics, job::RecordWriter::open(paths.metrics()));
   TESON_TRY(auto events, job::RecordWriter::open(paths.events()));
   TESON_TRY(auto ledger, job::RecordWriter::open(paths.ledger()));
   for (const auto& damaged : mended)
     TESON_TRY_VOID(damaged);
-  TESON_TRY(const auto before, job::read_step_records(paths.metrics()));
+  TESON_TRY_VOID(totals.update());  // a last line may have been completed
   std::unique_ptr<RunJournal> journal(new RunJournal(
       paths, config, faults, {paths.dir, std::move(metrics), std::move(events), std::move(ledger)},
-      before.empty() ? 0 : before.back().step));
+      std::move(totals)));
   for (const auto& damaged : mended) {
     if (damaged->count == 0) continue;
     journal->warning(fmt::format("{}; damaged lines ({}) were moved to '{}', and the run goes on",

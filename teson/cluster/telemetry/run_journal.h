@@ -112,7 +112,7 @@ class RunJournal {
 
  private:
   RunJournal(const job::RunPaths& paths, const job::Config& config, const job::FaultPlan& faults,
-             RunRecords::Files files, std::int64_t committed_before);
+             RunRecords::Files files, job::RecordTotals totals);
   /// At an instant that may have passed; by default now.
   void write(job::EventRecord event, std::optional<Instant> at = std::nullopt);
   /// Of planned faults up to this step.

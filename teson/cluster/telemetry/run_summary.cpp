@@ -9,9 +9,10 @@
 
 namespace teson::cluster {
 
-RunSummary::RunSummary(const job::Config& config, std::int64_t committed_before)
+RunSummary::RunSummary(const job::Config& config, job::RecordTotals totals)
     : config_(config),
-      committed_before_(committed_before),
+      totals_(std::move(totals)),
+      committed_before_(totals_.furthest_step()),
       summary_{.steps_planned = config.train.steps, .replicas = config.cluster.replicas} {
   if (job::is_script(config)) planned(0);
 }
@@ -45,6 +46,9 @@ void RunSummary::committed(const job::StepRecord& step, Instant at, bool goes_ba
   }
   first_commit_ = first_commit_.value_or(at);
   last_commit_ = at;
+  // Neither the end of this session nor the start of the next is left with much to read.
+  constexpr std::int64_t steps_per_update = 256;
+  if (step.step % steps_per_update == 0) (void)totals_.update();
   summary_.steps = step.step;
   summary_.tokens = step.tokens;
   if (seconds_trained() > 0)
@@ -73,20 +77,15 @@ void RunSummary::ended(const job::RunEnd& end, const std::vector<job::FailureRow
 }
 
 Result<std::string> RunSummary::read_records(const job::RunPaths& paths) {
-  TESON_TRY(const auto steps, job::read_step_records(paths.metrics()));
-  if (!steps.empty() && !has_steps()) {
-    summary_.steps = std::max(summary_.steps, steps.back().step);
-    summary_.tokens = steps.back().tokens;
+  const auto updated = totals_.update();
+  if (totals_.furthest_step() > 0 && !has_steps()) {
+    summary_.steps = std::max(summary_.steps, totals_.furthest_step());
+    summary_.tokens = totals_.furthest_tokens();
   }
-  for (const auto& step : steps) {
-    if (step.step > summary_.steps) break;  // of a history that was lost
-    const auto loss = std::isfinite(step.loss) ? std::optional(step.loss) : std::nullopt;
-    if (!summary_.loss_first) summary_.loss_first = loss;
-    if (step.skipped || step.has_diverged() || loss) summary_.loss_last = loss;
-    if (step.skipped) ++summary_.steps_skipped;
-  }
+  const job::LedgerCheck check = totals_.sum_up(summary_);
   read_events(paths);
-  return read_ledger(paths);
+  TESON_TRY_VOID(updated);
+  return take_ledger(check);
 }
 
 // The newest evaluation of the history that counts, and the failures of all sessions.
@@ -107,13 +106,8 @@ void RunSummary::read_events(const job::RunPaths& paths) {
   }
 }
 
-Result<std::string> RunSummary::read_ledger(const job::RunPaths& paths) {
+Result<std::string> RunSummary::take_ledger(const job::LedgerCheck& check) {
   const auto& batch = config_.batch;
-  const job::LedgerPlan plan{
-      .steps = summary_.steps,
-      .lanes = job::is_script(config_) ? 0 : batch.lanes,
-      .samples_per_lane = std::int64_t{batch.microbatches} * batch.sequences};
-  TESON_TRY(const auto check, job::check_ledger(paths.ledger(), plan));
   // The ledger of a script counts items, of which nobody knows the size.
   if (job::is_script(config_))
     return check.complete() ? "" : "the ledger is incomplete: " + check.problems.front();

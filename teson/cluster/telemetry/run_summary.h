@@ -10,6 +10,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/job/record_totals.h"
 #include "teson/job/reports.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
@@ -20,8 +21,8 @@ namespace teson::cluster {
 /// summary from the records on disk. The configuration outlives it. One thread.
 class RunSummary {
  public:
-  /// `committed_before`: the newest step of an earlier session; 0: none.
-  RunSummary(const job::Config& config, std::int64_t committed_before);
+  /// `totals` are up to date with the earlier sessions.
+  RunSummary(const job::Config& config, job::RecordTotals totals);
 
   /// A step that extends the history; or, if it `goes_back`, the first one of a new history.
   void committed(const job::StepRecord& step, Instant at, bool goes_back);
@@ -45,9 +46,10 @@ class RunSummary {
 
  private:
   void read_events(const job::RunPaths& paths);
-  Result<std::string> read_ledger(const job::RunPaths& paths);
+  Result<std::string> take_ledger(const job::LedgerCheck& check);
 
   const job::Config& config_;
+  job::RecordTotals totals_;
   const std::int64_t committed_before_;
   job::Summary summary_;
   Instant began_ = now();

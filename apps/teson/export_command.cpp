@@ -59,7 +59,7 @@ void add_export(CLI::App& app, int& status) {
       app.add_subcommand("export", "Export a model in Hugging Face format (safetensors)");
   command
       ->add_option("model", arguments->model,
-                   "Run directory (uses its latest checkpoint) or checkpoint")
+                   "Run directory (uses its latest checkpoint), RUN/best, checkpoint or bucket URL")
       ->required();
   command->add_option("folder", arguments->folder, "Output directory to create")->required();
   command->add_option("--type", arguments->type, "Weight dtype: fp32, fp16 or bf16")

@@ -7,6 +7,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/url.h"
 #include "teson/cluster/resolve/hub.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/transformers_model.h"
@@ -46,7 +47,8 @@ int run(GenerateArguments arguments) {
     arguments.checkpoint = *folder;
   }
   std::error_code code;
-  if (!std::filesystem::is_directory(arguments.checkpoint, code)) {
+  const std::filesystem::path named = arguments.checkpoint;
+  if (!is_url(named) && named.filename() != "best" && !std::filesystem::is_directory(named, code)) {
     return report({ErrorKind::invalid,
                    fmt::format("'{}' is no folder; give a run's folder or one of its checkpoints/",
                                arguments.checkpoint)});
@@ -67,7 +69,8 @@ void add_generate(CLI::App& app, int& status) {
   auto* command = app.add_subcommand("generate", "Generate text with a trained model");
   command
       ->add_option("checkpoint", arguments->checkpoint,
-                   "Run directory (uses its latest checkpoint), checkpoint, Hugging Face directory "
+                   "Run directory (uses its latest checkpoint), RUN/best, checkpoint, bucket URL, "
+                   "Hugging Face directory "
                    "or Hub name")
       ->required();
   auto* prompt = command->add_option("--prompt", arguments->prompt,

@@ -209,7 +209,7 @@ def _run(command, environment, folder, on_step, rewinds):
 def load(run: _Path, module: torch.nn.Module) -> int:
     """Copies the weights of a run's newest checkpoint into `module`, by their names; returns the step they are of.
 
-    `run` is a run's folder or a checkpoint's. Parameters that the run has not trained stay as they are.
+    `run` is a run's folder or a checkpoint's, a bucket's URL, or `RUN/best`. Parameters that the run has not trained stay as they are.
     The others keep their dtype and device.
     """
     from teson.hf.checkpoint import Checkpoint

@@ -49,7 +49,9 @@ Outcome AsyncWriter::State::write(const std::stop_token& token) {
                   .tidied = {},
                   .removed_early = room.value_or(std::vector<std::filesystem::path>()),
                   .seconds = 0.0};
-  if (leads && outcome.written) outcome.tidied = store.remove_old(keep).map([](const auto&) {});
+  // Its writers have verified the new one.
+  if (leads && outcome.written)
+    outcome.tidied = store.remove_old(keep, Verify::sizes).map([](const auto&) {});
   outcome.seconds = to_seconds(now() - begin);
   return outcome;
 }

@@ -1,16 +1,19 @@
 #include "teson/checkpoint/checkpoint.h"
 
 #include <algorithm>
+#include <tuple>
 #include <utility>
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include "teson/base/check.h"
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/pages.h"
 #include "teson/base/random.h"
+#include "teson/base/url.h"
+#include "teson/checkpoint/bucket.h"
+#include "teson/checkpoint/files.h"
 #include "teson/checkpoint/manifest.h"
 #include "teson/checkpoint/names.h"
 #include "teson/checkpoint/shard_file.h"
@@ -24,8 +27,8 @@ namespace {
 constexpr std::uint64_t free_bytes_spare = 1U << 20;
 /// How often a folder that others change is listed again.
 constexpr int list_attempts_max = 5;
-/// An empty file in a checkpoint that a later audit has found clean.
-constexpr const char* audited_file_name = "audited";
+/// Each is one request, so that no multipart upload can be left behind.
+constexpr std::uint64_t object_bytes_max = 64U << 20;
 
 /// Everybody's value, by rank. Returns well on all of the team or on none.
 template <typename T>
@@ -128,12 +131,13 @@ Result<std::uint64_t> write_file_of(Disk& disk, const fs::path& path, const Shar
   return write_shard(disk, path, header, copy, stop);
 }
 
-/// Writes the files that hold this rank's parts.
+/// Writes the files that hold this rank's parts, and reads them back. A bucket checks its uploads.
 Result<Written> write_parts(Disk& disk, const fs::path& folder, const Manifest& manifest,
                             std::span<const Section> sections,
                             const std::vector<std::vector<Part>>& parts, int rank,
                             const std::stop_token& stop) {
   Written written(sections.size());
+  std::vector<std::tuple<fs::path, ShardHeader, std::uint64_t>> unverified;
   for (std::size_t number = 0; number < sections.size(); ++number) {
     const auto& section = manifest.sections[number];
     std::uint64_t begin = 0;
@@ -143,18 +147,24 @@ Result<Written> write_parts(Disk& disk, const fs::path& folder, const Manifest& 
     for (std::uint32_t index = 0; index < section.shards.size(); ++index) {
       const auto& shard = section.shards[index];
       if (shard.offset < begin || shard.offset >= end) continue;
+      const fs::path path = folder / shard_file_name(section.name, index);
+      const ShardHeader header = expected_header(manifest, section, index);
       TESON_TRY(const std::uint64_t checksum,
-                write_file_of(disk, folder / shard_file_name(section.name, index),
-                              expected_header(manifest, section, index), sections[number],
-                              shard.offset - begin, stop));
+                write_file_of(disk, path, header, sections[number], shard.offset - begin, stop));
+      if (!is_url(path)) unverified.emplace_back(path, header, checksum);
       written[number].push_back(checksum);
     }
+  }
+  if (is_url(folder)) TESON_TRY_VOID(disk.sync_folder(folder));
+  // Only now, since training may be waiting for the state that it has lent.
+  for (const auto& [path, header, checksum] : unverified) {
+    TESON_TRY(const ShardReader file, ShardReader::open(path, header, checksum));
+    TESON_TRY_VOID(file.verify(stop));
   }
   return written;
 }
 
-Result<void> write_manifest(Disk& disk, const fs::path& folder, Manifest& manifest,
-                            const std::vector<Result<Written>>& written) {
+Result<void> take_checksums(Manifest& manifest, const std::vector<Result<Written>>& written) {
   for (std::size_t rank = 0; rank < written.size(); ++rank) {
     if (!written[rank]) {
       return written.size() == 1 ? fail(written[rank].error())
@@ -168,6 +178,10 @@ Result<void> write_manifest(Disk& disk, const fs::path& folder, Manifest& manife
         (shard++)->checksum = checksum;
     }
   }
+  return {};
+}
+
+Result<void> write_manifest(Disk& disk, const fs::path& folder, const Manifest& manifest) {
   TESON_TRY(const std::string text, encode_manifest(manifest));
   const fs::path path = folder / manifest_file_name;
   TESON_TRY(const Fd file, disk.create(path));
@@ -183,12 +197,15 @@ bool is_damage(const Error& error) {
 }
 
 bool is_gone(const fs::path& path) {
-  std::error_code code;
-  return fs::symlink_status(path, code).type() == fs::file_type::not_found;
+  return is_present(path) == false;
+}
+
+bool is_removed(const fs::path& checkpoint) {
+  return is_gone(is_url(checkpoint) ? checkpoint / manifest_file_name : checkpoint);
 }
 
 /// Opens a published one and compares what it says with what its folder is called.
-Result<Reader> open_named(const Entry& entry) {
+Result<Reader> open_named(const Entry& entry, Verify what, const std::stop_token& stop = {}) {
   TESON_TRY(Reader reader, Reader::open(entry.path));
   const auto& meta = reader.meta();
   if (Id{meta.incarnation, meta.step} != entry.id) {
@@ -196,14 +213,20 @@ Result<Reader> open_named(const Entry& entry) {
                 fmt::format("'{}' holds incarnation {} step {}: the folder was renamed",
                             entry.path.string(), meta.incarnation, meta.step));
   }
+  TESON_TRY_VOID(reader.verify(stop, what));
   return reader;
 }
 
-/// The same, with every byte verified.
-Result<Reader> open_whole(const Entry& entry, const std::stop_token& stop) {
-  TESON_TRY(Reader reader, open_named(entry));
-  TESON_TRY_VOID(reader.verify(stop));
-  return reader;
+/// Whether a whole checkpoint of this state is at `path`. One of another history is `invalid`.
+Result<bool> is_written(const fs::path& path, const Meta& meta, Verify what) {
+  const auto existing = open_named({{meta.incarnation, meta.step}, path}, what);
+  if (!existing && !is_damage(existing.error())) return fail(existing.error());
+  if (!existing || existing->meta().chain_hash == meta.chain_hash) return existing.has_value();
+  return fail(
+      ErrorKind::invalid,
+      fmt::format("'{}' is there already, with another history ({}, this state has {}): resume "
+                  "under a new incarnation, or name another run folder",
+                  path.string(), existing->meta().chain_hash, meta.chain_hash));
 }
 
 /// A checkpoint that can be opened, as it is weighed before any is removed.
@@ -213,12 +236,14 @@ struct Candidate {
   std::int64_t steps_skipped = 0;  ///< from the first step on, up to it
   bool last_skipped = false;       ///< whether its own step was
   std::int64_t audited_step = 0;
+  std::optional<double> loss;
 
   std::int64_t step() const { return static_cast<std::int64_t>(entry.id.step); }
 };
 
 Candidate candidate_of(const Entry& entry, const Reader& reader) {
-  Candidate candidate{.entry = entry, .audited_step = reader.audited_step()};
+  Candidate candidate{
+      .entry = entry, .audited_step = reader.audited_step(), .loss = reader.validation_loss()};
   for (const auto& section : reader.section_names())
     candidate.bytes += reader.section_bytes(section).value_or(0);
   const auto& meta = reader.meta();
@@ -233,12 +258,11 @@ Candidate candidate_of(const Entry& entry, const Reader& reader) {
 }
 
 /// Newest first. What cannot be read may be worth mending, and counts for nothing.
-Result<std::vector<Candidate>> candidates_in(const Store& store, bool newest_in_full) {
+Result<std::vector<Candidate>> candidates_in(const Store& store, Verify newest = Verify::sizes) {
   TESON_TRY(const auto entries, store.list());
   std::vector<Candidate> candidates;
   for (const auto& entry : entries) {
-    const bool in_full = newest_in_full && candidates.empty();
-    const auto reader = in_full ? open_whole(entry, {}) : open_named(entry);
+    const auto reader = open_named(entry, candidates.empty() ? newest : Verify::sizes);
     if (!reader && candidates.empty() && !is_damage(reader.error())) return fail(reader.error());
     if (reader) candidates.push_back(candidate_of(entry, *reader));
   }
@@ -261,10 +285,22 @@ std::size_t newest_audited(const std::vector<Candidate>& candidates) {
   return at;
 }
 
+/// Whether it is among the `count` with the lowest loss, or may still turn out to be. Of equal ones
+/// the oldest wins.
+bool may_be_best(const std::vector<Candidate>& candidates, std::size_t at, std::size_t count) {
+  const Candidate& own = candidates[at];
+  const auto is_better = [&](const Candidate& other) {
+    return other.loss && own.loss &&
+           std::tie(other.loss, other.entry.id) < std::tie(own.loss, own.entry.id);
+  };
+  return std::cmp_less(std::ranges::count_if(candidates, is_better), count);
+}
+
 /// A run that resumes from this one must not roll back further, since older ones are about to go.
 Result<void> mark_audited(Disk& disk, const Candidate& candidate) {
   if (candidate.audited_step == candidate.step()) return {};
   const fs::path mark = candidate.entry.path / audited_file_name;
+  if (is_url(mark)) return write_text(mark, "");
   // Another writer may have been quicker, here or in removing the checkpoint.
   const auto made = disk.create(mark);
   if (made) return disk.sync_folder(candidate.entry.path);
@@ -274,49 +310,13 @@ Result<void> mark_audited(Disk& disk, const Candidate& candidate) {
 
 /// False if another writer was quicker.
 Result<bool> discard(Disk& disk, const fs::path& path) {
+  if (is_url(path)) return disk.remove(path).map([] { return true; });
   const fs::path aside = removing_name(path);
   const auto renamed = disk.rename(path, aside);
   if (!renamed && is_gone(path)) return false;
   TESON_TRY_VOID(renamed);
   TESON_TRY_VOID(remove_tree(disk, aside));
   return true;
-}
-
-/// The bytes of a section from `offset` on, as they follow each other in its files.
-Result<void> read_stored(const fs::path& folder, const Manifest& manifest,
-                         const ManifestSection& section, std::uint64_t offset,
-                         std::span<std::byte> into) {
-  for (std::uint32_t index = 0; index < section.shards.size() && !into.empty(); ++index) {
-    const auto& shard = section.shards[index];
-    if (offset >= shard.offset + shard.bytes) continue;
-    const std::uint64_t within = offset - shard.offset;
-    const std::size_t wanted = std::min<std::uint64_t>(into.size(), shard.bytes - within);
-    TESON_TRY(const ShardReader reader,
-              ShardReader::open(folder / shard_file_name(section.name, index),
-                                expected_header(manifest, section, index), shard.checksum));
-    TESON_TRY_VOID(reader.read(within, into.first(wanted)));
-    offset += wanted;
-    into = into.subspan(wanted);
-  }
-  return {};
-}
-
-Result<void> read_pieces(const fs::path& folder, const Manifest& manifest,
-                         const ManifestSection& section, std::uint64_t offset,
-                         std::span<std::byte> into) {
-  if (section.pieces.empty()) return read_stored(folder, manifest, section, offset, into);
-  std::uint64_t stored = 0;
-  for (const Piece& piece : section.pieces) {
-    const std::uint64_t end = piece.offset + piece.bytes;
-    const std::uint64_t first = std::clamp(offset, piece.offset, end);
-    const std::uint64_t last = std::clamp(offset + into.size(), piece.offset, end);
-    if (first < last) {
-      TESON_TRY_VOID(read_stored(folder, manifest, section, stored + first - piece.offset,
-                                 into.subspan(first - offset, last - first)));
-    }
-    stored += piece.bytes;
-  }
-  return {};
 }
 
 Failure all_damaged(const fs::path& root, const std::vector<Skipped>& skipped) {
@@ -349,112 +349,9 @@ void StateCopy::add(Section section) {
   sections.push_back(std::move(section));
 }
 
-Reader::Reader() : manifest_(std::make_unique<Manifest>()) {}
-Reader::Reader(Reader&&) noexcept = default;
-Reader& Reader::operator=(Reader&&) noexcept = default;
-Reader::~Reader() = default;
-
-Result<Reader> Reader::open(const fs::path& folder) {
-  Reader reader;
-  reader.path_ = folder;
-  const fs::path path = folder / manifest_file_name;
-  TESON_TRY_VOID(expect_present(path));
-  TESON_TRY(const std::string text, read_file(path, manifest_bytes_max));
-  auto manifest = decode_manifest(text);
-  if (!manifest) return fail(manifest.error().in(fmt::format("'{}'", path.string())));
-  *reader.manifest_ = std::move(*manifest);
-  for (const auto& section : reader.manifest_->sections) {
-    for (std::uint32_t index = 0; index < section.shards.size(); ++index) {
-      TESON_TRY_VOID(ShardReader::open(folder / shard_file_name(section.name, index),
-                                       expected_header(*reader.manifest_, section, index),
-                                       section.shards[index].checksum)
-                         .map([](const ShardReader&) {}));
-    }
-  }
-  return reader;
-}
-
-const fs::path& Reader::path() const {
-  return path_;
-}
-const Meta& Reader::meta() const {
-  return manifest_->meta;
-}
-
-std::int64_t Reader::audited_step() const {
-  const auto step = static_cast<std::int64_t>(meta().step);
-  const auto found = meta().counters.find(audited_step_counter);
-  if (found == meta().counters.end() || !is_gone(path_ / audited_file_name)) return step;
-  return std::clamp<std::int64_t>(found->second, 0, step);
-}
-
-std::vector<std::string> Reader::section_names() const {
-  std::vector<std::string> names;
-  for (const auto& section : manifest_->sections)
-    names.push_back(section.name);
-  return names;
-}
-
-std::optional<std::uint64_t> Reader::section_bytes(std::string_view name) const {
-  const auto* section = manifest_->find(name);
-  return section == nullptr ? std::optional<std::uint64_t>() : section->bytes;
-}
-
-Result<void> Reader::verify(const std::stop_token& stop) const {
-  for (const auto& section : manifest_->sections) {
-    for (std::uint32_t index = 0; index < section.shards.size(); ++index) {
-      TESON_TRY(const ShardReader shard,
-                ShardReader::open(path_ / shard_file_name(section.name, index),
-                                  expected_header(*manifest_, section, index),
-                                  section.shards[index].checksum));
-      TESON_TRY_VOID(shard.verify(stop));
-    }
-  }
-  return {};
-}
-
-Result<void> Reader::read(std::string_view name, std::uint64_t offset,
-                          std::span<std::byte> into) const {
-  const auto* section = manifest_->find(name);
-  if (section == nullptr) {
-    return fail(ErrorKind::invalid, fmt::format("'{}' has no section '{}', only {}", path_.string(),
-                                                name, fmt::join(section_names(), ", ")));
-  }
-  if (offset > section->bytes || into.size() > section->bytes - offset) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}': section '{}' has {} bytes, {}+{} were asked for", path_.string(),
-                            name, section->bytes, offset, into.size()));
-  }
-  return read_unblocked(section->blocked, offset, into,
-                        [&](std::uint64_t first, std::span<std::byte> part) {
-                          return read_pieces(path_, *manifest_, *section, first, part);
-                        });
-}
-
-Result<void> Reader::read_floats(std::string_view section, std::span<float> into) const {
-  if (const auto bytes = section_bytes(section); bytes && *bytes != into.size_bytes()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}': section '{}' has {} bytes, expected {} ({} numbers): it belongs "
-                            "to another model",
-                            path_.string(), section, *bytes, into.size_bytes(), into.size()));
-  }
-  return read(section, 0, std::as_writable_bytes(into));
-}
-
-Result<std::vector<float>> Reader::read_floats(std::string_view section) const {
-  const std::uint64_t bytes = section_bytes(section).value_or(0);
-  if (bytes % sizeof(float) != 0) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}': section '{}' has {} bytes, which are no fp32 numbers",
-                            path_.string(), section, bytes));
-  }
-  std::vector<float> values(bytes / sizeof(float));
-  TESON_TRY_VOID(read_floats(section, values));
-  return values;
-}
-
 Store::Store(fs::path root, Disk& disk, Options options)
-    : root_(std::move(root)), disk_(disk), options_(options) {
+    : root_(std::move(root)), disk_(disk_of(root_, disk)), options_(options) {
+  if (is_url(root_)) options_.shard_bytes = std::min(options_.shard_bytes, object_bytes_max);
   TESON_CHECK(options_.shard_bytes > 0 && options_.block_bytes > 0 &&
                   options_.block_bytes <= block_bytes_max,
               options_.shard_bytes, options_.block_bytes);
@@ -463,6 +360,7 @@ Store::Store(fs::path root, Disk& disk, Options options)
 Result<fs::path> Store::write(const Meta& meta, std::span<const Section> sections,
                               std::stop_token stop, const WriteTeam& team) const {
   const Id id{meta.incarnation, meta.step};
+  stop_bucket_requests_with(stop);
   TESON_TRY(const auto parts, gather(team, parts_of(sections)));
   TESON_TRY(Manifest manifest, plan(meta, sections, parts, options_));
   Result<PartialFolder> partial;
@@ -472,22 +370,33 @@ Result<fs::path> Store::write(const Meta& meta, std::span<const Section> section
       gather(team, partial.map([](const PartialFolder& folder) { return folder.path.string(); })));
   if (!places.front()) return fail(places.front().error());
   const fs::path folder = *places.front();
+  if (folder.empty()) return root_ / folder_name(id);
 
   TESON_TRY(const auto written,
             gather(team, write_parts(disk_, folder, manifest, sections, parts, team.rank, stop)));
   if (team.rank != 0) return root_ / folder_name(id);
-  auto published = write_manifest(disk_, folder, manifest, written).and_then([&] {
-    return publish(folder, id, meta);
-  });
-  if (!published) {
-    // A removal that fails too leaves a folder that no reader looks at; clean_stale takes it later.
-    (void)remove_tree(disk_, folder);
+  const auto published =
+      take_checksums(manifest, written).and_then([&] { return commit(folder, manifest, team); });
+  if (published) return root_ / folder_name(id);
+  // A removal that fails too leaves a folder that no reader looks at; clean_stale takes it later.
+  // In a bucket, another writer may have published the same folder.
+  if (!is_url(folder)) (void)remove_tree(disk_, folder);
+  return fail(published.error());
+}
+
+Result<void> Store::commit(const fs::path& folder, const Manifest& manifest,
+                           const WriteTeam& team) const {
+  if (!is_url(folder)) {
+    TESON_TRY_VOID(write_manifest(disk_, folder, manifest));
+    return publish(folder, manifest.meta);
   }
-  return published;
+  if (team.before_publishing) TESON_TRY_VOID(team.before_publishing(manifest.meta.step));
+  TESON_TRY_VOID(check_sizes(folder, manifest));
+  return write_manifest(disk_, folder, manifest);
 }
 
 Result<PartialFolder> Store::begin(Id id, const Manifest& manifest) const {
-  TESON_TRY_VOID(make_folders(root_));
+  if (!is_url(root_)) TESON_TRY_VOID(make_folders(root_));
   // A writer of an earlier history, or another run in the same folder: its checkpoint would count
   // as old, and go, the moment it is written.
   TESON_TRY(const auto entries, list());
@@ -498,47 +407,39 @@ Result<PartialFolder> Store::begin(Id id, const Manifest& manifest) const {
                             entries.front().path.string(), id.incarnation));
   }
   TESON_TRY_VOID(check_room(disk_, root_, manifest));
-  return make_partial(disk_, root_, id);
+  if (!is_url(root_)) return make_partial(disk_, root_, id);
+  const fs::path folder = root_ / folder_name(id);
+  TESON_TRY(const bool is_there, is_written(folder, manifest.meta, Verify::sizes));
+  if (is_there) return PartialFolder();
+  // The marks of a damaged one of this name must not count for the new one.
+  if (!is_removed(folder) || !is_gone(folder / damaged_manifest_name))
+    TESON_TRY_VOID(disk_.remove(folder));
+  return PartialFolder{folder, {}};
 }
 
-Result<fs::path> Store::publish(const fs::path& partial, Id id, const Meta& meta) const {
-  const fs::path final_path = root_ / folder_name(id);
-  std::error_code code;
-  if (fs::exists(final_path, code)) {
-    const auto existing = open_whole({id, final_path}, {});
-    if (!existing && !is_damage(existing.error())) return fail(existing.error());
-    if (existing) {
-      if (existing->meta().chain_hash != meta.chain_hash) {
-        return fail(
-            ErrorKind::invalid,
-            fmt::format(
-                "'{}' is there already, with another history ({}, this state has {}): resume "
-                "under a new incarnation, or name another run folder",
-                final_path.string(), existing->meta().chain_hash, meta.chain_hash));
-      }
-      TESON_TRY_VOID(remove_tree(disk_, partial));
-      return final_path;
-    }
-    TESON_TRY_VOID(set_aside(final_path).map([](const fs::path&) {}));
+Result<void> Store::publish(const fs::path& partial, const Meta& meta) const {
+  const fs::path final_path = root_ / folder_name({meta.incarnation, meta.step});
+  if (!is_gone(final_path)) {
+    TESON_TRY(const bool is_there, is_written(final_path, meta, Verify::all));
+    if (is_there) return remove_tree(disk_, partial);
+    TESON_TRY_VOID(set_aside(final_path));
   }
   TESON_TRY_VOID(disk_.rename(partial, final_path));
   if (auto synced = disk_.sync_folder(root_); !synced) {
     return fail(synced.error().in(fmt::format(
         "'{}' was published but may not survive a loss of power", final_path.string())));
   }
-  return final_path;
+  return {};
 }
 
 Result<std::vector<Entry>> Store::list() const {
   std::vector<Entry> entries;
-  std::error_code code;
-  for (fs::directory_iterator at(root_, code), end; !code && at != end; at.increment(code)) {
-    if (const auto id = parse_folder_name(at->path().filename().string())) {
-      entries.push_back({*id, at->path()});
-    }
-  }
-  if (code && code != std::errc::no_such_file_or_directory) {
-    return fail_errno(fmt::format("list checkpoints in '{}'", root_.string()), code.value());
+  TESON_TRY(const auto names, list_folder(root_));
+  for (const auto& [name, bytes] : names) {
+    const auto id = parse_folder_name(name);
+    TESON_TRY(const bool is_published,
+              id&& is_url(root_) ? is_present(root_ / name / manifest_file_name) : id.has_value());
+    if (is_published) entries.push_back({*id, root_ / name});
   }
   std::sort(entries.begin(), entries.end(), [](const auto& a, const auto& b) {
     return std::pair(b.id, b.path) < std::pair(a.id, a.path);
@@ -546,18 +447,18 @@ Result<std::vector<Entry>> Store::list() const {
   return entries;
 }
 
-Result<Newest> Store::newest_complete(const std::stop_token& stop) const {
+Result<Newest> Store::newest_complete(const std::stop_token& stop, Verify what) const {
   for (int attempt = 0; attempt < list_attempts_max; ++attempt) {
     TESON_TRY(const auto entries, list());
     Newest newest;
     bool changed = false;  // a writer removed one that was listed: there are newer ones by now
     for (const auto& entry : entries) {
-      auto reader = open_whole(entry, stop);
+      auto reader = open_named(entry, what, stop);
       if (reader) {
         newest.checkpoint = std::move(*reader);
         return newest;
       }
-      changed = is_gone(entry.path);
+      changed = is_removed(entry.path);
       if (changed) break;
       if (!is_damage(reader.error())) return fail(reader.error());
       newest.skipped.push_back({entry.path, reader.error().message});
@@ -572,8 +473,23 @@ Result<Newest> Store::newest_complete(const std::stop_token& stop) const {
                           root_.string()));
 }
 
+Result<std::vector<Entry>> Store::best() const {
+  TESON_TRY(auto candidates, candidates_in(*this));
+  std::ranges::sort(candidates, {},
+                    [](const auto& one) { return std::pair(one.loss, one.entry.id); });
+  std::vector<Entry> entries;
+  for (const Candidate& candidate : candidates)
+    if (candidate.loss) entries.push_back(candidate.entry);
+  return entries;
+}
+
 Result<fs::path> Store::set_aside(const fs::path& path) const {
+  if (is_url(path)) {
+    TESON_TRY_VOID(disk_.rename(path / manifest_file_name, path / damaged_manifest_name));
+    return path;
+  }
   fs::path aside = path.parent_path() / (std::string(damaged_prefix) + path.filename().string());
+  if (is_gone(path)) return aside;
   // An earlier one of the same name is kept too.
   if (!is_gone(aside)) aside += fmt::format("-{:016x}", entropy64());
   const auto renamed = disk_.rename(path, aside);
@@ -582,21 +498,23 @@ Result<fs::path> Store::set_aside(const fs::path& path) const {
   return aside;
 }
 
-Result<std::vector<fs::path>> Store::remove_old(std::size_t keep) const {
+Result<std::vector<fs::path>> Store::remove_old(std::size_t keep, Verify newest) const {
   if (keep == 0)
     return fail(ErrorKind::invalid, "keep must be at least 1: the newest checkpoint always stays");
-  TESON_TRY(const auto candidates, candidates_in(*this, true));
+  TESON_TRY(const auto candidates, candidates_in(*this, newest));
   const std::size_t before_trouble = before_skips(candidates, keep - 1);
   const std::size_t audited = newest_audited(candidates);
   if (audited < candidates.size()) TESON_TRY_VOID(mark_audited(disk_, candidates[audited]));
   std::vector<fs::path> removed;
   for (std::size_t i = keep; i < candidates.size(); ++i) {
     if (i == before_trouble || i == audited) continue;
+    if (may_be_best(candidates, i, options_.keep_best)) continue;
     const fs::path& path = candidates[i].entry.path;
     TESON_TRY(const bool discarded, discard(disk_, path));
     if (discarded) removed.push_back(path);
   }
   if (!removed.empty()) TESON_TRY_VOID(disk_.sync_folder(root_));
+  if (!candidates.empty()) TESON_TRY_VOID(remove_abandoned_uploads(candidates.front().entry.id));
   return removed;
 }
 
@@ -605,7 +523,7 @@ Result<std::vector<fs::path>> Store::make_room(std::uint64_t bytes) const {
   const std::uint64_t needed = room_needed(bytes);
   TESON_TRY(std::uint64_t free, disk_.free_bytes(root_));
   if (free >= needed) return removed;
-  TESON_TRY(auto candidates, candidates_in(*this, true));
+  TESON_TRY(auto candidates, candidates_in(*this));
   std::uint64_t free_at_most = free;
   for (std::size_t i = 1; i < candidates.size(); ++i)
     free_at_most += candidates[i].bytes;
@@ -613,7 +531,8 @@ Result<std::vector<fs::path>> Store::make_room(std::uint64_t bytes) const {
   // Counted instead of asked for: some file systems tell of freed room late.
   while (free < needed) {
     const auto worth = [&](std::size_t at) {
-      return std::pair(at == newest_audited(candidates), at == before_skips(candidates, 0));
+      return std::tuple(at == newest_audited(candidates), at == before_skips(candidates, 0),
+                        may_be_best(candidates, at, options_.keep_best));
     };
     std::size_t oldest = candidates.size() - 1;
     for (std::size_t at = oldest; at > 0; --at) {
@@ -629,7 +548,7 @@ Result<std::vector<fs::path>> Store::make_room(std::uint64_t bytes) const {
 }
 
 Result<std::optional<Entry>> Store::newest_before_skips() const {
-  TESON_TRY(const auto candidates, candidates_in(*this, false));
+  TESON_TRY(const auto candidates, candidates_in(*this));
   const std::size_t found = before_skips(candidates, 0);
   if (candidates.empty() || candidates[found].last_skipped) return std::optional<Entry>();
   return std::optional(candidates[found].entry);
@@ -659,6 +578,36 @@ Result<std::vector<fs::path>> Store::clean_stale() const {
     removed.push_back(path);
   }
   return removed;
+}
+
+Result<void> Store::remove_abandoned_uploads(Id before) const {
+  if (!is_url(root_)) return {};
+  TESON_TRY(const auto names, list_folder(root_));
+  for (const auto& [name, bytes] : names) {
+    const auto id = parse_folder_name(name);
+    if (id && *id < before && is_removed(root_ / name) &&
+        is_gone(root_ / name / damaged_manifest_name))
+      TESON_TRY_VOID(disk_.remove(root_ / name));
+  }
+  return {};
+}
+
+Result<void> Store::probe() const {
+  if (is_url(root_)) return {};
+  // Under the names that clean_stale knows.
+  const auto folder = make_partial(disk_, root_, {});
+  if (!folder) return fail(folder.error().in("checkpoint.dir cannot be written"));
+  const fs::path aside = removing_name(folder->path);
+  // Some mounts rename only empty folders.
+  (void)disk_.create(folder->path / manifest_file_name);
+  const auto renamed = disk_.rename(folder->path, aside);
+  (void)remove_tree(disk_, renamed ? aside : folder->path);
+  if (renamed) return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("checkpoints are published by renaming a folder, which fails in '{}' "
+                          "({}). If that is a mounted bucket, set checkpoint.dir to its s3://, "
+                          "gs:// or az:// URL; otherwise name a folder on another file system",
+                          root_.string(), renamed.error().message));
 }
 
 }  // namespace teson::checkpoint

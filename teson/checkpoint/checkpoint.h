@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -85,13 +86,20 @@ inline constexpr const char* audited_step_counter = "audited_step";
 struct Manifest;
 struct PartialFolder;
 
+/// How much of a checkpoint is checked ahead. Whatever is read later is verified then.
+enum class Verify : std::uint8_t {
+  sizes,    ///< that all files are there, with their sizes
+  weights,  ///< also every byte of the section "weights"
+  all,
+};
+
 /// One complete checkpoint, open for reading. Movable; one thread at a time, several readers of one
 /// folder are fine.
 class Reader {
  public:
-  /// Checks the manifest's own checksum, and of every file it names the presence, size and header.
-  /// Any fault is `invalid` (or `failed` when the system refuses) and names the file. Does not read
-  /// the arrays: see verify(). `folder` may have any name.
+  /// Reads and checks only the manifest; other files are opened when they are needed. Any fault is
+  /// `invalid` (or `failed` when the system refuses) and names the file. `folder` may have any
+  /// name, and may be a URL.
   static Result<Reader> open(const std::filesystem::path& folder);
   Reader(Reader&&) noexcept;
   Reader& operator=(Reader&&) noexcept;
@@ -102,13 +110,16 @@ class Reader {
   /// The step up to which its history is trusted: that of the last clean audit before it, or its
   /// own if the run has no audits or Store::remove_old has seen a later one.
   std::int64_t audited_step() const;
+  /// As record_validation_loss has left it; infinite for NaN.
+  std::optional<double> validation_loss() const;
   std::vector<std::string> section_names() const;
   /// nothing if there is no such section.
   std::optional<std::uint64_t> section_bytes(std::string_view name) const;
 
-  /// Reads every byte of every section against its checksum. Memory: one block.
   /// `aborted` when `stop` was asked for.
-  Result<void> verify(const std::stop_token& stop = {}) const;
+  Result<void> verify(const std::stop_token& stop = {}, Verify what = Verify::all) const;
+  /// A read that finds damage returns what `handler` makes of its error.
+  void on_damage(std::function<Error(const Error&)> handler) { on_damage_ = std::move(handler); }
   /// The bytes [offset, offset + into.size()) of a section's array, each block verified. On an
   /// error `into` holds no promise.
   Result<void> read(std::string_view section, std::uint64_t offset,
@@ -120,9 +131,12 @@ class Reader {
 
  private:
   Reader();
-  std::filesystem::path path_;
-  std::unique_ptr<Manifest> manifest_;
+  struct Files;
+  std::unique_ptr<Files> files_;
+  std::function<Error(const Error&)> on_damage_;
 };
+
+Result<void> record_validation_loss(const std::filesystem::path& checkpoint, double loss);
 
 /// The newest checkpoint that is whole, and the newer ones that are not.
 struct Newest {
@@ -134,7 +148,9 @@ struct Options {
   /// Largest payload of one file; a section is cut into as many as it takes.
   std::uint64_t shard_bytes = 256ULL << 20;
   /// Unit of checksums and of reading.
-  std::uint32_t block_bytes = 1U << 20;
+  std::uint32_t block_bytes = 64U << 10;
+  /// So many with the lowest validation loss are never old, nor are those that have none yet.
+  std::size_t keep_best = 0;
 };
 
 /// Bytes that must be free before arrays of `bytes` are written: theirs, and a little for what else
@@ -145,7 +161,8 @@ std::uint64_t room_needed(std::uint64_t bytes);
 /// a name that no reader looks at
 /// (".partial-…"), made durable, then published by one rename; removed by the reverse
 /// (".removing-…"). So a reader, or a process killed at any instruction, sees a whole checkpoint or
-/// none. Layout: docs/formats/checkpoint.md.
+/// none. In a bucket, where `root` is a URL, the manifest's upload publishes it instead.
+/// Layout: docs/formats/checkpoint.md.
 ///
 /// Threads: any, and other processes beside: each call stands alone. `disk` outlives the store.
 class Store {
@@ -162,7 +179,8 @@ class Store {
   /// another one it is `invalid`, and so is an incarnation older than one that is there.
   ///
   /// Several processes write one together, each with its part of every section: all call this with
-  /// the same meta, section names and `team`. Rank 0 publishes, and gets the error of any of them.
+  /// the same meta, section names and `team`. Each verifies its own files. Rank 0
+  /// publishes, and gets the error of any of them.
   Result<std::filesystem::path> write(const Meta& meta, std::span<const Section> sections,
                                       std::stop_token stop = {}, const WriteTeam& team = {}) const;
 
@@ -170,26 +188,30 @@ class Store {
   /// exist holds none.
   Result<std::vector<Entry>> list() const;
 
-  /// The newest one of which every byte was verified; none only where there are none. Only damage
+  /// The newest one that passes Reader::verify; none only where there are none. Only damage
   /// is passed over: a newer one that cannot be read for another reason (no permission, a failing
   /// disk, no descriptors left) is that error. `invalid` if all are damaged; `aborted` when `stop`
   /// was asked for.
-  Result<Newest> newest_complete(const std::stop_token& stop = {}) const;
+  Result<Newest> newest_complete(const std::stop_token& stop = {}, Verify what = Verify::all) const;
+
+  /// Those that have a validation loss, lowest first.
+  Result<std::vector<Entry>> best() const;
 
   /// Renames a damaged one to "damaged-…", which no reader looks at and nobody removes; returns the
   /// new path. One that is already gone is no error.
   Result<std::filesystem::path> set_aside(const std::filesystem::path& path) const;
 
   /// Removes all but the newest `keep` (at least 1) complete ones. Before it removes anything, the
-  /// newest kept one is verified in every byte; damaged ones count for nothing, and stay. Where
+  /// newest kept one is verified; damaged ones count for nothing, and stay. Where
   /// steps were skipped, the newest one from before them stays too, until `keep` in a row have been
   /// written without another skip. So does the newest one up to the last clean audit. Returns
   /// what was removed.
-  Result<std::vector<std::filesystem::path>> remove_old(std::size_t keep) const;
+  Result<std::vector<std::filesystem::path>> remove_old(std::size_t keep,
+                                                        Verify newest = Verify::all) const;
 
   /// Before a write of arrays of `bytes`: where the room is short, removes the oldest complete ones
-  /// until it will do, that from before skipped steps and then the audited one last, and the
-  /// newest never. Removes none where all would not do. Returns what was removed.
+  /// until it will do, but never the newest. The best, that from before skipped steps and the
+  /// audited one go last. Removes none where all would not do. Returns what was removed.
   Result<std::vector<std::filesystem::path>> make_room(std::uint64_t bytes) const;
 
   /// The newest complete one that no skipped steps led to: the state to go back to. None where all
@@ -201,11 +223,19 @@ class Store {
   /// removed.
   Result<std::vector<std::filesystem::path>> clean_stale() const;
 
+  /// Removes a bucket's folders that have no manifest and are older than `before`.
+  Result<void> remove_abandoned_uploads(Id before = {UINT64_MAX, 0}) const;
+
+  /// Tries what publishing needs of a local folder. The error names the cause and the remedy.
+  Result<void> probe() const;
+
  private:
-  /// Checks that there is a place for it and makes its folder.
+  /// Checks that there is a place for it and makes its folder. Without a path if a bucket has it
+  /// already.
   Result<PartialFolder> begin(Id id, const Manifest& manifest) const;
-  Result<std::filesystem::path> publish(const std::filesystem::path& partial, Id id,
-                                        const Meta& meta) const;
+  Result<void> publish(const std::filesystem::path& partial, const Meta& meta) const;
+  Result<void> commit(const std::filesystem::path& folder, const Manifest& manifest,
+                      const WriteTeam& team) const;
   std::filesystem::path root_;
   Disk& disk_;
   Options options_;

@@ -5,8 +5,11 @@
 
 #include <fcntl.h>
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "teson/base/file.h"
+#include "teson/base/url.h"
+#include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/manifest.h"
 #include "teson/checkpoint/names.h"
 
@@ -28,7 +31,7 @@ Result<void> link_or_copy(Disk& disk, const fs::path& from, const fs::path& to) 
 
 Result<void> fork_checkpoint(Disk& disk, const fs::path& source, const fs::path& root,
                              std::uint64_t incarnation, std::string config_text) {
-  TESON_TRY(const std::string before, read_file(source / manifest_file_name, manifest_bytes_max));
+  TESON_TRY(const std::string before, read_text(source / manifest_file_name, manifest_bytes_max));
   TESON_TRY(Manifest manifest, decode_manifest(before));
   manifest.meta.incarnation = incarnation;
   manifest.meta.config_text = std::move(config_text);
@@ -36,6 +39,11 @@ Result<void> fork_checkpoint(Disk& disk, const fs::path& source, const fs::path&
   manifest.meta.counters.erase(audited_step_counter);
   TESON_TRY(const std::string after, encode_manifest(manifest));
   const Id id{incarnation, manifest.meta.step};
+  if (is_url(root)) {
+    const fs::path copy = root / folder_name(id);
+    TESON_TRY_VOID(ask_bucket("copy_arrays", source, {{"to", copy.string()}}));
+    return write_text(copy / manifest_file_name, after);
+  }
   // After an error, Store::clean_stale removes this folder.
   TESON_TRY(const PartialFolder partial, make_partial(disk, root, id));
   for (const ManifestSection& section : manifest.sections) {

@@ -243,6 +243,20 @@ ShardHeader expected_header(const Manifest& manifest, const ManifestSection& sec
           .block_bytes = manifest.block_bytes};
 }
 
+Result<void> check_sizes(const std::filesystem::path& folder, const Manifest& manifest) {
+  TESON_TRY(auto sizes, list_folder(folder));
+  for (const ManifestSection& section : manifest.sections) {
+    for (std::uint32_t index = 0; index < section.shards.size(); ++index) {
+      const std::string name = shard_file_name(section.name, index);
+      const ShardHeader header = expected_header(manifest, section, index);
+      if (sizes[name] == shard_file_bytes(header)) continue;
+      // That tells the cause, and a network file system may have listed an old size.
+      TESON_TRY_VOID(ShardReader::open(folder / name, header, section.shards[index].checksum));
+    }
+  }
+  return {};
+}
+
 Result<void> validate(const Manifest& manifest) {
   if (manifest.block_bytes == 0 || manifest.block_bytes > block_bytes_max) {
     return bad(

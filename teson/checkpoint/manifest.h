@@ -56,6 +56,10 @@ ManifestSection plan_section(std::string_view name, const std::vector<std::uint6
 ShardHeader expected_header(const Manifest& manifest, const ManifestSection& section,
                             std::uint32_t index);
 
+/// `invalid` unless all files of the manifest are in `folder`, with their sizes. Opens none of them
+/// unless it is at fault.
+Result<void> check_sizes(const std::filesystem::path& folder, const Manifest& manifest);
+
 /// Bounds and agreement of the parts: files and pieces tile their section, parameters lie inside
 /// the largest section, names are unique.
 Result<void> validate(const Manifest& manifest);

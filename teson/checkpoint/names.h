@@ -16,6 +16,12 @@ inline constexpr std::string_view partial_prefix = ".partial-";
 inline constexpr std::string_view removing_prefix = ".removing-";
 inline constexpr std::string_view damaged_prefix = "damaged-";
 
+/// An empty file in a checkpoint that a later audit has found clean.
+inline constexpr const char* audited_file_name = "audited";
+inline constexpr const char* loss_file_name = "validation_loss";
+/// A bucket cannot rename a folder, so a damaged checkpoint's manifest gets this name instead.
+inline constexpr const char* damaged_manifest_name = "damaged-manifest.json";
+
 /// ".removing-<random>-<name>" beside `path`.
 std::filesystem::path removing_name(const std::filesystem::path& path);
 

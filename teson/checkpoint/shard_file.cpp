@@ -1,18 +1,15 @@
 #include "teson/checkpoint/shard_file.h"
 
 #include <algorithm>
-#include <cerrno>
 #include <cstring>
+#include <utility>
 
-#include <fcntl.h>
 #include <fmt/format.h>
-#include <sys/stat.h>
 
 #include "teson/base/check.h"
-#include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/little_endian.h"
-#include "teson/base/read_at.h"
+#include "teson/base/url.h"
 
 namespace teson::checkpoint {
 namespace {
@@ -22,19 +19,18 @@ constexpr std::uint32_t version = 1;
 constexpr std::size_t name_at = 48;
 constexpr std::size_t name_field = 64;
 constexpr std::size_t hash_at = shard_header_bytes - 8;
+constexpr std::uint64_t read_ahead_bytes_max = 8U << 20;
 
 template <typename T>
 void put(std::span<std::byte> page, std::size_t at, T value) {
   std::memcpy(page.data() + at, &value, sizeof value);
 }
 
-/// All of `into`; a short file is an error.
-Result<void> read_all_at(int fd, std::uint64_t at, std::span<std::byte> into,
-                         const std::filesystem::path& path) {
-  TESON_TRY(const std::size_t got, read_at(fd, at, into, path));
-  if (got == into.size()) return {};
-  return fail(ErrorKind::invalid, fmt::format("'{}' ends at byte {}, {} bytes short", path.string(),
-                                              at + got, into.size() - got));
+/// The whole blocks that one system call takes: they are hashed while they are in the cache.
+std::uint64_t chunk_bytes(const ShardHeader& header) {
+  constexpr std::uint64_t chunk_blocks_max = 16, wanted = 1U << 20;
+  return header.block_bytes *
+         std::clamp<std::uint64_t>(wanted / header.block_bytes, 1, chunk_blocks_max);
 }
 
 Result<void> check_bounds(const ShardHeader& header) {
@@ -149,44 +145,35 @@ Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
   TESON_TRY_VOID(disk.write(file.get(), page, path));
   std::vector<std::uint64_t> table;
   table.reserve(shard_blocks(header));
-  for (std::uint64_t at = 0; at < header.payload_bytes; at += header.block_bytes) {
+  for (std::uint64_t at = 0; at < header.payload_bytes; at += chunk_bytes(header)) {
     if (stop.stop_requested()) {
       return fail(ErrorKind::aborted, fmt::format("writing '{}' was cancelled", path.string()));
     }
-    TESON_TRY(const auto block,
-              payload(at, std::min<std::size_t>(header.block_bytes, header.payload_bytes - at)));
-    table.push_back(hash64(block));
-    TESON_TRY_VOID(disk.write(file.get(), block, path));
+    TESON_TRY(const auto chunk,
+              payload(at, std::min(chunk_bytes(header), header.payload_bytes - at)));
+    for (auto rest = chunk; !rest.empty();) {
+      const auto block = rest.first(std::min<std::size_t>(rest.size(), header.block_bytes));
+      table.push_back(hash64(block));
+      rest = rest.subspan(block.size());
+    }
+    TESON_TRY_VOID(disk.write(file.get(), chunk, path));
   }
   TESON_TRY_VOID(disk.write(file.get(), std::as_bytes(std::span(table)), path));
   TESON_TRY_VOID(disk.sync(file.get(), path));
   return whole_checksum(page, table);
 }
 
-Result<void> expect_present(const std::filesystem::path& path) {
-  std::error_code code;
-  if (std::filesystem::symlink_status(path, code).type() != std::filesystem::file_type::not_found)
-    return {};
-  return fail(ErrorKind::invalid, fmt::format("'{}' is missing", path.string()));
-}
-
 Result<ShardReader> ShardReader::open(const std::filesystem::path& path,
                                       const ShardHeader& expected, std::uint64_t checksum) {
   ShardReader reader;
-  reader.path_ = path;
-  TESON_TRY_VOID(expect_present(path));
-  TESON_TRY(reader.file_, open_file(path, O_RDONLY));
-  struct stat info{};
-  if (::fstat(reader.file_.get(), &info) != 0) {
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
-  }
-  if (static_cast<std::uint64_t>(info.st_size) != shard_file_bytes(expected)) {
+  TESON_TRY(reader.file_, InputFile::open(path));
+  if (reader.file_.size() != shard_file_bytes(expected)) {
     return fail(ErrorKind::invalid,
-                fmt::format("'{}' has {} bytes, the manifest says {}", path.string(), info.st_size,
-                            shard_file_bytes(expected)));
+                fmt::format("'{}' has {} bytes, the manifest says {}", path.string(),
+                            reader.file_.size(), shard_file_bytes(expected)));
   }
   std::array<std::byte, shard_header_bytes> page;
-  TESON_TRY_VOID(read_all_at(reader.file_.get(), 0, page, path));
+  TESON_TRY_VOID(reader.file_.read(0, page));
   auto header = decode_shard_header(page);
   if (!header) return fail(header.error().in(fmt::format("'{}'", path.string())));
   if (*header != expected) {
@@ -200,8 +187,8 @@ Result<ShardReader> ShardReader::open(const std::filesystem::path& path,
   }
   reader.header_ = std::move(*header);
   reader.table_.resize(shard_blocks(expected));
-  TESON_TRY_VOID(read_all_at(reader.file_.get(), shard_header_bytes + expected.payload_bytes,
-                             std::as_writable_bytes(std::span(reader.table_)), path));
+  TESON_TRY_VOID(reader.file_.read(shard_header_bytes + expected.payload_bytes,
+                                   std::as_writable_bytes(std::span(reader.table_))));
   if (const auto found = whole_checksum(page, reader.table_); found != checksum) {
     return fail(ErrorKind::invalid,
                 fmt::format("'{}': its table of checksums gives {:016x}, the manifest says {:016x}",
@@ -210,20 +197,18 @@ Result<ShardReader> ShardReader::open(const std::filesystem::path& path,
   return reader;
 }
 
-std::uint64_t ShardReader::block_size(std::uint64_t number) const {
-  return std::min<std::uint64_t>(header_.block_bytes,
-                                 header_.payload_bytes - number * header_.block_bytes);
-}
-
-Result<void> ShardReader::read_block(std::uint64_t number, std::span<std::byte> block) const {
-  const std::uint64_t at = number * header_.block_bytes;
-  TESON_TRY_VOID(read_all_at(file_.get(), shard_header_bytes + at, block, path_));
-  if (const auto found = hash64(block); found != table_[number]) {
+Result<void> ShardReader::read_blocks(std::uint64_t at, std::span<std::byte> blocks) const {
+  TESON_TRY_VOID(file_.read(shard_header_bytes + at, blocks));
+  for (; !blocks.empty(); at += header_.block_bytes) {
+    const auto block = blocks.first(std::min<std::size_t>(blocks.size(), header_.block_bytes));
+    blocks = blocks.subspan(block.size());
+    const std::uint64_t number = at / header_.block_bytes, found = hash64(block);
+    if (found == table_[number]) continue;
     return fail(
         ErrorKind::invalid,
         fmt::format(
             "'{}': block {} (section '{}', bytes {} to {}) has checksum {:016x}, expected {:016x}",
-            path_.string(), number, header_.section, header_.offset + at,
+            file_.path().string(), number, header_.section, header_.offset + at,
             header_.offset + at + block.size(), found, table_[number]));
   }
   return {};
@@ -232,32 +217,44 @@ Result<void> ShardReader::read_block(std::uint64_t number, std::span<std::byte> 
 Result<void> ShardReader::read(std::uint64_t offset, std::span<std::byte> into) const {
   TESON_CHECK(offset <= header_.payload_bytes && into.size() <= header_.payload_bytes - offset,
               offset, into.size(), header_.payload_bytes);
-  std::vector<std::byte> scratch;
+  const std::uint64_t block = header_.block_bytes;
+  const bool is_remote = is_url(file_.path());
   while (!into.empty()) {
-    const std::uint64_t number = offset / header_.block_bytes;
-    const std::uint64_t within = offset % header_.block_bytes;
-    const std::uint64_t size = block_size(number);
-    const std::size_t wanted = std::min<std::uint64_t>(into.size(), size - within);
-    if (wanted == size) {
-      TESON_TRY_VOID(read_block(number, into.first(wanted)));
+    const std::uint64_t window_end = window_at_ + window_.size();
+    // A bucket's round trips are slow, so consecutive small reads fetch more and more.
+    const std::uint64_t ahead =
+        is_remote && offset == window_end ? std::min(2 * window_.size(), read_ahead_bytes_max) : 0;
+    const std::uint64_t window_bytes = std::max(block, ahead / block * block);
+    std::size_t done = 0;
+    if (offset >= window_at_ && offset < window_end) {
+      done = std::min(into.size(), window_end - offset);
+      std::memcpy(into.data(), window_.data() + (offset - window_at_), done);
+    } else if (offset % block == 0 && into.size() >= window_bytes) {
+      done = into.size() / block * block;
+      if (!is_remote) done = std::min(done, chunk_bytes(header_));
+      TESON_TRY_VOID(read_blocks(offset, into.first(done)));
     } else {
-      scratch.resize(size);
-      TESON_TRY_VOID(read_block(number, scratch));
-      std::memcpy(into.data(), scratch.data() + within, wanted);
+      auto blocks = std::exchange(window_, {});
+      window_at_ = offset / block * block;
+      blocks.resize(std::min(window_bytes, header_.payload_bytes - window_at_));
+      TESON_TRY_VOID(read_blocks(window_at_, blocks));
+      window_ = std::move(blocks);
     }
-    into = into.subspan(wanted);
-    offset += wanted;
+    into = into.subspan(done);
+    offset += done;
   }
   return {};
 }
 
 Result<void> ShardReader::verify(const std::stop_token& stop) const {
-  std::vector<std::byte> block;
-  for (std::uint64_t number = 0; number < table_.size(); ++number) {
+  const std::uint64_t step = chunk_bytes(header_) * (is_url(file_.path()) ? 32 : 1);
+  std::vector<std::byte> blocks;
+  for (std::uint64_t at = 0; at < header_.payload_bytes; at += step) {
     if (stop.stop_requested())
-      return fail(ErrorKind::aborted, fmt::format("reading '{}' was stopped", path_.string()));
-    block.resize(block_size(number));
-    TESON_TRY_VOID(read_block(number, block));
+      return fail(ErrorKind::aborted,
+                  fmt::format("reading '{}' was stopped", file_.path().string()));
+    blocks.resize(std::min(step, header_.payload_bytes - at));
+    TESON_TRY_VOID(read_blocks(at, blocks));
   }
   return {};
 }

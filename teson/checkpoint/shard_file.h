@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "teson/base/error.h"
-#include "teson/base/fd.h"
 #include "teson/checkpoint/disk.h"
+#include "teson/checkpoint/files.h"
 
 namespace teson::checkpoint {
 
@@ -61,30 +61,28 @@ Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
                                   const ShardHeader& header, const PayloadBlock& payload,
                                   const std::stop_token& stop);
 
-/// `invalid` if a file of a checkpoint is not there: that is damage. That it cannot be opened is
-/// not.
-Result<void> expect_present(const std::filesystem::path& path);
-
 /// A shard file whose size, header and table of checksums were found to be what the manifest says.
 /// One thread.
 class ShardReader {
  public:
   static Result<ShardReader> open(const std::filesystem::path& path, const ShardHeader& expected,
                                   std::uint64_t checksum);
-  /// Payload bytes [offset, offset + into.size()), each block they touch verified.
+  /// Payload bytes [offset, offset + into.size()), each block they touch verified. Consecutive
+  /// reads fetch no block twice.
   Result<void> read(std::uint64_t offset, std::span<std::byte> into) const;
-  /// `aborted` when `stop` was asked for, looked at once a block.
+  /// `aborted` when `stop` was asked for, looked at once a megabyte.
   Result<void> verify(const std::stop_token& stop = {}) const;
 
  private:
-  /// Reads block `number` whole and compares it with the table.
-  Result<void> read_block(std::uint64_t number, std::span<std::byte> block) const;
-  std::uint64_t block_size(std::uint64_t number) const;
+  /// Reads whole blocks from payload byte `at` on, and compares them with the table.
+  Result<void> read_blocks(std::uint64_t at, std::span<std::byte> blocks) const;
 
-  std::filesystem::path path_;
+  InputFile file_;
   ShardHeader header_;
-  Fd file_;
   std::vector<std::uint64_t> table_;
+  // Verified blocks, of which a read has taken only a part.
+  mutable std::vector<std::byte> window_;
+  mutable std::uint64_t window_at_ = 0;
 };
 
 }  // namespace teson::checkpoint

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <string>
 #include <vector>
@@ -16,6 +17,8 @@ struct WriteTeam {
   /// Gives everybody's text, by rank. All make the same calls in the same order; an error, when one
   /// of them is gone, ends the write. Not called for a team of one.
   std::function<Result<std::vector<std::string>>(std::string own)> gather;
+  /// Called on rank 0 when all parts are in a bucket. An error ends the write.
+  std::function<Result<void>(std::uint64_t step)> before_publishing = {};
 };
 
 }  // namespace teson::checkpoint

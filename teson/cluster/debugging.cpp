@@ -13,6 +13,7 @@
 #include <pthread.h>
 #include <unistd.h>
 
+#include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/resolve/resolve.h"
@@ -36,7 +37,8 @@ Result<void> link_start(const job::Config& config, const Rewind& rewind, const f
                                                 job::checkpoint_dir(config).string()));
   }
   std::error_code code;
-  fs::create_directory_symlink(fs::absolute(found->path), folder / "start", code);
+  fs::create_directory_symlink(is_url(found->path) ? found->path : fs::absolute(found->path),
+                               folder / "start", code);
   if (!code) return {};
   return fail(ErrorKind::failed, fmt::format("'{}': {}", folder.string(), code.message()));
 }

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/job/model_kind.h"
 #include "teson/quorum/deal.h"
@@ -24,6 +25,7 @@ double gigabytes(std::uint64_t bytes) {
 // at once.
 std::string room_warning(const job::Config& config) {
   if (!job::is_built_in(config)) return "";  // nobody knows its size yet
+  if (is_url(config.checkpoint.dir)) return "";
   checkpoint::SystemDisk disk;
   const auto dir = job::checkpoint_dir(config);
   const auto shape = job::model_shape(config);

@@ -1,9 +1,12 @@
 #include "teson/cluster/resume.h"
 
 #include <algorithm>
+#include <utility>
+#include <vector>
 
 #include <fmt/format.h>
 
+#include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/job/run_folder.h"
 
@@ -18,29 +21,32 @@ std::optional<job::Config> resumed_config(const job::Config& config, bool start_
   return std::move(*before);
 }
 
+checkpoint::Store checkpoint_store(const job::Config& config) {
+  static checkpoint::SystemDisk disk;
+  return {job::checkpoint_dir(config),
+          disk,
+          {.keep_best = static_cast<std::size_t>(config.checkpoint.keep_best)}};
+}
+
 bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step) {
-  std::error_code code;
-  for (const auto& entry : std::filesystem::directory_iterator(job::checkpoint_dir(config), code)) {
-    const auto id = checkpoint::parse_folder_name(entry.path().filename().string());
-    if (id && (!step || id->step == static_cast<std::uint64_t>(*step))) return true;
-  }
-  return false;
+  const auto entries = checkpoint_store(config).list();
+  return entries && std::ranges::any_of(*entries, [&](const checkpoint::Entry& entry) {
+           return !step || std::cmp_equal(entry.id.step, *step);
+         });
 }
 
 std::int64_t newest_checkpoint_step(const job::Config& config) {
   std::int64_t newest = 0;
-  std::error_code code;
-  for (const auto& entry : fs::directory_iterator(job::checkpoint_dir(config), code)) {
-    if (const auto id = checkpoint::parse_folder_name(entry.path().filename().string()))
-      newest = std::max(newest, static_cast<std::int64_t>(id->step));
-  }
+  for (const auto& entry :
+       checkpoint_store(config).list().value_or(std::vector<checkpoint::Entry>()))
+    newest = std::max(newest, static_cast<std::int64_t>(entry.id.step));
   return newest;
 }
 
 Result<void> refuse_checkpoints_of_another_run(const job::Config& config) {
-  checkpoint::SystemDisk disk;
   const fs::path dir = job::checkpoint_dir(config);
-  TESON_TRY(const auto entries, checkpoint::Store(dir, disk).list());
+  if (is_url(dir)) return {};  // RunMirror has refused those
+  TESON_TRY(const auto entries, checkpoint_store(config).list());
   for (const auto& entry : entries) {
     const auto checkpoint = checkpoint::Reader::open(entry.path);
     const auto writer = checkpoint.and_then([](const checkpoint::Reader& reader) {
@@ -64,9 +70,9 @@ Result<void> refuse_checkpoints_of_another_run(const job::Config& config) {
 
 Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
                                const std::stop_token& stop) {
-  checkpoint::SystemDisk disk;
-  const checkpoint::Store store(job::checkpoint_dir(config), disk);
-  const auto newest = store.newest_complete(stop);
+  const checkpoint::Store store = checkpoint_store(config);
+  TESON_TRY_VOID(store.remove_abandoned_uploads());
+  const auto newest = store.newest_complete(stop, checkpoint::Verify::sizes);
   if (!newest) {
     const Error& error = newest.error();
     if (error.kind == ErrorKind::aborted) return fail(error);
@@ -77,7 +83,7 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
                                         error.message));
   }
   for (const auto& skipped : newest->skipped)
-    pass_over(config, journal, skipped.path, skipped.reason);
+    journal.warning(pass_over(store, skipped));
   if (newest->checkpoint)
     journal.begins_after(static_cast<std::int64_t>(newest->checkpoint->meta().step));
   if (!newest->checkpoint && journal.committed_before() > 0) {
@@ -89,8 +95,7 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
 }
 
 std::string way_back(const job::Config& config) {
-  checkpoint::SystemDisk disk;
-  const checkpoint::Store store(job::checkpoint_dir(config), disk);
+  const checkpoint::Store store = checkpoint_store(config);
   const auto entries = store.list();
   const auto good = store.newest_before_skips();
   if (!entries || !good || !*good) return "";
@@ -103,8 +108,7 @@ std::string way_back(const job::Config& config) {
 }
 
 Result<void> set_aside_after(const job::Config& config, std::int64_t step) {
-  checkpoint::SystemDisk disk;
-  const checkpoint::Store store(job::checkpoint_dir(config), disk);
+  const checkpoint::Store store = checkpoint_store(config);
   TESON_TRY(const auto entries, store.list());
   for (const auto& entry : entries) {
     if (entry.id.step > static_cast<std::uint64_t>(step))
@@ -113,16 +117,12 @@ Result<void> set_aside_after(const job::Config& config, std::int64_t step) {
   return {};
 }
 
-void pass_over(const job::Config& config, RunJournal& journal, const fs::path& path,
-               const std::string& reason) {
-  // Every worker reports it; the first report counts.
-  std::error_code code;
-  if (!fs::exists(path, code)) return;
-  checkpoint::SystemDisk disk;
-  const auto aside = checkpoint::Store(job::checkpoint_dir(config), disk).set_aside(path);
-  journal.warning(fmt::format(
-      "checkpoint '{}' is damaged and passed over ({}); {}", path.filename().string(), reason,
-      aside ? "it is kept as '" + aside->filename().string() + "'" : aside.error().message));
+std::string pass_over(const checkpoint::Store& store, const checkpoint::Skipped& damaged) {
+  const auto aside = store.set_aside(damaged.path);
+  return fmt::format(
+      "checkpoint '{}' is damaged and passed over ({}); {}", damaged.path.filename().string(),
+      damaged.reason,
+      aside ? "it is kept as '" + aside->filename().string() + "'" : aside.error().message);
 }
 
 }  // namespace teson::cluster

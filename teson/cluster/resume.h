@@ -6,6 +6,7 @@
 #include <string>
 
 #include "teson/base/error.h"
+#include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/job/config.h"
 
@@ -13,6 +14,8 @@ namespace teson::cluster {
 
 /// The recorded configuration of the run that this session continues, if that has begun.
 std::optional<job::Config> resumed_config(const job::Config& config, bool start_anew);
+
+checkpoint::Store checkpoint_store(const job::Config& config);
 
 /// Whether there is a checkpoint of this step, or of any.
 bool has_checkpoint(const job::Config& config, std::optional<std::int64_t> step = std::nullopt);
@@ -25,9 +28,9 @@ std::int64_t newest_checkpoint_step(const job::Config& config);
 /// free. Opens one; reads no arrays.
 Result<void> refuse_checkpoints_of_another_run(const job::Config& config);
 
-/// Reads the newest checkpoint of a run in full before anything is started, so that all workers
-/// find the same. Damaged ones are passed over as pass_over says. One that cannot be read for
-/// another reason, or that all are damaged, is an error: nothing begins at step 0 beside
+/// Checks the manifest and the files' sizes of a run's newest checkpoint before anything is
+/// started; workers verify what they read. Damaged ones are passed over. It is an error if one
+/// cannot be read for another reason, or if all are damaged: nothing begins at step 0 beside
 /// checkpoints. `aborted` when `stop` was asked for.
 Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
                                const std::stop_token& stop);
@@ -39,8 +42,8 @@ std::string way_back(const job::Config& config);
 /// so that nobody tries or removes them.
 Result<void> set_aside_after(const job::Config& config, std::int64_t step);
 
-/// Tells of a damaged checkpoint, and renames it so that nobody tries or removes it.
-void pass_over(const job::Config& config, RunJournal& journal, const std::filesystem::path& path,
-               const std::string& reason);
+/// Sets a damaged checkpoint aside, unless a worker has, so that nobody tries or removes it.
+/// Returns the warning.
+std::string pass_over(const checkpoint::Store& store, const checkpoint::Skipped& damaged);
 
 }  // namespace teson::cluster

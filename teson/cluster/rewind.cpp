@@ -10,6 +10,8 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/file.h"
+#include "teson/base/url.h"
+#include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/checkpoint/fork.h"
 #include "teson/cluster/resume.h"
@@ -139,12 +141,13 @@ class Rewinder {
     const std::uint64_t incarnation = entries.front().id.incarnation + incarnation_stride;
     TESON_TRY_VOID(
         checkpoint::fork_checkpoint(disk_, target.path, root_, incarnation, job::to_toml(config_)));
-    TESON_TRY_VOID(make_folders(root_ / archive_));
+    if (!is_url(root_)) TESON_TRY_VOID(make_folders(root_ / archive_));
+    checkpoint::Disk& storage = checkpoint::disk_of(root_, disk_);
     for (const checkpoint::Entry& entry : entries) {
       if (entry.id.step >= target.id.step)
-        TESON_TRY_VOID(disk_.rename(entry.path, root_ / archive_ / entry.path.filename()));
+        TESON_TRY_VOID(storage.rename(entry.path, root_ / archive_ / entry.path.filename()));
     }
-    TESON_TRY_VOID(disk_.sync_folder(root_));
+    TESON_TRY_VOID(storage.sync_folder(root_));
     TESON_TRY_VOID(keep_until(step, paths_.metrics(), job::read_step_records));
     TESON_TRY_VOID(keep_until(step, paths_.ledger(), job::read_ledger));
     TESON_TRY_VOID(disk_.remove(paths_.summary()));

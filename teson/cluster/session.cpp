@@ -10,6 +10,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/clock.h"
+#include "teson/checkpoint/bucket.h"
 #include "teson/cluster/control/controller.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/launchers/scheduler.h"
@@ -89,7 +90,8 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
                            .time_limit = time_limit,
                            .profile = profiled,
                            .check_size = resolved->check_size,
-                           .choose_buckets = resolved->choose_buckets});
+                           .choose_buckets = resolved->choose_buckets,
+                           .mirror = resolved->mirror.get()});
     target.controller = &controller;
     end = controller.run();
     time_is_over = controller.time_is_over();
@@ -151,6 +153,7 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
       if (target.controller != nullptr) target.controller->on_signal(signal);
     });
   });
+  checkpoint::stop_bucket_requests_with(target.preparation.get_token());
   const job::RunPaths paths{job::run_dir(config)};
   const auto recorded_bytes = bytes_of(paths.metrics());
   auto ended = options.pods ? train_by_kubernetes(config, options, target.preparation.get_token())

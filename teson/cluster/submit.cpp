@@ -14,6 +14,7 @@
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/resolve/resolve.h"
+#include "teson/cluster/resume.h"
 #include "teson/cluster/session_end.h"
 #include "teson/cluster/unseen_data.h"
 #include "teson/console/output.h"
@@ -147,11 +148,14 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
       // Mistakes in the folder and the data are found here, before any GPU waits.
       TESON_TRY(const auto folder,
                 job::RunFolder::open(paths.dir, config, resolved->folder_options));
+      TESON_TRY_VOID(checkpoint_store(config).probe());
+      if (resolved->mirror) TESON_TRY_VOID(resolved->mirror->start());
       if (finished_before(config, folder)) return std::nullopt;
       TESON_TRY_VOID(check_batch_job(batch_job_of(resolved->hosts, config, options)));
       if (job::has_corpus(config))
         TESON_TRY_VOID(prepare_ahead(config, resolved->pretrained, stop));
     }
+    if (resolved->mirror) resolved->mirror->close();  // the job takes the lease
     TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(resolved->hosts, config, options)));
   }
   console::tell(

@@ -9,6 +9,7 @@
 #include <glob.h>
 #include <unistd.h>
 
+#include "teson/base/url.h"
 #include "teson/job/corpus_parts.h"
 
 namespace teson::cluster {
@@ -17,7 +18,8 @@ namespace {
 // A source may be a pattern, or the prefix of Megatron's two files.
 bool is_source_visible(const std::string& name) {
   std::error_code code;
-  if (name.starts_with("builtin:") || std::filesystem::exists(name + ".bin", code)) return true;
+  if (name.starts_with("builtin:") || is_url(name) || std::filesystem::exists(name + ".bin", code))
+    return true;
   if (std::filesystem::is_directory(name, code))
     return !std::filesystem::is_empty(name, code) && !code;
   if (std::filesystem::exists(name, code)) return true;

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "teson/base/log.h"
+#include "teson/base/url.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
 #include "teson/data/installed_python.h"
@@ -55,6 +56,14 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
   if (config.train.device == job::DeviceKind::cuda)
     environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8";
   if (log_level() <= LogLevel::info) environment["TESON_VERBOSE"] = "1";
+  if (is_url(config.checkpoint.dir) || !config.train.init_from.empty()) {
+    // Each host has its own credentials: none is sent.
+    for (const char* name : {"AWS_ENDPOINT_URL", "AWS_REGION", "AWS_PROFILE",
+                             "AWS_EC2_METADATA_DISABLED", "AZURE_STORAGE_ACCOUNT_NAME"})
+      if (!variable(name).empty()) environment[name] = variable(name);
+    environment["TESON_STORAGE_PYTHON"] = data::choose_python("");
+    environment["TESON_PACKAGE_PARENT"] = data::python_package_parent();
+  }
   const job::ModelKind kind = job::model_kind(config);
   const bool is_compiled = kind == job::ModelKind::python_compiled;
   if (kind == job::ModelKind::built_in || (is_compiled && job::has_corpus(config))) {

@@ -29,6 +29,8 @@ std::optional<std::string> installed_python(const std::filesystem::path& program
 
 // A build or an archive has the package in python/; pip puts the programs inside the package.
 fs::path python_package_parent() {
+  // For a running program that is not ours, such as Python itself.
+  if (const char* set = std::getenv("TESON_PACKAGE_PARENT")) return set;
   std::error_code code;
   const fs::path root = installation();
   return fs::exists(root / "prepare", code) ? root.parent_path() : root / "python";

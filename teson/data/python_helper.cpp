@@ -50,16 +50,22 @@ Result<void> PythonHelper::start() {
   const std::string package = python_package_parent().string();
   const std::array<const char*, 5> words = {python_.c_str(), "-c", program, package.c_str()};
   const pid_t parent = ::getpid();
-  pid_ = ::fork();
+  // A worker is too large to fork, and posix_spawn cannot tie the child's life to this thread.
+  // NOLINTBEGIN(clang-analyzer-security.insecureAPI.vfork,clang-analyzer-unix.Vfork)
+  const pid_t child = ::vfork();
+  if (child == 0) {
+    ::prctl(PR_SET_PDEATHSIG, SIGKILL);
+    for (const int signal : job::run_signals)
+      std::signal(signal, SIG_IGN);  // the parent decides what they mean
+    ::dup2(theirs.get(), STDIN_FILENO);
+    ::dup2(STDERR_FILENO, STDOUT_FILENO);
+    if (::getppid() == parent) ::execvp(words[0], const_cast<char* const*>(words.data()));
+    ::_exit(not_started);
+  }
+  // NOLINTEND(clang-analyzer-security.insecureAPI.vfork,clang-analyzer-unix.Vfork)
+  pid_ = child;
   if (pid_ < 0) return fail_errno(fmt::format("start '{}'", python_), errno);
-  if (pid_ > 0) return {};
-  ::prctl(PR_SET_PDEATHSIG, SIGKILL);
-  for (const int signal : job::run_signals)
-    std::signal(signal, SIG_IGN);  // the parent decides what they mean
-  ::dup2(theirs.get(), STDIN_FILENO);
-  ::dup2(STDERR_FILENO, STDOUT_FILENO);
-  if (::getppid() == parent) ::execvp(words[0], const_cast<char* const*>(words.data()));
-  ::_exit(not_started);
+  return {};
 }
 
 int PythonHelper::end() {
@@ -78,8 +84,8 @@ Failure PythonHelper::ended_early() {
     return fail(
         ErrorKind::invalid,
         fmt::format(
-            "some tokenizers, conversations, tables and the Hugging Face Hub need Python, but '{}' "
-            "cannot be started; name a Python (model.python, or TESON_PYTHON)",
+            "some tokenizers, conversations, tables, buckets and the Hugging Face Hub need Python, "
+            "but '{}' cannot be started; name a Python (model.python, or TESON_PYTHON)",
             python_));
   }
   // The last resort of python/teson/prepare/limits.py.
@@ -96,7 +102,8 @@ Failure PythonHelper::ended_early() {
 }
 
 Result<void> PythonHelper::wait_for(short events) {
-  while (!stop_.stop_requested()) {
+  const Instant patient_until = now() + patience_;
+  while (!stop_.stop_requested() || now() < patient_until) {
     pollfd wanted{.fd = socket_.get(), .events = events};
     const int ready = ::poll(&wanted, 1, stop_check_ms);
     if (ready > 0) return {};

@@ -4,18 +4,20 @@
 #include <stop_token>
 #include <string>
 #include <string_view>
+#include <utility>
 
 #include <nlohmann/json_fwd.hpp>
 #include <sys/types.h>
 
+#include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
 namespace teson::data {
 
 /// A child process that runs python/teson/prepare, for what Python's libraries define: the Hub,
-/// Parquet, chat templates and some tokenizers. It starts at the first call, and is killed when
-/// this object or the calling thread ends. One thread.
+/// buckets, Parquet, chat templates and some tokenizers. It starts at the first call, and is
+/// killed when this object or the calling thread ends. One thread.
 ///
 /// The two exchange frames over a socket: a letter, a 32-bit length, and the payload. A request
 /// ('q') is JSON, a NUL, and an argument of any bytes. The answer is any number of data frames
@@ -31,6 +33,12 @@ class PythonHelper {
   ~PythonHelper();
   PythonHelper(const PythonHelper&) = delete;
   PythonHelper& operator=(const PythonHelper&) = delete;
+
+  /// Replaces the stop, which then ends only a call that has been silent for `patience`.
+  void stop_with(std::stop_token stop, Duration patience) {
+    stop_ = std::move(stop);
+    patience_ = patience;
+  }
 
   /// `aborted` soon after a stop is requested. After an error, make no further call.
   Result<nlohmann::json> call(const nlohmann::json& request, std::string_view argument,
@@ -50,6 +58,7 @@ class PythonHelper {
 
   std::string python_;
   std::stop_token stop_;
+  Duration patience_{};
   pid_t pid_ = -1;
   Fd socket_;
   std::string buffer_;

@@ -329,7 +329,8 @@ std::vector<ConfigKey> train_keys() {
           "with data.function.",
           "train.steps counts"),
       key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
-          "Base model for fine-tuning: a run, a checkpoint, or the Hugging Face directory or Hub "
+          "Base model for fine-tuning: a run, a checkpoint, a state dict, or the Hugging Face "
+          "directory or Hub "
           "name of any causal language model. It sets the architecture, so omit those [model] "
           "keys, except context, rope_theta, rope_scaling and vocabulary.",
           "random initialization"),
@@ -437,7 +438,7 @@ std::vector<ConfigKey> optimizer_keys() {
   };
 }
 
-std::vector<ConfigKey> cluster_and_checkpoint_keys() {
+std::vector<ConfigKey> cluster_keys() {
   using enum KeyScope;
   return {
       key("cluster.replicas", free, whole(1, 4096), FIELD(cluster.replicas),
@@ -492,6 +493,12 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("cluster.audit_cost", plan, real(0, 1), FIELD(cluster.audit_cost),
           "Fraction of step time spent on audits, which recompute sampled lanes on all replicas to "
           "detect silent data corruption; 0 disables them."),
+  };
+}
+
+std::vector<ConfigKey> checkpoint_keys() {
+  using enum KeyScope;
+  return {
       key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
           "Steps between checkpoints, and so between validation losses; 0: none by steps."),
       key("checkpoint.interval", free, length(1, 32), FIELD(checkpoint.interval),
@@ -502,8 +509,12 @@ std::vector<ConfigKey> cluster_and_checkpoint_keys() {
       key("checkpoint.keep", free, whole(1, 1000), FIELD(checkpoint.keep),
           "Checkpoints to keep: one more while steps are being skipped, fewer if disk space is "
           "short."),
+      key("checkpoint.keep_best", free, whole(0, 1000), FIELD(checkpoint.keep_best),
+          "Also keep so many checkpoints with the lowest validation loss, and validate every one. "
+          "RUN/best then names the lowest."),
       key("checkpoint.dir", free, length(0, 1024), FIELD(checkpoint.dir),
-          "Checkpoint directory; runs cannot share one.", "RUN FOLDER/checkpoints"),
+          "Checkpoint directory, or an s3://, gs:// or az:// URL; runs cannot share one.",
+          "RUN FOLDER/checkpoints"),
   };
 }
 
@@ -526,7 +537,7 @@ const std::vector<ConfigKey>& config_keys() {
     std::vector<ConfigKey> all;
     for (auto part : {run_and_module_keys(), architecture_keys(), lora_keys(), data_keys(),
                       dataset_keys(), batch_keys(), train_keys(), throughput_keys(),
-                      optimizer_keys(), cluster_and_checkpoint_keys(), script_keys()}) {
+                      optimizer_keys(), cluster_keys(), checkpoint_keys(), script_keys()}) {
       for (ConfigKey& made : part)
         all.push_back(std::move(made));
     }

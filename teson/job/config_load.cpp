@@ -99,8 +99,11 @@ class Reader {
 
   void override_with(const std::string& text) {
     const std::size_t equals = text.find('=');
+    // A URL may hold credentials.
+    const std::string shown =
+        text.substr(0, text.find("://") == std::string::npos ? text.size() : equals);
     where_ = fmt::format("--set {}",
-                         console::truncate_to_width(console::printable(text), name_columns_max));
+                         console::truncate_to_width(console::printable(shown), name_columns_max));
     if (equals == std::string::npos || equals == 0) {
       problem({}, "expected key=value");
       return;

@@ -11,11 +11,13 @@
 #include "teson/base/url.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/corpus_parts.h"
+#include "teson/job/downloads.h"
 #include "teson/job/duration.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/parallel_rules.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/job/presets.h"
+#include "teson/job/python_batches.h"
 #include "teson/job/script_rules.h"
 #include "teson/job/skipped_batches.h"
 #include "teson/net/address.h"
@@ -251,12 +253,52 @@ void check_interval(const Config& config, Problems& out) {
                              toml_value(interval))});
 }
 
+// The URL is not repeated, since it may hold a secret.
+void check_url(const char* key, const std::string& url, Problems& out) {
+  if (!is_url(url)) {
+    if (url.starts_with("s3:") || url.starts_with("gs:") || url.starts_with("az:"))
+      out.push_back(
+          {{key}, "a URL needs two slashes; in Python, give it as a str and not as a Path"});
+    return;
+  }
+  const std::size_t begin = url.find("://") + 3;
+  const std::string bucket = url.substr(begin, url.find('/', begin) - begin);
+  if (!url.starts_with("s3://") && !url.starts_with("gs://") && !url.starts_with("az://")) {
+    out.push_back(
+        {{key}, "expected a local path, or a URL that begins with s3://, gs:// or az://"});
+  } else if (bucket.empty() || bucket.find_first_of("@:") != std::string::npos ||
+             url.find('?') != std::string::npos) {
+    out.push_back({{key},
+                   "expected SCHEME://BUCKET/PATH; give credentials and the endpoint in the "
+                   "environment (docs/object_storage.md)"});
+  }
+}
+
 void check_places(const Config& config, Problems& out) {
   for (const auto& [key, place] :
        {std::pair("run.dir", &config.run.dir), std::pair("data.prepared", &config.data.prepared),
-        std::pair("checkpoint.dir", &config.checkpoint.dir)}) {
-    if (is_url(*place)) out.push_back({{key}, "expected a folder, found a URL"});
+        std::pair("data.tokenizer", &config.data.tokenizer)}) {
+    if (is_url(*place))
+      out.push_back({{key},
+                     "expected a local path, found a URL; checkpoint.dir may be one, and then "
+                     "holds the run's records too"});
   }
+  check_url("checkpoint.dir", config.checkpoint.dir, out);
+  check_url("train.init_from", config.train.init_from, out);
+  for (const std::string& source : config.data.corpus)
+    check_url("data.corpus", source, out);
+  for (const std::string& source : config.data.validation)
+    check_url("data.validation", source, out);
+}
+
+void check_keep_best(const Config& config, Problems& out) {
+  if (config.checkpoint.keep_best == 0 || has_validation(config)) return;
+  out.push_back(
+      {{"checkpoint.keep_best"},
+       is_script(config)
+           ? "a script validates and saves its own models; with a Trainer, set "
+             "load_best_model_at_end"
+           : "needs a validation loss: validation data, and train.evaluate_batches above 0"});
 }
 
 void check_groups(const Config& config, Problems& out) {
@@ -327,6 +369,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   Problems problems;
   check_names(config, problems);
   check_places(config, problems);
+  check_keep_best(config, problems);
   if (is_script(config)) {
     std::ranges::move(check_script_keys(config), std::back_inserter(problems));
     check_interval(config, problems);
@@ -477,8 +520,10 @@ std::filesystem::path prepared_dir(const Config& config) {
 }
 
 std::filesystem::path base_model_dir(const Config& config) {
-  if (config.train.init_revision.empty()) return config.train.init_from;
-  return run_dir(config) / "base_model";
+  if (!config.train.init_revision.empty()) return run_dir(config) / "base_model";
+  const std::filesystem::path provided = provided_base_model(config);
+  std::error_code code;
+  return std::filesystem::exists(provided, code) ? provided.string() : config.train.init_from;
 }
 
 std::filesystem::path model_dir(const Config& config) {

@@ -201,7 +201,13 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
               HasSubstr("expected at most cluster.replicas = 2, found 3"));
   EXPECT_THAT(error_of(parse("[checkpoint]\ninterval = \"10\"")), HasSubstr("a time such as"));
   for (const char* key : {"run.dir", "data.prepared", "checkpoint.dir"})
-    EXPECT_THAT(error_of(parse("", {std::string(key) + "=ftp://a/b"})), HasSubstr("a folder"));
+    EXPECT_THAT(error_of(parse("", {std::string(key) + "=ftp://a/b"})), HasSubstr("a local path"));
+  EXPECT_TRUE(
+      parse("", {"checkpoint.dir=gs://a/b", "train.init_from=az://a", "data.corpus=s3://a/*"}));
+  EXPECT_THAT(error_of(parse("", {"checkpoint.dir=s3://key:hunter2@a/b"})),
+              AllOf(HasSubstr("in the environment"), Not(HasSubstr("hunter2"))));
+  EXPECT_THAT(error_of(parse("", {"checkpoint.keep_best=1", "train.evaluate_batches=0"})),
+              HasSubstr("needs a validation loss"));
   EXPECT_THAT(error_of(parse("[data]\nvocabulary = 256")), HasSubstr("expected at least 257"));
   EXPECT_THAT(error_of(parse("[data]\nvalidation_fraction = 0")),
               HasSubstr("train.evaluate_batches = 0"));

@@ -12,7 +12,9 @@
 
 #include "teson/base/file.h"
 #include "teson/base/random.h"
+#include "teson/base/url.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/downloads.h"
 #include "teson/job/socket_folder.h"
 
 namespace teson::job {
@@ -36,7 +38,8 @@ bool is_previous(const fs::path& path) {
 /// The names that stay in the folder when a run starts anew. python/teson/records.py writes the new
 /// run's corpus before it starts.
 bool stays(const RunPaths& paths, const fs::path& entry) {
-  return entry == paths.lock() || is_previous(entry) || name_of(entry) == "dataset_records";
+  return entry == paths.lock() || is_previous(entry) || name_of(entry) == "dataset_records" ||
+         name_of(entry) == downloads_folder;
 }
 
 Result<std::vector<fs::path>> entries_of(const fs::path& dir) {
@@ -200,7 +203,7 @@ bool RunFolder::is_in_place() const {
 // They may lie elsewhere, where another run could write too.
 Result<void> RunFolder::lock_checkpoints(const Config& config) {
   const fs::path named = config.checkpoint.dir;
-  const fs::path dir = named.empty() ? paths_.checkpoints() : named;
+  const fs::path dir = named.empty() || is_url(named) ? paths_.checkpoints() : named;
   checkpoints_lock_ = RunLock();
   TESON_TRY_VOID(make_folders(dir));
   std::error_code code;

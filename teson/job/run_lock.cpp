@@ -51,8 +51,16 @@ Result<RunLock> RunLock::take(const fs::path& folder, std::string_view name,
   // systems.
   const auto folder_free = try_lock(lock.folder_.get(), folder);
   if (folder_free && !*folder_free) return in_use();
-  TESON_TRY(const bool file_free, try_lock(lock.file_.get(), path));
-  if (!file_free) return in_use();
+  const auto file_free = try_lock(lock.file_.get(), path);
+  if (!file_free) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("file locks, which keep a second run out, do not work in '{}' ({}). Mount "
+                    "it with locks (Lustre: -o flock; NFS: a running lock manager), or name a "
+                    "folder on another file system",
+                    folder.string(), file_free.error().message));
+  }
+  if (!*file_free) return in_use();
   if (::ftruncate(lock.file_.get(), 0) != 0)
     return fail_errno(fmt::format("write '{}'", path.string()), errno);
   TESON_TRY_VOID(write_all(lock.file_.get(),

@@ -13,6 +13,7 @@
 
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
+#include "teson/base/url.h"
 #include "teson/job/run_folder.h"
 #include "teson/weights/base_weights.h"
 
@@ -80,7 +81,7 @@ fs::path BaseRecord::folder() const {
 }
 
 Result<void> BaseRecord::write(const fs::path& model, const std::stop_token& stop) const {
-  TESON_TRY(const auto source, ModelSource::open(model));
+  TESON_TRY(const auto source, ModelSource::open_base(model));
   TESON_TRY(const std::string fingerprint, fingerprint_of(model, *source));
   if (read_file(folder() / fingerprint_file) == fingerprint) return write_digest(*source, stop);
   std::error_code code;
@@ -119,9 +120,9 @@ Result<void> BaseRecord::check(const fs::path& model) const {
                             "weights, but {}. Put the original back at '{}'; a link will do",
                             problem, model.string()));
   };
-  if (std::error_code code; !fs::exists(model, code)) return refuse("it is gone");
+  if (std::error_code code; !is_url(model) && !fs::exists(model, code)) return refuse("it is gone");
   const auto is_same = [&]() -> Result<bool> {
-    TESON_TRY(const auto source, ModelSource::open(model));
+    TESON_TRY(const auto source, ModelSource::open_base(model));
     TESON_TRY(const std::string found, fingerprint_of(model, *source));
     if (read_file(folder() / fingerprint_file).value_or(found) != found) return false;
     const auto kept = read_file(folder() / digest_file);

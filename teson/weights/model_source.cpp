@@ -9,6 +9,8 @@
 
 #include "teson/base/file.h"
 #include "teson/base/json.h"
+#include "teson/base/url.h"
+#include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/data/bpe.h"
 #include "teson/data/json_depth.h"
@@ -16,6 +18,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/open_checkpoint.h"
+#include "teson/weights/provide_base.h"
 #include "teson/weights/tensor_files.h"
 
 namespace teson::weights {
@@ -51,7 +54,9 @@ class HuggingFaceModel final : public ModelSource {
  public:
   static Result<std::unique_ptr<ModelSource>> open(const fs::path& folder, bool with_weights) {
     const fs::path config = folder / "config.json";
-    TESON_TRY(const std::string text, read_file(config, config_bytes_max));
+    std::error_code code;
+    TESON_TRY(const std::string text,
+              fs::exists(config, code) ? read_file(config, config_bytes_max) : "{}");
     const auto json = parse_json(text);
     if (!json || !json->is_object() || data::is_too_deep(text)) {
       return fail(ErrorKind::invalid,
@@ -59,7 +64,7 @@ class HuggingFaceModel final : public ModelSource {
                               config.string()));
     }
     // transformers would apply it.
-    if (std::error_code code; fs::exists(folder / "adapter_config.json", code)) {
+    if (fs::exists(folder / "adapter_config.json", code)) {
       return fail(ErrorKind::invalid,
                   fmt::format("'{}' holds an adapter too; merge it, or move its files away",
                               folder.string()));
@@ -117,9 +122,10 @@ class HuggingFaceModel final : public ModelSource {
 
 class CheckpointModel final : public ModelSource {
  public:
-  static Result<std::unique_ptr<ModelSource>> open(const fs::path& path, const fs::path& prepared) {
-    TESON_TRY(auto checkpoint, open_checkpoint(path));
-    TESON_TRY(const auto config,
+  static Result<std::unique_ptr<ModelSource>> open(const fs::path& path, const fs::path& prepared,
+                                                   checkpoint::Verify what) {
+    TESON_TRY(auto checkpoint, open_checkpoint(path, what));
+    TESON_TRY(auto config,
               job::parse_config(checkpoint.meta().config_text, "the checkpoint's configuration"));
     if (job::is_script(config)) TESON_TRY_VOID(job::require(config, job::Feature::generation));
     std::optional<job::ModelShape> shape;
@@ -130,6 +136,12 @@ class CheckpointModel final : public ModelSource {
         if (parameter.name == "model.embed_tokens.weight" && !parameter.shape.empty())
           shape->vocabulary = parameter.shape.front();
       }
+    }
+    if (is_url(checkpoint.path()) && what != checkpoint::Verify::sizes) {
+      // Export and generation need the run's record of its base model, on any machine.
+      TESON_TRY(const auto run,
+                checkpoint::ask_bucket("fetch_run", checkpoint.path().parent_path(), {}));
+      config.run.dir = run.get<std::string>();
     }
     std::vector<fs::path> folders{checkpoint.path() / "../../data", path / "data",
                                   job::prepared_dir(config)};
@@ -192,16 +204,27 @@ Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path,
                                                        const fs::path& prepared) {
   std::error_code code;
   if (fs::exists(path / "config.json", code)) return HuggingFaceModel::open(path, true);
-  if (!fs::exists(path / "adapter_config.json", code)) return CheckpointModel::open(path, prepared);
+  if (!fs::exists(path / "adapter_config.json", code))
+    return CheckpointModel::open(path, prepared, checkpoint::Verify::weights);
   return fail(ErrorKind::invalid,
               fmt::format("'{}' is an adapter, not a whole model; merge it into its base model "
                           "first, with `teson export --merge` or peft's merge_and_unload",
                           path.string()));
 }
 
+Result<std::unique_ptr<ModelSource>> ModelSource::open_base(const fs::path& path) {
+  std::error_code code;
+  const auto has = [&](const char* name) { return fs::exists(path / name, code); };
+  if (has("config.json") || has("adapter_config.json")) return open(path);
+  if (has(tensors_file) || has(index_file)) return HuggingFaceModel::open(path, true);
+  return CheckpointModel::open(path, {}, checkpoint::Verify::sizes)
+      .map_error(with_base_model_forms);
+}
+
 Result<std::unique_ptr<ModelSource>> ModelSource::open_without_weights(const fs::path& path) {
   std::error_code code;
-  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, false) : open(path);
+  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, false)
+                                                : open_base(path);
 }
 
 ParametersByName::ParametersByName(const ModelSource& source) : source_(source) {

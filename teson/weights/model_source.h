@@ -34,7 +34,10 @@ class ModelSource {
   /// for the tokenizer of a checkpoint that does not hold its own.
   static Result<std::unique_ptr<ModelSource>> open(const std::filesystem::path& path,
                                                    const std::filesystem::path& prepared = {});
-  /// The same, but a Hugging Face folder need not hold its weights, and shows no parameters.
+  /// The same for train.init_from. It may be safetensors alone, and nothing is verified before it
+  /// is read.
+  static Result<std::unique_ptr<ModelSource>> open_base(const std::filesystem::path& path);
+  /// As open_base, but a Hugging Face folder need not hold its weights, and shows no parameters.
   static Result<std::unique_ptr<ModelSource>> open_without_weights(
       const std::filesystem::path& path);
   virtual ~ModelSource() = default;

@@ -4,7 +4,9 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/url.h"
 #include "teson/checkpoint/disk.h"
+#include "teson/checkpoint/files.h"
 #include "teson/checkpoint/manifest.h"
 #include "teson/console/output.h"
 #include "teson/job/config.h"
@@ -32,18 +34,33 @@ Error as_failure(Error error) {
   return error;
 }
 
+Result<checkpoint::Reader> open_best(const fs::path& run) {
+  TESON_TRY(const auto place, checkpoints_of(run));
+  checkpoint::SystemDisk disk;
+  TESON_TRY(const auto best, checkpoint::Store(place, disk).best());
+  if (!best.empty()) return checkpoint::Reader::open(best.front().path).map_error(as_failure);
+  return fail(
+      ErrorKind::invalid,
+      fmt::format(
+          "no checkpoint in '{}' has a validation loss; train with checkpoint.keep_best = 1",
+          place.string()));
+}
+
 }  // namespace
 
-Result<checkpoint::Reader> open_checkpoint(const fs::path& folder) {
+Result<checkpoint::Reader> open_checkpoint(const fs::path& folder, checkpoint::Verify what) {
   std::error_code code;
-  if (!fs::exists(folder, code))
-    return fail(ErrorKind::invalid, fmt::format("there is no '{}'", folder.string()));
-  if (fs::exists(folder / checkpoint::manifest_file_name, code))
+  TESON_TRY(const auto names, checkpoint::list_folder(folder));
+  const bool is_there = !names.empty() || fs::exists(folder, code);
+  if (!is_there && folder.filename() == "best") return open_best(folder.parent_path());
+  if (!is_there) return fail(ErrorKind::invalid, fmt::format("there is no '{}'", folder.string()));
+  if (names.contains(std::string(checkpoint::manifest_file_name)))
     return checkpoint::Reader::open(folder).map_error(as_failure);
   TESON_TRY(const auto place, checkpoints_of(folder));
   checkpoint::SystemDisk disk;
   const checkpoint::Store store(place, disk);
-  TESON_TRY(auto newest, store.newest_complete().map_error(as_failure));
+  if (is_url(place)) what = checkpoint::Verify::sizes;
+  TESON_TRY(auto newest, store.newest_complete({}, what).map_error(as_failure));
   for (const auto& skipped : newest.skipped) {
     console::tell_message(
         fmt::format("passed over '{}': {}", skipped.path.string(), skipped.reason));

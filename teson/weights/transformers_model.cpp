@@ -8,6 +8,7 @@
 
 #include "teson/data/python_helper.h"
 #include "teson/weights/base_model.h"
+#include "teson/weights/provide_base.h"
 
 namespace teson::weights {
 namespace fs = std::filesystem;
@@ -25,7 +26,10 @@ void describe_base_model(const ModelSource& source, nlohmann::json& request) {
   const auto record = BaseRecord::find(config, source.folder());
   if (record) request["base_config"] = record->folder().string();
   if (!config.train.init_revision.empty()) return;
-  const auto checked = record.value_or(BaseRecord(config)).check(config.train.init_from);
+  const auto checked = provide_base_model(config, {}).and_then([&](const fs::path& model) {
+    return record.value_or(BaseRecord(config)).check(model);
+  });
+  request["settings"]["base_model_dir"] = job::base_model_dir(config).string();
   if (!checked) request["base_problem"] = checked.error().message;
   if (checked && !record) {
     fmt::print(stderr,

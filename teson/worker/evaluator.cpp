@@ -9,7 +9,10 @@
 
 #include <sys/resource.h>
 
+#include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
+#include "teson/checkpoint/files.h"
+#include "teson/checkpoint/manifest.h"
 #include "teson/data/job_data.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
@@ -35,7 +38,8 @@ class EvaluatorActor final : public job::Evaluator {
     return std::async(std::launch::async,
                       [&] {
                         if (training_goes_on) ::setpriority(PRIO_PROCESS, 0, low_priority);
-                        return measure(checkpoint);
+                        return is_url(checkpoint) ? measure_in_bucket(checkpoint)
+                                                  : measure(checkpoint);
                       })
         .get();
   }
@@ -60,6 +64,16 @@ class EvaluatorActor final : public job::Evaluator {
       return checkpoint.read("weights", first * sizeof(float), std::as_writable_bytes(into));
     };
     return validation_loss(config_, corpus_ ? &*corpus_ : nullptr, *engine_, read);
+  }
+
+  // The controller does not wait for a bucket, so what it does for a folder is done here.
+  Result<double> measure_in_bucket(const std::filesystem::path& path) {
+    auto loss = measure(path);
+    if (checkpoint::is_present(path / checkpoint::manifest_file_name) == false)
+      return loss ? loss : fail(ErrorKind::aborted, "the checkpoint was removed meanwhile");
+    if (loss && config_.checkpoint.keep_best > 0)
+      TESON_TRY_VOID(checkpoint::record_validation_loss(path, *loss));
+    return loss;
   }
 
   const job::RunPaths paths_;

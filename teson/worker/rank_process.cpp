@@ -2,6 +2,7 @@
 
 #include <chrono>
 #include <cstdlib>
+#include <map>
 #include <utility>
 
 #include <fmt/format.h>
@@ -9,6 +10,7 @@
 #include "teson/base/log.h"
 #include "teson/base/thread.h"
 #include "teson/base/world.h"
+#include "teson/checkpoint/files.h"
 #include "teson/job/resources.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
@@ -25,25 +27,64 @@ using Observer = actor::Actor<job::RunObserver>;
 struct Newest {
   std::string path;  // empty: there is no checkpoint
   std::uint64_t incarnation = 0;
+  bool is_oldest = false;
 };
 
 Result<Newest> find_newest_checkpoint(const checkpoint::Store& store, const Observer& observer) {
   TESON_TRY(const auto entries, store.list());
-  TESON_TRY(const auto newest, store.newest_complete());
+  TESON_TRY(const auto newest, store.newest_complete({}, checkpoint::Verify::sizes));
   for (const auto& skipped : newest.skipped) {
     log_warning("checkpoint", "passed over '{}': {}", skipped.path.string(), skipped.reason);
     (void)observer.cast<&job::RunObserver::checkpoint_damaged>(
         job::DamagedCheckpoint{skipped.path.string(), skipped.reason});
   }
-  return Newest{newest.checkpoint ? newest.checkpoint->path().string() : "",
-                entries.empty() ? 0 : entries.front().id.incarnation};
+  const std::string path = newest.checkpoint ? newest.checkpoint->path().string() : "";
+  if (entries.empty()) return Newest{path};
+  return Newest{path, entries.front().id.incarnation, path == entries.back().path};
+}
+
+// A rank has found damage in its part. Its replica starts again, from the checkpoint before. The
+// last one stays in place, since without it the run would begin from nothing.
+Error pass_over(const checkpoint::Store& store, const Observer& observer, const Newest& damaged,
+                const Error& error) {
+  const std::filesystem::path path = damaged.path;
+  if (checkpoint::list_folder(path).value_or(std::map<std::string, std::uint64_t>()).empty())
+    return {ErrorKind::failed, fmt::format("'{}' was removed while it was read", damaged.path)};
+  if (damaged.is_oldest) {
+    return {ErrorKind::invalid, fmt::format("no checkpoint in '{}' is whole; {}; put back a copy, "
+                                            "or begin from nothing with --start-anew",
+                                            store.root().string(), error.message)};
+  }
+  // First, so that the controller hears of it even if this rank's peers end it.
+  (void)observer.within(std::chrono::seconds(1))
+      .call<&job::RunObserver::checkpoint_damaged>(
+          job::DamagedCheckpoint{damaged.path, error.message})
+      .wait();
+  (void)store.set_aside(path);
+  return {ErrorKind::failed, "its checkpoint is damaged: " + error.message};
+}
+
+// A run that resumes from the bucket should find the records that lead to its checkpoint. But the
+// weights matter more, so a controller that cannot upload them is not awaited for long.
+Result<void> wait_for_records(const Observer& observer, std::uint64_t step) {
+  using namespace std::chrono_literals;
+  for (const Instant limit = now() + 60s; now() < limit; sleep_for(20ms)) {
+    const auto covered =
+        observer.within(5s)
+            .call<&job::RunObserver::upload_records>(static_cast<std::int64_t>(step))
+            .wait();
+    if (covered == true) break;
+    if (!covered && covered.error().kind != ErrorKind::timed_out) return fail(covered.error());
+  }
+  return {};
 }
 
 // The ranks of a group write its checkpoints together.
-checkpoint::WriteTeam writers_of(const train::Links& links) {
+checkpoint::WriteTeam writers_of(const train::Links& links, const Observer& observer) {
   const train::Group& group = links.writers();
   return {group.rank(), group.size(),
-          [&group](const std::string& own) { return group.gather_texts(own); }};
+          [&group](const std::string& own) { return group.gather_texts(own); },
+          std::bind_front(wait_for_records, observer)};
 }
 
 }  // namespace
@@ -119,11 +160,13 @@ Result<void> RankProcess::open_links() {
 }
 
 void RankProcess::open_checkpoints() {
-  store = std::make_unique<checkpoint::Store>(job::checkpoint_dir(config), *disk);
+  store = std::make_unique<checkpoint::Store>(
+      job::checkpoint_dir(config), *disk,
+      checkpoint::Options{.keep_best = static_cast<std::size_t>(config.checkpoint.keep_best)});
   writer = std::make_unique<checkpoint::AsyncWriter>(
       *store, static_cast<std::size_t>(config.checkpoint.keep),
       [to = observer()](const checkpoint::Outcome& outcome) { report_checkpoint(to, outcome); },
-      writers_of(*links));
+      writers_of(*links, observer()));
   if (!links->group().leads()) return;
   if (const auto cleaned = store->clean_stale(); !cleaned)
     log_warning("checkpoint", "{}", cleaned.error().message);
@@ -139,8 +182,9 @@ Result<std::optional<checkpoint::Reader>> RankProcess::newest_checkpoint() {
   if (newest.path.empty()) return std::nullopt;
   log_info("checkpoint", "resuming from '{}'", newest.path);
   auto checkpoint = checkpoint::Reader::open(newest.path);
-  // It was whole a moment ago: if it is gone, there is a newer one, which the next try will find.
+  // It was there a moment ago: if it is gone, there is a newer one, which the next try will find.
   if (!checkpoint) return fail(ErrorKind::failed, checkpoint.error().message);
+  checkpoint->on_damage(std::bind_front(pass_over, std::cref(*store), observer(), newest));
   origin.checkpoint = newest.path;
   origin.step = static_cast<std::int64_t>(checkpoint->meta().step);
   return std::move(*checkpoint);

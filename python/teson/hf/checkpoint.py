@@ -6,6 +6,8 @@ import ctypes
 import json
 import math
 import os
+import re
+import sys
 
 import torch
 
@@ -19,12 +21,17 @@ class Checkpoint:
     """The library keeps one checkpoint open, so only the newest of these objects may be read."""
 
     def __init__(self, folder: str | os.PathLike[str]) -> None:
+        # The library starts a Python of its own to reach a bucket.
+        os.environ.setdefault("TESON_STORAGE_PYTHON", sys.executable)
+        os.environ.setdefault("TESON_PACKAGE_PARENT", str(LIBRARY.parent.parent))
         self._library = ctypes.CDLL(str(LIBRARY))
         self._library.teson_open_checkpoint.restype = ctypes.c_char_p
         read = self._library.teson_read_weight_range
         read.restype = ctypes.c_char_p
         read.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t]
-        found = json.loads(self._library.teson_open_checkpoint(os.fsencode(folder)))
+        # pathlib takes a slash out of a URL.
+        place = re.sub(rb"^(s3|gs|az):/+", rb"\1://", os.fsencode(folder))
+        found = json.loads(self._library.teson_open_checkpoint(place))
         if "error" in found:
             raise InputError(found["error"])
         self.step: int = found["step"]

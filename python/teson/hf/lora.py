@@ -125,7 +125,7 @@ def _load_base_weights(module: torch.nn.Module, settings: Settings) -> None:
 def _open_weights(
     folder: pathlib.Path,
 ) -> tuple[dict[str, list[int]], Callable[[str], torch.Tensor]]:
-    if (folder / "config.json").exists():
+    if any((folder / name).exists() for name in ("config.json", "model.safetensors")):
         from safetensors.torch import load_file
 
         files = weight_files(folder)

@@ -17,6 +17,10 @@ class InputError(Exception):
     """The user's input is wrong. The message names the cause and the remedy."""
 
 
+class StorageError(Exception):
+    """A bucket cannot be used. The message names the cause and the remedy, and no secret."""
+
+
 def brief(value: object) -> str:
     """A short form of a value of any size, for messages."""
     return reprlib.repr(value)

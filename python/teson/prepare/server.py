@@ -10,7 +10,7 @@ import sys
 from typing import IO, Any
 
 from .documents import DocumentReader
-from .problems import InputError, how_to_install
+from .problems import InputError, StorageError, how_to_install
 
 _HEADER = struct.Struct("<cI")
 
@@ -20,6 +20,7 @@ class Server:
         self._requests, self._replies = requests, replies
         self._reader = DocumentReader({})
         self._tokenizer: Any = None
+        self._storage: Any = None
 
     def run(self) -> None:
         while header := self._requests.read(_HEADER.size):
@@ -33,6 +34,8 @@ class Server:
             return b"r", json.dumps(self._work(request, argument), ensure_ascii=False)
         except InputError as error:
             return b"i", str(error)
+        except StorageError as error:
+            return b"f", str(error)
         except MemoryError:
             return b"m", ""
         except ImportError as error:
@@ -41,8 +44,13 @@ class Server:
         except Exception as error:  # a full disk, a broken connection: one line, no traceback
             return b"f", f"{os.fsdecode(argument)[:200]!r}: {type(error).__name__}: {error}"
 
-    def _work(self, request: dict[str, Any], argument: bytes) -> dict[str, Any]:
+    def _work(self, request: dict[str, Any], argument: bytes) -> Any:
         command = request["command"]
+        if command == "storage":
+            from teson.storage.requests import Storage
+
+            self._storage = self._storage or Storage(self._emit)
+            return self._storage.answer(argument.decode(), request)
         if command == "read":
             if "options" in request:
                 self._reader = DocumentReader(request["options"])
@@ -61,6 +69,10 @@ class Server:
 
             folder = download(argument.decode(), request["revision"], weights=request["weights"])
             self._emit(os.fsencode(folder))
+        elif command == "base":
+            from .base_weights import provide
+
+            provide(os.fsdecode(argument), pathlib.Path(request["target"]))
         elif command == "tokenizer":
             from .tokenizer import LibraryTokenizer
 

@@ -72,7 +72,9 @@ class Controller::Observer final : public job::RunObserver {
   }
   void checkpoint_damaged(const job::DamagedCheckpoint& report) override {
     post([=](Controller& self) {
-      pass_over(self.run_.config, self.run_.journal, report.path, report.reason);
+      if (!self.damaged_.insert(report.path).second) return;
+      self.run_.journal.warning(
+          pass_over(checkpoint_store(self.run_.config), {report.path, report.reason}));
     });
   }
   void starting(const job::StartReport& report) override {
@@ -113,6 +115,10 @@ class Controller::Observer final : public job::RunObserver {
   }
   void evaluated(std::int64_t step, double loss) override {
     post([=](Controller& self) { self.run_.journal.evaluated(step, loss); });
+  }
+  Result<bool> upload_records(std::int64_t step) override {
+    RunMirror* const mirror = controller_.options_.mirror;
+    return mirror != nullptr ? mirror->covers(step) : true;
   }
 
  private:
@@ -171,6 +177,7 @@ Result<void> Controller::start() {
   if (options_.profile)
     order.profile = profile_.emplace(run_.config, run_.paths, *options_.profile, system).order();
   if (job::has_validation(run_.config)) evaluation_.emplace(run_, workers_);
+  if (options_.mirror != nullptr) options_.mirror->recorded(run_.journal.committed_before());
   if (run_.config.cluster.fault_tolerance)
     TESON_TRY_VOID(lighthouse_.start(system, workers_.hosts()));
   order.lighthouse = lighthouse_.address();
@@ -260,12 +267,19 @@ void Controller::tick() {
   if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
   if (profile_ && profile_->is_due()) finish_profile();
   run_.journal.tick();
+  if (options_.mirror != nullptr) tick_mirror();
   if (folder_.is_in_place()) return parts_.stops.enforce_grace(now);
   parts_.stops.end_at_once(
       {.reason =
            fmt::format("'{}' was moved or removed while the run went on: start it again with the "
                        "folder's new place (--run-dir)",
                        run_.paths.dir.string())});
+}
+
+void Controller::tick_mirror() {
+  const auto warning = options_.mirror->tick();
+  if (!warning) return parts_.stops.end_at_once({.reason = warning.error().message});
+  if (!warning->empty()) run_.journal.warning(*warning);
 }
 
 void Controller::restart_due() {
@@ -321,6 +335,7 @@ void Controller::finish() {
       run_.journal.warning("measuring the last validation loss; Ctrl-C ends without it");
     queue_.run_until(now() + last_tick_interval);
   }
+  if (evaluation_) evaluation_->finish();
 }
 
 void Controller::finish_profile() {
@@ -332,6 +347,8 @@ void Controller::finish_profile() {
 void Controller::record(const std::vector<job::StepReport>& reports) {
   for (const job::StepReport& report : reports)
     run_.journal.committed(report);
+  if (options_.mirror != nullptr && !reports.empty())
+    options_.mirror->recorded(reports.back().step.step);
 }
 
 void Controller::on_signal(int signal) {

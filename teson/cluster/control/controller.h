@@ -2,6 +2,8 @@
 
 #include <memory>
 #include <optional>
+#include <set>
+#include <string>
 
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
@@ -11,6 +13,7 @@
 #include "teson/cluster/control/parts.h"
 #include "teson/cluster/control/step_order.h"
 #include "teson/cluster/resolve/choose_buckets.h"
+#include "teson/cluster/run_mirror.h"
 #include "teson/cluster/telemetry/profile_collector.h"
 
 namespace teson::cluster {
@@ -24,6 +27,7 @@ struct ControllerOptions {
   std::optional<job::StepRange> profile{};  ///< the steps that workers record
   SizeCheck check_size{};                   ///< without one, any size is taken to fit
   ChooseBuckets choose_buckets{};  ///< without one, workers take the job's sizes or the defaults
+  RunMirror* mirror = nullptr;     ///< null unless checkpoints go to a bucket
 };
 
 /// Runs one session of a job, on this host or on those that are wanted. It makes the parts that
@@ -60,6 +64,7 @@ class Controller {
   Result<void> start_workers();
   Instant next_deadline();
   void tick();
+  void tick_mirror();
   void restart_due();
   void finish();
   void finish_profile();
@@ -78,6 +83,7 @@ class Controller {
   EventQueue& queue_;
   ControllerOptions options_;
   console::RetryNotice hosts_notice_;
+  std::set<std::string> damaged_;   ///< checkpoints that were told of; many ranks may report one
   std::int64_t resumed_epoch_ = 0;  ///< the last one that began from a checkpoint
 
   // Each uses only those above it.

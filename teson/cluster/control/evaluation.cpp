@@ -1,5 +1,6 @@
 #include "teson/cluster/control/evaluation.h"
 
+#include <algorithm>
 #include <chrono>
 #include <csignal>
 #include <system_error>
@@ -8,6 +9,8 @@
 #include <fmt/format.h>
 
 #include "teson/base/host_name.h"
+#include "teson/base/url.h"
+#include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
 
 namespace teson::cluster {
@@ -16,21 +19,54 @@ namespace {
 // One that takes longer hangs.
 constexpr Duration evaluation_max = std::chrono::hours(1);
 
+// Asking a bucket could keep the controller waiting.
+bool is_here(const std::filesystem::path& checkpoint) {
+  std::error_code code;
+  return is_url(checkpoint) || std::filesystem::exists(checkpoint, code);
+}
+
 }  // namespace
 
+Evaluation::Evaluation(const RunContext& run, MeshWorkers& workers) : run_(run), workers_(workers) {
+  if (!keeps_best()) return;
+  // Earlier sessions may have ended before these were validated.
+  for (const auto& entry :
+       checkpoint_store(run.config).list().value_or(std::vector<checkpoint::Entry>())) {
+    if (const auto reader = checkpoint::Reader::open(entry.path);
+        reader && !reader->validation_loss())
+      waiting_.push_front({static_cast<std::int64_t>(entry.id.step), entry.path});
+  }
+}
+
 void Evaluation::add(std::int64_t step, std::filesystem::path checkpoint) {
-  next_ = Checkpoint{step, std::move(checkpoint)};
+  std::erase_if(waiting_, [&](const auto& one) { return !keeps_best() || one.path == checkpoint; });
+  waiting_.push_back({step, std::move(checkpoint)});
+}
+
+void Evaluation::finish() {
+  if (!keeps_best()) return;
+  const checkpoint::Store store = checkpoint_store(run_.config);
+  const auto keep = static_cast<std::size_t>(run_.config.checkpoint.keep);
+  const auto best = store.remove_old(keep, checkpoint::Verify::sizes).and_then([&](const auto&) {
+    return store.best();
+  });
+  if (!best)
+    return run_.journal.warning("old checkpoints were not removed: " + best.error().message);
+  if (!best->empty())
+    run_.journal.show(fmt::format("best checkpoint: {}", best->front().path.string()));
 }
 
 bool Evaluation::tick(bool training_goes_on) {
   if (call_ && call_->done()) take(std::exchange(call_, std::nullopt)->wait());
-  std::error_code code;
   if (call_) return true;
-  if (!next_ || !std::filesystem::exists(next_->path, code)) return false;
-  measured_ = *std::exchange(next_, std::nullopt);
+  // Others are still being copied here, or were set aside.
+  const auto next = std::ranges::find_if(waiting_, is_here, &Checkpoint::path);
+  if (next == waiting_.end()) return false;
+  measured_ = *next;
+  waiting_.erase(next);
   if (const auto started = start(); !started) {
     take(Failure(started.error()));
-    return next_.has_value();
+    return !waiting_.empty();
   }
   call_ = evaluator_->within(evaluation_max)
               .call_one<&job::Evaluator::evaluate>(measured_.path.string(), training_goes_on);
@@ -67,13 +103,21 @@ Result<void> Evaluation::start() {
 }
 
 void Evaluation::take(Result<double> loss) {
-  if (loss) return run_.journal.evaluated(measured_.step, *loss);
+  if (loss) {
+    // In a bucket the evaluator has noted it. It may have only a copy of a local one.
+    if (keeps_best() && !is_url(measured_.path))
+      (void)checkpoint::record_validation_loss(measured_.path, *loss);  // else it just stays
+    return run_.journal.evaluated(measured_.step, *loss);
+  }
   const ErrorKind kind = loss.error().kind;
   if (kind == ErrorKind::timed_out) (void)procs_->kill(0, SIGKILL);
-  std::error_code code;
-  if (next_ && !std::filesystem::exists(measured_.path, code)) return;  // it was slower than they
-  const bool again = kind == ErrorKind::disconnected && !next_ && ++measured_.tries < tries_max;
-  if (again) next_ = measured_;
+  const bool is_superseded = !waiting_.empty() && !keeps_best();
+  const bool may_be_gone =
+      !is_here(measured_.path) || (is_url(measured_.path) && kind == ErrorKind::aborted);
+  if (!waiting_.empty() && may_be_gone) return;  // it was slower than they
+  const bool again =
+      kind == ErrorKind::disconnected && !is_superseded && ++measured_.tries < tries_max;
+  if (again) waiting_.push_front(measured_);
   run_.journal.warning(fmt::format(
       "{} step {}: {}",
       again ? "measuring the validation loss again of" : "there is no validation loss of",

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <deque>
 #include <filesystem>
 #include <optional>
 #include <string>
@@ -18,18 +19,21 @@ namespace teson::cluster {
 
 /// Measures the validation loss of a run's checkpoints, in a process of its own.
 /// No step waits for it, and none is touched by its end: then it is started again. While it
-/// measures one, newer ones may come: the newest is next, and those between are left out. One
-/// thread, the controller's.
+/// measures one, newer ones may come: the newest is next, and those between are left out, unless
+/// checkpoint.keep_best is set. One thread, the controller's.
 class Evaluation {
  public:
   /// Both outlive it.
-  Evaluation(const RunContext& run, MeshWorkers& workers) : run_(run), workers_(workers) {}
+  Evaluation(const RunContext& run, MeshWorkers& workers);
 
   /// This one was written, and will soon lie on this machine.
   void add(std::int64_t step, std::filesystem::path checkpoint);
   /// Tells the journal what was found, and begins what is next. To be called often. False: there is
   /// nothing to wait for. `training_goes_on`: it takes but a small share of a processor.
   bool tick(bool training_goes_on);
+  /// When the run is complete: removes what checkpoint.keep_best has kept only until it was
+  /// validated, and names the best.
+  void finish();
 
  private:
   /// The process ends that often before a checkpoint is given up.
@@ -40,13 +44,14 @@ class Evaluation {
     std::filesystem::path path;
     int tries = 0;
   };
+  bool keeps_best() const { return run_.config.checkpoint.keep_best > 0; }
   Result<void> start();
   void take(Result<double> loss);
 
   const RunContext& run_;
   MeshWorkers& workers_;
   std::optional<actor::Host> host_;
-  std::optional<Checkpoint> next_;
+  std::deque<Checkpoint> waiting_;
   Checkpoint measured_;  ///< by the call
   std::optional<actor::ProcMesh> procs_;
   std::optional<actor::ActorMesh<job::Evaluator>> evaluator_;

@@ -9,6 +9,8 @@
 
 #include "teson/base/file.h"
 #include "teson/base/random.h"
+#include "teson/base/url.h"
+#include "teson/cluster/resume.h"
 #include "teson/data/tokenizer_config.h"
 #include "teson/job/model_kind.h"
 #include "teson/weights/base_model.h"
@@ -94,21 +96,37 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
     machine.files.reset();
     return {};
   }
-  if (config_.cluster.workers_per_replica() > 1 && machines_wanted_ > config_.cluster.replicas) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}' is not shared with it, so that each group must have a machine of "
-                            "its own: give at least as many replicas as machines",
-                            paths_.dir.string()));
+  const bool uses_bucket = is_url(config_.checkpoint.dir);
+  if (!uses_bucket && config_.cluster.workers_per_replica() > 1 &&
+      machines_wanted_ > config_.cluster.replicas) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format(
+            "'{}' is not shared with it, so that each group must have a machine of "
+            "its own: give at least as many replicas as machines, or a bucket as checkpoint.dir",
+            paths_.dir.string()));
   }
   say_(fmt::format("host '{}' does not share '{}': copying what it needs", machine.host.name(),
                    paths_.dir.string()));
-  if (!has_begun_) TESON_TRY_VOID(find_newest(machine));
+  if (!has_begun_ && !uses_bucket) {
+    if (!std::exchange(has_verified_, true)) pass_over_damaged();
+    TESON_TRY_VOID(find_newest(machine));
+  }
   TESON_TRY_VOID(send(machine));
   // What earlier sessions have written is here, or lost.
   TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
   for (const FileEntry& log : logs)
     machine.logs_seen[log.path] = log.bytes;
   return {};
+}
+
+// A machine gets only the newest checkpoint, and so has none to fall back on.
+void FolderCopies::pass_over_damaged() const {
+  const checkpoint::Store store = checkpoint_store(config_);
+  const auto newest = store.newest_complete();
+  if (!newest) return;  // the workers will say why
+  for (const auto& damaged : newest->skipped)
+    say_(pass_over(store, damaged));
 }
 
 Result<bool> FolderCopies::shares_folder(Machine& machine) const {
@@ -162,6 +180,7 @@ Result<void> FolderCopies::keep_compute(const fs::path& checkpoint) const {
 
 Result<std::vector<checkpoint::Entry>> FolderCopies::checkpoints_of(HostFiles& files) const {
   const fs::path root = job::checkpoint_dir(config_);
+  if (is_url(root)) return {};  // every machine reaches those itself
   TESON_TRY(const auto entries, files.list(root));
   std::vector<checkpoint::Entry> found;
   for (const FileEntry& entry : entries) {
@@ -192,7 +211,7 @@ Result<void> FolderCopies::send(Machine& machine) {
   HostFiles& far = *machine.files;
   const fs::path checkpoints = job::checkpoint_dir(config_);
   for (const fs::path& folder : {paths_.logs(), paths_.faults(), checkpoints})
-    TESON_TRY_VOID(far.make_folder(folder));
+    if (!is_url(folder)) TESON_TRY_VOID(far.make_folder(folder));
   for (const fs::path& path : {paths_.config(), paths_.secret(), job::prepared_dir(config_)})
     TESON_TRY_VOID(copy(own_, far, path));
   const fs::path settings = paths_.dir / data::tokenizer_config_file;
@@ -200,8 +219,10 @@ Result<void> FolderCopies::send(Machine& machine) {
   TESON_TRY_VOID(fs::exists(settings, code) ? copy(own_, far, settings) : far.remove(settings));
   TESON_TRY(const auto here, checkpoints_of(own_));
   if (!here.empty()) TESON_TRY_VOID(copy(own_, far, here.front().path));
-  if (weights::builds_on_base_model(config_) || (!config_.train.init_from.empty() && here.empty()))
-    TESON_TRY_VOID(copy(own_, far, job::base_model_dir(config_)));
+  const fs::path base = job::base_model_dir(config_);
+  if (!base.empty() && !is_url(base) &&
+      (weights::builds_on_base_model(config_) || !has_checkpoint(config_)))
+    TESON_TRY_VOID(copy(own_, far, base));
   if (job::model_kind(config_) == job::ModelKind::python_compiled)
     TESON_TRY_VOID(copy(own_, far, job::model_dir(config_)));
   // Those that are there alone are of an earlier run, or were set aside here.
@@ -228,6 +249,7 @@ void FolderCopies::set_right() {
 }
 
 void FolderCopies::keep_twice(const fs::path& checkpoint) {
+  if (is_url(checkpoint)) return;
   queue_.post([this, checkpoint] {
     std::error_code code;
     const auto kept = fs::exists(checkpoint, code) ? give_away(checkpoint) : bring(checkpoint);
@@ -248,10 +270,10 @@ Result<void> FolderCopies::bring(const fs::path& checkpoint) {
     brought = copy(*machine.files, own_, checkpoint);
     if (!brought) continue;
     copy_time_ = now() - began;
-    checkpoint::SystemDisk disk;
-    return checkpoint::Store(checkpoint.parent_path(), disk)
-        .remove_old(static_cast<std::size_t>(config_.checkpoint.keep))
-        .map([](const auto&) {});
+    TESON_TRY_VOID(
+        checkpoint_store(config_).remove_old(static_cast<std::size_t>(config_.checkpoint.keep)));
+    // Validation losses are noted here, so the workers there take all for unvalidated.
+    return config_.checkpoint.keep_best > 0 ? remove_older(machine, checkpoint) : brought;
   }
   return brought;
 }
@@ -263,12 +285,16 @@ Result<void> FolderCopies::give_away(const fs::path& checkpoint) {
     if (!machine.files || !machine.is_ready) continue;
     given = copy(own_, *machine.files, checkpoint);
     if (!given) continue;
-    TESON_TRY(const auto there, checkpoints_of(*machine.files));
-    for (auto i = static_cast<std::size_t>(config_.checkpoint.keep); i < there.size(); ++i)
-      TESON_TRY_VOID(machine.files->remove(there[i].path));
-    return {};
+    return remove_older(machine, checkpoint);
   }
   return given;
+}
+
+Result<void> FolderCopies::remove_older(Machine& machine, const fs::path& checkpoint) const {
+  TESON_TRY(const auto there, checkpoints_of(*machine.files));
+  for (auto i = static_cast<std::size_t>(config_.checkpoint.keep); i < there.size(); ++i)
+    if (there[i].path < checkpoint) TESON_TRY_VOID(machine.files->remove(there[i].path));
+  return {};
 }
 
 Result<void> FolderCopies::bring_logs(Machine& machine) {

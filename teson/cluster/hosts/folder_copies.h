@@ -71,6 +71,7 @@ class FolderCopies {
   // All on the thread.
   void look_around();
   Result<void> make_ready(Machine& machine);
+  void pass_over_damaged() const;
   Result<bool> shares_folder(Machine& machine) const;
   /// Takes the newest checkpoint of the run if it lies there, and not here.
   Result<void> find_newest(Machine& machine);
@@ -81,6 +82,8 @@ class FolderCopies {
   Result<void> send(Machine& machine);
   Result<void> bring(const std::filesystem::path& checkpoint);
   Result<void> give_away(const std::filesystem::path& checkpoint);
+  /// Those beyond checkpoint.keep that are older than this one.
+  Result<void> remove_older(Machine& machine, const std::filesystem::path& checkpoint) const;
   Result<void> bring_logs(Machine& machine);
 
   const job::RunPaths paths_;
@@ -92,7 +95,7 @@ class FolderCopies {
   OwnFiles own_;
   std::list<Machine> machines_;
   std::atomic<Duration> copy_time_{};
-  bool has_begun_ = false;
+  bool has_begun_ = false, has_verified_ = false;
   bool ending_ = false;
   EventQueue queue_;
   Thread thread_;

@@ -13,6 +13,7 @@
 #include "teson/weights/base_model.h"
 #include "teson/weights/base_weights.h"
 #include "teson/weights/hugging_face.h"
+#include "teson/weights/provide_base.h"
 #include "teson/weights/tensor_files.h"
 #include "teson/weights/transformers_model.h"
 
@@ -24,6 +25,11 @@ constexpr int newest_train_version = 2;
 
 bool has_weights(const fs::path& model) {
   return file_exists(model / weights::tensors_file) || file_exists(model / weights::index_file);
+}
+
+// Weights alone, as from a state dict. The job says what the model is.
+bool is_bare(const fs::path& model) {
+  return has_weights(model) && !file_exists(model / "config.json");
 }
 
 // Which key of the job needs a Python model; null if none does.
@@ -100,6 +106,15 @@ Result<void> choose_builder(Draft& draft) {
   if (!draft.record) {
     TESON_TRY_VOID(open_base_model(draft));
     if (const auto* writer = draft.base_model->writer()) return check_run_as_base(config, *writer);
+    if (is_bare(draft.pretrained.model)) {
+      if (!uses_transformers(config) && key_that_needs_python(config) == nullptr) return {};
+      return fail(
+          ErrorKind::invalid,
+          fmt::format(
+              "train.init_from: '{}' has only weights, from which transformers cannot build a "
+              "model; name a folder with its config.json, or your own model.module",
+              config.train.init_from));
+    }
     if (!uses_transformers(config)) {
       const std::string reason = why_not_built_in(config, draft.pretrained.model);
       if (reason.empty()) return {};
@@ -132,7 +147,10 @@ Result<void> choose_model(Draft& draft) {
 Result<void> open_base_model(Draft& draft) {
   job::Config& config = draft.config;
   if (draft.base_model) return {};
-  TESON_TRY(draft.pretrained.model, base_reference(config).locate(config.model.python, draft.stop));
+  TESON_TRY(draft.pretrained.model,
+            config.train.init_revision.empty()
+                ? weights::provide_base_model(config, draft.stop)
+                : base_reference(config).locate(config.model.python, draft.stop));
   if (!config.train.init_revision.empty() && !file_exists(draft.pretrained.model / "config.json")) {
     return fail(ErrorKind::invalid,
                 fmt::format("train.init_from: '{}' has no config.json; name a whole model in the "
@@ -158,12 +176,18 @@ Result<void> find_base_weights(Draft& draft) {
     TESON_TRY_VOID(
         base_reference(config).locate(config.model.python, draft.stop, /*weights=*/true));
   } else {
-    draft.pretrained.model = config.train.init_from;
+    TESON_TRY(draft.pretrained.model, weights::provide_base_model(config, draft.stop));
   }
   if (stays && draft.record) return weights::BaseRecord(config).check(draft.pretrained.model);
   // Only the weights tell whether a head is really tied.
-  if (draft.record || (!stays && !job::is_built_in(config))) return {};
-  TESON_TRY(draft.base_model, weights::ModelSource::open(draft.pretrained.model));
+  if (draft.record) return {};
+  const bool is_for_workers = !stays && !job::is_built_in(config);
+  // A host that only submits the job may not see it.
+  if (is_for_workers && is_for_slurm(draft.hosts) && !file_exists(draft.pretrained.model))
+    return {};
+  TESON_TRY(draft.base_model, weights::ModelSource::open_base(draft.pretrained.model));
+  // A run's steps leave no NaN, and each worker verifies the part that it reads.
+  if (is_for_workers || draft.base_model->writer() != nullptr) return {};
   return weights::check_finite(*draft.base_model, draft.stop).map_error([](const Error& error) {
     return error.in("train.init_from");
   });
@@ -179,6 +203,7 @@ Result<void> take_base_shape(Draft& draft) {
     return job::take_numbers(config, draft.record->model, fmt::format("'{}'", record.string()));
   }
   TESON_TRY_VOID(open_base_model(draft));
+  if (is_bare(draft.pretrained.model)) return {};
   if (const auto& shape = draft.base_model->shape())
     return job::take_numbers(config, amended(job::model_section(*shape), config.model),
                              fmt::format("'{}'", config.train.init_from));
@@ -192,8 +217,8 @@ Result<void> keep_base_model(const Draft& draft) {
   const job::Config& config = draft.config;
   const fs::path& model = draft.pretrained.model;
   // The built-in model needs the record only to be exported as the class that it came from.
-  const bool is_new_built_in =
-      job::is_built_in(config) && !model.empty() && has_weights(model) && !draft.before;
+  const bool is_new_built_in = job::is_built_in(config) && !model.empty() && has_weights(model) &&
+                               !is_bare(model) && !draft.before;
   if (weights::builds_on_base_model(config) || is_new_built_in)
     TESON_TRY_VOID(weights::BaseRecord(config).write(model, draft.stop));
   if (config.train.init_revision.empty() || model.empty()) return {};

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/url.h"
 #include "teson/console/output.h"
 #include "teson/data/python_helper.h"
 
@@ -43,7 +44,7 @@ Result<fs::path> download(const HubRequest& request, const std::stop_token& stop
 
 void HubReference::settle(const std::string& name_before,
                           const std::string& revision_before) const {
-  if (name.empty()) return;
+  if (name.empty() || is_url(name)) return;
   if (name == name_before && !revision_before.empty()) {
     if (is_commit(revision)) return;
     if (!revision.empty())

@@ -3,16 +3,20 @@
 #include <algorithm>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/base/url.h"
 #include "teson/cluster/limits.h"
 #include "teson/cluster/resolve/corpus_report.h"
 #include "teson/console/live_line.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
+#include "teson/data/python_helper.h"
 #include "teson/job/corpus_parts.h"
+#include "teson/job/downloads.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 
@@ -98,6 +102,23 @@ std::string frozen_head_warnings(const data::CorpusOptions& options,
   return text;
 }
 
+// Replaces URLs by local copies. Runs that share data.prepared must find the same files.
+Result<void> download_sources(const job::Config& config, std::vector<std::string>& sources,
+                              const std::stop_token& stop) {
+  const std::filesystem::path folder = config.data.prepared.empty()
+                                           ? job::run_dir(config) / job::downloads_folder
+                                           : job::prepared_dir(config) / job::downloads_folder;
+  data::PythonHelper helper("", stop);
+  for (std::string& source : sources) {
+    if (!is_url(source)) continue;
+    const nlohmann::json request = {
+        {"command", "storage"}, {"action", "download"}, {"folder", folder.string()}};
+    TESON_TRY(const auto local, helper.call(request, source, {}));
+    source = local.get<std::string>();
+  }
+  return {};
+}
+
 }  // namespace
 
 Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& pretrained,
@@ -120,6 +141,8 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
   TESON_TRY(const auto parts, job::corpus_parts(config.data));
   for (const job::CorpusPart& part : parts)
     options.corpus.sources.push_back(part.name);
+  TESON_TRY_VOID(download_sources(config, options.corpus.sources, stop));
+  TESON_TRY_VOID(download_sources(config, options.corpus.validation, stop));
   options.folder = job::prepared_dir(config);
   options.validation_fraction = config.data.validation_fraction;
   options.vocabulary_size = static_cast<std::uint32_t>(config.data.vocabulary);

@@ -10,6 +10,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/base/url.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/limits.h"
@@ -21,6 +22,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/job/parallel_rules.h"
 #include "teson/job/python_batches.h"
+#include "teson/weights/provide_base.h"
 
 namespace teson::cluster {
 namespace {
@@ -64,7 +66,7 @@ Result<void> make_absolute(job::Config& config) {
   for (const auto& [path, key] :
        {std::pair(&config.run.dir, "run.dir"), std::pair(&config.checkpoint.dir, "checkpoint.dir"),
         std::pair(&config.data.prepared, "data.prepared")}) {
-    if (!path->empty()) *path = std::filesystem::absolute(*path).string();
+    if (!path->empty() && !is_url(*path)) *path = std::filesystem::absolute(*path).string();
     // The folder's config.toml must be readable again.
     if (path->size() <= path_bytes_max) continue;
     return fail(ErrorKind::invalid,
@@ -125,6 +127,8 @@ Result<void> isolate(Draft& draft, const std::filesystem::path& folder) {
 Result<void> find_pretrained(Draft& draft, const JobRequest& request, Needs needs) {
   if (needs == Needs::nothing) return {};
   if (job::is_script(draft.config) && request.purpose != Purpose::debug) return {};
+  if (needs == Needs::shape && weights::needs_providing(draft.config) && !draft.before)
+    return fail(ErrorKind::invalid, "it would have to be downloaded or converted first");
   TESON_TRY_VOID(choose_model(draft));
   if (request.purpose == Purpose::debug) TESON_TRY_VOID(isolate(draft, request.debug_folder));
   if (needs == Needs::weights) TESON_TRY_VOID(find_base_weights(draft));
@@ -170,7 +174,9 @@ Result<void> open_folder(Draft& draft) {
       std::this_thread::sleep_for(std::chrono::seconds(1));
     }
   }
-  return refuse_checkpoints_of_another_run(draft.config);
+  TESON_TRY_VOID(refuse_checkpoints_of_another_run(draft.config));
+  TESON_TRY_VOID(checkpoint_store(draft.config).probe());
+  return draft.mirror ? draft.mirror->start() : Result<void>();
 }
 
 // Prepares the corpus in the run's folder, and settles what follows from it.
@@ -247,6 +253,10 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
   const Steps& steps = steps_by_purpose.at(static_cast<std::size_t>(purpose));
   Draft draft{{.config = std::move(given)}, request.options, request.stop};
   job::Config& config = draft.config;
+  if (is_url(config.checkpoint.dir) && (purpose == Purpose::train || purpose == Purpose::submit)) {
+    draft.mirror = std::make_unique<RunMirror>(config, request.stop);
+    TESON_TRY_VOID(draft.mirror->open(request.options.start_anew));
+  }
   draft.before = resumed_config(config, request.options.start_anew);
   draft.is_resumed = draft.before.has_value();
 

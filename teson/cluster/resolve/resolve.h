@@ -10,6 +10,7 @@
 #include "teson/cluster/control/size_endpoint.h"
 #include "teson/cluster/resolve/choose_buckets.h"
 #include "teson/cluster/resolve/prepare_corpus.h"
+#include "teson/cluster/run_mirror.h"
 #include "teson/cluster/session.h"
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
@@ -58,6 +59,7 @@ struct ResolvedJob {
 
   // These are for `train`.
   std::unique_ptr<job::RunFolder> folder{};
+  std::unique_ptr<RunMirror> mirror{};  ///< if checkpoint.dir is a URL; also for `submit`
   SizeCheck check_size{};
   ChooseBuckets choose_buckets{};
 };

@@ -1,0 +1,260 @@
+"""Runs whose checkpoints are in a bucket that fails, on machines that are lost."""
+
+from __future__ import annotations
+
+import json
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import threading
+import time
+
+import launching
+import s3
+from bucket_test import SETS, SMALL, assert_same_history, resumed_from, teson
+from harness import ENDLESS, SOURCE, Skip, main, processes_of, wait_until
+from python_test import PACKAGE, PYTHON
+
+LAYOUTS = [
+    ["cluster.replicas=1", "cluster.shards=2", "cluster.share=weights"],
+    ["cluster.replicas=2"],
+    ["cluster.replicas=1", "cluster.shards=4"],
+]
+
+
+def two_hosts(case):
+    """The arguments for two hosts, each with an empty disk in the place of the run's folder."""
+    if subprocess.run(["unshare", "--mount", "--uts", "true"], check=False).returncode != 0:
+        raise Skip("hosts with disks of their own need mount namespaces")
+    ssh = case.folder / "ssh"
+    script = 'hostname "$0" && mount -t tmpfs none "$1" && exec sh -c "$2"'
+    ssh.write_text(
+        f'#!/bin/sh\nexec unshare --mount --uts sh -c \'{script}\' "$1" {case.folder}/run "$2"\n'
+    )
+    ssh.chmod(0o755)
+    arguments = ["--hosts", "n1,n2", "--listen", "tcp:127.0.0.1:0", "--health", "ignore"]
+    return arguments, {"TESON_SSH": str(ssh)}
+
+
+def descendants(pid):
+    tasks = pathlib.Path(f"/proc/{pid}/task").glob("*/children")
+    children = [int(child) for task in tasks for child in task.read_text().split()]
+    return [pid, *(each for child in children for each in descendants(child))]
+
+
+def lose_everything(run):
+    pids = descendants(run.process.pid)
+    launching.send(pids, signal.SIGSTOP)
+    launching.send(pids, signal.SIGKILL)
+    run.process.wait()
+    wait_until(lambda: not processes_of(run.folder), 15, lambda: "processes are left")
+    shutil.rmtree(run.folder)
+
+
+def killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing(case):
+    plain = case.train("plain", sets=[*SMALL, "train.steps=40"])
+    arguments, ssh = two_hosts(case)
+    # The request that the run dies at, once a first checkpoint is there.
+    stages = {
+        "the first array": lambda method, path: method == "PUT" and "weights-" in path,
+        "the last array": lambda method, path: method == "PUT" and "adam_v-" in path,
+        "the records": lambda method, path: method == "PUT" and path.endswith("index.json"),
+        "the manifest": lambda method, path: method == "PUT" and path.endswith("manifest.json"),
+        "removing the old one": lambda method, _: method in ("DELETE", "POST"),
+    }
+    with s3.serve(case.folder) as store:
+        for number, (stage, is_fatal) in enumerate(stages.items()):
+            prefix, reached, killed = f"run{number}", threading.Event(), threading.Event()
+
+            def rule(method, path, is_fatal=is_fatal, prefix=prefix, events=(reached, killed)):
+                if is_fatal(method, path) and store.steps(prefix):
+                    events[0].set()
+                    events[1].wait()
+                    return 500
+                return None
+
+            sets = [*SETS, "train.steps=40", "checkpoint.keep=1"]
+            sets.append(f"checkpoint.dir=s3://{s3.BUCKET}/{prefix}")
+            options = {"arguments": arguments, "env": {**store.environment, **ssh}}
+            store.rule = rule
+            run = case.start(sets=[*sets, *LAYOUTS[number % 3]], **options)
+            wait_until(reached.is_set, 120, run.text)
+            assert "does not share" in run.text(), run.text()
+            lose_everything(run)
+            store.rule = lambda *_: None
+            killed.set()
+            (*_, newest) = store.steps(prefix)
+            again = case.train(sets=[*sets, *LAYOUTS[(number + 1) % 3]], **options)
+            assert_same_history(again, plain)
+            assert resumed_from(again) == [newest], (stage, again.text())
+            assert store.steps(prefix, name="") == store.steps(prefix), (stage, store.keys(prefix))
+            shutil.rmtree(again.folder)
+
+
+def training_goes_on_while_the_bucket_fails_or_stalls(case):
+    with s3.serve(case.folder) as store:
+        sets = [*SETS, *ENDLESS, "checkpoint.every=20", "cluster.replicas=1"]
+        run = case.start(sets=sets, env=store.environment)
+        wait_until(store.steps, 60, run.text)
+        healed = threading.Event()
+        # The stall outlasts a request's time limit.
+        for rule, seconds in ((lambda *_: 503, 5), (lambda *_: healed.wait() and None, 35)):
+            store.rule = rule
+            time.sleep(seconds)
+            step = run.step()
+            run.wait_step(step + 25)
+            store.rule = lambda *_: None
+            if seconds > 5:
+                healed.set()
+            wait_until(lambda step=step: max(store.steps(), default=0) > step, 120, run.text)
+        run.stop_after(1)
+        assert run.summary()["failures"] == [], run.text()
+        assert max(store.steps()) == run.step() and "HTTP 503" in run.text(), run.text()
+        case.assert_same_bits(run, [])
+
+
+def two_runs_do_not_share_a_prefix(case):
+    with s3.serve(case.folder) as store:
+        options = {"sets": [*SETS, *ENDLESS, "cluster.replicas=1"], "env": store.environment}
+        first = case.start("first", **options)
+        wait_until(store.steps, 60, first.text)
+        assert "in use by a living run" in case.train("second", status=2, **options).text()
+        # One that falls silent is replaced, and gives up when it wakes.
+        pids = descendants(first.process.pid)
+        launching.send(pids, signal.SIGSTOP)
+        second = case.start("second", **options)
+        second.wait_text("resumed from step")
+        launching.send(pids, signal.SIGCONT)
+        assert first.wait().status == 1 and "in use by a living run" in first.text(), first.text()
+        stopped = second.stop_after(5).step()
+        # The first folder is behind the bucket now.
+        third = case.start("first", **options)
+        third.wait_text(f"resumed from step {stopped} ")
+        case.assert_same_bits(third.stop_after(5), [])
+        case.train("other", sets=SMALL)
+        assert "holds another run" in case.train("other", status=2, **options).text()
+        anew = case.train("first", status=2, arguments=["--start-anew"], **options)
+        assert "does not move the checkpoints" in anew.text(), anew.text()
+
+
+def damage_rewinds_and_the_best_checkpoint(case):
+    plain = case.train("plain", sets=[*SMALL, "train.steps=16"])
+    with s3.serve(case.folder) as store:
+        env, sets = store.environment, [*SETS, "checkpoint.keep=3"]
+        case.train(sets=sets, env=env)
+        (key,) = [key for key in store.keys() if key.endswith("12/adam_v-00000.bin")]
+        data = bytearray(store.get(key))
+        data[len(data) // 2] ^= 1
+        store.put(key, bytes(data))
+        sets += ["train.steps=16", "train.evaluate_batches=2", "checkpoint.keep_best=1"]
+        run = case.train(sets=sets, env=env)
+        assert_same_history(run, plain)
+        assert store.steps(name="damaged-manifest") == [12] and "is damaged" in run.text()
+        assert store.steps(name="validation_loss") == store.steps(), store.keys()
+        assert teson(store, "generate", f"{s3.URL}/best", "--tokens", 5)
+        sets.append("optimizer.learning_rate=1e-4")
+        (step, *_) = store.steps()
+        run = case.train(sets=sets, env=env, arguments=["--rewind", str(step)])
+        assert resumed_from(run)[-1] == step and 16 in store.steps("run/before-rewind-1")
+
+
+def a_killed_uploader_is_replaced(case):
+    with s3.serve(case.folder) as store:
+        run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1"], env=store.environment)
+        wait_until(store.steps, 60, run.text)
+        for pid in descendants(run.process.pid):
+            if b"teson.prepare.server" in pathlib.Path(f"/proc/{pid}/cmdline").read_bytes():
+                os.kill(pid, signal.SIGKILL)
+        step = run.step()
+        wait_until(lambda: max(store.steps(), default=0) > step, 60, run.text)
+        assert max(store.steps()) <= run.stop_after(1).step() == max(store.steps()), run.text()
+        assert "run/.lease" not in store.keys(), run.text()
+
+
+def a_script_resumes_from_the_bucket(case):
+    script = [SOURCE / "examples/launch/own_loop.py"]
+    expected = launching.sha_of(launching.launch(case, "plain", script))
+    with s3.serve(case.folder) as store:
+        options = {"sets": [f"checkpoint.dir={s3.URL}"], "env": store.environment}
+        first = launching.launch(case, "run", script, options=["--steps", 5], **options)
+        shutil.rmtree(first.folder)
+        again = launching.launch(case, "run", script, replicas=2, **options)
+        assert launching.sha_of(again) == expected and resumed_from(again) == [5], again.text()
+
+
+def corpora_and_models_come_from_the_bucket(case):
+    with s3.serve(case.folder) as store:
+        env, base = store.environment, f"s3://{s3.BUCKET}"
+        (case.folder / "text").mkdir()
+        for name in ("architecture", "actors"):
+            text = (SOURCE / f"docs/{name}.md").read_bytes()
+            (case.folder / f"text/{name}.txt").write_bytes(text)
+            store.put(f"text/{name}.txt", text)
+        store.put("text/other.md", b"not named by the pattern\n" * 100)
+        plain = case.train("plain", sets=[*SMALL, "data.corpus=text"])
+        run = case.train(sets=[*SETS, f"data.corpus={base}/text/*.txt"], env=env)
+        assert_same_history(run, plain)
+        missing = case.train("no", status=2, sets=[f"data.corpus={base}/none"], env=env)
+        assert f"there is nothing at '{base}/none'" in missing.text(), missing.text()
+
+        teson(store, "export", plain.folder, case.folder / "hf")
+        for file in (case.folder / "hf").iterdir():
+            store.put(f"hf/{file.name}", file.read_bytes())
+        hashes = {
+            case.train(
+                f"from{number}", sets=[*SMALL, f"train.init_from={model}"], env=env
+            ).summary()["weights_sha256"]
+            for number, model in enumerate((plain.folder, s3.URL, f"{base}/hf"))
+        }
+        assert len(hashes) == 1, hashes
+        words = ("--prompt", "The", "--tokens", 9)
+        assert teson(store, "generate", s3.URL, *words) == teson(
+            store, "generate", plain.folder, *words
+        )
+        program = (
+            "import teson, torch, transformers as t;"
+            "m = t.AutoModelForCausalLM.from_pretrained('hf');"
+            "w = m.model.norm.weight.detach(); was = w.clone(); w.zero_();"
+            f"print(teson.load('{s3.URL}', m), torch.equal(w, was))"
+        )
+        env = {**env, "PYTHONPATH": str(PACKAGE), "HF_HUB_OFFLINE": "1"}
+        said = subprocess.check_output([PYTHON, "-c", program], env=env, cwd=case.folder, text=True)
+        assert said == "12 True\n", said
+
+
+def a_lora_run_is_resumed_and_exported_without_any_local_file(case):
+    teson_env = {"HF_HUB_OFFLINE": "1"}
+    with s3.serve(case.folder) as store:
+        env = {**store.environment, **teson_env}
+        teson(store, "export", case.train("base", sets=SMALL).folder, case.folder / "hf")
+        for file in (case.folder / "hf").iterdir():
+            store.put(f"hf/{file.name}", file.read_bytes())
+        lora = [*SMALL, "lora.rank=2", "cluster.replicas=1", f"train.init_from=s3://{s3.BUCKET}/hf"]
+        plain = case.train("plain", sets=lora, env=env, seconds=300)
+        first = case.train(sets=[*SETS, *lora, "train.steps=8"], env=env, seconds=300)
+        shutil.rmtree(first.folder)
+        again = case.train(sets=[*SETS, *lora], env=env, seconds=300)
+        assert_same_history(again, plain)
+        shutil.rmtree(again.folder)
+        store.environment = env
+        for name, run in (("from_bucket", s3.URL), ("from_disk", plain.folder)):
+            teson(store, "export", run, case.folder / name, "--merge")
+        exported = [
+            case.folder / name / "model.safetensors" for name in ("from_bucket", "from_disk")
+        ]
+        assert exported[0].read_bytes() == exported[1].read_bytes()
+        assert json.loads(exported[0].with_name("config.json").read_text())["hidden_size"] == 96
+
+
+main(
+    killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing,
+    training_goes_on_while_the_bucket_fails_or_stalls,
+    two_runs_do_not_share_a_prefix,
+    damage_rewinds_and_the_best_checkpoint,
+    a_killed_uploader_is_replaced,
+    a_script_resumes_from_the_bucket,
+    corpora_and_models_come_from_the_bucket,
+    a_lora_run_is_resumed_and_exported_without_any_local_file,
+)

@@ -1,0 +1,144 @@
+# ctest: parallel
+"""Checkpoints on a disk: what is tried first, which are kept, and who reads how much."""
+
+from __future__ import annotations
+
+import collections
+import re
+import shutil
+import subprocess
+
+from harness import HANG_SECONDS, SOURCE, Skip, main
+from python_test import PYTHON, needs_python
+from weights_test import teson
+
+ONE = ["cluster.replicas=1", "optimizer.warmup_steps=1"]
+# It writes the weights of an export in other people's forms.
+FOREIGN = """
+import argparse, os, pickle, torch, torch.distributed.checkpoint as dcp, struct, json
+data = open("hf/model.safetensors", "rb").read()
+start = 8 + struct.unpack_from("<Q", data)[0]
+state = {}
+for name, entry in json.loads(data[8:start]).items():
+    if name != "__metadata__":
+        begin, end = entry["data_offsets"]
+        values = bytearray(data[start + begin : start + end])
+        state[name] = torch.frombuffer(values, dtype=torch.float32).view(entry["shape"])
+optimizer = {"state": {"0": {"exp_avg": torch.ones(3)}}}
+compiled = {"_orig_mod." + name: tensor for name, tensor in state.items()}
+torch.save({"model": compiled, "optimizer": optimizer}, "a.pt")
+dcp.save({"app": {"model": state, "optim": optimizer}, "step": 3}, checkpoint_id="dcp")
+torch.save({"model": state, "args": argparse.Namespace()}, "objects.pt")
+class Code:
+    def __reduce__(self):
+        return os.mkdir, ("ran",)
+os.mkdir("code")
+open("code/.metadata", "wb").write(pickle.dumps(Code()))
+"""
+
+
+def strace(*words):
+    found = shutil.which("strace") and subprocess.run(
+        ["strace", "-o", "/dev/null", "true"], check=False
+    )
+    if not found or found.returncode != 0:
+        raise Skip("it needs strace")
+    return ["strace", *map(str, words)]
+
+
+def storage_that_cannot_rename_or_lock_is_refused(case):
+    prefix = strace("-o", "/dev/null", "-e", "inject=flock:error=ENOSYS")
+    said = case.train("locks", status=2, prefix=prefix).text()
+    assert "file locks" in said and "-o flock" in said, said
+    # The first renames are of the run's secret and of other files.
+    for number in range(2, 9):
+        prefix = strace("-o", "/dev/null", "-e", f"inject=rename:error=ENOSYS:when={number}")
+        run = case.start(f"renames{number}", prefix=prefix).wait()
+        assert run.status != 0 and not (run.folder / "metrics.jsonl").exists(), run.text()
+        if "renaming a folder" in run.text():
+            assert "s3://" in run.text() and not list(run.folder.glob("checkpoints/.[pr]*"))
+            return
+    raise AssertionError("no folder was renamed")
+
+
+def the_best_checkpoint_is_kept_and_chosen(case):
+    # So little text that the model overfits it.
+    text = (SOURCE / "LICENSE").read_text()
+    (case.folder / "a.txt").write_text(text[:400])
+    (case.folder / "b.txt").write_text(text[400:750])
+    sets = [*ONE, "train.steps=40", "checkpoint.every=4", "checkpoint.keep=1"]
+    sets += ["data.corpus=a.txt", "data.validation=b.txt", "data.vocabulary=257"]
+    sets += ["train.evaluate_batches=2", "checkpoint.keep_best=1"]
+    run = case.train(sets=[*sets, "batch.lanes=1", "optimizer.learning_rate=0.01"])
+    events = run.lines("events.jsonl")
+    losses = {event["step"]: event["loss"] for event in events if event["kind"] == "evaluation"}
+    assert set(losses) == {event["step"] for event in events if event["kind"] == "checkpoint"}
+    best = min(losses, key=losses.get)
+    kept = sorted(run.folder.glob("checkpoints/inc-*"))
+    assert [int(path.name[-3:]) for path in kept] == [best, 40], (kept, losses)
+    for name, model in (("best", run.folder / "best"), ("named", kept[0])):
+        teson("export", model, case.folder / name)
+    exported = [case.folder / name / "model.safetensors" for name in ("best", "named")]
+    assert exported[0].read_bytes() == exported[1].read_bytes()
+
+
+def other_peoples_weights_are_read_or_refused_before_workers_start(case):
+    needs_python()
+    first = case.train("first", sets=[*ONE, "train.steps=2"])
+    teson("export", first.folder, case.folder / "hf")
+    subprocess.run(
+        [PYTHON, "-W", "ignore", "-c", FOREIGN], cwd=case.folder, check=True, timeout=HANG_SECONDS
+    )
+    sets = [*ONE, "train.steps=1", "data.tokenizer=hf/tokenizer.json"]
+    hashes = {
+        model: case.train(f"run{n}", sets=[*sets, f"train.init_from={model}"]).summary()[
+            "weights_sha256"
+        ]
+        for n, model in enumerate(("hf", "hf/model.safetensors", "a.pt", "dcp"))
+    }
+    assert len(set(hashes.values())) == 1, hashes
+    causes = {"objects.pt": "argparse.Namespace", "code": "mkdir", "first/logs": "no complete"}
+    for model, cause in causes.items():
+        run = case.train("refused", status=2, sets=[*sets, f"train.init_from={model}"])
+        assert cause in run.text() and "a state dict from torch.save" in run.text(), run.text()
+        assert not (run.folder / "logs").exists() and not (case.folder / "ran").exists()
+
+
+def traced(case, name, sets):
+    """Bytes of checkpoints' arrays that each thread has read."""
+    trace = case.folder / f"trace{len(case.runs)}"
+    calls = "trace=read,pread64,readv,preadv,mmap"
+    prefix = strace("-ff", "--seccomp-bpf", "-y", "-s", 0, "-e", calls, "-o", trace)
+    run = case.train(name, sets=sets, prefix=prefix)
+    read = collections.defaultdict(collections.Counter)
+    for file in case.folder.glob(f"{trace.name}.*"):
+        for path, count in re.findall(r"<(\S*inc-\S*\.bin)>.* = (\w+)$", file.read_text(), re.M):
+            read["saved" if ".partial-" in path else "loaded"][file] += int(count)
+    return run, {kind: sorted(counts.values()) for kind, counts in read.items()}
+
+
+def each_rank_reads_only_its_part(case):
+    mesh = ["cluster.replicas=2", "cluster.shards=4", "cluster.share=weights", "batch.lanes=8"]
+    sets = [*ONE, *mesh, "model.hidden=256", "model.feed_forward=2048", "batch.sequences=1"]
+    sets += ["batch.sequence_length=8"]
+    first = case.train(sets=[*sets, "train.steps=1"])
+    weights = sum(path.stat().st_size for path in first.folder.glob("checkpoints/*/weights-*"))
+    for name, more, arrays in (
+        ("next", f"train.init_from={first.folder}", 1),
+        ("run", "train.steps=2", 3),
+    ):
+        _, read = traced(case, name, [*sets, "train.steps=1", more])
+        print(f"{name}: the weights are {weights} bytes; by thread: {read}")
+        # The controller reads no more than a tokenizer.
+        *others, least, _, _, _, _, _, _, _ = read["loaded"]
+        assert sum(others) < weights / 100 < least, read
+        assert 2 * arrays * weights * 0.99 < sum(read["loaded"]) < 2 * arrays * weights * 1.1, read
+        assert len(read["saved"]) == 4 and max(read["saved"]) < 3 * weights / 4 * 1.1, read
+
+
+main(
+    storage_that_cannot_rename_or_lock_is_refused,
+    the_best_checkpoint_is_kept_and_chosen,
+    other_peoples_weights_are_read_or_refused_before_workers_start,
+    each_rank_reads_only_its_part,
+)

@@ -3,6 +3,8 @@
 
 Two runs differ by more than that cost, so this looks within one: it compares the time of all steps
 from the first checkpoint on with that of the steps which no write or validation overlapped.
+
+--part measures something else instead, in a temporary folder (TMPDIR).
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 from typing import Any
+
+import checkpoint_io
 
 TESON = os.environ.get("TESON", "build/release/bin/teson")
 TINY = Path(__file__).resolve().parent.parent / "configs/tiny.toml"
@@ -63,7 +67,13 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="the output is always JSON")
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--seconds", type=int, help="default: 400, or 130 with --quick")
+    parser.add_argument("--part", choices=["save_and_resume", "uploads", "long_run"])
     arguments = parser.parse_args()
+    if part := arguments.part:
+        with tempfile.TemporaryDirectory() as folder:
+            for name, (value, unit) in getattr(checkpoint_io, part)(Path(folder)).items():
+                print(json.dumps({"name": f"{part}.{name}", "value": value, "unit": unit}))
+        return
     seconds = arguments.seconds or (130 if arguments.quick else 400)
     sets = [word for key, value in SETTINGS.items() for word in ("--set", f"{key}={value}")]
     with tempfile.TemporaryDirectory() as run:

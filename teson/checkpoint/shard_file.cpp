@@ -4,6 +4,7 @@
 #include <cstring>
 #include <utility>
 
+#include <fcntl.h>
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
@@ -19,6 +20,7 @@ constexpr std::uint32_t version = 1;
 constexpr std::size_t name_at = 48;
 constexpr std::size_t name_field = 64;
 constexpr std::size_t hash_at = shard_header_bytes - 8;
+constexpr std::uint64_t write_back_bytes = 16U << 20;
 constexpr std::uint64_t read_ahead_bytes_max = 8U << 20;
 
 template <typename T>
@@ -157,6 +159,9 @@ Result<std::uint64_t> write_shard(Disk& disk, const std::filesystem::path& path,
       rest = rest.subspan(block.size());
     }
     TESON_TRY_VOID(disk.write(file.get(), chunk, path));
+    // The disk works while the rest is hashed, and leaves little for the final sync.
+    if (at > 0 && at % write_back_bytes == 0)
+      (void)::sync_file_range(file.get(), 0, static_cast<off_t>(at), SYNC_FILE_RANGE_WRITE);
   }
   TESON_TRY_VOID(disk.write(file.get(), std::as_bytes(std::span(table)), path));
   TESON_TRY_VOID(disk.sync(file.get(), path));

@@ -1,7 +1,7 @@
 #include "teson/cluster/session_end.h"
 
+#include <algorithm>
 #include <cstdio>
-#include <cstdlib>
 #include <string>
 
 #include <fmt/format.h>
@@ -35,7 +35,8 @@ void show_sample(const job::Config& config, const job::RunPaths& paths) {
 void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t steps_before) {
   // It reads all steps, for which a short session of a long run should not keep its nodes.
   constexpr std::int64_t steps_read_anyway = 10'000, steps_read_per_new_step = 10;
-  if (steps > steps_read_anyway + steps_read_per_new_step * std::abs(steps - steps_before)) {
+  const std::int64_t furthest = std::max(steps, steps_before);
+  if (furthest > steps_read_anyway + steps_read_per_new_step * (furthest - steps_before)) {
     std::error_code code;
     std::filesystem::remove(paths.report(), code);
     fmt::print("\nfor a report: teson report {}\n", shell_command({paths.dir.string()}));

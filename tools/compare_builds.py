@@ -88,8 +88,6 @@ class Job(NamedTuple):
 
     def is_supported(self) -> bool:
         """See the README's table of features."""
-        if self.feature == "muon":
-            return self.sharding in ("single", "ddp")
         if self.feature == "eager":
             return self.model in ("llama", "cpp") and self.sharding not in ("zero2", "zero3")
         if self.feature in SPLITS:

@@ -406,8 +406,8 @@ std::vector<ConfigKey> optimizer_keys() {
   using enum KeyScope;
   return {
       key("optimizer.method", identity, any, FIELD(optimizer.method),
-          "AdamW, SGD with momentum, or Muon (matrices only, AdamW for the rest). Muon requires "
-          "cluster.shards = 1; assign embedding and head to AdamW in optimizer.groups."),
+          "AdamW, SGD with momentum, or Muon (matrices only, AdamW for the rest). With Muon, "
+          "assign embedding and head to AdamW in optimizer.groups."),
       key("optimizer.learning_rate", identity, above(0, 1000), FIELD(optimizer.learning_rate),
           "Peak learning rate."),
       key("optimizer.beta1", identity, below(0, 1), FIELD(optimizer.beta1),
@@ -444,8 +444,7 @@ std::vector<ConfigKey> cluster_keys() {
       key("cluster.replicas", free, whole(1, 4096), FIELD(cluster.replicas),
           "Data-parallel replicas, which fail and recover independently."),
       key("cluster.shards", plan, whole(1, 4096), FIELD(cluster.shards),
-          "Sharding degree of a replica: a power of two that divides batch.lanes. Must be 1 with "
-          "Muon."),
+          "Sharding degree of a replica: a power of two that divides batch.lanes."),
       key("cluster.tensor_parallel", identity, whole(1, 64), FIELD(cluster.tensor_parallel),
           "Tensor-parallel degree: workers on one host that split each layer. It divides the "
           "key/value heads. See docs/parallelism.md."),

@@ -308,11 +308,6 @@ void check_groups(const Config& config, Problems& out) {
     if (!group) out.push_back({{"optimizer.groups"}, group.error().message});
     muon |= group && group->method == Method::muon;
   }
-  if (muon && config.cluster.shards > 1) {
-    out.push_back({{"cluster.shards", "optimizer.method", "optimizer.groups"},
-                   fmt::format("expected 1 with muon, which needs whole matrices, found {}",
-                               config.cluster.shards)});
-  }
   for (const auto& [key, degree] :
        {std::pair("cluster.tensor_parallel", config.cluster.tensor_parallel),
         std::pair("cluster.context_parallel", config.cluster.context_parallel)}) {

@@ -20,6 +20,13 @@ std::vector<std::int64_t> shared_buckets(const job::ClusterSection& cluster, con
   return layout.buckets(cluster.buckets, cluster.bucket_mb);
 }
 
+std::vector<bool> matrices_of_muon(const std::vector<UpdateRule>& rules) {
+  std::vector<bool> found;
+  for (const UpdateRule& rule : rules)
+    found.push_back(rule.method == job::Method::muon);
+  return found;
+}
+
 }  // namespace
 
 Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
@@ -38,7 +45,7 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
     rules.resize(engine->layout().entries.size());
   }
   std::unique_ptr<Replica> replica(
-      new Replica(config, std::move(samples), std::move(engine), group));
+      new Replica(config, std::move(samples), std::move(engine), group, rules));
   const std::optional<Shards>& frozen_shards = replica->frozen_shards_;
   const StoreParts parts{.share = config.cluster.share,
                          .group = group,
@@ -58,14 +65,14 @@ Result<std::unique_ptr<Replica>> Replica::create(const job::Config& config,
 }
 
 Replica::Replica(const job::Config& config, Samples samples, std::unique_ptr<Engine> engine,
-                 const Group& group)
+                 const Group& group, const std::vector<UpdateRule>& rules)
     : config_(config),
       samples_(std::move(samples)),
       tokenizer_(samples_.corpus() ? samples_.corpus()->tokenizer().json() : ""),
       engine_(std::move(engine)),
       arrays_(engine_->backend().make_arrays(engine_->layout())),
       shards_(engine_->layout(), shared_buckets(config.cluster, group, *arrays_, engine_->layout()),
-              group.size()) {
+              group.size(), matrices_of_muon(rules)) {
   const FlatLayout& frozen = engine_->model().frozen_layout();
   if (frozen.elements > 0 && group.size() > 1 && config.cluster.share == job::Share::weights)
     frozen_shards_.emplace(frozen, frozen.buckets(config.cluster.buckets, config.cluster.bucket_mb),

@@ -56,7 +56,7 @@ class Replica final : public Participant {
 
  private:
   Replica(const job::Config& config, Samples samples, std::unique_ptr<Engine> engine,
-          const Group& group);
+          const Group& group, const std::vector<UpdateRule>& rules);
 
   job::Config config_;
   Samples samples_;

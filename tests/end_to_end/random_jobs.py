@@ -18,7 +18,7 @@ SEED = int(os.environ["JOB_SEED"])
 DRAW = random.Random(SEED)
 STEPS, WORDS, EXPERTS = 12, 13, 3
 METHOD = ("adamw", "sgd", "muon")[SEED % 3]
-SHARDS = 2 if SEED % 2 and METHOD != "muon" else 1
+SHARDS = 2 if SEED % 2 else 1
 REPLICAS = 2 if SEED % 4 == 0 else 1
 LANES, MICROBATCHES = DRAW.choice((2, 4, 6)), DRAW.randint(1, 3)
 ROWS, LENGTH, WIDTH = DRAW.randint(1, 3), DRAW.randint(2, 9), DRAW.choice((6, 8, 20))

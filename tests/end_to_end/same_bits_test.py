@@ -65,7 +65,8 @@ def other_optimizers_keep_the_promise(case):
     for method, rate in (("sgd", 0.5), ("muon", 3e-3)):
         sets = SETS + [f"optimizer.method={method}", f"optimizer.learning_rate={rate}", groups]
         plain = case.train(f"plain-{method}", sets=sets + ["cluster.replicas=1"])
-        killed = case.train(f"killed-{method}", sets=sets, inject=["kill:replica=1,step=10"])
+        shards = ["cluster.shards=2"] * (method == "muon")
+        killed = case.train(f"killed-{method}", sets=sets + shards, inject=["kill:replica=1,step=10"])
         assert sha_of(killed) == sha_of(plain), method
         assert plain.summary()["loss_last"] < plain.summary()["loss_first"] - 0.3, plain.text()
 

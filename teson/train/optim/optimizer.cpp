@@ -180,7 +180,7 @@ Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std
   const auto decay = static_cast<float>(rule.weight_decay);
   const auto momentum = static_cast<float>(config_.optimizer.beta1);
   if (rule.method == job::Method::muon) {
-    // Muon is refused with several shards, so the matrix is whole.
+    // Shards leave its matrices whole.
     const std::int64_t at = blocks.front().begin;
     return arrays.update(parameter.shape[0], parameter.shape[1],
                          MuonStep{static_cast<float>(rate), momentum, decay, step.gradient_scale},

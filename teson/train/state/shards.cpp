@@ -4,34 +4,51 @@
 #include <utility>
 
 namespace teson::train {
+namespace {
+
+// The blocks before which a cut may lie, and the end.
+std::vector<std::size_t> borders_of(const FlatLayout& layout,
+                                    const std::vector<bool>& stays_whole) {
+  std::vector<std::size_t> borders;
+  for (std::size_t block = 0, entry = 0; block < layout.blocks.size(); ++block) {
+    const std::int64_t begin = layout.blocks[block].begin;
+    while (entry + 1 < stays_whole.size() && layout.entries[entry + 1].offset <= begin)
+      ++entry;
+    if (stays_whole.empty() || !stays_whole[entry] || layout.entries[entry].offset == begin)
+      borders.push_back(block);
+  }
+  borders.push_back(layout.blocks.size());
+  return borders;
+}
+
+}  // namespace
 
 // A cut is the border of a block that is nearest to where the ranks before it would have their
 // equal part of all buckets so far. So what one bucket cannot share out evenly, the next one does.
-Shards::Shards(const FlatLayout& layout, std::vector<std::int64_t> buckets, int ranks)
+Shards::Shards(const FlatLayout& layout, std::vector<std::int64_t> buckets, int ranks,
+               const std::vector<bool>& stays_whole)
     : layout_(layout),
       buckets_(std::move(buckets)),
       ranks_(static_cast<std::size_t>(ranks)),
       cuts_(buckets_.size() - 1) {
-  const auto begins_before = [](std::int64_t place) {
-    return [place](const FlatBlock& block) { return block.begin < place; };
-  };
+  const std::vector<std::size_t> borders = borders_of(layout, stays_whole);
+  const auto at = [this](std::size_t block) { return static_cast<std::int64_t>(begin_of(block)); };
   std::vector<std::size_t> before(ranks_ + 1);
-  auto end = layout.blocks.begin();
+  auto end = borders.begin();
   for (std::size_t bucket = 0; bucket < cuts_.size(); ++bucket) {
     const std::int64_t bucket_end = buckets_[bucket + 1];
-    const auto begin = std::exchange(
-        end, std::partition_point(end, layout.blocks.end(), begins_before(bucket_end)));
+    const auto begin =
+        std::exchange(end, std::ranges::lower_bound(end, borders.end(), bucket_end, {}, at));
     auto cut = begin;
     std::vector<std::size_t>& blocks = cuts_[bucket].blocks;
     for (std::size_t rank = 0; rank <= ranks_; ++rank) {
       const std::int64_t wanted = buckets_[bucket] +
                                   bucket_end * static_cast<std::int64_t>(rank) / ranks -
                                   static_cast<std::int64_t>(before[rank]);
-      auto nearest = std::partition_point(begin, end, begins_before(wanted));
-      const std::int64_t after = (nearest == end ? bucket_end : nearest->begin) - wanted;
-      if (nearest != begin && wanted - std::prev(nearest)->begin < after) --nearest;
+      auto nearest = std::ranges::lower_bound(begin, end, wanted, {}, at);
+      if (nearest != begin && wanted - at(*std::prev(nearest)) < at(*nearest) - wanted) --nearest;
       cut = std::max(cut, nearest);
-      blocks.push_back(static_cast<std::size_t>(cut - layout.blocks.begin()));
+      blocks.push_back(*cut);
     }
     cuts_[bucket].before = before;
     for (std::size_t rank = 0; rank <= ranks_; ++rank)

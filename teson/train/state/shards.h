@@ -12,7 +12,7 @@ namespace teson::train {
 
 /// How the ranks of a group share the flat storage. Each has about an equal part of every bucket,
 /// so that all have as much to send when it is gathered. Of all buckets together nobody has more
-/// than an equal part and a block.
+/// than an equal part and a block, or a parameter that stays whole.
 ///
 /// Blocks stay whole: so whoever has a shard can take norms and steps of it alone. In the arrays of
 /// a shard (moments, sums of gradients) its pieces follow each other.
@@ -26,8 +26,9 @@ class Shards {
   };
 
   /// Bucket i is elements [buckets[i], buckets[i + 1]): see FlatLayout::buckets. The layout
-  /// outlives this.
-  Shards(const FlatLayout& layout, std::vector<std::int64_t> buckets, int ranks);
+  /// outlives this. `stays_whole`, by entry, names those that one rank must have alone.
+  Shards(const FlatLayout& layout, std::vector<std::int64_t> buckets, int ranks,
+         const std::vector<bool>& stays_whole = {});
 
   const std::vector<std::int64_t>& buckets() const { return buckets_; }
   /// One a bucket, some perhaps empty.

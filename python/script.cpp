@@ -3,14 +3,17 @@
 // differ from the other workers.
 #include <cstddef>
 #include <cstdint>
-#include <optional>
+#include <memory>
+#include <span>
 #include <string>
 #include <string_view>
 #include <type_traits>
 #include <utility>
+#include <vector>
 
 #include "python/engines/make_engine.h"
 #include "teson/base/hash.h"
+#include "teson/train/script/shard_exchange.h"
 #include "teson/worker/script_rank.h"
 
 /// train::Script. Each function gives its text or bytes to teson_script_answer. One that fails
@@ -38,6 +41,14 @@ struct TesonStanding {
   std::int64_t step;
   std::uint64_t incarnation;
   bool leads;
+};
+
+/// One send or receive of a train::ShardExchange.
+struct TesonTransfer {
+  float* data;
+  std::size_t elements, stage;
+  int peer;
+  bool is_send, on_device;
 };
 
 namespace teson::python {
@@ -79,7 +90,8 @@ struct PythonScript final : train::Script {
   worker::ScriptRank rank;
   ScriptDevice device;
   const TesonScript* calls = nullptr;
-  std::optional<checkpoint::Source> saved;
+  std::unique_ptr<train::ShardExchange> exchange;  ///< with several shards
+  train::SavedState saved;
   Allocate allocate;
   train::Values values;
 };
@@ -96,34 +108,70 @@ PythonScript& script() {
 using teson::python::script;
 
 /// Waits for the controller's order, and returns python_settings.
-TESON_EXPORT const char* teson_script_attach(std::int32_t* replica, bool* others_train) {
+TESON_EXPORT const char* teson_script_attach(std::int32_t* replica, std::int32_t* shard,
+                                             bool* others_train) {
   const teson::worker::ScriptRank& rank = script().rank;
   *replica = rank.order().replica;
+  *shard = rank.order().shard;
   *others_train = rank.order().others_train;
   return (teson::python::answer() = teson::job::python_settings(rank.config())).c_str();
 }
 
-/// Returns the name of the worker's device.
+/// Returns the name of the worker's device. It is a collective of the replica.
 TESON_EXPORT const char* teson_script_open_device() {
   auto& self = script();
   self.device = self.or_exit([&] { return teson::python::open_script_device(self.rank.config()); });
+  if (const teson::train::Group& group = self.rank.group(); group.size() > 1) {
+    self.exchange = self.or_exit(
+        [&] { return teson::train::ShardExchange::connect(group, *self.device.arrays); });
+  }
   return self.device.name.c_str();
 }
 
-/// Returns the size of the state at which the script is to enter, or 0 for its start.
-TESON_EXPORT std::uint64_t teson_script_join(const TesonScript* calls, const char* execution_class,
-                                             std::int64_t parameters) {
+/// A collective of the replica: returns everybody's `own`, each followed by a comma.
+TESON_EXPORT const char* teson_script_meet(const char* own) {
+  std::string& all = teson::python::answer();
+  all.clear();
+  for (const auto& text : script().or_exit([=] { return script().rank.group().gather_texts(own); }))
+    all += text + ",";
+  return all.c_str();
+}
+
+TESON_EXPORT void teson_script_transfer(const TesonTransfer* transfers, std::size_t count) {
+  std::vector<teson::train::Exchange> on_host, on_device;
+  for (const TesonTransfer& each : std::span(transfers, count)) {
+    auto& stages = each.on_device ? on_device : on_host;
+    if (stages.size() <= each.stage) stages.resize(each.stage + 1, {.name = "teson::shards"});
+    const std::span data(each.data, each.elements);
+    each.is_send ? stages[each.stage].send(data, each.peer)
+                 : stages[each.stage].receive(data, each.peer);
+  }
+  script().or_exit([&] { return script().exchange->start(std::move(on_host), on_device); });
+}
+
+TESON_EXPORT void teson_script_wait_for_transfers() {
+  script().or_exit([] { return script().exchange->wait(); });
+}
+
+/// Returns the number of parts of the state at which the script is to enter, or 0 for its start.
+TESON_EXPORT std::size_t teson_script_join(const TesonScript* calls, const char* execution_class,
+                                           std::int64_t parameters) {
   auto& self = script();
   self.calls = calls;
   self.saved = self.or_exit([&] {
     return self.rank.join(
         {self, *self.device.arrays, execution_class, parameters, calls->flip_bit, calls->clean_up});
   });
-  return self.saved ? self.saved->bytes : 0;
+  return self.saved.size();
 }
 
-TESON_EXPORT void teson_script_read(std::uint64_t offset, std::byte* into, std::size_t bytes) {
-  script().or_exit([&] { return script().saved.value().read(offset, {into, bytes}); });
+TESON_EXPORT std::uint64_t teson_script_part_size(std::size_t part) {
+  return script().saved.at(part).bytes;
+}
+
+TESON_EXPORT void teson_script_read(std::size_t part, std::uint64_t offset, std::byte* into,
+                                    std::size_t bytes) {
+  script().or_exit([&] { return script().saved.at(part).read(offset, {into, bytes}); });
 }
 
 /// teson_script_value then has the values.
@@ -147,7 +195,7 @@ TESON_EXPORT const char* teson_script_value(std::size_t index, std::size_t* byte
 
 /// It also frees the state that teson_script_read reads.
 TESON_EXPORT void teson_script_boundary() {
-  script().saved.reset();
+  script().saved.clear();
   script().or_exit([] { return script().rank.rounds().boundary(); });
 }
 

@@ -20,7 +20,7 @@ namespace teson::apps {
 namespace {
 
 struct LaunchArguments : SessionArguments {
-  std::optional<int> replicas;
+  std::optional<int> replicas, shards;
   int lanes = 1;
   bool is_module = false;
   bool check = false;
@@ -70,6 +70,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
     return fail(ErrorKind::invalid, "--set script.*: name the script itself, and give --lanes");
   if (arguments.replicas)
     arguments.overrides.push_back(fmt::format("cluster.replicas={}", *arguments.replicas));
+  if (arguments.shards)
+    arguments.overrides.push_back(fmt::format("cluster.shards={}", *arguments.shards));
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
@@ -106,8 +108,13 @@ void add_launch(CLI::App& app, int& status) {
   command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
   command
       ->add_option("--replicas", arguments->replicas,
-                   "Workers, which share each step's microbatches; default: 1, or one per node or "
-                   "requested GPU. The result does not depend on it")
+                   "Copies of the model, which share each step's microbatches; default: 1, or as "
+                   "many as fill the nodes or requested GPUs. The result does not depend on it")
+      ->check(number_from(1, 1024));
+  command
+      ->add_option("--shards", arguments->shards,
+                   "Workers in each replica, a power of two. They shard its parameters, gradients "
+                   "and optimizer state (FSDP). The result does not depend on it")
       ->check(number_from(1, 1024));
   command
       ->add_option("--lanes", arguments->lanes,

@@ -11,6 +11,7 @@ torch.manual_seed(0)
 model = nn.Sequential(
     nn.Embedding(10, 32), nn.Flatten(), nn.Linear(64, 256), nn.GELU(), nn.Linear(256, 19)
 ).to(job.device)
+model = job.shard(model)  # for --shards
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 1000)
 job.keep(model=model, optimizer=optimizer, scheduler=scheduler)

@@ -17,7 +17,8 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
                                    "cluster.replicas",      "cluster.min_replicas",
                                    "cluster.lighthouse",    "cluster.heartbeat_ms",
                                    "cluster.restarts_max",  "cluster.restart_window_s",
-                                   "cluster.grace_seconds", "cluster.audit_cost"};
+                                   "cluster.grace_seconds", "cluster.audit_cost",
+                                   "cluster.shards",        "cluster.prefetch_mb"};
   Config defaults;
   if (config.data.vocabulary != 0) resolve(defaults);
   for (const ConfigKey& key : config_keys()) {

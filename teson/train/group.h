@@ -52,6 +52,13 @@ class Group {
   /// else the first.
   Result<void> agree(Result<void> own) const;
 
+  /// The same for a result with a value, which stays this rank's own.
+  template <typename T>
+  Result<T> agree_on(Result<T> own) const {
+    TESON_TRY_VOID(agree(own ? Result<void>() : Failure(own.error())));
+    return own;
+  }
+
   /// The leader's value on every rank; `own` counts at the leader only.
   template <typename T>
   Result<T> from_leader(Result<T> own) const {
@@ -60,6 +67,18 @@ class Group {
     TESON_TRY_VOID(broadcast(bytes));
     TESON_TRY(auto value, net::decode<Result<T>>(bytes));
     return value;
+  }
+
+  /// A collective of all groups that `column` connects: the value of each one's leader.
+  template <typename T>
+  Result<std::vector<T>> from_leaders(comm::Communicator& column, const T& own) const {
+    return from_leader(leads() ? gather_values(column, own) : std::vector<T>());
+  }
+  Result<std::vector<std::string>> texts_from_leaders(
+      comm::Communicator& column, const std::string& own,
+      const std::function<void()>& on_progress = {}) const {
+    return from_leader(leads() ? train::gather_texts(column, own, on_progress)
+                               : std::vector<std::string>());
   }
 
   /// Everybody's value, by rank.

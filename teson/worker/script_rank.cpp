@@ -18,9 +18,10 @@ ScriptRank::ScriptRank(checkpoint::Disk* disk, std::function<Duration()> work)
   process_.open_checkpoints();
 }
 
-Result<std::optional<checkpoint::Source>> ScriptRank::join(const Parts& parts) {
+Result<train::SavedState> ScriptRank::join(const Parts& parts) {
   train::Links& links = *process_.links;
   train::StartingPoint& start = process_.start;
+  TESON_TRY_VOID(links.compare_engines(parts.execution_class));
   replica_.emplace(config(), links.group(), parts.arrays, parts.script);
   clean_up_ = parts.clean_up;
   process_.origin.parameters = parts.parameters;
@@ -28,7 +29,7 @@ Result<std::optional<checkpoint::Source>> ScriptRank::join(const Parts& parts) {
   replica_->state().chain = start.plan_hash =
       hash64(parts.execution_class, job::plan_hash(config()));
   start.has_state = !order().others_train;
-  std::optional<checkpoint::Source> own;
+  train::SavedState own;
   if (start.has_state) {
     TESON_TRY(auto checkpoint, process_.newest_checkpoint());
     if (checkpoint) {
@@ -41,17 +42,22 @@ Result<std::optional<checkpoint::Source>> ScriptRank::join(const Parts& parts) {
   net::Loop& loop = process_.proc->loop();
   TESON_TRY(const auto lighthouse, net::Address::parse(order().lighthouse));
   TESON_TRY(auto options, process_.trainer_options(parts.flip_bit));
-  TESON_TRY_VOID(
-      links.join_quorum(loop, lighthouse, quorum::Mode::exact, config().batch.lanes, start));
+  const int waves = config().batch.lanes / config().cluster.shards;
+  TESON_TRY_VOID(links.join_quorum(loop, lighthouse, quorum::Mode::exact, waves, start));
   rounds_.emplace(*replica_, links.membership(), std::move(options),
                   [&links](const quorum::EpochRecord& record, int rank) {
                     return links.connect(record, rank, train::Among::holders);
                   });
-  activity_.emplace(loop, work_, [this] { replica_->note_activity(); });
+  of_group_.emplace(links.group());
+  const auto work = [this] { return work_() + of_group_->heard(); };
+  activity_.emplace(loop, work, [this] {
+    replica_->note_activity();
+    of_group_->tell_first_rank();
+  });
   process_.tell_starting(true);
   process_.control->begin(links);
   TESON_TRY(auto others, rounds_->begin());
-  return others ? others : own;
+  return others.empty() ? own : others;
 }
 
 void ScriptRank::print(const job::PrintedLine& line) const {

@@ -6,6 +6,7 @@
 #include <string>
 
 #include "teson/train/script/rounds.h"
+#include "teson/worker/group_activity.h"
 #include "teson/worker/rank_process.h"
 
 namespace teson::worker {
@@ -30,8 +31,9 @@ class ScriptRank {
     std::function<void()> clean_up = {};
   };
   /// Joins the quorum. The others then wait for this worker, so the script calls it as late as it
-  /// can. Returns the state at which the script is to enter, unless that is its start.
-  Result<std::optional<checkpoint::Source>> join(const Parts& parts);
+  /// can. Returns the state at which the script is to enter, or none for its start.
+  Result<train::SavedState> join(const Parts& parts);
+  const train::Group& group() const { return process_.links->group(); }
   train::Rounds& rounds() { return *rounds_; }
   std::int64_t step() const { return replica_->state().step; }
 
@@ -48,6 +50,7 @@ class ScriptRank {
   std::function<void()> clean_up_;
   std::optional<train::ScriptReplica> replica_;
   std::optional<train::Rounds> rounds_;
+  std::optional<GroupActivity> of_group_;
   std::optional<StartReports> activity_;
 };
 

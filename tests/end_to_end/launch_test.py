@@ -27,7 +27,7 @@ def a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case):
     first = launch(case, "run", command, replicas=2, sets=sets, inject=kill, options=["--steps=9"])
     assert "replica 0 is back at step 6" in first.text() or "back at step 5" in first.text()
     assert (case.folder / "out.json.note").read_text() == "left\n" * 2
-    second = launch(case, "run", command)
+    second = launch(case, "run", command, options=["--shards=2"])
     sha_of(second)
     assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
     printed = re.findall(r"^after step (\d+) ", first.text() + second.text(), re.M)
@@ -54,6 +54,13 @@ def a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):
     assert run.summary()["val_loss_step"] == 18 and "replica 0 is back" in run.text(), run.text()
 
 
+def shards_change_no_result_of_an_optimizer_or_of_a_read(case):
+    checks, optimizers = SCRIPTS / "sharded_checks.py", ["AdamW {'fused'", "Muon", "coupled"]
+    plain(case, [checks, "alone.json", *optimizers])
+    launch(case, "run", [checks, "out.json", *optimizers], options=["--shards=2"])
+    assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
+
+
 def the_job_of_one_process_equals_plain_pytorch_and_refuses_mistakes(case):
     plain(case, [SCRIPTS / "alone_checks.py"])
 
@@ -67,7 +74,7 @@ def mistakes_on_the_command_line_are_refused_before_a_worker_starts(case):
         (["--lr=2", "train.py"], "no option --lr;"),
         (["python", "train.py"], "without `python`"),
         (["--set", "optimizer.learning_rate=1", "train.py"], "learning_rate", "does not support"),
-        (["--set", "cluster.shards=2", "train.py"], "cluster.shards", "does not support"),
+        (["--shards=3", "train.py"], "cluster.shards", "power of two"),
         (["train.py", "--hub_token=hf_secret"], "--hub-token", "HF_TOKEN"),
         (["train.py", "--push_to_hub_token", "hf_secret"], "--push-to-hub-token", "HF_TOKEN"),
         (["--set", "script.command=[]", "train.py"], "name the script itself"),
@@ -102,6 +109,7 @@ def a_script_gets_its_arguments_and_is_told_if_it_never_joins(case):
 main(
     a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed,
     a_trainer_logs_what_it_does_alone_when_its_leader_dies,
+    shards_change_no_result_of_an_optimizer_or_of_a_read,
     the_job_of_one_process_equals_plain_pytorch_and_refuses_mistakes,
     mistakes_on_the_command_line_are_refused_before_a_worker_starts,
     a_project_with_a_config_toml_is_not_taken_for_a_run,

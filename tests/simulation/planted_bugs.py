@@ -88,7 +88,18 @@ SCRIPT_BUGS = {
     "a worker that is behind does not get the logged rounds": [
         ("teson/train/script/round_log.cpp", "if (from == *source) return {};", "return {};")],
     "a learner counts the rounds from its boundary": [
-        ("teson/train/script/holders.cpp", "log.reset(offer->rounds);", "log.reset(0);")],
+        ("teson/train/script/catch_up.cpp", "reset(snapshot.head.rounds);", "reset(0);")],
+    "a follower gets the snapshot that is meant for another": [
+        ("teson/train/script/feed.cpp", "!std::exchange(reader.needs_snapshot, false)", "false")],
+    "the log leaves out rounds without a gradient": [
+        ("teson/train/script/rounds.cpp", "catch_up_.log(values, nullptr);", "")],
+    "the log is lost with its epoch": [
+        ("teson/train/script/feed.cpp", "  readers_.clear();", "  readers_.clear(); is_open_ = false;")],
+    "a follower goes on with another leader's log": [
+        ("teson/train/script/catch_up.cpp", "if (place_ && (", "if (false && (")],
+    "the ranks of a replica do not agree on a reduction": [
+        ("teson/train/script/script_step.cpp", "replica_.group().agree(reducer_->reduce(",
+         "(reducer_->reduce(")],
     "a worker from a checkpoint of the running step is no learner": [
         ("teson/train/script/script_replica.cpp", "state_.chain = mix({state_.chain});", "")],
     "the values of an interrupted step are forgotten": [

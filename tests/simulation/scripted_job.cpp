@@ -18,6 +18,7 @@ namespace {
 constexpr Duration script_pause = std::chrono::seconds(70);
 /// A late worker comes while the others are in their first steps.
 constexpr Duration lateness_max = std::chrono::milliseconds(200);
+constexpr std::uint64_t entry_items_max = 24;
 
 }  // namespace
 
@@ -33,12 +34,14 @@ ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, 
   std::int64_t limit = job::steps_unknown;
   if (!is_brief && random.below(6) == 0)
     limit = 1 + static_cast<std::int64_t>(random.below(static_cast<std::uint64_t>(steps_)));
+  const int shards = calls_.front().items.front() % 3 == 0 ? 2 : 1;
   const std::string text = fmt::format(
       "run.name = \"job\"\nrun.dir = \"{}\"\nscript.command = [\"small.py\"]\n"
       "model.python = \"{}\"\nbatch.lanes = {}\ntrain.steps = {}\ncheckpoint.every = {}\n"
-      "cluster.replicas = {}\ncluster.audit_cost = {:f}\n",
-      config.run.dir, config.model.python, lanes, limit, config.checkpoint.every,
-      std::max(config.cluster.replicas, hosts), config.cluster.audit_cost);
+      "cluster.replicas = {}\ncluster.shards = {}\ncluster.audit_cost = {:f}\n",
+      config.run.dir, config.model.python, shards == 1 ? lanes : 4 * lanes, limit,
+      config.checkpoint.every, std::max(config.cluster.replicas, hosts), shards,
+      config.cluster.audit_cost);
   const auto parsed = job::parse_config(text, "the simulated script");
   TESON_CHECK(parsed.has_value(), parsed ? "" : parsed.error().message);
   config = *parsed;
@@ -67,6 +70,10 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
     Visits& visits = visits_.at(static_cast<std::size_t>(moment));
     visits = {visits.count + 1, worker.process};
     worker.on_moment();
+    // On its way to its place, a script may have much to read. The others go on meanwhile.
+    if (moment != ScriptHost::Moment::entry || random_.below(2) == 0) return;
+    for (std::uint64_t items = random_.below(entry_items_max); items > 0; --items)
+      worker.work();
   };
   run_script(rank, calls_, host);
 }

@@ -11,7 +11,9 @@
 namespace teson::simulation {
 
 void choose_mesh(CounterRandom& random, job::Config& config, int hosts) {
-  config.cluster.shards = random.below(2) == 0 || job::is_script(config) ? 1 : 2;
+  const int shards = random.below(2) == 0 ? 1 : 2;
+  // The simulated script cannot load the state of other shards.
+  if (!job::is_script(config)) config.cluster.shards = shards;
   config.cluster.replicas = std::max(hosts, 1 + static_cast<int>(random.below(4)));
   if (hosts == 2 && config.cluster.shards == 2 && random.below(3) == 0)
     config.cluster.replicas = 1;  // it spans both hosts

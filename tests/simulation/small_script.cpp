@@ -53,11 +53,14 @@ class SmallScript final : public train::Script {
 
   Result<std::string> compute(const train::Item& item) override {
     const std::uint64_t digest = call().items.at(item.index);
-    const std::size_t parts = call().elements / part_elements;
-    if (parts == 0) host_.work(call(), item);
+    const std::size_t parts = own_elements() / part_elements;
+    TESON_TRY(wave_, group().all_gather(digest));
+    wave_.resize(static_cast<std::size_t>(item.ranks));
+    const bool has_item = group().rank() < item.ranks;
+    if (parts == 0 && has_item) host_.work(call(), item);
     // As in a backward pass, the last parameters come first, and most of the time goes by between.
     for (std::size_t part = parts; part-- > 0;) {
-      if (part + 2 == parts) host_.work(call(), item);
+      if (has_item && part == std::max<std::size_t>(parts, 2) - 2) host_.work(call(), item);
       add_gradient(item, part * part_elements, (part + 1) * part_elements);
     }
     const std::uint64_t result = state_.call == 0 ? host_.process : item_result(digest, weights());
@@ -67,7 +70,7 @@ class SmallScript final : public train::Script {
   // An audit may follow, so the weights change only after the round.
   Result<train::StepFigures> take_gradient(const float* sum, const train::Values& values) override {
     host_.reached(Moment::gradient);
-    gradient_.assign(sum, sum + call().elements);
+    TESON_TRY(gradient_, group().concatenate(std::vector(sum, sum + own_elements())));
     train::StepFigures figures{.tokens = std::ssize(values)};
     for (const std::string& text : values) {
       TESON_TRY(const auto value, net::decode<Value>(text));
@@ -82,7 +85,9 @@ class SmallScript final : public train::Script {
 
   Result<void> save(const Allocate& allocate) override {
     host_.reached(Moment::save);
-    std::memcpy(allocate(sizeof state_), &state_, sizeof state_);
+    const auto all = std::as_bytes(std::span(&state_, 1));
+    const std::size_t bytes = all.size() / static_cast<std::size_t>(group().size());
+    std::memcpy(allocate(bytes), &all[bytes * own_rank()], bytes);
     return {};
   }
 
@@ -98,11 +103,20 @@ class SmallScript final : public train::Script {
 
   const ScriptCall& call() const { return calls_.at(state_.call); }
   const ScriptWeights& weights() const { return state_.weights; }
+  // Each rank has all weights, but only its part of a gradient and of a saved state.
+  const train::Group& group() const { return rank_.group(); }
+  std::size_t own_rank() const { return static_cast<std::size_t>(group().rank()); }
+  std::size_t own_elements() const {
+    return call().elements / static_cast<std::size_t>(group().size());
+  }
 
   Result<void> run_calls() {
     TESON_TRY(const auto saved, rank_.join({*this, *arrays_, "small", 0, {}}));
-    if (saved) {
-      TESON_TRY_VOID(saved->read(0, std::as_writable_bytes(std::span(&state_, 1))));
+    if (!saved.empty()) {
+      std::vector<std::byte> own(saved.at(own_rank()).bytes);
+      TESON_TRY_VOID(saved[own_rank()].read(0, own));
+      TESON_TRY(const auto all, group().concatenate(own));
+      std::ranges::copy(all, std::as_writable_bytes(std::span(&state_, 1)).begin());
       host_.reached(Moment::entry);
     }
     for (; state_.call < calls_.size(); ++state_.call) {
@@ -126,7 +140,7 @@ class SmallScript final : public train::Script {
                                                                  : map,
                              .claims = fmt::format("call\tline {}\n", state_.call),
                              .items = call().items,
-                             .elements = call().elements,
+                             .elements = own_elements(),
                              .steps_planned = steps,
                              .is_last = rank_.step() + 1 == steps};
     TESON_TRY(const train::Values values, rank_.rounds().run(round));
@@ -143,7 +157,9 @@ class SmallScript final : public train::Script {
 
   void add_gradient(const train::Item& item, std::size_t begin, std::size_t end) const {
     for (std::size_t i = begin; i < end; ++i) {
-      const auto slope = static_cast<float>(item_slope(call().items[item.index], weights()[i]));
+      float slope = 0;
+      for (const std::uint64_t digest : wave_)
+        slope += static_cast<float>(item_slope(digest, weights()[own_rank() * own_elements() + i]));
       item.gradient[i] = item.is_first ? slope : item.gradient[i] + slope;
     }
     if (begin == 0 && host_.miscomputes(static_cast<std::uint64_t>(rank_.step())))
@@ -160,6 +176,7 @@ class SmallScript final : public train::Script {
     ScriptWeights weights{};
     std::uint64_t timings = 0;
   } state_;
+  std::vector<std::uint64_t> wave_;  ///< the items that the replica is computing
   std::vector<float> gradient_;
 };
 

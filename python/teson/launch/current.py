@@ -12,7 +12,10 @@ from .rounds import Workers
 
 @functools.cache
 def job() -> Job:
-    return Job(Quorum(process.current) if process.current else Workers())
+    if process.current is None:
+        return Job(Workers())
+    quorum = Quorum(process.current)
+    return Job(quorum, quorum.sharding)
 
 
 def has_job() -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -12,6 +13,7 @@ import torch
 
 from . import Refusal
 from .rounds import Item
+from .sharded_tensor import owner_of
 
 _ALIGNMENT = 16  # train::flat_alignment
 
@@ -30,9 +32,21 @@ class Gradients:
                     f"{name} is {parameter.dtype}, but gradients are summed in float32; "
                     "convert it to float32, bfloat16 or float16"
                 )
-        sizes = (-(-each.numel() // _ALIGNMENT) * _ALIGNMENT for each in self._parameters)
-        self._offsets = list(itertools.accumulate(sizes, initial=0))
-        self.elements = self._offsets[-1]
+        counts = (each.numel() * self._is_here(each) for each in self._parameters)
+        self._offsets = list(itertools.accumulate((n + -n % _ALIGNMENT for n in counts), initial=0))
+        self.elements = max(self._offsets[-1], _ALIGNMENT)
+
+    def layout(self) -> list[tuple[int, int | None]]:
+        return [(each.numel(), owner_of(each)) for each in self._parameters]
+
+    def _is_here(self, parameter: torch.Tensor) -> bool:
+        return True
+
+    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+        return self._view(total, index)
+
+    def _of_all_shards(self, squares: list[float]) -> list[float]:
+        return squares
 
     def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
         before = [parameter.grad for parameter in self._parameters]
@@ -105,6 +119,14 @@ class Gradients:
             if index in unused:
                 continue
             if parameter.grad is None:
-                parameter.grad = torch.empty_like(parameter).copy_(self._view(total, index))
+                parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index))
             else:
-                parameter.grad.add_(self._view(total, index).to(parameter.device))
+                parameter.grad.add_(self._summed(total, index).to(parameter.device))
+
+    def norm(self, total: torch.Tensor) -> float:
+        """In pieces, since a long sum in fp32 loses digits. They do not depend on the shards."""
+        sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
+        parameters = torch.split(total[: self._offsets[-1]], sizes)
+        pieces = (piece for each in parameters for piece in torch.split(each, 1 << 20))
+        norms = torch.stack([torch.linalg.vector_norm(piece) for piece in pieces]).tolist()
+        return math.sqrt(math.fsum(self._of_all_shards([each * each for each in norms])))

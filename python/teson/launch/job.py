@@ -7,7 +7,8 @@ import math
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from types import FrameType
 from typing import Any, Callable, TypeVar
 
@@ -21,11 +22,15 @@ from .loop_source import check_loop
 from .position import took_another_path
 from .progress import Progress
 from .rounds import Figures, Item, Kind, Round, Workers
+from .sharded_gradients import ShardedGradients
+from .sharded_tensor import owner_of
+from .sharding import Sharding
 from .unkept import UnkeptState, parts_of, variables_of
-from .values import Packed, from_bytes
+from .values import Packed, digest, from_bytes
 
 T = TypeVar("T")
 R = TypeVar("R")
+Module = TypeVar("Module", bound="torch.nn.Module | torch.Tensor")
 
 
 class Job:
@@ -34,9 +39,9 @@ class Job:
     workers get all values, which must be data: numbers, strings, tensors and containers of them.
     """
 
-    def __init__(self, workers: Workers) -> None:
-        self._workers = workers
-        self._kept = Kept()
+    def __init__(self, workers: Workers, sharding: Sharding | None = None) -> None:
+        self._workers, self._sharding = workers, sharding
+        self._kept = Kept(self.shard)
         self._progress = Progress(workers, self._kept)
         self._unkept = UnkeptState(self._kept)
         self._is_local = False  # in an item, where nested calls just run their function
@@ -49,6 +54,20 @@ class Job:
     def device(self) -> torch.device:
         """Where this worker's model belongs."""
         return self._workers.device
+
+    def shard(self, module: Module) -> Module:
+        """Shards its parameters over the workers of this replica, in place, if there are several
+        (`--shards`). Large parameters have been sharded since they were built; this adds the small
+        ones and balances them, and so belongs before the optimizer and any copy. `keep` does the
+        same for a module that has been left out."""
+        if self._sharding and not self._sharding.group.read_in_item:
+            named = (
+                [("a tensor", module)]
+                if isinstance(module, torch.Tensor)
+                else module.named_parameters()
+            )
+            self._sharding.place(dict(named))
+        return module
 
     def keep(self, **objects: Any) -> None:
         """Names the state that changes from step to step: modules, optimizers, schedulers, tensors,
@@ -92,11 +111,10 @@ class Job:
             )
         if self._workers.lanes > 1:
             raise Refusal("--lanes is for a Trainer; give job.accumulate() more items instead")
-        if self._workers.step == 0 and len(items) < self._workers.replicas:
-            raise Refusal(
-                f"{self._workers.replicas} workers need as many microbatches in a step, but "
-                f"{_place(_caller())} has {len(items)}; give it more items (--lanes does that for "
-                "a Trainer), or lower --replicas"
+        if self._workers.step == 0:
+            self._check_microbatches(
+                len(items),
+                f"{_place(_caller())} has {len(items)}; give it more items, or lower --replicas",
             )
         return self._step(lambda n: function(items[n]), items, overlap, position.iterations_left())
 
@@ -110,15 +128,33 @@ class Job:
         between processes. It is repeated if the leader dies in it, or the job rolls back."""
         return self._divide(Kind.once, lambda _: function(), [None])[0]
 
+    def _check_microbatches(self, count: int, found: str) -> None:
+        """Each replica needs work. A shard without any still saves memory."""
+        replicas, shards = self._workers.replicas, self._workers.shards
+        problem = f"{replicas * shards} workers need as many microbatches in a step, but {found}"
+        if count <= (replicas - 1) * shards:
+            raise Refusal(problem)
+        if count < replicas * shards:
+            print(f"warning: {problem}. Some only hold their shard", file=sys.stderr)
+
     @contextmanager
     def _locally(self, *key: object, everywhere: bool = False) -> Iterator[None]:
         before = self._is_local, self._is_everywhere
         self._is_local, self._is_everywhere = True, before[1] if before[0] else everywhere
+        sharding = self._sharding if everywhere and not before[0] else None
         try:
             with randomness.seeded(torch.initial_seed(), self._workers.step, *key):
-                yield
+                with sharding.differing() if sharding else nullcontext():
+                    yield
         finally:
             self._is_local, self._is_everywhere = before
+
+    def _in_waves(
+        self, kind: Kind, compute: Callable[[Item], bytes], gradients: Any = None
+    ) -> Callable[[Item], bytes]:
+        return (
+            partial(self._sharding.compute, kind, compute, gradients) if self._sharding else compute
+        )
 
     def _divide(self, kind: Kind, function: Callable[[int], R], items: list[Any]) -> list[R]:
         """Here and in `_step`, `function` takes the number of an item."""
@@ -134,7 +170,9 @@ class Job:
                 value = function(item.number)
             return Packed((value, changes), f"the value of {call}").to_bytes()
 
-        values = self._progress.run(Round(kind, _claims(call), items, compute))
+        values = self._progress.run(
+            Round(kind, _claims(call), items, self._in_waves(kind, compute))
+        )
         results = [from_bytes(value, self.device) for value in values]
         isolation.merge([changes for _, changes in results])
         return [value for value, _ in results]
@@ -144,7 +182,8 @@ class Job:
     ) -> list[R]:
         call = f"job.accumulate() at {_place(_caller())}"
         isolation = Isolation(self._kept, call, may_write=False)
-        gradients = Gradients(self._trainable(call), self._may_overlap if overlap else False)
+        gradients = self._gradients(call, len(items), self._may_overlap if overlap else False)
+        results: list[Any] = []
 
         def compute(item: Item) -> bytes:
             with self._locally(item.number), isolation.item() as changes:
@@ -153,17 +192,36 @@ class Job:
             return Packed((value, changes, unused), f"the value of {call}").to_bytes()
 
         def take_gradient(total: torch.Tensor, values: list[bytes]) -> Figures:
-            results = [from_bytes(value, self.device) for value in values]
+            results[:] = [from_bytes(value, self.device) for value in values]
             gradients.take(total, set.intersection(*(set(result[2]) for result in results)))
             isolation.merge([result[1] for result in results])
-            return self._figures(items, [result[0] for result in results], total)
+            return self._figures(items, [result[0] for result in results], gradients.norm(total))
 
-        round_ = Round(Kind.accumulate, _claims(call), items, compute, take_gradient)
+        claims = _claims(call) | {"the trainable parameters": digest(gradients.layout())}
+        in_waves = self._in_waves(Kind.accumulate, compute, gradients)
+        round_ = Round(Kind.accumulate, claims, items, in_waves, take_gradient)
         round_.elements, round_.steps_left = gradients.elements, steps_left
         values = self._progress.run(round_)
         if overlap:
             self._may_overlap = gradients.may_overlap
-        return [from_bytes(value, self.device)[0] for value in values]
+        # A worker on its way to a saved place gets only the values.
+        return [result[0] for result in results or (from_bytes(v, self.device) for v in values)]
+
+    def _gradients(self, call: str, items: int, may_overlap: bool | None) -> Gradients:
+        trainable, workers = self._trainable(call), self._workers
+        if self._sharding is None:
+            return Gradients(trainable, may_overlap)
+        if items > workers.lanes_max:
+            raise Refusal(
+                f"with --shards each item needs a lane, but {call} has {items}; start a run with "
+                f"a higher batch.lanes than {workers.lanes_max}"
+            )
+        # A module may have got new parameters since it was kept.
+        trainable = {each: name for each, name in trainable.items() if each.numel()}
+        if any(owner_of(each) is None for each in trainable):
+            self._sharding.place({name: each for each, name in trainable.items()})
+        self._sharding.check_sources(trainable)
+        return ShardedGradients(trainable, may_overlap is not False, self._sharding.group)
 
     def _trainable(self, call: str) -> dict[torch.Tensor, str]:
         trainable = self._progress.trainable()
@@ -200,7 +258,7 @@ class Job:
             raise took_another_path("it has ended before the saved step")
         self._workers.end()
 
-    def _figures(self, items: list[Any], values: list[Any], total: torch.Tensor) -> Figures:
+    def _figures(self, items: list[Any], values: list[Any], norm: float) -> Figures:
         losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
         try:
             loss = sum(float(each) for each in losses)
@@ -208,9 +266,6 @@ class Job:
             loss = math.nan
         optimizers = list(self._kept.of_type(torch.optim.Optimizer).values())
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
-        # In pieces, since one long sum in fp32 loses digits.
-        norms = [torch.linalg.vector_norm(piece) for piece in torch.split(total, 1 << 20)]
-        norm = float(torch.linalg.vector_norm(torch.stack(norms)))
         return Figures(loss, math.nan if rate is None else float(rate), norm, _tokens(items))
 
 

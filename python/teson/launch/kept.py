@@ -7,12 +7,13 @@ import hashlib
 import random
 import weakref
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Callable
 
 import numpy
 import torch
 
 from . import Refusal
+from .sharded_tensor import owner_of
 from .values import Packed, Slot, Unpacked, checksums, dense, digest, restore
 
 _EXTRA = "_extra_state"
@@ -47,8 +48,20 @@ def load_state(kept: Any, state: Any) -> None:
         kept.load_state_dict(state)
     if isinstance(kept, torch.optim.Optimizer) and "state" in state:
         # load_state_dict has rounded fp32 state to the dtype of a bf16 parameter.
-        parameters = [each for group in kept.param_groups for each in group["params"]]
-        kept.state.update({parameters[i]: s for i, s in state["state"].items() if type(i) is int})
+        parameters = _parameters_of(kept)
+        kept.state.update({parameters[i]: s for i, s in state["state"].items() if i in parameters})
+
+
+def _parameters_of(optimizer: torch.optim.Optimizer) -> dict[Any, torch.Tensor]:
+    return dict(enumerate(each for group in optimizer.param_groups for each in group["params"]))
+
+
+def _read_state(kept: Any, saved: Any, source: Unpacked) -> Any:
+    if not isinstance(kept, torch.optim.Optimizer) or "state" not in saved:
+        return source.load(saved)
+    owners = {index: owner_of(each) for index, each in _parameters_of(kept).items()}
+    state = {index: source.load(each, owners.get(index)) for index, each in saved["state"].items()}
+    return source.load({**saved, "state": None}) | {"state": state}
 
 
 def persistent_buffers(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
@@ -77,7 +90,9 @@ def _settings_of(module: torch.nn.Module) -> dict[str, Any]:
 class Kept:
     """Frozen parameters that are as the script has made them are only compared, never saved."""
 
-    def __init__(self) -> None:
+    def __init__(self, shard: Callable[[Any], object] = lambda _: None) -> None:
+        """`shard` gets each new module and trainable tensor."""
+        self._shard = shard
         self.objects: dict[str, Any] = {}
         self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
         self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
@@ -100,6 +115,8 @@ class Kept:
         if self.objects.get(name) is kept:
             return
         self.objects[name], self._constants[name] = kept, {}
+        if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
+            self._shard(kept)
         if is_initial and isinstance(kept, torch.nn.Module):
             frozen = {key: p for key, p in kept.named_parameters() if not p.requires_grad}
             self._constants[name] = dict(zip(frozen, checksums(frozen.values())))
@@ -184,7 +201,7 @@ class Kept:
             self._load_weights(name, tensors, states[name], source)
         for name, kept in self.objects.items():
             if name not in weights:
-                load_state(kept, source.load(states[name]))
+                load_state(kept, _read_state(kept, states[name], source))
 
     @torch.no_grad()
     def _load_weights(
@@ -210,9 +227,9 @@ class Kept:
             )
         for key, tensor in tensors.items():
             if key in slots:
-                tensor.copy_(source.load(slots[key]))
+                tensor.copy_(source.load(slots[key], owner_of(tensor)))
             tensor.requires_grad_(key in state["gradients"])
-            tensor.grad = source.load(state["gradients"].get(key))
+            tensor.grad = source.load(state["gradients"].get(key), owner_of(tensor))
         for path, settings in source.load(state["settings"]).items():
             module = self.objects[name].get_submodule(path)
             if _EXTRA in settings:

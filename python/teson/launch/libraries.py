@@ -7,7 +7,7 @@ import os
 import random
 from typing import Any, Callable
 
-from . import Refusal
+from . import Refusal, sharded_libraries
 from .imports import AfterImport
 
 NEVER_JOINED = (
@@ -16,7 +16,7 @@ NEVER_JOINED = (
 )
 
 
-def adapt(seed: int) -> None:
+def adapt(seed: int, is_sharded: bool) -> None:
     """A script that sets no seed gets `seed` on all workers."""
     random.seed(seed)
     AfterImport(
@@ -31,6 +31,14 @@ def adapt(seed: int) -> None:
             "peft.peft_model": _saves_once("PeftModel"),
         }
     )
+    if is_sharded:
+        AfterImport(
+            {
+                "torch": sharded_libraries.adapt_torch,
+                "transformers.modeling_utils": sharded_libraries.adapt_models,
+                "safetensors.torch": sharded_libraries.adapt_safetensors,
+            }
+        )
 
 
 def _adapt_torch(seed: int, torch: Any) -> None:

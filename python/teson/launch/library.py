@@ -3,7 +3,17 @@
 from __future__ import annotations
 
 import ctypes
-from ctypes import CFUNCTYPE, POINTER, c_bool, c_char_p, c_double, c_int64, c_size_t, c_uint64
+from ctypes import (
+    CFUNCTYPE,
+    POINTER,
+    c_bool,
+    c_char_p,
+    c_double,
+    c_int,
+    c_int64,
+    c_size_t,
+    c_uint64,
+)
 from ctypes import c_void_p as c_pointer
 
 
@@ -12,6 +22,7 @@ class Item(ctypes.Structure):
 
     _fields_ = [
         ("index", c_size_t),
+        ("ranks", c_int),
         ("gradient", c_pointer),
         ("is_first", c_bool),
         ("listener", c_pointer),
@@ -46,6 +57,17 @@ class Standing(ctypes.Structure):
     _fields_ = [("step", c_int64), ("incarnation", c_uint64), ("leads", c_bool)]
 
 
+class Transfer(ctypes.Structure):
+    _fields_ = [
+        ("data", c_pointer),
+        ("elements", c_size_t),
+        ("stage", c_size_t),
+        ("peer", c_int),
+        ("is_send", c_bool),
+        ("on_device", c_bool),
+    ]
+
+
 CALLBACKS = {
     "compute": CFUNCTYPE(None, POINTER(Item)),
     "take_gradient": CFUNCTYPE(None, c_pointer, POINTER(Figures)),
@@ -63,10 +85,14 @@ class Script(ctypes.Structure):
 
 def declare(library: ctypes.CDLL) -> None:
     for name, (result, *arguments) in {
-        "attach": (c_char_p, POINTER(ctypes.c_int32), POINTER(c_bool)),
+        "attach": (c_char_p, POINTER(c_int), POINTER(c_int), POINTER(c_bool)),
         "open_device": (c_char_p,),
-        "join": (c_uint64, POINTER(Script), c_char_p, c_int64),
-        "read": (None, c_uint64, c_pointer, c_size_t),
+        "meet": (c_char_p, c_char_p),
+        "transfer": (None, POINTER(Transfer), c_size_t),
+        "wait_for_transfers": (None,),
+        "join": (c_size_t, POINTER(Script), c_char_p, c_int64),
+        "part_size": (c_uint64, c_size_t),
+        "read": (None, c_size_t, c_uint64, c_pointer, c_size_t),
         "round": (None, POINTER(Round)),
         "value": (c_pointer, c_size_t, POINTER(c_size_t)),
         "boundary": (None,),

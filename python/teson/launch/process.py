@@ -28,11 +28,13 @@ class Process:
     def __init__(self, with_libtorch: bool) -> None:
         self.library, refusal = open_library(with_libtorch)
         library.declare(self.library)
-        replica, others_train = ctypes.c_int32(), ctypes.c_bool()
-        settings = self.library.teson_script_attach(replica, others_train)
+        replica, shard, others_train = ctypes.c_int(), ctypes.c_int(), ctypes.c_bool()
+        settings = self.library.teson_script_attach(replica, shard, others_train)
+        self.shard = shard.value
         self.settings: dict[str, Any] = json.loads(settings)
         self.is_first_try = not others_train.value  # nobody has got further in this session
-        self.output = Output(self.library, speaks=self.is_first_try and replica.value == 0)
+        is_first = replica.value == self.shard == 0
+        self.output = Output(self.library, speaks=self.is_first_try and is_first)
         self.pid = os.getpid()
         self._gc_thresholds = gc.get_threshold()
         gc.set_threshold(_STARTUP_GC_THRESHOLD)

@@ -17,6 +17,9 @@ from teson.models.devices import open_device, tensor_at
 from . import Refusal, library
 from .process import Process, run_exit_handlers
 from .rounds import Item, Round, Script, Workers
+from .shard_group import ShardGroup
+from .sharded_tensor import ShardedTensor
+from .sharding import Sharding
 from .values import Packed, Unpacked, digest
 
 
@@ -32,12 +35,18 @@ class Quorum(Workers):
         self._process, self._library = process, process.library
         self.device = open_device(self._library.teson_script_open_device().decode())
         self.replicas = process.settings["cluster.replicas"]
+        self.shards = process.settings["cluster.shards"]
         self.lanes = process.settings["script.lanes"]
+        self.lanes_max = process.settings["batch.lanes"]
+        self.sharding: Sharding | None = None
+        if self.shards > 1:
+            group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
+            self.sharding = Sharding(group, process.settings["cluster.prefetch_mb"])
         self.step = self._rounds = 0
         self.leads = False
 
     def join(self, script: Script) -> Unpacked | None:
-        self._check_caller()
+        self._settle()
         self._process.end_startup()
         self._script = script
         callbacks = (kind(self._guarded(name)) for name, kind in library.CALLBACKS.items())
@@ -47,19 +56,23 @@ class Quorum(Workers):
             arithmetic += f", {torch.cuda.get_device_name(self.device)}"
         arithmetic += f", {torch.get_num_threads()} threads"
         parameters = sum(each.numel() for each in script.trainable())
-        size = self._library.teson_script_join(self._callbacks, arithmetic.encode(), parameters)
+        parts = self._library.teson_script_join(self._callbacks, arithmetic.encode(), parameters)
         self._update()
-        self._process.output.is_replaying = size > 0
-        return Unpacked(self._library.teson_script_read, size, self.device) if size else None
+        self._process.output.is_replaying = parts > 0
+        sizes = [self._library.teson_script_part_size(part) for part in range(parts)]
+        group = self.sharding.group if self.sharding else None
+        return (
+            Unpacked(self._library.teson_script_read, sizes, self.device, group) if parts else None
+        )
 
     def boundary(self, rounds: int) -> None:
-        self._check_caller()
+        self._settle()
         self._rounds, self._process.output.is_replaying = rounds, False
         self._library.teson_script_boundary()
         self._update()
 
     def run(self, round_: Round) -> list[bytes]:
-        self._check_caller()
+        self._settle()
         self._round, count, left = round_, len(round_.items), round_.steps_left
         items = (ctypes.c_uint64 * count)(*map(digest, round_.items))
         planned = 0 if left is None else self.step + 1 + left
@@ -74,6 +87,7 @@ class Quorum(Workers):
                 left == 0,
             )
         )
+        self._settle()
         values = self._values()
         del self._round
         self._rounds += 1
@@ -82,17 +96,25 @@ class Quorum(Workers):
 
     def end(self) -> None:
         """It does not return."""
+        self._settle()
         self._library.teson_script_end(_claims({"call": "the end of the script"}))
 
     def report_validation_loss(self, loss: float) -> None:
         self._library.teson_script_validation_loss(loss)
+
+    def _settle(self) -> None:
+        self._check_caller()
+        if self.sharding:
+            self.sharding.settle()
 
     def _check_caller(self) -> None:
         if (
             os.getpid() != self._process.pid
             or threading.current_thread() != threading.main_thread()
         ):
-            raise Refusal("only the script's main thread may call the job")
+            raise Refusal(
+                "only the script's main thread may call the job, or read sharded parameters"
+            )
 
     def _update(self) -> None:
         standing = library.Standing()
@@ -130,7 +152,9 @@ class Quorum(Workers):
             listener = SimpleNamespace(on_final=on_final)
         gradient = self._flat(given.gradient) if given.gradient else None
         with self._process.output.item(given.is_audit):
-            return self._round.compute(Item(given.index, gradient, given.is_first, listener))
+            return self._round.compute(
+                Item(given.index, gradient, given.is_first, listener, given.ranks)
+            )
 
     def _on_take_gradient(self, address: int, figures: Any) -> None:
         assert self._round.take_gradient is not None
@@ -143,7 +167,9 @@ class Quorum(Workers):
         return _claims(self._script.digests(whole))
 
     def _on_save(self) -> None:
-        packed = Packed(self._script.save(), "the kept state")
+        packed = Packed(self._script.save(), "the kept state", keeps_shards=True)
+        if self.sharding:
+            self.sharding.group.expect_equal(packed.sharded_sizes())
         packed.write(self._library.teson_script_allocate(packed.size))
 
     def _on_weights_sha256(self) -> bytes:
@@ -155,5 +181,6 @@ class Quorum(Workers):
 
     def _on_flip_bit(self, key: int) -> None:
         choice = random.Random(key)
-        data = choice.choice(list(self._script.trainable())).data.view(-1).view(torch.uint8)
+        own = (p.local() if isinstance(p, ShardedTensor) else p for p in self._script.trainable())
+        data = choice.choice([p for p in own if p is not None]).data.view(-1).view(torch.uint8)
         data[choice.randrange(len(data))] ^= 1 << choice.randrange(8)

@@ -34,6 +34,7 @@ class Item(NamedTuple):
     gradient: torch.Tensor | None = None
     is_first: bool = False
     listener: Listener | None = None
+    ranks: int = 1
 
 
 class Figures(NamedTuple):
@@ -72,7 +73,8 @@ class Workers:
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
-        self.replicas = self.lanes = 1
+        self.replicas = self.shards = self.lanes = 1
+        self.lanes_max = LANES_DEFAULT
         self.step = 0
         self.leads = True
 

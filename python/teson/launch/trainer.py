@@ -103,14 +103,13 @@ class Innermost(_Base):  # type: ignore[misc]
         job, run = current.job(), self._teson
         output: Any = None
         microbatches, workers = self.args.gradient_accumulation_steps, job._workers
-        if microbatches < workers.replicas:
-            per_lane = microbatches // workers.lanes
-            raise Refusal(
-                f"{workers.replicas} workers need as many microbatches in a step, but "
-                f"gradient_accumulation_steps gives {microbatches}. Give --lanes "
-                f"{-(-workers.replicas // per_lane)} for the larger batch that torchrun would "
-                "take, or keep the batch and trade per_device_train_batch_size for accumulation"
-            )
+        lanes = -(-workers.replicas * workers.shards // (microbatches // workers.lanes))
+        job._check_microbatches(
+            microbatches,
+            f"gradient_accumulation_steps gives {microbatches}. Give --lanes {lanes} for the "
+            "larger batch that torchrun would take, or keep the batch and trade "
+            "per_device_train_batch_size for accumulation",
+        )
         run.keep_modules()
         for _ in job._progress.loop([None], "Trainer.train()", None):
             run.begin()
@@ -163,6 +162,11 @@ class Innermost(_Base):  # type: ignore[misc]
         if self.args.push_to_hub:
             self._push_from_checkpoint(os.path.join(folder, name))
         rotate_checkpoints(folder, self.args.save_total_limit, state.best_model_checkpoint, True)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        """torch.save would gather the whole state, which Tesón's checkpoints have in any case."""
+        if not current.job()._sharding:
+            super()._save_optimizer_and_scheduler(output_dir)
 
     def _save(self, output_dir: str | None = None, *others: Any, **keywords: Any) -> None:
         save = super()._save

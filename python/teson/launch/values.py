@@ -1,7 +1,8 @@
 """Values and state as bytes: data, never code (docs/formats/checkpoint.md).
 
 A packed value is the length of its skeleton, the skeleton in the format of actors' messages, and
-the elements of its tensors. So large tensors go straight from and to their own memory.
+the elements of its tensors. So large tensors go straight from and to their own memory. A sharded
+state has such a part for each worker, which ends with the tensors that it owns.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from teson.actor import codec
 from teson.program import LIBRARY
 
 from . import Refusal
+from .shard_group import ShardGroup
+from .sharded_tensor import ShardedTensor, whole
 
-Read = Callable[[int, int, int], None]  # offset, address, size
+Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 _LENGTH_BYTES = 8
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
@@ -34,6 +37,7 @@ class Slot:
     dtype: torch.dtype
     shape: tuple[int, ...]
     on_device: bool
+    owner: int | None = None  # If it has one, `offset` counts from the end of that one's part.
 
 
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
@@ -85,14 +89,16 @@ def restore(target: Any, saved: Any) -> Any:
 
 
 def dense(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to_dense().resolve_conj().resolve_neg().contiguous()
+    return whole(tensor.detach()).to_dense().resolve_conj().resolve_neg().contiguous()
 
 
 class Packed:
     """`subject` names the value in a refusal. Its tensors must not change until it is written."""
 
-    def __init__(self, value: Any, subject: str) -> None:
+    def __init__(self, value: Any, subject: str, keeps_shards: bool = False) -> None:
         self._tensors: list[torch.Tensor] = []
+        self._owned: list[torch.Tensor] = []
+        self._ends: dict[int, int] | None = collections.Counter() if keeps_shards else None
         self.size = 0
         try:
             skeleton = codec.to_bytes(*codec.encode(map_leaves(self._take, value)))
@@ -103,20 +109,29 @@ class Packed:
                 "nor saved; use numbers, strings, tensors, arrays, and containers or dataclasses"
             ) from None
         self._head = len(skeleton).to_bytes(_LENGTH_BYTES, "little") + skeleton
-        self.size += len(self._head)
+        self.size += len(self._head) + sum(each.nbytes for each in self._owned)
 
     def _take(self, leaf: Any) -> Any:
         if not isinstance(leaf, torch.Tensor):
             return leaf
-        self._tensors.append(leaf)
         slot = Slot(self.size, leaf.dtype, tuple(leaf.shape), leaf.device.type != "cpu")
+        if isinstance(leaf, ShardedTensor) and self._ends is not None:
+            owner, local = leaf.block.owner, leaf.local()
+            self._owned += [] if local is None else [local]
+            self._ends[owner] -= leaf.nbytes
+            return dataclasses.replace(slot, offset=self._ends[owner], owner=owner)
+        self._tensors.append(leaf)
         self.size += leaf.numel() * leaf.element_size()
         return slot
+
+    def sharded_sizes(self) -> list[int]:
+        """Of the sharded tensors of each owner that has any."""
+        return [-end for _, end in sorted((self._ends or {}).items())]
 
     def write(self, address: int) -> None:
         ctypes.memmove(address, self._head, len(self._head))
         address += len(self._head)
-        for tensor in self._tensors:
+        for tensor in (*self._tensors, *reversed(self._owned)):
             elements = dense(tensor).cpu()
             ctypes.memmove(address, elements.data_ptr(), elements.nbytes)
             address += elements.nbytes
@@ -130,45 +145,64 @@ class Packed:
 class Unpacked:
     """Reads the skeleton at once and tensors on demand. Raises ValueError for damaged bytes."""
 
-    def __init__(self, read: Read, size: int, device: torch.device) -> None:
-        self._read, self._size, self._device = read, size, device
+    def __init__(
+        self, read: Read, sizes: list[int], device: torch.device, group: ShardGroup | None = None
+    ) -> None:
+        self._read, self._sizes, self._device, self._group = read, sizes, device, group
+        self._is_resharded = len(sizes) != (group.size if group else 1)
+        self._part = group.rank if group and not self._is_resharded else 0
         length = int.from_bytes(self._bytes(0, _LENGTH_BYTES), "little")
         self.skeleton = codec.decode(memoryview(self._bytes(_LENGTH_BYTES, length)))
         self._start = _LENGTH_BYTES + length
 
-    def _check(self, offset: int, size: int) -> None:
-        if min(offset, size) < 0 or offset + size > self._size:
-            raise ValueError(f"{size} bytes at {offset} lie outside a value of {self._size}")
+    def _check(self, part: int, offset: int, size: int) -> None:
+        if min(offset, size) < 0 or offset + size > self._sizes[part]:
+            raise ValueError(f"{size} bytes at {offset} lie outside a value of {self._sizes[part]}")
 
     def _bytes(self, offset: int, size: int) -> bytes:
-        self._check(offset, size)
+        self._check(self._part, offset, size)
         buffer = ctypes.create_string_buffer(size)
-        self._read(offset, ctypes.addressof(buffer), size)
+        self._read(self._part, offset, ctypes.addressof(buffer), size)
         return buffer.raw
 
-    def load(self, part: Any) -> Any:
-        """Returns a part of the skeleton with its tensors."""
-        return map_leaves(lambda leaf: self._tensor(leaf) if type(leaf) is Slot else leaf, part)
+    def load(self, value: Any, owner: int | None = None) -> Any:
+        """Returns a part of the skeleton with its tensors. If the state was saved on another number
+        of shards, they go to `owner`."""
+        return map_leaves(
+            lambda leaf: self._tensor(leaf, owner) if isinstance(leaf, Slot) else leaf, value
+        )
 
-    def _tensor(self, slot: Slot) -> torch.Tensor:
+    def _tensor(self, slot: Slot, wanted: int | None) -> torch.Tensor:
         try:
-            size = torch.empty(slot.shape, dtype=slot.dtype, device="meta").nbytes
-            self._check(self._start + slot.offset, size)
+            like = torch.empty(slot.shape, dtype=slot.dtype, device="meta")
+            part = self._part if slot.owner is None else range(len(self._sizes)).index(slot.owner)
+            offset = slot.offset + (self._start if slot.owner is None else self._sizes[part])
         except (TypeError, RuntimeError) as error:
             raise ValueError(f"no tensor: {slot}") from error
-        tensor = torch.empty(slot.shape, dtype=slot.dtype, device="cpu")
-        if size:
-            self._read(self._start + slot.offset, tensor.data_ptr(), size)
-        return tensor.to(self._device) if slot.on_device else tensor
+        device, owner = self._device if slot.on_device else torch.device("cpu"), slot.owner
+        if self._is_resharded and wanted is not None and (slot.shape or owner is not None):
+            owner = wanted
+        if self._group is None or owner is None:
+            return self._values(part, offset, like).to(device)
+        owner %= self._group.size
+        values = self._values(part, offset, like).to(device) if owner == self._group.rank else None
+        return ShardedTensor.of(self._group, owner, like, device, values)
+
+    def _values(self, part: int, offset: int, like: torch.Tensor) -> torch.Tensor:
+        self._check(part, offset, like.nbytes)
+        tensor = torch.empty(like.shape, dtype=like.dtype, device="cpu")
+        if like.nbytes:
+            self._read(part, offset, tensor.data_ptr(), like.nbytes)
+        return tensor
 
 
 def from_bytes(data: bytes, device: torch.device) -> Any:
     start = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
 
-    def read(offset: int, address: int, size: int) -> None:
+    def read(_: int, offset: int, address: int, size: int) -> None:
         ctypes.memmove(address, start + offset, size)
 
-    unpacked = Unpacked(read, len(data), device)
+    unpacked = Unpacked(read, [len(data)], device)
     return unpacked.load(unpacked.skeleton)
 
 
@@ -203,10 +237,23 @@ def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Sums of each tensor's bits, taken on its device. Any flipped bit changes them."""
-    sums = []
-    for tensor in tensors:
-        data = dense(tensor).view(-1)
-        data = (data.clone() if data.storage_offset() else data).view(torch.uint8)
-        words = len(data) // 8 * 8
-        sums.append(data[:words].view(torch.int64).sum() + data[words:].sum())
-    return [int(each) for each in sums]
+    sums: list[Any] = []
+    owned: dict[int, ShardedTensor] = {}
+    for index, tensor in enumerate(tensors):
+        local: torch.Tensor | None = tensor
+        if isinstance(tensor, ShardedTensor):
+            owned[index], local = tensor, tensor.local()
+        sums.append(0 if local is None else _checksum(local))
+    sums = [int(each) for each in sums]
+    if owned:
+        by_rank = next(iter(owned.values())).block.group.settle(sums)
+        for index, tensor in owned.items():
+            sums[index] = by_rank[tensor.block.owner][index]
+    return sums
+
+
+def _checksum(tensor: torch.Tensor) -> torch.Tensor:
+    data = dense(tensor).view(-1)
+    data = (data.clone() if data.storage_offset() else data).view(torch.uint8)
+    words = len(data) // 8 * 8
+    return data[:words].view(torch.int64).sum() + data[words:].sum()

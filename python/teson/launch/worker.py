@@ -92,7 +92,7 @@ def main() -> None:
         os.environ.pop(name, None)
     try:
         _show_one_gpu(worker)
-        libraries.adapt(worker.settings["train.seed"])
+        libraries.adapt(worker.settings["train.seed"], worker.settings["cluster.shards"] > 1)
         _follow_exit(worker)
         _run(worker.settings["script.command"])
         if os.getpid() == worker.pid:  # and not a child that the script has forked

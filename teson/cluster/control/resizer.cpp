@@ -101,12 +101,13 @@ Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
   if (request.what == drain && !run_.workers.exist() && run_.hosts.count > 0)
     return fail(ErrorKind::invalid, "the job is still waiting for its hosts; try again later");
   // Only its steps tell how many lanes a script has.
-  if (request.what == scale && job::is_script(run_.config) && run_.lanes > 0 &&
-      request.replicas > run_.lanes) {
+  const auto waves = (run_.lanes + groups_.shards() - 1) / groups_.shards();
+  if (request.what == scale && job::is_script(run_.config) && waves > 0 &&
+      request.replicas > waves) {
     return fail(ErrorKind::invalid,
                 fmt::format("expected at most {} replicas, found {}: each needs one of a step's "
                             "microbatches. A run with a higher --lanes has more",
-                            run_.lanes, request.replicas));
+                            waves, request.replicas));
   }
   Scaling after = scaling_;
   TESON_TRY_VOID(request.what == scale   ? after.scale(request.replicas, fleet())

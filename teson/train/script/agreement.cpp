@@ -19,12 +19,6 @@ struct RoundHeader {
   bool operator==(const RoundHeader&) const = default;
 };
 
-Claims all_claims(const Round& round) {
-  return fmt::format("{}the number of items\t{}\nthe items\t{}\nthe trainable parameters\t{}\n",
-                     round.claims, round.items.size(),
-                     hash64(std::as_bytes(std::span(round.items))), round.elements);
-}
-
 // Returns the name and the value.
 std::pair<std::string_view, std::string_view> split_claim(std::string_view line) {
   const std::size_t tab = std::min(line.find('\t'), line.size());
@@ -63,13 +57,43 @@ bool is_memory_fault(const Holders& holders, const std::vector<RoundHeader>& hea
   return false;
 }
 
+std::uint64_t digest_of_claims(std::string_view claims) {
+  const std::uint64_t call = hash64(without_line_number(take_line(claims)));
+  return hash64(claims, call);
+}
+
+Error divergence(const Claims& own, const Claims& leaders, std::int64_t step, bool may_be_memory) {
+  return {
+      ErrorKind::invalid,
+      fmt::format("the workers have diverged after step {}: {}. Pass everything that changes from "
+                  "step to step to job.keep(), and compute what varies between processes in "
+                  "job.once(). An edit of the script during a run has the same effect{}",
+                  step, difference(own, leaders),
+                  may_be_memory ? ". Otherwise memory is faulty: --rewind" : "")};
+}
+
+// The ranks of a replica have one state between them, so only their claims can differ.
+Result<void> expect_agreement_within(const Group& group, const Round& round, std::int64_t step) {
+  TESON_TRY(const auto digests, group.all_gather(claims_digest(round)));
+  if (std::ranges::count(digests, digests.front()) == std::ssize(digests)) return {};
+  TESON_TRY(const auto texts, group.gather_texts(all_claims(round)));
+  return group.agree(expect_claims(round, texts.front(), step));
+}
+
 }  // namespace
 
+Claims all_claims(const Round& round) {
+  return fmt::format("{}the number of items\t{}\nthe items\t{}\n", round.claims, round.items.size(),
+                     hash64(std::as_bytes(std::span(round.items))));
+}
+
 std::uint64_t claims_digest(const Round& round) {
-  const Claims claims = all_claims(round);
-  std::string_view rest = claims;
-  const std::uint64_t call = hash64(without_line_number(take_line(rest)));
-  return hash64(rest, call);
+  return digest_of_claims(all_claims(round));
+}
+
+Result<void> expect_claims(const Round& round, const Claims& leaders, std::int64_t step) {
+  if (claims_digest(round) == digest_of_claims(leaders)) return {};
+  return fail(divergence(all_claims(round), leaders, step, /*may_be_memory=*/false));
 }
 
 std::string_view call_of(const Round& round) {
@@ -79,23 +103,20 @@ std::string_view call_of(const Round& round) {
 
 Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
                               std::int64_t step) {
+  TESON_TRY_VOID(expect_agreement_within(holders.group(), round, step));
   const RoundHeader own{claims_digest(round), hash64(digests)};
-  TESON_TRY(const auto headers, gather_values(holders.ranks(), own));
+  TESON_TRY(const auto headers, holders.gather(own));
   if (std::ranges::count(headers, own) == std::ssize(headers)) return {};
   const bool same_claims =
       std::ranges::count(headers, own.claims, &RoundHeader::claims) == std::ssize(headers);
   if (same_claims && is_memory_fault(holders, headers, step)) return {};
 
-  TESON_TRY(const auto texts, gather_texts(holders.ranks(), all_claims(round) + digests));
+  TESON_TRY(const auto texts,
+            holders.group().texts_from_leaders(holders.ranks(), all_claims(round) + digests));
   const auto leader = static_cast<std::size_t>(holders.leader());
   if (own == headers[leader]) return fail(ErrorKind::aborted, "another worker has diverged");
   return fail(
-      ErrorKind::invalid,
-      fmt::format("the workers have diverged after step {}: {}. Pass everything that changes from "
-                  "step to step to job.keep(), and compute what varies between processes in "
-                  "job.once(). An edit of the script during a run has the same effect{}",
-                  step, difference(all_claims(round) + digests, texts[leader]),
-                  same_claims && step > 0 ? ". Otherwise memory is faulty: --rewind" : ""));
+      divergence(all_claims(round) + digests, texts[leader], step, same_claims && step > 0));
 }
 
 }  // namespace teson::train

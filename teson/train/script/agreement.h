@@ -8,11 +8,16 @@
 
 namespace teson::train {
 
-/// A digest of all that workers must agree on in a round.
+/// All that workers must agree on in a round, and its digest.
+Claims all_claims(const Round& round);
 std::uint64_t claims_digest(const Round& round);
 
 /// Where in the script the round is.
 std::string_view call_of(const Round& round);
+
+/// For a worker that follows: `invalid`, with the line or the name, unless the leader's
+/// `all_claims` are those of the round.
+Result<void> expect_claims(const Round& round, const Claims& leaders, std::int64_t step);
 
 /// A collective of the holders: compares the running round and, if given, the `digests` of their
 /// tensors. A worker that differs from the leader gets `invalid`, with the line or the name, and

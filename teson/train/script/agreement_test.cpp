@@ -40,8 +40,7 @@ class AgreementTest : public testing::Test {
       ScriptReplica replica(config, group, *arrays, script);
       replica.state().step = self.joined_at;
       Membership membership(quorum::StartOrder{});
-      const TrainerOptions options;
-      Holders holders(replica, membership, options, [&](const quorum::EpochRecord&, int) {
+      Holders holders(replica, membership, [&](const quorum::EpochRecord&, int) {
         return std::move(communicators[rank]);
       });
       ASSERT_TRUE(holders.wait_for_epoch() && holders.connect() && holders.meet());

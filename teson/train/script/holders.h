@@ -6,10 +6,8 @@
 #include <optional>
 #include <vector>
 
-#include "teson/checkpoint/source.h"
 #include "teson/quorum/member_state.h"
 #include "teson/train/parallel/column.h"
-#include "teson/train/script/round_log.h"
 #include "teson/train/script/script_replica.h"
 #include "teson/train/trainer_options.h"
 
@@ -18,13 +16,12 @@ namespace teson::train {
 /// The members of an epoch that hold the script's state, and their connections.
 ///
 /// A script can be entered only at a boundary between its steps, but an epoch begins at any time.
-/// So the holders work without the epoch's learners until they have committed a step in it. At the
-/// next boundary all connect, and the leader sends its state. The arguments outlive it.
+/// So the holders work without the epoch's learners until these have caught up (see CatchUp). The
+/// arguments outlive it.
 class Holders {
  public:
   /// `connect_holders`: as TrainerOptions::connect, for a record without its learners.
-  Holders(ScriptReplica& replica, Membership& membership, const TrainerOptions& options,
-          Connect connect_holders);
+  Holders(ScriptReplica& replica, Membership& membership, Connect connect_holders);
 
   /// Between epochs, waits for the next one.
   Result<void> wait_for_epoch();
@@ -33,15 +30,14 @@ class Holders {
   quorum::EpochRecord& epoch() { return order_.record; }
   bool is_connected() const { return stage_ == Stage::connected; }
   bool has_learners() const { return whole_.has_value(); }
+  /// While there are any: the latest order with them.
+  const quorum::StartOrder& whole_order() const { return whole_.value(); }
 
   /// Connects to the other holders.
   Result<void> connect();
-  /// At a boundary, connects to the learners too, and gives them the state and their place in the
-  /// log.
-  Result<void> admit(RoundLog& log);
-  /// A learner's half of `admit`. Returns what Script::save has written.
-  Result<checkpoint::Source> learn(RoundLog& log);
-  /// Follows each of these three: the holders agree on their leader.
+  /// At a boundary, makes the learners holders. `all` connects them with the others.
+  Result<void> admit(std::unique_ptr<comm::Communicator> all);
+  /// Follows each of these two: the holders agree on their leader.
   Result<void> meet();
   /// Returns the error unless a later epoch can overcome it.
   Result<void> leave(const Error& error);
@@ -50,6 +46,12 @@ class Holders {
 
   const Column& column() const { return column_; }
   comm::Communicator& ranks() const { return *column_.communicator; }
+  const Group& group() const { return replica_.group(); }
+  /// A collective: by holder, the value of its first rank.
+  template <typename T>
+  Result<std::vector<T>> gather(const T& own) const {
+    return group().from_leaders(ranks(), own);
+  }
   /// The leader stays the same for as long as it lives, so that it can keep a tracker's run open.
   int leader() const { return leader_; }
   bool leads() const { return leads_; }
@@ -57,11 +59,8 @@ class Holders {
   std::int64_t joined_at(int rank) const { return joined_at_.at(static_cast<std::size_t>(rank)); }
 
  private:
-  Result<checkpoint::Source> transfer(RoundLog& log);
-
   ScriptReplica& replica_;
   Membership& membership_;
-  const TrainerOptions& options_;
   Connect connect_holders_;
 
   enum class Stage : std::uint8_t { between_epochs, ordered, connected };

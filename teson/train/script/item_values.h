@@ -14,16 +14,22 @@ namespace teson::train {
 /// Values of some items of a round, by index.
 using ItemValues = std::map<std::uint64_t, std::string>;
 
-/// A collective: everybody's values. Of several for one item, the lowest rank's counts.
-inline Result<ItemValues> gather_items(comm::Communicator& ranks, const ItemValues& own,
-                                       const std::function<void()>& on_progress) {
-  TESON_TRY(const auto texts, gather_texts(ranks, net::encode(own), on_progress));
+/// Of several values for one item, the first counts.
+inline Result<ItemValues> merge_items(const std::vector<std::string>& texts) {
   ItemValues all;
   for (const std::string& text : texts) {
     TESON_TRY(auto some, net::decode<ItemValues>(text));
     all.merge(some);
   }
   return all;
+}
+
+/// A collective of all groups that `column` connects: everybody's values.
+inline Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
+                                       const ItemValues& own,
+                                       const std::function<void()>& on_progress) {
+  TESON_TRY(const auto of_group, group.gather_texts(net::encode(own)).and_then(merge_items));
+  return group.texts_from_leaders(column, net::encode(of_group), on_progress).and_then(merge_items);
 }
 
 /// There must be one for each of `count` items.

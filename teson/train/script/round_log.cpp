@@ -5,7 +5,6 @@
 #include <utility>
 
 #include "teson/base/check.h"
-#include "teson/train/group.h"
 
 namespace teson::train {
 
@@ -23,10 +22,10 @@ void RoundLog::add(Entry entry) {
   ++passed_;
 }
 
-Result<void> RoundLog::reconcile(comm::Communicator& column,
+Result<void> RoundLog::reconcile(const Group& group, comm::Communicator& column,
                                  const std::function<void()>& on_progress) {
   const std::uint64_t own_end = first_ + entries_.size();
-  TESON_TRY(const auto ends, gather_values(column, own_end));
+  TESON_TRY(const auto ends, group.from_leaders(column, own_end));
   const std::uint64_t from = std::ranges::min(ends);
   const auto source = std::ranges::max_element(ends);
   if (from == *source) return {};
@@ -35,7 +34,7 @@ Result<void> RoundLog::reconcile(comm::Communicator& column,
   std::vector<Entry> missed;
   if (rank == column.rank())
     missed.assign(entries_.end() - static_cast<std::ptrdiff_t>(own_end - from), entries_.end());
-  TESON_TRY(const auto texts, gather_texts(column, net::encode(missed), on_progress));
+  TESON_TRY(const auto texts, group.texts_from_leaders(column, net::encode(missed), on_progress));
   TESON_TRY(missed, net::decode<std::vector<Entry>>(texts[static_cast<std::size_t>(rank)]));
   std::move(missed.begin() + static_cast<std::ptrdiff_t>(own_end - from), missed.end(),
             std::back_inserter(entries_));

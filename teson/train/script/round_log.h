@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
-#include "teson/comm/communicator.h"
+#include "teson/train/group.h"
 #include "teson/train/script/script.h"
 
 namespace teson::train {
@@ -29,7 +29,8 @@ class RoundLog {
   void add(Entry entry);
 
   /// A collective of workers at the same step: all get the rounds that any of them has.
-  Result<void> reconcile(comm::Communicator& column, const std::function<void()>& on_progress);
+  Result<void> reconcile(const Group& group, comm::Communicator& column,
+                         const std::function<void()>& on_progress);
 
  private:
   std::uint64_t first_ = 0, passed_ = 0;

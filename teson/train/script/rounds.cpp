@@ -1,6 +1,8 @@
 #include "teson/train/script/rounds.h"
 
+#include <span>
 #include <utility>
+#include <vector>
 
 #include <fmt/format.h>
 
@@ -24,16 +26,23 @@ Rounds::Rounds(ScriptReplica& replica, Membership& membership, TrainerOptions op
     : replica_(replica),
       membership_(membership),
       options_(std::move(options)),
-      holders_(replica, membership, options_, std::move(connect_holders)),
+      holders_(replica, membership, std::move(connect_holders)),
+      catch_up_(replica, membership, options_, holders_),
       step_(replica, membership, options_, holders_),
       checkpointer_(replica, membership, options_) {
   if (!options_.inject) options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
+  if (!replica.group().leads()) options_.events = {};  // the first rank tells for all
   replica.join(membership);
 }
 
 // The column may still be running an all-reduce in the step's buffers.
 Rounds::~Rounds() {
-  (void)holders_.leave({ErrorKind::failed, ""});
+  (void)leave({ErrorKind::failed, ""});
+}
+
+Result<void> Rounds::leave(const Error& error) {
+  catch_up_.disconnect();
+  return holders_.leave(error);
 }
 
 template <typename Attempt>
@@ -46,20 +55,13 @@ auto Rounds::in_any_epoch(const Attempt& attempt) -> decltype(attempt()) {
       replica_.set_in_script(true);
       return result;
     }
-    TESON_TRY_VOID(holders_.leave(result.error()));
+    TESON_TRY_VOID(leave(result.error()));
   }
 }
 
-Result<std::optional<checkpoint::Source>> Rounds::begin() {
-  using State = std::optional<checkpoint::Source>;
-  return in_any_epoch([this]() -> Result<State> {
-    if (!holders_.order().learner) return State();
-    TESON_TRY(State state, holders_.learn(log_));
-    // From here on the others count on this rank, so it keeps the state whatever happens.
-    if (const auto begun = begin_epoch(/*was_learner=*/true); !begun)
-      TESON_TRY_VOID(holders_.leave(begun.error()));
-    return state;
-  });
+Result<SavedState> Rounds::begin() {
+  return in_any_epoch(
+      [this] { return holders_.order().learner ? catch_up_.learn(log_) : Result<SavedState>(); });
 }
 
 Result<void> Rounds::enter_epoch() {
@@ -72,19 +74,34 @@ Result<void> Rounds::begin_epoch(bool was_learner) {
   is_new_epoch_ = true;
   if (options_.events.entered) options_.events.entered(holders_.epoch().epoch, was_learner);
   TESON_TRY_VOID(holders_.meet());
-  TESON_TRY_VOID(log_.reconcile(holders_.ranks(), [this] { membership_.add_progress(); }));
+  if (!holders_.has_learners()) catch_up_.close();
+  TESON_TRY_VOID(
+      log_.reconcile(replica_.group(), holders_.ranks(), [this] { membership_.add_progress(); }));
   return step_.begin_epoch();
 }
 
 Result<Values> Rounds::run(const Round& round) {
   TESON_CHECK(!round.items.empty());
+  TESON_CHECK(round.kind != Round::Kind::step || replica_.group().size() == 1 ||
+              std::ssize(round.items) <= replica_.config().batch.lanes);
   replica_.begin_round(round);
+  if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); });
   if (round.kind == Round::Kind::step) {
     step_.begin();
     return in_any_epoch([this] { return step(); });
   }
   ItemValues known;
-  return in_any_epoch([&] { return map(known); });
+  return in_any_epoch([&]() -> Result<Values> {
+    TESON_TRY(auto values, map(known));
+    catch_up_.log(values, nullptr);
+    return values;
+  });
+}
+
+Result<Values> Rounds::replay() {
+  TESON_TRY(auto values, catch_up_.replay());
+  log_.reset(replica_.round().kind == Round::Kind::step ? 0 : log_.passed() + 1);
+  return values;
 }
 
 // `known` outlives the epoch, so only the items of a lost worker are computed again.
@@ -102,25 +119,41 @@ Result<Values> Rounds::map(ItemValues& known) {
     return logged->values;
   }
   TESON_TRY_VOID(expect_agreement(holders_, round, "", replica_.state().step));
-  comm::Communicator& ranks = holders_.ranks();
-  const auto progress = [this] { membership_.add_progress(); };
+  const auto gather = [this](const ItemValues& own) {
+    return gather_items(replica_.group(), holders_.ranks(), own,
+                        [this] { membership_.add_progress(); });
+  };
   ItemValues all;
   if (std::exchange(is_new_epoch_, false)) {
-    TESON_TRY(all, gather_items(ranks, known, progress));
+    TESON_TRY(all, gather(known));
   }
-  ItemValues computed;
-  int turn = round.kind == Round::Kind::once ? holders_.leader() : 0;
-  for (std::size_t index = 0; index < round.items.size(); ++index) {
-    if (all.contains(index) || turn++ % ranks.size() != ranks.rank()) continue;
-    TESON_TRY(known[index], replica_.compute({.index = index}));
-    computed[index] = known[index];
-    TESON_TRY_VOID(membership_.check());
-  }
-  TESON_TRY(auto others, gather_items(ranks, computed, progress));
+  TESON_TRY(auto others, compute_items(all, known).and_then(gather));
   all.merge(others);
   TESON_TRY(auto values, in_order(std::move(all), round.items.size()));
   log_.add({claims_digest(round), values});
   return values;
+}
+
+Result<ItemValues> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
+  const Round& round = replica_.round();
+  const comm::Communicator& replicas = holders_.ranks();
+  std::vector<std::size_t> dealt;  // to this replica
+  int turn = round.kind == Round::Kind::once ? holders_.leader() : 0;
+  for (std::size_t index = 0; index < round.items.size(); ++index) {
+    if (!done.contains(index) && turn++ % replicas.size() == replicas.rank())
+      dealt.push_back(index);
+  }
+  ItemValues computed;
+  const auto rank = static_cast<std::size_t>(replica_.group().rank());
+  for (const auto wave :
+       chunks_of(std::span(dealt), static_cast<std::size_t>(replica_.group().size()))) {
+    const Item item{.index = wave[rank < wave.size() ? rank : 0],
+                    .ranks = static_cast<int>(wave.size())};
+    TESON_TRY(auto value, replica_.compute(item));
+    if (rank < wave.size()) computed[item.index] = known[item.index] = std::move(value);
+    TESON_TRY_VOID(membership_.check());
+  }
+  return computed;
 }
 
 Result<Values> Rounds::step() {
@@ -136,6 +169,7 @@ Result<Values> Rounds::step() {
     committed_in_ = holders_.epoch().epoch;
   }
   TESON_TRY(auto values, step_.apply(outcome));
+  catch_up_.log(values, step_.sum());
   log_.reset(0);
   // What an earlier step has asked for is still due if no boundary has come since.
   outcome.stop |= (outcome_ && outcome_->stop) || outcome.step >= replica_.config().train.steps;
@@ -147,16 +181,27 @@ Result<Values> Rounds::step() {
   if (!committed_in_) return values;
   // The step stands, whatever becomes of the audit.
   if (const auto audited = step_.audit_if_due(round.is_last || outcome.stop); !audited)
-    TESON_TRY_VOID(holders_.leave(audited.error()));
+    TESON_TRY_VOID(leave(audited.error()));
   return values;
 }
 
+Result<void> Rounds::follow_at_boundary() {
+  if (options_.events.following) options_.events.following(replica_.state().step);
+  TESON_TRY(const bool has_entered, catch_up_.try_to_enter());
+  if (!has_entered) return {};
+  // From here on the others count on this rank, so it keeps the state whatever happens.
+  const auto begun = begin_epoch(/*was_learner=*/true);
+  return begun ? begun : leave(begun.error());
+}
+
 Result<void> Rounds::boundary() {
+  if (catch_up_.is_following()) return in_any_epoch([this] { return follow_at_boundary(); });
   if ((outcome_ && outcome_->stop) || replica_.state().step >= replica_.config().train.steps)
     return Failure(finish({.kind = Round::Kind::stop, .claims = "call\ta stop\n"}));
   if (!outcome_) return {};
   replica_.set_in_script(false);
-  if (const auto done = at_boundary(); !done) TESON_TRY_VOID(holders_.leave(done.error()));
+  catch_up_.log_boundary();
+  if (const auto done = at_boundary(); !done) TESON_TRY_VOID(leave(done.error()));
   replica_.set_in_script(true);
   return {};
 }
@@ -169,8 +214,8 @@ Result<void> Rounds::at_boundary() {
   }
   if (!holders_.is_connected() || committed_in_ != holders_.epoch().epoch) return {};
   if (holders_.has_learners()) {
-    TESON_TRY_VOID(holders_.admit(log_));
-    TESON_TRY_VOID(begin_epoch(/*was_learner=*/false));
+    TESON_TRY(const bool has_admitted, catch_up_.serve(log_));
+    if (has_admitted) TESON_TRY_VOID(begin_epoch(/*was_learner=*/false));
   }
   const TrainerEvents& events = options_.events;
   if (events.wants_to_leave && events.wants_to_leave(holders_.epoch()) &&
@@ -186,6 +231,8 @@ Error Rounds::end(Claims claims) {
 // The leader of each later epoch does what the one before it may have left undone.
 Error Rounds::finish(const Round& round) {
   replica_.begin_round(round);
+  // The leader is still in a loop, so this fails with the place at which they differ.
+  if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); }).error();
   while (true) {
     const auto reported = in_any_epoch([&] { return report_end(round); });
     if (!reported) return reported.error();
@@ -208,6 +255,8 @@ Result<void> Rounds::report_end(const Round& round) {
   // Without a step before the stop, its checkpoint is the one that the job has started from.
   const auto written =
       stops && outcome_ ? checkpointer_.write_final(holders_.epoch()) : checkpointer_.wait();
+  // Another rank of the group has died: it is started again as a whole.
+  if (!written && written.error().kind == ErrorKind::disconnected) return written;
   if (!written) {
     end.kind = job::EndKind::failed;
     end.reason = fmt::format("the checkpoint of the last step, {}, was not written: {}", end.step,

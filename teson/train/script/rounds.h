@@ -4,6 +4,7 @@
 #include <optional>
 
 #include "teson/train/recovery/checkpointer.h"
+#include "teson/train/script/catch_up.h"
 #include "teson/train/script/holders.h"
 #include "teson/train/script/round_log.h"
 #include "teson/train/script/script_step.h"
@@ -23,9 +24,11 @@ class Rounds {
   ~Rounds();
 
   /// Comes first. If the others are ahead of the replica's own state, this returns theirs: the
-  /// script then goes to the boundary at which it was saved, without calling `run`.
-  Result<std::optional<checkpoint::Source>> begin();
-  /// Returns once this worker has the values of all items, of which there is at least one.
+  /// script then goes to the boundary at which it was saved, without calling `run`. Otherwise the
+  /// result is empty.
+  Result<SavedState> begin();
+  /// Returns once this worker has the values of all items, of which there is at least one. With
+  /// shards, a step has at most batch.lanes.
   Result<Values> run(const Round& round);
   /// The script is at the top of a loop, where it can be saved and entered. At the first one after
   /// a step, the job writes checkpoints, admits learners, lets replicas leave, and stops.
@@ -34,7 +37,7 @@ class Rounds {
   Error end(Claims claims);
 
   /// As of the latest round, or of the running one.
-  bool leads() const { return holders_.leads(); }
+  bool leads() const { return holders_.leads() && replica_.group().leads(); }
   bool has_taken_last_step() const { return has_taken_last_step_; }
   std::uint64_t incarnation() { return holders_.epoch().incarnation; }
 
@@ -43,7 +46,11 @@ class Rounds {
   auto in_any_epoch(const Attempt& attempt) -> decltype(attempt());
   Result<void> enter_epoch();
   Result<void> begin_epoch(bool was_learner);
+  Result<void> leave(const Error& error);
+  Result<Values> replay();
+  Result<void> follow_at_boundary();
   Result<Values> map(ItemValues& known);
+  Result<ItemValues> compute_items(const ItemValues& done, ItemValues& known);
   Result<Values> step();
   Result<void> at_boundary();
   Error finish(const Round& round);
@@ -54,6 +61,7 @@ class Rounds {
   TrainerOptions options_;
   Holders holders_;
   RoundLog log_;
+  CatchUp catch_up_;
   ScriptStep step_;
   Checkpointer checkpointer_;
   bool has_taken_last_step_ = false;

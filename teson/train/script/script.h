@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/checkpoint/source.h"
 #include "teson/train/gradient_listener.h"
 
 namespace teson::train {
@@ -31,15 +32,18 @@ struct Round {
   Claims claims;
   std::vector<std::uint64_t> items{};  ///< a digest of each
   // Of a step.
-  std::size_t elements = 0;        ///< of the gradient; a positive multiple of flat_alignment
+  std::size_t elements = 0;  ///< of this rank's gradient; a positive multiple of flat_alignment
   std::int64_t steps_planned = 0;  ///< for the whole run; 0: not known
   bool is_last = false;            ///< as far as the script knows
 };
 
-/// One computation of an item of the running round.
+/// One computation of an item of the running round. The ranks of a replica compute theirs together.
 struct Item {
   std::size_t index = 0;
-  float* gradient = nullptr;  ///< in a step: its lane's, in the memory of Arrays
+  /// How many ranks have an item: the first ones. The others only serve their shard.
+  int ranks = 1;
+  /// In a step: this rank's shard of the sum over those ranks, in the memory of Arrays.
+  float* gradient = nullptr;
   bool is_first = false;  ///< in its lane: it writes all of `gradient`, and later ones add to it
   GradientListener* listener = nullptr;  ///< set if the all-reduce may overlap it
   bool is_audit = false;
@@ -51,8 +55,12 @@ struct StepFigures {
   std::int64_t tokens = 0;
 };
 
-/// The script's half of a job. All calls come from within those of Rounds, on their thread. An
-/// error ends the rank, and so is neither `aborted` nor `disconnected`.
+/// What Script::save has written, by rank of the replica. A learner gets only its own part.
+using SavedState = std::vector<checkpoint::Source>;
+
+/// The script's half of a job. All calls come from within those of Rounds, on their thread, and are
+/// collectives of the replica. An error ends the rank, and so is neither `aborted` nor
+/// `disconnected`.
 class Script {
  public:
   virtual ~Script() = default;

@@ -1,9 +1,12 @@
 #include "teson/train/script/script_replica.h"
 
 #include <algorithm>
+#include <cstring>
 #include <utility>
+#include <vector>
 
 #include "teson/base/hash.h"
+#include "teson/base/pages.h"
 #include "teson/base/random.h"
 #include "teson/train/recovery/checkpoint_meta.h"
 
@@ -11,10 +14,12 @@ namespace teson::train {
 namespace {
 
 constexpr const char* script_section = "script";
+/// The size of each rank's part of that section.
+constexpr const char* parts_section = "script_parts";
 
 }  // namespace
 
-Result<checkpoint::Source> ScriptReplica::load(checkpoint::Reader checkpoint) {
+Result<SavedState> ScriptReplica::load(checkpoint::Reader checkpoint) {
   TESON_TRY_VOID(check_same_run(checkpoint, config_));
   TESON_TRY_VOID(read_counters(checkpoint, state_));
   // Workers that have trained up to this step may not have reached its boundary, or may have got
@@ -22,11 +27,23 @@ Result<checkpoint::Source> ScriptReplica::load(checkpoint::Reader checkpoint) {
   state_.chain = mix({state_.chain});
   const auto reader = std::make_shared<checkpoint::Reader>(std::move(checkpoint));
   // It was whole when it was chosen. If it no longer is, the next try will pass over it.
-  const auto read = [reader](std::uint64_t offset, std::span<std::byte> into) -> Result<void> {
-    const auto done = reader->read(script_section, offset, into);
+  const auto read = [reader](const char* section, std::uint64_t offset, std::span<std::byte> into) {
+    const auto done = reader->read(section, offset, into);
     return done ? done : fail(ErrorKind::failed, done.error().message);
   };
-  return checkpoint::Source{reader->section_bytes(script_section).value_or(0), read};
+  std::vector sizes{reader->section_bytes(script_section).value_or(0)};
+  if (const auto bytes = reader->section_bytes(parts_section)) {
+    sizes.resize(*bytes / sizeof(std::uint64_t));
+    TESON_TRY_VOID(read(parts_section, 0, std::as_writable_bytes(std::span(sizes))));
+  }
+  SavedState parts;
+  for (std::uint64_t begin = 0; const std::uint64_t size : sizes) {
+    parts.push_back({size, [=](std::uint64_t offset, std::span<std::byte> into) {
+                       return read(script_section, begin + offset, into);
+                     }});
+    begin += size;
+  }
+  return parts;
 }
 
 void ScriptReplica::set_in_script(bool is_in_script) const {
@@ -65,16 +82,23 @@ Result<std::string> ScriptReplica::compute(const Item& item) const {
   return in_script([&] { return script_.compute(item); });
 }
 
-Result<Values> ScriptReplica::compute_lane(int lane, Item first) const {
-  Values values;
+Result<ItemValues> ScriptReplica::compute_wave(int wave, Item first) const {
+  ItemValues values;
+  first.ranks = std::min(group_.size(), lanes() - wave * group_.size());
+  // A shard's sum arrives only in the backward pass, which frees the activations meanwhile.
+  if (group_.size() > 1 && !arrays_.on_device())
+    clear_pages(std::as_writable_bytes(std::span(first.gradient, round_->elements)));
+  const bool has_lane = group_.rank() < first.ranks;
+  const int lane = wave * group_.size() + (has_lane ? group_.rank() : 0);
   const std::size_t end = first_item(lane + 1);
   for (std::size_t index = first_item(lane); index < end; ++index) {
     Item item = first;
     item.index = index;
     item.is_first = values.empty();
     if (index + 1 < end) item.listener = nullptr;
-    TESON_TRY(values.emplace_back(), compute(item));
+    TESON_TRY(values[index], compute(item));
   }
+  if (!has_lane) values.clear();
   buffer().write_totals({}, first.gradient);
   return values;
 }
@@ -106,7 +130,7 @@ Result<std::uint64_t> ScriptReplica::digest(bool whole) const {
 // Values may hold timings, so only the gradient counts.
 Result<std::uint64_t> ScriptReplica::recompute(int wave, float* gradient, bool distort,
                                                const std::function<void()>&) const {
-  TESON_TRY_VOID(compute_lane(wave, {.gradient = gradient, .is_audit = true}));
+  TESON_TRY_VOID(compute_wave(wave, {.gradient = gradient, .is_audit = true}));
   if (distort) buffer().distort(gradient);
   return digest_of(arrays_, {gradient, round_->elements});
 }
@@ -118,6 +142,9 @@ checkpoint::Meta ScriptReplica::describe_state() const {
 Result<checkpoint::StateCopy> ScriptReplica::copy_state(checkpoint::StateCopy copy,
                                                         StateLoan*) const {
   TESON_TRY_VOID(save([&](std::size_t bytes) { return copy.add(script_section, bytes).data(); }));
+  const std::uint64_t size = copy.sections.back().size();
+  if (group_.size() > 1)
+    std::memcpy(copy.add(parts_section, sizeof size).data(), &size, sizeof size);
   // This rank does not wait for its peers, but they may have to wait for its disk.
   membership_->set_phase(quorum::Phase::checkpointing);
   return copy;

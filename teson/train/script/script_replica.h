@@ -8,10 +8,9 @@
 #include <span>
 #include <string>
 
-#include "teson/checkpoint/source.h"
 #include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
-#include "teson/train/script/script.h"
+#include "teson/train/script/item_values.h"
 #include "teson/train/state/gradient_buffer.h"
 
 namespace teson::train {
@@ -25,7 +24,7 @@ class ScriptReplica final : public Participant {
       : config_(config), group_(group), arrays_(arrays), script_(script) {}
 
   /// Takes the counters from a checkpoint, and returns what Script::save has written to it.
-  Result<checkpoint::Source> load(checkpoint::Reader checkpoint);
+  Result<SavedState> load(checkpoint::Reader checkpoint);
   /// Precedes all calls below. The membership outlives this.
   void join(Membership& membership) { membership_ = &membership; }
 
@@ -40,11 +39,14 @@ class ScriptReplica final : public Participant {
   /// A step has a lane for each item, up to batch.lanes. Beyond that, neighbours share one.
   int lanes() const;
   std::size_t first_item(int lane) const;
+  /// A replica computes the lanes of a wave together, one on each rank.
+  int waves() const { return (lanes() + group_.size() - 1) / group_.size(); }
   GradientBuffer buffer() const { return {arrays_, round_->elements, 0}; }
 
   Result<std::string> compute(const Item& item) const;
-  /// Computes a lane's items. `first` has what they share; only the last gets its listener.
-  Result<Values> compute_lane(int lane, Item first) const;
+  /// Computes the items of this rank's lane. `first` has what they share; only the last gets its
+  /// listener.
+  Result<ItemValues> compute_wave(int wave, Item first) const;
   Result<StepFigures> take_gradient(const float* sum, const Values& values) const;
   /// Script::digests, computed once in a round.
   Result<Claims> digests(bool whole) const;

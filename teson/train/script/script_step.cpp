@@ -36,7 +36,7 @@ Result<void> ScriptStep::begin_epoch() {
 void ScriptStep::begin() {
   began_ = now();
   const std::size_t elements = replica_.round().elements;
-  gradients_.reshape(replica_.buffer().elements(), replica_.lanes());
+  gradients_.reshape(replica_.buffer().elements(), replica_.waves());
   own_values_.clear();
   if (std::exchange(elements_, elements) == elements) return;
   reducer_.emplace(replica_, membership_,
@@ -46,11 +46,11 @@ void ScriptStep::begin() {
                                             .keeps_tiles = false});
 }
 
-// The lighthouse knows neither how many lanes a step has, nor that learners take none.
-void ScriptStep::deal_lanes() {
+// The lighthouse knows neither how many waves a step has, nor that learners take none.
+void ScriptStep::deal_waves() {
   quorum::EpochRecord& epoch = holders_.epoch();
-  if (std::exchange(is_dealt_, true) && epoch.lanes_total == replica_.lanes()) return;
-  epoch.lanes_total = replica_.lanes();
+  if (std::exchange(is_dealt_, true) && epoch.lanes_total == replica_.waves()) return;
+  epoch.lanes_total = replica_.waves();
   const auto weights = quorum::choose_weights(epoch.lanes_total, holders_.ranks().size());
   for (std::size_t rank = 0; rank < weights.size(); ++rank)
     epoch.members[rank].lanes = weights[rank];
@@ -60,21 +60,21 @@ void ScriptStep::deal_lanes() {
 Result<quorum::Outcome> ScriptStep::commit() {
   quorum::EpochRecord& epoch = holders_.epoch();
   const std::int64_t step = replica_.state().step + 1;
-  deal_lanes();
+  deal_waves();
   TESON_TRY_VOID(audit_if_due(/*is_last=*/false));
   TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
-  const auto lanes = quorum::lanes_by_member(epoch, step);
+  const auto waves = quorum::lanes_by_member(epoch, step);
   const Instant began = now();
-  TESON_TRY_VOID(compute_lanes(lanes[static_cast<std::size_t>(holders_.ranks().rank())]));
+  TESON_TRY_VOID(compute_waves(waves[static_cast<std::size_t>(holders_.ranks().rank())]));
   const Duration compute_time = now() - began;
 
   replica_.set_in_script(false);
   options_.inject(step, job::FaultPhase::reduce);
-  TESON_TRY_VOID(reducer_->reduce(holders_.column(), epoch, gradients_));
-  TESON_TRY(auto all,
-            gather_items(holders_.ranks(), own_values_, [this] { membership_.add_progress(); }));
+  TESON_TRY_VOID(replica_.group().agree(reducer_->reduce(holders_.column(), epoch, gradients_)));
+  TESON_TRY(auto all, gather_items(replica_.group(), holders_.ranks(), own_values_,
+                                   [this] { membership_.add_progress(); }));
   TESON_TRY(values_, in_order(std::move(all), replica_.round().items.size()));
-  ledger_ = ledger_of(lanes);
+  ledger_ = ledger_of(waves);
   const auto& wants_to_leave = options_.events.wants_to_leave;
   return voter_.vote(holders_.ranks(), epoch,
                      {.sum_digest = reducer_->digest(),
@@ -87,45 +87,48 @@ Result<quorum::Outcome> ScriptStep::commit() {
                       .apply_time = {}});
 }
 
-Result<void> ScriptStep::compute_lanes(const std::vector<int>& lanes) {
+Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
   const std::int64_t step = replica_.state().step + 1;
-  if (lanes.empty()) options_.inject(step, job::FaultPhase::compute);  // users cannot know the deal
-  for (const int lane : lanes) {
-    if (gradients_.holds(lane)) continue;
-    TESON_TRY_VOID(membership_.hold_lane(holders_.epoch().epoch, lane));
+  if (waves.empty()) options_.inject(step, job::FaultPhase::compute);  // users cannot know the deal
+  for (const int wave : waves) {
+    if (gradients_.holds(wave)) continue;
+    TESON_TRY_VOID(membership_.hold_lane(holders_.epoch().epoch, wave));
     const bool poison = options_.inject(step, job::FaultPhase::compute);
     const bool distort = options_.miscomputes(step);
     Item item{.gradient = gradients_.begin_lane()};
-    const auto is_done = [&](int other) { return other == lane || gradients_.holds(other); };
+    const auto is_done = [&](int other) { return other == wave || gradients_.holds(other); };
     // A script waits for its device whenever it likes, and that must not depend on a peer.
     if (!poison && !distort && !replica_.arrays().on_device() &&
-        std::ranges::all_of(lanes, is_done)) {
+        std::ranges::all_of(waves, is_done)) {
       TESON_TRY(item.listener,
-                reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, lane));
+                reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, wave));
     }
-    TESON_TRY(Values values, replica_.compute_lane(lane, item));
+    TESON_TRY(ItemValues values, replica_.compute_wave(wave, item));
     if (poison) replica_.buffer().poison(item.gradient);
     if (distort) replica_.buffer().distort(item.gradient);
-    gradients_.finish_lane(lane);
-    for (std::size_t index = replica_.first_item(lane); std::string& value : values)
-      own_values_[index++] = std::move(value);
+    gradients_.finish_lane(wave);
+    for (auto& [index, value] : values)
+      own_values_[index] = std::move(value);
     TESON_TRY_VOID(membership_.check());
   }
   return {};
 }
 
-job::LedgerLine ScriptStep::ledger_of(const std::vector<std::vector<int>>& lanes) const {
+job::LedgerLine ScriptStep::ledger_of(const std::vector<std::vector<int>>& waves) const {
   const quorum::EpochRecord& epoch = holders_.epoch();
+  std::vector<int> replica_of(static_cast<std::size_t>(epoch.lanes_total));
+  for (std::size_t rank = 0; rank < waves.size(); ++rank) {
+    for (const int wave : waves[rank])
+      replica_of[static_cast<std::size_t>(wave)] = epoch.members[rank].id.replica;
+  }
   job::LedgerLine line{replica_.state().step + 1, static_cast<std::uint64_t>(epoch.epoch), {}};
-  line.lanes.resize(static_cast<std::size_t>(epoch.lanes_total));
-  for (std::size_t rank = 0; rank < lanes.size(); ++rank) {
-    for (const int lane : lanes[rank]) {
-      const std::size_t first = replica_.first_item(lane);
-      const auto items =
-          std::span(replica_.round().items).subspan(first, replica_.first_item(lane + 1) - first);
-      line.lanes[static_cast<std::size_t>(lane)] = {
-          lane, epoch.members[rank].id.replica, std::ssize(items), hash64(std::as_bytes(items))};
-    }
+  for (int lane = 0; lane < replica_.lanes(); ++lane) {
+    const std::size_t first = replica_.first_item(lane);
+    const auto items =
+        std::span(replica_.round().items).subspan(first, replica_.first_item(lane + 1) - first);
+    line.lanes.push_back({lane,
+                          replica_of[static_cast<std::size_t>(lane / replica_.group().size())],
+                          std::ssize(items), hash64(std::as_bytes(items))});
   }
   return line;
 }

@@ -32,6 +32,8 @@ class ScriptStep {
   Result<quorum::Outcome> commit();
   /// Gives the script the gradient, counts the step, and reports it.
   Result<Values> apply(const quorum::Outcome& outcome);
+  /// That gradient, until the next audit or step.
+  const float* sum() const { return reducer_->sum(); }
   bool has_diverged() const { return has_diverged_; }  ///< the step that was applied last
   Result<void> audit_if_due(bool is_last);
 
@@ -39,9 +41,9 @@ class ScriptStep {
   Result<void> compare_last_states();
 
  private:
-  void deal_lanes();
-  Result<void> compute_lanes(const std::vector<int>& lanes);
-  job::LedgerLine ledger_of(const std::vector<std::vector<int>>& lanes) const;
+  void deal_waves();
+  Result<void> compute_waves(const std::vector<int>& waves);
+  job::LedgerLine ledger_of(const std::vector<std::vector<int>>& waves) const;
 
   ScriptReplica& replica_;
   Membership& membership_;

@@ -18,8 +18,7 @@ namespace teson::train {
 template <typename T>
 Result<std::vector<T>> Auditor::from_members(comm::Communicator& column, const T& own) const {
   membership_.set_phase(quorum::Phase::waiting_for_peers);
-  const Group& group = replica_.group();
-  return group.from_leader(group.leads() ? gather_values(column, own) : std::vector<T>());
+  return replica_.group().from_leaders(column, own);
 }
 
 bool Auditor::is_on(const Epoch& epoch) const {

@@ -10,6 +10,7 @@ import math
 import os
 import pathlib
 import sys
+import time
 import types
 
 import torch
@@ -45,6 +46,8 @@ model = nn.Sequential(
     nn.Linear(32, 5),
 ).to(job.device, dtype)
 middle.bias.requires_grad = False
+if "flat_buffer" in options:
+    middle.weight.data = (flat := torch.zeros(2048))[:1024].view(32, 32)
 ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
 matrices = [each for each in model.parameters() if each.ndim == 2 and "muon" in options]
 others = [each for each in model.parameters() if each.ndim < 2 or "muon" not in options]
@@ -89,6 +92,11 @@ def append_line():
         print(len(history["losses"]), file=file)
 
 
+def wait_unless_all_train():
+    last = (pathlib.Path(os.environ["RUN_DIR"]) / "metrics.jsonl").read_text().splitlines()[-1]
+    time.sleep(json.loads(last)["replicas"] < int(os.environ["REPLICAS"]))
+
+
 history["validation"].append(sum(job.map(evaluate, validation)))
 unkept_count = 0
 if "leaves_a_note" in options:
@@ -104,6 +112,9 @@ for epoch in job.steps(range(int(os.environ.get("EPOCHS", "3")))):
             batches[0][0].add_(os.getpid())
         if "diverges" in options and step == 5:
             batches[0][0].fill_(math.nan)
+        # While a replica is missing, the others are slow enough for it to find them at work.
+        if "waits" in options and step > 4:
+            job.once(wait_unless_all_train)
         count = len(batches)
         losses = job.accumulate(lambda batch, count=count: train(batch, count), batches)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -116,6 +127,8 @@ for epoch in job.steps(range(int(os.environ.get("EPOCHS", "3")))):
         job.once(append_line)
         if "own_branch" in options and job.once(os.getpid) == os.getpid():
             job.map(evaluate, validation)
+        if "writes_once" in options:
+            job.once(lambda: middle.weight.data.mul_(0.5).numel())
         if "raises" in options and step == 2:
             raise ZeroDivisionError("the script's own")
     history["validation"].append(sum(job.map(evaluate, validation)))

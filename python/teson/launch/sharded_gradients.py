@@ -1,0 +1,189 @@
+"""Reduce-scatters the gradients of a wave to their owners, along the lane tree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+
+from teson.models.devices import tensor_at
+
+from . import Refusal
+from .gradients import Gradients
+from .rounds import Item
+from .shard_group import Block, ShardGroup, Transfers, buffer_for
+from .sharded_tensor import ShardedTensor, owner_of, whole
+
+
+class _Sent(torch.Tensor):
+    """A `.grad` that has left the worker."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @classmethod
+    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
+        raise Refusal(
+            "an item reads or changes a .grad after its reduce-scatter has begun, as by a second "
+            "backward(). Read it after job.accumulate(). Or pass overlap=False or set "
+            "TESON_NO_OVERLAP=1, with which each worker holds an item's whole gradient"
+        )
+
+
+def _tree_sum(terms: list[torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
+    """In fp32."""
+    if len(terms) == 1:
+        return terms[0].float() if out is None else out.copy_(terms[0])
+    middle = 1 << (len(terms) - 1).bit_length() - 1
+    return torch.add(_tree_sum(terms[:middle]), _tree_sum(terms[middle:]), out=out)
+
+
+class ShardedGradients(Gradients):
+    """The flat buffer has this worker's parameters only. A gradient stays with the worker that has
+    computed it until each of the others has its own, or has finished its item without one."""
+
+    def __init__(self, names: dict[torch.Tensor, str], overlaps: bool, group: ShardGroup) -> None:
+        self._group = group
+        super().__init__(names, overlaps)
+
+    def _is_here(self, parameter: torch.Tensor) -> bool:
+        return owner_of(parameter) == self._group.rank
+
+    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+        parameter = self._parameters[index]
+        like = torch.empty(parameter.shape, dtype=torch.float32, device="meta")
+        data = None
+        if self._is_here(parameter):
+            address = self._view(total, index).data_ptr()
+            data = tensor_at(address, like.nbytes, torch.uint8, total.device)
+        return ShardedTensor.over(
+            Block(self._group, self._owner(index), like, total.device, data), like
+        )
+
+    def _owner(self, index: int) -> int:
+        owner = owner_of(self._parameters[index])
+        assert owner is not None
+        return owner
+
+    def _of_all_shards(self, squares: list[float]) -> list[float]:
+        return [each for some in self._group.settle(squares) for each in some]
+
+    def begin_wave(self, item: Item, window: int) -> None:
+        """All workers call it, also those without an item."""
+        assert item.gradient is not None
+        self._item, self._flat, self._window = item, item.gradient, window
+        self._own: dict[int, torch.Tensor] = {}  # that have not been sent
+        self._news: list[int] = []
+        self._holders: dict[int, set[int]] = {}
+        self._left = set(range(len(self._parameters)))
+        # The sums of pieces that are still to go to their owners: all know which, and one has it.
+        self._relayed: dict[int, torch.Tensor] = {}
+        self._flat[self._offsets[-1] :].zero_()
+
+    @contextmanager
+    def collecting(self, item: Item) -> Iterator[list[int]]:
+        unused: list[int] = []
+        earlier = self._exchange([None] * len(self._parameters))
+        with ExitStack() as stack:
+            for index, parameter in enumerate(self._parameters if self.may_overlap else ()):
+                register: Any = parameter.register_post_accumulate_grad_hook
+                stack.enter_context(register(partial(self._accumulated, index)))
+            yield unused
+        for index, parameter in enumerate(self._parameters):
+            if parameter.grad is None:
+                unused.append(index)
+            elif not isinstance(parameter.grad, _Sent):
+                self._add(index, parameter.grad)
+        self._exchange(earlier)
+
+    def _add(self, index: int, gradient: torch.Tensor) -> None:
+        if index in self._own or index not in self._left:
+            _Sent.__torch_dispatch__()
+        self._own[index] = whole(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
+        self._news.append(index)
+
+    def _accumulated(self, index: int, parameter: torch.Tensor) -> None:
+        if parameter.grad is None:
+            return
+        self._add(index, parameter.grad)
+        parameter.grad = torch.Tensor._make_wrapper_subclass(
+            _Sent,
+            parameter.shape,
+            parameter.stride(),
+            dtype=parameter.dtype,
+            device=parameter.device,
+        )
+        # Usually they go along when the next weights are asked for.
+        if sum(self._own[each].numel() for each in self._news) > 2 * self._window:
+            self._group.request(())
+
+    def offer(self) -> list[int]:
+        news, self._news = self._news, []
+        return news
+
+    def is_complete(self) -> bool:
+        return not self._left and not self._relayed
+
+    @torch.no_grad()
+    def plan(self, offers: list[list[int]], are_done: list[bool], transfers: Transfers) -> None:
+        relayed, self._relayed = self._relayed, {}
+        for index, piece in relayed.items():
+            self._collect_pieces(index, piece, transfers)
+        for rank, indices in enumerate(offers):
+            for index in indices:
+                self._holders.setdefault(index, set()).add(rank)
+        busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
+        for index in list(self._holders) if busy else sorted(self._left):
+            if busy <= self._holders.get(index, set()):
+                self._left.remove(index)
+                self._scatter(index, self._holders.pop(index, set()), transfers)
+
+    def _pieces(self, index: int) -> dict[int, slice]:
+        parameter = self._parameters[index]
+        return self._group.pieces(parameter.numel(), parameter.element_size(), self._owner(index))
+
+    def _scatter(self, index: int, holders: set[int], transfers: Transfers) -> None:
+        rank, device, dtype = self._group.rank, self._flat.device, self._parameters[index].dtype
+        pieces, own = self._pieces(index), self._own.pop(index, None)
+        for summer, piece in pieces.items():
+            if own is not None and summer != rank:
+                transfers.send(own[piece], summer)
+        if rank not in pieces:
+            return
+        piece = pieces[rank]
+        count, terms = piece.stop - piece.start, []
+        for lane in range(self._item.ranks):
+            if lane not in holders:
+                terms.append(torch.zeros((), device=device).expand(count))
+            elif lane == rank and own is not None:
+                terms.append(own[piece])
+            else:
+                terms.append(buffer_for(count * dtype.itemsize, device).view(dtype))
+                transfers.receive(terms[-1], lane)
+        if rank == self._owner(index):
+            out = self._flat[self._offsets[index] :][piece]
+        else:
+            out = torch.empty(count, dtype=torch.float32, device=device)
+        transfers.afterwards.append(partial(_tree_sum, terms, out))
+        if len(pieces) > 1:
+            self._relayed[index] = out
+        else:
+            transfers.afterwards.append(partial(self._finish, index))
+
+    def _collect_pieces(self, index: int, own: torch.Tensor, transfers: Transfers) -> None:
+        owner = self._owner(index)
+        if owner != self._group.rank:
+            transfers.send(own, owner)
+            return
+        for summer, piece in self._pieces(index).items():
+            if summer != owner:
+                transfers.receive(self._flat[self._offsets[index] :][piece], summer)
+        transfers.afterwards.append(partial(self._finish, index))
+
+    def _finish(self, index: int) -> None:
+        begin, end = self._offsets[index : index + 2]
+        self._flat[begin + self._parameters[index].numel() : end].zero_()
+        if self._item.listener and begin < end:
+            self._item.listener.on_final(begin, end)

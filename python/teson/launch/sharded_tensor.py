@@ -1,0 +1,373 @@
+"""A tensor that one worker of a replica has, and all can use.
+
+It keeps its shape, dtype and place in autograd everywhere. What an operator does depends on where
+it is called:
+
+- In an item, it runs on gathered copies. Views and casts to a narrower dtype stay lazy, so autograd
+  saves no weights, and weights travel in the compute dtype.
+- Elsewhere all workers call it. If the tensors that it writes, or else those that it reads, have
+  one owner, it runs there alone, and its result is sharded too. That shards any optimizer.
+- In all other cases every worker fetches the tensors, and runs it.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import re
+import types
+from typing import Any, Callable
+
+import torch
+
+from . import Refusal
+from .shard_group import Block, Part, ShardGroup, watch_source
+
+_aten = torch.ops.aten
+_COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+_OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
+_WRITTEN_IN_ITEM = (
+    "an item or job.once() changes a sharded parameter on one worker only; return what the change "
+    "needs, and make it after the call"
+)
+# What the latest raw pointers point to, since a kernel takes several.
+_lent: collections.OrderedDict[tuple[Part, int], torch.Tensor] = collections.OrderedDict()
+_LENT_MAX = 8
+# Operators on meta tensors are slower than on small real ones.
+_results: dict[Any, torch.Tensor | None] = {}
+_RESULTS_MAX = 1 << 14
+
+
+class _Cast:
+    def __init__(self, source: torch.dtype, target: torch.dtype) -> None:
+        self.dtypes = source, target
+        self.copy: torch.Tensor | None = None  # once it has been written to
+
+
+class ShardedTensor(torch.Tensor):
+    block: Block
+    _cast: _Cast | None
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def over(block: Block, like: torch.Tensor, cast: _Cast | None = None) -> ShardedTensor:
+        """`like` gives the dtype, and the geometry within the block."""
+        tensor: ShardedTensor = torch.Tensor._make_wrapper_subclass(
+            ShardedTensor,
+            like.shape,
+            like.stride(),
+            like.storage_offset(),
+            dtype=like.dtype,
+            device=block.device,
+        )
+        torch._C._set_throw_on_mutable_data_ptr(tensor)
+        tensor.block, tensor._cast = block, cast
+        return tensor
+
+    @staticmethod
+    def of(
+        group: ShardGroup, owner: int, like: torch.Tensor, device: torch.device, values: Any
+    ) -> ShardedTensor:
+        """Only the owner needs `values`. It takes over their memory if that is laid out alike."""
+        like, data = torch.empty_like(_meta(like)), None
+        if owner == group.rank:
+            assert (values.shape, values.dtype) == (like.shape, like.dtype)
+            storage = values.untyped_storage()
+            fits = values.stride() == like.stride() and storage.nbytes() == like.nbytes
+            if not fits or not storage.resizable():  # A mapped file would stay in memory.
+                values = torch.empty_like(like, device=device).copy_(values)
+            data = values.detach().as_strided((like.numel(),), (1,)).view(torch.uint8)
+        return ShardedTensor.over(Block(group, owner, like, device, data), like)
+
+    @property
+    def part(self) -> Part:
+        return Part(self.block.number, self._cast.dtypes if self._cast else ())
+
+    def within(self, data: torch.Tensor) -> torch.Tensor:
+        """This tensor, given the bytes of its part."""
+        return data.view(self.dtype).as_strided(self.shape, self.stride(), self.storage_offset())
+
+    def local(self) -> torch.Tensor | None:
+        """On its owner."""
+        return None if self.block.data is None else self.within(self.block.data)
+
+    def _become(self, other: torch.Tensor) -> None:
+        if not isinstance(other, ShardedTensor):
+            values, group = other.detach(), self.block.group
+            other = ShardedTensor.of(group, self.block.owner, values, values.device, values)
+            watch_source(other.block, values)
+        if other.block is not self.block and self.block.group.read_in_item:
+            raise Refusal(_WRITTEN_IN_ITEM)
+        other.block.is_placed |= self.block.is_placed
+        self.block.is_replaced, other.block.is_replaced = True, False
+        torch.Tensor.data.__set__(self, other)  # type: ignore[attr-defined]
+        self.block, self._cast = other.block, other._cast
+
+    data = property(torch.Tensor.data.__get__, _become)  # type: ignore[attr-defined]
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        if torch._C._dynamo.eval_frame.get_eval_frame_callback():
+            raise Refusal(
+                "a compiled function uses a sharded tensor; with --shards, compile modules, or "
+                "functions that get them as arguments"
+            )
+        return _rule_for(func)(func, args, kwargs or {})
+
+    # These reach memory without an operator.
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+        return repr(whole(self))
+
+    def __format__(self, specification: str) -> str:
+        return format(whole(self), specification)
+
+    def tolist(self) -> Any:
+        return whole(self).tolist()
+
+    def numpy(self, *, force: bool = False) -> Any:
+        array = whole(self).clone().numpy(force=force)
+        array.flags.writeable = False  # It is a copy.
+        return array
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._as_this(whole(self)).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
+        block, local = self.block, self.local()
+        if block.group.read_in_item:
+            return self._as_this(whole(self).clone())
+        values = None if local is None else local.clone()
+        copy = ShardedTensor.of(block.group, block.owner, self, self.device, values)
+        copy.block.is_placed = block.is_placed
+        return self._as_this(copy)
+
+    def _as_this(self, values: torch.Tensor) -> torch.Tensor:
+        if isinstance(self, torch.nn.Parameter):
+            return torch.nn.Parameter(values, self.requires_grad)
+        return values.requires_grad_(self.requires_grad)
+
+    def data_ptr(self) -> int:
+        key = self.part, self.block.version
+        if key not in _lent:
+            _lent[key] = _bytes_of([self])[0]
+        if len(_lent) > _LENT_MAX:
+            _lent.popitem(last=False)
+        return self.within(_lent[key]).data_ptr()
+
+    def untyped_storage(self) -> Any:
+        """Only what tells tied weights from others."""
+        block = self.block
+        return types.SimpleNamespace(data_ptr=lambda: -block.number, nbytes=lambda: block.size)
+
+
+def whole(tensor: torch.Tensor) -> torch.Tensor:
+    """An ordinary tensor with these values, for reading."""
+    return tensor.within(_bytes_of([tensor])[0]) if isinstance(tensor, ShardedTensor) else tensor
+
+
+def owner_of(tensor: torch.Tensor) -> int | None:
+    return tensor.block.owner if isinstance(tensor, ShardedTensor) else None
+
+
+def forget_pointers() -> None:
+    _lent.clear()
+
+
+def _bytes_of(tensors: list[ShardedTensor]) -> list[torch.Tensor]:
+    group = tensors[0].block.group
+    read = group.read_in_item or group.fetch([each.part for each in tensors]).__getitem__
+    copies = (each._cast.copy if each._cast else None for each in tensors)
+    return [read(each.part) if copy is None else copy for each, copy in zip(tensors, copies)]
+
+
+def _meta(tensor: torch.Tensor) -> torch.Tensor:
+    memory = torch.empty(1 << 48, dtype=tensor.dtype, device="meta")
+    return memory.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
+
+def _map(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return function(value)
+    if isinstance(value, dict):
+        return {key: _map(function, each) for key, each in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_map(function, each) for each in value]
+    return value
+
+
+def _tensors_in(value: Any) -> list[torch.Tensor]:
+    found: list[torch.Tensor] = []
+    _map(found.append, value)
+    return found
+
+
+def _sharded(tensors: list[torch.Tensor]) -> list[ShardedTensor]:
+    return [each for each in tensors if isinstance(each, ShardedTensor)]
+
+
+@functools.cache
+def _written_arguments(func: Any) -> list[tuple[int, str]]:
+    arguments = enumerate(func._schema.arguments)
+    return [(i, each.name) for i, each in arguments if each.alias_info and each.alias_info.is_write]
+
+
+def _written(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
+    places = _written_arguments(func)
+    return _tensors_in([args[i] if i < len(args) else kwargs.get(name) for i, name in places])
+
+
+@functools.cache
+def _rule_for(func: Any) -> Callable[[Any, Any, Any], Any]:
+    if func.is_view and func.has_kernel_for_dispatch_key(_COMPOSITE):
+        # Inference mode does not take `reshape` or `to` apart, which may copy.
+        return lambda func, args, kwargs: func._op_dk(_COMPOSITE, *args, **kwargs)
+    if func.is_view:
+        return _view
+    if torch.Tag.inplace_view in func.tags:
+        return _view_in_place
+    return _for_each if _OVER_LISTS.match(func.__name__) else _compute
+
+
+def _view(func: Any, args: Any, kwargs: Any) -> Any:
+    base = args[0]
+    with torch.inference_mode(base.is_inference()):
+        views = func(_meta(base), *args[1:], **kwargs)
+        return _map(lambda view: ShardedTensor.over(base.block, view, base._cast), views)
+
+
+def _view_in_place(func: Any, args: Any, kwargs: Any) -> Any:
+    target = args[0]
+    if isinstance(target, ShardedTensor) and func is _aten.set_.source_Tensor:
+        target._become(args[1])
+    elif isinstance(target, ShardedTensor) and not func.__name__.startswith(("set_", "resize")):
+        target._become(_view(func, args, kwargs))
+    else:
+        raise Refusal(f"{func} cannot take a sharded parameter; assign to its .data instead")
+    return target
+
+
+def _for_each(func: Any, args: Any, kwargs: Any) -> Any:
+    count = len(args[0])
+    results: list[torch.Tensor] = []
+    for index in range(count):
+        one = [[x[index]] if isinstance(x, (list, tuple)) and len(x) == count else x for x in args]
+        is_sharded = _sharded(_tensors_in((one, kwargs)))
+        results += _tensors_in(_compute(func, one, kwargs) if is_sharded else func(*one, **kwargs))
+    return results if func._schema.returns else None
+
+
+def _compute(func: Any, args: Any, kwargs: Any) -> Any:
+    tensors, written = _tensors_in((args, kwargs)), _written(func, args, kwargs)
+    sharded, targets = _sharded(tensors), _sharded(written)
+    group = sharded[0].block.group
+    if group.read_in_item:
+        return _compute_in_item(func, args, kwargs, sharded, targets)
+    owners = {each.block.owner for each in targets or sharded}
+    is_random = torch.Tag.nondeterministic_seeded in func.tags
+    if is_random and len(tensors) == len(targets) == 1:
+        # It overwrites its tensor. The others draw too, so that their generators stay alike.
+        local = targets[0].local()
+        scratch = (
+            torch.empty_like(_meta(args[0]), device=args[0].device) if local is None else local
+        )
+        func(scratch, *args[1:], **kwargs)
+        result = args[0]
+    elif len(owners) > 1 or is_random or len(targets) < len(written):
+        result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
+    elif written and len(func._schema.returns) <= 1:
+        _run_on(owners.pop(), func, args, kwargs, sharded)
+        result = written[0] if func._schema.returns else None
+    elif (
+        not written
+        and not group.may_differ
+        and all(isinstance(each, ShardedTensor) or each.ndim == 0 for each in tensors)
+        and (like := _result_like(func, args, kwargs)) is not None
+    ):
+        owner = owners.pop()
+        values = _run_on(owner, func, args, kwargs, sharded)
+        device = torch.empty(0, device=kwargs.get("device") or sharded[0].device).device
+        values = values[0] if isinstance(values, list) else values
+        result = ShardedTensor.of(group, owner, like, device, values)
+    else:
+        result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
+    for target in targets:
+        target.block.version += 1
+    return result
+
+
+def _compute_in_item(
+    func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], targets: list[ShardedTensor]
+) -> Any:
+    if func is _aten._to_copy.default and (cast := _lazy_cast(args[0], kwargs)) is not None:
+        return cast
+    data = _bytes_of(sharded)
+    before = {id(each): bytes_ for each, bytes_ in zip(sharded, data)} if targets else {}
+    after = {id(each): before[id(each)].clone() for each in targets}
+    data = [after.get(id(each), bytes_) for each, bytes_ in zip(sharded, data)]
+    result = _run(func, args, kwargs, sharded, data)
+    for target in targets:
+        if target._cast is not None:
+            target._cast.copy = after[id(target)]
+        elif not torch.equal(before[id(target)], after[id(target)]):  # Gemma 3n clamps a weight.
+            raise Refusal(_WRITTEN_IN_ITEM)
+    return result
+
+
+def _run(
+    func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], data: list[torch.Tensor]
+) -> Any:
+    plain = {id(each): each.within(bytes_) for each, bytes_ in zip(sharded, data)}
+    args, kwargs = _map(lambda each: plain.get(id(each), each), (args, kwargs))
+    result = func(*args, **kwargs)
+    return next((each for each in sharded if plain[id(each)] is result), result)
+
+
+def _run_on(owner: int, func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor]) -> Any:
+    group = sharded[0].block.group
+    is_here = owner == group.rank
+    if all(each.block.owner == owner for each in sharded):
+        data = [each.block.data for each in sharded]
+    else:
+        found = group.fetch([each.part for each in sharded] if is_here else ())
+        data = [found.get(each.part) for each in sharded]
+    return _run(func, args, kwargs, sharded, data) if is_here else None
+
+
+def _lazy_cast(tensor: ShardedTensor, options: dict[str, Any]) -> ShardedTensor | None:
+    dtype = options.get("dtype") or tensor.dtype
+    like = torch.empty_like(_meta(tensor), dtype=dtype)
+    is_lazy = (
+        tensor._cast is None
+        and dtype.is_floating_point
+        and dtype.itemsize < tensor.dtype.itemsize
+        and (tensor.nbytes, tensor.stride()) == (tensor.block.size, like.stride())
+        and options.get("device") in (None, tensor.device)
+        and options.get("memory_format") in (None, torch.preserve_format)
+    )
+    return ShardedTensor.over(tensor.block, like, _Cast(tensor.dtype, dtype)) if is_lazy else None
+
+
+def _result_like(func: Any, args: Any, kwargs: Any) -> torch.Tensor | None:
+    """A meta tensor, unless the result is something else, or its shape depends on values."""
+    key = func, _signature((args, tuple(kwargs.items())))
+    if key not in _results:
+        if len(_results) > _RESULTS_MAX:
+            _results.clear()
+        args, kwargs = _map(_meta, (args, kwargs))
+        try:
+            result = func(*args, **(kwargs | ({"device": "meta"} if "device" in kwargs else {})))
+        except (RuntimeError, NotImplementedError, TypeError):
+            result = None
+        if isinstance(result, list) and _OVER_LISTS.match(func.__name__):
+            (result,) = result
+        is_dense = isinstance(result, torch.Tensor) and result.layout == torch.strided
+        _results[key] = result if is_dense else None
+    return _results[key]
+
+
+def _signature(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return value.shape, value.stride(), value.dtype
+    if isinstance(value, (list, tuple)):
+        return tuple(map(_signature, value))
+    return float if type(value) is float else (type(value), value)

@@ -1,0 +1,157 @@
+"""Shards a script's parameters: each gets one owner among the workers of its replica."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Callable
+
+import torch
+
+from . import Refusal
+from .prefetch import Prefetcher
+from .rounds import Item, Kind
+from .shard_group import Block, Part, ShardGroup, watch_source
+from .sharded_gradients import ShardedGradients
+from .sharded_tensor import ShardedTensor, forget_pointers
+
+# Smaller parameters stay whole until their module is kept, since it may never be.
+EARLY_BYTES_MIN = 256 << 10
+_MOVED_ELEMENTS_MAX = 8 << 20
+_IMBALANCE_MAX = 1.25
+
+
+class Sharding:
+    def __init__(self, group: ShardGroup, window_mb: float | None) -> None:
+        self.group = group
+        self._prefetcher = Prefetcher(group, window_mb)
+        self._built = [0] * group.size  # bytes, by owner
+
+    def take_early(self, parameter: torch.Tensor) -> None:
+        """A module is being built or loaded. The owner is provisional."""
+        if self.group.read_in_item or self.group.may_differ or not _can_shard(parameter):
+            return
+        if parameter.nbytes >= EARLY_BYTES_MIN:
+            owner = self._built.index(min(self._built))
+            self._built[owner] += parameter.nbytes * self._convert(parameter, owner)
+
+    def place(self, parameters: dict[str, torch.Tensor]) -> None:
+        """Gives them their final owners, which depend only on their sizes and order, and so are
+        the same in all replicas."""
+        shared: dict[object, ShardedTensor] = {}
+        for name, parameter in parameters.items():
+            if _can_shard(parameter):
+                memory = parameter.data_ptr(), parameter.shape, parameter.stride()
+                if self._convert(parameter, 0):
+                    parameter.data = shared.setdefault(memory, parameter).data  # type: ignore[arg-type]
+            if (
+                parameter.requires_grad
+                and parameter.numel()
+                and not isinstance(parameter, ShardedTensor)
+            ):
+                raise Refusal(
+                    f"{name} cannot be sharded. It must be an ordinary dense parameter with "
+                    "values and no views yet: call job.shard() right after building it"
+                )
+        names = {p.block: name for name, p in parameters.items() if isinstance(p, ShardedTensor)}
+        loads, moves = [0] * self.group.size, {}
+        for block in sorted(names, key=lambda block: (not block.is_placed, -block.elements)):
+            if not block.is_placed:
+                moves[block], block.is_placed = loads.index(min(loads)), True
+            loads[moves.get(block, block.owner)] += block.elements
+        self._move(
+            {block: moves[block] for block in names if moves.get(block, block.owner) != block.owner}
+        )
+        self.group.parameters = max(self.group.parameters, sum(loads))
+        if len(moves) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * sum(loads):
+            largest = max(names, key=lambda block: block.elements)
+            print(
+                f"warning: whole parameters cannot be balanced over {len(loads)} shards: one holds "
+                f"{max(loads) * len(loads) / sum(loads):.1f} times its share. {names[largest]} "
+                f"alone is {largest.elements / sum(loads):.0%} of the model",
+                file=sys.stderr,
+            )
+
+    def check_sources(self, trainable: dict[torch.Tensor, str]) -> None:
+        """An ordinary tensor that shared a parameter's memory would no longer follow it. Workers
+        other than the owner can tell if there is one, since they have let go of that memory."""
+        for parameter, name in trainable.items():
+            assert isinstance(parameter, ShardedTensor)
+            source, parameter.block.source = parameter.block.source, None
+            if source is None or parameter.block.owner == self.group.rank or source.expired():  # type: ignore[no-untyped-call]
+                continue
+            gc.collect()
+            if not source.expired():  # type: ignore[no-untyped-call]
+                raise Refusal(
+                    f"{name} shares its memory with an ordinary tensor, which a sharded parameter "
+                    "cannot. Give it a clone(), delete that tensor, or take it after job.shard()"
+                )
+
+    def _convert(self, parameter: torch.Tensor, owner: int) -> bool:
+        """In place, since the script may hold it. Returns whether that was possible."""
+        values, gradient = parameter.detach(), parameter.grad
+        sharded = ShardedTensor.of(self.group, owner, values, values.device, values)
+        watch_source(sharded.block, values)
+        vars(sharded).update(vars(parameter), _is_param=isinstance(parameter, torch.nn.Parameter))
+        sharded.requires_grad_(parameter.requires_grad)
+        try:
+            torch.utils.swap_tensors(parameter, sharded)  # type: ignore[no-untyped-call]
+        except RuntimeError:
+            return False
+        parameter.grad = gradient
+        for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+            if hooks := getattr(parameter, name):
+                setattr(parameter, name, hooks)  # That attaches them to the new tensor.
+        return True
+
+    def _move(self, owners: dict[Block, int]) -> None:
+        while owners:
+            batch, elements = {}, 0
+            while owners and elements < _MOVED_ELEMENTS_MAX:
+                block, owner = owners.popitem()
+                batch[block] = owner
+                elements += block.elements
+            own = [Part(block.number) for block, to in batch.items() if to == self.group.rank]
+            arrived = self.group.fetch(own)
+            for block, owner in batch.items():
+                block.owner, block.data = owner, arrived.get(Part(block.number))
+
+    def compute(
+        self,
+        kind: Kind,
+        function: Callable[[Item], bytes],
+        gradients: ShardedGradients | None,
+        item: Item,
+    ) -> bytes:
+        """Computes this worker's item, if it has one, and serves the others until all are done."""
+        self._prefetcher.begin_item(kind)
+        if gradients:
+            gradients.begin_wave(item, self._prefetcher.window)
+        self.group.read_in_item, self.group.reduction = self._prefetcher.read, gradients
+        value = function(item) if self.group.rank < item.ranks else b""
+        self.group.settle()
+        self.group.read_in_item = self.group.reduction = None
+        return value
+
+    @contextmanager
+    def differing(self) -> Iterator[None]:
+        """Surrounds code that all workers run, but which may branch on who leads."""
+        self.group.may_differ = True
+        try:
+            yield
+        finally:
+            self.group.may_differ = False
+        self.settle()
+
+    def settle(self) -> None:
+        """Before and after a call of the job."""
+        self._prefetcher.forget()
+        forget_pointers()
+        self.group.settle()
+
+
+def _can_shard(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return is_plain and not tensor.is_meta and not tensor.is_quantized and tensor.numel() > 0

@@ -1,0 +1,208 @@
+#include "teson/train/script/catch_up.h"
+
+#include <algorithm>
+#include <cstring>
+#include <iterator>
+#include <utility>
+#include <vector>
+
+#include <fmt/format.h>
+
+#include "teson/train/script/agreement.h"
+
+namespace teson::train {
+namespace {
+
+/// Shorter pauses are not announced.
+constexpr double announced_seconds_min = 1;
+
+struct LoggedRound {
+  Claims claims;
+  Values values;
+};
+
+checkpoint::Source source_of(const FeedRecord& snapshot) {
+  const std::span<const std::byte> data = snapshot.data();
+  return {data.size(),
+          [data, kept = snapshot.memory](std::uint64_t offset,
+                                         std::span<std::byte> into) -> Result<void> {
+            if (offset > data.size() || into.size() > data.size() - offset)
+              return fail(ErrorKind::failed, "the state from the leader is cut short");
+            std::memcpy(into.data(), data.data() + offset, into.size());
+            return {};
+          }};
+}
+
+}  // namespace
+
+std::function<void()> CatchUp::progress() const {
+  return [this] { membership_.add_progress(); };
+}
+
+void CatchUp::disconnect() {
+  link_.reset();
+  feed_.disconnect();
+}
+
+// Returns whether a learner needs a snapshot. A follower that cannot go on ends.
+Result<bool> CatchUp::connect() {
+  struct Standing {
+    std::int64_t leads, first;  // of a leader
+    std::int64_t next;          // of a follower, or -1
+  };
+  const quorum::StartOrder& order = holders_.whole_order();
+  membership_.set_phase(quorum::Phase::waiting_for_peers);
+  TESON_TRY(link_, options_.connect(order.record, order.rank));
+  const Standing own{holders_.leads() ? 1 : 0, feed_.first(), place_ ? place_->next : -1};
+  TESON_TRY(const auto all, gather_values(*link_, own));
+  const auto leader = std::ranges::max_element(all, {}, &Standing::leads);
+  leader_ = static_cast<int>(leader - all.begin());
+  if (place_ && (place_->leader != quorum::instance_of(order.record, leader_) ||
+                 place_->next < leader->first))
+    return fail(ErrorKind::failed, "the log that it was catching up with is lost");
+  if (!holders_.leads()) return false;
+  std::vector<Feed::Follower> followers;
+  for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    if (!order.record.members[rank].learner) continue;
+    Feed::Follower& follower = followers.emplace_back(static_cast<int>(rank));
+    if (all[rank].next >= 0) follower.next = all[rank].next;
+  }
+  feed_.connect(*link_, followers);
+  return !std::ranges::all_of(followers, [](const auto& each) { return each.next.has_value(); });
+}
+
+void CatchUp::log(const Values& values, const float* sum) {
+  if (!feed_.is_open()) return;
+  const Round& round = replica_.round();
+  FeedRecord record{.head = {.counters = replica_.state()},
+                    .text = net::encode(LoggedRound{all_claims(round), values})};
+  if (sum != nullptr) {
+    record.allocate(round.elements * sizeof(float));
+    replica_.arrays().read(sum, {record.memory.get(), round.elements});
+  }
+  feed_.add(std::move(record), progress());
+}
+
+void CatchUp::log_boundary() {
+  if (feed_.is_open()) feed_.add({.head = {.kind = FeedRecord::Kind::boundary}}, progress());
+}
+
+Result<bool> CatchUp::serve(const RoundLog& rounds) {
+  if (!link_) {
+    TESON_TRY(const bool needs_snapshot, replica_.group().agree_on(connect()));
+    // Only one holder sends, since a script's state may have timings, which differ.
+    if (needs_snapshot) {
+      FeedRecord snapshot{.head = {.kind = FeedRecord::Kind::snapshot,
+                                   .counters = replica_.state(),
+                                   .rounds = rounds.passed()}};
+      TESON_TRY_VOID(replica_.save([&](auto bytes) { return snapshot.allocate(bytes).data(); }));
+      feed_.add(std::move(snapshot), progress());
+    }
+  }
+  TESON_TRY(const bool is_due, holders_.leads() ? should_admit() : false);
+  TESON_TRY(const auto wishes, holders_.gather(std::uint8_t{is_due}));
+  if (std::ranges::max(wishes) == 0) return false;
+  if (holders_.leads()) TESON_TRY_VOID(replica_.group().agree(feed_.admit(progress())));
+  TESON_TRY_VOID(holders_.admit(std::move(link_)));
+  return true;
+}
+
+Result<bool> CatchUp::should_admit() {
+  TESON_TRY(const auto lags, replica_.group().all_gather(feed_.lag(replica_.state().step)));
+  const bool are_too_few = holders_.ranks().size() < replica_.config().cluster.min_replicas;
+  if (are_too_few || std::ranges::all_of(lags, &Feed::Lag::is_level)) return true;
+  const auto& wants_to_leave = options_.events.wants_to_leave;
+  if (std::ranges::none_of(lags, &Feed::Lag::is_full))
+    return wants_to_leave && wants_to_leave(holders_.epoch());
+  const Feed::Lag slowest = std::ranges::max(lags, {}, &Feed::Lag::seconds);
+  if (slowest.seconds >= announced_seconds_min) {
+    membership_.announce(fmt::format(
+        "cannot bring a new replica up to date beside training: that takes only {:.3g} MB/s. "
+        "Training pauses for about {:.1f} s while it copies the rest",
+        slowest.bandwidth / 1e6, slowest.seconds));
+  }
+  return true;
+}
+
+Result<void> CatchUp::connect_follower() {
+  if (!holders_.order().learner)
+    return fail(ErrorKind::failed, "the workers that it was catching up with are lost");
+  if (!link_) TESON_TRY_VOID(replica_.group().agree_on(connect()));
+  return {};
+}
+
+// A round is replayed only once the leader is known to be in a loop after it. Otherwise the end of
+// the session could kill a follower while the script's last lines write its model.
+bool CatchUp::can_go_on() {
+  using enum FeedRecord::Kind;
+  while (!received_.empty() && received_.front().head.kind == boundary)
+    received_.pop_front();
+  if (received_.empty() || received_.front().head.kind != round) return !received_.empty();
+  return std::any_of(std::next(received_.begin()), received_.end(), [](const FeedRecord& later) {
+    return later.head.kind != round || later.head.data_bytes > 0;
+  });
+}
+
+// A replica's ranks get a record together or not at all, so that they have the same place.
+Result<void> CatchUp::receive() {
+  while (!can_go_on()) {
+    TESON_TRY_VOID(connect_follower());
+    TESON_TRY(auto record, replica_.group().agree_on(receive_record(*link_, leader_, progress())));
+    if (record.head.kind != FeedRecord::Kind::admission)
+      place_ = {quorum::instance_of(holders_.whole_order().record, leader_),
+                record.head.number + 1};
+    received_.push_back(std::move(record));
+  }
+  return {};
+}
+
+FeedRecord CatchUp::take() {
+  FeedRecord record = std::move(received_.front());
+  received_.pop_front();
+  return record;
+}
+
+Result<SavedState> CatchUp::learn(RoundLog& rounds) {
+  TESON_TRY_VOID(receive());
+  const FeedRecord snapshot = take();
+  static_cast<StateCounters&>(replica_.state()) = snapshot.head.counters;
+  rounds.reset(snapshot.head.rounds);
+  SavedState parts(static_cast<std::size_t>(replica_.group().size()));
+  parts[static_cast<std::size_t>(replica_.group().rank())] = source_of(snapshot);
+  return parts;
+}
+
+Result<Values> CatchUp::replay() {
+  TESON_TRY_VOID(receive());
+  const FeedRecord record = take();
+  const Round& round = replica_.round();
+  LoggedRound logged{"call\tthe top of a loop\n", {}};
+  if (record.head.kind == FeedRecord::Kind::round) {
+    TESON_TRY(logged, net::decode<LoggedRound>(record.text));
+  }
+  TESON_TRY_VOID(expect_claims(round, logged.claims, replica_.state().step));
+  if (round.kind != Round::Kind::step) return std::move(logged.values);
+  Arrays& arrays = replica_.arrays();
+  const Array copy = arrays.on_device() ? arrays.allocate(round.elements) : Array();
+  if (copy) arrays.write({record.memory.get(), round.elements}, copy.get());
+  TESON_TRY_VOID(replica_.take_gradient(copy ? copy.get() : record.memory.get(), logged.values));
+  static_cast<StateCounters&>(replica_.state()) = record.head.counters;
+  return std::move(logged.values);
+}
+
+Result<bool> CatchUp::try_to_enter() {
+  TESON_TRY_VOID(connect_follower());
+  const Group& group = replica_.group();
+  FeedReceipt receipt{.next = place_->next, .step = replica_.state().step};
+  TESON_TRY_VOID(group.agree(send_receipt(*link_, leader_, receipt)));
+  TESON_TRY_VOID(receive());
+  if (received_.front().head.kind != FeedRecord::Kind::admission) return false;
+  received_.clear();
+  receipt.is_last = 1;
+  TESON_TRY_VOID(group.agree(send_receipt(*link_, leader_, receipt)));
+  TESON_TRY_VOID(holders_.admit(std::move(link_)));
+  place_.reset();
+  return true;
+}
+
+}  // namespace teson::train

@@ -2,7 +2,8 @@
 """Runs one Trainer script on two workers, under `teson launch` and under torchrun.
 
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
-root), with the sides taking turns, and then the time that the same kills cost each side.
+root), with the sides taking turns, and then the time that the same kills cost each side. The parts
+named fsdp shard a larger model, and `rejoin` measures the steps while a replacement catches up.
 """
 
 # The harness has no type annotations.
@@ -23,13 +24,22 @@ from typing import Any
 from bench_fsdp import HERE, OWN, figure, report
 
 # isort: split
-from launching import ENVIRONMENT, PYTHON, start
+from launching import ENVIRONMENT, PYTHON, read_lines, start
 from namespaces import Cluster
 
 SCRIPT = HERE / "peers/pytorch/trainer_script.py"
 PEER = "torchrun"
 TOKENS_PER_STEP = 2 * 2 * 256
 WARM_STEPS = 2
+REJOIN_STEPS = 20
+# The shape of SmolLM2-135M.
+MAKE_BASE_MODEL = """
+import sys, transformers
+config = transformers.LlamaConfig(
+    vocab_size=49152, hidden_size=576, intermediate_size=1536, num_hidden_layers=30,
+    num_attention_heads=9, num_key_value_heads=3, tie_word_embeddings=True)
+transformers.LlamaForCausalLM(config).save_pretrained(sys.argv[1])
+"""
 Times = list[tuple[int, float]]  # when each step has ended, repeated ones too
 
 
@@ -42,29 +52,34 @@ def step_seconds(times: Times) -> float:
 class Bench:
     def __init__(self, case: Any, asked: argparse.Namespace, _: object) -> None:
         self.case, self.asked = case, asked
-        self._turns = 0
+        self._turns = self._peak_bytes = 0
+        self._base_model: pathlib.Path | None = None  # in the sharded parts
 
     def turn(self, side: str, numbers: list[int], cluster: Any = None) -> Times:
         self._turns += 1
         folder = self.case.folder / f"out-{self._turns}"
         folder.mkdir()
+        if self._base_model:
+            (folder / "base").symlink_to(self._base_model)
         command = [SCRIPT, folder, *map(str, numbers)]
         self._own(command, cluster) if side == OWN else self._torchrun(command, cluster, folder)
         lines = map(str.split, (folder / "times").read_text().splitlines())
+        self._peak_bytes = max(map(int, (folder / "peaks").read_text().split()))
         shutil.rmtree(folder)
         return [(int(step), float(instant)) for step, instant in lines]
 
     def _own(self, command: list[Any], cluster: Any) -> None:
-        hosts = (
-            {}
-            if not cluster
-            else {"prefix": cluster.on_near(), "env": {"TESON_SSH": str(cluster.ssh)}}
-        )
-        options = ["--lanes=2", *(["--hosts", ",".join(cluster.hosts)] if cluster else [])]
+        replicas, options = 2, ["--lanes=2"]
         sets = ["cluster.heartbeat_ms=100"]  # the default
-        run = start(
-            self.case, f"run-{self._turns}", command, 2, sets=sets, options=options, **hosts
-        )
+        env, prefix = {}, ()
+        if self._base_model:
+            replicas, options = 1, [*options, "--shards=2"]
+            sets.append("checkpoint.interval=off")  # as under torchrun
+        if cluster:
+            options += ["--hosts", ",".join(cluster.hosts)]
+            env["TESON_SSH"], prefix = str(cluster.ssh), cluster.on_near()
+        name = f"run-{self._turns}"
+        run = start(self.case, name, command, replicas, (), sets, options, env, prefix)
         if run.wait(600).status != 0:
             sys.exit(run.text())
         shutil.rmtree(run.folder / "checkpoints", ignore_errors=True)
@@ -96,8 +111,28 @@ class Bench:
         for number in range(self.asked.rounds):
             for side in (OWN, PEER) if number % 2 else (PEER, OWN):
                 times = self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster)
-                found[side].append({"tokens_per_s": TOKENS_PER_STEP / step_seconds(times)})
+                speed = TOKENS_PER_STEP / step_seconds(times)
+                found[side].append({"tokens_per_s": speed, "peak_bytes": self._peak_bytes})
         return found
+
+    def sharded(self, name: str, cluster: Any = None) -> Iterator[dict[str, Any]]:
+        folder = self.case.folder / "base"
+        if not folder.exists():
+            subprocess.run([PYTHON, "-c", MAKE_BASE_MODEL, folder], check=True, capture_output=True)
+        self._base_model = folder
+        found = self.throughput(cluster)
+        self._base_model = None
+        for key, unit in (("tokens_per_s", "tokens/s"), ("peak_bytes", "bytes")):
+            yield figure(f"{name}.{key}", unit, found, key, PEER, "launch")
+
+    def slowest_step_of_rejoin(self, cluster: Any) -> float:
+        """From the replacement's first epoch to its first step, over the survivor's steps alone."""
+        self.turn(OWN, [REJOIN_STEPS, 0, WARM_STEPS + 1], cluster)
+        lines = read_lines(self.case.folder / f"run-{self._turns}/metrics.jsonl")[WARM_STEPS + 1 :]
+        back = next(index for index, line in enumerate(lines) if line["replicas"] == 2)
+        alone = [line["seconds"] for line in lines if line["epoch"] < lines[back]["epoch"]]
+        rejoin = [line["seconds"] for line in lines[len(alone) : back + 1]]
+        return float(max(rejoin) / statistics.median(alone))
 
     def lost_per_kill(self, side: str, save_steps: int) -> float:
         """The seconds beyond those of undisturbed steps, checkpoints included."""
@@ -118,15 +153,25 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
             yield {"name": f"launch.torchrun_lost_s.save_steps_{every}", "value": lost, "unit": "s"}
         found = {OWN: [{"lost": own}], PEER: [{"lost": min(peers.values())}]}
         yield figure("lost_s_per_kill", "s", found, "lost", PEER, "launch")
-    if "1gbit" in parts:
-        with Cluster(2, bench.case.folder) as cluster:
-            cluster.limit("1gbit")
+    if "fsdp" in parts:
+        yield from bench.sharded("fsdp")
+    if not {"1gbit", "fsdp_1gbit", "rejoin"} & set(parts):
+        return
+    with Cluster(2, bench.case.folder) as cluster:
+        cluster.limit("1gbit")
+        if "1gbit" in parts:
             yield figure(f"1gbit.{key}", "tokens/s", bench.throughput(cluster), key, PEER, "launch")
+        if "fsdp_1gbit" in parts:
+            yield from bench.sharded("fsdp_1gbit", cluster)
+        if "rejoin" in parts:
+            cluster.limit("2gbit")
+            ratio = bench.slowest_step_of_rejoin(cluster)
+            yield {"name": "launch.rejoin.slowest_step", "value": ratio, "unit": "of a step alone"}
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "kills", "1gbit"]
+    parts = ["loopback", "kills", "1gbit", "fsdp", "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round and one interval")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)

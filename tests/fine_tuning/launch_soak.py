@@ -1,10 +1,13 @@
 """TRL's own scripts, a Trainer and a hand-written loop under `teson launch`, in every layout."""
 
+import contextlib
 import json
 import os
+import pathlib
 import random
 import signal
 import subprocess
+import time
 
 import tiny_models
 from reference import transformers
@@ -67,13 +70,22 @@ def scaled_and_then_all_killed(case, command):
     return run
 
 
+def sharded_and_then_resharded(case, command):
+    kill, sets = ["kill:replica=0,step=3,phase=reduce"], ["cluster.min_replicas=2"]
+    options = ["--shards=2", "--steps=10"]
+    run = launch(case, "sharded", command("sharded"), 2, inject=kill, sets=sets, options=options)
+    assert "is back at step" in run.text(), run.text()
+    return launch(case, "sharded", command("sharded"), options=["--shards=4"])
+
+
 def assert_one_result(case, command, lines_of, tolerance=1e-5):
     """`command` and `lines_of` take the name of an output folder."""
     alone = launch(case, "one", command("one"))
     if tolerance:
         plain(case, command("plain"))
         assert_close(lines_of("one"), lines_of("plain"), tolerance)
-    for run in (with_random_kills(case, command), scaled_and_then_all_killed(case, command)):
+    for layout in (sharded_and_then_resharded, with_random_kills, scaled_and_then_all_killed):
+        run = layout(case, command)
         assert sha_of(run) == sha_of(alone), run.text()
         assert_close(lines_of(run.folder.name), lines_of("one"), 0)
 
@@ -186,6 +198,8 @@ def other_trainers(case):
         sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=3"]
         killed = launch(case, f"{script}-killed", words, replicas=2, sets=sets, inject=kill)
         assert sha_of(killed) == sha_of(launch(case, script, words)), script
+        sharded = launch(case, f"{script}-sharded", words, options=["--shards=2"])
+        assert sha_of(sharded) == sha_of(killed), script
 
 
 def classifier(case):
@@ -242,6 +256,42 @@ def a_replacement_enters_the_second_of_two_trainings(case):
     assert_close(found, expected)
 
 
+def every_architecture_has_its_unsharded_results(case):
+    script = pathlib.Path(__file__).with_name("sharded_architectures.py")
+    for shards in (1, 2):
+        run = start(case, f"{shards}", [script, f"{shards}-out"], options=[f"--shards={shards}"])
+        assert run.wait(3600).status == 0, run.text()
+    whole, sharded = (dict(read_lines(case.folder / f"{n}-out/found.jsonl")) for n in (1, 2))
+    assert [kind for kind in whole if whole[kind] != sharded[kind]] == []
+    assert sum(isinstance(each[0][0], float) for each in whole.values()) > 200
+
+
+def no_shard_holds_half_of_the_training_state(case):
+    """TRL's SFT script trains and saves 0.47B parameters. With their gradients and AdamW's moments,
+    they take 16 bytes each."""
+    command = trl_command(case, "sft", lambda n: {"text": f"{n} squared is {n * n}."})
+    sizes = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 28}
+    config = transformers.LlamaConfig(vocab_size=259, num_attention_heads=8, **sizes)
+    model = transformers.LlamaForCausalLM(config)
+    model.save_pretrained(case.folder / "model")
+    state_bytes = 16 * model.num_parameters()
+    del model
+    words = [*command("large"), "--max_steps=2", "--eval_steps=2", "--save_steps=2"]
+    run = start(case, "large", words, options=["--shards=4"])
+    peaks = {}
+    while run.process.poll() is None:
+        for pid in run.processes():
+            with contextlib.suppress(OSError, IndexError):
+                status = pathlib.Path(f"/proc/{pid}/status").read_text()
+                peaks[pid] = 1024 * int(status.split("VmHWM:")[1].split()[0])
+        time.sleep(0.2)
+    assert run.wait().status == 0, run.text()
+    print(f"    state {state_bytes / 1e9:.2f} GB, peak {max(peaks.values()) / 1e9:.2f} GB")
+    assert 2 * max(peaks.values()) < state_bytes
+    saved = transformers.AutoModelForCausalLM.from_pretrained(case.folder / "large-out")
+    assert 16 * saved.num_parameters() == state_bytes
+
+
 def lanes_give_the_batch_of_torchrun(case):
     env = {"ACCUMULATION": "2"}
     torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
@@ -274,5 +324,7 @@ main(
     other_trainers,
     trainer_variants,
     a_replacement_enters_the_second_of_two_trainings,
+    every_architecture_has_its_unsharded_results,
+    no_shard_holds_half_of_the_training_state,
     lanes_give_the_batch_of_torchrun,
 )

@@ -2,7 +2,9 @@
 
     trainer_script.py FOLDER STEPS SAVE_STEPS [STEP_AT_WHICH_A_WORKER_DIES ...]
 
-It trains a Llama of 27 million parameters, and notes in FOLDER/times when each step has ended.
+It trains a Llama of 27 million parameters, or else the model in FOLDER/base, which torchrun
+shards with FSDP2. It notes in FOLDER/times when each step has ended, and in FOLDER/peaks
+the most memory that each worker has had.
 """
 
 # mypy: allow-untyped-calls
@@ -10,6 +12,7 @@ from __future__ import annotations
 
 import os
 import pathlib
+import resource
 import signal
 import sys
 import time
@@ -17,6 +20,7 @@ from typing import Any
 
 import torch
 import transformers
+from transformers.distributed.configuration_utils import DistributedConfig
 
 folder, (steps, save_steps, *kills) = pathlib.Path(sys.argv[1]), map(int, sys.argv[2:])
 
@@ -34,14 +38,19 @@ class Clock(transformers.TrainerCallback):
                 print(state.global_step, time.monotonic(), file=times)
 
 
+def make_model() -> Any:
+    if (base := folder / "base").exists():
+        options = {}
+        if size := os.environ.get("WORLD_SIZE"):
+            options["distributed_config"] = DistributedConfig(fsdp_size=int(size))
+        return transformers.AutoModelForCausalLM.from_pretrained(base, **options)
+    sizes: Any = {"vocab_size": 8192, "hidden_size": 512, "intermediate_size": 1408}
+    return transformers.LlamaForCausalLM(
+        transformers.LlamaConfig(**sizes, num_hidden_layers=6, num_attention_heads=8)
+    )
+
+
 transformers.set_seed(0)
-config = transformers.LlamaConfig(
-    vocab_size=8192,
-    hidden_size=512,
-    intermediate_size=1408,
-    num_hidden_layers=6,
-    num_attention_heads=8,
-)
 arguments = transformers.TrainingArguments(
     str(folder),
     use_cpu=True,
@@ -55,7 +64,7 @@ arguments = transformers.TrainingArguments(
     report_to="none",
 )
 rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(8192, (4 * steps, 256))]
-trainer = transformers.Trainer(
-    transformers.LlamaForCausalLM(config), arguments, train_dataset=rows, callbacks=[Clock()]
-)
+trainer = transformers.Trainer(make_model(), arguments, train_dataset=rows, callbacks=[Clock()])
 trainer.train(transformers.trainer_utils.get_last_checkpoint(str(folder)))
+with (folder / "peaks").open("a") as peaks:
+    print(1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, file=peaks)

@@ -1,0 +1,134 @@
+"""`teson launch --shards` with hand-written loops, and replacements that catch up."""
+
+import re
+
+import on_device
+from harness import main
+from launching import SCRIPTS, launch, plain, sha_of
+from namespaces import Cluster
+
+LOOP, CHECKS = SCRIPTS / "loop.py", SCRIPTS / "sharded_checks.py"
+WAITING = ["cluster.min_replicas=2"]  # so that a replacement cannot miss the end
+TWO = ["--shards=2"]
+
+
+def loop(*options):
+    return [LOOP, "out.json", *options]
+
+
+def every_optimizer_and_read_has_the_bits_of_one_process(case):
+    plain(case, [CHECKS, "alone.json"])
+    for shards in (2, 4):
+        run = launch(case, str(shards), [CHECKS, "out.json"], options=[f"--shards={shards}"])
+        assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
+        # Two matrices have 96 % of the parameters.
+        assert ("one holds 1.9 times its share" in run.text()) == (shards == 4), run.text()
+
+
+def faults_change_no_bit(case):
+    command = loop("dropout", "muon")
+    expected = sha_of(launch(case, "one", command))
+    for number, (inject, part) in enumerate(
+        [
+            ("kill:replica=0,step=3,phase=compute", "is back"),
+            ("kill:replica=1,step=5,phase=reduce", "is back"),
+            ("kill:replica=0,step=6,phase=vote", "is back"),
+            ("kill:replica=1,step=7,phase=apply", "is back"),
+            ("kill:replica=0,step=4,phase=checkpoint", "is back"),
+            ("hang:replica=0,step=3", "no progress for"),
+            ("bitflip:replica=1,step=5", "roll"),
+        ]
+    ):
+        sets = [*WAITING, "cluster.heartbeat_ms=50", "checkpoint.every=4"]
+        run = launch(case, f"{number}", command, 2, inject=[inject], sets=sets, options=TWO)
+        assert sha_of(run) == expected and part in run.text(), run.text()
+    run = launch(case, "map", [*command, "dies_in_map"], replicas=2, options=TWO)
+    assert sha_of(run) == expected and len(run.summary()["failures"]) == 1, run.text()
+
+
+def a_run_resumes_on_any_layout(case):
+    for options in (["muon"], ["bf16", "no_norm"], ["autocast", "compile"]):
+        name = options[0]
+        expected = sha_of(launch(case, f"{name}-one", loop(*options)))
+        for step, shards in ((3, 2), (6, 2), (9, 4), (12, 1)):
+            launch(case, name, loop(*options), options=[f"--shards={shards}", f"--steps={step}"])
+        run = launch(case, name, loop(*options), replicas=2, options=TWO)
+        assert "resumed from step 12" in run.text() and sha_of(run) == expected, run.text()
+
+
+def what_shards_cannot_do_is_refused_with_the_remedy(case):
+    for option, part, status in [
+        ("late_backward", "overlap=False", 1),
+        ("writes_once", "after the call", 1),
+        ("flat_buffer", "model.4.weight shares its memory", 2),
+    ]:
+        assert part in launch(case, option, loop(option), options=TWO, status=status).text()
+    run = launch(case, "lanes", loop(), sets=["batch.lanes=2"], options=TWO, status=2)
+    assert "higher batch.lanes" in run.text(), run.text()
+    script = case.folder / "closure.py"
+    script.write_text(LOOP.read_text().replace("compile(model,", "compile(lambda x: model(x),"))
+    run = launch(case, "closure", [script, "out.json", "compile"], options=TWO, status=2)
+    assert "compile modules" in run.text(), run.text()
+
+
+def a_replacement_follows_while_the_others_train(case):
+    """It takes three steps to reach its place, and the survivor does not wait for that."""
+    script = case.folder / "late.py"
+    script.write_text(LOOP.read_text().replace("\nfor epoch in", "\ntime.sleep(3)\nfor epoch in"))
+    env = {"EPOCHS": "30", "REPLICAS": "2"}
+    expected = sha_of(launch(case, "one", loop("dropout"), env=env))
+    for name, options in (("whole", []), ("sharded", TWO)):
+        command, kill = [script, "out.json", "dropout", "waits"], ["kill:replica=1,step=7"]
+        env["RUN_DIR"] = str(case.folder / name)
+        run = launch(case, name, command, replicas=2, inject=kill, options=options, env=env)
+        assert sha_of(run) == expected and len(run.summary()["failures"]) == 1, run.text()
+        back = int(re.search(r"is back at step (\d+)", run.text())[1])
+        lines = run.lines("metrics.jsonl")
+        # The epoch in which it is back began when it had started.
+        alone = [x for x in lines if (x["epoch"], x["replicas"]) == (lines[back - 1]["epoch"], 1)]
+        assert len(alone) >= 3, lines[: back + 1]
+
+
+def across_network_namespaces(case):
+    expected = sha_of(launch(case, "one", loop("dropout")))
+    with Cluster(4, case.folder) as cluster:
+        run = launch(
+            case,
+            "hosts",
+            loop("dropout"),
+            replicas=2,
+            sets=WAITING,
+            inject=["kill:replica=0,step=5"],
+            options=[*TWO, "--hosts", ",".join(cluster.hosts)],
+            prefix=cluster.on_near(),
+            env={"TESON_SSH": str(cluster.ssh)},
+        )
+    assert "is back" in run.text() and run.text().count("after step 18 of") == 1, run.text()
+    assert sha_of(run) == expected
+
+
+def on_the_test_device(case):
+    arguments = {"env": on_device.environment(), "command": loop("no_norm")}
+    sets, kill = ["train.device=cuda"], ["kill:replica=0,step=5,phase=reduce"]
+    alone = launch(case, "one", sets=sets, **arguments)
+    run = launch(
+        case, "two", replicas=2, sets=sets + WAITING, inject=kill, options=TWO, **arguments
+    )
+    assert sha_of(run) == sha_of(alone) and "is back" in run.text(), run.text()
+
+
+def the_check_compares_shards_with_one_worker(case):
+    run = launch(case, "run", loop("dropout"), options=["--check", *TWO])
+    assert "check passed" in run.text(), run.text()
+
+
+main(
+    every_optimizer_and_read_has_the_bits_of_one_process,
+    faults_change_no_bit,
+    a_run_resumes_on_any_layout,
+    what_shards_cannot_do_is_refused_with_the_remedy,
+    a_replacement_follows_while_the_others_train,
+    across_network_namespaces,
+    on_the_test_device,
+    the_check_compares_shards_with_one_worker,
+)

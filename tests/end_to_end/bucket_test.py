@@ -1,5 +1,5 @@
 # ctest: parallel
-"""checkpoint.dir in a bucket. bucket_soak.py has the longer cases."""
+"""checkpoint.dir in a bucket. storage_soak.py has the longer cases."""
 
 from __future__ import annotations
 

@@ -1,10 +1,8 @@
 # ctest: parallel
-"""Checkpoints on a disk: what is tried first, which are kept, and who reads how much."""
+"""Checkpoints on a disk: what is tried first, which are kept, and what a run can start from."""
 
 from __future__ import annotations
 
-import collections
-import re
 import shutil
 import subprocess
 
@@ -104,41 +102,9 @@ def other_peoples_weights_are_read_or_refused_before_workers_start(case):
         assert not (run.folder / "logs").exists() and not (case.folder / "ran").exists()
 
 
-def traced(case, name, sets):
-    """Bytes of checkpoints' arrays that each thread has read."""
-    trace = case.folder / f"trace{len(case.runs)}"
-    calls = "trace=read,pread64,readv,preadv,mmap"
-    prefix = strace("-ff", "--seccomp-bpf", "-y", "-s", 0, "-e", calls, "-o", trace)
-    run = case.train(name, sets=sets, prefix=prefix)
-    read = collections.defaultdict(collections.Counter)
-    for file in case.folder.glob(f"{trace.name}.*"):
-        for path, count in re.findall(r"<(\S*inc-\S*\.bin)>.* = (\w+)$", file.read_text(), re.M):
-            read["saved" if ".partial-" in path else "loaded"][file] += int(count)
-    return run, {kind: sorted(counts.values()) for kind, counts in read.items()}
-
-
-def each_rank_reads_only_its_part(case):
-    mesh = ["cluster.replicas=2", "cluster.shards=4", "cluster.share=weights", "batch.lanes=8"]
-    sets = [*ONE, *mesh, "model.hidden=256", "model.feed_forward=2048", "batch.sequences=1"]
-    sets += ["batch.sequence_length=8"]
-    first = case.train(sets=[*sets, "train.steps=1"])
-    weights = sum(path.stat().st_size for path in first.folder.glob("checkpoints/*/weights-*"))
-    for name, more, arrays in (
-        ("next", f"train.init_from={first.folder}", 1),
-        ("run", "train.steps=2", 3),
-    ):
-        _, read = traced(case, name, [*sets, "train.steps=1", more])
-        print(f"{name}: the weights are {weights} bytes; by thread: {read}")
-        # The controller reads no more than a tokenizer.
-        *others, least, _, _, _, _, _, _, _ = read["loaded"]
-        assert sum(others) < weights / 100 < least, read
-        assert 2 * arrays * weights * 0.99 < sum(read["loaded"]) < 2 * arrays * weights * 1.1, read
-        assert len(read["saved"]) == 4 and max(read["saved"]) < 3 * weights / 4 * 1.1, read
-
-
-main(
-    storage_that_cannot_rename_or_lock_is_refused,
-    the_best_checkpoint_is_kept_and_chosen,
-    other_peoples_weights_are_read_or_refused_before_workers_start,
-    each_rank_reads_only_its_part,
-)
+if __name__ == "__main__":
+    main(
+        storage_that_cannot_rename_or_lock_is_refused,
+        the_best_checkpoint_is_kept_and_chosen,
+        other_peoples_weights_are_read_or_refused_before_workers_start,
+    )

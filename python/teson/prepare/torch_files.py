@@ -123,6 +123,6 @@ def convert(source: pathlib.Path, target: pathlib.Path) -> None:
         cause = (
             f"it holds a {code[1]}, and loading that could run code" if code else abridged(error)
         )
-        if "Weights only" in cause:
+        if not cause or "Weights only" in cause:
             cause = "it is no file of tensors"
         raise InputError(f"'{source}' cannot be read: {cause}") from None

@@ -1,21 +1,25 @@
-"""Runs whose checkpoints are in a bucket that fails, on machines that are lost."""
+"""Buckets that fail, machines that are lost, and who reads how much of a checkpoint."""
 
 from __future__ import annotations
 
+import collections
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import subprocess
 import threading
 import time
 
+import audit_test
 import launching
 import s3
 from bucket_test import SETS, SMALL, assert_same_history, resumed_from, teson
 from harness import ENDLESS, SOURCE, Skip, main, processes_of, wait_until
 from python_test import PACKAGE, PYTHON
+from storage_test import ONE, strace
 
 LAYOUTS = [
     ["cluster.replicas=1", "cluster.shards=2", "cluster.share=weights"],
@@ -51,6 +55,13 @@ def lose_everything(run):
     run.process.wait()
     wait_until(lambda: not processes_of(run.folder), 15, lambda: "processes are left")
     shutil.rmtree(run.folder)
+
+
+def flip_a_byte(store, name):
+    (key,) = [key for key in store.keys() if key.endswith(name)]
+    data = bytearray(store.get(key))
+    data[len(data) // 2] ^= 1
+    store.put(key, bytes(data))
 
 
 def killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing(case):
@@ -144,10 +155,7 @@ def damage_rewinds_and_the_best_checkpoint(case):
     with s3.serve(case.folder) as store:
         env, sets = store.environment, [*SETS, "checkpoint.keep=3"]
         case.train(sets=sets, env=env)
-        (key,) = [key for key in store.keys() if key.endswith("12/adam_v-00000.bin")]
-        data = bytearray(store.get(key))
-        data[len(data) // 2] ^= 1
-        store.put(key, bytes(data))
+        flip_a_byte(store, "12/adam_v-00000.bin")
         sets += ["train.steps=16", "train.evaluate_batches=2", "checkpoint.keep_best=1"]
         run = case.train(sets=sets, env=env)
         assert_same_history(run, plain)
@@ -158,6 +166,35 @@ def damage_rewinds_and_the_best_checkpoint(case):
         (step, *_) = store.steps()
         run = case.train(sets=sets, env=env, arguments=["--rewind", str(step)])
         assert resumed_from(run)[-1] == step and 16 in store.steps("run/before-rewind-1")
+
+
+def a_failed_audit_sets_checkpoints_in_the_bucket_aside(case):
+    sets = [*SETS, *audit_test.SETS, *audit_test.THREE]
+    with s3.serve(case.folder) as store:
+        run = case.train(sets=sets, inject=audit_test.FAULT, env=store.environment)
+        assert audit_test.failed_audits(run), run.text()
+        audit_test.assert_undisturbed(case, run, [*sets, "checkpoint.dir="])
+
+
+def the_bucket_is_tried_and_released_before_the_queue(case):
+    (programs := case.folder / "bin").mkdir()
+    # It refuses the job, once the test has looked at the bucket.
+    (programs / "sbatch").write_text(
+        '#!/bin/sh\ncase "$1" in --version | --test-only) exit ;; esac\n'
+        "touch asked; while [ -e asked ]; do sleep 0.1; done; exit 1\n"
+    )
+    (programs / "sbatch").chmod(0o755)
+    with s3.serve(case.folder) as store:
+        env = {**store.environment, "PATH": f"{programs}:{os.environ['PATH']}"}
+        options = {"sets": SETS, "arguments": ["--nodes", "2"]}
+        run = case.train(status=1, env={**env, "AWS_ACCESS_KEY_ID": s3.READER}, **options)
+        assert "AccessDenied" in run.text() and not (case.folder / "asked").exists(), run.text()
+        run = case.start(env=env, **options)
+        wait_until((case.folder / "asked").exists, 60, run.text)
+        keys = store.keys()
+        (case.folder / "asked").unlink()
+        run.wait()
+        assert "run/run/index.json" in keys and "run/.lease" not in keys, keys
 
 
 def a_killed_uploader_is_replaced(case):
@@ -173,15 +210,17 @@ def a_killed_uploader_is_replaced(case):
         assert "run/.lease" not in store.keys(), run.text()
 
 
-def a_script_resumes_from_the_bucket(case):
+def a_sharded_script_resumes_from_the_last_whole_checkpoint(case):
     script = [SOURCE / "examples/launch/own_loop.py"]
     expected = launching.sha_of(launching.launch(case, "plain", script))
     with s3.serve(case.folder) as store:
         options = {"sets": [f"checkpoint.dir={s3.URL}"], "env": store.environment}
-        first = launching.launch(case, "run", script, options=["--steps", 5], **options)
-        shutil.rmtree(first.folder)
+        for steps in (5, 9):
+            words = ["--steps", steps, "--shards", 2]
+            shutil.rmtree(launching.launch(case, "run", script, options=words, **options).folder)
+        flip_a_byte(store, "09/script-00001.bin")
         again = launching.launch(case, "run", script, replicas=2, **options)
-        assert launching.sha_of(again) == expected and resumed_from(again) == [5], again.text()
+        assert launching.sha_of(again) == expected and resumed_from(again) == [5, 5], again.text()
 
 
 def corpora_and_models_come_from_the_bucket(case):
@@ -225,9 +264,8 @@ def corpora_and_models_come_from_the_bucket(case):
 
 
 def a_lora_run_is_resumed_and_exported_without_any_local_file(case):
-    teson_env = {"HF_HUB_OFFLINE": "1"}
     with s3.serve(case.folder) as store:
-        env = {**store.environment, **teson_env}
+        env = {**store.environment, "HF_HUB_OFFLINE": "1"}
         teson(store, "export", case.train("base", sets=SMALL).folder, case.folder / "hf")
         for file in (case.folder / "hf").iterdir():
             store.put(f"hf/{file.name}", file.read_bytes())
@@ -248,13 +286,73 @@ def a_lora_run_is_resumed_and_exported_without_any_local_file(case):
         assert json.loads(exported[0].with_name("config.json").read_text())["hidden_size"] == 96
 
 
+def traced(case, name, sets):
+    """Bytes of checkpoints' arrays that each thread has read."""
+    trace = case.folder / f"trace{len(case.runs)}"
+    calls = "trace=read,pread64,readv,preadv,mmap"
+    prefix = strace("-ff", "--seccomp-bpf", "-y", "-s", 0, "-e", calls, "-o", trace)
+    run = case.train(name, sets=sets, prefix=prefix)
+    read = collections.defaultdict(collections.Counter)
+    for file in case.folder.glob(f"{trace.name}.*"):
+        for path, count in re.findall(r"<(\S*inc-\S*\.bin)>.* = (\w+)$", file.read_text(), re.M):
+            read["saved" if ".partial-" in path else "loaded"][file] += int(count)
+    return run, {kind: sorted(counts.values()) for kind, counts in read.items()}
+
+
+def each_rank_reads_only_its_part(case):
+    mesh = ["cluster.replicas=2", "cluster.shards=4", "cluster.share=weights", "batch.lanes=8"]
+    sets = [*ONE, *mesh, "model.hidden=256", "model.feed_forward=2048", "batch.sequences=1"]
+    sets += ["batch.sequence_length=8"]
+    first = case.train(sets=[*sets, "train.steps=1"])
+    weights = sum(path.stat().st_size for path in first.folder.glob("checkpoints/*/weights-*"))
+    for name, more, arrays in (
+        ("next", f"train.init_from={first.folder}", 1),
+        ("run", "train.steps=2", 3),
+    ):
+        _, read = traced(case, name, [*sets, "train.steps=1", more])
+        print(f"{name}: the weights are {weights} bytes; by thread: {read}")
+        # The controller reads no more than a tokenizer.
+        *others, least, _, _, _, _, _, _, _ = read["loaded"]
+        assert sum(others) < weights / 100 < least, read
+        assert 2 * arrays * weights * 0.99 < sum(read["loaded"]) < 2 * arrays * weights * 1.1, read
+        assert len(read["saved"]) == 4 and max(read["saved"]) < 3 * weights / 4 * 1.1, read
+    with s3.serve(case.folder) as store:
+        options = {"env": store.environment}
+        sets.append(f"checkpoint.dir={s3.URL}")
+        case.train("remote", sets=[*sets, "train.steps=1"], **options)
+        store.traffic.clear()
+        case.train("remote", sets=[*sets, "train.steps=2"], **options)
+        read = sum(size for verb, path, size in store.traffic if verb == "GET" and ".bin" in path)
+        print(f"from the bucket: {read}")
+        assert 2 * 3 * weights * 0.99 < read < 2 * 3 * weights * 1.1, read
+
+
+def every_checkpoint_is_validated_across_sessions_and_hosts(case):
+    arguments, env = two_hosts(case)
+    sets = [*SMALL, *ENDLESS, "checkpoint.every=3", "checkpoint.keep=1", "checkpoint.keep_best=2"]
+    sets.append("train.evaluate_batches=16")
+    stopped = case.start(sets=sets, arguments=arguments, env=env).stop_after(10).step()
+    run = case.train(sets=[*sets, f"train.steps={stopped + 7}"], arguments=arguments, env=env)
+    events = run.lines("events.jsonl")
+    losses = {event["step"]: event["loss"] for event in events if event["kind"] == "evaluation"}
+    assert set(losses) == {event["step"] for event in events if event["kind"] == "checkpoint"}
+    kept = {int(path.name[-6:]) for path in run.folder.glob("checkpoints/inc-*")}
+    # Audits keep one for a rollback.
+    wanted = {*sorted(losses, key=losses.get)[:2], stopped + 7}
+    assert kept >= wanted and len(kept - wanted) <= 1, (kept, losses)
+
+
 main(
+    each_rank_reads_only_its_part,
+    every_checkpoint_is_validated_across_sessions_and_hosts,
     killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing,
     training_goes_on_while_the_bucket_fails_or_stalls,
     two_runs_do_not_share_a_prefix,
     damage_rewinds_and_the_best_checkpoint,
+    a_failed_audit_sets_checkpoints_in_the_bucket_aside,
+    the_bucket_is_tried_and_released_before_the_queue,
     a_killed_uploader_is_replaced,
-    a_script_resumes_from_the_bucket,
+    a_sharded_script_resumes_from_the_last_whole_checkpoint,
     corpora_and_models_come_from_the_bucket,
     a_lora_run_is_resumed_and_exported_without_any_local_file,
 )

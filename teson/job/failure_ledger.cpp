@@ -54,7 +54,7 @@ void FailureLedger::cause_known(int replica, std::string cause) {
     rows_[static_cast<std::size_t>(row)].cause = std::move(cause);
 }
 
-int FailureLedger::tries_alike(int replica) const {
+int FailureLedger::tries_alike(int replica, Duration window) const {
   const int index = newest(replica);
   if (index < 0 || rows_[static_cast<std::size_t>(index)].injected) return 0;
   const FailureRow& failure = rows_[static_cast<std::size_t>(index)];
@@ -62,7 +62,7 @@ int FailureLedger::tries_alike(int replica) const {
   Instant began{};
   for (const FailureRow& row : rows_) {
     if (row.injected || row.step != failure.step || row.cause != failure.cause) continue;
-    if (tries > 0 && row.detected - began < one_try) continue;
+    if (tries > 0 && row.detected - began < window) continue;
     ++tries;
     began = row.detected;
   }

@@ -51,9 +51,9 @@ class FailureLedger {
   void rejoined(int replica, Instant at);
 
   /// How many tries have ended as the newest failure of `replica` did: for its cause, and without a
-  /// step committed beyond its `step`. What one cause strikes within `one_try` is one try, however
+  /// step committed beyond its `step`. What one cause strikes within `window` is one try, however
   /// many replicas. 0: it was put in on purpose.
-  int tries_alike(int replica) const;
+  int tries_alike(int replica, Duration window = one_try) const;
   static constexpr Duration one_try = std::chrono::seconds(1);
 
   const std::vector<FailureRow>& rows() const { return rows_; }

@@ -77,7 +77,7 @@ void LighthouseState::tell_donors() {
 
 // Nobody waits for a follower, so the members' rule would never find that it hangs.
 void LighthouseState::watch_followers() {
-  const Duration patience = rules_.bounds.hang(Phase::idle, longest_progress_);
+  const Duration patience = patience_.short_wait(Phase::idle);
   std::vector<std::uint64_t> hanging;
   for (const auto& [instance, peer] : peers_) {
     if (!peer.donors.empty() && is_following(peer) && now_ - peer.progress_at > patience)
@@ -85,7 +85,8 @@ void LighthouseState::watch_followers() {
   }
   for (const std::uint64_t instance : hanging) {
     expel(instance, Cause::hang,
-          fmt::format("no progress for {:.1f} s while it was catching up", to_seconds(patience)));
+          fmt::format("no progress for {:.1f} s while it was catching up ({})",
+                      to_seconds(patience), timeout_advice));
   }
 }
 

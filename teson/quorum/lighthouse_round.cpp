@@ -259,6 +259,7 @@ std::vector<Output> LighthouseState::on_persisted(const EpochRecord& durable, In
   event.incarnation = durable.incarnation;
   if (record_ && durable.base_step > trouble_step_) unreachable_rounds_ = mismatch_rounds_ = 0;
   record_ = durable;
+  patience_.on_epoch(durable.base_step, now_);
   const auto missing = rules_.replicas_expected - static_cast<std::int32_t>(durable.members.size());
   retired_ = std::clamp(missing, 0, retired_);
   incarnation_forming_ = durable.incarnation;

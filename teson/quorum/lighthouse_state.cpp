@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
+#include "teson/quorum/hello_check.h"
 
 namespace teson::quorum {
 namespace {
@@ -13,15 +14,8 @@ namespace {
 /// Processes that are known at a time; more are refused.
 constexpr std::size_t peers_max = 4096;
 
-/// A job begins again once at each total loss: a number like this is damage.
-constexpr std::uint64_t incarnation_max = std::uint64_t{1} << 48;
-
 /// More than this a member cannot claim for its smallest piece of work.
 constexpr Duration work_max = std::chrono::minutes(10);
-
-std::string text_of(Mode mode) {
-  return mode == Mode::exact ? "exact" : "elastic";
-}
 
 }  // namespace
 
@@ -31,6 +25,7 @@ LighthouseState::LighthouseState(LighthouseRules rules, std::uint32_t term,
       term_(term),
       now_(now),
       record_(std::move(record)),
+      patience_(rules_.bounds),
       ticked_at_(now) {
   if (!record_) return;
   // A predecessor's members train on; none counts as absent before they had the time to come back.
@@ -45,6 +40,7 @@ LighthouseState::LighthouseState(LighthouseRules rules, std::uint32_t term,
     peer.hello.lanes_total = record_->lanes_total;
     peer.hello.mode = record_->mode;
     peer.return_by = now_ + rules_.bounds.answer();
+    peer.heard_at = now_;
     peer.progress_at = now_;
     peer.member = true;
     peer.level = !member.learner;
@@ -76,7 +72,7 @@ std::vector<Output> LighthouseState::on_link_lost(Link link, Instant now) {
     if (!peer.member && !is_entering) {
       remove_peer(instance);
     } else if (peers_saw_it) {
-      expel(instance, Cause::link_lost, "end of stream, here and at a peer");
+      expel_if_replaceable(instance, Cause::link_lost, "end of stream, here and at a peer");
     }
   }
   return settle();
@@ -106,29 +102,8 @@ std::vector<Output> LighthouseState::tick(Instant now) {
 }
 
 void LighthouseState::handle(Link link, const MemberHello& hello) {
-  if (hello.protocol != protocol_version) {
-    return refuse(link, hello.id, "protocol", fmt::to_string(protocol_version),
-                  fmt::to_string(hello.protocol),
-                  "lighthouse and worker are of different builds: use one build for the whole job");
-  }
-  if (hello.job != rules_.job) {
-    return refuse(link, hello.id, "job", rules_.job, hello.job,
-                  "this lighthouse serves another job: check the address");
-  }
-  if (hello.id.instance == 0 || hello.id.replica < 0 || hello.id.shard != 0) {
-    return refuse(link, hello.id, "id", "an instance, a replica from 0 on, shard 0",
-                  fmt::format("instance {}, replica {}, shard {}", hello.id.instance,
-                              hello.id.replica, hello.id.shard),
-                  "this rank's numbers are out of range");
-  }
-  if (hello.incarnation >= incarnation_max) {
-    return refuse(link, hello.id, "incarnation", fmt::format("less than {}", incarnation_max),
-                  fmt::to_string(hello.incarnation), "the incarnation is out of range");
-  }
-  if (hello.lanes_total < 1 || hello.lanes_total > lanes_max) {
-    return refuse(link, hello.id, "lanes", fmt::format("1 to {}", lanes_max),
-                  fmt::to_string(hello.lanes_total), "the number of lanes is out of range");
-  }
+  if (const auto why = check_hello(hello, rules_.job))
+    return refuse(link, hello.id, why->field, why->expected, why->found, why->message);
   if (const auto gone = gone_.find(hello.id.instance); gone != gone_.end()) {
     const bool was_expelled = gone->second == Gone::expelled;
     return refuse(link, hello.id, was_expelled ? "expelled" : "instance", "a new process",
@@ -169,7 +144,7 @@ void LighthouseState::admit(Link link, const MemberHello& hello) {
     peer.order = ++hellos_;
     peer.member = stage_ != Stage::forming && is_in_record(hello.id.instance);
   }
-  longest_progress_ = std::max(longest_progress_, std::min(Duration(hello.work_ns), work_max));
+  patience_.on_pause(std::min(Duration(hello.work_ns), work_max));
   peer.hello = hello;
   peer.link = link;
   peer.heard_at = now_;
@@ -225,34 +200,18 @@ bool LighthouseState::refuse_if_other(Link link, const MemberHello& hello) {
       reference = peer.hello;
     }
   }
-  if (!reference) return false;
-  const bool is_other = hello.plan_hash != reference->plan_hash ||
-                        hello.lanes_total != reference->lanes_total ||
-                        hello.mode != reference->mode;
+  const auto why = reference ? check_same_plan(hello, *reference) : std::nullopt;
+  if (!why) return false;
   const bool anybody_trains = std::any_of(peers_.begin(), peers_.end(), [](const auto& entry) {
     return entry.second.member && entry.second.link != 0;
   });
-  if (is_other && stage_ == Stage::running && !anybody_trains) {
+  if (stage_ == Stage::running && !anybody_trains) {
     // All whom the record names may be dead, and the proof on its way. Who is only hung up on comes
     // again.
     outputs_.emplace_back(CloseLink{link});
     return true;
   }
-  const char* same_job =
-      "all ranks of a job must have the same; start this one with the job's configuration";
-  if (hello.plan_hash != reference->plan_hash) {
-    refuse(link, hello.id, "plan_hash", fmt::format("{:016x}", reference->plan_hash),
-           fmt::format("{:016x}", hello.plan_hash),
-           "its configuration, libraries or model are not those of the ranks that train; if they "
-           "were changed on purpose, end the run and start it again");
-  } else if (hello.lanes_total != reference->lanes_total) {
-    refuse(link, hello.id, "lanes", fmt::to_string(reference->lanes_total),
-           fmt::to_string(hello.lanes_total), same_job);
-  } else if (hello.mode != reference->mode) {
-    refuse(link, hello.id, "mode", text_of(reference->mode), text_of(hello.mode), same_job);
-  } else {
-    return false;
-  }
+  refuse(link, hello.id, why->field, why->expected, why->found, why->message);
   return true;
 }
 
@@ -275,8 +234,9 @@ void LighthouseState::handle(Link link, const Beat& beat) {
     const bool is_work =
         beat.phase == last.phase && (beat.phase == Phase::compute || beat.phase == Phase::applying);
     if (is_work && stage_ == Stage::running && !round_ && peer->member) {
-      longest_progress_ = std::max(longest_progress_, now_ - peer->progress_at);
+      patience_.on_pause(now_ - peer->progress_at);
     }
+    if (peer->member && peer->level) patience_.on_step(beat.step, now_);
     peer->progress_at = now_;
   }
   if (peer->member && record_ && beat.active == record_->epoch && beat.has_state && !peer->level) {
@@ -303,9 +263,10 @@ void LighthouseState::handle(Link link, const PeerLost& lost) {
   if (finished_.contains(lost.peer)) return want_round("a member needs one that has left");
   const auto target = peers_.find(lost.peer);
   if (target == peers_.end() || !target->second.member) return;
-  if (target->second.link == 0) {
-    return expel(lost.peer, Cause::link_lost,
-                 fmt::format("end of stream, here and at a peer ({})", lost.what));
+  if (target->second.link == 0 &&
+      expel_if_replaceable(lost.peer, Cause::link_lost,
+                           fmt::format("end of stream, here and at a peer ({})", lost.what))) {
+    return;
   }
   unreachable_.emplace(peer->hello.id.instance, lost.peer);
   if (!unreachable_since_) unreachable_since_ = now_;

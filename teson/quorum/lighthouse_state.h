@@ -6,11 +6,13 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <string_view>
 #include <utility>
 #include <variant>
 #include <vector>
 
 #include "teson/base/clock.h"
+#include "teson/quorum/patience.h"
 #include "teson/quorum/protocol.h"
 #include "teson/quorum/record.h"
 #include "teson/quorum/rules.h"
@@ -98,6 +100,8 @@ class LighthouseState {
     bool level = false;       ///< has the state, as far as is known
     Beat beat;
     Instant progress_at{};
+    Instant spared_at{};        ///< when it was last kept although it seemed lost
+    Instant announced_stall{};  ///< the start of the last long wait that people were told of
     std::vector<std::uint64_t> donors;  ///< that a follower was last told
   };
   struct Round {
@@ -168,7 +172,10 @@ class LighthouseState {
   void watch_round();
   void watch_reports();
   void watch_progress();
-  bool stands_still(const Peer& peer, int times) const;
+  void judge_stall(Peer& worst, const std::vector<std::uint64_t>& suspects);
+  bool has_other_copy(const Peer& peer) const;
+  bool waits_long(Peer& peer, Instant since, std::string_view what);
+  bool expel_if_replaceable(std::uint64_t instance, Cause cause, const std::string& text);
   void expel_unreachable();
   void watch_finished();
 
@@ -205,9 +212,7 @@ class LighthouseState {
   int unreachable_rounds_ = 0;  ///< in a row without a committed step
   int mismatch_rounds_ = 0;
   std::int64_t trouble_step_ = -1;  ///< base step of those rounds
-  Duration longest_progress_{};
-  std::int64_t hang_step_ = -1;  ///< that the member last taken for hanging had committed
-  int hangs_ = 0;                ///< in a row with that step
+  Patience patience_;
   Instant ticked_at_{};
   std::vector<Output> outputs_;
 };

@@ -11,6 +11,7 @@
 namespace teson::quorum {
 namespace {
 
+using std::chrono::hours;
 using std::chrono::milliseconds;
 using testing::HasSubstr;
 
@@ -100,6 +101,22 @@ class LighthouseStateTest : public testing::Test {
       }
       feed(state_->tick(now_));
     }
+  }
+
+  /// Members beat without progress until one is expelled or `most` is over. Returns the seconds.
+  long stall(const std::map<Link, Phase>& phases, Duration most, std::int64_t step = 0) {
+    const std::size_t before = expulsions().size();
+    const Instant began = now_;
+    while (expulsions().size() == before && now_ - began < most) {
+      now_ += milliseconds(100);
+      for (const auto& [link, phase] : phases) {
+        const MemberState& state = ranks_.at(link).state;
+        feed(state_->on_message(link, Beat{state.active(), state.has_state(), step, phase, 1},
+                                now_));
+      }
+      feed(state_->tick(now_));
+    }
+    return std::lround(to_seconds(now_ - began));
   }
 
   std::size_t members() const { return state_->record() ? state_->record()->members.size() : 0; }
@@ -472,7 +489,7 @@ TEST_F(LighthouseStateTest, when_all_are_gone_a_new_incarnation_needs_proof_for_
   const Link b = join(2, 1);
   feed(state_->on_link_lost(a, now_));
   feed(state_->on_link_lost(b, now_));
-  pass(milliseconds(400), {});
+  pass(std::chrono::seconds(601), {});
   EXPECT_EQ(state_->stage(), LighthouseState::Stage::waiting_proof);
   const Link c = join(3, 0);
   const Link d = join(4, 1);
@@ -552,26 +569,71 @@ TEST_F(LighthouseStateTest, who_needs_long_for_a_piece_of_work_is_given_the_time
   EXPECT_THAT(expulsions(), testing::ElementsAre(Cause::hang));
 }
 
-TEST_F(LighthouseStateTest, a_step_that_is_taken_for_a_hang_again_is_given_more_time) {
+TEST_F(LighthouseStateTest, the_last_copy_gets_ten_minutes_and_twice_that_the_next_time) {
   make(1);
-  const auto seconds_to_expulsion = [&](std::uint64_t instance) {
-    const std::size_t before = expulsions().size();
-    const Link link = join(instance, 0);
-    const Instant began = now_;
-    while (expulsions().size() == before && now_ - began < std::chrono::minutes(20)) {
-      now_ += milliseconds(50);
-      feed(state_->on_message(link, Beat{state_->record()->epoch, true, 0, Phase::compute, 1},
-                              now_));
-      feed(state_->tick(now_));
-    }
-    const auto seconds = std::lround(to_seconds(now_ - began));
+  for (const auto& [instance, seconds] : {std::pair(1U, 600), {2U, 1200}, {3U, 2400}}) {
+    EXPECT_EQ(stall({{join(instance, 0), Phase::compute}}, hours(1)), seconds);
+    EXPECT_THAT(refused_.at(links_).message, HasSubstr("cluster.heartbeat_ms"));
     feed(state_->on_message(agent_link, ReportDead{instance, Cause::process_ended, 0, ""}, now_));
-    return seconds;
-  };
-  // With the only one the state would go: it has 30 s from the start.
-  EXPECT_EQ(seconds_to_expulsion(1), 30);
-  EXPECT_EQ(seconds_to_expulsion(2), 60);
-  EXPECT_EQ(seconds_to_expulsion(3), 120);
+  }
+  const auto announces = [](const Event& event) { return event.kind == EventKind::trouble; };
+  EXPECT_EQ(std::ranges::count_if(events_, announces), 3);
+  EXPECT_THAT(std::ranges::find_if(events_, announces)->text, HasSubstr("so it gets 600 s"));
+}
+
+TEST_F(LighthouseStateTest, the_long_wait_covers_a_hundred_usual_steps) {
+  make(1);
+  const Link link = join(1, 0);
+  for (std::int64_t step = 0; step < 3; ++step)
+    stall({{link, Phase::checkpointing}}, std::chrono::seconds(20), step);
+  EXPECT_EQ(stall({{link, Phase::checkpointing}}, hours(1), 3), 120 * 20);
+}
+
+TEST_F(LighthouseStateTest, a_learner_cannot_stand_in) {
+  make(2);
+  const Link a = join(1, 0);
+  const Link b = join(2, 1, /*has_state=*/false);
+  EXPECT_EQ(stall({{a, Phase::compute}, {b, Phase::waiting_for_peers}}, hours(1)), 600);
+}
+
+TEST_F(LighthouseStateTest, a_stand_in_that_stalls_too_has_slow_work) {
+  using enum Phase;
+  make(4);
+  const Link a = join(1, 0), b = join(2, 1), c = join(3, 2), d = join(4, 3);
+  EXPECT_EQ(
+      stall({{a, compute}, {b, compute}, {c, waiting_for_peers}, {d, waiting_for_peers}}, hours(1)),
+      6);
+  EXPECT_EQ(stall({{b, compute}, {c, waiting_for_peers}, {d, waiting_for_peers}}, hours(1)), 2)
+      << "it has hung from the start";
+  EXPECT_EQ(stall({{c, compute}, {d, waiting_for_peers}}, hours(1)), 600);
+}
+
+TEST_F(LighthouseStateTest, members_that_all_stall_share_one_long_wait) {
+  make(2);
+  const Link a = join(1, 0), b = join(2, 1);
+  EXPECT_EQ(stall({{a, Phase::compute}, {b, Phase::compute}}, hours(1)), 600);
+  EXPECT_EQ(stall({{b, Phase::compute}}, hours(1)), 2);
+}
+
+TEST_F(LighthouseStateTest, members_that_are_all_silent_are_waited_for) {
+  make(2);
+  const Link a = join(1, 0), b = join(2, 1);
+  pass(std::chrono::seconds(599), {});
+  pass(milliseconds(500), {a});
+  pass(milliseconds(500), {a, b});
+  EXPECT_TRUE(expulsions().empty());
+  pass(std::chrono::seconds(601), {});
+  EXPECT_THAT(expulsions(), testing::ElementsAre(Cause::silent, Cause::silent));
+}
+
+TEST_F(LighthouseStateTest, the_last_copy_may_be_late_for_a_fence) {
+  make(2);
+  const Link a = join(1, 0);
+  join(2, 1);
+  ranks_.at(a).answers = false;
+  feed(state_->on_message(agent_link, ReportDead{2, Cause::process_ended, 5, "killed"}, now_));
+  EXPECT_EQ(stall({{a, Phase::compute}}, hours(1)), 600);
+  EXPECT_THAT(expulsions(), testing::ElementsAre(Cause::no_status));
 }
 
 TEST_F(LighthouseStateTest, idle_members_at_the_end_of_a_job_are_left_alone) {

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <map>
+#include <set>
 #include <utility>
 
 #include <fmt/format.h>
@@ -9,12 +10,48 @@
 #include "teson/quorum/lighthouse_state.h"
 
 namespace teson::quorum {
-namespace {
 
-/// More hangs of one step do not add to the patience: it is 1024 times as long by then.
-constexpr int hangs_counted_max = 10;
+// The other one must have been heard well within the limit, or two that fall silent together would
+// vouch for each other.
+bool LighthouseState::has_other_copy(const Peer& peer) const {
+  return !peer.member || !peer.level || std::ranges::any_of(peers_, [&](const auto& entry) {
+    const Peer& other = entry.second;
+    return &other != &peer && other.member && other.level && other.link != 0 &&
+           now_ - other.heard_at <= rules_.bounds.answer();
+  });
+}
 
-}  // namespace
+// Whether the long wait for `peer` goes on. People are told once it has lasted a while.
+bool LighthouseState::waits_long(Peer& peer, Instant since, std::string_view what) {
+  const Duration limit = patience_.long_wait(peer.beat.step);
+  if (now_ - since > limit) return false;
+  if (peer.order != 0 && now_ - since > patience_.short_wait(Phase::idle) &&
+      std::exchange(peer.announced_stall, since) != since) {
+    Event event = event_of(EventKind::trouble, peer);
+    event.text = fmt::format(
+        "replica {} has {} for {:.0f} s in phase {} of step {}; no other can take its place, so it "
+        "gets {:.0f} s ({})",
+        peer.hello.id.replica, what, to_seconds(now_ - since), to_string(peer.beat.phase),
+        peer.beat.step + 1, to_seconds(limit), timeout_advice);
+    push(std::move(event));
+  }
+  return true;
+}
+
+// Without proof of its death, the last copy of the state is given up only after the long wait.
+bool LighthouseState::expel_if_replaceable(std::uint64_t instance, Cause cause,
+                                           const std::string& text) {
+  Peer& peer = peers_.at(instance);
+  const Instant since = cause == Cause::no_status ? round_->began : peer.heard_at;
+  if (!has_other_copy(peer) && waits_long(peer, since, "not answered")) {
+    peer.spared_at = now_;
+    return false;
+  }
+  // When all were away, the first to return does not get the others expelled.
+  if (has_other_copy(peer) && now_ - peer.spared_at < rules_.bounds.silent()) return false;
+  expel(instance, cause, text);
+  return true;
+}
 
 void LighthouseState::watch_links() {
   std::vector<std::pair<std::uint64_t, Cause>> lost;
@@ -24,10 +61,12 @@ void LighthouseState::watch_links() {
     if (peer.link == 0 && now_ > peer.return_by) lost.emplace_back(instance, Cause::link_lost);
   }
   for (const auto& [instance, cause] : lost) {
-    expel(instance, cause,
-          cause == Cause::silent
-              ? fmt::format("nothing heard for {:.0f} ms", to_ms(rules_.bounds.silent()))
-              : "its connection ended and it did not come back");
+    expel_if_replaceable(
+        instance, cause,
+        cause == Cause::silent
+            ? fmt::format("nothing heard for {:.1f} s ({})",
+                          to_seconds(now_ - peers_.at(instance).heard_at), timeout_advice)
+            : "its connection ended and it did not come back");
   }
 }
 
@@ -39,9 +78,10 @@ void LighthouseState::watch_round() {
       missing.push_back(instance);
   }
   for (const std::uint64_t instance : missing) {
-    expel(instance, Cause::no_status,
-          fmt::format("no answer to the FENCE of epoch {} in {:.0f} ms", epoch_text(round_->epoch),
-                      to_ms(rules_.bounds.answer())));
+    expel_if_replaceable(
+        instance, Cause::no_status,
+        fmt::format("no answer to the FENCE of epoch {} in {:.1f} s ({})",
+                    epoch_text(round_->epoch), to_seconds(now_ - round_->began), timeout_advice));
   }
 }
 
@@ -64,7 +104,7 @@ void LighthouseState::expel_unreachable() {
   }
   std::uint64_t worst = 0;
   for (const auto& [instance, count] : reports) {
-    if (!peers_.contains(instance)) continue;
+    if (!peers_.contains(instance) || !has_other_copy(peers_.at(instance))) continue;
     if (worst == 0 || count > reports[worst] ||
         (count == reports[worst] && rank_of(*record_, instance) > rank_of(*record_, worst))) {
       worst = instance;
@@ -86,18 +126,12 @@ void LighthouseState::watch_finished() {
   }
 }
 
-// Work that is only slow, and says nothing meanwhile, gets done in the end: each time the same step
-// is taken for a hang, the next one is given more.
-bool LighthouseState::stands_still(const Peer& peer, int times) const {
-  const bool alone = record_->members.size() == 1;
-  Duration hang = times * rules_.bounds.hang(peer.beat.phase, longest_progress_, alone);
-  for (int i = 0; peer.beat.step == hang_step_ && i < std::min(hangs_, hangs_counted_max); ++i)
-    hang *= 2;
-  return now_ - peer.progress_at > hang;
-}
-
 void LighthouseState::watch_progress() {
   if (stage_ != Stage::running || round_ || wanted_) return;
+  const auto stands_still = [this](std::uint64_t instance, int times) {
+    const Peer& peer = peers_.at(instance);
+    return now_ - peer.progress_at > times * patience_.short_wait(peer.beat.phase);
+  };
   std::vector<std::uint64_t> suspects;
   std::vector<std::uint64_t> waiting;
   for (const auto& [instance, peer] : peers_) {
@@ -109,7 +143,7 @@ void LighthouseState::watch_progress() {
     // Nobody computes and nobody moves: a message was lost between them. A new epoch builds new
     // connections.
     const bool all = std::all_of(waiting.begin(), waiting.end(),
-                                 [&](std::uint64_t i) { return stands_still(peers_.at(i), 1); });
+                                 [&](std::uint64_t i) { return stands_still(i, 1); });
     if (all && !waiting.empty()) want_round("all members wait for each other");
     return;
   }
@@ -117,30 +151,51 @@ void LighthouseState::watch_progress() {
   // patience.
   const int times = suspects.size() == 1 ? 1 : 3;
   if (!std::all_of(suspects.begin(), suspects.end(),
-                   [&](std::uint64_t i) { return stands_still(peers_.at(i), times); }))
+                   [&](std::uint64_t i) { return stands_still(i, times); }))
     return;
   const std::uint64_t worst =
       *std::min_element(suspects.begin(), suspects.end(), [&](std::uint64_t a, std::uint64_t b) {
         return peers_.at(a).progress_at < peers_.at(b).progress_at;
       });
-  const Peer& peer = peers_.at(worst);
+  Peer& peer = peers_.at(worst);
   if (peer.beat.phase == Phase::idle && waiting.empty()) return;  // nobody has anything to do
   if (peer.beat.phase == Phase::script) {
     // A script may pause for any time if it does so everywhere. So what counts is how long all
     // other workers have waited for this one. A learner waits for the script's next step anyway.
     std::erase_if(waiting, [&](std::uint64_t i) { return !peers_.at(i).level; });
-    const Duration patience = rules_.bounds.hang(Phase::script, longest_progress_);
+    const Duration patience = patience_.short_wait(Phase::script);
     const auto is_held_up = [&](std::uint64_t i) {
       return now_ - peers_.at(i).progress_at > patience;
     };
     if (waiting.empty() || !std::ranges::all_of(waiting, is_held_up)) return;
   }
-  hangs_ = peer.beat.step == hang_step_ ? hangs_ + 1 : 1;
-  hang_step_ = peer.beat.step;
-  expel(worst, Cause::hang,
-        fmt::format("no progress for {:.1f} s in phase {} of step {}, while all others wait",
-                    to_seconds(now_ - peer.progress_at), to_string(peer.beat.phase),
-                    peer.beat.step + 1));
+  judge_stall(peer, suspects);
+}
+
+// Replacing a member helps only if another one has the state and is free to do its work.
+void LighthouseState::judge_stall(Peer& worst, const std::vector<std::uint64_t>& suspects) {
+  const std::uint64_t instance = worst.hello.id.instance;
+  const bool is_any_free = std::ranges::any_of(peers_, [&](const auto& entry) {
+    const Peer& other = entry.second;
+    return &other != &worst && other.member && other.level &&
+           (other.beat.phase == Phase::waiting_for_peers || other.beat.phase == Phase::idle);
+  });
+  const std::int64_t step = worst.beat.step;
+  const bool is_replaceable =
+      is_any_free && has_other_copy(worst) && !patience_.stands_in(instance, step);
+  const bool needs_long_wait =
+      worst.level && !is_replaceable && !patience_.has_waited(instance, step);
+  if (needs_long_wait && waits_long(worst, worst.progress_at, "made no progress")) return;
+  std::set<std::uint64_t> stalled;
+  for (const std::uint64_t other : suspects) {
+    if (!needs_long_wait || now_ - peers_.at(other).progress_at > (now_ - worst.progress_at) / 2)
+      stalled.insert(other);
+  }
+  if (worst.level) patience_.on_hang(step, stalled, needs_long_wait);
+  expel(instance, Cause::hang,
+        fmt::format("no progress for {:.1f} s in phase {} of step {} ({})",
+                    to_seconds(now_ - worst.progress_at), to_string(worst.beat.phase), step + 1,
+                    timeout_advice));
 }
 
 }  // namespace teson::quorum

@@ -33,10 +33,15 @@ struct Bounds {
     return 50 * heartbeat;
   }  ///< how long a new job waits for the rest once it has min_replicas
   /// No progress in `phase` for so long is a hang if everybody else waits. `longest`: between two
-  /// signs of progress, ever, in this job. `alone`: nobody else is there, so the state would go
-  /// with it.
-  Duration hang(Phase phase, Duration longest, bool alone = false) const;
+  /// signs of progress, ever, in this job.
+  Duration hang(Phase phase, Duration longest) const;
+  /// The least that a member is waited for if nobody can stand in for it. By default this is ten
+  /// minutes, like PyTorch's timeout for NCCL.
+  Duration long_wait() const { return 6000 * heartbeat; }
 };
+
+/// Ends every message about a timeout that follows from Bounds.
+inline constexpr const char* timeout_advice = "raise cluster.heartbeat_ms to wait longer";
 
 /// One member's answer to a FENCE.
 struct Answer {

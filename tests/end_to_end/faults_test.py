@@ -43,10 +43,20 @@ def a_killed_worker_is_replaced_and_every_phase_is_stamped(case):
 
 def a_stopped_worker_is_expelled_and_replaced(case):
     sha = plain_sha(case)
-    # The lighthouse must miss it before the actor runtime does, which takes at least 4 s.
     run = case.train("stop", sets=SETS + ["cluster.heartbeat_ms=200"], inject=["stop:replica=1,step=10"])
     assert one_failure(run)["cause"] == "silent", run.summary()
+    assert "raise cluster.heartbeat_ms" in run.text(), run.text()
     assert run.summary()["weights_sha256"] == sha
+
+
+def the_only_worker_survives_a_pause(case):
+    run = case.start(sets=SETS + ENDLESS + ["cluster.replicas=1", "cluster.heartbeat_ms=100"])
+    run.wait_step(1)
+    (worker,) = (pid for pid, name in run.processes().items() if name == "teson-worker")
+    os.kill(worker, signal.SIGSTOP)
+    time.sleep(6.5)  # three of the actor runtime's default pings
+    os.kill(worker, signal.SIGCONT)
+    assert run.stop_after(2).summary()["failures"] == [], run.text()
 
 
 def a_hanging_worker_is_expelled_and_replaced(case):
@@ -344,7 +354,7 @@ main(a_removed_folder_of_sockets_is_made_again, another_run_leaves_the_sockets_o
      a_replica_that_cannot_start_ends_the_run_with_a_checkpoint, a_moved_run_folder_is_noticed,
      records_that_found_no_room_are_written_later,
      a_killed_worker_is_replaced_and_every_phase_is_stamped, a_stopped_worker_is_expelled_and_replaced,
-     a_hanging_worker_is_expelled_and_replaced,
+     the_only_worker_survives_a_pause, a_hanging_worker_is_expelled_and_replaced,
      a_crash_in_native_code_is_named, an_exception_is_quoted,
      a_nan_is_skipped_counted_and_seen, faults_that_did_not_fire_are_named,
      fixed_members_are_counted_as_alive, a_loss_that_stays_nan_ends_the_run_and_says_where_it_began,

@@ -5,12 +5,10 @@
 #include <chrono>
 #include <memory>
 #include <string>
-#include <system_error>
 #include <utility>
 
 #include <fmt/format.h>
 #include <signal.h>
-#include <sys/file.h>
 
 #include "teson/actor/host_agent.h"
 #include "teson/actor/proc.h"
@@ -55,16 +53,6 @@ std::string argument(const sim::Process& process, std::string_view name) {
   return *std::next(found);
 }
 
-/// The dead of a simulation close nothing: what they had locked is let go here.
-void unlock(const std::vector<std::filesystem::path>& paths) {
-  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
-    std::error_code code;
-    const auto path = std::filesystem::read_symlink(entry.path(), code);
-    if (std::find(paths.begin(), paths.end(), path) != paths.end())
-      ::flock(std::stoi(entry.path().filename().string()), LOCK_UN);
-  }
-}
-
 }  // namespace
 
 JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
@@ -83,6 +71,7 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
   is_large_ ? enlarge(replicas) : plan_audits(seed);
+  if (!is_large_ && !miscomputing_) slow_.draw_step(seed);
   // wait_for_verdict neither starts another session nor is made for long times.
   if (is_scripted) script_.emplace(random_, config_, hosts_, miscomputing_.has_value());
 }
@@ -99,7 +88,9 @@ void JobScenario::run() {
   if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
   if (!is_only_resized_) is_large_ ? count_traffic() : disturb();
   heal();
-  const Instant limit = now() + finish_max + (script_ ? 3 * ScriptedJob::hang : Duration());
+  may_fail_ |= slow_.may_end_run(hanging_.size());
+  const Instant limit = now() + finish_max + slow_.long_waits(hanging_.size()) +
+                        (script_ ? 3 * ScriptedJob::hang : Duration());
   while (!end_ && now() < limit) {
     keep_going();
     undrain_if_needed();
@@ -116,7 +107,10 @@ void JobScenario::run() {
   if (hosts_ > 0 || strikes_ > 1 || sessions_ > 1 || now() < struck_ + leave_max + 1s)
     expected_.failures.reset();
   if (resizes_ > 0) check_resizes();
-  if (script_ && script_->pause_seems_a_hang()) {
+  if (const auto text = slow_.check(config_);
+      text && strikes_ + resizes_ == 0 && broken_hosts_.empty())
+    fault(*text);
+  if (slow_.step || (script_ && script_->pause_seems_a_hang())) {
     expected_.all_work = false;
     expected_.failures.reset();
   }
@@ -210,8 +204,12 @@ void JobScenario::run_worker() {
                                   std::size_t) -> Result<std::unique_ptr<train::Engine>> {
     const auto broken = broken_hosts_.find(scheduler_.process().host);
     if (broken != broken_hosts_.end() && broken->second) return fail(ErrorKind::invalid, "no GPU");
-    return small_engine([this](std::uint64_t steps) { compute(steps); },
-                        [this](std::uint64_t steps) { return miscomputes(steps); });
+    return small_engine(
+        [this](std::uint64_t steps, std::uint64_t lane) {
+          slow_.delay(steps, lane);
+          compute(steps);
+        },
+        [this](std::uint64_t steps) { return miscomputes(steps); });
   };
   Duration& work = work_[scheduler_.process().number];
   exit_at_once(worker::run_rank(make_engine, &disk_, [&work] { return work; }));
@@ -225,7 +223,8 @@ void JobScenario::run_script_worker() {
   script_->delay_start();
   for (int trial = 0; trial < trials_of_start; ++trial)
     compute(0);
-  const auto work = [this, self] {
+  const auto work = [this, self, &rank](std::size_t item) {
+    slow_.delay(static_cast<std::uint64_t>(rank.step()), item);
     while (hanging_.erase(self) > 0)
       sleep_for(ScriptedJob::hang);
     compute(1);
@@ -265,7 +264,7 @@ void JobScenario::compute(std::uint64_t steps) {
     Latch never;
     never.wait();
   }
-  const Duration pass = slow_.contains(self) ? slow_pass : sim::draw(random_, pass_max);
+  const Duration pass = slow_.workers.contains(self) ? slow_pass : sim::draw(random_, pass_max);
   sleep_for(pass);
   work_[self] += pass;
   ++passes_;

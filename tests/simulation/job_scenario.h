@@ -18,6 +18,7 @@
 #include "teson/sim/scheduler.h"
 #include "tests/simulation/run_checks.h"
 #include "tests/simulation/scripted_job.h"
+#include "tests/simulation/slowness.h"
 #include "tests/simulation/troubled_disk.h"
 
 namespace teson::simulation {
@@ -126,7 +127,7 @@ class JobScenario {
   Instant reports_are_late_until_{};  ///< held back by the network, or still unread
   std::set<int> workers_, lighthouses_;
   std::set<int> hanging_;  ///< workers whose next pass never ends
-  std::set<int> slow_;     ///< workers whose passes take longer
+  Slowness slow_;
   std::set<int> sick_hosts_;
   /// They never heal. Their workers report an invalid start if this is true, and else crash.
   std::map<int, bool> broken_hosts_;

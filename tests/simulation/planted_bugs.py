@@ -75,6 +75,8 @@ BUGS = {
         ("teson/cluster/control/lighthouse_link.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
     "a worker that hangs is not ended": [
         ("teson/cluster/control/groups.cpp", "if (signal(group, SIGKILL)) group.life.on(", "group.life.on(")],
+    "a slow step is taken for a hang, even in the last replica": [
+        ("teson/quorum/lighthouse_watch.cpp", "if (now_ - since > limit) return false;", "if (limit > Duration()) return false;")],
     "a start failure is blamed on the job, not on its host": [
         ("teson/cluster/control/group_restarts.cpp", "found.may_be_host && end.blame != Blame::job;", "false;")],
     # Scaling and draining.

@@ -57,7 +57,7 @@ void JobScenario::check_resizes() {
   expected_.failures.reset();
   // All replicas may be on one host now. If that is cut off and then lost, so are their reports.
   if (reports_are_late_until_ != Instant()) expected_.records = false;
-  if (strikes_ > 0 || !broken_hosts_.empty()) return;
+  if (strikes_ > 0 || slow_.step || !broken_hosts_.empty()) return;
   expected_.failures.emplace();
   if (script_ && script_->items_repeated() != 0)
     fault(fmt::format("{} items were computed again", script_->items_repeated()));

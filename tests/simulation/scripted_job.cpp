@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <limits>
 #include <string>
 
 #include <fmt/format.h>
@@ -60,7 +61,7 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
   ScriptHost host;
   host.process = static_cast<std::uint64_t>(worker.process);
   host.work = [&](const ScriptCall& call, const train::Item& item) {
-    worker.work();
+    worker.work(item.index);
     if (&call == &calls_.front()) first_leaders_.insert(host.process);
     if (call.kind == ScriptCall::Kind::step && !item.is_audit) ++step_items_;
   };
@@ -73,7 +74,7 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
     // On its way to its place, a script may have much to read. The others go on meanwhile.
     if (moment != ScriptHost::Moment::entry || random_.below(2) == 0) return;
     for (std::uint64_t items = random_.below(entry_items_max); items > 0; --items)
-      worker.work();
+      worker.work(std::numeric_limits<std::size_t>::max());  // it belongs to no slow lane
   };
   run_script(rank, calls_, host);
 }

@@ -29,7 +29,7 @@ class ScriptedJob {
   Duration first_step_delay() const;
   struct Worker {
     int process = 0;
-    std::function<void()> work;  ///< takes the time of an item
+    std::function<void(std::size_t item)> work;  ///< takes the time of an item
     std::function<bool(std::uint64_t steps)> miscomputes;
     std::function<void()> on_moment;
   };

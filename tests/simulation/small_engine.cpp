@@ -37,7 +37,7 @@ struct SmallPass {
   train::PassResult operator()(const train::PassCall& call) const {
     const data::Batch& batch = call.batch;
     if (call.kind == train::PassKind::training && call.listener == nullptr) {
-      work(batch.step);
+      work(batch.step, batch.lane);
       for (const train::FlatEntry& entry : layout.entries)
         add_to(entry, call);
     } else if (call.listener != nullptr) {
@@ -45,7 +45,7 @@ struct SmallPass {
       std::array<std::size_t, 3> order = {2, 1, 0};
       std::swap(order[1], order[mix({batch.step, batch.lane}) % order.size()]);
       for (const std::size_t entry : order) {
-        if (entry == order[1]) work(batch.step);
+        if (entry == order[1]) work(batch.step, batch.lane);
         if (entry == order[2]) sleep_for(std::chrono::milliseconds(1));
         add_to(layout.entries[entry], call);
         call.listener->on_final_entry(layout, entry);
@@ -65,14 +65,14 @@ struct SmallPass {
     if (may_be_wrong && miscomputes(batch.step)) call.gradient[entry.offset] += 1;
   }
 
-  std::function<void(std::uint64_t)> work;
+  Work work;
   std::function<bool(std::uint64_t)> miscomputes;
   train::FlatLayout layout = small_layout();
 };
 
 }  // namespace
 
-std::unique_ptr<train::Engine> small_engine(std::function<void(std::uint64_t steps)> work,
+std::unique_ptr<train::Engine> small_engine(Work work,
                                             std::function<bool(std::uint64_t steps)> miscomputes) {
   const SmallPass pass{std::move(work), std::move(miscomputes)};
   auto engine = train::test::engine_of({.parameters = pass.layout.entries, .run = pass});

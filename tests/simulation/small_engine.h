@@ -11,12 +11,14 @@
 
 namespace teson::simulation {
 
+using Work = std::function<void(std::uint64_t steps, std::uint64_t lane)>;
+
 /// A model of a few numbers. Its gradients are whole numbers that depend on samples and weights, so
 /// that their sums are exact, in whatever order they are added.
 ///
 /// `work` is called in each pass, with the number of steps before its own, and takes the time that
 /// a pass takes. `miscomputes` is called likewise: whether the pass gets its gradient wrong.
-std::unique_ptr<train::Engine> small_engine(std::function<void(std::uint64_t steps)> work,
+std::unique_ptr<train::Engine> small_engine(Work work,
                                             std::function<bool(std::uint64_t steps)> miscomputes);
 
 /// What the weights of a run come to, as RunEnd::weights_sha256, if each step's gradient is the

@@ -100,7 +100,7 @@ void JobScenario::strike_process() {
   if (kind >= signals.size()) {
     const bool hangs = kind == signals.size();
     tell(fmt::format("process {} {}", victim, hangs ? "hangs" : "is slow"));
-    (hangs ? hanging_ : slow_).insert(victim);
+    (hangs ? hanging_ : slow_.workers).insert(victim);
     expected_.all_work = expected_.all_are_heard = false;
     expected_.failures.reset();
     return;

@@ -6,9 +6,12 @@
 #include <filesystem>
 #include <fstream>
 #include <span>
+#include <string>
+#include <system_error>
 #include <vector>
 
 #include <fmt/format.h>
+#include <sys/file.h>
 
 #include "teson/base/random.h"
 #include "teson/base/thread.h"
@@ -82,5 +85,15 @@ class TroubledDisk final : public checkpoint::SystemDisk {
 
   CounterRandom& random_;
 };
+
+/// The dead of a simulation close nothing: what they had locked is let go here.
+inline void unlock(const std::vector<std::filesystem::path>& paths) {
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
+    std::error_code code;
+    const auto path = std::filesystem::read_symlink(entry.path(), code);
+    if (std::find(paths.begin(), paths.end(), path) != paths.end())
+      ::flock(std::stoi(entry.path().filename().string()), LOCK_UN);
+  }
+}
 
 }  // namespace teson::simulation

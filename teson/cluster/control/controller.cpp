@@ -156,9 +156,12 @@ Result<void> Controller::start() {
   actor::SystemOptions options;
   options.on_actor_failure = queue_.relay(&Controller::on_actor_failure, this);
   options.on_host_lost = queue_.relay([this](const std::string& why) {
-    if (!run_.is_ending) run_.journal.warning(why);
+    if (run_.is_ending) return;
+    const bool was_silent = why.find("no sign of life") != std::string::npos;
+    run_.journal.warning(was_silent ? fmt::format("{} ({})", why, quorum::timeout_advice) : why);
   });
   options.launcher = options_.launcher;
+  options.host_heartbeat = run_.timeouts().ping();
   workers_.open_system(std::move(options));
   parts_.resizer.restore_size(options_.check_size);
   serve_admin();
@@ -209,7 +212,7 @@ Result<void> Controller::start_workers() {
     if (!joined) return {};
     hosts = std::move(*joined);
     // A worker of the last session may still be writing a doubtful checkpoint.
-    if (parts_.audits.rolls_back() && now() < run_.began + orphans_end) return {};
+    if (parts_.audits.rolls_back() && now() < run_.began + run_.timeouts().orphans_end()) return {};
   }
   TESON_TRY_VOID(parts_.audits.finish_rollback());
   if (options_.choose_buckets) {

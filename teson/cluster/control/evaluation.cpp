@@ -84,6 +84,8 @@ Result<void> Evaluation::start() {
   TESON_TRY(const WorkerProgram worker, worker_program(run_.config));
   actor::ProcOptions options;
   options.name = "evaluation";
+  options.heartbeat = run_.timeouts().ping();
+  options.attach_deadline = run_.timeouts().attach();
   options.program = worker.program;
   options.arguments = [worker](const actor::ProcPlace&) { return worker.arguments; };
   options.environment = [worker](const actor::ProcPlace&) { return worker.environment; };

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/limits.h"
+#include "teson/cluster/timeouts.h"
 
 namespace teson::cluster {
 namespace {
@@ -23,7 +24,7 @@ actor::RestartPolicy run_policy(const job::Config& config) {
 /// After how many ends like this one the next would come alike; 0: that is not known.
 int tries_max_of(const GroupEnd& end) {
   if (end.expelled && end.expelled != quorum::Cause::link_lost)
-    return end.expelled == quorum::Cause::hang ? GroupRestarts::tries_max : 0;
+    return end.expelled == quorum::Cause::hang ? GroupRestarts::hangs_max : 0;
   const int signal = end.exit.signal;
   return signal == SIGTERM   ? 0
          : signal == SIGKILL ? GroupRestarts::kills_max
@@ -97,7 +98,11 @@ GroupRestarts::Diagnosis GroupRestarts::diagnose_training(const GroupEnd& end,
   if (end.is_hopeless)
     return {.fails_alike = true, .problem = fmt::format("replica {}: {}", end.replica, end.cause)};
   const int most = tries_max_of(end);
-  const int tries = most > 0 ? failures_.tries_alike(end.replica) : 0;
+  // Replicas that hang together are expelled one after the other.
+  const Duration window = end.expelled == quorum::Cause::hang
+                              ? Timeouts(config_).quorum.long_wait() / 2
+                              : job::FailureLedger::one_try;
+  const int tries = most > 0 ? failures_.tries_alike(end.replica, window) : 0;
   if (tries <= 1) return {};
   const Duration pause = std::min<Duration>(pause_first * (1 << std::min(tries - 2, 8)), pause_max);
   if (tries < most) return {.pause = pause};

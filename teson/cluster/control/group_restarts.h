@@ -76,6 +76,8 @@ class GroupRestarts {
   static constexpr Duration pause_without = std::chrono::seconds(30);
   /// Failures alike at one step. Between them the pause doubles, from `pause_first`.
   static constexpr int tries_max = 4;
+  /// Of hangs, each of which has had the lighthouse's long wait or was the first at its step.
+  static constexpr int hangs_max = 3;
   /// Of SIGKILLs: most often somebody else's, but also what the kernel does when memory runs out.
   static constexpr int kills_max = 10;
   /// Groups that end on one machine within an hour, for something of their own: it is sick.

@@ -114,9 +114,17 @@ TEST_F(Restarts, what_others_do_to_a_worker_never_counts_as_its_failure) {
 
 TEST_F(Restarts, hanging_in_the_same_step_again_and_again_ends_the_run) {
   commit(1);
-  for (int tries = 1; tries < 4; ++tries)
+  for (int tries = 1; tries < 3; ++tries) {
     EXPECT_TRUE(killed(0, SIGKILL, quorum::Cause::hang));
+    clock.advance(10min);
+  }
   EXPECT_FALSE(killed(0, SIGKILL, quorum::Cause::hang));
+}
+
+TEST_F(Restarts, replicas_that_hang_together_are_one_try) {
+  commit(1);
+  for (int replica = 0; replica < 5; ++replica)
+    EXPECT_TRUE(killed(replica, SIGKILL, quorum::Cause::hang));
 }
 
 TEST_F(Restarts, one_that_ends_before_it_trains_gets_five_more_tries) {

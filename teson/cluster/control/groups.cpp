@@ -22,8 +22,7 @@ Group* Groups::find(std::uint64_t instance) {
 }
 
 void Groups::resize(int replicas) {
-  const ReplicaLifecycle life(shards(),
-                              std::chrono::milliseconds(run_.config.cluster.heartbeat_ms));
+  const ReplicaLifecycle life(shards(), run_.timeouts().quorum.heartbeat);
   while (size() > replicas)
     groups_.pop_back();
   while (size() < replicas)
@@ -72,8 +71,8 @@ void Groups::tick() {
       !std::ranges::all_of(groups_, &ReplicaLifecycle::has_begun, &Group::life))
     passed.watched = {};
   if (slowest_start_) {
-    const Duration idle_max = ReplicaLifecycle::idle_heartbeats_max *
-                              std::chrono::milliseconds(run_.config.cluster.heartbeat_ms);
+    const Duration idle_max =
+        ReplicaLifecycle::idle_heartbeats_max * run_.timeouts().quorum.heartbeat;
     passed.start_max =
         std::max(start_idle_limits_max * idle_max, start_ratio_max * *slowest_start_);
   }

@@ -59,6 +59,8 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
   }
   actor::ProcOptions options;
   options.name = "lighthouse";
+  options.heartbeat = run_.timeouts().ping();
+  options.attach_deadline = run_.timeouts().attach();
   options.program = program_folder() / "teson";
   options.arguments = [this](const actor::ProcPlace&) -> std::vector<std::string> {
     const job::ClusterSection& cluster = run_.config.cluster;
@@ -122,7 +124,7 @@ void LighthouseLink::report_end(std::uint64_t instance, const std::string& cause
                                 const actor::ProcExit& exit) {
   if (exit.exit_code < 0 && exit.signal == 0) {
     // Its host is lost, or cut off with a worker that lives.
-    orphans_.push_back({instance, cause, exit.instant + orphans_end});
+    orphans_.push_back({instance, cause, exit.instant + run_.timeouts().orphans_end()});
   } else if (reporter_) {
     reporter_->report_dead(instance, quorum::Cause::process_ended, cause, exit.instant);
   }
@@ -134,7 +136,7 @@ void LighthouseLink::report_end(std::uint64_t instance, const std::string& cause
 void LighthouseLink::on_record(const quorum::RecordNews& news) {
   if (!news.record) return;
   // On this host they die with their parent.
-  const Instant ended = run_.hosts.count > 0 ? run_.began + orphans_end : now();
+  const Instant ended = run_.hosts.count > 0 ? run_.began + run_.timeouts().orphans_end() : now();
   for (const auto& member : news.record->members) {
     const bool ours = groups_.find(member.id.instance) != nullptr;
     if (!ours) orphans_.push_back({member.id.instance, "its controller has ended", ended});
@@ -173,6 +175,8 @@ void LighthouseLink::on_event(const quorum::Event& event) {
       } else {
         journal.died(event.id.replica, std::string(to_string(event.cause)), at);
       }
+      if (event.cause == quorum::Cause::silent || event.cause == quorum::Cause::no_status)
+        journal.warning(fmt::format("replica {}: {}", event.id.replica, event.text));
       groups_.tell(*group, ReplicaLifecycle::Expelled{event.cause, event.text});
       return;
     case quorum::EventKind::left:

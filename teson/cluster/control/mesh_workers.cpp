@@ -3,6 +3,7 @@
 #include <cstdlib>
 #include <utility>
 
+#include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
 
 namespace teson::cluster {
@@ -32,6 +33,8 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
     worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
   actor::ProcOptions options;
   options.name = "workers";
+  options.heartbeat = Timeouts(config_).worker_ping();
+  options.attach_deadline = Timeouts(config_).attach();
   options.program = worker.program;
   options.arguments = [worker](const actor::ProcPlace&) { return worker.arguments; };
   options.log_file = [this](const actor::ProcPlace& place) {

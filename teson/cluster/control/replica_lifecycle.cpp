@@ -6,11 +6,14 @@
 
 #include <fmt/format.h>
 
+#include "teson/quorum/rules.h"
+
 namespace teson::cluster {
 namespace {
 
 // A hung worker gets this long to print its stack.
 constexpr Duration stack_wait = std::chrono::seconds(2);
+constexpr int idle_doublings_max = 3;
 
 }  // namespace
 
@@ -84,12 +87,14 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Tick& even
   if (phase() != Phase::starting || !has_begun() || has_joined_) return {};
   starting_ += event.watched;
   idle_ += event.watched;
-  if (const Duration idle_max = idle_heartbeats_max * heartbeat_; idle_ >= idle_max) {
-    hang_ = fmt::format("it has done nothing for {:g} s, and has not joined the others yet",
-                        to_seconds(idle_max));
+  const Duration idle_max =
+      (idle_heartbeats_max << std::min(hung_starts_, idle_doublings_max)) * heartbeat_;
+  if (idle_ >= idle_max) {
+    hang_ = fmt::format("it has done nothing for {:g} s, and has not joined the others yet ({})",
+                        to_seconds(idle_max), quorum::timeout_advice);
   } else if (starting_ >= event.start_max) {
-    hang_ = fmt::format("it has been starting for {:.0f} s, far longer than the others did",
-                        to_seconds(starting_));
+    hang_ = fmt::format("it has been starting for {:.0f} s, far longer than the others did ({})",
+                        to_seconds(starting_), quorum::timeout_advice);
   } else {
     return {};
   }
@@ -100,6 +105,7 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Tick& even
 ReplicaLifecycle ReplicaLifecycle::successor() const {
   ReplicaLifecycle life(shards_, heartbeat_);
   life.has_failed_to_start_ = has_failed_to_start_;
+  if (!has_joined_) life.hung_starts_ = hung_starts_ + (hang_.empty() ? 0 : 1);
   return life;
 }
 

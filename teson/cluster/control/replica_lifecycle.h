@@ -86,6 +86,7 @@ class ReplicaLifecycle {
   };
 
   /// A start that does nothing for so many heartbeats waits for something that never comes.
+  /// In case it was only slow, the limit doubles for the next starts.
   static constexpr int idle_heartbeats_max = 600;
 
   ReplicaLifecycle(int shards, Duration heartbeat) : shards_(shards), heartbeat_(heartbeat) {}
@@ -134,6 +135,7 @@ class ReplicaLifecycle {
   bool has_failed_to_start_ = false;
   Duration starting_{};
   Duration idle_{};
+  int hung_starts_ = 0;  ///< in a row, before this life
   std::int64_t entered_epoch_ = 0;
   std::optional<quorum::Cause> expelled_;
   std::string hang_;

@@ -90,6 +90,10 @@ TEST_F(Lifecycle, an_idle_start_hangs_once_all_workers_have_begun) {
   EXPECT_THAT(pass(59s), IsEmpty());
   EXPECT_THAT(pass(1s), ElementsAre(Command::report_hang, Command::dump_stacks));
   EXPECT_THAT(life.hang(), HasSubstr("nothing for 60 s"));
+  life = life.successor();
+  begin();
+  EXPECT_THAT(pass(119s), IsEmpty()) << "it may have been only slow";
+  EXPECT_THAT(pass(1s), ElementsAre(Command::report_hang, Command::dump_stacks));
 }
 
 TEST_F(Lifecycle, a_start_that_spins_hangs_at_the_limit) {

@@ -18,6 +18,13 @@ bool is_due(const Group& group, Instant now) {
   return group.life.next().at && now >= *group.life.next().at;
 }
 
+// Failures with the same cause count as tries at the same step.
+std::string cause_of_end(const ReplicaLifecycle& life) {
+  if (life.was_killed() && life.hang().empty())
+    return fmt::format("it was expelled ({})", to_string(life.expelled().value()));
+  return life.was_killed() ? fmt::format("it hangs ({})", quorum::timeout_advice) : life.cause();
+}
+
 }  // namespace
 
 GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
@@ -25,7 +32,7 @@ GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
   const actor::ProcExit& exit = *life.exit();
   return {.replica = group.replica,
           .exit = exit,
-          .cause = life.was_killed() ? "it hangs" : life.cause(),
+          .cause = cause_of_end(life),
           .trained = life.entered_epoch() != 0,
           .hung = !life.hang().empty(),
           .is_hopeless = life.is_hopeless() && !stops_.is_failing(),

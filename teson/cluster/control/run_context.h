@@ -7,11 +7,9 @@
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/scheduler.h"
 #include "teson/cluster/telemetry/run_journal.h"
+#include "teson/cluster/timeouts.h"
 
 namespace teson::cluster {
-
-/// A process that is out of reach ends by itself after five heartbeats of its agent, and a while.
-inline constexpr Duration orphans_end = 6 * actor::default_heartbeat;
 
 /// What all parts of the controller know of a session. Only the controller changes it, and what it
 /// refers to outlives the parts.
@@ -28,6 +26,7 @@ struct RunContext {
   int lanes = 0;           ///< the most that one of its steps has had
   bool is_ending = false;  ///< the last processes are being stopped
 
+  Timeouts timeouts() const { return Timeouts(config); }
   std::int64_t furthest_step() const { return std::max(step, journal.committed_before()); }
   bool acts_on_health() const { return hosts.count > 0 && hosts.health == HealthMode::act; }
   Scheduler::Renewal renewal() const {

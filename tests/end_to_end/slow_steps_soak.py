@@ -1,0 +1,65 @@
+"""With the default timeouts, what is only slow finishes, and a real hang still ends."""
+
+import launching
+from harness import main
+from python_test import PYTHON, needs_python
+
+SLOW = launching.SCRIPTS / "slow_step.py"
+
+
+def start_module(case, place, replicas):
+    config = case.folder / "job.toml"
+    config.write_text(
+        f'model = {{module = "{SLOW}:Net", loss = "{SLOW}:loss", python = "{PYTHON}"}}\n'
+        f'data.function = "{SLOW}:batch"\nbatch.lanes = 3\ntrain.steps = 40\n'
+    )
+    sets = [f"cluster.replicas={replicas}"]
+    return case.start(f"{place}-{replicas}", config=config, sets=sets, env={"SLOW": place})
+
+
+def start_script(case, place, replicas):
+    sets = ["cluster.heartbeat_ms=100"]
+    name = f"script-{place}-{replicas}"
+    return launching.start(case, name, [SLOW], replicas, sets=sets, env={"SLOW": place})
+
+
+def assert_none_lost(case, start, places):
+    needs_python()
+    runs = []
+    for place in places:
+        for replicas in (1, 3):
+            runs.append(start(case, place, replicas))
+            runs[-1].wait_step(29, 200)  # from here on it sleeps
+    for run in runs:
+        assert run.wait(300).status == 0, run.text()
+        summary = run.summary()
+        assert (summary["steps"], summary["steps_lost"]) == (40, 0), run.text()
+        # Only the first that is slow may be replaced, and only if others can stand in.
+        assert len(summary["failures"]) <= (summary["replicas"] > 1), run.text()
+    assert len({run.summary()["weights_sha256"] for run in runs}) == 1
+    return runs
+
+
+def a_slow_step_of_a_module_finishes(case):
+    for run in assert_none_lost(case, start_module, ["data", "forward"]):
+        assert "so it gets 600 s (raise cluster.heartbeat_ms" in run.text(), run.text()
+
+
+def a_slow_step_of_a_script_finishes(case):
+    assert_none_lost(case, start_script, ["forward", "between rounds"])
+
+
+def a_hang_of_the_only_replica_ends_with_its_stack(case):
+    sets = ["train.steps=20", "cluster.replicas=1", "cluster.heartbeat_ms=20"]
+    run = case.train(sets=sets, inject=["hang:replica=0,step=10"], seconds=300)
+    (evidence,) = (line for line in run.lines("events.jsonl") if line["kind"] == "evidence")
+    assert "no progress for 120." in evidence["cause"], evidence
+    assert "the step loop stands in" in evidence["cause"], evidence
+
+
+if __name__ == "__main__":
+    main(
+        a_slow_step_of_a_module_finishes,
+        a_slow_step_of_a_script_finishes,
+        a_hang_of_the_only_replica_ends_with_its_stack,
+    )

@@ -115,15 +115,17 @@ void RemoteProc::begin(std::shared_ptr<ProcLife> life, Hooks hooks) {
   runtime_.loop.run([&] {
     life_ = std::move(life);
     hooks_ = std::move(hooks);
+    if (!early_ && networked()) {
+      runtime_.node.routes().expect(id(), name(), unanswered_);
+      timer_ = runtime_.loop.after(options_.attach_deadline, [this] {
+        end_because(fmt::format("it has not attached within {:.0f} s",
+                                to_seconds(options_.attach_deadline)));
+      });
+    }
+    // This comes after the timer, which it replaces if the process has already ended.
     life_->watch(
         [this](const ExitStatus& status, const std::string& cause) { on_end(status, cause); });
-    if (early_) return adopt(std::move(early_));
-    if (!networked()) return;
-    runtime_.node.routes().expect(id(), name(), unanswered_);
-    timer_ = runtime_.loop.after(options_.attach_deadline, [this] {
-      end_because(
-          fmt::format("it has not attached within {:.0f} s", to_seconds(options_.attach_deadline)));
-    });
+    if (early_) adopt(std::move(early_));
   });
 }
 

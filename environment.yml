@@ -8,6 +8,7 @@ dependencies:
   - pip
   - scikit-build-core>=1.1
   - cxx-compiler
+  - sysroot_linux-64=2.28  # the glibc of RHEL 8, so that the result runs on older nodes too
   - cmake>=3.25
   - ninja
   - pkg-config

@@ -149,6 +149,12 @@ Result<void> make_folders(const fs::path& path) {
 Result<bool> try_lock(int fd, const fs::path& path_for_errors, Lock lock) {
   while (::flock(fd, (lock == Lock::shared ? LOCK_SH : LOCK_EX) | LOCK_NB) != 0) {
     if (errno == EWOULDBLOCK) return false;
+    if (errno == ENOSYS || errno == ENOLCK) {
+      return fail_errno(
+          fmt::format("lock '{}' (its file system must support flock; mount Lustre with -o flock)",
+                      path_for_errors.string()),
+          errno);
+    }
     if (errno != EINTR)
       return fail_errno(fmt::format("lock '{}'", path_for_errors.string()), errno);
   }

@@ -12,7 +12,9 @@ namespace teson::net {
 
 namespace {
 
-/// Without F_SEAL_FUTURE_WRITE, which some kernels do not know.
+/// F_SEAL_FUTURE_WRITE, which old headers lack.
+constexpr int seal_future_write = 0x10;
+/// Without that one, which some kernels do not know.
 constexpr int size_seals = F_SEAL_SHRINK | F_SEAL_GROW;
 
 Failure not_shared(const std::string& found) {
@@ -30,7 +32,7 @@ Result<SharedMemory> SharedMemory::make(std::size_t bytes) {
   TESON_TRY(SharedMemory memory, map(fd.get(), bytes, PROT_READ | PROT_WRITE));
   if (::fcntl(fd.get(), F_ADD_SEALS, size_seals) != 0)
     return fail_errno("fixing the size of shared memory", errno);
-  (void)::fcntl(fd.get(), F_ADD_SEALS, F_SEAL_FUTURE_WRITE);
+  (void)::fcntl(fd.get(), F_ADD_SEALS, seal_future_write);
   memory.fd_ = std::move(fd);
   return memory;
 }

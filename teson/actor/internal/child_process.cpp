@@ -68,6 +68,30 @@ void plan_attributes(posix_spawnattr_t& attributes) {
   posix_spawnattr_setsigmask(&attributes, &none);
 }
 
+void plan_closing(posix_spawn_file_actions_t& actions, int first_fd) {
+#if __GLIBC_PREREQ(2, 34)
+  posix_spawn_file_actions_addclosefrom_np(&actions, first_fd);
+#else
+  std::error_code code;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd", code)) {
+    if (const int fd = std::stoi(entry.path().filename().string()); fd >= first_fd)
+      posix_spawn_file_actions_addclose(&actions, fd);
+  }
+#endif
+}
+
+// Returns the words that come before the program's.
+std::vector<std::string> plan_folder([[maybe_unused]] posix_spawn_file_actions_t& actions,
+                                     const std::filesystem::path& folder) {
+  if (folder.empty()) return {};
+#if __GLIBC_PREREQ(2, 29)
+  posix_spawn_file_actions_addchdir_np(&actions, folder.c_str());
+  return {};
+#else
+  return {"/bin/sh", "-c", R"(cd -- "$0" && exec "$@")", folder.string()};
+#endif
+}
+
 }  // namespace
 
 Result<ChildProcess> ChildProcess::start(const ChildSpec& spec, std::optional<int> socket) {
@@ -89,16 +113,15 @@ Result<ChildProcess> ChildProcess::start(const ChildSpec& spec, std::optional<in
     posix_spawn_file_actions_adddup2(&plan.actions, log.get(), STDERR_FILENO);
   }
   if (socket) posix_spawn_file_actions_adddup2(&plan.actions, socket_copy.get(), child_socket_fd);
-  posix_spawn_file_actions_addclosefrom_np(&plan.actions, child_socket_fd + (socket ? 1 : 0));
-  if (!spec.working_folder.empty())
-    posix_spawn_file_actions_addchdir_np(&plan.actions, spec.working_folder.c_str());
+  plan_closing(plan.actions, child_socket_fd + (socket ? 1 : 0));
 
-  std::vector<std::string> arguments{spec.program.string()};
+  std::vector<std::string> arguments = plan_folder(plan.actions, spec.working_folder);
+  arguments.push_back(spec.program.string());
   arguments.insert(arguments.end(), spec.arguments.begin(), spec.arguments.end());
   std::vector<std::string> environment = merged_environment(spec.environment);
   ChildProcess child;
   const int error =
-      ::posix_spawn(&child.pid_, spec.program.c_str(), &plan.actions, &plan.attributes,
+      ::posix_spawn(&child.pid_, arguments.front().c_str(), &plan.actions, &plan.attributes,
                     pointers(arguments).data(), pointers(environment).data());
   if (error != 0) return fail_errno(fmt::format("starting '{}'", spec.program.string()), error);
   child.reaped_ = false;

@@ -4,6 +4,7 @@
 #include <signal.h>
 
 #include "teson/actor/proc_options.h"
+#include "teson/base/signal_name.h"
 
 namespace teson::actor {
 
@@ -20,8 +21,7 @@ std::string process_text(std::size_t rank, pid_t pid, const std::string& host,
 std::string ProcExit::describe(const std::string& mesh) const {
   std::string text = detail::process_text(rank, pid, host, mesh);
   if (signal != 0) {
-    const char* name = ::sigabbrev_np(signal);
-    text += fmt::format(" was ended by signal {} (SIG{}){}", signal, name == nullptr ? "?" : name,
+    text += fmt::format(" was ended by signal {} ({}){}", signal, signal_name(signal),
                         core_dumped ? ", core dumped" : "");
   } else if (exit_code < 0 && cause.empty()) {
     text +=

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include "teson/actor/internal/handler_frame.h"
@@ -61,7 +62,7 @@ void TraceRing::sent(std::uint64_t proc, const CallHeader& header) {
   if (const auto* frame = HandlerFrame::current()) {
     event.actor = frame->envelope().actor;
   } else {
-    event.thread = static_cast<std::uint32_t>(::gettid());
+    event.thread = static_cast<std::uint32_t>(::syscall(SYS_gettid));
   }
   add(event);
 }

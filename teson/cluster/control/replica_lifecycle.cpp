@@ -2,10 +2,10 @@
 
 #include <algorithm>
 #include <chrono>
-#include <cstring>
 
 #include <fmt/format.h>
 
+#include "teson/base/signal_name.h"
 #include "teson/quorum/rules.h"
 
 namespace teson::cluster {
@@ -137,8 +137,7 @@ Instant ReplicaLifecycle::deadline() const {
 std::string cause_of(const actor::ProcExit& exit) {
   if (!exit.cause.empty()) return exit.cause;
   if (exit.signal == 0) return fmt::format("exit code {}", exit.exit_code);
-  const char* const name = sigabbrev_np(exit.signal);
-  return fmt::format("SIG{}", name != nullptr ? name : "?");
+  return signal_name(exit.signal);
 }
 
 }  // namespace teson::cluster

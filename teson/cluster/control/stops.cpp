@@ -8,6 +8,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/signal_name.h"
 #include "teson/cluster/resume.h"
 
 namespace teson::cluster {
@@ -97,7 +98,7 @@ void Stops::on_signal(int signal) {
     return end_at_once(stopped("interrupted twice; the newest checkpoint is older"));
   // There is nothing to save, and perhaps nobody who comes to a boundary.
   if (!run_.first_commit) return end_at_once(stopped("before the first step of this session"));
-  if (signal != SIGINT) return stop_in_time(fmt::format("SIG{}", sigabbrev_np(signal)));
+  if (signal != SIGINT) return stop_in_time(signal_name(signal));
   run_.journal.warning(
       "interrupted: ending at the next step boundary, with a checkpoint; once more ends at once");
   stop_at_boundary();

@@ -155,6 +155,18 @@ def a_slurm_job_fine_tunes_from_the_cache(case):
     assert run.summary()["weights_sha256"] == here.summary()["weights_sha256"]
 
 
+def shards_follow_the_index_and_a_silent_hub_is_not_waited_for(case):
+    hub, env = start_hub(case)
+    weights = hub.files["part-1.safetensors"] = hub.files.pop("model.safetensors")
+    header = json.loads(weights[8 : 8 + int.from_bytes(weights[:8], "little")])
+    shards = {name: "part-1.safetensors" for name in header if name != "__metadata__"}
+    hub.files["model.safetensors.index.json"] = json.dumps({"weight_map": shards}).encode()
+    path = job(case, {**SHORT, "train.init_from": "acme/tiny", "train.init_revision": FIRST})
+    teson(case, "train", path, "--run-dir", "online", env=env)
+    hub.awake.clear()
+    teson(case, "train", path, "--run-dir", "silent", env={**env, "HF_HUB_ETAG_TIMEOUT": "1"})
+
+
 def what_cannot_be_downloaded_is_explained(case):
     hub, env = start_hub(case)
     hub.files["config.json"] = json.dumps(
@@ -184,5 +196,6 @@ main(
     a_run_records_the_revision_and_resumes_with_it,
     hosts_without_a_shared_folder_get_model_and_template,
     a_slurm_job_fine_tunes_from_the_cache,
+    shards_follow_the_index_and_a_silent_hub_is_not_waited_for,
     what_cannot_be_downloaded_is_explained,
 )

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import glob
+import json
 import pathlib
+import re
 
-from huggingface_hub import constants, errors, snapshot_download
+from huggingface_hub import HfApi, constants, errors, snapshot_download
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from .problems import InputError, abridged
@@ -23,28 +28,68 @@ TOKENIZER = [
 METADATA = ["config.json", *TOKENIZER, "additional_chat_templates/tool_use.jinja", *PROCESSOR]
 # What transformers converts where there is no tokenizer.json.
 VOCABULARY = ["vocab.json", "merges.txt", "tokenizer.model", "vocab.txt", "s*piece*.model"]
-WEIGHTS = ["model.safetensors", "model.safetensors.index.json", "model*-of-*.safetensors"]
+SINGLE_FILE, INDEX = "model.safetensors", "model.safetensors.index.json"
 # The cache of an offline machine may lack these, as earlier releases did not download them.
 _OPTIONAL = ("added_tokens.json", "vocab.txt", "s*piece*.model", "chat_template.json", *PROCESSOR)
 
 
-def _snapshot(name: str, revision: str | None, patterns: list[str]) -> pathlib.Path:
+@functools.cache
+def _is_silent(name: str) -> bool:
+    """Whether requests time out. Some releases of snapshot_download would wait for ever."""
     try:
-        found = snapshot_download(name, revision=revision, allow_patterns=patterns)
+        HfApi().model_info(name, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+    except Exception as error:  # any other is raised again by the download
+        # The classes depend on the release's HTTP library.
+        return "Timeout" in type(error).__name__
+    return False
+
+
+def _snapshot(name: str, revision: str | None, patterns: list[str]) -> pathlib.Path:
+    fetch = functools.partial(
+        snapshot_download, name, revision=revision, local_files_only=_is_silent(name)
+    )
+    try:
+        found = fetch(allow_patterns=patterns)
     except errors.LocalEntryNotFoundError:
-        needed = [pattern for pattern in patterns if pattern not in _OPTIONAL]
-        found = snapshot_download(name, revision=revision, allow_patterns=needed)
+        found = fetch(allow_patterns=[pattern for pattern in patterns if pattern not in _OPTIONAL])
     return pathlib.Path(str(found))
+
+
+def _weight_files(folder: pathlib.Path) -> list[str]:
+    """An index that is missing or damaged is left to its reader, which explains the problem."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        shards = json.loads((folder / INDEX).read_bytes())["weight_map"].values()
+        return sorted({str(shard) for shard in shards}) or [SINGLE_FILE]
+    return [SINGLE_FILE]
+
+
+def _weights(name: str, revision: str | None) -> pathlib.Path:
+    def is_whole(folder: pathlib.Path) -> bool:
+        return all((folder / file).is_file() for file in _weight_files(folder))
+
+    # A commit never changes, so its cached files need no request.
+    if re.fullmatch("[0-9a-f]{40}", revision or ""):
+        with contextlib.suppress(errors.LocalEntryNotFoundError):
+            cached = snapshot_download(
+                name, revision=revision, allow_patterns=[SINGLE_FILE, INDEX], local_files_only=True
+            )
+            if is_whole(folder := pathlib.Path(str(cached))):
+                return folder
+    folder = _snapshot(name, revision, [SINGLE_FILE, INDEX])
+    if not is_whole(folder):
+        _snapshot(name, folder.name, [glob.escape(file) for file in _weight_files(folder)])
+    return folder
 
 
 def download(name: str, revision: str, *, weights: bool) -> str:
     """Returns the snapshot's folder, whose name is the commit."""
     if not weights and constants.HF_HUB_DISABLE_PROGRESS_BARS is None:
         disable_progress_bars()
-    patterns = WEIGHTS if weights else METADATA
     try:
-        folder = _snapshot(name, revision or None, patterns)
-        if not weights and not (folder / "tokenizer.json").exists():
+        if weights:
+            return str(_weights(name, revision or None))
+        folder = _snapshot(name, revision or None, METADATA)
+        if not (folder / "tokenizer.json").exists():
             _snapshot(name, folder.name, VOCABULARY)
         return str(folder)
     except errors.GatedRepoError:
@@ -56,6 +101,8 @@ def download(name: str, revision: str, *, weights: bool) -> str:
     except errors.LocalEntryNotFoundError as error:
         if constants.HF_HUB_OFFLINE:
             problem = "it is not in the cache, and HF_HUB_OFFLINE is set: unset it for one run"
+        elif _is_silent(name):
+            problem = "it is not in the cache, and the Hub does not answer (HF_HUB_ETAG_TIMEOUT)"
         else:
             cause = abridged(error.__cause__ or error)
             problem = f"the request failed ({cause}): check the name, HF_TOKEN and the network"

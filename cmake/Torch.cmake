@@ -3,7 +3,11 @@
 # folder of links to the four that are libtorch.
 set(torch_dir ${TESON_TORCH_DIR})
 if(NOT torch_dir AND SKBUILD)
-  execute_process(COMMAND ${Python_EXECUTABLE} -c "import importlib.util as u; print(u.find_spec('torch').submodule_search_locations[0])"
+  set(search -c "print(__import__('importlib.util').util.find_spec('torch').submodule_search_locations[0])")
+  if(PROJECT_NAME STREQUAL "teson")  # and not one that has installed it
+    set(search ${PROJECT_SOURCE_DIR}/tools/package_metadata.py)
+  endif()
+  execute_process(COMMAND ${Python_EXECUTABLE} ${search}
       OUTPUT_VARIABLE installed OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
   if(NOT installed)
     message(FATAL_ERROR "${Python_EXECUTABLE} has no torch. Install it first, or run pip without --no-build-isolation.")
@@ -31,8 +35,15 @@ foreach(header include/torch/headeronly/version.h include/torch/csrc/api/include
   endif()
 endforeach()
 string(REGEX REPLACE ".*MAJOR ([0-9]+).*MINOR ([0-9]+).*PATCH ([0-9]+).*" "\\1.\\2.\\3" torch_version "${torch_version}")
-if(NOT torch_version OR torch_version VERSION_LESS 2.6)
-  message(FATAL_ERROR "libtorch in '${torch_dir}' is of version '${torch_version}'; 2.6 or newer is needed")
+if(NOT torch_version OR torch_version VERSION_LESS 2.13)
+  message(FATAL_ERROR "libtorch in '${torch_dir}' is of version '${torch_version}'; 2.13 or newer is needed")
+endif()
+# A wheel's headers can be older than the objects, which would then be kept.
+if(EXISTS ${CMAKE_BINARY_DIR}/torch_version)
+  file(READ ${CMAKE_BINARY_DIR}/torch_version built_for)
+  if(NOT built_for STREQUAL torch_version)
+    message(FATAL_ERROR "'${CMAKE_BINARY_DIR}' was built against torch ${built_for}, not ${torch_version}. Remove it (make clean).")
+  endif()
 endif()
 message(STATUS "libtorch: ${torch_dir} (${torch_version})")
 

@@ -108,15 +108,20 @@ def unpacked_python_package(scratch: Path, torch_version: str) -> Path:
     contents = scratch / "contents"
     shutil.unpack_archive(wheel, contents, "zip")
     wheel.unlink()
-    # With TESON_TORCH_DIR, the build's torch is not the one of this interpreter.
+    # pip must not replace the user's torch, so only an extra pins the one that the worker needs.
     (metadata,) = contents.glob("*.dist-info/METADATA")
-    pin = f"Requires-Dist: torch=={torch_version}".encode()
-    metadata.write_bytes(re.sub(rb"Requires-Dist: torch[>=]\S+", pin, metadata.read_bytes()))
+    pin = (
+        "Requires-Dist: torch>=2.6\nProvides-Extra: torch\n"
+        f'Requires-Dist: torch=={torch_version}; extra == "torch"'
+    )
+    text = re.sub(r"Requires-Dist: torch[>=]\S+", pin, metadata.read_text(encoding="utf-8"))
+    metadata.write_text(text, encoding="utf-8")
     return contents
 
 
 def make_wheel(build: Path, scratch: Path) -> Path:
-    contents = unpacked_python_package(scratch, (build / "torch_version").read_text())
+    torch_version = (build / "torch_version").read_text()
+    contents = unpacked_python_package(scratch, torch_version)
     built, package = build / "python/teson", contents / "teson"
     names = ["bin/teson", "bin/teson-worker", *(path.name for path in built.glob("*.so"))]
     (package / "bin").mkdir()
@@ -137,7 +142,8 @@ def make_wheel(build: Path, scratch: Path) -> Path:
     (licences,) = contents.glob("*.dist-info/licenses")
     copy_licences(list(libraries.values()), licences / "bundled")
 
-    run(sys.executable, "-m", "wheel", "pack", "-d", scratch, contents)
+    tag = f"--build-number={torch_version}_torch"
+    run(sys.executable, "-m", "wheel", "pack", tag, "-d", scratch, contents)
     repair = [sys.executable, "-m", "auditwheel", "repair"]
     repair += [f"--exclude={name}" for name in TORCH_LIBRARIES]
     (wheel,) = scratch.glob("*.whl")

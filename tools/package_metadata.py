@@ -1,23 +1,73 @@
-"""Provides the dynamic fields of pyproject.toml; scikit-build-core calls these hooks."""
+"""Provides the dynamic fields of pyproject.toml; scikit-build-core calls these hooks.
+
+As a script, it prints the folder of the torch to build against.
+"""
 
 from __future__ import annotations
 
-import importlib.metadata
+import functools
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
+# cmake/Torch.cmake refuses older ones too. Where there is no torch, the build takes this one.
+TORCH_OLDEST = "2.13.0"
+# It avoids importing torch, which takes seconds.
+SEARCH = """
+import importlib.metadata, importlib.util
+folder = importlib.util.find_spec("torch").submodule_search_locations[0]
+print(importlib.metadata.version("torch").partition("+")[0], folder)
+"""
+
+
+class Torch(NamedTuple):
+    version: str
+    folder: str
+
+
+@functools.cache
+def installed_torch() -> Torch | None:
+    """The torch of the build's environment, or else of the one that is being installed into."""
+    # pip hides that environment through Python's variables, which -E ignores. uv builds with
+    # another interpreter, and leaves only the activated environment as a hint.
+    pythons = [[sys.executable], [sys.executable, "-E"]]
+    prefixes = filter(None, map(os.environ.get, ("VIRTUAL_ENV", "CONDA_PREFIX")))
+    pythons += [[f"{prefix}/bin/python", "-E"] for prefix in prefixes]
+    for python in (python for python in pythons if Path(python[0]).exists()):
+        found = subprocess.run([*python, "-c", SEARCH], capture_output=True, text=True, check=False)
+        if found.returncode == 0:
+            return Torch(*found.stdout.splitlines()[-1].split(" ", 1))
+    return None
+
+
+def links_installed_torch() -> bool:
+    return not os.environ.get("TESON_TORCH_DIR") and os.environ.get("TESON_WITH_TORCH") != "OFF"
+
+
+def release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+
+
+def get_requires_for_dynamic_metadata(_settings: object) -> list[str]:
+    return [f"torch=={TORCH_OLDEST}"] if links_installed_torch() and not installed_torch() else []
 
 
 def torch_requirement() -> str:
     """Pins the torch that the worker is compiled against, since libtorch has no stable ABI."""
-    if os.environ.get("TESON_TORCH_DIR"):
-        return "torch>=2.6"  # The worker has its own libtorch; only Python models use this one.
-    try:
-        return "torch==" + importlib.metadata.version("torch").partition("+")[0]
-    except importlib.metadata.PackageNotFoundError:
-        return "torch>=2.6"  # CMake reports it, after any missing system libraries.
+    torch = installed_torch() if links_installed_torch() else None
+    if torch is None:
+        return "torch>=2.6"  # Only Python code uses this one, or CMake reports that it is missing.
+    if release(torch.version) < release(TORCH_OLDEST):
+        sys.exit(
+            f"Tesón builds against torch {TORCH_OLDEST} or newer, but found {torch.version} in "
+            f"'{torch.folder}'. Upgrade it, or install with TESON_WITH_TORCH=OFF, which is enough "
+            "for `teson launch` on CPUs."
+        )
+    return f"torch=={torch.version}"
 
 
 def dynamic_metadata(_settings: object, _project: object) -> dict[str, object]:
@@ -34,3 +84,7 @@ def dynamic_metadata(_settings: object, _project: object) -> dict[str, object]:
 
 def dynamic_wheel(_settings: object) -> dict[str, bool]:
     return {"dependencies": True}
+
+
+if __name__ == "__main__" and (chosen := installed_torch()):
+    print(chosen.folder)

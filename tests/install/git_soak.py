@@ -1,8 +1,11 @@
 """`pip install git+file://…` compiles the last commit in isolation, and the result trains.
 
-SKBUILD_CMAKE_BUILD_TYPE=None makes it faster by compiling without optimization.
+SKBUILD_CMAKE_BUILD_TYPE=None makes it faster by compiling without optimization. It is installed
+beside the newest torch, or the release in TESON_TORCH_VERSION.
 """
 
+import os
+import shutil
 import tempfile
 
 from user import SOURCE, User, run
@@ -15,7 +18,12 @@ def main() -> None:
         run("git", "-C", SOURCE, "bundle", "create", user.home / "bundle", "HEAD")
         user.run("git", "clone", "bundle", "clone")
         environment = user.new_environment("venv")
+        wanted = os.environ.get("TESON_TORCH_VERSION")
+        user.install(environment, "--no-compile", f"torch=={wanted}" if wanted else "torch")
+        torch = list(environment.glob("lib/*/site-packages/torch-*.dist-info"))
         user.install(environment, "--no-compile", f"git+file://{home}/clone")
+        assert torch[0].exists(), "torch was replaced"
+        shutil.copy(user.home / "clone/examples/launch/own_loop.py", user.home)
         user.run("rm", "-rf", "clone")
 
         (worker,) = environment.glob("lib/*/site-packages/teson/bin/teson-worker")
@@ -25,6 +33,8 @@ def main() -> None:
         user.init(teson)
         user.survives_a_kill(teson)
         user.trains_a_python_model(teson)
+        kill = "--inject=kill:replica=0,step=100"
+        assert "replica 0 failed" in user.run(teson, "launch", "--replicas=2", kill, "own_loop.py")
 
 
 if __name__ == "__main__":

@@ -34,10 +34,33 @@ def only_the_release_of_torch_must_match(site: Path, build: Path) -> None:
     assert not (site / "runs").exists()
 
 
+def a_build_pins_the_installed_torch_or_refuses_it(folder: Path) -> None:
+    run(sys.executable, "-m", "venv", "--without-pip", folder)
+    (site,) = folder.glob("lib/*/site-packages")
+    # As pip does in an isolated build.
+    (folder / "sitecustomize.py").write_text(f"import sys; sys.path.remove({str(site)!r})")
+
+    def ask(status: int = 0, **variables: str) -> str:
+        call = "print(m.get_requires_for_dynamic_metadata({}), m.torch_requirement())"
+        command = [folder / "bin/python", "-Bc", f"import package_metadata as m; {call}"]
+        environment = {"PYTHONPATH": str(folder), **variables}
+        return run(*command, status=status, cwd=SOURCE / "tools", env=environment)
+
+    assert ask().startswith(f"['torch=={TORCH_VERSION}']")
+    for name in ("torch", "torch-0.dist-info"):
+        (site / name).mkdir()
+    metadata = site / "torch-0.dist-info/METADATA"
+    metadata.write_text("Name: torch\nVersion: 2.16.0a0+nv\n")
+    assert ask() == "[] torch==2.16.0a0\n"
+    metadata.write_text("Name: torch\nVersion: 2.9.1\n")
+    assert "2.13.0 or newer, but found 2.9.1" in ask(status=1)
+    assert ask(TESON_WITH_TORCH="OFF") == "[] torch>=2.6\n"
+
+
 def main() -> None:
-    assert f'"torch=={TORCH_VERSION}"' in (SOURCE / "pyproject.toml").read_text()
     with tempfile.TemporaryDirectory() as folder:
         missing_libraries_are_named_together(Path(folder, "build"))
+        a_build_pins_the_installed_torch_or_refuses_it(Path(folder, "venv"))
         only_the_release_of_torch_must_match(Path(folder, "site"), Path(sys.argv[1]))
 
 

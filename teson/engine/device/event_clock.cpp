@@ -66,7 +66,11 @@ class EventClock final : public profile::DeviceClock {
   };
 
   // With libtorch's default flag, CUDA's events have no time.
+  // Newer releases call this one TIMING.
+#pragma GCC diagnostic push
+#pragma GCC diagnostic ignored "-Wdeprecated-declarations"
   c10::Event timing_event() const { return {device_.type(), c10::EventFlag::BACKEND_DEFAULT}; }
+#pragma GCC diagnostic pop
 
   c10::Device device_;
   std::vector<c10::Stream> streams_;

@@ -1,15 +1,24 @@
 # The image of a run's pods (docs/kubernetes.md). It is made from the folder into which `make package` unpacks the wheel:
 #
 #   docker build --file tools/Dockerfile --tag REGISTRY/teson:VERSION build/teson-VERSION-linux-x86_64
-FROM debian:13-slim
-# With kubectl a run has pods replaced whose machines do not answer.
+#
+# Another base must be Debian or Ubuntu, such as one with a cloud's network plugin: --build-arg BASE=IMAGE
+ARG BASE=debian:13-slim
+FROM $BASE
+USER root
+# Without the verbs libraries NCCL falls back to TCP. With kubectl, which Ubuntu lacks, a run has pods replaced whose machines do not answer.
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends ca-certificates kubernetes-client python3-venv && \
+    apt-get install -y --no-install-recommends ca-certificates ibverbs-providers libibverbs1 librdmacm1 python3-venv && \
+    { apt-get install -y --no-install-recommends kubernetes-client || echo "this image has no kubectl"; } && \
     rm -rf /var/lib/apt/lists/*
 COPY . /opt/teson
 # For torch's CPU or ROCm build, or another CUDA version: --build-arg TESON_TORCH_INDEX=URL
 ARG TESON_TORCH_INDEX
-RUN PIP_NO_CACHE_DIR=1 /opt/teson/get-torch
+# To keep the base's Python and its torch, which must be the archive's release: --build-arg PYTHON=python3
+ARG PYTHON
+RUN cd /opt/teson && export PIP_NO_CACHE_DIR=1 && ./get-torch $PYTHON && \
+    ${PYTHON:-venv/bin/python} -m pip install -r python/teson/prepare/requirements.txt -r python/teson/hf/requirements.txt trl
+ENV TESON_PYTHON=$PYTHON
 # GKE mounts the NVIDIA driver under /usr/local/nvidia.
-ENV PATH=/opt/teson/bin:/usr/local/nvidia/bin:$PATH LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+ENV PATH=/opt/teson/bin:/usr/local/nvidia/bin:$PATH LD_LIBRARY_PATH=/usr/local/nvidia/lib64${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
 USER 1000

@@ -51,6 +51,10 @@ def now():
     return datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
+def ipv6_of(address):
+    return f"2001:db8::{address.rpartition('.')[2]}"
+
+
 class Api:
     def __init__(self, server, folder):
         self.token = (folder / "token").read_text()
@@ -87,6 +91,8 @@ class Container:
         self.folder.mkdir(parents=True, exist_ok=True)
         self.log = self.folder / f"log-{spec['name']}"
         self.own_names = f"127.0.0.1 localhost\n{kubelet.address} {pod['spec'].get('hostname', self.name)}\n"
+        if kubelet.is_dual_stack:
+            self.own_names += f"{ipv6_of(kubelet.address)} {pod['spec'].get('hostname', self.name)}\n"
         if not (self.folder / "hosts").exists():
             (self.folder / "hosts").write_text(self.own_names)
         # What a link leads to: it would lead out of the new root.
@@ -178,6 +184,7 @@ class Container:
 class Kubelet:
     def __init__(self, node, address, server, folder):
         self.node, self.address, self.folder = node, address, folder / node
+        self.is_dual_stack = (folder / "dual-stack").exists()
         self.api = Api(server, folder)
         self.containers = {}
         self.sidecars = {}
@@ -251,8 +258,12 @@ class Kubelet:
             for pod in pods:
                 if pod["spec"].get("nodeName") == self.node:
                     self.look_at(pod)
-            names = "".join(f"{pod['status']['podIP']} {pod['spec']['hostname']}.{pod['spec']['subdomain']}\n" for pod in pods
-                            if pod["status"].get("podIP") and pod["status"]["phase"] == "Running" and "subdomain" in pod["spec"])
+            # A name has addresses of its Service's families only.
+            services = self.api.ask("GET", "/api/v1/services")["items"] if self.is_dual_stack else []
+            dual = {service["metadata"]["name"] for service in services if "IPv6" in service["spec"]["ipFamilies"]}
+            names = "".join(f"{address} {pod['spec']['hostname']}.{pod['spec']['subdomain']}\n" for pod in pods
+                            if pod["status"].get("podIP") and pod["status"]["phase"] == "Running" and "subdomain" in pod["spec"]
+                            for address in [pod["status"]["podIP"], *([ipv6_of(pod["status"]["podIP"])] if pod["spec"]["subdomain"] in dual else [])])
             for container in self.containers.values():
                 container.write_names(names)
             time.sleep(LOOK_SECONDS)
@@ -296,4 +307,5 @@ def main():
     Logs.kubelet.run()
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -9,7 +9,8 @@ import subprocess
 import sys
 
 from harness import LENIENT, SOURCE, TESON, TINY, Run, Skip, wait_until
-from namespaces import Cluster
+from kubelet import ipv6_of
+from namespaces import Cluster, ip
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 ADDRESS = "10.97.54.1"
@@ -51,8 +52,9 @@ def find_programs():
 
 
 class Kubernetes(Cluster):
-    def __init__(self, nodes, folder):
+    def __init__(self, nodes, folder, is_dual_stack=False):
         super().__init__(nodes, folder)
+        self.is_dual_stack = is_dual_stack
         self.folder = folder / "kubernetes"
         self.programs = find_programs()
         self.daemons = []
@@ -79,7 +81,8 @@ class Kubernetes(Cluster):
         self.start("api-server", self.near, "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--bind-address={ADDRESS}",
                    f"--advertise-address={ADDRESS}", "--secure-port=6443", f"--cert-dir={self.folder}/certificates",
                    f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}",
-                   "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=10.96.0.0/16",
+                   "--service-account-issuer=https://kubernetes.default.svc",
+                   "--service-cluster-ip-range=10.96.0.0/16" + (",fd96::/112" if self.is_dual_stack else ""),
                    "--authorization-mode=RBAC", f"--token-auth-file={self.folder}/tokens.csv",
                    # Minutes, on a real cluster.
                    "--default-unreachable-toleration-seconds=2", "--default-not-ready-toleration-seconds=2")
@@ -92,6 +95,13 @@ class Kubernetes(Cluster):
 
     def start_node(self, name):
         address = f"10.97.54.{self.hosts.index(name) + 2}"
+        if self.is_dual_stack:
+            (self.folder / "dual-stack").touch()
+            device = ip("-n", self.prefix + name, "-brief", "address", "show", "to", address).split()[0].partition("@")[0]
+            try:
+                ip("-n", self.prefix + name, "address", "add", f"{ipv6_of(address)}/64", "dev", device, "nodad")
+            except OSError as error:
+                raise Skip(f"no IPv6 here: {error}") from None
         self.start(f"kubelet-{name}", self.prefix + name, sys.executable, str(pathlib.Path(__file__).with_name("kubelet.py")), name, address, SERVER,
                    str(self.folder))
 

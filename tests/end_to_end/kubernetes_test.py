@@ -18,13 +18,15 @@ SHIPPED = [("8b", "8"), ("70b", "64"), ("405b", "256")]
 
 
 def one_command_trains_on_a_cluster(case):
-    with Kubernetes(3, case.folder) as cluster:
+    has_ipv6 = pathlib.Path("/proc/net/if_inet6").exists()
+    with Kubernetes(3, case.folder, is_dual_stack=has_ipv6) as cluster:
         began = time.monotonic()
         run = cluster.train(case, "first", "--nodes", "3", sets=SETS)
         run.wait_step(1, 60)
         print(f"first step {time.monotonic() - began:.1f} s after the command")
         assert run.wait().status == 0, f"{run.text()}\n{cluster.logs()}"
         assert "weights sha256" in run.text(), run.text()
+        assert ("machines at tcp:[2001:db8::" in run.text()) == has_ipv6, run.text()
         assert cluster.kubectl("get", "pods", "--field-selector=status.phase=Running", "--output=name") == "", "the nodes were not given back"
     assert "failure" not in [line["kind"] for line in run.lines("events.jsonl")]
     assert run.summary()["weights_sha256"] == case.train("plain", sets=SETS).summary()["weights_sha256"]
@@ -115,6 +117,21 @@ def the_controller_outlives_an_out_of_memory_kill_in_its_pod(case):
     case.assert_same_bits(run, [])
 
 
+def a_job_in_a_queue_does_not_grow(case):
+    on_device.environment()
+    with Kubernetes(2, case.folder) as cluster:
+        for node in cluster.hosts:
+            cluster.add_gpus(node)
+        (cluster.folder / "n2").mkdir()
+        (cluster.folder / "n2/dead").touch()
+        cluster.kubectl("cordon", "n1", "n2")
+        run = cluster.train(case, "queued", "--nodes", "2", "--gpus-per-node", "1", sets=on_device.SETS[1:])
+        wait_until(lambda: cluster.kubectl("label", "job", "queued", "kueue.x-k8s.io/queue-name=team", check=False), 60, run.text)
+        cluster.kubectl("uncordon", "n1", "n2")
+        wait_until(lambda: "Kueue would suspend the Job" in run.text(), 90, lambda: f"{run.text()}\n{cluster.logs()}")
+        assert cluster.kubectl("get", "job", "queued", "--output=jsonpath={.spec.parallelism}") == "2"
+
+
 if __name__ == "__main__":
-    main(one_command_trains_on_a_cluster, what_fails_for_good_is_not_tried_again, the_objects_are_what_a_strict_cluster_takes,
+    main(a_job_in_a_queue_does_not_grow, one_command_trains_on_a_cluster, what_fails_for_good_is_not_tried_again, the_objects_are_what_a_strict_cluster_takes,
          a_namespace_admin_trains_on_tainted_gpu_nodes_and_a_bad_one_is_replaced, the_controller_outlives_an_out_of_memory_kill_in_its_pod)

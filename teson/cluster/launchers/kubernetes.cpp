@@ -122,6 +122,15 @@ class KubernetesScheduler final : public Scheduler {
     TESON_TRY(const std::string size,
               own_kubectl({"get", "job", job_, "--output=jsonpath={.spec.completions}"}));
     if (parse_number<int>(size).value_or(wanted) >= wanted) return Supply::enough;
+    TESON_TRY(const std::string queue,
+              own_kubectl({"get", "job", job_,
+                           R"(--output=jsonpath={.metadata.labels.kueue\.x-k8s\.io/queue-name}/)"
+                           R"({.metadata.annotations.kueue\.x-k8s\.io/elastic-job})"}));
+    if (!queue.starts_with('/') && !queue.ends_with("/true")) {
+      return fail(ErrorKind::failed,
+                  "Kueue would suspend the Job if it grew; use --spares, or annotate it with "
+                  "kueue.x-k8s.io/elastic-job=true");
+    }
     TESON_TRY_VOID(own_kubectl(
         {"patch", "job", job_, "--type=merge",
          fmt::format(R"(--patch={{"spec":{{"completions":{0},"parallelism":{0}}}}})", wanted)}));

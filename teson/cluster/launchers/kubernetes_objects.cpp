@@ -41,6 +41,8 @@ metadata:
   labels: {labels}
 spec:
   clusterIP: None
+  # On a dual-stack cluster the first pod listens at one of its two addresses.
+  ipFamilyPolicy: PreferDualStack
   publishNotReadyAddresses: true
   selector:
     batch.kubernetes.io/job-name: "{name}"

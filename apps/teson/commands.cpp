@@ -57,19 +57,20 @@ void add_admin_run(CLI::App& command, std::string& run) {
       ->required();
 }
 
-Error exec_worker(const std::vector<std::string>& arguments) {
-  const auto command = cluster::worker_command(arguments);
-  if (!command) return command.error();
-  const std::string& program = command->front();
+Error exec_program(const std::vector<std::string>& command) {
   std::vector<char*> argv;
-  for (const auto& argument : *command)
+  for (const auto& argument : command)
     argv.push_back(const_cast<char*>(argument.c_str()));
   argv.push_back(nullptr);
   std::fflush(nullptr);
-  ::execv(program.c_str(), argv.data());
-  return fail_errno(fmt::format("start '{}' (it lies beside teson where both were built)", program),
-                    errno)
-      .value();
+  ::execv(argv.front(), argv.data());
+  return fail_errno(fmt::format("start '{}'", command.front()), errno).value();
+}
+
+Error exec_worker(const std::vector<std::string>& arguments) {
+  const auto command = cluster::worker_command(arguments);
+  if (!command) return command.error();
+  return exec_program(*command).in("teson-worker lies beside teson where both were built");
 }
 
 }  // namespace teson::apps

@@ -32,6 +32,7 @@ void add_prepare(CLI::App& app, int& status);
 void add_config(CLI::App& app, int& status);
 void add_host(CLI::App& app, int& status);
 void add_health(CLI::App& app, int& status);
+void add_worker(CLI::App& app, int& status);
 void add_ps(CLI::App& app, int& status);
 void add_scale(CLI::App& app, int& status);
 void add_drain(CLI::App& app, int& status);
@@ -62,7 +63,9 @@ Result<void> write_page(const std::filesystem::path& path, const std::string& pa
 /// Says on the command line which run cluster::ask_admin is to ask.
 void add_admin_run(CLI::App& command, std::string& run);
 
-/// Replaces this process by `teson-worker arguments…`. Returns only on failure.
+/// Replaces this process by a program, which is named by its path. Returns only on failure.
+Error exec_program(const std::vector<std::string>& command);
+/// The same for `teson-worker arguments…`.
 Error exec_worker(const std::vector<std::string>& arguments);
 
 }  // namespace teson::apps

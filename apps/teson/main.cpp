@@ -1,4 +1,3 @@
-#include <algorithm>
 #include <csignal>
 #include <exception>
 #include <iostream>
@@ -29,9 +28,10 @@ bool is_unknown_command(const CLI::App& app, int argc, char** argv) {
     if (argv[i][0] != '-') word = argv[i];
   }
   std::vector<std::string> names;
-  for (const CLI::App* command : app.get_subcommands({}))
-    names.push_back(command->get_name());
-  if (word.empty() || std::find(names.begin(), names.end(), word) != names.end()) return false;
+  for (const CLI::App* command : app.get_subcommands({})) {
+    if (word.empty() || word == command->get_name()) return false;
+    if (!command->get_group().empty()) names.push_back(command->get_name());
+  }
   const std::string near = console::nearest(word, names);
   apps::report({ErrorKind::invalid,
                 fmt::format("there is no command '{}'; {}", console::printable(word),
@@ -44,7 +44,7 @@ int run(int argc, char** argv) {
   std::signal(SIGPIPE, SIG_IGN);
   std::signal(SIGXFSZ, SIG_IGN);  // a file above `ulimit -f` is an error of its write
   std::signal(SIGCHLD, SIG_DFL);  // whoever started us may have ignored it
-  cluster::raise_open_files_limit();
+  cluster::raise_limits();
   CLI::App app{
       "Fault-tolerant, deterministic training of large language models.\n"
       "Exit status: 0 success, 1 failure, 2 usage or configuration error, 130 interrupted.",
@@ -79,6 +79,7 @@ int run(int argc, char** argv) {
   apps::add_trace(app, status);
   apps::add_report(app, status);
   apps::add_simulate(app, status);
+  apps::add_worker(app, status);
   if (is_unknown_command(app, argc, argv)) return apps::ExitStatus::user_error;
   try {
     app.parse(argc, argv);

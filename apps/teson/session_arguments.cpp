@@ -54,6 +54,10 @@ void add_machines(CLI::App& command, SessionArguments& arguments) {
       .add_option("--sbatch", hosts.slurm_options,
                   "Pass an option to SLURM, as in --sbatch=--partition=gpu. Repeatable")
       ->allow_extra_args(false);
+  command.add_option(
+      "--container", hosts.container.text,
+      "Run agents and workers in a container: srun's options for Pyxis, such as "
+      "'--container-image=IMAGE', or a command, such as 'apptainer exec --nv IMAGE'");
   command.add_flag("--dry-run", arguments.session.dry_run,
                    "Check the job, print what would be submitted or started, and exit");
   command
@@ -64,9 +68,10 @@ void add_machines(CLI::App& command, SessionArguments& arguments) {
       .add_option("--hosts", hosts.names,
                   "Comma-separated hosts, reached with ssh or the program in TESON_SSH")
       ->delimiter(',');
-  command.add_option("--listen", hosts.listen,
-                     "tcp:HOST:PORT at which other hosts reach this one; port 0 picks a free port. "
-                     "Default: its address on their network");
+  command.add_option(
+      "--listen", hosts.listen,
+      "tcp:HOST:PORT at which other hosts reach this one; port 0 picks a free port. "
+      "Default: its address on their network. In a SLURM job, you then start the agents");
   command.add_flag("--from-here", hosts.from_here,
                    "With --nodes: run the controller here, when SLURM's nodes share no file system "
                    "with this host");
@@ -86,7 +91,7 @@ void add_kubernetes(CLI::App& command, SessionArguments& arguments) {
                              "kubernetes: run as a Job of --nodes pods in kubectl's current "
                              "cluster. Rerun the command to reattach")
                  ->check(CLI::IsMember({"kubernetes"}))
-                 ->excludes("--hosts", "--listen", "--from-here", "--sbatch");
+                 ->excludes("--hosts", "--listen", "--from-here", "--sbatch", "--container");
   command.add_option("--image", arguments.pods.image, "Container image with Tesón installed")
       ->needs(on);
   command

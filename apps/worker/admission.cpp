@@ -1,6 +1,7 @@
 #include "apps/worker/admission.h"
 
 #include <algorithm>
+#include <chrono>
 #include <cstdint>
 #include <cstdio>
 
@@ -14,6 +15,8 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/parse_number.h"
+#include "teson/base/thread.h"
+#include "teson/engine/device/nccl_api.h"
 #include "teson/engine/devices.h"
 #include "teson/plan/device.h"
 #include "teson/plan/gpu_acceptance.h"
@@ -76,12 +79,40 @@ Result<void> check_gpus(int wanted) {
                           usable < count ? fmt::format(", {} of them full", count - usable) : ""));
 }
 
+Result<void> open_nccl() {
+  using engine::NcclApi;
+  TESON_TRY(const c10::Device device, engine::take_device({.device = job::DeviceKind::cuda}));
+  TESON_TRY(const NcclApi api, NcclApi::load());
+  const c10::DeviceGuard guard(device);
+  NcclApi::Id id;
+  NcclApi::Config config;
+  void* comm = nullptr;
+  int state = api.get_unique_id(&id);
+  if (state == NcclApi::success) state = api.comm_init_rank_config(&comm, 1, id, 0, &config);
+  while (state == NcclApi::in_progress) {
+    sleep_for(std::chrono::milliseconds(1));
+    if (const int asked = api.comm_get_async_error(comm, &state); asked != NcclApi::success)
+      state = asked;
+  }
+  if (comm != nullptr) (void)api.comm_abort(comm);
+  if (state == NcclApi::success) return {};
+  return fail(ErrorKind::failed, fmt::format("{}: {}", api.name(), api.get_error_string(state)));
+}
+
+// The agent reads the last line.
+int status_of_check(const Result<void>& checked) {
+  if (!checked) fmt::print(stderr, "{}\n", checked.error().message);
+  return checked ? 0 : 1;
+}
+
 }  // namespace
 
 int run_admission(const std::string& gpus) {
-  const auto checked = check_gpus(parse_number<int>(gpus).value_or(1));
-  if (!checked) fmt::print(stderr, "{}\n", checked.error().message);
-  return checked ? 0 : 1;
+  return status_of_check(check_gpus(parse_number<int>(gpus).value_or(1)));
+}
+
+int run_open_nccl() {
+  return status_of_check(open_nccl());
 }
 
 }  // namespace teson::apps

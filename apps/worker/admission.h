@@ -8,4 +8,7 @@ namespace teson::apps {
 /// has its bandwidth. Returns the exit status; standard error says what is wrong.
 int run_admission(const std::string& gpus);
 
+/// Makes an NCCL communicator of one rank, so that NCCL chooses its network. Returns likewise.
+int run_open_nccl();
+
 }  // namespace teson::apps

@@ -69,6 +69,7 @@ int main(int argc, char** argv) {
   if (verb == "check-gradients") return teson::apps::run_gradient_checks();
   if (verb == "check-collectives") return teson::apps::run_collective_checks(arguments);
   if (verb == "admission" && argc == 3) return teson::apps::run_admission(argv[2]);
+  if (verb == "open-nccl") return teson::apps::run_open_nccl();
   if (verb == "devices") return teson::apps::run_devices();
   std::fputs("teson-worker is started by teson (try `teson --help`).\n", stderr);
   return 2;

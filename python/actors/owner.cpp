@@ -91,11 +91,11 @@ Result<int> Owner::launch(cluster::HostsWanted wanted, const fs::path& programs)
   if (wanted.count == 0)
     wanted.count = wanted.names.empty() ? allocated : static_cast<int>(wanted.names.size());
   if (wanted.count == 0) return 0;
-  if (wanted.names.empty() && allocated > 0 && wanted.count > allocated) {
+  if (wanted.uses_allocation() && wanted.count > allocated) {
     return fail(ErrorKind::invalid, fmt::format("--nodes {} are more than the {} of this SLURM job",
                                                 wanted.count, allocated));
   }
-  const bool has_launcher = !wanted.names.empty() || allocated > 0;
+  const bool has_launcher = !wanted.names.empty() || wanted.uses_allocation();
   wanted.from_here = !has_launcher && wanted.listen.empty();
   if (wanted.from_here && !cluster::can_submit_to_slurm())
     return fail(ErrorKind::invalid,

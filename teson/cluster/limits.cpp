@@ -13,11 +13,23 @@ constexpr std::size_t open_files_per_worker = 4;
 
 }  // namespace
 
-void raise_open_files_limit() {
+void raise_limits() {
+  for (const auto resource : {RLIMIT_NOFILE, RLIMIT_MEMLOCK}) {
+    struct rlimit limit{};
+    if (::getrlimit(resource, &limit) != 0) continue;
+    limit.rlim_cur = limit.rlim_max;
+    (void)::setrlimit(resource, &limit);
+  }
+}
+
+std::string locked_memory_warning() {
+  constexpr rlim_t ample_bytes = rlim_t{4} << 30;
   struct rlimit limit{};
-  if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return;
-  limit.rlim_cur = limit.rlim_max;
-  (void)::setrlimit(RLIMIT_NOFILE, &limit);
+  if (::getrlimit(RLIMIT_MEMLOCK, &limit) != 0 || limit.rlim_cur >= ample_bytes) return "";
+  return fmt::format(
+      "a process may lock only {} KiB of memory, so InfiniBand, RoCE and EFA may fail: have "
+      "LimitMEMLOCK=infinity set for slurmd, sshd or the container runtime",
+      limit.rlim_cur >> 10);
 }
 
 Result<void> check_open_files(int workers, std::size_t token_shards) {

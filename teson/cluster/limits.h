@@ -7,9 +7,12 @@
 
 namespace teson::cluster {
 
-/// Lets this process and those it starts open as many files as the system allows them: shells and
-/// service managers often begin with fewer.
-void raise_open_files_limit();
+/// Lets this process and those it starts open as many files, and lock as much memory, as the system
+/// allows them: shells and service managers often begin with less.
+void raise_limits();
+
+/// A warning if too little memory may be locked for RDMA, or else an empty string.
+std::string locked_memory_warning();
 
 /// `overloaded`, with the number needed, if a process of a run may not open as many files as it
 /// will. `token_shards`: of the corpus, 0 if not known yet.

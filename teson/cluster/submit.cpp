@@ -38,6 +38,7 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
                  {"--set", fmt::format("cluster.replicas={}", config.cluster.replicas)});
   if (!options.hosts.interface.empty())
     words.insert(words.end(), {"--interface", options.hosts.interface});
+  if (options.hosts.container) words.push_back("--container=" + options.hosts.container.text);
   for (const std::string& fault : options.faults)
     words.insert(words.end(), {"--inject", fault});
   if (options.hosts.encrypt) words.emplace_back("--encrypt");
@@ -137,8 +138,8 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
   if (job && options.start_anew) {
     return fail(ErrorKind::invalid,
                 fmt::format("--start-anew: SLURM job {} of this run goes on; end "
-                            "it first (scancel {})",
-                            job->id(), job->id()));
+                            "it first ({})",
+                            job->id(), job->cancel_command()));
   }
   TESON_TRY(const auto resolved,
             resolve_job(given, {job ? Purpose::attach : Purpose::submit, options, stop}));
@@ -160,8 +161,8 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
   }
   console::tell(
       fmt::format("run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
-                  "again, scancel {} ends it\n",
-                  paths.dir.string(), job->id(), job->id()));
+                  "again, {} ends it\n",
+                  paths.dir.string(), job->id(), job->cancel_command()));
   if (const auto followed = job->follow(stop); !followed) return ExitStatus::interrupted;
   if (std::error_code code; !std::filesystem::exists(paths.summary(), code)) {
     return fail(

@@ -95,7 +95,16 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
   return python;
 }
 
-std::map<std::string, std::string> nccl_environment(const net::Address* controller) {
+WorkerProgram contained_worker_program(const job::Config& config, bool is_profiled) {
+  WorkerProgram worker{"/usr/bin/env", {"teson"}, {}};
+  if (log_level() <= LogLevel::info) worker.arguments.emplace_back("--verbose");
+  worker.arguments.insert(worker.arguments.end(), {"worker", job::to_toml(config)});
+  if (is_profiled) worker.arguments.emplace_back("--profiled");
+  return worker;
+}
+
+std::map<std::string, std::string> nccl_environment(const net::Address* controller,
+                                                    const std::string& interface) {
   std::map<std::string, std::string> environment;
   for (char** entry = environ; *entry != nullptr; ++entry) {
     const std::string name(*entry, std::strcspn(*entry, "="));
@@ -105,9 +114,12 @@ std::map<std::string, std::string> nccl_environment(const net::Address* controll
   environment["NCCL_COMM_BLOCKING"] = "0";  // a blocking call could not be aborted
   if (controller == nullptr) {
     environment.emplace("NCCL_SOCKET_IFNAME", "lo");
-  } else if (controller->encrypted() || !variable("TESON_TLS_CERT").empty()) {
-    environment["TESON_HOST_STAGING"] = "1";
+    return environment;
   }
+  if (!interface.empty()) environment.emplace("NCCL_SOCKET_IFNAME", "=" + interface);
+  environment.emplace("NCCL_DEBUG", "WARN");  // its errors do not say why a fabric fails
+  if (controller->encrypted() || !variable("TESON_TLS_CERT").empty())
+    environment["TESON_HOST_STAGING"] = "1";
   return environment;
 }
 

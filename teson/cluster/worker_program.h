@@ -26,9 +26,14 @@ Result<std::filesystem::path> model_python(const job::Config& config);
 /// program_folder(). `invalid` if there is no such program.
 Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled = false);
 
+/// The same for agents in a container, whose paths this process cannot know: `teson worker` finds
+/// the program there, and becomes it.
+WorkerProgram contained_worker_program(const job::Config& config, bool is_profiled = false);
+
 /// What workers on GPUs also get: the user's NCCL_* and RCCL_* variables, and the limits that
 /// keep NCCL, which has neither authentication nor TLS, off networks where it is not wanted.
 /// `controller`: the address that other hosts join at; null for a job on this host alone.
-std::map<std::string, std::string> nccl_environment(const net::Address* controller);
+std::map<std::string, std::string> nccl_environment(const net::Address* controller,
+                                                    const std::string& interface = "");
 
 }  // namespace teson::cluster

@@ -33,7 +33,7 @@ MpiDefault=none
 ReturnToService=1
 JobRequeue=1
 KillWait=10
-SlurmdTimeout=2
+SlurmdTimeout={node_timeout}
 MessageTimeout=5
 SchedulerParameters=sched_interval=1,bf_interval=1,sched_min_interval=0
 SlurmdParameters=config_overrides
@@ -86,8 +86,10 @@ class Slurm:
         settings = {"gpu_settings": "", "gres": "", "addresses": "127.0.0.1", "controller": "127.0.0.1"}
         if self.gpus:
             settings = self.declare_gpus()
+        # Newer releases take living nodes for down if the timeout is that short.
+        is_old = " 22." in subprocess.run(["slurmd", "-V"], capture_output=True, text=True, check=False).stdout
         (self.folder / "slurm.conf").write_text(CONFIGURATION.format(
-            **settings,
+            **settings, node_timeout=2 if is_old else 30,
             host=socket.gethostname(), dir=self.folder, nodes=len(self.nodes), last_port=17000 + len(self.nodes)))
         (self.folder / "munge.key").write_bytes(os.urandom(128))
         (self.folder / "munge.key").chmod(0o600)
@@ -97,6 +99,8 @@ class Slurm:
             # Names are looked up only where there is more than a loopback address; and there must be a way out.
             self.run("sh", "-c", "ip link set lo up && ip link add v0 type veth peer name v1 && ip address add 10.77.0.1/24 dev v0"
                      " && ip link set v0 up && ip link set v1 up && ip route add default via 10.77.0.2")
+            # No name server can be reached from here, and newer daemons would wait for one as they start.
+            self.run("sh", "-c", "[ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf")
             if self.gpus:
                 self.run("sh", "-c", "mkdir -p /run/netns && mount -t tmpfs none /run/netns && ip link add switch type bridge"
                          " && ip address add 10.78.0.254/24 dev switch && ip link set switch up")
@@ -138,6 +142,14 @@ class Slurm:
 
     def environment(self):
         return {"SLURM_CONF": f"{self.folder}/slurm.conf"}
+
+    def wrap(self, name, script):
+        """An environment in which the site's script, which finds the real one in $real, stands in for a command."""
+        program = self.folder / "site" / name
+        program.parent.mkdir(exist_ok=True)
+        program.write_text(f"#!/bin/bash\nreal={shutil.which(name)}\n{script}\n")
+        program.chmod(0o755)
+        return {**self.environment(), "PATH": f"{program.parent}:{os.environ['PATH']}"}
 
     def run(self, *words):
         """What a command prints that runs there."""

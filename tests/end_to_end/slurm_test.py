@@ -18,7 +18,8 @@ SETS = ["train.steps=60", "batch.lanes=6", "batch.sequences=2"]
 def one_command_trains_on_all_nodes(case):
     with Slurm(3, case.folder) as slurm:
         began = time.monotonic()
-        run = case.start("nodes", sets=SETS, arguments=["--nodes", "3"], prefix=slurm.prefix, env=slurm.environment())
+        site = slurm.wrap("sbatch", 'echo "Welcome; be kind"; echo ----; exec $real "$@"')
+        run = case.start("nodes", sets=SETS, arguments=["--nodes", "3", "--sbatch=--export=NONE"], prefix=slurm.prefix, env=site)
         run.wait_step(1, 60)
         print(f"first step {time.monotonic() - began:.1f} s after the command")
         assert run.wait().status == 0, run.text()
@@ -153,13 +154,24 @@ def mistakes_are_refused_before_the_queue(case):
         assert "broken.jsonl" in train(sets=[f"data.corpus={case.folder}/broken.jsonl"]).text()
         assert "invalid partition" in train("--sbatch=--partition=none").text().lower()
         assert "--sbatch" in train("--sbatch=--nodes=1").text()
+        assert "--container=" in train("--sbatch=--container-image=a.sqsh").text()
+        assert "Start your own agents" in train("--container=apptainer exec a.sif", "--listen=tcp:127.0.0.1:0").text()
         assert "not available" in train("--gpus-per-node=4", sets=["batch.lanes=8"]).text()
         assert "4 workers on a node with 2 GPUs" in train("--gpus-per-node=2", sets=["cluster.replicas=8", "batch.lanes=8"]).text()
         assert slurm.run("squeue", "--noheader") == "" and not (shown.folder / "slurm.job").exists()
 
 
+def an_allocation_s_binding_is_dropped_and_listen_starts_no_agents(case):
+    def dry_run(*arguments):
+        job = {"SLURM_JOB_NUM_NODES": "2", "SLURM_TRES_BIND": "gres/gpu:per_task:1", "SLURM_GPU_BIND": "per_task:1"}
+        return case.train(arguments=["--dry-run", *arguments], env=job).text()
+
+    assert re.search("-u SLURM_TRES_BIND -u SLURM_GPU_BIND .*srun", dry_run("--interface=lo"))
+    assert "srun" not in dry_run("--listen=tcp:127.0.0.1:0")
+
+
 if __name__ == "__main__":
-    main(one_command_trains_on_all_nodes, nodes_need_not_share_a_folder,
+    main(an_allocation_s_binding_is_dropped_and_listen_starts_no_agents, one_command_trains_on_all_nodes, nodes_need_not_share_a_folder,
          a_run_may_be_watched_from_a_machine_that_shares_nothing_with_the_nodes,
          a_run_that_is_watched_waits_for_no_spare_node_and_ends_with_its_job, every_worker_gets_its_own_gpu_and_the_cores_of_its_node,
          bad_nodes_are_replaced_by_spares, a_corpus_and_a_tokenizer_that_only_the_nodes_see_are_used, mistakes_are_refused_before_the_queue)

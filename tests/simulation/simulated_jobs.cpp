@@ -57,7 +57,7 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas, b
 }  // namespace
 
 int main(int argc, char** argv) {
-  cluster::raise_open_files_limit();
+  cluster::raise_limits();
   const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
   const bool is_scripted = actor::testing::has_flag(argc, argv, "--scripted");
   return sim::testing::run_seeds(argc, argv, [&](std::uint64_t seed, bool verbose) {

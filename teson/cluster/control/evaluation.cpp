@@ -81,7 +81,8 @@ Result<void> Evaluation::start() {
   }
   const bool has_ended = measured_.tries > 0 || (procs_ && procs_->exit_of(0));
   if (procs_) return has_ended ? procs_->replace(0) : Result<void>();
-  TESON_TRY(const WorkerProgram worker, worker_program(run_.config));
+  TESON_TRY(const WorkerProgram worker, run_.hosts.container ? contained_worker_program(run_.config)
+                                                             : worker_program(run_.config));
   actor::ProcOptions options;
   options.name = "evaluation";
   options.heartbeat = run_.timeouts().ping();

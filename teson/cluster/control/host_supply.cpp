@@ -155,6 +155,10 @@ NodeShortage HostSupply::describe_shortage(const HostCensus& census) {
       .has_room_for_quorum = has_workers && groups_.blame() == Blame::host &&
                              census.healthy >= resizer_.scaling().nodes_for(needed)};
   if (run_.scheduler != nullptr && run_.hosts.names.empty()) shortage.renewal = run_.renewal();
+  // If no agent can start, other nodes would fare no better.
+  if (!has_workers && census.admitted + census.rejected == 0 &&
+      shortage.renewal == Scheduler::Renewal::requeue)
+    shortage.renewal = Scheduler::Renewal::none;
   const bool may_be_mistake = problem_.kind == ErrorKind::invalid && !run_.first_commit;
   if (has_workers ? shortage.is_stuck && (census.healthy == 0 || may_be_mistake)
                   : census.admitted == 0 && census.rejected > 0) {
@@ -195,6 +199,9 @@ void HostSupply::give_up_for(const NodeShortage& shortage, const HostCensus& cen
   const bool blames_job = census.healthy == 0 || shortage.suspects >= suspects_max(shortage.nodes);
   if (blames_job) (void)cordon_.remembered().acquit_suspects(run_.furthest_step());
   const std::string state = healthy_nodes_text(shortage, census);
+  if (!run_.workers.exist() && census.admitted + census.rejected == 0)
+    return stops_.give_up(
+        fmt::format("no agent has joined; see their logs in '{}'", run_.paths.logs().string()));
   if (problem_.message.empty())
     return stops_.give_up(state + ", and this allocation cannot get others; resume in a new one");
   stops_.give_up(state + "; " + problem_.message, problem_.kind == ErrorKind::invalid);

@@ -24,11 +24,12 @@ Result<void> MeshWorkers::open_hosts(const std::set<std::string>& excluded, Host
 
 Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int replicas,
                                 std::size_t slots_max) {
-  TESON_TRY(WorkerProgram worker, worker_program(config_, order_.profile.has_value()));
+  const bool is_profiled = order_.profile.has_value();
+  TESON_TRY(WorkerProgram worker, wanted_.container ? contained_worker_program(config_, is_profiled)
+                                                    : worker_program(config_, is_profiled));
   if (config_.train.device == job::DeviceKind::cuda)
-    worker.environment.merge(nccl_environment(hosts_ ? &hosts_->address() : nullptr));
-  if (!wanted_.interface.empty())
-    worker.environment.emplace("NCCL_SOCKET_IFNAME", "=" + wanted_.interface);
+    worker.environment.merge(
+        nccl_environment(hosts_ ? &hosts_->address() : nullptr, wanted_.interface));
   if (std::getenv("GLIBC_TUNABLES") == nullptr)
     worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
   actor::ProcOptions options;

@@ -8,6 +8,8 @@
 #include <utility>
 #include <vector>
 
+#include <fmt/format.h>
+
 #include "teson/base/clock.h"
 #include "teson/cluster/hosts/bandwidth_check.h"
 #include "teson/cluster/launchers/slurm.h"
@@ -53,15 +55,22 @@ class HealthWatch::Observer final : public HealthObserver {
     const std::lock_guard lock(known_->mutex);
     if (!known_->hosts.empty() && known_->notices.insert(what).second) known_->events.say(what);
   }
+  // Only the first of the hosts that agree is named.
+  void fabric(std::uint64_t number, const std::string& what) override {
+    const std::lock_guard lock(known_->mutex);
+    if (number < known_->hosts.size() && known_->notices.insert(what).second)
+      known_->events.say(fmt::format("host '{}': {}", known_->hosts[number].name(), what));
+  }
 
  private:
   const std::shared_ptr<Known> known_;
 };
 
 HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, bool asks_slurm,
-                         Events events)
+                         std::vector<std::string> nccl_settings, Events events)
     : folder_(std::move(folder)),
       gpus_(gpus),
+      nccl_settings_(std::move(nccl_settings)),
       known_(std::make_shared<Known>()),
       observer_(system.host<HealthObserver>("health", std::make_unique<Observer>(known_))) {
   known_->events = std::move(events);
@@ -87,7 +96,7 @@ void HealthWatch::add(const actor::Host& host) {
   known_->hosts.push_back(host);
   const auto& agent = known_->agents.emplace_back(host.spawn<MachineHealth>("health"));
   // An agent that is gone joins again.
-  (void)agent.cast<&MachineHealth::watch>(observer_, number, folder_, gpus_);
+  (void)agent.cast<&MachineHealth::watch>(observer_, number, folder_, gpus_, nccl_settings_);
 }
 
 void HealthWatch::ask_slurm() {

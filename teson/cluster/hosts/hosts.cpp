@@ -15,6 +15,7 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
+#include "teson/cluster/hosts/fabric_check.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
@@ -79,6 +80,10 @@ Result<std::string> address_of_interface(const std::string& name) {
 
 }  // namespace
 
+bool HostsWanted::uses_allocation() const {
+  return names.empty() && listen.empty() && slurm_nodes() > 0;
+}
+
 // All others follow it: what is derived from an encrypted address is one, too.
 Result<net::Address> listen_address(const HostsWanted& wanted) {
   if (!wanted.listen.empty()) {
@@ -125,14 +130,14 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
                                          const std::string& run, const std::string& owner,
                                          const std::filesystem::path& programs,
                                          const std::set<std::string>& excluded) {
-  const std::string agent = fmt::format("{} host --join -", remote_teson(programs));
+  const std::string agent = fmt::format("{} host --join -", wanted.container.teson(programs));
   std::vector<AgentCommand> commands;
-  if (wanted.names.empty() && slurm_nodes() > 0) {
-    commands.push_back(slurm_agents(agent, paths, wanted.gpus_per_node));
+  if (wanted.uses_allocation()) {
+    commands = slurm_agents(agent, paths, wanted.gpus_per_node, wanted.container);
   } else if (wanted.from_here) {
     SlurmRequest request = slurm_request(wanted, run);
     request.excluded = excluded;
-    commands.push_back(slurm_agents_alone(agent, paths, request));
+    commands.push_back(slurm_agents_alone(agent, paths, request, wanted.container));
   }
   for (const std::string& name : wanted.names) {
     std::vector<std::string> words = ssh();
@@ -168,7 +173,14 @@ Result<void> check_hosts(const HostsWanted& wanted) {
         fmt::format("--hosts: expected names of machines, separated by commas; found '{}'", name));
   }
   TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
-  if (wanted.names.empty() && slurm_nodes() > 0 && wanted.listen.empty() &&
+  const bool has_srun = wanted.from_here || (wanted.names.empty() && wanted.listen.empty());
+  const bool has_ssh = !wanted.names.empty() && wanted.container.srun_options().empty();
+  if (wanted.container && (wanted.count == 0 || (!has_srun && !has_ssh))) {
+    return fail(ErrorKind::invalid,
+                "--container applies to the agents that SLURM starts (--nodes), or, if it is a "
+                "command, to those of --hosts. Start your own agents inside their containers");
+  }
+  if (wanted.uses_allocation() &&
       (wanted.count_min > 0 ? wanted.count_min : wanted.count) > slurm_nodes()) {
     return fail(ErrorKind::invalid, fmt::format("--nodes {} are more than the {} of this SLURM job",
                                                 wanted.count, slurm_nodes()));
@@ -192,7 +204,7 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts,
                                                   wanted.keeps_compute, wanted.count, events.say);
   const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
-      wanted.names.empty() ? slurm_nodes() : static_cast<int>(wanted.names.size()));
+      wanted.uses_allocation() ? slurm_nodes() : static_cast<int>(wanted.names.size()));
   // Each machine is used once it was looked at, and has what workers read.
   const auto examined = [roster, copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
     roster->settle(host.name(), HostRoster::State::admitted);
@@ -208,6 +220,8 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
         config.train.device == job::DeviceKind::cuda ? std::max(wanted.gpus_per_node, 1) : 0;
     hosts->watch_ = std::make_shared<HealthWatch>(
         system, folder.paths().dir.string(), gpus, wanted.from_here || slurm_nodes() > 0,
+        gpus > 0 && wanted.count > 1 ? nccl_settings(address, wanted.interface)
+                                     : std::vector<std::string>(),
         HealthWatch::Events{examined, events.sick, rejected, events.say});
   }
   const auto joined = [roster, examined, is_watched = hosts->watch_ != nullptr,
@@ -261,6 +275,7 @@ std::optional<actor::Host> Hosts::evaluation_host(bool needs_gpu) const {
     if (auto own = roster_->find(pod)) return own;
     return needs_gpu ? roster_->newest() : std::nullopt;
   }
+  if (wanted_.container) return roster_->newest();
   // This may be a login node without GPUs.
   return needs_gpu && !has_gpu_driver() ? roster_->newest() : std::nullopt;
 }

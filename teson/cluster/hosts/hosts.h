@@ -37,6 +37,7 @@ struct HostsWanted {
   std::vector<std::string> names;
   /// Where agents and workers reach this machine: `tcp:HOST:PORT`, port 0 for a free one. Empty: at
   /// its address in the network of the first name, or of the way out.
+  /// With it, no agents are started in a SLURM allocation.
   std::string listen;
   /// SLURM starts agents alone, in a job of theirs: its nodes need not share a folder with this
   /// machine, from which the run is watched.
@@ -51,6 +52,10 @@ struct HostsWanted {
   int gpus_per_node = 0;  ///< 0: none are asked for
   std::string interface;  ///< of the network that carries the run's traffic; empty: by the route
   std::vector<std::string> slurm_options;  ///< the site's own, for sbatch or salloc
+  Container container;
+
+  /// Whether the agents are started in the SLURM job that this process belongs to.
+  bool uses_allocation() const;
 };
 
 /// `invalid` for what can never work, in words of the command line.

@@ -7,6 +7,7 @@
 #include <system_error>
 
 #include "teson/base/clock.h"
+#include "teson/cluster/hosts/fabric_check.h"
 #include "teson/cluster/hosts/gpu_health.h"
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/reliability/network_counters.h"
@@ -36,13 +37,18 @@ OwnHealth::~OwnHealth() {
 }
 
 void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-                      const std::string& folder, std::int32_t gpus) {
-  thread_ = Thread("teson-health", [this, run = proc_.actor(observer), number, folder, gpus] {
+                      const std::string& folder, std::int32_t gpus,
+                      const std::vector<std::string>& nccl_settings) {
+  thread_ = Thread("teson-health", [=, this, run = proc_.actor(observer)] {
     if (const auto admitted = gpus > 0 ? admit_gpus(gpus) : Result<void>(); !admitted) {
       const Error& error = admitted.error();
       if (error.kind != ErrorKind::unimplemented)
         return (void)run.cast<&HealthObserver::rejected>(number, error.message);
       (void)run.cast<&HealthObserver::notice>("GPUs get no admission check: " + error.message);
+    }
+    if (!nccl_settings.empty()) {
+      for (const std::string& line : describe_fabric(nccl_settings))
+        (void)run.cast<&HealthObserver::fabric>(number, line);
     }
     std::optional<reliability::Examination> examination;
     if (!look_) examination.emplace(nearest_folder(folder), log_age);

@@ -30,8 +30,10 @@ class HealthObserver {
   virtual void rejected(std::uint64_t number, const std::string& reason) = 0;
   /// A line for the user, such as that a check cannot be made there.
   virtual void notice(const std::string& what) = 0;
+  /// A line of describe_fabric.
+  virtual void fabric(std::uint64_t number, const std::string& what) = 0;
   using endpoints = actor::Endpoints<&HealthObserver::examined, &HealthObserver::rejected,
-                                     &HealthObserver::notice>;
+                                     &HealthObserver::notice, &HealthObserver::fabric>;
 };
 
 /// The health of a machine: an actor of its agent (`teson host`).
@@ -39,9 +41,11 @@ class MachineHealth {
  public:
   virtual ~MachineHealth() = default;
   /// Looks now and every few seconds from then on, also at the disk of this folder. Once.
-  /// With `gpus` above 0 the admission check comes first.
+  /// With `gpus` above 0 the admission check comes first, and then describe_fabric if there are
+  /// `nccl_settings`.
   virtual void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-                     const std::string& folder, std::int32_t gpus) = 0;
+                     const std::string& folder, std::int32_t gpus,
+                     const std::vector<std::string>& nccl_settings) = 0;
   /// Returns its argument, for measuring the network.
   virtual std::string echo(const std::string& bytes) { return bytes; }
   using endpoints = actor::Endpoints<&MachineHealth::watch, &MachineHealth::echo>;
@@ -59,7 +63,8 @@ class OwnHealth final : public MachineHealth {
       : proc_(proc), leaves_(leaves), look_(std::move(look)) {}
   ~OwnHealth() override;
   void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-             const std::string& folder, std::int32_t gpus) override;
+             const std::string& folder, std::int32_t gpus,
+             const std::vector<std::string>& nccl_settings) override;
 
  private:
   actor::Proc& proc_;

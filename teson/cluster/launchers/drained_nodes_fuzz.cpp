@@ -11,5 +11,6 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   }
   (void)teson::cluster::parse_slurm_time({reinterpret_cast<const char*>(data), size});
   (void)teson::cluster::parse_gpus_per_node({reinterpret_cast<const char*>(data), size});
+  (void)teson::cluster::parse_job_id({reinterpret_cast<const char*>(data), size});
   return 0;
 }

@@ -23,7 +23,7 @@
 namespace teson::cluster {
 namespace {
 
-constexpr std::size_t id_bytes_max = 64;
+constexpr std::size_t id_bytes_max = 4096;
 constexpr Duration log_interval = std::chrono::milliseconds(200);
 // squeue's manual asks programs to call it as seldom as they can.
 constexpr Duration state_interval_min = std::chrono::seconds(1);
@@ -45,9 +45,11 @@ constexpr const char* filter_variables[] = {"SQUEUE_STATES",   "SQUEUE_PARTITION
                                             "SQUEUE_LICENSES", "SINFO_PARTITION"};
 // They describe the tasks of the user's allocation, and srun would apply them to the agents.
 constexpr const char* task_variables[] = {
-    "SLURM_NTASKS",        "SLURM_NPROCS",        "SLURM_NTASKS_PER_NODE", "SLURM_NTASKS_PER_GPU",
-    "SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK",  "SLURM_TRES_PER_TASK",   "SLURM_GPUS_PER_TASK",
-    "SLURM_EXACT",         "SLURM_TASKS_PER_NODE"};
+    "SLURM_NTASKS",        "SLURM_NPROCS",         "SLURM_NTASKS_PER_NODE", "SLURM_NTASKS_PER_GPU",
+    "SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK",   "SLURM_TRES_PER_TASK",   "SLURM_GPUS_PER_TASK",
+    "SLURM_EXACT",         "SLURM_TASKS_PER_NODE", "SLURM_TRES_BIND",       "SLURM_GPU_BIND"};
+// They name a Python outside the container.
+constexpr const char* python_variables[] = {"TESON_PYTHON", "VIRTUAL_ENV", "CONDA_PREFIX"};
 constexpr std::string_view script_ends = "teson: the batch script exits with status";
 
 // SLURM tells the batch script alone that time is running out, and a shell that waits is woken by a
@@ -87,6 +89,12 @@ while :; do
 done
 [ $status != 3 ] || scontrol requeue $SLURM_JOB_ID)sh";
 
+// Inside a container of srun's, the agents' script cannot call scancel, so a step outside does.
+constexpr const char* preemption_script = R"sh(exec 3<&0
+cat <&3 >/dev/null &
+trap 'scancel --batch --signal=TERM $SLURM_JOB_ID' TERM
+while kill -0 $! 2>/dev/null; do wait $!; done)sh";
+
 template <std::size_t count>
 std::vector<std::string> without(const char* const (&variables)[count],
                                  const std::vector<std::string>& command) {
@@ -100,8 +108,15 @@ std::vector<std::string> without(const char* const (&variables)[count],
 }
 
 // Empty: it is over.
-Result<std::string> state_of(const std::string& id) {
-  auto state = ask_slurm({"squeue", "--noheader", "--jobs=" + id, "--format=%T %r"});
+Result<std::string> state_of(const SlurmJobId& id) {
+  std::vector<std::string> command{"squeue", "--noheader", "--jobs=" + id.number, "--format=%T %r"};
+  if (!id.cluster.empty()) command.push_back("--clusters=" + id.cluster);
+  auto state = ask_slurm(command);
+  if (state && state->starts_with("CLUSTER: ")) {
+    std::string_view rest = *state;
+    take_line(rest);
+    return std::string(rest);
+  }
   // So long over that nobody knows it.
   if (!state && state.error().message.find("Invalid job id") != std::string::npos) return "";
   return state;
@@ -139,14 +154,17 @@ std::vector<std::string> allocation_options(const SlurmRequest& request) {
 
 // The step outlives any of its agents. `nodes`: 0 for all. It must not be a range, on which
 // slurmctld 22.05 can crash.
-std::vector<std::string> srun_agents(int nodes, int gpus_per_node, const std::string& script) {
-  std::vector<std::string> words = {"srun",      "--no-kill",          "--kill-on-bad-exit=0",
-                                    "--wait=0",  "--mpi=none",         "--cpu-bind=none",
-                                    "--overlap", "--ntasks-per-node=1"};
+std::vector<std::string> srun_agents(int nodes, int gpus_per_node, const std::string& script,
+                                     const Container& container = {}) {
+  std::vector<std::string> words = {"srun",      "--no-kill",           "--kill-on-bad-exit=0",
+                                    "--wait=0",  "--mpi=none",          "--cpu-bind=none",
+                                    "--overlap", "--ntasks-per-node=1", "--export=ALL"};
   if (nodes > 0) words.push_back(fmt::format("--nodes={}", nodes));
   if (gpus_per_node > 0) words.push_back(fmt::format("--gpus-per-node={}", gpus_per_node));
-  words.insert(words.end(), {"sh", "-c", "trap '' TERM INT HUP; " + script});
-  return without(task_variables, words);
+  std::ranges::copy(container.srun_options(), std::back_inserter(words));
+  words.insert(words.end(),
+               {"/bin/sh", "-c", "trap '' TERM INT HUP; " + container.preamble() + script});
+  return without(task_variables, container ? without(python_variables, words) : words);
 }
 
 // To sbatch, % begins a pattern, unless the name has a backslash, which it then drops.
@@ -249,6 +267,18 @@ std::vector<std::string> known_slurm_nodes(const std::set<std::string>& names) {
   return {known.begin(), known.end()};
 }
 
+std::optional<SlurmJobId> parse_job_id(std::string_view text) {
+  std::optional<SlurmJobId> id;
+  while (!text.empty()) {
+    const std::string_view line = take_line(text);
+    const std::size_t end = std::min(line.find(';'), line.size());
+    if (parse_number<std::uint32_t>(line.substr(0, end)) && line.find(' ') == line.npos)
+      id = {std::string(line.substr(0, end)),
+            std::string(line.substr(std::min(end + 1, line.size())))};
+  }
+  return id;
+}
+
 std::optional<Duration> parse_slurm_time(std::string_view text) {
   std::int64_t seconds = 0;
   for (const auto& [separator, unit] : {std::pair(':', 1), {':', 60}, {'-', 3600}, {'-', 86'400}}) {
@@ -321,6 +351,12 @@ Result<void> check_slurm_options(const std::vector<std::string>& options) {
                               option));
     }
     const std::string name = option.substr(0, option.find('='));
+    if (name.starts_with("--container")) {
+      return fail(ErrorKind::invalid,
+                  fmt::format("--sbatch: in a container the controller could not reach SLURM; "
+                              "move {0} to --container='{0}=…'",
+                              name));
+    }
     for (const char* own : {"--nodes", "--output", "--error", "--signal", "--wrap", "--array"}) {
       if (name != own) continue;
       return fail(ErrorKind::invalid,
@@ -330,25 +366,32 @@ Result<void> check_slurm_options(const std::vector<std::string>& options) {
   return {};
 }
 
-AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths, int gpus_per_node) {
+std::vector<AgentCommand> slurm_agents(const std::string& agent, const job::RunPaths& paths,
+                                       int gpus_per_node, const Container& container) {
   const std::string script =
       fmt::format(fmt::runtime(agent_script), fmt::arg("owner_variable", owner_variable),
                   fmt::arg("agent", agent), fmt::arg("give_up", give_up_seconds));
-  return {.where = fmt::format("the {} nodes of the SLURM job", slurm_nodes()),
-          .words = srun_agents(slurm_nodes(), gpus_per_node, script),
-          .log_file = paths.logs() / "hosts.log",
-          // SLURM takes failed nodes out of the job, and refuses a step on more than are left.
-          .words_again = [=] {
-            const auto left = ask_slurm(
-                {"squeue", "--noheader", "--jobs=" + variable("SLURM_JOB_ID"), "--format=%D"});
-            return srun_agents(parse_number<int>(left.value_or("")).value_or(slurm_nodes()),
-                               gpus_per_node, script);
-          }};
+  const AgentCommand agents{
+      .where = fmt::format("the {} nodes of the SLURM job", slurm_nodes()),
+      .words = srun_agents(slurm_nodes(), gpus_per_node, script, container),
+      .log_file = paths.logs() / "hosts.log",
+      // SLURM takes failed nodes out of the job, and refuses a step on more than are left.
+      .words_again = [=] {
+        const auto left = ask_slurm(
+            {"squeue", "--noheader", "--jobs=" + variable("SLURM_JOB_ID"), "--format=%D"});
+        return srun_agents(parse_number<int>(left.value_or("")).value_or(slurm_nodes()),
+                           gpus_per_node, script, container);
+      }};
+  if (container.srun_options().empty()) return {agents};
+  return {agents,
+          {.where = "the step that listens for a preemption",
+           .words = srun_agents(1, 0, preemption_script),
+           .log_file = agents.log_file}};
 }
 
 // srun could make the job itself, but then --exclusive would leave each agent a single CPU.
 AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& paths,
-                                const SlurmRequest& request) {
+                                const SlurmRequest& request, const Container& container) {
   std::vector<std::string> words = {"salloc"};
   for (const auto& [variable, option] : {std::pair("SLURM_PARTITION", "partition"),
                                          {"SLURM_TIMELIMIT", "time"},
@@ -365,7 +408,7 @@ AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& p
   }
   for (const auto& more : {allocation_options(request),
                            {"--comment=" + request.mark},
-                           srun_agents(0, request.gpus_per_node, agent)})
+                           srun_agents(0, request.gpus_per_node, agent, container)})
     words.insert(words.end(), more.begin(), more.end());
   return {.where = fmt::format("the {} nodes of the SLURM job", request.nodes),
           .words = std::move(words),
@@ -426,7 +469,7 @@ Result<void> check_batch_job(const BatchJob& job) {
 }
 
 Result<std::optional<SlurmJob>> SlurmJob::find(const job::RunPaths& paths) {
-  const auto id = read_file(id_file(paths), id_bytes_max);
+  const auto id = parse_job_id(read_file(id_file(paths), id_bytes_max).value_or(""));
   if (!id) return std::nullopt;
   TESON_TRY(const auto state, state_of(*id));
   if (state.empty()) return std::nullopt;
@@ -438,11 +481,20 @@ Result<SlurmJob> SlurmJob::submit(const job::RunPaths& paths, const BatchJob& jo
   std::filesystem::remove(slurm_exclude_file(paths), code);
   const auto answer = output_of(job.command, job.script);
   if (!answer) return refusal(answer.error());
-  const std::string& id = *answer;
-  // "ID;CLUSTER" where there are several.
-  const std::string number = id.substr(0, id.find(';'));
-  TESON_TRY_VOID(write_file_atomic(id_file(paths), number));
-  return SlurmJob(number, log_file(paths));
+  const auto id = parse_job_id(*answer);
+  if (!id) {
+    return fail(ErrorKind::failed,
+                "expected a job id from sbatch; look for the job with squeue before you try "
+                "again. It printed: " +
+                    *answer);
+  }
+  TESON_TRY_VOID(write_file_atomic(id_file(paths),
+                                   id->number + (id->cluster.empty() ? "" : ";" + id->cluster)));
+  return SlurmJob(*id, log_file(paths));
+}
+
+std::string SlurmJob::cancel_command() const {
+  return fmt::format("scancel {}{}", id_.cluster.empty() ? "" : "-M " + id_.cluster + " ", id());
 }
 
 Result<void> SlurmJob::follow(const std::stop_token& stop) const {
@@ -472,7 +524,7 @@ Result<void> SlurmJob::follow(const std::stop_token& stop) const {
       interval = std::min(interval * 3 / 2, state_interval_max);
       const auto found = state_of(id_);
       over = found && found->empty();
-      if (found && !over && *found != state) fmt::print("SLURM job {}: {}\n", id_, *found);
+      if (found && !over && *found != state) fmt::print("SLURM job {}: {}\n", id(), *found);
       if (found) state = *found;
     }
     std::this_thread::sleep_for(log_interval);

@@ -12,6 +12,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/cluster/launchers/agents.h"
+#include "teson/cluster/launchers/container.h"
 #include "teson/cluster/launchers/scheduler.h"
 #include "teson/job/run_folder.h"
 
@@ -47,6 +48,13 @@ std::vector<DrainedNode> slurm_drained_nodes(const std::set<std::string>& names)
 /// The same from what `scontrol show node --oneliner` prints.
 std::vector<DrainedNode> parse_drained_nodes(std::string_view text);
 
+struct SlurmJobId {
+  std::string number;
+  std::string cluster;  ///< empty unless there are several
+};
+/// Finds "NUMBER[;CLUSTER]" in the output of `sbatch --parsable`, to which sites add banners.
+std::optional<SlurmJobId> parse_job_id(std::string_view text);
+
 /// Reads "[[DAYS-]HOURS:]MINUTES:SECONDS" as squeue prints it. Unset for "UNLIMITED" and the like.
 std::optional<Duration> parse_slurm_time(std::string_view text);
 
@@ -80,14 +88,15 @@ struct SlurmRequest {
 /// `invalid` for options that are none, or with which the job could not work.
 Result<void> check_slurm_options(const std::vector<std::string>& options);
 
-/// The command that runs `agent`, a host agent in words for a shell, on each node of this process's
+/// The commands that run `agent`, a host agent in words for a shell, on each node of this process's
 /// job. If all agents but not the job's controller are left, they have the job requeued.
-AgentCommand slurm_agents(const std::string& agent, const job::RunPaths& paths, int gpus_per_node);
+std::vector<AgentCommand> slurm_agents(const std::string& agent, const job::RunPaths& paths,
+                                       int gpus_per_node, const Container& container);
 
 /// The same in a job of their own, which ends with the command. It has the spares if they are free
 /// at once.
 AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& paths,
-                                const SlurmRequest& request);
+                                const SlurmRequest& request, const Container& container);
 
 /// The sbatch command and its script, which runs `teson train` for the folder's configuration.
 struct BatchJob {
@@ -119,13 +128,14 @@ class SlurmJob {
   static Result<std::optional<SlurmJob>> find(const job::RunPaths& paths);
   static Result<SlurmJob> submit(const job::RunPaths& paths, const BatchJob& job);
 
-  const std::string& id() const { return id_; }
+  const std::string& id() const { return id_.number; }
+  std::string cancel_command() const;
   /// Shows what the job prints from now on, until it has ended or `stop` is requested (`aborted`).
   Result<void> follow(const std::stop_token& stop) const;
 
  private:
-  SlurmJob(std::string id, std::filesystem::path log) : id_(std::move(id)), log_(std::move(log)) {}
-  std::string id_;
+  SlurmJob(SlurmJobId id, std::filesystem::path log) : id_(std::move(id)), log_(std::move(log)) {}
+  SlurmJobId id_;
   std::filesystem::path log_;
 };
 

@@ -22,6 +22,15 @@ TEST(DrainedNodes, are_told_with_their_reason) {
               IsEmpty());
 }
 
+TEST(SlurmJobId, is_found_among_banners) {
+  const auto id = parse_job_id("-----\n Welcome; we have\n2 queues\n-----\n4711;gpu\nGoodbye");
+  ASSERT_TRUE(id);
+  EXPECT_EQ(id->number, "4711");
+  EXPECT_EQ(id->cluster, "gpu");
+  EXPECT_THAT(parse_job_id("4711").value().cluster, IsEmpty());
+  EXPECT_FALSE(parse_job_id("Welcome"));
+}
+
 TEST(SlurmTime, is_read_as_squeue_prints_it) {
   using namespace std::chrono_literals;
   EXPECT_EQ(parse_slurm_time("0:07"), 7s);

@@ -64,7 +64,7 @@ Result<void> choose_hosts(Draft& draft) {
   hosts.start_anew |= draft.options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
-  if (hosts.count == 0 && slurm_nodes() > 1) hosts.count = slurm_nodes();
+  if (hosts.count == 0 && slurm_nodes() > (hosts.container ? 0 : 1)) hosts.count = slurm_nodes();
   if (hosts.count == 0 &&
       (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
     return fail(ErrorKind::invalid,

@@ -94,7 +94,7 @@ Result<void> place_job(Draft& draft) {
   // The length of train.epochs is only known later.
   if (options.profile && !config.train.epochs)
     TESON_TRY_VOID(steps_to_profile(*options.profile, 0, config.train.steps));
-  if (job::is_built_in(config)) TESON_TRY_VOID(torch_library_path());
+  if (job::is_built_in(config) && !draft.hosts.container) TESON_TRY_VOID(torch_library_path());
   TESON_TRY_VOID(check_open_files(config.cluster.workers(), 0));
   return make_absolute(config);
 }
@@ -161,7 +161,7 @@ Result<void> choose_start(Draft& draft) {
 // The pod that this one takes the place of may live on for a while, on a machine that the cluster
 // does not reach.
 Result<void> open_folder(Draft& draft) {
-  while (!draft.folder) {
+  for (bool is_told = false; !draft.folder;) {
     auto folder = job::RunFolder::open(draft.config.run.dir, draft.config, draft.folder_options);
     if (folder) {
       draft.folder = std::make_unique<job::RunFolder>(std::move(*folder));
@@ -171,6 +171,12 @@ Result<void> open_folder(Draft& draft) {
     } else if (draft.stop.stop_requested()) {
       return fail(ErrorKind::aborted, "asked to stop");
     } else {
+      if (!std::exchange(is_told, true)) {
+        console::tell_message(
+            folder.error().message +
+                ". Waiting for that lock; NFS 3 does not release those of a dead node",
+            "warning");
+      }
       std::this_thread::sleep_for(std::chrono::seconds(1));
     }
   }
@@ -183,6 +189,7 @@ Result<void> open_folder(Draft& draft) {
 Result<void> prepare_data(Draft& draft) {
   job::Config& config = draft.config;
   if (job::is_script(config)) {
+    if (draft.hosts.container) return {};
     TESON_TRY(const auto python, model_python(config));
     console::tell(fmt::format("python: {}\n", python.string()));
     return {};

@@ -1,4 +1,5 @@
 #include <cstdint>
+#include <cstdlib>
 #include <deque>
 #include <map>
 #include <random>
@@ -150,6 +151,11 @@ int ncclCommInitRankConfig(void** comm, int ranks, NcclApi::Id id, int rank,
     TORCH_CHECK(
         config != nullptr && config->magic == NcclApi::Config().magic && config->blocking == 0,
         "expected an initialized ncclConfig_t with blocking = 0");
+    if (const char* level = std::getenv("NCCL_DEBUG"); level && level == std::string_view("INFO")) {
+      const char* const network = std::getenv("NCCL_NET");
+      fmt::print("node:{0}:{0} [0] NCCL INFO Using network {1}\n", ::getpid(),
+                 network ? network : "Socket");
+    }
     Endpoint endpoint{Communicator(name, {rank, ranks, current_device().index()})};
     endpoint.apply(inject_faults("connect", ++state->initializations, rank));
     *comm = reinterpret_cast<void*>(state->initializations);

@@ -32,6 +32,7 @@ void add_prepare(CLI::App& app, int& status);
 void add_config(CLI::App& app, int& status);
 void add_host(CLI::App& app, int& status);
 void add_health(CLI::App& app, int& status);
+void add_doctor(CLI::App& app, int& status);
 void add_worker(CLI::App& app, int& status);
 void add_ps(CLI::App& app, int& status);
 void add_scale(CLI::App& app, int& status);

@@ -72,6 +72,7 @@ int run(int argc, char** argv) {
   apps::add_host(app, status);
   apps::add_health(app, status);
   apps::add_devices(app, status);
+  apps::add_doctor(app, status);
   apps::add_ps(app, status);
   apps::add_scale(app, status);
   apps::add_drain(app, status);

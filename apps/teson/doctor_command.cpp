@@ -1,0 +1,147 @@
+#include <cerrno>
+#include <chrono>
+#include <cstdlib>
+#include <filesystem>
+#include <memory>
+#include <string>
+#include <string_view>
+#include <system_error>
+#include <vector>
+
+#include <CLI/CLI.hpp>
+#include <fmt/format.h>
+#include <gnu/libc-version.h>
+#include <sys/utsname.h>
+
+#include "apps/teson/commands.h"
+#include "teson/base/lines.h"
+#include "teson/checkpoint/checkpoint.h"
+#include "teson/cluster/hosts/fabric_check.h"
+#include "teson/cluster/hosts/gpu_health.h"
+#include "teson/cluster/installed_torch.h"
+#include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/limits.h"
+#include "teson/cluster/local_gpus.h"
+#include "teson/console/terminal_text.h"
+#include "teson/data/installed_python.h"
+#include "teson/job/run_lock.h"
+#include "teson/reliability/health.h"
+
+namespace teson::apps {
+namespace {
+namespace fs = std::filesystem;
+
+constexpr Duration doctor_answer_max = std::chrono::minutes(1);
+
+// It imports none of them, which would take many seconds.
+constexpr const char* package_listing = R"py(
+import importlib.metadata as metadata, platform, sys
+print(platform.python_version(), sys.executable)
+for name in "torch transformers peft trl huggingface_hub tokenizers pyarrow numpy jinja2".split():
+    try:
+        print(name, metadata.version(name))
+    except metadata.PackageNotFoundError:
+        print(name, "is not installed")
+)py";
+
+/// Prints a table of subjects, and remembers whether any has a problem.
+class Checkup {
+ public:
+  void show(std::string_view subject, const Result<std::string>& found) {
+    has_problem_ |= !found;
+    const std::string text = found ? *found : "PROBLEM: " + found.error().message;
+    for (std::string_view rest = text; !rest.empty(); subject = "")
+      fmt::print("{:<11} {}\n", subject, console::printable(std::string(take_line(rest))));
+  }
+  bool has_problem() const { return has_problem_; }
+
+ private:
+  bool has_problem_ = false;
+};
+
+Result<std::string> answer_of(const std::vector<std::string>& command) {
+  return cluster::output_of(command, "", now() + doctor_answer_max);
+}
+
+std::string describe_system() {
+  utsname system{};
+  ::uname(&system);
+  return fmt::format("{} {} {}, glibc {}", system.sysname, system.release, system.machine,
+                     ::gnu_get_libc_version());
+}
+
+// Does what a run does, in a temporary folder.
+Result<std::string> try_storage(const fs::path& folder) {
+  std::string scratch = folder / ".teson-doctor-XXXXXX";
+  if (::mkdtemp(scratch.data()) == nullptr)
+    return fail_errno(fmt::format("write in '{}'", folder.string()), errno);
+  checkpoint::SystemDisk disk;
+  const auto probed = job::RunLock::take(scratch, "lock", scratch, "").and_then([&](const auto&) {
+    return checkpoint::Store(scratch, disk).probe();
+  });
+  std::error_code code;
+  fs::remove_all(scratch, code);
+  TESON_TRY_VOID(probed);
+  TESON_TRY(const auto free_bytes, disk.free_bytes(folder));
+  return fmt::format("'{}' can lock files and rename folders, and has {:.1f} GB free",
+                     folder.string(), static_cast<double>(free_bytes) / 1e9);
+}
+
+void check_limits(Checkup& checkup) {
+  static constexpr int large_job_workers = 1024;
+  checkup.show("limits", cluster::check_open_files(1, 0).map([] {
+    const auto large = cluster::check_open_files(large_job_workers, 0);
+    return large ? std::string("enough open files")
+                 : fmt::format("with {} workers, {}", large_job_workers, large.error().message);
+  }));
+  if (const std::string advice = cluster::memory_limit_advice(); !advice.empty())
+    checkup.show("", advice.substr(advice.find('A')));
+}
+
+void check_schedulers(Checkup& checkup) {
+  if (const auto slurm = cluster::ask_slurm({"sinfo", "--version"})) {
+    checkup.show("slurm", *slurm);
+    checkup.show("", cluster::ask_slurm({"sinfo", "--noheader", "--format=%P: %D nodes, gres %G"}));
+  }
+  if (const auto kubectl = answer_of({"kubectl", "version", "--client"}))
+    checkup.show("kubectl", *kubectl);
+}
+
+int run_doctor(const fs::path& folder) {
+  Checkup checkup;
+  checkup.show("teson",
+               fmt::format("{} in '{}'", TESON_VERSION, cluster::program_folder().string()));
+  checkup.show("system", describe_system());
+  checkup.show("python", answer_of({data::choose_python(""), "-c", package_listing}));
+  const auto devices = cluster::ask_worker({"devices"}, doctor_answer_max);
+  checkup.show("devices", devices);
+  if (cluster::count_gpus(devices.value_or("")) > 0) {
+    for (const std::string& line : cluster::describe_fabric({}))
+      checkup.show("fabric", line);
+  }
+  check_limits(checkup);
+  checkup.show("storage", try_storage(folder));
+  check_schedulers(checkup);
+  for (const auto& findings : {reliability::Examination(folder, std::chrono::hours(24)).look(),
+                               cluster::examine_gpus(0)}) {
+    for (const auto& [is_sick, text] : findings)
+      checkup.show("health", is_sick ? fail(ErrorKind::failed, text) : Result<std::string>(text));
+  }
+  return checkup.has_problem() ? ExitStatus::failed : ExitStatus::done;
+}
+
+}  // namespace
+
+void add_doctor(CLI::App& app, int& status) {
+  auto folder = std::make_shared<std::string>(".");
+  auto* command = app.add_subcommand(
+      "doctor",
+      "Print what a bug report needs, and check versions, limits, storage and scheduler. Exit "
+      "status 1 if there is a problem");
+  command->add_option("folder", *folder, "Directory in which runs will be kept")
+      ->check(CLI::ExistingDirectory)
+      ->capture_default_str();
+  command->callback([folder, &status] { status = run_doctor(*folder); });
+}
+
+}  // namespace teson::apps

@@ -1,0 +1,50 @@
+# ctest: parallel
+"""`teson doctor` reports versions, and names what would stop a run."""
+
+import os
+import platform
+import re
+import shutil
+import subprocess
+
+import on_device
+from harness import HANG_SECONDS, TESON, main
+
+
+def doctor(folder, *prefix, program=TESON, env=None):
+    done = subprocess.run(
+        [*prefix, program, "doctor", folder],
+        env=os.environ | (env or {}),
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+        check=False,
+    )
+    assert done.returncode == ("PROBLEM" in done.stdout), done
+    return done.stdout
+
+
+def versions_fabric_and_storage_are_reported(case):
+    env = on_device.environment(count=1) | {"HF_TOKEN": "hf_secret"}
+    text = doctor(case.folder, "prlimit", "--memlock=4096:65536", env=env)
+    for part in (platform.release(), "GPU 0: ", "NCCL uses TCP", "lock only 64 KiB", "GB free"):
+        assert part in text, text
+    assert "hf_secret" not in text and not list(case.folder.iterdir()), text
+
+
+def another_torch_few_files_and_a_read_only_folder_are_problems(case):
+    programs = case.folder / "teson/bin"
+    programs.mkdir(parents=True)
+    (programs / "torch_version").write_text("2.13.0")
+    (case.folder / "torch").mkdir()
+    (case.folder / "torch/version.py").write_text("__version__ = '2.14.1'\n")
+    text = doctor("/proc", "prlimit", "--nofile=32", program=shutil.copy(TESON, programs))
+    for line in ("devices +PROBLEM.*found 2.14.1", "limits +PROBLEM.*ulimit", "storage +PROBLEM"):
+        assert re.search(line, text), text
+
+
+if __name__ == "__main__":
+    main(
+        versions_fabric_and_storage_are_reported,
+        another_torch_few_files_and_a_read_only_folder_are_problems,
+    )

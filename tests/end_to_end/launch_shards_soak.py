@@ -40,7 +40,9 @@ def faults_change_no_bit(case):
         ]
     ):
         sets = [*WAITING, "cluster.heartbeat_ms=50", "checkpoint.every=4"]
-        run = launch(case, f"{number}", command, 2, inject=[inject], sets=sets, options=TWO)
+        run = launch(
+            case, f"{number}", command, replicas=2, inject=[inject], sets=sets, options=TWO
+        )
         assert sha_of(run) == expected and part in run.text(), run.text()
     run = launch(case, "map", [*command, "dies_in_map"], replicas=2, options=TWO)
     assert sha_of(run) == expected and len(run.summary()["failures"]) == 1, run.text()

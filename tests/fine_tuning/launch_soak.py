@@ -73,7 +73,9 @@ def scaled_and_then_all_killed(case, command):
 def sharded_and_then_resharded(case, command):
     kill, sets = ["kill:replica=0,step=3,phase=reduce"], ["cluster.min_replicas=2"]
     options = ["--shards=2", "--steps=10"]
-    run = launch(case, "sharded", command("sharded"), 2, inject=kill, sets=sets, options=options)
+    run = launch(
+        case, "sharded", command("sharded"), replicas=2, inject=kill, sets=sets, options=options
+    )
     assert "is back at step" in run.text(), run.text()
     return launch(case, "sharded", command("sharded"), options=["--shards=4"])
 

@@ -36,7 +36,7 @@ def faults_change_no_bit(case):
             ("kill:replica=1,step=7,phase=apply", "is back"),
             ("kill:replica=0,step=4,phase=checkpoint", "is back"),
             ("hang:replica=0,step=3", "no progress for"),
-            ("bitflip:replica=1,step=5", "roll"),
+            ("bitflip:replica=1,step=5", "All go back"),
         ]
     ):
         sets = [*WAITING, "cluster.heartbeat_ms=50", "checkpoint.every=4"]
@@ -61,6 +61,8 @@ def a_run_resumes_on_any_layout(case):
 def what_shards_cannot_do_is_refused_with_the_remedy(case):
     for option, part, status in [
         ("late_backward", "overlap=False", 1),
+        ("discards", "overlap=False", 2),
+        ("aliases", "shares its memory", 2),
         ("writes_once", "after the call", 1),
         ("flat_buffer", "model.4.weight shares its memory", 2),
     ]:

@@ -220,7 +220,7 @@ class Job:
         trainable = {each: name for each, name in trainable.items() if each.numel()}
         if any(owner_of(each) is None for each in trainable):
             self._sharding.place({name: each for each, name in trainable.items()})
-        self._sharding.check_sources(trainable)
+        self._sharding.check_sources(self._kept.tensors())
         return ShardedGradients(trainable, may_overlap is not False, self._sharding.group)
 
     def _trainable(self, call: str) -> dict[torch.Tensor, str]:

@@ -34,7 +34,7 @@ class Block:
     ) -> None:
         self.group, self.owner, self.device, self.data = group, owner, device, data
         self.size, self.elements = like.nbytes, like.numel()
-        self.is_placed = False  # Its owner is final.
+        self.placed_among = 0  # elements of the module in which it has been balanced
         self.is_replaced = False  # Its parameter has another by now.
         self.source: StorageWeakRef | None = None  # the ordinary memory that it has come from
         self.version = 0  # All workers count its writes.

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from typing import Any, Callable
 
 import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
 
-from .sharded_tensor import ShardedTensor, whole
+from . import Refusal
+from .sharded_tensor import WRITTEN_IN_ITEM, ShardedTensor, whole
 
 
 class _Gather(torch.autograd.Function):
@@ -22,9 +22,23 @@ class _Gather(torch.autograd.Function):
         return gradients[0]
 
 
-@contextmanager
-def _gathered(candidates: Iterable[Any]) -> Iterator[None]:
-    roots = (each for each in candidates if isinstance(each, torch.nn.Module))
+def _version_of(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def _call_gathered(run: Callable[..., Any], owner: Any, arguments: Any, keywords: Any) -> Any:
+    gathered: dict[ShardedTensor, tuple[torch.Tensor, int]] = {}  # Tied weights stay tied.
+
+    def gather(tensor: ShardedTensor) -> torch.Tensor:
+        if tensor not in gathered:
+            values = _Gather.apply(tensor)  # type: ignore[no-untyped-call]
+            gathered[tensor] = values, _version_of(values)
+        return gathered[tensor][0]
+
+    leaves = tree_leaves((arguments, keywords))
+    if any(isinstance(each, ShardedTensor) for each in leaves):
+        arguments, keywords = tree_map_only(ShardedTensor, gather, (arguments, keywords))
+    roots = (each for each in (owner, *leaves) if isinstance(each, torch.nn.Module))
     places = [
         (module._parameters, name, parameter)
         for root in roots
@@ -32,18 +46,22 @@ def _gathered(candidates: Iterable[Any]) -> Iterator[None]:
         for name, parameter in module._parameters.items()
         if isinstance(parameter, ShardedTensor)
     ]
-    gather = functools.cache(_Gather.apply)  # Tied weights stay tied.
     try:
         for parameters, name, parameter in places:
             parameters[name] = gather(parameter)
-        yield
+        result = run(*arguments, **keywords)
     finally:
         for parameters, name, parameter in places:
             parameters[name] = parameter
+    # Outside items all workers have made the change, and so the owner has, in its own memory.
+    for tensor, (values, version) in gathered.items():
+        if _version_of(values) != version and tensor.block.group.read_in_item:
+            raise Refusal(WRITTEN_IN_ITEM)
+    return result
 
 
 def compiling_whole(compile_: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps torch.compile. A call gathers the compiled module, and those among its arguments."""
+    """Wraps torch.compile. A call gathers the compiled module, and its arguments."""
 
     @functools.wraps(compile_)
     def compile_whole(model: Any = None, **options: Any) -> Any:
@@ -57,8 +75,7 @@ def compiling_whole(compile_: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any, **keywords: Any) -> Any:
             if torch.compiler.is_compiling():
                 return run(*arguments, **keywords)
-            with _gathered([getattr(model, "__self__", model), *arguments, *keywords.values()]):
-                return run(*arguments, **keywords)
+            return _call_gathered(run, getattr(model, "__self__", model), arguments, keywords)
 
         if is_module:
             compiled.forward = call

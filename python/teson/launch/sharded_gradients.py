@@ -17,6 +17,12 @@ from .rounds import Item
 from .shard_group import Block, ShardGroup, Transfers, buffer_for
 from .sharded_tensor import ShardedTensor, owner_of, whole
 
+_SENT = (
+    "an item reads or changes a .grad after its reduce-scatter has begun, as by a second "
+    "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
+    "with which each worker holds an item's whole gradient"
+)
+
 
 class _Sent(torch.Tensor):
     """A `.grad` that has left the worker."""
@@ -25,11 +31,7 @@ class _Sent(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
-        raise Refusal(
-            "an item reads or changes a .grad after its reduce-scatter has begun, as by a second "
-            "backward(). Read it after job.accumulate(). Or pass overlap=False or set "
-            "TESON_NO_OVERLAP=1, with which each worker holds an item's whole gradient"
-        )
+        raise Refusal(_SENT)
 
 
 def _tree_sum(terms: list[torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
@@ -93,14 +95,18 @@ class ShardedGradients(Gradients):
             yield unused
         for index, parameter in enumerate(self._parameters):
             if parameter.grad is None:
+                self._expect_unsent(index)
                 unused.append(index)
             elif not isinstance(parameter.grad, _Sent):
                 self._add(index, parameter.grad)
         self._exchange(earlier)
 
-    def _add(self, index: int, gradient: torch.Tensor) -> None:
+    def _expect_unsent(self, index: int) -> None:
         if index in self._own or index not in self._left:
-            _Sent.__torch_dispatch__()
+            raise Refusal(_SENT)
+
+    def _add(self, index: int, gradient: torch.Tensor) -> None:
+        self._expect_unsent(index)
         self._own[index] = whole(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
         self._news.append(index)
 

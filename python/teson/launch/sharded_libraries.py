@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import functools
-import json
 import os
 import threading
-from typing import Any, Callable
+from typing import Any
 
 
 def adapt_torch(torch: Any) -> None:
@@ -53,31 +52,26 @@ def adapt_models(module: Any) -> None:
 
 def adapt_safetensors(module: Any) -> None:
     """Its `save_file` needs all tensors of a file in memory at once."""
-    from teson.models.mapped_file import bytes_of
+    from teson.models.mapped_file import write_safetensors
 
     from .sharded_tensor import ShardedTensor
     from .values import dense
 
-    save: Callable[..., None] = module.save_file
+    save, is_complete = module.save_file, module._is_complete
     names = {dtype: name for name, dtype in module._TYPES.items()}
 
     @functools.wraps(save)
     def save_file(tensors: dict[str, Any], filename: Any, metadata: Any = None) -> None:
         if not any(isinstance(each, ShardedTensor) for each in tensors.values()):
-            return save(tensors, filename, metadata)
+            save(tensors, filename, metadata)
+            return
         order = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
-        header, end = {"__metadata__": metadata} if metadata else {}, 0
-        for name in order:
-            tensor = tensors[name]
-            begin, end = end, end + tensor.nbytes
-            kind = {"dtype": names[tensor.dtype], "shape": tensor.shape}
-            header[name] = {**kind, "data_offsets": [begin, end]}
-        text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-        text += b" " * (-len(text) % 8)
+        table = {name: (names[tensors[name].dtype], tensors[name]) for name in order}
         with open(filename, "wb") as file:
-            file.write(len(text).to_bytes(8, "little") + text)
-            for name in order:
-                values = dense(tensors[name]).cpu()
-                file.write(bytes_of(values))
+            write_safetensors(file, table, lambda name: dense(tensors[name]).cpu(), metadata)
 
-    module.save_file = save_file
+    def covers_its_memory(tensor: Any) -> Any:
+        is_sharded = isinstance(tensor, ShardedTensor)
+        return tensor.nbytes == tensor.block.size if is_sharded else is_complete(tensor)
+
+    module.save_file, module._is_complete = save_file, covers_its_memory

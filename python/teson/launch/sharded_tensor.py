@@ -12,7 +12,6 @@ it is called:
 
 from __future__ import annotations
 
-import collections
 import functools
 import re
 import types
@@ -26,13 +25,12 @@ from .shard_group import Block, Part, ShardGroup, watch_source
 _aten = torch.ops.aten
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
-_WRITTEN_IN_ITEM = (
+WRITTEN_IN_ITEM = (
     "an item or job.once() changes a sharded parameter on one worker only; return what the change "
     "needs, and make it after the call"
 )
-# What the latest raw pointers point to, since a kernel takes several.
-_lent: collections.OrderedDict[tuple[Part, int], torch.Tensor] = collections.OrderedDict()
-_LENT_MAX = 8
+# What raw pointers point to, until the next call of the job begins or ends.
+_lent: dict[tuple[Part, int], torch.Tensor] = {}
 # Operators on meta tensors are slower than on small real ones.
 _results: dict[Any, torch.Tensor | None] = {}
 _RESULTS_MAX = 1 << 14
@@ -97,8 +95,8 @@ class ShardedTensor(torch.Tensor):
             other = ShardedTensor.of(group, self.block.owner, values, values.device, values)
             watch_source(other.block, values)
         if other.block is not self.block and self.block.group.read_in_item:
-            raise Refusal(_WRITTEN_IN_ITEM)
-        other.block.is_placed |= self.block.is_placed
+            raise Refusal(WRITTEN_IN_ITEM)
+        other.block.placed_among = max(other.block.placed_among, self.block.placed_among)
         self.block.is_replaced, other.block.is_replaced = True, False
         torch.Tensor.data.__set__(self, other)  # type: ignore[attr-defined]
         self.block, self._cast = other.block, other._cast
@@ -109,8 +107,8 @@ class ShardedTensor(torch.Tensor):
     def __torch_dispatch__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         if torch._C._dynamo.eval_frame.get_eval_frame_callback():
             raise Refusal(
-                "a compiled function uses a sharded tensor; with --shards, compile modules, or "
-                "functions that get them as arguments"
+                "a compiled function uses a sharded tensor that is not among its arguments; pass "
+                "it or its module, or compile modules"
             )
         return _rule_for(func)(func, args, kwargs or {})
 
@@ -138,7 +136,7 @@ class ShardedTensor(torch.Tensor):
             return self._as_this(whole(self).clone())
         values = None if local is None else local.clone()
         copy = ShardedTensor.of(block.group, block.owner, self, self.device, values)
-        copy.block.is_placed = block.is_placed
+        copy.block.placed_among = block.placed_among
         return self._as_this(copy)
 
     def _as_this(self, values: torch.Tensor) -> torch.Tensor:
@@ -150,8 +148,6 @@ class ShardedTensor(torch.Tensor):
         key = self.part, self.block.version
         if key not in _lent:
             _lent[key] = _bytes_of([self])[0]
-        if len(_lent) > _LENT_MAX:
-            _lent.popitem(last=False)
         return self.within(_lent[key]).data_ptr()
 
     def untyped_storage(self) -> Any:
@@ -221,6 +217,8 @@ def _rule_for(func: Any) -> Callable[[Any, Any, Any], Any]:
     if func.is_view and func.has_kernel_for_dispatch_key(_COMPOSITE):
         # Inference mode does not take `reshape` or `to` apart, which may copy.
         return lambda func, args, kwargs: func._op_dk(_COMPOSITE, *args, **kwargs)
+    if func in (_aten._conj.default, _aten._neg_view.default):  # Their bits are not geometry.
+        return lambda func, args, _: func(whole(args[0]))
     if func.is_view:
         return _view
     if torch.Tag.inplace_view in func.tags:
@@ -267,10 +265,10 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
     if is_random and len(tensors) == len(targets) == 1:
         # It overwrites its tensor. The others draw too, so that their generators stay alike.
         local = targets[0].local()
-        scratch = (
-            torch.empty_like(_meta(args[0]), device=args[0].device) if local is None else local
-        )
-        func(scratch, *args[1:], **kwargs)
+        if local is None:
+            like = targets[0]
+            local = torch.empty_strided(like.shape, like.stride(), dtype=like.dtype, device=like.device)
+        func(local, *args[1:], **kwargs)
         result = args[0]
     elif len(owners) > 1 or is_random or len(targets) < len(written):
         result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
@@ -309,7 +307,7 @@ def _compute_in_item(
         if target._cast is not None:
             target._cast.copy = after[id(target)]
         elif not torch.equal(before[id(target)], after[id(target)]):  # Gemma 3n clamps a weight.
-            raise Refusal(_WRITTEN_IN_ITEM)
+            raise Refusal(WRITTEN_IN_ITEM)
     return result
 
 

@@ -38,7 +38,7 @@ class Sharding:
             self._built[owner] += parameter.nbytes * self._convert(parameter, owner)
 
     def place(self, parameters: dict[str, torch.Tensor]) -> None:
-        """Gives them their final owners, which depend only on their sizes and order, and so are
+        """Gives them their owners, which depend only on their sizes and order, and so are
         the same in all replicas."""
         shared: dict[object, ShardedTensor] = {}
         for name, parameter in parameters.items():
@@ -56,29 +56,30 @@ class Sharding:
                     "values and no views yet: call job.shard() right after building it"
                 )
         names = {p.block: name for name, p in parameters.items() if isinstance(p, ShardedTensor)}
-        loads, moves = [0] * self.group.size, {}
-        for block in sorted(names, key=lambda block: (not block.is_placed, -block.elements)):
-            if not block.is_placed:
-                moves[block], block.is_placed = loads.index(min(loads)), True
-            loads[moves.get(block, block.owner)] += block.elements
-        self._move(
-            {block: moves[block] for block in names if moves.get(block, block.owner) != block.owner}
-        )
-        self.group.parameters = max(self.group.parameters, sum(loads))
-        if len(moves) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * sum(loads):
+        total = sum(block.elements for block in names)
+        if all(block.placed_among >= total for block in names):  # a part of a larger module
+            return
+        loads, owners = [0] * self.group.size, {}
+        for block in sorted(names, key=lambda block: -block.elements):
+            owners[block], block.placed_among = loads.index(min(loads)), total
+            loads[owners[block]] += block.elements
+        self._move({block: owners[block] for block in names if owners[block] != block.owner})
+        self.group.parameters = max(self.group.parameters, total)
+        if len(names) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * total:
             largest = max(names, key=lambda block: block.elements)
             print(
                 f"warning: whole parameters cannot be balanced over {len(loads)} shards: one holds "
-                f"{max(loads) * len(loads) / sum(loads):.1f} times its share. {names[largest]} "
-                f"alone is {largest.elements / sum(loads):.0%} of the model",
+                f"{max(loads) * len(loads) / total:.1f} times its share. {names[largest]} "
+                f"alone is {largest.elements / total:.0%} of the model",
                 file=sys.stderr,
             )
 
-    def check_sources(self, trainable: dict[torch.Tensor, str]) -> None:
+    def check_sources(self, kept: dict[torch.Tensor, str]) -> None:
         """An ordinary tensor that shared a parameter's memory would no longer follow it. Workers
         other than the owner can tell if there is one, since they have let go of that memory."""
-        for parameter, name in trainable.items():
-            assert isinstance(parameter, ShardedTensor)
+        for parameter, name in kept.items():
+            if not isinstance(parameter, ShardedTensor):
+                continue
             source, parameter.block.source = parameter.block.source, None
             if source is None or parameter.block.owner == self.group.rank or source.expired():  # type: ignore[no-untyped-call]
                 continue

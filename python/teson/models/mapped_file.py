@@ -1,4 +1,4 @@
-"""Finds safetensors files: a folder's, and the one that a tensor maps after `from_pretrained`."""
+"""Writes and finds safetensors files: a folder's, and the one that a tensor maps."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import pathlib
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import BinaryIO, Callable
 
 import torch
 
@@ -15,6 +16,27 @@ import torch
 def bytes_of(tensor: torch.Tensor) -> memoryview:
     """The memory of a contiguous tensor, which must outlive the view. This needs no NumPy."""
     return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr()))
+
+
+def write_safetensors(
+    file: BinaryIO,
+    table: dict[str, tuple[str, torch.Tensor]],
+    read: Callable[[str], torch.Tensor],
+    metadata: dict[str, str] | None = None,
+) -> None:
+    """Holds one tensor at a time, unlike the library. `table` has the format's name for each one's
+    dtype, and a tensor of its shape and size."""
+    header: dict[str, object] = {"__metadata__": metadata} if metadata else {}
+    end = 0
+    for name, (dtype, like) in table.items():
+        begin, end = end, end + like.nbytes
+        header[name] = {"dtype": dtype, "shape": like.shape, "data_offsets": [begin, end]}
+    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % 8)
+    file.write(len(text).to_bytes(8, "little") + text)
+    for name in table:
+        values = read(name)
+        file.write(bytes_of(values))
 
 
 def weight_files(folder: pathlib.Path) -> list[pathlib.Path]:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 import pathlib
 import pickle
 import re
-import struct
 import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
@@ -16,9 +14,10 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
+from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from teson.models.mapped_file import bytes_of
+from teson.models.mapped_file import write_safetensors
 
 from .problems import InputError, abridged
 
@@ -52,7 +51,9 @@ def _open_distributed(folder: pathlib.Path) -> Stored:
 
     places = metadata.planner_data or {}
     entries = metadata.state_dict_metadata.items()
-    keys = {tuple(places.get(key, [key])): key for key, entry in entries if hasattr(entry, "size")}
+    # torch would unpickle any other entry.
+    tensors = (key for key, entry in entries if type(entry) is TensorStorageMetadata)
+    keys = {tuple(places.get(key, [key])): key for key in tensors}
 
     def read(place: Place) -> torch.Tensor:
         dtype, shape = table[place]
@@ -98,21 +99,19 @@ def convert(source: pathlib.Path, target: pathlib.Path) -> None:
     try:
         table, read = _open_distributed(source) if source.is_dir() else _open_saved(source)
         names = _model_of(list(table))
-        header, end = {}, 0
+        header = {}
         for name, place in names.items():
             dtype, shape = table[place]
             if dtype.is_floating_point and dtype.itemsize == 1:
                 raise ValueError(f"{name} is quantized")
             dtype = dtype if dtype in _TYPES else torch.float32
-            table[place] = dtype, shape
-            offsets = [end, end := end + shape.numel() * dtype.itemsize]
-            header[name] = {"dtype": _TYPES[dtype], "shape": [*shape], "data_offsets": offsets}
+            header[name] = _TYPES[dtype], torch.empty(shape, dtype=dtype, device="meta")
+
+        def values(name: str) -> torch.Tensor:
+            return read(names[name]).detach().to(header[name][1].dtype).contiguous()
+
         with target.open("wb") as file:
-            text = json.dumps(header).encode()
-            file.write(struct.pack("<Q", len(text)) + text)
-            for place in names.values():
-                values = read(place).detach().to(table[place][0]).contiguous()
-                file.write(bytes_of(values))
+            write_safetensors(file, header, values)
             file.flush()
             os.fsync(file.fileno())
     except (Exception, CheckpointException) as error:

@@ -44,6 +44,11 @@ void CatchUp::disconnect() {
   feed_.disconnect();
 }
 
+void CatchUp::close() {
+  disconnect();  // After the script's end, the last epoch's link is still there.
+  feed_.close();
+}
+
 // Returns whether a learner needs a snapshot. A follower that cannot go on ends.
 Result<bool> CatchUp::connect() {
   struct Standing {

@@ -37,7 +37,7 @@ class CatchUp {
   /// they have admitted the learners.
   Result<bool> serve(const RoundLog& rounds);
   /// There are no learners any more.
-  void close() { feed_.close(); }
+  void close();
 
   bool is_following() const { return place_.has_value(); }
   /// Begins to follow, and returns what Script::save has written.

@@ -53,6 +53,7 @@ matrices = [each for each in model.parameters() if each.ndim == 2 and "muon" in 
 others = [each for each in model.parameters() if each.ndim < 2 or "muon" not in options]
 optimizers = [torch.optim.AdamW(others)] + [torch.optim.Muon(matrices) for _ in matrices[:1]]
 forward = torch.compile(model, backend="aot_eager") if "compile" in options else model
+aliases = ema.state_dict() if "aliases" in options else None
 history = {"losses": [], "validation": []}
 job.keep(model=model, history=history)
 job.keep(**({} if "unkept_ema" in options else {"ema": ema}))
@@ -73,6 +74,8 @@ def train(batch, count):
     loss.backward(retain_graph=twice)
     if twice:
         loss.backward()
+    if "discards" in options:
+        model.zero_grad()
     return object() if "no_data" in options else loss.item()
 
 

@@ -122,6 +122,11 @@ def saved_and_loaded():
     return sha(*torch.load(io.BytesIO(file.getvalue())).values())
 
 
+@torch.compile(backend="eager")
+def doubled(tensor):
+    return tensor * 2
+
+
 def reads():
     weight = model.up.weight
     return {
@@ -134,6 +139,9 @@ def reads():
         "indices": (weight[:9] > 0.15).nonzero().tolist(),
         "copy": sha(*copy.deepcopy(model).parameters()),
         "file": saved_and_loaded(),
+        "pointers": len({each.data_ptr() for each in model.parameters()}),
+        "conjugate": sha(torch.view_as_complex(weight[:2].reshape(-1, 2)).conj().imag.clone()),
+        "compiled": sha(doubled(weight)),
         "logits": sha(model(torch.arange(4).to(job.device), 1)),
     }
 
@@ -152,7 +160,9 @@ with torch.no_grad():
     model.load_state_dict({key: value.cpu() * 2 for key, value in model.state_dict().items()})
     model.up.weight[5:9, 1].zero_()
     model.up.bias.add_(model.down.weight[0])
+    nn.init.normal_(model.up.weight[:, 16:])
     nn.init.trunc_normal_(model.down.weight)
     nn.init.orthogonal_(model.experts[0].weight)
-found["writes"] = sha(*model.parameters()), torch.rand(1).item()
+found["writes"] = sha(*model.parameters())
+found["generator"] = sha(*map(nn.init.normal_, model.experts.parameters()), torch.rand(4))
 job.once(lambda: pathlib.Path(sys.argv[1]).write_text(json.dumps(found, indent=1)))

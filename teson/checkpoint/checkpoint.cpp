@@ -523,7 +523,7 @@ Result<std::vector<fs::path>> Store::make_room(std::uint64_t bytes) const {
   const std::uint64_t needed = room_needed(bytes);
   TESON_TRY(std::uint64_t free, disk_.free_bytes(root_));
   if (free >= needed) return removed;
-  TESON_TRY(auto candidates, candidates_in(*this));
+  TESON_TRY(auto candidates, candidates_in(*this, Verify::all));
   std::uint64_t free_at_most = free;
   for (std::size_t i = 1; i < candidates.size(); ++i)
     free_at_most += candidates[i].bytes;

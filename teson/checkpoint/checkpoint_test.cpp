@@ -2,6 +2,7 @@
 
 #include <barrier>
 #include <cstring>
+#include <fstream>
 #include <thread>
 
 #include <gtest/gtest.h>
@@ -423,6 +424,17 @@ TEST_F(CheckpointRoomTest, none_is_given_up_where_that_would_not_do) {
   ASSERT_FALSE(refused);
   EXPECT_NE(refused.error().message.find("free at least 6 MB"), std::string::npos)
       << refused.error().message;
+}
+
+TEST_F(CheckpointRoomTest, the_last_whole_one_does_not_go_for_a_newer_one_that_is_damaged) {
+  for (const std::uint64_t step : {1, 2})
+    save(large_state(step), 2);
+  for (const auto& file : fs::directory_iterator(root / folder_name({1, 2}))) {
+    if (file.file_size() < 1'000'000) continue;
+    std::fstream(file.path(), std::ios::in | std::ios::out).seekp(500'000) << "damage";
+  }
+  disk.capacity = 9'500'000;
+  EXPECT_EQ(large.make_room(4'000'000), std::vector<fs::path>());
 }
 
 TEST_F(CheckpointRoomTest, one_from_before_skipped_steps_stays_until_the_trouble_is_over) {

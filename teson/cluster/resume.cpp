@@ -69,10 +69,10 @@ Result<void> refuse_checkpoints_of_another_run(const job::Config& config) {
 }
 
 Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
-                               const std::stop_token& stop) {
+                               const std::stop_token& stop, checkpoint::Verify what) {
   const checkpoint::Store store = checkpoint_store(config);
   TESON_TRY_VOID(store.remove_abandoned_uploads());
-  const auto newest = store.newest_complete(stop, checkpoint::Verify::sizes);
+  const auto newest = store.newest_complete(stop, what);
   if (!newest) {
     const Error& error = newest.error();
     if (error.kind == ErrorKind::aborted) return fail(error);

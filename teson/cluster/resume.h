@@ -33,7 +33,8 @@ Result<void> refuse_checkpoints_of_another_run(const job::Config& config);
 /// cannot be read for another reason, or if all are damaged: nothing begins at step 0 beside
 /// checkpoints. `aborted` when `stop` was asked for.
 Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
-                               const std::stop_token& stop);
+                               const std::stop_token& stop,
+                               checkpoint::Verify what = checkpoint::Verify::sizes);
 
 /// Where to go back to after steps that were skipped, as a sentence; empty without a checkpoint.
 std::string way_back(const job::Config& config);

@@ -69,8 +69,12 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   job::RunFolder& folder = *resolved->folder;
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));
-  if (!job::is_script(config) || !finished_before(config, folder))
+  // No worker will read a finished run's checkpoint, so only this can find damage in it.
+  if (!finished_before(config, folder)) {
     TESON_TRY_VOID(check_checkpoints(config, *journal, stop));
+  } else if (!job::is_script(config)) {
+    TESON_TRY_VOID(check_checkpoints(config, *journal, stop, checkpoint::Verify::all));
+  }
   TESON_TRY(const auto profiled, choose_profile(config, options));
   if (const auto summary = finished_before(config, folder)) {
     tell_finished(config, folder.paths(), *summary, faults);

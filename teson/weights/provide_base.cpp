@@ -23,6 +23,9 @@ Result<std::filesystem::path> provide_base_model(const job::Config& config,
     const auto done =
         data::PythonHelper(config.model.python, stop).fetch(request, config.train.init_from);
     if (!done) return fail(with_base_model_forms(done.error()).in("train.init_from"));
+  } else if (std::error_code code; std::filesystem::exists(config.train.init_from, code)) {
+    // What was converted from this place before must not be used instead.
+    std::filesystem::remove_all(job::provided_base_model(config), code);
   }
   return job::base_model_dir(config);
 }

@@ -22,7 +22,8 @@ nlohmann::json request_for(const char* action, const job::Config* config) {
 
 // Only Python knows whether it needs the base model, so it is told what is wrong with that.
 void describe_base_model(const ModelSource& source, nlohmann::json& request) {
-  const job::Config& config = *source.writer();
+  job::Config config = *source.writer();
+  config.model.python = python_of(source);
   const auto record = BaseRecord::find(config, source.folder());
   if (record) request["base_config"] = record->folder().string();
   if (!config.train.init_revision.empty()) return;

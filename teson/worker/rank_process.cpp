@@ -64,19 +64,19 @@ Error pass_over(const checkpoint::Store& store, const Observer& observer, const 
   return {ErrorKind::failed, "its checkpoint is damaged: " + error.message};
 }
 
-// A run that resumes from the bucket should find the records that lead to its checkpoint. But the
-// weights matter more, so a controller that cannot upload them is not awaited for long.
+// A run that resumes from the bucket should find the records that lead to its checkpoint. And only
+// the controller knows whether the prefix is still this run's.
 Result<void> wait_for_records(const Observer& observer, std::uint64_t step) {
   using namespace std::chrono_literals;
-  for (const Instant limit = now() + 60s; now() < limit; sleep_for(20ms)) {
+  for (const Instant limit = now() + 120s; now() < limit; sleep_for(20ms)) {
     const auto covered =
         observer.within(5s)
             .call<&job::RunObserver::upload_records>(static_cast<std::int64_t>(step))
             .wait();
-    if (covered == true) break;
+    if (covered == true) return {};
     if (!covered && covered.error().kind != ErrorKind::timed_out) return fail(covered.error());
   }
-  return {};
+  return fail(ErrorKind::failed, "the controller cannot renew the run's lease on the bucket");
 }
 
 // The ranks of a group write its checkpoints together.

@@ -42,6 +42,7 @@ def a_run_resumes_from_the_bucket_alone(case):
         assert "checkpoint.dir" in refused.text() and "may list, read, write" in refused.text()
         assert not refused.folder.exists()
 
+        store.put(foreign := "run/run/model.pt", b"the user's")
         first = case.train(sets=[*SETS, "train.steps=8", "cluster.replicas=1"], env=env)
         assert not list(first.folder.glob("**/inc-*")) and not (case.folder / "s3:").exists()
         shutil.rmtree(first.folder)
@@ -49,6 +50,7 @@ def a_run_resumes_from_the_bucket_alone(case):
         again = case.train("elsewhere", sets=[*SETS, *sharded], env=env)
         assert_same_history(again, plain)
         assert resumed_from(again) == [8] and store.steps() == [8, 12], store.keys()
+        assert store.get(foreign) == b"the user's"
         secrets = (s3.SECRET.encode(), (again.folder / "secret").read_bytes())
         assert not [key for key in store.keys() if any(s in store.get(key) for s in secrets)]
 

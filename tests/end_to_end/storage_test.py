@@ -95,6 +95,12 @@ def other_peoples_weights_are_read_or_refused_before_workers_start(case):
         for n, model in enumerate(("hf", "hf/model.safetensors", "a.pt", "dcp"))
     }
     assert len(set(hashes.values())) == 1, hashes
+    # A folder of other weights takes the place of the one that was converted.
+    teson("export", case.folder / "run0", case.folder / "later")
+    shutil.rmtree(case.folder / "dcp")
+    (case.folder / "later").rename(case.folder / "dcp")
+    anew = case.train("run3", sets=[*sets, "train.init_from=dcp"], arguments=["--start-anew"])
+    assert anew.summary()["weights_sha256"] != hashes["dcp"]
     causes = {"objects.pt": "argparse.Namespace", "code": "mkdir", "first/logs": "no complete"}
     for model, cause in causes.items():
         run = case.train("refused", status=2, sets=[*sets, f"train.init_from={model}"])

@@ -39,7 +39,7 @@ def _call_gathered(run: Callable[..., Any], owner: Any, arguments: Any, keywords
     if any(isinstance(each, ShardedTensor) for each in leaves):
         arguments, keywords = tree_map_only(ShardedTensor, gather, (arguments, keywords))
     roots = (each for each in (owner, *leaves) if isinstance(each, torch.nn.Module))
-    places = [
+    places: list[Any] = [
         (module._parameters, name, parameter)
         for root in roots
         for module in root.modules()

@@ -83,6 +83,8 @@ class ShardedTensor(torch.Tensor):
 
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
+        if rest := len(data) % self.itemsize:  # It views the block as a wider dtype.
+            data = data[:-rest]
         return data.view(self.dtype).as_strided(self.shape, self.stride(), self.storage_offset())
 
     def local(self) -> torch.Tensor | None:
@@ -267,7 +269,9 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
         local = targets[0].local()
         if local is None:
             like = targets[0]
-            local = torch.empty_strided(like.shape, like.stride(), dtype=like.dtype, device=like.device)
+            local = torch.empty_strided(
+                like.shape, like.stride(), dtype=like.dtype, device=like.device
+            )
         func(local, *args[1:], **kwargs)
         result = args[0]
     elif len(owners) > 1 or is_random or len(targets) < len(written):

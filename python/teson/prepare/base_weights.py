@@ -40,10 +40,12 @@ def provide(source: str, target: pathlib.Path) -> None:
     """`target` holds the model afterwards, unless workers can read `source` itself."""
     target.parent.mkdir(parents=True, exist_ok=True)
     path = _download(source, target.parent) if re.match(r"\w+://", source) else pathlib.Path(source)
-    if path is None:
+    if path is None:  # What was there before must not take its place.
+        target.unlink() if target.is_symlink() else shutil.rmtree(target, ignore_errors=True)
         return
     if path.is_dir() and not (path / ".metadata").exists():
         if not target.is_symlink():
+            shutil.rmtree(target, ignore_errors=True)
             target.symlink_to(os.path.relpath(path, target.parent))
         return
     files = sorted(path.iterdir()) if path.is_dir() else [path]

@@ -55,7 +55,11 @@ class Lease:
     def renew(self) -> None:
         """Raises InputError if another run has taken over."""
         holder, version = self._read()
-        if holder and holder["token"] != self.token:
+        if not holder:
+            raise InputError(
+                f"another run has used '{self._prefix}' meanwhile; start this one again"
+            )
+        if holder["token"] != self.token:
             raise self._in_use(holder)
         self._write(version)
 

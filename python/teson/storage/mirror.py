@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import pathlib
+import re
 import sys
 import threading
 import time
@@ -18,6 +19,7 @@ from .lease import RENEW_SECONDS, Lease
 
 _CHUNK_BYTES = 2 << 20
 _UPLOAD_SECONDS = 60
+_DIGEST = re.compile("[0-9a-f]{32}")
 _APPENDED = ("*.jsonl", "events.out.tfevents.*", "before-rewind-*/*.jsonl")
 _REPLACED = (
     *("config.toml", "summary.json", "report.html", "record_totals", "scale.json", "*.unfinished"),
@@ -78,8 +80,8 @@ class Mirror:
         self._lock = threading.Lock()  # of the lease
         self._is_released = False
         self._wake, self._closing = threading.Event(), threading.Event()
-        self._asked: set[int] = set()
-        self._covered: set[int] = set()
+        self._asked: dict[int, float] = {}  # when, by step
+        self._uploaded = self._renewed = 0.0  # when the last of each that has succeeded began
         self._problem = self._lost = ""
         self._uploader: threading.Thread | None = None
         self._identity: dict[str, Any] = {"run": self._lease.token, "sessions": []}
@@ -87,7 +89,8 @@ class Mirror:
         try:
             objects.put(f"{url}/.probe", b"")
             objects.delete(f"{url}/.probe")
-            self._stored = set(objects.children(f"{url}/run")) - {"index.json"}
+            # Whatever else lies there is the user's.
+            self._stored = set(filter(_DIGEST.fullmatch, objects.children(f"{url}/run")))
             index = read_index(url)
             self._files: Files = index.get("files", {})
             if index and not anew:
@@ -104,11 +107,20 @@ class Mirror:
         self._uploader.start()
 
     def poll(self, step: int | None) -> dict[str, Any]:
-        """Never waits. The first call with a `step`, which the records hold, starts an upload."""
+        """Never waits. A call with a `step`, which the records hold, starts an upload, and later
+        ones say when its checkpoint may be published. The weights matter more than the records, so
+        after a while it is enough that the lease is still this run's."""
+        covers, now = False, time.monotonic()
         if step is not None and step not in self._asked:
-            self._asked.add(step)
+            self._asked[step] = now
             self._wake.set()
-        return {"covers": step in self._covered, "problem": self._problem, "lost": self._lost}
+        elif step is not None:
+            is_overdue = now > self._asked[step] + _UPLOAD_SECONDS
+            holds_lease = now < self._renewed + 2 * RENEW_SECONDS
+            covers = holds_lease and (self._uploaded >= self._asked[step] or is_overdue)
+            if covers:
+                del self._asked[step]  # A rollback may come to it again.
+        return {"covers": covers, "problem": self._problem, "lost": self._lost}
 
     def close(self) -> None:
         self._closing.set()
@@ -154,7 +166,9 @@ class Mirror:
             if self._is_released:
                 return
             try:
+                began = time.monotonic()
                 self._lease.renew()
+                self._renewed = began
             except InputError as error:
                 self._lost = str(error)
                 raise
@@ -169,14 +183,14 @@ class Mirror:
     def _keep_uploading(self) -> None:
         while not self._closing.is_set() and not self._lost:
             self._wake.clear()
-            steps = set(self._asked)
+            began = time.monotonic()
             try:
                 self._upload()
             except (InputError, StorageError, OSError) as error:
                 self._problem = str(error)
                 time.sleep(1)
             else:
-                self._covered, self._problem = steps, ""
+                self._uploaded, self._problem = began, ""
                 self._wake.wait(_UPLOAD_SECONDS)
 
     def _upload(self) -> None:

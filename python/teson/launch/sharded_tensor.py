@@ -268,9 +268,9 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
         # It overwrites its tensor. The others draw too, so that their generators stay alike.
         local = targets[0].local()
         if local is None:
-            like = targets[0]
+            view = targets[0]
             local = torch.empty_strided(
-                like.shape, like.stride(), dtype=like.dtype, device=like.device
+                view.shape, view.stride(), dtype=view.dtype, device=view.device
             )
         func(local, *args[1:], **kwargs)
         result = args[0]

@@ -23,6 +23,7 @@ struct TesonScript {
   void (*take_gradient)(const float* sum, teson::train::StepFigures* figures);
   void (*digests)(bool whole);
   void (*save)();
+  void (*lend)();
   void (*weights_sha256)();
   void (*flip_bit)(std::uint64_t key);
   void (*clean_up)();
@@ -74,6 +75,10 @@ struct PythonScript final : train::Script {
     calls->save();
     return {};
   }
+  Result<Pieces> lend() override {
+    calls->lend();
+    return std::exchange(lent, {});
+  }
   Result<std::string> weights_sha256() override {
     calls->weights_sha256();
     return answer();
@@ -93,6 +98,7 @@ struct PythonScript final : train::Script {
   std::unique_ptr<train::ShardExchange> exchange;  ///< with several shards
   train::SavedState saved;
   Allocate allocate;
+  Pieces lent;
   train::Values values;
 };
 
@@ -221,6 +227,11 @@ TESON_EXPORT void teson_script_answer(const char* bytes, std::size_t size) {
 /// Within TesonScript::save.
 TESON_EXPORT void* teson_script_allocate(std::size_t bytes) {
   return script().or_exit([=]() -> teson::Result<std::byte*> { return script().allocate(bytes); });
+}
+
+/// Within TesonScript::lend, for each piece.
+TESON_EXPORT void teson_script_lend(const std::byte* piece, std::size_t bytes) {
+  script().lent.emplace_back(piece, bytes);
 }
 
 TESON_EXPORT void teson_script_final(teson::train::GradientListener* listener, std::size_t begin,

@@ -46,7 +46,8 @@ Result<std::string> RunMirror::tick() {
   if (now() < next_look_) return "";
   next_look_ = now() + std::chrono::seconds(1);
   const auto status = ask("poll_mirror", {});
-  if (status && status->at("lost") != "") return fail(ErrorKind::failed, status->at("lost"));
+  if (status && !status->value("lost", "").empty())
+    return fail(ErrorKind::failed, status->at("lost"));
   std::string problem = status ? status->value("problem", "") : "";
   if (!status) {  // the process was killed
     const auto opened = open(/*anew=*/false).and_then([this] { return start(); });
@@ -61,7 +62,8 @@ Result<std::string> RunMirror::tick() {
 Result<bool> RunMirror::covers(std::int64_t step) {
   if (recorded_ < step) return false;
   const auto status = ask("poll_mirror", {{"step", step}});
-  if (status && status->at("lost") != "") return fail(ErrorKind::invalid, status->at("lost"));
+  if (status && !status->value("lost", "").empty())
+    return fail(ErrorKind::invalid, status->at("lost"));
   return status && status->at("covers") == true;
 }
 

@@ -51,7 +51,7 @@ Result<void> PythonHelper::start() {
   const std::array<const char*, 5> words = {python_.c_str(), "-c", program, package.c_str()};
   const pid_t parent = ::getpid();
   // A worker is too large to fork, and posix_spawn cannot tie the child's life to this thread.
-  // NOLINTBEGIN(clang-analyzer-security.insecureAPI.vfork,clang-analyzer-unix.Vfork)
+  // NOLINTBEGIN(*.vfork,*.Vfork,bugprone-unsafe-functions)
   const pid_t child = ::vfork();
   if (child == 0) {
     ::prctl(PR_SET_PDEATHSIG, SIGKILL);
@@ -62,7 +62,7 @@ Result<void> PythonHelper::start() {
     if (::getppid() == parent) ::execvp(words[0], const_cast<char* const*>(words.data()));
     ::_exit(not_started);
   }
-  // NOLINTEND(clang-analyzer-security.insecureAPI.vfork,clang-analyzer-unix.Vfork)
+  // NOLINTEND(*.vfork,*.Vfork,bugprone-unsafe-functions)
   pid_ = child;
   if (pid_ < 0) return fail_errno(fmt::format("start '{}'", python_), errno);
   return {};

@@ -1,5 +1,6 @@
 #include "teson/job/record_totals.h"
 
+#include <algorithm>
 #include <fstream>
 #include <set>
 

@@ -84,11 +84,16 @@ class SmallScript final : public train::Script {
   }
 
   Result<void> save(const Allocate& allocate) override {
+    TESON_TRY(const Pieces own, lend());
+    std::memcpy(allocate(own.front().size()), own.front().data(), own.front().size());
+    return {};
+  }
+
+  Result<Pieces> lend() override {
     host_.reached(Moment::save);
     const auto all = std::as_bytes(std::span(&state_, 1));
     const std::size_t bytes = all.size() / static_cast<std::size_t>(group().size());
-    std::memcpy(allocate(bytes), &all[bytes * own_rank()], bytes);
-    return {};
+    return Pieces{all.subspan(bytes * own_rank(), bytes)};
   }
 
   Result<std::string> weights_sha256() override { return sha256_of(weights()); }

@@ -44,6 +44,7 @@ class Quorum(Workers):
             self.sharding = Sharding(group, process.settings["cluster.prefetch_mb"])
         self.step = self._rounds = 0
         self.leads = False
+        self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
 
     def join(self, script: Script) -> Unpacked | None:
         self._settle()
@@ -69,6 +70,7 @@ class Quorum(Workers):
         self._settle()
         self._rounds, self._process.output.is_replaying = rounds, False
         self._library.teson_script_boundary()
+        self._lent = []
         self._update()
 
     def run(self, round_: Round) -> list[bytes]:
@@ -166,11 +168,20 @@ class Quorum(Workers):
     def _on_digests(self, whole: bool) -> bytes:
         return _claims(self._script.digests(whole))
 
-    def _on_save(self) -> None:
+    def _packed(self) -> Packed:
         packed = Packed(self._script.save(), "the kept state", keeps_shards=True)
         if self.sharding:
             self.sharding.group.expect_equal(packed.sharded_sizes())
+        return packed
+
+    def _on_save(self) -> None:
+        packed = self._packed()
         packed.write(self._library.teson_script_allocate(packed.size))
+
+    def _on_lend(self) -> None:
+        self._lent = list(self._packed().pieces())
+        for piece in self._lent:
+            self._library.teson_script_lend(piece.data_ptr(), piece.nbytes)
 
     def _on_weights_sha256(self) -> bytes:
         self._update()  # A new leader may have last lines to show.

@@ -11,7 +11,7 @@ import collections
 import ctypes
 import dataclasses
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Callable
 
 import numpy
@@ -128,13 +128,16 @@ class Packed:
         """Of the sharded tensors of each owner that has any."""
         return [-end for _, end in sorted((self._ends or {}).items())]
 
-    def write(self, address: int) -> None:
-        ctypes.memmove(address, self._head, len(self._head))
-        address += len(self._head)
+    def pieces(self) -> Iterator[torch.Tensor]:
+        """Its bytes in host memory, without a copy where they are there already."""
+        yield torch.frombuffer(bytearray(self._head), dtype=torch.uint8)
         for tensor in (*self._tensors, *reversed(self._owned)):
-            elements = dense(tensor).cpu()
-            ctypes.memmove(address, elements.data_ptr(), elements.nbytes)
-            address += elements.nbytes
+            yield dense(tensor).cpu()
+
+    def write(self, address: int) -> None:
+        for piece in self.pieces():
+            ctypes.memmove(address, piece.data_ptr(), piece.nbytes)
+            address += piece.nbytes
 
     def to_bytes(self) -> bytes:
         buffer = ctypes.create_string_buffer(self.size)

@@ -79,7 +79,7 @@ Result<bool> CatchUp::connect() {
 void CatchUp::log(const Values& values, const float* sum) {
   if (!feed_.is_open()) return;
   const Round& round = replica_.round();
-  FeedRecord record{.head = {.counters = replica_.state()},
+  FeedRecord record{.head = {.counters = counters()},
                     .text = net::encode(LoggedRound{all_claims(round), values})};
   if (sum != nullptr) {
     record.allocate(round.elements * sizeof(float));
@@ -98,7 +98,7 @@ Result<bool> CatchUp::serve(const RoundLog& rounds) {
     // Only one holder sends, since a script's state may have timings, which differ.
     if (needs_snapshot) {
       FeedRecord snapshot{.head = {.kind = FeedRecord::Kind::snapshot,
-                                   .counters = replica_.state(),
+                                   .counters = counters(),
                                    .rounds = rounds.passed()}};
       TESON_TRY_VOID(replica_.save([&](auto bytes) { return snapshot.allocate(bytes).data(); }));
       feed_.add(std::move(snapshot), progress());
@@ -170,7 +170,7 @@ FeedRecord CatchUp::take() {
 Result<SavedState> CatchUp::learn(RoundLog& rounds) {
   TESON_TRY_VOID(receive());
   const FeedRecord snapshot = take();
-  static_cast<StateCounters&>(replica_.state()) = snapshot.head.counters;
+  counters() = snapshot.head.counters;
   rounds.reset(snapshot.head.rounds);
   SavedState parts(static_cast<std::size_t>(replica_.group().size()));
   parts[static_cast<std::size_t>(replica_.group().rank())] = source_of(snapshot);
@@ -191,7 +191,7 @@ Result<Values> CatchUp::replay() {
   const Array copy = arrays.on_device() ? arrays.allocate(round.elements) : Array();
   if (copy) arrays.write({record.memory.get(), round.elements}, copy.get());
   TESON_TRY_VOID(replica_.take_gradient(copy ? copy.get() : record.memory.get(), logged.values));
-  static_cast<StateCounters&>(replica_.state()) = record.head.counters;
+  counters() = record.head.counters;
   return std::move(logged.values);
 }
 

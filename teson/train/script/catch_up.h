@@ -55,6 +55,7 @@ class CatchUp {
   FeedRecord take();
   Result<bool> should_admit();
   std::function<void()> progress() const;
+  StateCounters& counters() const { return replica_.state(); }
 
   ScriptReplica& replica_;
   Membership& membership_;

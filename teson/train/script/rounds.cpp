@@ -211,6 +211,9 @@ Result<void> Rounds::at_boundary() {
   if (std::exchange(outcome_, std::nullopt).value().checkpoint) {
     options_.requests->checkpoint = false;
     if (holders_.leads()) checkpointer_.start(holders_.epoch());
+    const auto reclaimed = checkpointer_.reclaim_state();
+    checkpointer_.recall_state();
+    TESON_TRY_VOID(reclaimed);
   }
   if (!holders_.is_connected() || committed_in_ != holders_.epoch().epoch) return {};
   if (holders_.has_learners()) {

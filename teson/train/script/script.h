@@ -74,6 +74,10 @@ class Script {
   /// At a boundary: writes its state and its position into what one call of `allocate` returns.
   using Allocate = std::function<std::byte*(std::size_t bytes)>;
   virtual Result<void> save(const Allocate& allocate) = 0;
+  /// The same bytes in pieces of host memory, which stay as they are until the boundary is passed.
+  /// None if the script cannot lend them.
+  using Pieces = std::vector<std::span<const std::byte>>;
+  virtual Result<Pieces> lend() { return {}; }
   virtual Result<std::string> weights_sha256() = 0;
 };
 

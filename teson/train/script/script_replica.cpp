@@ -9,6 +9,7 @@
 #include "teson/base/pages.h"
 #include "teson/base/random.h"
 #include "teson/train/recovery/checkpoint_meta.h"
+#include "teson/train/recovery/state_loan.h"
 
 namespace teson::train {
 namespace {
@@ -139,9 +140,19 @@ checkpoint::Meta ScriptReplica::describe_state() const {
   return meta_of(config_, state_);
 }
 
+// A script may change its state at any time, so it waits while that is lent. Whoever shards is
+// shorter of memory than of that time.
 Result<checkpoint::StateCopy> ScriptReplica::copy_state(checkpoint::StateCopy copy,
-                                                        StateLoan*) const {
-  TESON_TRY_VOID(save([&](std::size_t bytes) { return copy.add(script_section, bytes).data(); }));
+                                                        StateLoan* loan) const {
+  Script::Pieces pieces;
+  if (loan != nullptr && group_.size() > 1) {
+    TESON_TRY(pieces, in_script([&] { return script_.lend(); }));
+  }
+  if (loan != nullptr && !pieces.empty()) {
+    copy.add({.name = script_section, .bytes = {}, .source = loan->lend(std::move(pieces))});
+  } else {
+    TESON_TRY_VOID(save([&](std::size_t bytes) { return copy.add(script_section, bytes).data(); }));
+  }
   const std::uint64_t size = copy.sections.back().size();
   if (group_.size() > 1)
     std::memcpy(copy.add(parts_section, sizeof size).data(), &size, sizeof size);

@@ -108,14 +108,10 @@ def unpacked_python_package(scratch: Path, torch_version: str) -> Path:
     contents = scratch / "contents"
     shutil.unpack_archive(wheel, contents, "zip")
     wheel.unlink()
-    # pip must not replace the user's torch, so only an extra pins the one that the worker needs.
+    # With TESON_TORCH_DIR, the build's torch is not the one of this interpreter.
     (metadata,) = contents.glob("*.dist-info/METADATA")
-    pin = (
-        "Requires-Dist: torch>=2.6\nProvides-Extra: torch\n"
-        f'Requires-Dist: torch=={torch_version}; extra == "torch"'
-    )
-    text = re.sub(r"Requires-Dist: torch[>=]\S+", pin, metadata.read_text(encoding="utf-8"))
-    metadata.write_text(text, encoding="utf-8")
+    pin = f"Requires-Dist: torch=={torch_version}".encode()
+    metadata.write_bytes(re.sub(rb"Requires-Dist: torch[>=]\S+", pin, metadata.read_bytes()))
     return contents
 
 

@@ -35,8 +35,10 @@ def installed_torch() -> Torch | None:
     # pip hides that environment through Python's variables, which -E ignores. uv builds with
     # another interpreter, and leaves only the activated environment as a hint.
     pythons = [[sys.executable], [sys.executable, "-E"]]
-    prefixes = filter(None, map(os.environ.get, ("VIRTUAL_ENV", "CONDA_PREFIX")))
-    pythons += [[f"{prefix}/bin/python", "-E"] for prefix in prefixes]
+    settings = Path(sys.prefix) / "pyvenv.cfg"
+    activated = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
+    if activated and settings.exists() and b"\nuv = " in settings.read_bytes():
+        pythons.append([f"{activated}/bin/python", "-E"])
     for python in (python for python in pythons if Path(python[0]).exists()):
         found = subprocess.run([*python, "-c", SEARCH], capture_output=True, text=True, check=False)
         if found.returncode == 0:

@@ -33,6 +33,15 @@ Result<fs::path> find_program(const std::string& name, const char* key) {
               fmt::format("{}: expected a program, found '{}', which there is none of", key, name));
 }
 
+// Each host has its own credentials: none is sent.
+std::map<std::string, std::string> storage_environment() {
+  std::map<std::string, std::string> environment;
+  for (const char* name : {"AWS_ENDPOINT_URL", "AWS_REGION", "AWS_PROFILE",
+                           "AWS_EC2_METADATA_DISABLED", "AZURE_STORAGE_ACCOUNT_NAME"})
+    if (!variable(name).empty()) environment[name] = variable(name);
+  return environment;
+}
+
 }  // namespace
 
 Result<fs::path> model_python(const job::Config& config) {
@@ -57,10 +66,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
     environment["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8";
   if (log_level() <= LogLevel::info) environment["TESON_VERBOSE"] = "1";
   if (is_url(config.checkpoint.dir) || !config.train.init_from.empty()) {
-    // Each host has its own credentials: none is sent.
-    for (const char* name : {"AWS_ENDPOINT_URL", "AWS_REGION", "AWS_PROFILE",
-                             "AWS_EC2_METADATA_DISABLED", "AZURE_STORAGE_ACCOUNT_NAME"})
-      if (!variable(name).empty()) environment[name] = variable(name);
+    environment.merge(storage_environment());
     environment["TESON_STORAGE_PYTHON"] = data::choose_python("");
     environment["TESON_PACKAGE_PARENT"] = data::python_package_parent();
   }
@@ -96,7 +102,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
 }
 
 WorkerProgram contained_worker_program(const job::Config& config, bool is_profiled) {
-  WorkerProgram worker{"/usr/bin/env", {"teson"}, {}};
+  WorkerProgram worker{"/usr/bin/env", {"teson"}, storage_environment()};
   if (log_level() <= LogLevel::info) worker.arguments.emplace_back("--verbose");
   worker.arguments.insert(worker.arguments.end(), {"worker", job::to_toml(config)});
   if (is_profiled) worker.arguments.emplace_back("--profiled");

@@ -11,10 +11,15 @@ import on_device
 from harness import HANG_SECONDS, TESON, main
 
 
-def doctor(folder, *prefix, program=TESON, env=None):
+def doctor(case, folder, *prefix, program=TESON, env=None):
+    # The machine's own sinfo would ask its cluster.
+    sinfo = case.folder / "stubs/sinfo"
+    sinfo.parent.mkdir()
+    sinfo.write_text("#!/bin/sh\necho slurm 24.11.5\n")
+    sinfo.chmod(0o755)
     done = subprocess.run(
         [*prefix, program, "doctor", folder],
-        env=os.environ | (env or {}),
+        env=os.environ | {"PATH": f"{sinfo.parent}:{os.environ['PATH']}"} | (env or {}),
         capture_output=True,
         text=True,
         timeout=HANG_SECONDS,
@@ -26,10 +31,11 @@ def doctor(folder, *prefix, program=TESON, env=None):
 
 def versions_fabric_and_storage_are_reported(case):
     env = on_device.environment(count=1) | {"HF_TOKEN": "hf_secret"}
-    text = doctor(case.folder, "prlimit", "--memlock=4096:65536", env=env)
+    (folder := case.folder / "runs").mkdir()
+    text = doctor(case, folder, "prlimit", "--memlock=4096:65536", env=env)
     for part in (platform.release(), "GPU 0: ", "NCCL uses TCP", "lock only 64 KiB", "GB free"):
         assert part in text, text
-    assert "hf_secret" not in text and not list(case.folder.iterdir()), text
+    assert "hf_secret" not in text and "slurm 24.11.5" in text and not list(folder.iterdir()), text
 
 
 def another_torch_few_files_and_a_read_only_folder_are_problems(case):
@@ -38,7 +44,7 @@ def another_torch_few_files_and_a_read_only_folder_are_problems(case):
     (programs / "torch_version").write_text("2.13.0")
     (case.folder / "torch").mkdir()
     (case.folder / "torch/version.py").write_text("__version__ = '2.14.1'\n")
-    text = doctor("/proc", "prlimit", "--nofile=32", program=shutil.copy(TESON, programs))
+    text = doctor(case, "/proc", "prlimit", "--nofile=32", program=shutil.copy(TESON, programs))
     for line in ("devices +PROBLEM.*found 2.14.1", "limits +PROBLEM.*ulimit", "storage +PROBLEM"):
         assert re.search(line, text), text
 

@@ -113,7 +113,8 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
   }
   if (loopback) return *loopback;
   return fail(ErrorKind::invalid,
-              "at which address do other machines reach this one? Name it: --listen tcp:HOST:0");
+              "at which address do other machines reach this one? Name its network with "
+              "--interface, or outside SLURM give --listen tcp:HOST:0");
 }
 
 SlurmRequest slurm_request(const HostsWanted& wanted, const std::string& run) {

@@ -62,7 +62,7 @@ def mistakes_are_refused_by_line_or_name(case):
         sets = [*WAITING, "cluster.grace_seconds=5"] if kill else []
         run = launch(case, option, loop(option), replicas=2, sets=sets, inject=kill, status=1)
         assert all(part in run.text() for part in parts), run.text()
-    assert "--lanes" in launch(case, "five", loop(), replicas=5, status=2).text()
+    assert "more items" in launch(case, "five", loop(), replicas=5, status=2).text()
     for name, text, part in [
         ("alone", "import torch\ntorch.optim.SGD([torch.ones(1)]).step()", "steps an optimizer"),
         ("ddp", "import torch\ntorch.distributed.init_process_group()", "and DDP with it"),

@@ -8,7 +8,6 @@
 #include <ATen/ATen.h>
 #include <sys/mman.h>
 #include <torch/nn/module.h>
-#include <torch/version.h>
 
 #include "teson/model/document_attention.h"
 #include "teson/model/flash_attention.h"
@@ -110,10 +109,6 @@ struct LlamaModule : torch::nn::Module {
   std::shared_ptr<LlamaBody> model;
   std::shared_ptr<Linear> lm_head;  // null when tied
 };
-
-// Whether the CPU's flash attention takes fewer heads of keys and values than of queries. Where it
-// does not, libtorch would keep the scores of all pairs of positions.
-constexpr bool flash_shares_heads = TORCH_VERSION_MAJOR > 2 || TORCH_VERSION_MINOR >= 9;
 
 // What norms, rotation, attention and loss are computed in.
 at::ScalarType precise(at::ScalarType dtype) {
@@ -258,19 +253,14 @@ at::Tensor Attention::attend(const at::Tensor& query, const at::Tensor& key,
                            layout.positions, shape.sliding_window)
         .transpose(1, 2);
   }
-  const auto share = [&](const at::Tensor& few) {
-    if (flash_shares_heads || shape.kv_heads == shape.heads) return few;
-    return few.repeat_interleave(shape.heads / shape.kv_heads, 2);
-  };
-  const at::Tensor keys = share(key), values = share(value);
   if (layout.positions) {
-    return document_attention(query.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2),
+    return document_attention(query.transpose(1, 2), key.transpose(1, 2), value.transpose(1, 2),
                               *layout.positions, shape.sliding_window)
         .transpose(1, 2);
   }
   return at::scaled_dot_product_attention(
-             query.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2), std::nullopt, 0.0,
-             /*is_causal=*/true, std::nullopt, /*enable_gqa=*/keys.size(2) != shape.heads)
+             query.transpose(1, 2), key.transpose(1, 2), value.transpose(1, 2), std::nullopt, 0.0,
+             /*is_causal=*/true, std::nullopt, /*enable_gqa=*/key.size(2) != shape.heads)
       .transpose(1, 2);
 }
 

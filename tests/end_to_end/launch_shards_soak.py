@@ -2,18 +2,13 @@
 
 import re
 
-import on_device
+import launch_soak
 from harness import main
+from launch_soak import LOOP, WAITING, loop
 from launching import SCRIPTS, launch, plain, sha_of
-from namespaces import Cluster
 
-LOOP, CHECKS = SCRIPTS / "loop.py", SCRIPTS / "sharded_checks.py"
-WAITING = ["cluster.min_replicas=2"]  # so that a replacement cannot miss the end
+CHECKS = SCRIPTS / "sharded_checks.py"
 TWO = ["--shards=2"]
-
-
-def loop(*options):
-    return [LOOP, "out.json", *options]
 
 
 def every_optimizer_and_read_has_the_bits_of_one_process(case):
@@ -94,31 +89,11 @@ def a_replacement_follows_while_the_others_train(case):
 
 
 def across_network_namespaces(case):
-    expected = sha_of(launch(case, "one", loop("dropout")))
-    with Cluster(4, case.folder) as cluster:
-        run = launch(
-            case,
-            "hosts",
-            loop("dropout"),
-            replicas=2,
-            sets=WAITING,
-            inject=["kill:replica=0,step=5"],
-            options=[*TWO, "--hosts", ",".join(cluster.hosts)],
-            prefix=cluster.on_near(),
-            env={"TESON_SSH": str(cluster.ssh)},
-        )
-    assert "is back" in run.text() and run.text().count("after step 18 of") == 1, run.text()
-    assert sha_of(run) == expected
+    launch_soak.across_network_namespaces(case, shards=2)
 
 
 def on_the_test_device(case):
-    arguments = {"env": on_device.environment(), "command": loop("no_norm")}
-    sets, kill = ["train.device=cuda"], ["kill:replica=0,step=5,phase=reduce"]
-    alone = launch(case, "one", sets=sets, **arguments)
-    run = launch(
-        case, "two", replicas=2, sets=sets + WAITING, inject=kill, options=TWO, **arguments
-    )
-    assert sha_of(run) == sha_of(alone) and "is back" in run.text(), run.text()
+    launch_soak.on_the_test_device(case, shards=2)
 
 
 def the_check_compares_shards_with_one_worker(case):

@@ -157,8 +157,8 @@ def signals_and_commands_work_as_for_any_run(case):
     assert "script owns the model" in teson("export", run.folder, case.folder / "x", status=2)
 
 
-def across_network_namespaces(case):
-    with Cluster(2, case.folder) as cluster:
+def across_network_namespaces(case, shards=1):
+    with Cluster(2 * shards, case.folder) as cluster:
         run = launch(
             case,
             "hosts",
@@ -166,7 +166,7 @@ def across_network_namespaces(case):
             replicas=2,
             sets=WAITING,
             inject=["kill:replica=0,step=5"],
-            options=["--hosts", ",".join(cluster.hosts)],
+            options=[f"--shards={shards}", "--hosts", ",".join(cluster.hosts)],
             prefix=cluster.on_near(),
             env={"TESON_SSH": str(cluster.ssh)},
         )
@@ -192,10 +192,11 @@ def under_slurm(case):
     assert run.summary()["weights_sha256"] == alone.summary()["weights_sha256"] != ""
 
 
-def on_the_test_device(case):
+def on_the_test_device(case, shards=1):
     arguments = {"env": on_device.environment(), "command": loop("no_norm")}
     sets, kill = ["train.device=cuda"], ["kill:replica=0,step=5,phase=reduce"]
     alone = launch(case, "one", sets=sets, **arguments)
+    arguments["options"] = [f"--shards={shards}"]
     run = launch(case, "two", replicas=2, sets=sets + WAITING, inject=kill, **arguments)
     assert sha_of(run) == sha_of(alone) and "is back" in run.text(), run.text()
     on_cpu = launch(case, "cpu", loop("no_norm"))
@@ -203,17 +204,18 @@ def on_the_test_device(case):
         assert abs(found["loss"] - expected["loss"]) < 1e-4, (found, expected)
 
 
-main(
-    faults_change_no_bit,
-    dtypes_autocast_and_compile_keep_their_bits,
-    mistakes_are_refused_by_line_or_name,
-    a_changed_script_is_not_resumed_in_silence,
-    a_comment_that_is_added_during_a_run_does_not_stop_a_replacement,
-    odd_ends_of_a_script_cost_no_training,
-    a_loss_that_is_not_finite_is_told_and_replaces_no_checkpoint,
-    the_check_finds_state_that_is_not_kept,
-    signals_and_commands_work_as_for_any_run,
-    across_network_namespaces,
-    under_slurm,
-    on_the_test_device,
-)
+if __name__ == "__main__":
+    main(
+        faults_change_no_bit,
+        dtypes_autocast_and_compile_keep_their_bits,
+        mistakes_are_refused_by_line_or_name,
+        a_changed_script_is_not_resumed_in_silence,
+        a_comment_that_is_added_during_a_run_does_not_stop_a_replacement,
+        odd_ends_of_a_script_cost_no_training,
+        a_loss_that_is_not_finite_is_told_and_replaces_no_checkpoint,
+        the_check_finds_state_that_is_not_kept,
+        signals_and_commands_work_as_for_any_run,
+        across_network_namespaces,
+        under_slurm,
+        on_the_test_device,
+    )

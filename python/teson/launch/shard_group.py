@@ -41,11 +41,6 @@ class Block:
         self.number = group.add(self)
 
 
-def watch_source(block: Block, values: torch.Tensor) -> None:
-    if (storage := values.untyped_storage()).resizable():  # and not a mapped file
-        block.source = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
-
-
 class Part(NamedTuple):
     """A block, whose owner may first convert it from one dtype to another."""
 

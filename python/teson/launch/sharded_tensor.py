@@ -18,9 +18,10 @@ import types
 from typing import Any, Callable
 
 import torch
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from . import Refusal
-from .shard_group import Block, Part, ShardGroup, watch_source
+from .shard_group import Block, Part, ShardGroup
 
 _aten = torch.ops.aten
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
@@ -77,6 +78,15 @@ class ShardedTensor(torch.Tensor):
             data = values.detach().as_strided((like.numel(),), (1,)).view(torch.uint8)
         return ShardedTensor.over(Block(group, owner, like, device, data), like)
 
+    @staticmethod
+    def in_place_of(group: ShardGroup, owner: int, tensor: torch.Tensor) -> ShardedTensor:
+        """For an ordinary tensor that all workers have. Its block remembers that memory."""
+        values = tensor.detach()
+        sharded = ShardedTensor.of(group, owner, values, values.device, values)
+        if (storage := values.untyped_storage()).resizable():  # and not a mapped file
+            sharded.block.source = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
+        return sharded
+
     @property
     def part(self) -> Part:
         return Part(self.block.number, self._cast.dtypes if self._cast else ())
@@ -93,9 +103,7 @@ class ShardedTensor(torch.Tensor):
 
     def _become(self, other: torch.Tensor) -> None:
         if not isinstance(other, ShardedTensor):
-            values, group = other.detach(), self.block.group
-            other = ShardedTensor.of(group, self.block.owner, values, values.device, values)
-            watch_source(other.block, values)
+            other = ShardedTensor.in_place_of(self.block.group, self.block.owner, other)
         if other.block is not self.block and self.block.group.read_in_item:
             raise Refusal(WRITTEN_IN_ITEM)
         other.block.placed_among = max(other.block.placed_among, self.block.placed_among)

@@ -13,7 +13,7 @@ import torch
 from . import Refusal
 from .prefetch import Prefetcher
 from .rounds import Item, Kind
-from .shard_group import Block, Part, ShardGroup, watch_source
+from .shard_group import Block, Part, ShardGroup
 from .sharded_gradients import ShardedGradients
 from .sharded_tensor import ShardedTensor, forget_pointers
 
@@ -92,9 +92,8 @@ class Sharding:
 
     def _convert(self, parameter: torch.Tensor, owner: int) -> bool:
         """In place, since the script may hold it. Returns whether that was possible."""
-        values, gradient = parameter.detach(), parameter.grad
-        sharded = ShardedTensor.of(self.group, owner, values, values.device, values)
-        watch_source(sharded.block, values)
+        gradient = parameter.grad
+        sharded = ShardedTensor.in_place_of(self.group, owner, parameter)
         vars(sharded).update(vars(parameter), _is_param=isinstance(parameter, torch.nn.Parameter))
         sharded.requires_grad_(parameter.requires_grad)
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import pathlib
 import re
 import sys
@@ -15,6 +14,7 @@ from typing import Any
 from teson.prepare.problems import InputError, StorageError
 
 from . import objects
+from .downloads import replacing
 from .lease import RENEW_SECONDS, Lease
 
 _CHUNK_BYTES = 2 << 20
@@ -46,13 +46,8 @@ def _digest(chunk: bytes) -> str:
 
 
 def _replace(path: pathlib.Path, chunks: Any) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    with partial.open("wb") as file:
+    with replacing(path) as file:
         file.writelines(chunks)
-        file.flush()
-        os.fsync(file.fileno())
-    partial.replace(path)
 
 
 def restore(url: str, files: Files, folder: pathlib.Path) -> None:

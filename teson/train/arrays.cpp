@@ -109,6 +109,19 @@ class HostArrays final : public Arrays {
 
 }  // namespace
 
+void Arrays::sum_in_order(std::span<const OrderedSum> sums, int terms) {
+  const auto count = static_cast<std::size_t>(terms);
+  for (const OrderedSum& sum : sums) {
+    const auto term = [&](std::size_t t) {
+      return t == 0 ? sum.own.data() : sum.others + (t - 1) * sum.stride;
+    };
+    for (std::size_t width = 1; width < count && !sum.own.empty(); width *= 2) {
+      for (std::size_t left = 0; left + width < count; left += 2 * width)
+        add(term(left), term(left + width), sum.own.size());
+    }
+  }
+}
+
 std::unique_ptr<Arrays> host_arrays(HostKernels kernels) {
   if (!kernels.parallel_for)
     kernels.parallel_for = [](std::int64_t count, const auto& work) { work(0, count); };

@@ -29,6 +29,13 @@ struct SgdStep;
 /// Memory of an Arrays, which frees itself.
 using Array = std::unique_ptr<float[], std::function<void(float*)>>;
 
+/// One sum of Arrays::sum_in_order. Term 0 is `own`; term t begins at others + (t - 1) · stride.
+struct OrderedSum {
+  std::span<float> own;
+  float* others = nullptr;
+  std::size_t stride = 0;
+};
+
 /// What is done with the large arrays of a rank: weights, gradients and the optimizer's state. They
 /// lie where the engine computes, perhaps on a device. There only these calls may look behind a
 /// `float*`, and they are queued on the current stream.
@@ -46,6 +53,9 @@ class Arrays {
   virtual void copy(std::span<const float> from, float* to) = 0;
   /// left[i] += right[i].
   virtual void add(float* left, const float* right, std::size_t elements) = 0;
+  /// Adds each sum's terms along the lane tree of `terms` leaves, into `own`. The other terms may
+  /// be overwritten. With fused kernels, a device takes one launch for up to 64 sums.
+  virtual void sum_in_order(std::span<const OrderedSum> sums, int terms);
 
   virtual bool on_device() const = 0;
   /// A collective: a transport for these arrays among the communicator's ranks. Null for host

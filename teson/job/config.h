@@ -134,7 +134,15 @@ struct TrainSection {
   /// The rules of training, which a run keeps, since newer ones would change its bits. Settled
   /// before workers start; a run that has none recorded began with 1.
   std::optional<int> version{};
+  /// On GPUs. Settled before workers start; a run that has none recorded began without them.
+  std::optional<bool> fused_kernels{};
+
+  bool fuses() const { return fused_kernels.value_or(true); }
 };
+
+/// Ends the message of a fused kernel that cannot be used. The controller knows that error by it.
+inline constexpr std::string_view fused_kernels_advice =
+    "train.fused_kernels = false trains with libtorch's kernels, which round differently";
 
 /// AdamW (Loshchilov and Hutter, 2019), gradient descent with momentum or, for matrices, Muon
 /// (Jordan et al., 2024); clipping by the global norm, linear warm-up.

@@ -1,5 +1,5 @@
 """The model of bench/train_run.h as a torch module: preset small-3m and 512 tokens.
-The same shapes, and the same 2,494,976 parameters. bench/peers/pytorch and bench/peers/fsdp set other numbers."""
+The same shapes, and the same 2,492,672 parameters. bench/peers/pytorch and bench/peers/fsdp set other numbers."""
 
 import torch
 import torch.nn.functional as F

@@ -94,8 +94,7 @@ void check_limits(Checkup& checkup) {
     return large ? std::string("enough open files")
                  : fmt::format("with {} workers, {}", large_job_workers, large.error().message);
   }));
-  if (const std::string advice = cluster::memory_limit_advice(); !advice.empty())
-    checkup.show("", advice.substr(advice.find('A')));
+  checkup.show("", cluster::memory_limit_advice(""));
 }
 
 void check_schedulers(Checkup& checkup) {

@@ -44,13 +44,13 @@ Result<void> check_open_files(int workers, std::size_t token_shards) {
                   needed, limit.rlim_cur, needed));
 }
 
-std::string memory_limit_advice() {
+std::string memory_limit_advice(std::string_view separator) {
   struct rlimit limit{};
   if (::getrlimit(RLIMIT_AS, &limit) != 0 || limit.rlim_cur == RLIM_INFINITY) return "";
   return fmt::format(
-      ". A process may use {} MB of addresses here, which may be too little: ulimit "
+      "{}A process may use {} MB of addresses here, which may be too little: ulimit "
       "-v unlimited",
-      limit.rlim_cur >> 20);
+      separator, limit.rlim_cur >> 20);
 }
 
 }  // namespace teson::cluster

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <string>
+#include <string_view>
 
 #include "teson/base/error.h"
 
@@ -19,6 +20,6 @@ std::string locked_memory_warning();
 Result<void> check_open_files(int workers, std::size_t token_shards);
 
 /// What to add to an error that a limit of memory may be behind; empty where there is none.
-std::string memory_limit_advice();
+std::string memory_limit_advice(std::string_view separator = ". ");
 
 }  // namespace teson::cluster

@@ -110,16 +110,4 @@ LedgerCheck LedgerTally::check(const LedgerPlan& plan) const {
   return check;
 }
 
-LedgerCheck check_ledger(const std::vector<LedgerLine>& lines, const LedgerPlan& plan) {
-  LedgerTally tally;
-  for (const LedgerLine& line : lines)
-    if (line.step <= plan.steps) tally.add(line, plan);
-  return tally.check(plan);
-}
-
-Result<LedgerCheck> check_ledger(const std::filesystem::path& ledger, const LedgerPlan& plan) {
-  TESON_TRY(const std::vector<LedgerLine> lines, read_ledger(ledger));
-  return check_ledger(lines, plan);
-}
-
 }  // namespace teson::job

@@ -42,12 +42,9 @@ struct LedgerTally {
 
   /// plan.steps does not matter here.
   void add(const LedgerLine& line, const LedgerPlan& plan);
+  /// Whether every planned (step, lane) was used exactly once. Steps beyond plan.steps are not
+  /// looked at: they were not committed in the history that counts.
   LedgerCheck check(const LedgerPlan& plan) const;
 };
-
-/// Whether every planned (step, lane) was used exactly once. Lines of steps beyond plan.steps are
-/// not looked at: they were not committed in the history that counts.
-LedgerCheck check_ledger(const std::vector<LedgerLine>& lines, const LedgerPlan& plan);
-Result<LedgerCheck> check_ledger(const std::filesystem::path& ledger, const LedgerPlan& plan);
 
 }  // namespace teson::job

@@ -23,6 +23,13 @@ LedgerLine line(std::int64_t step, std::vector<int> lanes) {
 
 const LedgerPlan plan{3, 2, 8, planned};
 
+LedgerCheck check_ledger(const std::vector<LedgerLine>& lines, const LedgerPlan& expected) {
+  LedgerTally tally;
+  for (const LedgerLine& each : lines)
+    tally.add(each, expected);
+  return tally.check(expected);
+}
+
 TEST(SampleLedger, a_whole_ledger_is_complete) {
   const LedgerCheck check =
       check_ledger({line(1, {0, 1}), line(2, {1, 0}), line(3, {0, 1}), line(4, {0})}, plan);
@@ -72,9 +79,9 @@ TEST(SampleLedger, steps_computed_again_after_a_resume_count_once) {
   LedgerLine cut_off = line(2, {0});
   for (const LedgerLine& each : {line(1, {0, 1}), cut_off, line(2, {0, 1}), line(3, {0, 1})})
     ASSERT_TRUE(writer.write(each));
-  const auto check = check_ledger(path, plan);
-  ASSERT_TRUE(check);
-  EXPECT_TRUE(check->complete());
+  const auto lines = read_ledger(path);
+  ASSERT_TRUE(lines);
+  EXPECT_TRUE(check_ledger(*lines, plan).complete());
 }
 
 }  // namespace

@@ -20,8 +20,6 @@ namespace {
 constexpr Duration without_donors_max = std::chrono::seconds(10);
 /// The last gradient is a third of the state. More is missing only after a stall.
 constexpr double missing_usual = 0.4;
-/// Shorter pauses are not announced.
-constexpr double pause_seconds_min = 1;
 
 }  // namespace
 
@@ -131,7 +129,7 @@ Result<bool> Joiner::can_finish(const Column& column, const quorum::EpochRecord&
   if (!follower_ || record.incarnation != incarnation_) return false;
   use_donors(record.members);
   TESON_TRY(const Progress progress, advance(&record));
-  if (progress.missing > missing_usual && progress.seconds >= pause_seconds_min) {
+  if (progress.missing > missing_usual && progress.seconds >= Membership::announced_seconds_min) {
     membership_.announce(fmt::format(
         "cannot catch up beside training: its link ({:.3g} MB/s) carries less than one gradient "
         "per step. Training pauses for about {:.1f} s while it copies the rest",

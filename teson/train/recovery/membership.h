@@ -33,6 +33,8 @@ class Membership {
   /// Nothing: this rank does not follow, or no longer.
   virtual Result<std::optional<quorum::Donors>> wait_donors() { return std::nullopt; }
   virtual void ask_to_enter() {}
+  /// Tells the user of a pause in training, which should last at least announced_seconds_min.
+  static constexpr double announced_seconds_min = 1;
   virtual void announce(const std::string& /*text*/) {}
 
   /// Blocks until there is an epoch to enter. `aborted`: this rank is to end; `invalid`: it was

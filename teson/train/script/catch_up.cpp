@@ -13,9 +13,6 @@
 namespace teson::train {
 namespace {
 
-/// Shorter pauses are not announced.
-constexpr double announced_seconds_min = 1;
-
 struct LoggedRound {
   Claims claims;
   Values values;
@@ -120,7 +117,7 @@ Result<bool> CatchUp::should_admit() {
   if (std::ranges::none_of(lags, &Feed::Lag::is_full))
     return wants_to_leave && wants_to_leave(holders_.epoch());
   const Feed::Lag slowest = std::ranges::max(lags, {}, &Feed::Lag::seconds);
-  if (slowest.seconds >= announced_seconds_min) {
+  if (slowest.seconds >= Membership::announced_seconds_min) {
     membership_.announce(fmt::format(
         "cannot bring a new replica up to date beside training: that takes only {:.3g} MB/s. "
         "Training pauses for about {:.1f} s while it copies the rest",

@@ -6,6 +6,7 @@ import launch_soak
 from harness import main
 from launch_soak import LOOP, WAITING, loop
 from launching import SCRIPTS, launch, plain, sha_of
+from namespaces import Cluster
 
 CHECKS = SCRIPTS / "sharded_checks.py"
 TWO = ["--shards=2"]
@@ -88,6 +89,33 @@ def a_replacement_follows_while_the_others_train(case):
         assert len(alone) >= 3, lines[: back + 1]
 
 
+def a_pause_for_a_replacement_behind_a_slow_link_is_announced(case):
+    """Its state of 80 MB takes 20 s, in which the survivor fills the log of rounds."""
+    text = LOOP.read_text().replace(
+        "history=history)", "history=history, rest=torch.ones(20 << 20))"
+    )
+    script = case.folder / "large.py"
+    script.write_text(text.replace("time.sleep(", "(lambda waits: time.sleep(waits / 20))("))
+    env = {"EPOCHS": "120", "REPLICAS": "2", "RUN_DIR": str(case.folder / "hosts")}
+    with Cluster(2, case.folder) as cluster:
+        cluster.limit("32mbit")
+        run = launch(
+            case,
+            "hosts",
+            [script, "out.json", "waits"],
+            replicas=2,
+            inject=["kill:replica=1,step=7"],
+            options=["--hosts", ",".join(cluster.hosts)],
+            prefix=cluster.on_near(),
+            env=env | {"TESON_SSH": str(cluster.ssh)},
+        )
+    said = re.search(r"takes only ([\d.]+) MB/s. Training pauses for about ([\d.]+) s", run.text())
+    assert said and "is back" in run.text(), run.text()
+    speed, seconds = map(float, said.groups())
+    assert 0 < speed < 8 and 1 < speed * seconds < 90, said[0]
+    assert sha_of(run) == sha_of(launch(case, "one", [script, "out.json"], env=env))
+
+
 def across_network_namespaces(case):
     launch_soak.across_network_namespaces(case, shards=2)
 
@@ -107,6 +135,7 @@ main(
     a_run_resumes_on_any_layout,
     what_shards_cannot_do_is_refused_with_the_remedy,
     a_replacement_follows_while_the_others_train,
+    a_pause_for_a_replacement_behind_a_slow_link_is_announced,
     across_network_namespaces,
     on_the_test_device,
     the_check_compares_shards_with_one_worker,

@@ -97,6 +97,9 @@ class Store:
     def put(self, key: str, data: bytes) -> None:
         assert self._filer("PUT", key, data)[0].status < 300
 
+    def delete(self, key: str) -> None:
+        assert self._filer("DELETE", key)[0].status < 300
+
     def get(self, key: str) -> bytes:
         return self._filer("GET", key)[1]
 

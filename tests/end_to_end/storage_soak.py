@@ -150,6 +150,33 @@ def two_runs_do_not_share_a_prefix(case):
         assert "does not move the checkpoints" in anew.text(), anew.text()
 
 
+def a_run_that_has_lost_its_lease_publishes_nothing(case):
+    """Another run has taken the prefix and released it, while this one could not reach it."""
+    with s3.serve(case.folder) as store:
+        run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1"], env=store.environment)
+        wait_until(store.steps, 60, run.text)
+        store.rule = lambda _, path: 503 if path.endswith("/.lease") else None
+        time.sleep(15)  # It counts on a renewal for 10 s.
+        published = max(store.steps())
+        store.delete("run/.lease")
+        store.rule = lambda *_: None
+        assert run.wait().status == 1 and "another run has used" in run.text(), run.text()
+        assert max(store.steps()) == published, store.keys()
+
+
+def a_finished_run_finds_damage_in_its_last_checkpoint(case):
+    sets = [*ONE, "train.steps=8", "checkpoint.every=4"]
+    first = case.train(sets=sets)
+    expected = first.summary()["weights_sha256"]
+    (file,) = first.folder.glob("checkpoints/inc-*8/adam_v-00000.bin")
+    data = bytearray(file.read_bytes())
+    data[len(data) // 2] ^= 1
+    file.write_bytes(data)
+    again = case.train(sets=sets)
+    assert "resumed from step 4 " in again.text() and list(again.folder.glob("*/damaged-*8"))
+    assert again.summary()["weights_sha256"] == expected
+
+
 def damage_rewinds_and_the_best_checkpoint(case):
     plain = case.train("plain", sets=[*SMALL, "train.steps=16"])
     with s3.serve(case.folder) as store:
@@ -348,6 +375,8 @@ main(
     killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing,
     training_goes_on_while_the_bucket_fails_or_stalls,
     two_runs_do_not_share_a_prefix,
+    a_run_that_has_lost_its_lease_publishes_nothing,
+    a_finished_run_finds_damage_in_its_last_checkpoint,
     damage_rewinds_and_the_best_checkpoint,
     a_failed_audit_sets_checkpoints_in_the_bucket_aside,
     the_bucket_is_tried_and_released_before_the_queue,

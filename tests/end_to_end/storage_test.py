@@ -25,11 +25,12 @@ for name, entry in json.loads(data[8:start]).items():
 optimizer = {"state": {"0": {"exp_avg": torch.ones(3)}}}
 compiled = {"_orig_mod." + name: tensor for name, tensor in state.items()}
 torch.save({"model": compiled, "optimizer": optimizer}, "a.pt")
-dcp.save({"app": {"model": state, "optim": optimizer}, "step": 3}, checkpoint_id="dcp")
-torch.save({"model": state, "args": argparse.Namespace()}, "objects.pt")
 class Code:
     def __reduce__(self):
         return os.mkdir, ("ran",)
+app = {"model": state | {"_extra_state": Code()}, "optim": optimizer}
+dcp.save({"app": app, "step": 3, "loader": Code()}, checkpoint_id="dcp")
+torch.save({"model": state, "args": argparse.Namespace()}, "objects.pt")
 os.mkdir("code")
 open("code/.metadata", "wb").write(pickle.dumps(Code()))
 """

@@ -40,7 +40,8 @@ Result<std::shared_ptr<train::Model>> build_model(const job::Config& config,
                                                   const TesonModule& module) {
   TESON_TRY_VOID(checked(module.build(job::python_settings(config).c_str()), ErrorKind::invalid));
   job::ParameterTable table;
-  for (const auto& entry : nlohmann::json::parse(answer())) {
+  const auto layout = nlohmann::json::parse(answer());
+  for (const auto& entry : layout.at("parameters")) {
     table.push_back({entry.at("name").get<std::string>(),
                      entry.at("shape").get<std::vector<std::int64_t>>(),
                      job::parameter_kind(entry.at("kind").get<std::string>()).value()});
@@ -50,10 +51,11 @@ Result<std::shared_ptr<train::Model>> build_model(const job::Config& config,
         module.draw(static_cast<std::int64_t>(entry), first, std::ssize(into), into.data()),
         ErrorKind::invalid);
   };
+  // Otherwise autocast rounds the trained weights.
+  const auto trained = layout.at("bf16_weights") == true ? job::Compute::bf16 : job::Compute::fp32;
   try {
-    // Autocast rounds the trained weights.
     return std::make_shared<train::Model>(
-        std::move(table), train::Model::Dtypes{.frozen = config.train.compute}, draw);
+        std::move(table), train::Model::Dtypes{trained, config.train.compute}, draw);
   } catch (const std::bad_alloc&) {
     return fail(ErrorKind::invalid, "no memory for the weights");
   }
@@ -70,6 +72,7 @@ class HooksPass final : public train::Pass {
         seed_(seed),
         point_(std::move(point)),
         storages_(model_->parameters().size()),
+        stored_(storages_.size()),
         used_(model_->layout().entries.size()) {}
 
   Result<void> place(const std::string& device);
@@ -99,7 +102,7 @@ class HooksPass final : public train::Pass {
   std::uint64_t seed_;
   PointStorage point_;
   std::multimap<std::int64_t, std::size_t> entries_;  // by offset
-  std::vector<void*> storages_;
+  std::vector<void*> storages_, stored_;
   std::vector<std::uint8_t> used_;
   std::string class_;
 };
@@ -115,14 +118,15 @@ Result<void> HooksPass::place(const std::string& device) {
   TesonPlace place{.device = device.c_str(),
                    .offsets = offsets.data(),
                    .addresses = addresses.data(),
-                   .storages = storages_.data()};
+                   .storages = storages_.data(),
+                   .stored = stored_.data()};
   TESON_TRY_VOID(checked(module_.place(&place), ErrorKind::invalid));
   class_ = answer();
   return {};
 }
 
 Result<train::PassResult> HooksPass::run(const train::PassCall& call) {
-  const auto point = [this](std::size_t i, void* address) { point_(storages_[i], address); };
+  const auto point = [this](std::size_t i, void* address) { point_(stored_[i], address); };
   if (point_) locate(call.weights, point);
   const data::Batch& batch = call.batch;
   TesonPass pass{.tokens = batch.tokens.empty() ? nullptr : batch.tokens.data(),

@@ -53,6 +53,7 @@ struct TesonPlace {
   const std::int64_t* offsets;
   void* const* addresses;
   void** storages;  ///< the answer: each entry's c10::StorageImpl, which Python keeps alive
+  void** stored;    ///< the answer: the one at its address, of which that may be an fp32 copy
 };
 
 /// Python's half. Each function returns whether it succeeded, and gives texts, also an error's

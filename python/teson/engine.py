@@ -82,6 +82,8 @@ class Engine:
             call.loss = call.targets = 0
             return
         self.weights.forget_initial(keep_frozen=not call.training)
+        for entry in () if call.buckets else self.weights.entries:
+            entry.refresh()
         watch = ParameterWatch(self.module, samples=not call.buckets)
         try:
             with watch.watching() if refuses_changes(self.settings) else nullcontext():

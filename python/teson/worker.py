@@ -27,7 +27,7 @@ class Place(ctypes.Structure):
     """TesonPlace of engines/hooks_pass.h."""
 
     _fields_ = [("device", TEXT), ("offsets", ctypes.POINTER(ctypes.c_int64)), ("addresses", ctypes.POINTER(ctypes.c_size_t)),
-                ("storages", ctypes.POINTER(ctypes.c_size_t))]
+                ("storages", ctypes.POINTER(ctypes.c_size_t)), ("stored", ctypes.POINTER(ctypes.c_size_t))]
 
 
 BUILD = ctypes.CFUNCTYPE(ctypes.c_bool, TEXT)

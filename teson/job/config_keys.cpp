@@ -375,10 +375,10 @@ std::vector<ConfigKey> train_keys() {
           "module hooks. auto: the compiler where it can serve; pinned per run. Unset differs from "
           "hooks: see \"Without a route\" in docs/own_model.md.",
           "\"auto\", but unset for a model.module in a TOML file"),
-      key("train.version", free, whole(1, 2), FIELD(train.version),
+      key("train.version", free, whole(1, 3), FIELD(train.version),
           "Version of the training rules, pinned per run so that it keeps its bits: "
           "docs/compatibility.md.",
-          "that of the run, or else 2"),
+          "that of the run, or else 3"),
       key("train.fused_kernels", free, any, FIELD(train.fused_kernels),
           "Use fused kernels on GPUs (docs/gpu.md); affects rounding, and is pinned per run.",
           "that of the run, or else true if they pass their check"),

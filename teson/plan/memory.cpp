@@ -169,7 +169,7 @@ std::int64_t compute_bytes(const job::Config& config) {
 }
 
 std::int64_t weight_bytes(const job::Config& config, const Model& model) {
-  return model.has_hooks ? master_bytes : compute_bytes(config);
+  return model.has_hooks && !model.bf16_weights ? master_bytes : compute_bytes(config);
 }
 
 std::int64_t program_resident_bytes(const Model& model) {

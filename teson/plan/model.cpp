@@ -141,7 +141,9 @@ Model describe_llama(const job::Config& config, const job::ModelShape& shape) {
 }
 
 Model describe_table(const job::Config& config, const PythonModel& table) {
-  Model model{.has_hooks = table.has_hooks, .runs_python = table.has_hooks || !table.reads_tokens};
+  Model model{.has_hooks = table.has_hooks,
+              .bf16_weights = table.bf16_weights,
+              .runs_python = table.has_hooks || !table.reads_tokens};
   for (const job::Parameter& row : table.rows)
     model.add(row);
   if (table.reads_tokens) guess_transformer(table, model);

@@ -50,6 +50,7 @@ struct Model {
 
   std::optional<job::ModelShape> llama;  ///< of the built-in model, which has closed forms
   bool has_hooks = false;                ///< it runs eagerly in Python
+  bool bf16_weights = false;             ///< hooks read the trained ones in bf16, and not in fp32
   bool runs_python = false;              ///< for the hooks, or to make batches
 
   /// Appends a parameter behind the others of its kind.
@@ -71,6 +72,7 @@ Model describe_llama(const job::Config& config, const job::ModelShape& shape);
 struct PythonModel {
   job::ParameterTable rows;
   bool has_hooks = false;
+  bool bf16_weights = false;
   bool reads_tokens = false;  ///< its batches are batch.sequences × batch.sequence_length tokens
   double forward_flops = 0, backward_flops = 0;  ///< of a microbatch; 0 if they are not known
 };

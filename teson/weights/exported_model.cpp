@@ -96,6 +96,7 @@ Result<ExportedModel> parse_exported_model(std::string_view text) {
   ExportedModel model{
       .route = fields.text("route") == "compiler" ? job::Route::compiler : job::Route::hooks,
       .reason = fields.text("reason"),
+      .bf16_weights = fields.flag("bf16_weights"),
       .packed = fields.flag("packed"),
       .recomputes = fields.flag("recomputes"),
       .forward_flops = fields.optional_real("forward_flops").value_or(0),

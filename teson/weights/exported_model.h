@@ -16,7 +16,8 @@ namespace teson::weights {
 /// What the export of a Python model has found: model.json of docs/formats/model.md.
 struct ExportedModel {
   job::Route route = job::Route::hooks;
-  std::string reason;  ///< why it takes hooks
+  std::string reason;         ///< why it takes hooks
+  bool bf16_weights = false;  ///< hooks read the trained ones in bf16, and not in fp32
   job::ParameterTable parameters;
   /// For each, the tensor of train.init_from with its values. Empty: they are beside model.json.
   std::vector<std::string> base_tensors;

@@ -1,6 +1,6 @@
 """Models and batches for the hooks route, and their gradients in plain PyTorch.
 
-`python hook_models.py NAME CHECKPOINTS` prints how far one step of SGD is from PyTorch's.
+`python hook_models.py NAME CHECKPOINTS DTYPE` prints how far one step of SGD is from PyTorch's.
 """
 
 import json
@@ -114,6 +114,30 @@ def in_bf16():
     return Stack().to(torch.bfloat16)
 
 
+def widened():
+    return in_bf16().float()
+
+
+def tangled_in_bf16():
+    """One matrix stays fp32, for code that leaves autocast."""
+
+    def in_fp32(layer, arguments, _):
+        with torch.autocast(arguments[0].device.type, enabled=False):
+            return F.linear(arguments[0].float(), layer.weight, layer.bias)
+
+    model = Tangled().to(torch.bfloat16)
+    model.layers[0].up.float().register_forward_hook(in_fp32)
+    return model
+
+
+def wide_in_bf16():
+    return wide().to(torch.bfloat16)
+
+
+def compiled_blocks_in_bf16():
+    return compiled_blocks().to(torch.bfloat16)
+
+
 def compiled_blocks():
     model = Stack()
     for layer in model.layers:
@@ -212,11 +236,14 @@ class Peeks(Stack):
         return self.head(x if tokens.shape[1] < 7 else x @ view)
 
 
-def gradient_errors(name, checkpoints):
+def gradient_errors(name, checkpoints, autocasts):
     """Relative errors of the first step's gradient, for each tensor and for all together."""
     torch.manual_seed(SEED)
-    model = globals()[name]().float().train()
-    sums = {key: torch.zeros_like(p) for key, p in model.named_parameters() if p.requires_grad}
+    model = globals()[name]().train()
+    halves = [p for p in model.parameters() if p.dim() > 1 and p.dtype == torch.bfloat16]
+    sums = {k: torch.zeros_like(p) for k, p in model.float().named_parameters() if p.requires_grad}
+    for parameter in halves if autocasts else ():
+        parameter.data = parameter.data.bfloat16()
     count = 0
     for lane in range(LANES):
         for microbatch in range(MICROBATCHES):
@@ -224,7 +251,9 @@ def gradient_errors(name, checkpoints):
             if targets.max() < 0:
                 continue
             model.zero_grad()
-            (loss(model(tokens), targets) * targets.numel()).backward()
+            with torch.autocast("cpu", enabled=autocasts):
+                mean = loss(model(tokens), targets)
+            (mean * targets.numel()).backward()
             count += targets.numel()
             for key, parameter in model.named_parameters():
                 if parameter.grad is not None:
@@ -246,4 +275,6 @@ def gradient_errors(name, checkpoints):
 
 
 if __name__ == "__main__":
-    print(json.dumps(gradient_errors(sys.argv[1], pathlib.Path(sys.argv[2]))))
+    print(
+        json.dumps(gradient_errors(sys.argv[1], pathlib.Path(sys.argv[2]), sys.argv[3] == "bf16"))
+    )

@@ -8,6 +8,7 @@ import harness
 import on_device
 from harness import main
 from on_hooks import KILL, MODELS, ONE_STEP_OF_SGD, assert_gradient_of_pytorch, job, sha_of, train
+from plan_test import sent_by_a_worker
 from python_test import PACKAGE, PYTHON
 
 BF16 = ["train.compute=bf16"]
@@ -53,6 +54,39 @@ def every_way_to_shard_a_tangled_model_has_the_same_bits_in_bf16(case):
 
 def parameters_in_bf16_get_fp32_master_weights(case):
     assert_gradient_of_pytorch("in_bf16", train(case, job("in_bf16", shards=2) + ONE_STEP_OF_SGD))
+
+
+def a_module_in_bf16_is_read_in_bf16(case):
+    for name in ("in_bf16", "compiled_blocks_in_bf16"):
+        run = train(case, job(name, shards=2) + BF16 + ONE_STEP_OF_SGD, apart=True)
+        assert_gradient_of_pytorch(name, run, "bf16")
+    earlier = sha_of(train(case, job("in_bf16") + BF16 + ["train.version=2"]))
+    assert earlier == sha_of(train(case, job("widened") + BF16))
+    assert earlier != sha_of(train(case, job("in_bf16") + BF16))
+
+
+def weights_in_bf16_have_one_hash_for_every_mesh(case):
+    def sets(**mesh):
+        return job("tangled_in_bf16", **mesh) + BF16 + ["batch.microbatches=1"]
+
+    expected = sha_of(train(case, sets()))
+    for share, apart in (("weights", True), ("weights", False), ("update", True)):
+        run = train(case, sets(replicas=2, shards=2, share=share), apart=apart, inject=KILL)
+        assert sha_of(run, failures=1) == expected, (share, apart)
+    meshes = ({}, {"shards": 2}, {"shards": 2, "share": "gradients"})
+    assert len({sha_of(on_device.train(case, sets(**m), seconds=180)) for m in meshes}) == 1
+
+
+def weights_in_bf16_halve_the_traffic_of_all_gathers(case):
+    sets = job("wide_in_bf16", shards=4) + BF16 + ["batch.microbatches=1"]
+    wide, narrow = (
+        sent_by_a_worker(case, f"version{n}-", [*sets, f"train.version={n}"], harness.APART)
+        for n in (2, 3)
+    )
+    # Forward and backward each gather three quarters of the blocks, at two bytes less.
+    saved = 2 * 0.75 * 2 * (32 * 2 * 256 * 512)
+    print(f"{wide:.0f} and {narrow:.0f} bytes a step")
+    assert 0.9 < (wide - narrow) / saved < 1.1, (wide, narrow, saved)
 
 
 def ranks_read_their_ranges_of_pretrained_weights(case):
@@ -162,6 +196,9 @@ if __name__ == "__main__":
         activation_checkpointing_changes_no_bit,
         every_way_to_shard_a_tangled_model_has_the_same_bits_in_bf16,
         parameters_in_bf16_get_fp32_master_weights,
+        a_module_in_bf16_is_read_in_bf16,
+        weights_in_bf16_have_one_hash_for_every_mesh,
+        weights_in_bf16_halve_the_traffic_of_all_gathers,
         ranks_read_their_ranges_of_pretrained_weights,
         the_training_state_is_over_twice_the_peak_of_any_worker,
         recomputation_repeats_random_numbers_without_a_route_too,

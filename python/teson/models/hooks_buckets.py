@@ -88,6 +88,8 @@ class Buckets:
         _check(self._library.teson_gather(self._handle, start, count))
         self.present.add(upcoming[first])
         self._guard(upcoming[first], is_released=False)
+        for index in self._members[upcoming[first]]:
+            self._entries[index].refresh()
 
     def release(self, bucket: int) -> None:
         """Under cluster.share = "gradients", the memory stays."""

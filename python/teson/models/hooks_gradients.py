@@ -25,14 +25,14 @@ class Gradients:
             parameter.register_post_accumulate_grad_hook(partial(self._note_use, index))  # type: ignore[no-untyped-call]
 
     def begin(self, address: int | None) -> None:
-        """Backward adds straight to the whole gradient at `address`, if there is one."""
+        """Backward adds fp32 gradients straight to the whole one at `address`, if there is one."""
         self.used.clear()
         self._discards = False
         if address != self._address:
             self._address = address
             self._views = [self._view(entry, address) for entry in self._entries] if address else []
         for parameter, view in zip(self._parameters, self._views):
-            parameter.grad = view
+            parameter.grad = view if parameter.dtype == view.dtype else None
 
     def discard(self) -> None:
         """For the rest of this pass, all that counts is which parameters get a gradient."""

@@ -8,11 +8,27 @@ from typing import Any
 
 import torch
 
-from . import Settings
+from . import Settings, train_version
 from .deferred import InitialValues
 from .devices import tensor_at
 
 _HALF_TYPES = (torch.bfloat16, torch.float16)
+_HALF_SHARE_MIN = 0.9
+
+
+def has_bf16_weights(module: torch.nn.Module, settings: Settings) -> bool:
+    """Whether passes read the trained weights rounded to bf16, in which they are then gathered.
+
+    The code of a module that was built in fp32 may rely on that dtype outside autocast.
+    """
+    matrices = [p for p in module.parameters() if p.requires_grad and p.dim() > 1]
+    half = sum(p.numel() for p in matrices if p.dtype in _HALF_TYPES)
+    return (
+        settings["train.compute"] == "bf16"
+        and settings["train.route"] is not None
+        and train_version(settings) >= 3
+        and half > _HALF_SHARE_MIN * sum(p.numel() for p in matrices)
+    )
 
 
 @dataclass
@@ -21,6 +37,14 @@ class Entry:
     kind: str  # "trained", "averaged" or "frozen"
     tensor: torch.Tensor  # the module's parameter, or the fp32 value of an averaged buffer
     offset: int = 0  # frozen elements are counted on from the end of the others
+    # If it is stored in bf16 but read in fp32: an alias of `tensor`, and the stored values.
+    widened: tuple[torch.Tensor, torch.Tensor] | None = None
+
+    def refresh(self) -> None:
+        """The stored values have changed or arrived. No dispatch mode takes this for a read."""
+        if self.widened:
+            with torch._C._DisableTorchDispatch():
+                self.widened[0].copy_(self.widened[1])
 
 
 class Weights:
@@ -38,6 +62,7 @@ class Weights:
     ) -> None:
         self._module, self._initial = module, initial
         self._frozen_type = torch.bfloat16 if settings["train.compute"] == "bf16" else torch.float32
+        self._is_bf16 = has_bf16_weights(module, settings)
         named = [(name, tensor) for name, tensor in module.named_parameters() if tensor.numel()]
         self.entries = [Entry(name, "trained", p) for name, p in named if p.requires_grad]
         self.trained = self.entries.copy()
@@ -52,19 +77,19 @@ class Weights:
         self._computed: dict[int, torch.Tensor] = {}
         self._storages: list[torch.UntypedStorage] = []
 
-    def layout(self) -> list[dict[str, Any]]:
-        return [
+    def layout(self) -> dict[str, Any]:
+        rows = [
             {"name": entry.name, "kind": entry.kind, "shape": list(entry.tensor.shape)}
             for entry in self.entries
         ]
+        return {"parameters": rows, "bf16_weights": self._is_bf16}
 
     def place(self, place: Any, device: torch.device) -> None:
         """Points each entry at its address in a TesonPlace, and moves all else to the device."""
         for index, entry in enumerate(self.entries):
             entry.offset = place.offsets[index]
-            dtype = self._frozen_type if entry.kind == "frozen" else torch.float32
-            flat = tensor_at(place.addresses[index], entry.tensor.numel(), dtype, device)
-            entry.tensor.data = flat.view(entry.tensor.shape)
+            stored = self._point(entry, place.addresses[index], device)
+            place.stored[index] = stored.untyped_storage()._cdata
             self._storages.append(entry.tensor.untyped_storage())
             place.storages[index] = self._storages[-1]._cdata
         if self._initial is None and device.type == "cpu":
@@ -78,6 +103,18 @@ class Weights:
                 values = self._initial.values(values)
                 values = values.float() if values.dtype in _HALF_TYPES else values
             tensor.data = values.to(device)
+
+    def _point(self, entry: Entry, address: int, device: torch.device) -> torch.Tensor:
+        tensor = entry.tensor
+        dtype = torch.bfloat16 if self._is_bf16 else torch.float32
+        dtype = self._frozen_type if entry.kind == "frozen" else dtype
+        read = stored = tensor_at(address, tensor.numel(), dtype, device).view(tensor.shape)
+        needs_fp32 = tensor.dim() < 2 or tensor.dtype not in _HALF_TYPES
+        if self._is_bf16 and entry.kind != "frozen" and needs_fp32:
+            read = torch.empty_like(stored, dtype=torch.float32)
+            entry.widened = read, stored
+        tensor.data = read
+        return stored
 
     def draw(self, index: int, first: int, into: torch.Tensor) -> None:
         """Writes the initial values of an entry, from its element `first` on."""

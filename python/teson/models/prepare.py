@@ -26,6 +26,7 @@ from .batch_layout import offsets_of, signature, tensors_of
 from .batches import Batches, open_batches
 from .deferred import build_deferred
 from .flops import count_flops
+from .hooks_weights import has_bf16_weights
 from .lazy import initialize_lazy
 from .library import open_library
 from .program import Unsupported, Value, encode
@@ -103,6 +104,7 @@ class _Exporter:
             "route": "hooks",
             "reason": before.get("reason") or 'train.route = "hooks"',
             "parameters": [entry.describe() for entry in self._state.entries],
+            "bf16_weights": has_bf16_weights(self._task.module, self._settings),
         }
         checked = ""
         if self._settings["train.route"] in ("auto", "compiler"):

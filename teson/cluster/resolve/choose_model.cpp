@@ -21,7 +21,7 @@ namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
 
-constexpr int newest_train_version = 2;
+constexpr int newest_train_version = 3;
 
 bool has_weights(const fs::path& model) {
   return file_exists(model / weights::tensors_file) || file_exists(model / weights::index_file);

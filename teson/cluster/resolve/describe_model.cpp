@@ -82,6 +82,7 @@ Result<DescribedModel> describe_model(const Draft& draft, const job::Config& con
   TESON_TRY(const auto exported, weights::read_exported_model(folder));
   const plan::PythonModel table{.rows = exported.parameters,
                                 .has_hooks = exported.route == job::Route::hooks,
+                                .bf16_weights = exported.bf16_weights,
                                 .reads_tokens = job::has_corpus(config),
                                 .forward_flops = exported.forward_flops,
                                 .backward_flops = exported.backward_flops};

@@ -15,6 +15,7 @@ import torch
 from teson.models.devices import open_device, tensor_at
 
 from . import Refusal, library
+from .heap import map_large_blocks
 from .process import Process, run_exit_handlers
 from .rounds import Item, Round, Script, Workers
 from .shard_group import ShardGroup
@@ -42,6 +43,7 @@ class Quorum(Workers):
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
             self.sharding = Sharding(group, process.settings["cluster.prefetch_mb"])
+            map_large_blocks()
         self.step = self._rounds = 0
         self.leads = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint

@@ -13,6 +13,7 @@ from teson.models.devices import tensor_at
 
 from . import Refusal
 from .gradients import Gradients
+from .heap import Trimmer
 from .rounds import Item
 from .shard_group import Block, ShardGroup, Transfers, buffer_for
 from .sharded_tensor import ShardedTensor, owner_of, whole
@@ -83,6 +84,7 @@ class ShardedGradients(Gradients):
         # The sums of pieces that are still to go to their owners: all know which, and one has it.
         self._relayed: dict[int, torch.Tensor] = {}
         self._flat[self._offsets[-1] :].zero_()
+        self._trimmer = Trimmer(self._flat.nbytes)
 
     @contextmanager
     def collecting(self, item: Item) -> Iterator[list[int]]:
@@ -191,5 +193,7 @@ class ShardedGradients(Gradients):
     def _finish(self, index: int) -> None:
         begin, end = self._offsets[index : index + 2]
         self._flat[begin + self._parameters[index].numel() : end].zero_()
+        if self._flat.is_cpu:
+            self._trimmer.add((end - begin) * self._flat.itemsize)
         if self._item.listener and begin < end:
             self._item.listener.on_final(begin, end)

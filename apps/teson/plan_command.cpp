@@ -6,11 +6,14 @@
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/cluster/local_gpus.h"
 #include "teson/cluster/resolve/resolve.h"
 #include "teson/console/output.h"
+#include "teson/job/model_kind.h"
 #include "teson/plan/plan.h"
 
 namespace teson::apps {
@@ -19,15 +22,42 @@ namespace {
 struct PlanArguments {
   std::string file;
   std::vector<std::string> overrides;
-  std::string device = std::string(plan::devices().front().name);
+  std::string device;
   std::optional<double> link;
   int nodes = 1;
   bool json = false;
 };
 
+std::vector<std::string> device_names() {
+  std::vector<std::string> names;
+  for (const plan::Device& device : plan::devices())
+    names.emplace_back(device.name);
+  return names;
+}
+
+// What `teson train` would use on this machine.
+Result<plan::Device> local_device(const job::Config& config) {
+  const bool needs_gpu = config.train.device == job::DeviceKind::cuda;
+  const bool prefers_gpu = config.train.device == job::DeviceKind::automatic &&
+                           job::supports(config, job::Feature::default_gpus);
+  const std::string gpus = needs_gpu || prefers_gpu ? cluster::list_gpus() : "";
+  if (cluster::count_gpus(gpus) > 0) {
+    const plan::Device* const product = plan::find_product(gpus);
+    if (product == nullptr || product->name.empty())
+      console::tell_message("this GPU's speed is unknown, so times are an H100's", "warning");
+    return plan::planned_gpu(product, cluster::gpu_bytes_per_worker(gpus, 1));
+  }
+  if (!needs_gpu) return plan::devices().front();
+  return fail(ErrorKind::invalid,
+              fmt::format("train.device = \"cuda\", and this machine has no GPU. Name the hardware "
+                          "with --device: {}",
+                          fmt::join(device_names(), ", ")));
+}
+
 Result<void> run(const PlanArguments& arguments) {
   TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
-  plan::Device device = *std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
+  const auto named = std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
+  TESON_TRY(const auto device, arguments.device.empty() ? local_device(config) : *named);
   config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
   if (arguments.link) config.cluster.link_gbps = arguments.link;
   TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::plan}));
@@ -48,12 +78,10 @@ void add_plan(CLI::App& app, int& status) {
       "plan", "Estimate memory per worker, network traffic and step time for each sharding mode");
   command->add_option("file", arguments->file, "TOML configuration")->required();
   add_overrides(*command, arguments->overrides);
-  std::vector<std::string> names;
-  for (const plan::Device& device : plan::devices())
-    names.emplace_back(device.name);
-  command->add_option("--device", arguments->device, "Hardware to estimate for; core is a CPU core")
-      ->check(CLI::IsMember(names))
-      ->capture_default_str();
+  command
+      ->add_option("--device", arguments->device,
+                   "Hardware to estimate for; core is a CPU core. Default: this machine's")
+      ->check(CLI::IsMember(device_names()));
   command
       ->add_option(
           "--link", arguments->link,

@@ -27,19 +27,25 @@ Result<engine::CapturedModel> capture_pass(const job::Config& config, const std:
   return engine::capture_exported(config, folder, training);
 }
 
+struct StageNeeds {
+  std::int64_t bytes = 0;
+  plan::PassWork work;
+};
+
 // The two halves of a stage share an arena if the backward one's is large enough.
-std::int64_t stage_bytes(graph::StageGraphs rank, int in_flight,
-                         const std::optional<graph::Sharding>& sharding) {
+StageNeeds needs_of(graph::StageGraphs rank, int in_flight,
+                    const std::optional<graph::Sharding>& sharding) {
   const auto run = [&](graph::Graph& graph) {
     if (sharding) graph::insert_collectives(graph, *sharding);
     return graph::dry_run(graph);
   };
-  const graph::DryRun backward = run(rank.backward);
+  graph::DryRun backward = run(rank.backward);
   const graph::DryRun forward = rank.forward ? run(*rank.forward) : graph::DryRun();
-  return backward.arena_bytes +
-         (forward.arena_bytes > backward.arena_bytes ? forward.arena_bytes : 0) +
-         std::max(forward.allocated_bytes, backward.allocated_bytes) + forward.constant_bytes +
-         backward.constant_bytes + in_flight * rank.transfers.saved_bytes;
+  return {backward.arena_bytes +
+              (forward.arena_bytes > backward.arena_bytes ? forward.arena_bytes : 0) +
+              std::max(forward.allocated_bytes, backward.allocated_bytes) + forward.constant_bytes +
+              backward.constant_bytes + in_flight * rank.transfers.saved_bytes,
+          backward.work += forward.work};
 }
 
 // Only a GPU's evaluator is planned. A Python model may have nothing to evaluate.
@@ -65,9 +71,13 @@ void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
         std::tuple("sharded", job::Share::weights, 2)}) {
     config.cluster.share = share;
     config.cluster.shards = shards;
-    const auto sharding = engine::sharding_of(config, model);
-    const std::int64_t before = found.contains(name) ? found[name].get<std::int64_t>() : 0;
-    found[name] = std::max(before, stage_bytes(graphs, in_flight, sharding));
+    const auto [bytes, work] = needs_of(graphs, in_flight, engine::sharding_of(config, model));
+    found[name] = std::max(found.value(name, std::int64_t{0}), bytes);
+    if (work.matmul_flops < found.value("matmul_flops", 0.0)) continue;
+    found.update({{"launches", work.launches},
+                  {"matmul_flops", work.matmul_flops},
+                  {"attention_flops", work.attention_flops},
+                  {"pointwise_bytes", work.pointwise_bytes}});
   }
 }
 
@@ -86,7 +96,8 @@ Result<void> print_dry_run(const std::string& config_text, const std::string& fo
   for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
     config.train.recompute = recompute;
     const std::vector<std::string> without = engine::passes_left_out(config.train);
-    nlohmann::json& bytes = found[std::string(job::to_string(recompute))];
+    nlohmann::json& bytes = found[std::string(job::to_string(recompute))] =
+        nlohmann::json::object();
     if (!split) {
       graph::StageGraphs whole{.backward = model.graph};
       TESON_TRY_VOID(graph::run_passes(whole.backward, without));

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "teson/graph/internal/call_plan.h"
+#include "teson/graph/internal/call_work.h"
 #include "teson/graph/internal/index.h"
 
 namespace teson::graph {
@@ -14,6 +15,7 @@ DryRun dry_run(const Graph& graph) {
   DryRun found{.arena_bytes = plan.memory.bytes};
   for (const PlannedCall& call : plan.calls) {
     if (call.op) found.operators.insert(c10::toString(call.op->operator_name()));
+    found.work += work_of(graph, graph.nodes[call.node]);
   }
   std::vector<std::int64_t> live(graph.nodes.size() + 2);
   for (std::size_t i = 0; i < graph.storages.size(); ++i) {

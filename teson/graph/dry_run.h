@@ -5,6 +5,7 @@
 #include <string>
 
 #include "teson/graph/graph.h"
+#include "teson/plan/pass_work.h"
 
 namespace teson::graph {
 
@@ -14,6 +15,7 @@ struct DryRun {
   std::int64_t allocated_bytes = 0;  ///< the peak of results that operators allocate themselves
   std::int64_t constant_bytes = 0;   ///< constants and the input
   std::set<std::string> operators;   ///< as they are called: "aten::mm.out"
+  plan::PassWork work;               ///< meant for Target::gpu
 
   /// Workspaces within kernels come on top.
   std::int64_t bytes() const { return arena_bytes + allocated_bytes + constant_bytes; }

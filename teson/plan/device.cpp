@@ -15,7 +15,7 @@ constexpr std::array known_devices = {
     // The core has AVX-512 and runs at 3 GHz.
     Device{"core", "", 0.2e12, 0.2e12, 20e9, 10e9},
     // These are SXM and OAM modules, each with a network card of its own.
-    Device{"a100", "NVIDIA A100", 19.5e12, 312e12, 2.04e12, 200e9, 300e9, 80e9},
+    Device{"a100", "NVIDIA A100", 19.5e12, 312e12, 2.04e12, 200e9, 300e9, 80e9, 0.75},
     Device{"h100", "H100", 67e12, 989e12, 3.35e12, 400e9, 450e9, 80e9},
     Device{"h200", "H200", 67e12, 989e12, 4.8e12, 400e9, 450e9, 141e9},
     Device{"b200", "NVIDIA B200", 75e12, 2250e12, 7.7e12, 400e9, 900e9, 180e9},
@@ -36,6 +36,12 @@ const Device* find_product(std::string_view description) {
       return &device;
   }
   return nullptr;
+}
+
+Device planned_gpu(const Device* product, std::optional<double> capacity_bytes) {
+  Device device = product != nullptr && !product->name.empty() ? *product : *find_product("H100");
+  device.capacity_bytes = capacity_bytes.value_or(device.capacity_bytes);
+  return device;
 }
 
 }  // namespace teson::plan

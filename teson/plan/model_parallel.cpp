@@ -77,10 +77,10 @@ ActivationTraffic activation_traffic(const Model& whole, const job::Config& conf
   const auto add = [&](double count, double bytes, int ranks) {
     if (bytes == 0) return;
     const bool is_inside = ranks <= ranks_per_node;
-    const double inside = device.is_gpu() ? device.intra_node_bytes : device.memory_bytes;
     traffic.bytes += count * bytes;
     traffic.intra_node_bytes += is_inside ? count * bytes : 0;
-    traffic.seconds += count * (collective_s + bytes / (is_inside ? inside : device.link_bits / 8));
+    traffic.seconds +=
+        count * (collective_s + bytes / (is_inside ? device.node_rate() : device.network_rate()));
   };
   // A block has two all-gathers and two reduce-scatters in each direction, and repeats two or three
   // of them in the backward pass. Embedding and head have two each.

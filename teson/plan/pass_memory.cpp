@@ -49,8 +49,13 @@ Result<PassMemory> parse_dry_run(const std::string& output) {
   JsonFields fields(json);
   const auto read = [&](const char* name) -> PassMemory::BySharding {
     JsonFields inner(fields.object(name), fields, std::string(name) + ".");
+    std::optional<PassWork> work;
+    if (inner.is_set("launches")) {
+      work = {inner.whole<std::int64_t>("launches"), inner.real("matmul_flops"),
+              inner.real("attention_flops"), inner.whole<std::int64_t>("pointwise_bytes")};
+    }
     return {inner.whole<std::int64_t>("local"), inner.whole<std::int64_t>("resident"),
-            inner.whole<std::int64_t>("sharded")};
+            inner.whole<std::int64_t>("sharded"), work};
   };
   PassMemory pass{.selective = read("selective"),
                   .full = read("full"),

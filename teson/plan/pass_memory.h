@@ -12,6 +12,7 @@
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 #include "teson/plan/model.h"
+#include "teson/plan/pass_work.h"
 
 namespace teson::plan {
 
@@ -28,9 +29,10 @@ struct PassSource {
 /// those of the pipeline stage that needs most.
 struct PassMemory {
   struct BySharding {
-    std::int64_t local = 0;     ///< with one shard
-    std::int64_t resident = 0;  ///< with several shards and unsharded weights
-    std::int64_t sharded = 0;   ///< with sharded weights
+    std::int64_t local = 0;          ///< with one shard
+    std::int64_t resident = 0;       ///< with several shards and unsharded weights
+    std::int64_t sharded = 0;        ///< with sharded weights
+    std::optional<PassWork> work{};  ///< from a dry run; of the stage with most FLOPs
   };
   BySharding selective, full;
   std::int64_t evaluation = 0;  ///< all that the evaluator process allocates

@@ -14,15 +14,21 @@ namespace {
 constexpr double fp32_bytes = 4;
 // AdamW reads weight, gradient and both moments, and writes all but the gradient.
 constexpr double update_bytes = 7 * fp32_bytes;
+// On a GPU, with the gradient norm and the digests (engine/device/device_arrays.cpp).
+constexpr double fused_update_bytes = 38, unfused_update_bytes = 253;
 
 // The fixed costs of a collective. A CPU's launch is measured, as the CPU time that one more
 // bucket takes over TCP. The others are assumed.
 constexpr double cpu_latency_s = 200e-6, cpu_launch_s = 100e-6;
 constexpr double node_latency_s = 15e-6, network_latency_s = 50e-6, gpu_launch_s = 5e-6;
 
-double flop_seconds(const job::Config& config, const Device& device) {
+double peak_flops(const job::Config& config, const Device& device) {
   const bool is_bf16 = config.train.compute == job::Compute::bf16;
-  return 1 / (reached_operations * (is_bf16 ? device.bf16_operations : device.fp32_operations));
+  return is_bf16 ? device.bf16_operations : device.fp32_operations;
+}
+
+double flop_seconds(const job::Config& config, const Device& device) {
+  return 1 / (reached_operations * peak_flops(config, device));
 }
 
 struct ComputeTime {
@@ -44,6 +50,19 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
           tokens * token_s * again,
           static_cast<double>(batch.sequences) * batch.sequence_length * token_s *
               (operations.backward + again)};
+}
+
+// From the counts of a dry run. Each wave's gradient is also received and added.
+ComputeTime counted_time(const job::Config& config, const Model& model, const Device& device,
+                         const Mesh& mesh, const PassWork& work, const PassWork& selective) {
+  const double pass_s = seconds_of(work, device, peak_flops(config, device));
+  const double again_s = pass_s - seconds_of(selective, device, peak_flops(config, device));
+  const double passes = static_cast<double>(mesh.waves) * config.batch.microbatches;
+  const double update = config.train.fuses() ? fused_update_bytes : unfused_update_bytes;
+  const double sums = mesh.shards > 1 ? 2 * fp32_bytes * mesh.waves : 0;
+  const double bytes = (update / mesh.shards + sums) * static_cast<double>(model.trained);
+  return {passes * pass_s + bytes / device.memory_rate(), passes * again_s,
+          (2 * pass_s + again_s) / 3};
 }
 
 // How much of the all-reduce across replicas the last backward pass can hide. The gradient of the
@@ -157,7 +176,7 @@ GpuRoute gpu_route(const job::ClusterSection& cluster, const Mesh& mesh, int mac
 
 WorkerSpeed gpu_speed(const job::Config& config, const Device& device, const GpuRoute& route) {
   return {.flop_s = flop_seconds(config, device),
-          .byte_s = route.inside / device.intra_node_bytes + 8 * route.outside / device.link_bits,
+          .byte_s = route.inside / device.node_rate() + route.outside / device.network_rate(),
           .latency_s = node_latency_s + (route.outside > 0 ? network_latency_s : 0),
           .launch_s = gpu_launch_s,
           .on_device = true};
@@ -242,11 +261,14 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   const GpuRoute route = gpu_route(config.cluster, mesh, machines);
   const auto [inside, outside, one_node, per_node] = route;
   const WorkerSpeed speed = gpu_speed(config, device, route);
-  const double network_bytes = device.link_bits / 8;
   const double size = gpu_collectives(config, model, placement, mesh);
   const double all_reduce = bytes_between(model, mesh);
-  const double all_reduce_s = all_reduce / (one_node ? device.intra_node_bytes : network_bytes);
-  const ComputeTime compute = compute_time(config, model, device, mesh);
+  const double all_reduce_s = all_reduce / (one_node ? device.node_rate() : device.network_rate());
+  const PassMemory& pass = passes.of(config);
+  const std::optional<PassWork>& work = pass.with(memory.recompute).work;
+  const ComputeTime compute =
+      work ? counted_time(config, model, device, mesh, *work, pass.selective.work.value_or(*work))
+           : compute_time(config, model, device, mesh);
   const bool overlaps = mesh.shards * config.cluster.workers_per_lane() == 1 && !model.has_hooks &&
                         job::supports(config, job::Feature::overlap);
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
@@ -260,6 +282,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       .recompute = memory.recompute,
       .memory = memory.device,
       .gpu = memory,
+      .work = work,
       .buckets = mesh.shards == 1 ? 1 : bucket_count(model.buckets, model, placement),
       .sizes = BucketSizes::of(config),
       .bucket_cost = cost,
@@ -331,8 +354,8 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
       (gpu ? plan_gpu_worker(fewer, passes, plan.device, placement, hosts_left)
            : plan_cpu_worker(fewer, passes, plan.device, placement, is_near(plan.config, machines)))
           .step_s();
-  const double shard_s = 8 * fp32_bytes * static_cast<double>(passes.model(plan.config).trained) /
-                         cluster.sharding_degree() / plan.device.link_bits;
+  const double shard_s = fp32_bytes * static_cast<double>(passes.model(plan.config).trained) /
+                         cluster.sharding_degree() / plan.device.network_rate();
   const auto fits = [&](const job::Config& tried) {
     return !gpu || gpu_memory_of(tried, placement, passes, gpu->capacity).fits();
   };

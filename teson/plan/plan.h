@@ -23,6 +23,7 @@ struct WorkerPlan {
   job::Recompute recompute = job::Recompute::selective;
   Memory memory;  ///< on the device that computes
   std::optional<GpuMemory> gpu;
+  std::optional<PassWork> work{};  ///< on a GPU, if there was a dry run
   std::int64_t buckets = 1;
   BucketSizes sizes{};
   /// Unset where no collectives of a replica can overlap its passes.
@@ -30,7 +31,7 @@ struct WorkerPlan {
   std::int64_t sent_bytes = 0;         ///< to other workers
   std::int64_t intra_node_bytes = 0;   ///< the part of it that NVLink or xGMI carries
   double compute_s = 0;                ///< passes and update
-  double recompute_s = 0;              ///< a part of it: products that are computed again
+  double recompute_s = 0;              ///< a part of it: what is computed again
   double exposed_communication_s = 0;  ///< meanwhile nothing is computed
   std::int64_t activation_bytes = 0;   ///< the part of `sent_bytes` for model parallelism
   double bubble_s = 0;                 ///< a pipeline stage waits for the others

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/base/json.h"
@@ -91,6 +92,10 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
     add("fits train.memory_budget",
         [&](const auto& worker) { return fits_budget(worker, *budget) ? "yes" : "no"; });
   }
+  if (std::ranges::all_of(workers, [](const auto& worker) { return worker.work.has_value(); })) {
+    add("launches per pass", [](const auto& each) { return std::to_string(each.work->launches); });
+    add_bytes("pointwise per pass", [](const auto& each) { return each.work->pointwise_bytes; });
+  }
   add("buckets", [](const auto& worker) { return std::to_string(worker.buckets); });
   if (std::ranges::any_of(workers, [](const auto& each) { return each.bucket_cost.has_value(); })) {
     add("bucket size, MiB", [&](const auto& each) { return mebibytes(bucket_mb(each, config)); });
@@ -126,6 +131,12 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   for (const auto& [name, mb] : {std::pair("bucket_mb", bucket_mb(worker, config)),
                                  std::pair("prefetch_mb", prefetch_mb(worker))})
     json[name] = mb ? nlohmann::ordered_json(*mb) : nlohmann::ordered_json();
+  const auto counted = [&](auto count) {
+    return worker.work ? nlohmann::ordered_json(std::invoke(count, *worker.work)) : nullptr;
+  };
+  json["flops_per_pass"] = counted(&PassWork::flops);
+  json["launches_per_pass"] = counted(&PassWork::launches);
+  json["pointwise_bytes_per_pass"] = counted(&PassWork::pointwise_bytes);
   const auto& gpu = worker.gpu;
   json["device_peak_bytes"] = gpu ? gpu->device.total() : 0;
   json["host_peak_bytes"] = gpu ? gpu->host_peak() : worker.memory.total();

@@ -26,22 +26,15 @@ std::optional<double> measure_link_gbps(const actor::HostMesh& hosts, double wor
   return 8e-9 * *slowest / std::max(1.0, workers_per_host);
 }
 
-// GPUs of an unknown kind count as H100s.
-plan::Device planned_device(const job::Config& config, const GpuCheck& check) {
-  if (config.train.device != job::DeviceKind::cuda) return plan::devices().front();
-  const bool is_known = check.product != nullptr && !check.product->name.empty();
-  plan::Device device = is_known ? *check.product : *plan::find_product("H100");
-  device.capacity_bytes = check.capacity.value_or(device.capacity_bytes);
-  return device;
-}
-
 }  // namespace
 
 AutomaticBuckets automatic_buckets(const Draft& draft, const GpuCheck& check) {
   const job::Config& config = draft.config;
   const job::ClusterSection& cluster = config.cluster;
   const AutomaticBuckets as_given{plan::BucketSizes::of(config), {}};
-  const plan::Device device = planned_device(config, check);
+  const plan::Device device = config.train.device == job::DeviceKind::cuda
+                                  ? plan::planned_gpu(check.product, check.capacity)
+                                  : plan::devices().front();
   const int machines = std::max(draft.hosts.count, 1);
   const bool is_manual = cluster.prefetch_mb && (cluster.bucket_mb || !cluster.buckets.empty());
   if (cluster.sharding_degree() == 1 || !draft.model) return as_given;

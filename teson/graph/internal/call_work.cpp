@@ -1,0 +1,96 @@
+#include "teson/graph/internal/call_work.h"
+
+#include <algorithm>
+#include <set>
+#include <string_view>
+#include <vector>
+
+#include "teson/graph/internal/call_plan.h"
+#include "teson/graph/parallel/mesh_operators.h"
+
+namespace teson::graph {
+namespace {
+
+std::string_view operator_of(const Node& node) {
+  return node.op ? std::string_view(node.op->operator_name().name) : "";
+}
+
+const Argument& named_argument(const Node& node, const char* name) {
+  return node.arguments[static_cast<std::size_t>(*node.op->schema().argumentIndexWithName(name))];
+}
+
+double elements_in(const Graph& graph, ValueId value) {
+  return static_cast<double>(graph.at(value).elements());
+}
+
+// A broadcast element is read once.
+std::int64_t bytes_touched(const Graph& graph, ValueId id) {
+  if (id == no_value) return 0;
+  const Value& value = graph.at(id);
+  auto bytes = static_cast<std::int64_t>(c10::elementSize(value.dtype));
+  for (std::size_t axis = 0; axis < value.sizes.size(); ++axis)
+    bytes *= value.strides[axis] == 0 ? 1 : value.sizes[axis];
+  return bytes;
+}
+
+std::int64_t pointwise_bytes(const Graph& graph, const Node& node) {
+  const std::string_view name = operator_of(node);
+  std::int64_t written = 0;
+  for (const ValueId result : node.results)
+    written += bytes_touched(graph, result);
+  if (name.ends_with("_like") || name.starts_with("aten::new_")) return written;
+  if (name == "aten::embedding" || name == "aten::gather" || name == "aten::index_select")
+    return 2 * written;
+  const std::vector<ValueId> operands = operands_of(node);
+  std::set<ValueId> read(operands.begin(), operands.end());
+  if (const auto copied = node.op ? copied_argument(node) : std::nullopt)
+    read = {node.arguments[*copied].values.front()};
+  read.insert(node.adds_to.begin(), node.adds_to.end());
+  std::int64_t bytes = written;
+  for (const ValueId value : read)
+    bytes += bytes_touched(graph, value);
+  for (const ValueId gradient : node.adds_to)
+    bytes += bytes_touched(graph, gradient);
+  return bytes;
+}
+
+// The forward pass has two matmuls over the causal pairs, and the backward pass five.
+double attention_flops(const Graph& graph, const Node& node, bool is_backward) {
+  const ValueId queries = named_argument(node, "queries").values.front();
+  const auto length = static_cast<double>(graph.at(queries).sizes[2]);
+  const auto limit = static_cast<double>(named_argument(node, "window").constant.toInt());
+  const double window = limit > 0 ? std::min(limit, length) : length;
+  return (is_backward ? 10 : 4) * elements_in(graph, queries) * window * (1 - window / length / 2);
+}
+
+double matmul_flops(const Graph& graph, const Node& node) {
+  const std::string_view name = operator_of(node);
+  const std::vector<ValueId> operands = operands_of(node);
+  if (name == "aten::convolution" || name == "aten::convolution_backward") {
+    const bool is_backward = name.ends_with("_backward");
+    const ValueId weight = named_argument(node, "weight").values.front();
+    const ValueId output = is_backward ? operands.front() : node.results.front();
+    return (is_backward ? 4 : 2) * elements_in(graph, output) * elements_in(graph, weight) /
+           static_cast<double>(graph.at(weight).sizes.front());
+  }
+  if (!name.starts_with("aten::") || !(name.ends_with("mm") || name.ends_with("mm_"))) return 0;
+  // What is added to the product comes before its two factors.
+  const std::size_t left = name.find("add") == std::string_view::npos ? 0 : 1;
+  return 2 * elements_in(graph, operands[left]) *
+         static_cast<double>(graph.at(operands[left + 1]).sizes.back());
+}
+
+}  // namespace
+
+plan::PassWork work_of(const Graph& graph, const Node& node) {
+  const bool zeroes = node.collective && node.collective->kind == Collective::Kind::zero_gradient;
+  if (node.collective ? !zeroes : communicates(node)) return {};
+  if (const auto name = operator_of(node); name.starts_with("teson::flash_attention"))
+    return {.launches = 1,
+            .attention_flops = attention_flops(graph, node, name.ends_with("_backward"))};
+  if (const double flops = matmul_flops(graph, node); flops > 0)
+    return {.launches = 1, .matmul_flops = flops};
+  return {.launches = 1, .pointwise_bytes = pointwise_bytes(graph, node)};
+}
+
+}  // namespace teson::graph

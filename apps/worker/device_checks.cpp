@@ -66,11 +66,12 @@ Result<void> time_collectives(comm::Communicator& peers) {
     cuts.push_back(cut);
   const at::Tensor data = at::empty({elements}, at::device(device).dtype(at::kFloat));
   const at::Tensor own = data.view({size, -1})[rank];
-  const auto measure = [&](auto collective, Duration& best) -> Result<void> {
+  float* const floats = data.mutable_data_ptr<float>();
+  const auto measure = [&](Duration& best, auto collective) -> Result<void> {
     TESON_TRY_VOID(transport->wait());
     TESON_TRY_VOID(peers.barrier().wait());
     const Instant began = now();
-    TESON_TRY_VOID((collectives.*collective)(data.mutable_data_ptr<float>(), cuts));
+    TESON_TRY_VOID(collective());
     TESON_TRY_VOID(transport->wait());
     best = std::min(best, now() - began);
     return {};
@@ -79,8 +80,8 @@ Result<void> time_collectives(comm::Communicator& peers) {
   for (int round = 0; round < rounds; ++round) {
     data.zero_();
     own.fill_(rank + 1);
-    TESON_TRY_VOID(measure(&train::ShardCollectives::all_gather, gather));
-    TESON_TRY_VOID(measure(&train::ShardCollectives::reduce_scatter, scatter));
+    TESON_TRY_VOID(measure(gather, [&] { return collectives.all_gather(floats, cuts, true); }));
+    TESON_TRY_VOID(measure(scatter, [&] { return collectives.reduce_scatter(floats, cuts); }));
     if (!own.eq(size * (rank + 1)).all().item<bool>())
       return fail(ErrorKind::failed, fmt::format("rank {} received wrong data", rank));
   }

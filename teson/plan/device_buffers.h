@@ -21,4 +21,7 @@ constexpr std::int64_t receive_elements(std::int64_t parameters) {
   return 4 * workspace_elements(parameters);
 }
 
+/// Each channel takes a thread block, and 12 MiB for each peer on the node. An H100 has this many.
+inline constexpr int nccl_channels_max = 32;
+
 }  // namespace teson::plan

@@ -49,6 +49,7 @@ static_assert(matches(&NcclApi::group_start, ncclGroupStart));
 static_assert(matches(&NcclApi::group_end, ncclGroupEnd));
 static_assert(matches(&NcclApi::send, ncclSend));
 static_assert(matches(&NcclApi::recv, ncclRecv));
+static_assert(matches(&NcclApi::all_gather, ncclAllGather));
 
 static_assert(NcclApi::success == ncclSuccess && NcclApi::in_progress == ncclInProgress);
 static_assert(NcclApi::uint8 == ncclUint8);
@@ -63,9 +64,11 @@ static_assert(offsetof(NcclApi::Config, size) == offsetof(ncclConfig_t, size));
 static_assert(offsetof(NcclApi::Config, magic) == offsetof(ncclConfig_t, magic));
 static_assert(offsetof(NcclApi::Config, version) == offsetof(ncclConfig_t, version));
 static_assert(offsetof(NcclApi::Config, blocking) == offsetof(ncclConfig_t, blocking));
-// Our tail padding overlaps cgaClusterSize, which NCCL resets for versions before 2.17.
-static_assert(NcclApi::Config().version == NCCL_VERSION(2, 14, 0));
-static_assert(sizeof(NcclApi::Config) <= offsetof(ncclConfig_t, minCTAs));
+static_assert(offsetof(NcclApi::Config, max_ctas) == offsetof(ncclConfig_t, maxCTAs));
+static_assert(offsetof(NcclApi::Config, net_name) == offsetof(ncclConfig_t, netName));
+static_assert(NcclApi::Config::unset == defaults.minCTAs && defaults.netName == nullptr);
+static_assert(NcclApi::Config().version == NCCL_VERSION(2, 17, 0));
+static_assert(sizeof(NcclApi::Config) == offsetof(ncclConfig_t, splitShare));
 
 }  // namespace
 

@@ -33,8 +33,7 @@ Result<std::unique_ptr<CollectiveStream>> CollectiveStream::open(const train::St
   comm::Communicator& ranks = parts.group.ranks();
   TESON_TRY(const auto hosts, parts.group.gather_texts(host_name()));
   const auto mesh = train::ShardMesh::of(ranks.rank(), hosts);
-  train::TransportOptions options;
-  options.talks_to = [mesh](int peer) { return mesh.is_neighbour(peer); };
+  train::TransportOptions options = mesh.transport_options();
   options.on_broken = [&ranks](const Error& error, int) { ranks.abort(error); };
   TESON_TRY(auto transport, parts.arrays.connect(ranks, options));
   log_info("device", "{} shards, {} per node, over {}", mesh.size, mesh.per_node,
@@ -68,7 +67,10 @@ Result<void> CollectiveStream::all_gather(const train::Shards& shards, const at:
     TESON_CHECK(cut * data.itemsize() % sizeof(float) == 0, cut);
     cut = cut * data.itemsize() / sizeof(float);
   }
-  TESON_TRY_VOID(collectives_.all_gather(static_cast<float*>(data.mutable_data_ptr()), cuts));
+  // Unsharded fp32 weights hold the master shard itself.
+  const bool is_copy = own.defined() || data.scalar_type() != at::kFloat;
+  TESON_TRY_VOID(
+      collectives_.all_gather(static_cast<float*>(data.mutable_data_ptr()), cuts, is_copy));
   gathers_.emplace_back(stream_.device_type()).record(stream_);
   return {};
 }

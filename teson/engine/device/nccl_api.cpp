@@ -26,6 +26,7 @@ Result<NcclApi> NcclApi::load() {
   find(api.group_end, "ncclGroupEnd");
   find(api.send, "ncclSend");
   find(api.recv, "ncclRecv");
+  find(api.all_gather, "ncclAllGather");
   if (!missing.empty())
     return fail(ErrorKind::failed, fmt::format("libtorch loads no NCCL or RCCL with {}", missing));
   if (api.get_version(&api.version) != success || api.version < version_min) {

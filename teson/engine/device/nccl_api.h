@@ -2,6 +2,7 @@
 
 #include <array>
 #include <cstddef>
+#include <limits>
 #include <string>
 
 #include "teson/base/error.h"
@@ -17,12 +18,15 @@ struct NcclApi {
   struct Id {
     std::array<char, 128> bytes{};
   };
-  /// ncclConfig_t as of 2.14. The library supplies defaults for the fields that came later.
+  /// ncclConfig_t as of 2.17. The library supplies defaults for the fields that came later.
   struct Config {
+    static constexpr int unset = std::numeric_limits<int>::min();
     std::size_t size = sizeof(Config);
     unsigned magic = 0xcafebeef;
-    unsigned version = 21400;
+    unsigned version = 21700;
     int blocking = 0;
+    int cga_cluster_size = unset, min_ctas = unset, max_ctas = unset;
+    const char* net_name = nullptr;
   };
 
   int (*get_version)(int* version) = nullptr;
@@ -37,6 +41,8 @@ struct NcclApi {
               void* stream) = nullptr;
   int (*recv)(void* data, std::size_t count, int type, int peer, void* comm,
               void* stream) = nullptr;
+  int (*all_gather)(const void* own, void* all, std::size_t count, int type, void* comm,
+                    void* stream) = nullptr;
   int version = 0;  ///< 22907 is 2.29.7
 
   /// "NCCL 2.29.7"

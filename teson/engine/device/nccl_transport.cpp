@@ -1,25 +1,34 @@
 #include "teson/engine/device/nccl_transport.h"
 
+#include <algorithm>
+#include <array>
 #include <chrono>
 #include <future>
 #include <map>
 #include <optional>
+#include <set>
 #include <thread>
 #include <utility>
 #include <vector>
 
+#include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/ops/zeros.h>
 #include <ATen/record_function.h>
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/Event.h>
 #include <fmt/format.h>
 
+#include "teson/base/check.h"
 #include "teson/base/clock.h"
+#include "teson/base/hash.h"
+#include "teson/base/host_name.h"
 #include "teson/base/log.h"
 #include "teson/base/world.h"
 #include "teson/comm/command_queue.h"
 #include "teson/engine/devices.h"
+#include "teson/plan/device_buffers.h"
 #include "teson/train/arrays.h"
+#include "teson/train/group.h"
 #include "teson/train/parallel/column.h"
 
 namespace teson::engine {
@@ -77,25 +86,97 @@ class ConnectReports {
   std::map<int, comm::Work> works_;
 };
 
+struct RankPlace {
+  std::uint64_t host = 0;
+  std::int64_t rail = 0;
+};
+
+// One of a rank's two communicators. It stays closed if it would carry nothing.
+struct NcclLink {
+  std::vector<int> members;  // ranks of the transport, ascending
+  void* comm = nullptr;
+
+  int rank_of(int member) const {
+    return static_cast<int>(std::ranges::lower_bound(members, member) - members.begin());
+  }
+};
+using NcclLinks = std::array<NcclLink, 2>;  // the host's, and the rail's
+
+NcclLinks links_of(const std::vector<RankPlace>& places, const RankPlace& own) {
+  NcclLinks links;
+  bool leaves_host = false;
+  for (int rank = 0; const RankPlace& place : places) {
+    if (place.host == own.host) links[0].members.push_back(rank);
+    if (place.rail == own.rail) links[1].members.push_back(rank);
+    leaves_host |= place.rail == own.rail && place.host != own.host;
+    ++rank;
+  }
+  if (links[0].members.size() == 1) links[0].members.clear();
+  if (!leaves_host) links[1].members.clear();
+  return links;
+}
+
+// The size of every rank's first open link, if all of these are equal runs of neighbours; else 0.
+std::size_t gathering_ranks(const std::vector<RankPlace>& places) {
+  std::set<std::uint64_t> hosts;
+  std::set<std::int64_t> rails;
+  for (const RankPlace& place : places) {
+    hosts.insert(place.host);
+    rails.insert(place.rail);
+  }
+  if (hosts.size() == places.size()) return rails.size() == 1 ? places.size() : 0;
+  const std::size_t each = places.size() / hosts.size();
+  for (std::size_t rank = 0; rank < places.size(); ++rank)
+    if (places[rank].host != places[rank - rank % each].host) return 0;
+  return each * hosts.size() == places.size() ? each : 0;
+}
+
+// What the first member of each link tells the others.
+struct NcclRoots {
+  std::array<NcclApi::Id, 2> ids;
+  int result = NcclApi::success;
+};
+
 class NcclTransport final : public train::Transport {
  public:
   NcclTransport(const NcclApi& api, c10::Device device, comm::Communicator& peers,
-                train::TransportOptions options)
+                const std::vector<RankPlace>& places, train::TransportOptions options)
       : api_(api),
         device_(device),
         peers_(peers),
         control_(peers.control().lock()),
-        options_(std::move(options)) {}
+        options_(std::move(options)),
+        links_(links_of(places, places[static_cast<std::size_t>(peers.rank())])),
+        gathering_ranks_(gathering_ranks(places)) {
+    // RCCL needs more channels than this to fill its links.
+    if (!at::detail::getCUDAHooks().hasROCM()) config_.max_ctas = plan::nccl_channels_max;
+  }
   ~NcclTransport() override { abort(); }
 
-  Result<void> connect(const NcclApi::Id& id, ConnectReports& reports) {
+  NcclRoots make_roots() const {
+    NcclRoots own;
+    for (std::size_t i = 0; i < links_.size() && own.result == NcclApi::success; ++i) {
+      if (!links_[i].members.empty() && links_[i].members.front() == peers_.rank())
+        own.result = api_.get_unique_id(&own.ids[i]);
+    }
+    return own;
+  }
+
+  Result<void> connect(const std::vector<NcclRoots>& roots, ConnectReports& reports) {
     RECORD_USER_SCOPE(doing_);
     connecting_ = &reports;
     const auto ranks = static_cast<std::size_t>(peers_.size());
     const at::Tensor greetings =
         at::zeros({2 * peers_.size()}, at::device(device_).dtype(at::kFloat));
-    TESON_TRY_VOID(
-        settle(api_.comm_init_rank_config(&comm_, peers_.size(), id, peers_.rank(), &config_)));
+    for (std::size_t i = 0; i < links_.size(); ++i) {
+      NcclLink& link = links_[i];
+      if (link.members.empty()) continue;
+      const NcclRoots& root = roots[static_cast<std::size_t>(link.members.front())];
+      if (root.result != NcclApi::success) return settle(root.result);
+      TESON_TRY_VOID(
+          settle(api_.comm_init_rank_config(&link.comm, static_cast<int>(link.members.size()),
+                                            root.ids[i], link.rank_of(peers_.rank()), &config_)));
+    }
     train::Exchange exchange{.name = doing_};
     for (int peer = 0; peer < peers_.size(); ++peer) {
       if (peer == peers_.rank() || !options_.talks_to(peer)) continue;
@@ -112,20 +193,45 @@ class NcclTransport final : public train::Transport {
   std::string name() const override { return api_.name(); }
   bool is_asynchronous() const override { return true; }
 
+  // All ranks use their links in the same order, so none waits for a peer that is on the other.
   Result<void> run(const train::Exchange& exchange) override {
     if (ended_) return fail(*ended_);
-    if (exchange.sends.empty() && exchange.receives.empty()) return {};
-    doing_ = exchange.name;
-    RECORD_USER_SCOPE(doing_);
-    void* const stream = current_stream(device_).native_handle();
-    int result = api_.group_start();
-    const auto note = [&](int next) { result = is_error(result) ? result : next; };
-    for (const auto& [data, peer] : exchange.sends)
-      note(api_.send(data.data(), data.size_bytes(), NcclApi::uint8, peer, comm_, stream));
-    for (const auto& [data, peer] : exchange.receives)
-      note(api_.recv(data.data(), data.size_bytes(), NcclApi::uint8, peer, comm_, stream));
-    note(api_.group_end());
-    return settle(result);
+    for (const NcclLink& link : links_) {
+      const auto is_on_link = [&](const auto& transfer) {
+        return &link_to(transfer.peer) == &link;
+      };
+      if (std::ranges::none_of(exchange.sends, is_on_link) &&
+          std::ranges::none_of(exchange.receives, is_on_link))
+        continue;
+      TESON_TRY_VOID(run_group(exchange.name, [&](void* stream, const auto& note) {
+        const auto post = [&](auto call, const train::Exchange::Transfer& transfer) {
+          if (!is_on_link(transfer)) return;
+          TESON_CHECK(std::ranges::binary_search(link.members, transfer.peer), transfer.peer);
+          note(call(transfer.data.data(), transfer.data.size_bytes(), NcclApi::uint8,
+                    link.rank_of(transfer.peer), link.comm, stream));
+        };
+        for (const auto& send : exchange.sends)
+          post(api_.send, send);
+        for (const auto& receive : exchange.receives)
+          post(api_.recv, receive);
+      }));
+    }
+    return {};
+  }
+
+  bool has_all_gather(int ranks) const override { return std::cmp_equal(ranks, gathering_ranks_); }
+
+  Result<void> all_gather(std::span<const std::span<float>> arrays) override {
+    const NcclLink& link = links_[links_[0].members.empty() ? 1 : 0];
+    const auto own = static_cast<std::size_t>(link.rank_of(peers_.rank()));
+    return run_group("teson::all_gather", [&](void* stream, const auto& note) {
+      for (const std::span<float> all : arrays) {
+        const std::size_t each = all.size() / link.members.size();
+        if (each == 0) continue;
+        note(api_.all_gather(all.data() + own * each, all.data(), each * sizeof(float),
+                             NcclApi::uint8, link.comm, stream));
+      }
+    });
   }
 
   Result<void> wait() override {
@@ -142,6 +248,37 @@ class NcclTransport final : public train::Transport {
     return result != NcclApi::success && result != NcclApi::in_progress;
   }
 
+  const NcclLink& link_to(int peer) const {
+    return links_[std::ranges::binary_search(links_[0].members, peer) ? 0 : 1];
+  }
+
+  template <typename Calls>
+  Result<void> run_group(const char* name, const Calls& calls) {
+    if (ended_) return fail(*ended_);
+    doing_ = name;
+    RECORD_USER_SCOPE(doing_);
+    void* const stream = current_stream(device_).native_handle();
+    int result = api_.group_start();
+    const auto note = [&](int next) { result = is_error(result) ? result : next; };
+    calls(stream, note);
+    note(api_.group_end());
+    return settle(result);
+  }
+
+  // An error of any link, or else whether one is in progress.
+  int state() const {
+    int found = NcclApi::success;
+    for (const NcclLink& link : links_) {
+      if (link.comm == nullptr) continue;
+      int own = NcclApi::success;
+      if (const int result = api_.comm_get_async_error(link.comm, &own); is_error(result))
+        return result;
+      if (is_error(own)) return own;
+      if (own != NcclApi::success) found = own;
+    }
+    return found;
+  }
+
   // While a call is in progress its kernel may not be queued yet, so nothing may follow it.
   Result<void> settle(int result) {
     if (is_error(result)) return broken(api_.get_error_string(result));
@@ -156,11 +293,9 @@ class NcclTransport final : public train::Transport {
         return end({ErrorKind::aborted, fmt::format("{} was aborted", doing_)});
       // A kernel that fails ends too, so errors are read after the condition.
       const bool done = is_done();
-      int state = NcclApi::success;
-      if (const int result = api_.comm_get_async_error(comm_, &state); is_error(result))
-        state = result;
-      if (is_error(state)) return broken(api_.get_error_string(state));
-      if (done && state == NcclApi::success) return {};
+      const int result = state();
+      if (is_error(result)) return broken(api_.get_error_string(result));
+      if (done && result == NcclApi::success) return {};
       if (connecting_ != nullptr) {
         if (const auto peer = connecting_->failed_peer())
           return broken(fmt::format("rank {} has failed", *peer));
@@ -193,14 +328,18 @@ class NcclTransport final : public train::Transport {
   }
 
   void abort() {
-    if (comm_ == nullptr) return;
+    if (std::ranges::none_of(links_, &NcclLink::comm)) return;
     std::promise<void> returned;
     const std::jthread watchdog([aborted = returned.get_future()] {
       if (aborted.wait_for(abort_max) == std::future_status::ready) return;
       log_error("nccl", "ncclCommAbort did not return within {} s", abort_max.count());
       exit_at_once(1);
     });
-    (void)api_.comm_abort(std::exchange(comm_, nullptr));
+    // In a group, the kernels of both are told to end before either is waited for.
+    (void)api_.group_start();
+    for (NcclLink& link : links_)
+      if (link.comm != nullptr) (void)api_.comm_abort(std::exchange(link.comm, nullptr));
+    (void)api_.group_end();
     returned.set_value();
   }
 
@@ -210,7 +349,8 @@ class NcclTransport final : public train::Transport {
   std::shared_ptr<comm::CommandQueue> control_;
   train::TransportOptions options_;
   NcclApi::Config config_;
-  void* comm_ = nullptr;
+  NcclLinks links_;
+  std::size_t gathering_ranks_;
   const char* doing_ = "teson::connect";
   ConnectReports* connecting_ = nullptr;  // set while connecting
   bool has_warned_ = false;
@@ -223,18 +363,12 @@ Result<std::unique_ptr<train::Transport>> nccl_transport(const NcclApi& api, c10
                                                          comm::Communicator& peers,
                                                          const train::TransportOptions& options) {
   const c10::DeviceGuard guard(device);
-  struct {
-    NcclApi::Id id;
-    int result = NcclApi::success;
-  } root;
-  if (peers.rank() == 0) root.result = api.get_unique_id(&root.id);
-  TESON_TRY_VOID(peers.broadcast(std::as_writable_bytes(std::span(&root, 1)), 0).wait());
-  auto transport = std::make_unique<NcclTransport>(api, device, peers, options);
+  TESON_TRY(const auto places,
+            train::gather_values(peers, RankPlace{hash64(host_name()), options.rail}));
+  auto transport = std::make_unique<NcclTransport>(api, device, peers, places, options);
+  TESON_TRY(const auto roots, train::gather_values(peers, transport->make_roots()));
   ConnectReports reports(peers);
-  const Result<void> connected = train::attempt([&]() -> Result<void> {
-    if (root.result == NcclApi::success) return transport->connect(root.id, reports);
-    return fail(ErrorKind::failed, api.get_error_string(root.result));
-  });
+  const Result<void> connected = train::attempt([&] { return transport->connect(roots, reports); });
   TESON_TRY_VOID(reports.exchange(connected.has_value()));
   const std::optional<int> failed = reports.failed_peer();
   if (connected && !failed) return transport;

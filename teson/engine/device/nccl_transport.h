@@ -11,8 +11,11 @@
 
 namespace teson::engine {
 
-/// A collective: a non-blocking NCCL communicator for the ranks of `peers`, each on a GPU of its
+/// A collective: non-blocking NCCL communicators for the ranks of `peers`, each on a GPU of its
 /// own. Errors are those of train::Arrays::connect.
+///
+/// One communicator carries what stays on the host, and one what leaves it on this rank's rail. In
+/// a single one, NCCL would give all of a host's peers the same one or two channels.
 ///
 /// Only the calling thread ever calls NCCL. It polls, and aborts NCCL as soon as `peers` is
 /// aborted. If that abort hangs, the process exits.

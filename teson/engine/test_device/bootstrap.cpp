@@ -28,18 +28,18 @@ std::deque<PeerLink> Bootstrap::progress(std::vector<pollfd>& waits) {
     TORCH_CHECK(peer.ranks == self_.ranks, "rank ", peer.rank, " expects ", peer.ranks,
                 " ranks, but rank ", self_.rank, " expects ", self_.ranks);
     peers_.at(peer.rank).incoming = std::exchange(socket, {});
-    peers_.at(peer.rank).device_index = peer.device_index;
+    peers_.at(peer.rank).identity = peer;
   }
   for (const Peer& peer : peers_) {
     if (peer.outgoing.is_open() && peer.incoming.is_open()) continue;
     waits.push_back({listener_.descriptor(), POLLIN, 0});
     return {};
   }
-  std::set<int> devices;
+  std::set<std::pair<std::size_t, int>> devices;
   std::deque<PeerLink> links;
   for (Peer& peer : peers_) {
-    TORCH_CHECK(devices.insert(peer.device_index).second,
-                "Duplicate GPU detected: two ranks use device ", peer.device_index);
+    TORCH_CHECK(devices.emplace(peer.identity.host, peer.identity.device_index).second,
+                "Duplicate GPU detected: two ranks use device ", peer.identity.device_index);
     links.emplace_back(std::move(peer.outgoing), std::move(peer.incoming));
   }
   return links;

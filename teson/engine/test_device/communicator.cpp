@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "teson/engine/test_device/allocator.h"
+#include "teson/engine/test_device/counters.h"
 #include "teson/engine/test_device/process_state.h"
 
 namespace teson::test_device {
@@ -31,9 +32,32 @@ void Communicator::validate(const Transfer& transfer) const {
               ", but the communicator is on device ", self_.device_index);
 }
 
+// The sizes are those of NCCL's transport/p2p.cc, net.cc and nvls.cc.
+void Communicator::note_route(const Transfer& transfer) {
+  if (transfer.peer == rank()) return;
+  const bool is_local = is_local_.at(transfer.peer), receives = transfer.buffer.is_write;
+  carried_.insert(is_local);
+  TORCH_CHECK(carried_.size() == 1, "one communicator carries data within and between hosts");
+  const auto allocate = [&](const std::string& name, int mebibytes) {
+    if (!buffers_.insert(name).second) return;
+    buffer_bytes_ += std::ptrdiff_t{mebibytes} << 20;
+    count_nccl_bytes(std::ptrdiff_t{mebibytes} << 20);
+  };
+  if (transfer.is_collective) {
+    allocate("ring", 12 * channels_);
+    if (is_local) allocate("NVLS", 32 * ranks());
+  } else if (is_local) {
+    allocate(c10::str(receives, " ", transfer.peer), (receives ? 10 : 2) * channels_);
+  } else {
+    allocate(c10::str(receives, " network"), 2 * channels_);
+  }
+}
+
 void Communicator::start_group(std::vector<Transfer> transfers) {
-  for (const Transfer& transfer : transfers)
+  for (const Transfer& transfer : transfers) {
+    note_route(transfer);
     queue_access(transfer.stream, transfer.buffer);
+  }
   for (const Transfer& transfer : transfers) {
     const auto is_own_source = [&](const Transfer& send) {
       return !send.buffer.is_write && send.peer == rank() &&
@@ -65,6 +89,8 @@ bool Communicator::progress() {
 void Communicator::advance(std::vector<pollfd>& waits) {
   if (bootstrap_) {
     links_ = bootstrap_->progress(waits);
+    for (std::size_t rank = 0; rank < links_.size(); ++rank)
+      is_local_.push_back(bootstrap_->is_local(rank));
     if (!links_.empty()) bootstrap_.reset();
     return;
   }
@@ -108,6 +134,7 @@ void Communicator::abort() {
   for (const PeerLink& link : links_)
     link.announce_abort();
   Locked<RaceDetector>()->release(this);
+  count_nccl_bytes(-buffer_bytes_);
 }
 
 }  // namespace teson::test_device

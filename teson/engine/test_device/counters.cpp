@@ -26,9 +26,10 @@ void publish(const Counters& counts) {
   const std::string path = fmt::format("{}/{}.json", folder, ::getpid());
   const std::string temporary = path + ".tmp";
   std::ofstream file(temporary);
-  file << fmt::format(
-      R"({{"device_index": {}, "peak_bytes": {}, "pinned_peak_bytes": {}, "groups": {{{}}}}})",
-      counts.device_index, counts.peak_bytes, counts.pinned_peak_bytes, fmt::join(groups, ", "));
+  file << fmt::format(R"({{"device_index": {}, "peak_bytes": {}, "pinned_peak_bytes": {}, )"
+                      R"("nccl_peak_bytes": {}, "groups": {{{}}}}})",
+                      counts.device_index, counts.peak_bytes, counts.pinned_peak_bytes,
+                      counts.nccl_peak_bytes, fmt::join(groups, ", "));
   file.close();
   TORCH_CHECK(file.good(), "cannot write ", temporary, "; TESON_TEST_DEVICE_FOLDER must exist");
   // A rename over an existing file makes ext4 flush it; an exchange does not.
@@ -55,6 +56,14 @@ void count_pinned_bytes(std::ptrdiff_t change) {
   counts->pinned_bytes += change;
   if (counts->pinned_bytes <= counts->pinned_peak_bytes) return;
   counts->pinned_peak_bytes = counts->pinned_bytes;
+  publish(*counts);
+}
+
+void count_nccl_bytes(std::ptrdiff_t change) {
+  const Locked<Counters> counts;
+  counts->nccl_bytes += change;
+  if (counts->nccl_bytes <= counts->nccl_peak_bytes) return;
+  counts->nccl_peak_bytes = counts->nccl_bytes;
   publish(*counts);
 }
 

@@ -27,8 +27,8 @@ struct FaultEntry {
 };
 
 FaultEntry parse_fault(const std::string& text) {
-  const std::set<std::string> actions = {"kill",    "freeze",     "error",
-                                         "garbage", "hang_abort", "slow"};
+  const std::set<std::string> actions = {"kill",       "freeze", "error", "garbage",
+                                         "hang_abort", "slow",   "stall"};
   std::string spaced = text;
   std::ranges::replace(spaced, ':', ' ');
   std::istringstream words(spaced);
@@ -77,6 +77,7 @@ Fault inject_faults(const std::string& scope, int number, int rank) {
     if (entry.action == "slow") is_slow = true;
     if (entry.action == "error") fault = Fault::error;
     if (entry.action == "garbage") fault = Fault::garbage;
+    if (entry.action == "stall") fault = Fault::stall;
   }
   if (fault == Fault::garbage) schedule_kill();
   return fault;

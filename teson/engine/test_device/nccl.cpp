@@ -1,3 +1,4 @@
+#include <array>
 #include <cstdint>
 #include <cstdlib>
 #include <deque>
@@ -26,6 +27,7 @@ using engine::NcclApi;
 
 constexpr int reported_version = 22907;
 constexpr int nccl_system_error = 2;
+constexpr int channels_max = 64;
 // Each detected misuse gets a result code of its own, from which its message can be looked up.
 constexpr int first_message_code = 100;
 constexpr std::string_view id_prefix = "teson-test-nccl-";
@@ -37,6 +39,7 @@ struct Endpoint {
   void apply(Fault fault) {
     if (fault == Fault::error) result = nccl_system_error;
     if (fault == Fault::garbage) communicator.inject_garbage();
+    if (fault == Fault::stall) communicator.inject_stall();
   }
 };
 
@@ -80,6 +83,7 @@ int end_group(NcclState& state) {
   const int number = count_group(scope);
   if (is_in_pass()) count_group(scope + " in pass");
   for (auto& entry : group.transfers) {
+    if (entry.second.front().is_collective) count_group("ncclAllGather");
     Endpoint& endpoint = state.find(entry.first);
     endpoint.result = NcclApi::in_progress;
     const int result = state.result_of([&] {
@@ -94,7 +98,8 @@ int end_group(NcclState& state) {
 }
 
 // A transfer outside a group forms a group by itself.
-int add_transfer(const Access& buffer, int type, int peer, void* handle, void* stream) {
+int add_transfer(const Access& buffer, int type, int peer, void* handle, void* stream,
+                 bool is_collective = false) {
   const Locked<NcclState> state;
   const int result = state->result_of([&] {
     const Endpoint& endpoint = state->find(handle);
@@ -103,7 +108,7 @@ int add_transfer(const Access& buffer, int type, int peer, void* handle, void* s
                 " on a communicator in progress; poll ncclCommGetAsyncError first");
     TORCH_CHECK(type == NcclApi::uint8, buffer.operation, ": expected ncclUint8, found ", type);
     TORCH_CHECK(stream_number < stream_count, buffer.operation, ": invalid stream ", stream);
-    const Transfer transfer{buffer, peer, static_cast<int>(stream_number)};
+    const Transfer transfer{buffer, peer, static_cast<int>(stream_number), is_collective};
     endpoint.communicator.validate(transfer);
     open_group.transfers[handle].push_back(transfer);
     return endpoint.result;
@@ -156,7 +161,12 @@ int ncclCommInitRankConfig(void** comm, int ranks, NcclApi::Id id, int rank,
       fmt::print("node:{0}:{0} [0] NCCL INFO Using network {1}\n", ::getpid(),
                  network ? network : "Socket");
     }
-    Endpoint endpoint{Communicator(name, {rank, ranks, current_device().index()})};
+    std::array<char, 256> host{};
+    ::gethostname(host.data(), host.size() - 1);
+    const RankIdentity self{rank, ranks, current_device().index(),
+                            std::hash<std::string_view>()(host.data())};
+    const bool has_limit = config->version >= 21700 && config->max_ctas != NcclApi::Config::unset;
+    Endpoint endpoint{Communicator(name, self, has_limit ? config->max_ctas : channels_max)};
     endpoint.apply(inject_faults("connect", ++state->initializations, rank));
     *comm = reinterpret_cast<void*>(state->initializations);
     state->endpoints.emplace(*comm, std::move(endpoint));
@@ -205,6 +215,30 @@ int ncclSend(const void* data, std::size_t count, int type, int peer, void* comm
 
 int ncclRecv(void* data, std::size_t count, int type, int peer, void* comm, void* stream) {
   return add_transfer({data, count, true, "ncclRecv"}, type, peer, comm, stream);
+}
+
+// In place, as sends and receives between all pairs.
+int ncclAllGather(const void* own, void* all, std::size_t count, int type, void* comm,
+                  void* stream) {
+  const auto part = [&](int rank) { return static_cast<std::byte*>(all) + rank * count; };
+  int rank = 0, ranks = 0;
+  const int checked = [&] {
+    const Locked<NcclState> state;
+    return state->result_of([&] {
+      rank = state->find(comm).communicator.rank();
+      ranks = state->find(comm).communicator.ranks();
+      TORCH_CHECK(own == part(rank), "the stand-in's ncclAllGather works only in place");
+      return NcclApi::success;
+    });
+  }();
+  if (checked != NcclApi::success) return checked;
+  ncclGroupStart();
+  for (int peer = 0; peer < ranks; ++peer) {
+    if (peer == rank) continue;
+    add_transfer({own, count, false, "ncclAllGather"}, type, peer, comm, stream, true);
+    add_transfer({part(peer), count, true, "ncclAllGather"}, type, peer, comm, stream, true);
+  }
+  return ncclGroupEnd();
 }
 
 }  // extern "C"

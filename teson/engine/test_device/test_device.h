@@ -29,8 +29,10 @@ struct Counters {
   std::size_t peak_bytes = 0;
   std::size_t pinned_bytes = 0;
   std::size_t pinned_peak_bytes = 0;
+  std::size_t nccl_bytes = 0;  ///< its buffers, which are not among live_bytes
+  std::size_t nccl_peak_bytes = 0;
   /// NCCL groups by scope, such as "all_gather". Those inside "teson::pass" also count as
-  /// "all_gather in pass".
+  /// "all_gather in pass", and those with NCCL's own all-gather as "ncclAllGather".
   std::map<std::string, int> groups;
 };
 

@@ -19,10 +19,8 @@ struct ShardMesh {
 
   /// `hosts`: by rank. A node is the largest subtree of ranks that always lies on one host.
   static ShardMesh of(int rank, const std::vector<std::string>& hosts);
-  /// Whether the peer has the same node or the same local rank.
-  bool is_neighbour(int peer) const {
-    return peer / per_node == rank / per_node || peer % per_node == rank % per_node;
-  }
+  /// A rank talks to those of its node, and to its rail: those with the same local rank.
+  TransportOptions transport_options() const;
 };
 
 /// All-gather and reduce-scatter within a replica, in place, for shards of unequal sizes: rank r
@@ -37,7 +35,9 @@ class ShardCollectives {
   ShardCollectives(Transport& transport, Arrays& arrays, ShardMesh mesh,
                    std::size_t receive_elements);
 
-  Result<void> all_gather(float* data, std::span<const std::size_t> cuts);
+  /// `is_copy`: this rank's shard may be rewritten, which after an abort leaves garbage there. Only
+  /// then can the stage within nodes be the transport's own all-gather.
+  Result<void> all_gather(float* data, std::span<const std::size_t> cuts, bool is_copy);
   /// Leaves this rank's shard of the sum in its place in `data`. The rest becomes undefined.
   Result<void> reduce_scatter(float* data, std::span<const std::size_t> cuts);
 
@@ -53,6 +53,7 @@ class ShardCollectives {
   };
   using Slices = std::vector<std::span<float>>;  ///< by rank
 
+  Result<void> gather_in_equal_parts(const Slices& slices, const Slices& nodes);
   Result<void> gather(const Stage& stage, const Slices& slices);
   Result<void> reduce(const Stage& stage, const Slices& slices);
 

@@ -12,7 +12,7 @@
 namespace teson::train {
 
 /// Point-to-point transfers of device memory that run at the same time. Between two ranks, sends
-/// and receives match in order. Two bf16 numbers travel as one float.
+/// and receives match in order, exchange by exchange. Two bf16 numbers travel as one float.
 struct Exchange {
   struct Transfer {
     std::span<float> data;
@@ -46,6 +46,14 @@ class Transport {
   virtual bool is_asynchronous() const { return false; }
   /// Queues the transfers on the current stream, in order with the work of Arrays.
   virtual Result<void> run(const Exchange& exchange) = 0;
+  /// Whether every aligned group of so many neighbouring ranks can call all_gather(). The
+  /// answer is the same on all ranks.
+  virtual bool has_all_gather(int /*ranks*/) const { return false; }
+  /// Queues the library's own all-gather within this rank's group, in place, for each of the
+  /// arrays. Each member has an equal part of each.
+  virtual Result<void> all_gather(std::span<const std::span<float>> /*arrays*/) {
+    return fail(ErrorKind::invalid, name() + " has no all-gather");
+  }
   /// Returns when the current stream is idle, or no longer depends on a peer. Until then the host
   /// must not block on the device in any other way, since nothing could end that wait.
   virtual Result<void> wait() = 0;
@@ -60,6 +68,8 @@ inline constexpr std::chrono::seconds connect_max{180};
 struct TransportOptions {
   /// Whether this rank will exchange data with another one. The relation is symmetric.
   std::function<bool(int peer)> talks_to = [](int) { return true; };
+  /// Ranks on different hosts talk only if they have the same rail.
+  int rail = 0;
   /// Is called regularly while connecting.
   std::function<void()> on_progress = [] {};
   /// Is told of a failure that the communicator has not seen, and of a peer that may be its cause.

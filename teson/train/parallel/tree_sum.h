@@ -12,7 +12,8 @@ namespace teson::train {
 using Terms = std::map<TreeNode, float*>;
 
 /// Adds the terms along the tree of `lanes` leaves, in place, with the bits of comm::MergePlan.
-/// Returns the leftmost term, which then holds the sum. There is at least one.
+/// Returns the leftmost term, which then holds the sum. There is at least one, and all lie in one
+/// array.
 float* tree_sum(Arrays& arrays, const Terms& terms, int lanes, std::size_t elements);
 
 }  // namespace teson::train

@@ -1,6 +1,7 @@
 #include "teson/worker/rank.h"
 
 #include <bit>
+#include <chrono>
 #include <cstdint>
 #include <exception>
 #include <functional>
@@ -21,6 +22,7 @@
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/job/config.h"
 #include "teson/net/address.h"
+#include "teson/quorum/rules.h"
 #include "teson/train/recovery/donor.h"
 #include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/train/replica.h"
@@ -52,6 +54,27 @@ Result<void> begin_history(Rank& rank) {
   return {};
 }
 
+// Waiting for a GPU takes CPU time, which counts as progress in a starting worker. So a fabric that
+// stalls without an error needs a deadline. The waiting thread may be stuck in the driver.
+Result<train::LaneRunner::Trial> run_trial(Rank& rank) {
+  net::Loop& loop = rank.proc->loop();
+  const Duration limit =
+      quorum::Bounds{std::chrono::milliseconds(rank.config.cluster.heartbeat_ms)}.long_wait();
+  const auto give_up = [limit] {
+    log_error("device",
+              "the first pass has not ended after {:.0f} s, so transfers between the GPUs may be "
+              "stalled. NCCL_DEBUG=INFO logs their route; if the pass is only slow, {}",
+              to_seconds(limit), quorum::timeout_advice);
+    exit_at_once(1);
+  };
+  const auto cancel = [&loop](net::Timer* timer) { loop.run([timer] { timer->cancel(); }); };
+  net::Timer timer;
+  const std::unique_ptr<net::Timer, decltype(cancel)> deadline(&timer, cancel);
+  if (rank.replica->arrays().on_device() && rank.links->group().size() > 1)
+    loop.run([&] { timer = loop.after(limit, give_up); });
+  return rank.replica->lanes().trial(Duration(rank.order.others_train ? rank.order.pass_ns : 0));
+}
+
 Result<void> build(Rank& rank, const train::MakeEngine& make_engine) {
   TESON_TRY_VOID(rank.open_links());
   rank.catch_up = train::catch_up_channel(rank.config.run.name, rank.secret);
@@ -64,8 +87,7 @@ Result<void> build(Rank& rank, const train::MakeEngine& make_engine) {
   };
   TESON_TRY(rank.replica, train::Replica::create(rank.config, rank.order.prepared, make_alike,
                                                  rank.links->mesh()));
-  TESON_TRY(const auto trial, rank.replica->lanes().trial(
-                                  Duration(rank.order.others_train ? rank.order.pass_ns : 0)));
+  TESON_TRY(const auto trial, run_trial(rank));
   rank.pass = trial.duration;
   // Large arrays of the beginning were freed between small things that stay.
   ::malloc_trim(0);

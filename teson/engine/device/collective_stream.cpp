@@ -8,6 +8,7 @@
 #include "teson/base/check.h"
 #include "teson/base/host_name.h"
 #include "teson/base/log.h"
+#include "teson/engine/device/launch_window.h"
 #include "teson/engine/devices.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/profile/scope.h"
@@ -47,6 +48,7 @@ CollectiveStream::CollectiveStream(const train::StoreParts& parts, c10::Device d
                                    train::ShardMesh mesh)
     : shards_(parts.shards),
       rank_(static_cast<std::size_t>(mesh.rank)),
+      host_waits_(parts.engine.pass().traits().gathers != train::Gathers::as_planned),
       stream_(c10::impl::VirtualGuardImpl(device.type())
                   .getStreamFromGlobalPool(device, /*isHighPriority=*/true)),
       transport_(std::move(transport)),
@@ -75,10 +77,10 @@ Result<void> CollectiveStream::all_gather(const train::Shards& shards, const at:
   return {};
 }
 
-void CollectiveStream::wait_all_gather() {
+Result<void> CollectiveStream::wait_all_gather() {
   RECORD_USER_SCOPE("teson::wait_all_gather");
   const profile::Scope scope = waiting_for("all-gather");
-  wait_oldest(gathers_);
+  return wait_oldest(gathers_);
 }
 
 Result<void> CollectiveStream::reduce_scatter(const at::Tensor& data, std::size_t begin,
@@ -95,10 +97,10 @@ Result<void> CollectiveStream::reduce_scatter(const at::Tensor& data, std::size_
   return {};
 }
 
-void CollectiveStream::wait_reduce_scatter() {
+Result<void> CollectiveStream::wait_reduce_scatter() {
   RECORD_USER_SCOPE("teson::wait_reduce_scatter");
   const profile::Scope scope = waiting_for("reduce-scatter");
-  wait_oldest(scatters_);
+  return wait_oldest(scatters_);
 }
 
 at::Tensor CollectiveStream::own_part(const at::Tensor& data,
@@ -113,9 +115,12 @@ void CollectiveStream::follow_compute() const {
   queued.block(stream_);
 }
 
-void CollectiveStream::wait_oldest(std::deque<c10::Event>& events) const {
-  events.front().block(current_stream(stream_.device()));
+Result<void> CollectiveStream::wait_oldest(std::deque<c10::Event>& events) const {
+  const c10::Event oldest = std::move(events.front());
   events.pop_front();
+  oldest.block(current_stream(stream_.device()));
+  if (!host_waits_) return {};
+  return wait_for_event(oldest, [this] { return transport_->check(); });
 }
 
 }  // namespace teson::engine

@@ -15,7 +15,10 @@ namespace teson::engine {
 
 /// Runs a replica's collectives on a stream of their own. Each starts after all that is queued on
 /// the current stream, and its memory must be left alone until the matching wait, which holds up
-/// the current stream but not the host. Waits match starts of their kind in order.
+/// the current stream. Waits match starts of their kind in order.
+///
+/// Unless the pass is a graph, a wait also holds up the host. Eager code may fill the launch queue
+/// or read a value, and behind a stalled transfer nothing could end that.
 ///
 /// `data` holds elements of the flat layout from `begin` on, within one bucket.
 class CollectiveStream {
@@ -28,10 +31,10 @@ class CollectiveStream {
   /// undefined if it is in `data` already.
   Result<void> all_gather(const train::Shards& shards, const at::Tensor& data, std::size_t begin,
                           const at::Tensor& own);
-  void wait_all_gather();
+  Result<void> wait_all_gather();
   /// `sum` gets this rank's part, unless it is undefined.
   Result<void> reduce_scatter(const at::Tensor& data, std::size_t begin, const at::Tensor& sum);
-  void wait_reduce_scatter();
+  Result<void> wait_reduce_scatter();
 
   /// See train::Transport::wait.
   Result<void> drain() { return transport_->wait(); }
@@ -44,10 +47,11 @@ class CollectiveStream {
                    std::unique_ptr<train::Transport> transport, train::ShardMesh mesh);
   at::Tensor own_part(const at::Tensor& data, std::span<const std::size_t> cuts) const;
   void follow_compute() const;
-  void wait_oldest(std::deque<c10::Event>& events) const;
+  Result<void> wait_oldest(std::deque<c10::Event>& events) const;
 
   const train::Shards& shards_;
   std::size_t rank_;
+  bool host_waits_;
   c10::Stream stream_;
   std::unique_ptr<train::Transport> transport_;
   train::ShardCollectives collectives_;

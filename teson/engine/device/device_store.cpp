@@ -169,7 +169,7 @@ Result<void> DeviceStore::visit(const train::FlatEntry& entry, const Visit& show
     if (stream_) {
       TESON_TRY_VOID(
           stream_->all_gather(parts_.shards, view(chunk, values.size()), begin, master_of(own)));
-      stream_->wait_all_gather();
+      TESON_TRY_VOID(stream_->wait_all_gather());
       TESON_TRY_VOID(stream_->drain());
     }
     parts_.arrays.read(chunk, values);
@@ -225,8 +225,6 @@ Result<train::PassResult> DeviceStore::run_sharded(const Pass& pass, train::Pass
   const std::size_t unasked = asks_for_buckets_ ? 0 : pieces_.size();
   for (std::size_t bucket = 0; bucket < unasked; ++bucket)
     TESON_TRY_VOID(buckets.gather({&bucket, 1}, std::nullopt));
-  // Such a pass blocks the host, and the loss of a peer could not end that.
-  if (unasked > 0) TESON_TRY_VOID(stream_->drain());
   TESON_TRY(const train::PassResult result, parts_.engine.pass().run(call));
   if (is_planned_) return result;
   for (std::size_t bucket = 0; bucket < unasked; ++bucket)
@@ -239,7 +237,7 @@ Result<train::PassResult> DeviceStore::run_sharded(const Pass& pass, train::Pass
 Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t bucket,
                                     const at::Tensor& slot) {
   if (bucket >= pieces_.size()) {
-    if (kind == Kind::wait_all_gather) stream_->wait_all_gather();
+    if (kind == Kind::wait_all_gather) return stream_->wait_all_gather();
     if (kind != Kind::all_gather) return {};
     const auto begin = static_cast<std::size_t>(sharding_.cuts[bucket] - elements());
     const Piece& own = frozen_pieces_[bucket - pieces_.size()];
@@ -262,9 +260,9 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
     digest(bucket, gradient.const_data_ptr<float>(), pass.digests);
     return stream_->reduce_scatter(gradient, begin, {});
   }
-  if (kind == Kind::wait_all_gather && gathers) stream_->wait_all_gather();
+  if (kind == Kind::wait_all_gather && gathers) TESON_TRY_VOID(stream_->wait_all_gather());
   if (kind == Kind::wait_all_gather) is_stale_[bucket] = false;
-  if (kind == Kind::wait_reduce_scatter && scatters) stream_->wait_reduce_scatter();
+  if (kind == Kind::wait_reduce_scatter && scatters) return stream_->wait_reduce_scatter();
   return {};
 }
 

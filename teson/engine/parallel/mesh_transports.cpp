@@ -1,14 +1,9 @@
 #include "teson/engine/parallel/mesh_transports.h"
 
-#include <chrono>
 #include <cstdlib>
 #include <utility>
 
-#include <c10/core/Event.h>
-
 #include "teson/base/check.h"
-#include "teson/base/clock.h"
-#include "teson/engine/devices.h"
 #include "teson/graph/parallel/mesh_operators.h"
 #include "teson/profile/scope.h"
 #include "teson/train/parallel/socket_transport.h"
@@ -86,18 +81,10 @@ Result<void> MeshTransports::transfer(bool sends, int step, std::span<std::byte>
   return line.transport->run(exchange);
 }
 
-Result<void> MeshTransports::wait(c10::Device device, train::Transport* shards) const {
-  c10::Event idle(device.type());
-  idle.record(current_stream(device));
-  while (true) {
-    // A kernel that fails ends too, so errors are read afterwards.
-    const bool is_idle = idle.query();
-    for (const Line& line : lines_)
-      if (line.transport) TESON_TRY_VOID(line.transport->check());
-    if (shards != nullptr) TESON_TRY_VOID(shards->check());
-    if (is_idle) return {};
-    sleep_for(std::chrono::microseconds(100));
-  }
+Result<void> MeshTransports::check() const {
+  for (const Line& line : lines_)
+    if (line.transport) TESON_TRY_VOID(line.transport->check());
+  return {};
 }
 
 }  // namespace teson::engine

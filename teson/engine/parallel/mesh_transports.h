@@ -30,9 +30,8 @@ class MeshTransports {
   Result<void> send(int step, std::span<std::byte> saved, Ranges ranges) const;
   Result<void> receive(int step, std::span<std::byte> saved, Ranges ranges) const;
 
-  /// train::Transport::wait for these and `shards`, if it is not null. They all hold up one stream,
-  /// so the failure of any ends the wait.
-  Result<void> wait(c10::Device device, train::Transport* shards) const;
+  /// train::Transport::check for all axes.
+  Result<void> check() const;
 
  private:
   struct Line {

@@ -41,8 +41,8 @@ class ModelPart {
   /// These surround each run of an executor, and exchange its data with the neighbouring stages.
   Result<void> begin(const at::Tensor& input, train::PassKind kind, graph::Executor& executor);
   Result<void> end(train::PassKind kind);
-  /// See MeshTransports::wait.
-  Result<void> wait(train::Transport* shards) const { return transports_->wait(device_, shards); }
+  /// See MeshTransports::check.
+  Result<void> check() const { return transports_->check(); }
 
  private:
   struct Microbatch {

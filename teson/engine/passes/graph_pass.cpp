@@ -9,6 +9,8 @@
 #include <c10/core/DeviceGuard.h>
 
 #include "teson/base/check.h"
+#include "teson/engine/device/launch_window.h"
+#include "teson/engine/devices.h"
 #include "teson/engine/parallel/model_part.h"
 #include "teson/engine/passes/bucket_requests.h"
 #include "teson/engine/passes/final_gradients.h"
@@ -28,6 +30,7 @@ class GraphPass final : public train::Pass {
   GraphPass(std::unique_ptr<BoundModel> model, c10::Device device)
       : whole_(std::move(model)),
         device_(device),
+        window_(device),
         is_debug_(whole_->settings().engine == job::EngineKind::debug && device.is_cpu()) {}
 
   train::PassTraits traits() const override {
@@ -79,11 +82,13 @@ class GraphPass final : public train::Pass {
   Result<Queued> enqueue(const PassCall& call);
   Result<at::Tensor> execute(Compiled& pass, const at::Tensor& input, const PassCall& call,
                              train::GradientListener* listener);
+  CheckTransfers transfers_of(const PassCall& call) const;
   Result<void> wait_for_transfers(const PassCall& call) const;
   Result<void> prepare(const at::Tensor& input, PassKind kind, const PassCall& call);
 
   std::unique_ptr<BoundModel> whole_;
   c10::Device device_;
+  LaunchWindow window_;
   bool is_debug_;
   std::optional<ModelPart> part_;
   // By input shape and kind. A job has two or three of them.
@@ -130,23 +135,35 @@ Result<at::Tensor> GraphPass::execute(Compiled& pass, const at::Tensor& input, c
   }
   pass.finals->begin(listener);
   if (pass.requests) TESON_TRY_VOID(pass.requests->begin(*call.buckets));
-  return executor.enqueue(input.const_data_ptr(), call.gradient, [&](const graph::Node& node) {
-    pass.finals->after(node);
-    if (pass.requests) return pass.requests->after(node);
-    if (!node.collective) return Result<void>();
-    const graph::ValueId slot = node.collective->slot;
-    return call.buckets->issue(
-        node.collective->kind, node.collective->bucket,
-        slot == graph::no_value ? nullptr : executor.tensor(slot).mutable_data_ptr());
-  });
+  const CheckTransfers check = transfers_of(call);
+  return executor.enqueue(
+      input.const_data_ptr(), call.gradient, [&](const graph::Node& node) -> Result<void> {
+        if (check) TESON_TRY_VOID(window_.after_call(check));
+        pass.finals->after(node);
+        if (pass.requests) return pass.requests->after(node);
+        if (!node.collective) return {};
+        const graph::ValueId slot = node.collective->slot;
+        return call.buckets->issue(
+            node.collective->kind, node.collective->bucket,
+            slot == graph::no_value ? nullptr : executor.tensor(slot).mutable_data_ptr());
+      });
+}
+
+// Empty if no transfer can hold up a device's compute stream.
+CheckTransfers GraphPass::transfers_of(const PassCall& call) const {
+  if (device_.is_cpu() || (!part_ && call.transport == nullptr)) return {};
+  return [this, shards = call.transport]() -> Result<void> {
+    if (part_) TESON_TRY_VOID(part_->check());
+    return shards != nullptr ? shards->check() : Result<void>();
+  };
 }
 
 // Unlike a plain wait for the device, this ends if a peer is lost.
 Result<void> GraphPass::wait_for_transfers(const PassCall& call) const {
-  if (part_) {
-    TESON_TRY_VOID(part_->wait(call.transport));
-  } else if (call.transport != nullptr) {
-    TESON_TRY_VOID(call.transport->wait());
+  if (const CheckTransfers check = transfers_of(call)) {
+    c10::Event idle(device_.type());
+    idle.record(current_stream(device_));
+    TESON_TRY_VOID(wait_for_event(idle, check));
   }
   if (call.listener != nullptr) call.listener->on_queued();
   return {};

@@ -107,6 +107,7 @@ void run_operator(const c10::OperatorHandle& op, Stack* stack) {
     });
   }
   if (is_blocking) synchronize_stream(current_stream(), name.c_str());
+  if (touches_data) count_launch(current_stream(), name.c_str());
   call_cpu_kernel(op, stack);
   aliases.apply_resizes();
   for (c10::IValue& result : Values(*stack).last(schema.returns().size()))
@@ -130,6 +131,7 @@ void run_copy(const c10::OperatorHandle& op, Stack* stack) {
           pinned_owner(from.const_data_ptr()));
     }
   }
+  count_launch(current_stream(), "aten::copy_");
   call_cpu_kernel(op, stack);
   stack->back() = to;
 }

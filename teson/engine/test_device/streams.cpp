@@ -146,6 +146,15 @@ int current_stream() {
   return thread_streams.at(thread_device);
 }
 
+void count_launch(int stream, const char* operation) {
+  constexpr int queue_capacity = 1000;
+  static std::array<std::atomic<int>, stream_count> queued{};
+  const Locked<RaceDetector> detector;
+  if (detector->completes(detector->record(stream))) queued.at(stream) = 0;
+  TORCH_CHECK(++queued.at(stream) <= queue_capacity, "hang: ", operation,
+              " blocks the host in a full launch queue");
+}
+
 void synchronize_stream(int stream, const char* operation) {
   synchronize_clock(clock_of(stream), operation);
 }

@@ -17,4 +17,8 @@ int current_stream();
 /// Makes the host wait. Throws "sync: …" inside a pass, and "hang: …" if the stream is stalled.
 void synchronize_stream(int stream, const char* operation);
 
+/// Notes a kernel launch. Throws "hang: …" if 1,000 wait behind a stalled collective, where CUDA
+/// would block the host.
+void count_launch(int stream, const char* operation);
+
 }  // namespace teson::test_device

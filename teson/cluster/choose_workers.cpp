@@ -70,8 +70,7 @@ double memory_load(job::Config config, const WorkerChoice& choice, const plan::M
   const plan::Placement& placement = plan::placement_of(config);
   if (hardware.gpus > 0) {
     const auto memory = plan::gpu_memory_of(config, placement, passes, hardware.gpu_bytes);
-    return static_cast<double>(memory.recovery_peak) /
-           (hardware.gpu_bytes - plan::runtime_reserve(hardware.gpu_bytes));
+    return static_cast<double>(memory.recovery_peak) / memory.usable();
   }
   const std::int64_t worker = plan::memory_of(config, placement, passes, /*near=*/true).total();
   const std::int64_t evaluator =

@@ -29,6 +29,8 @@ DryRun dry_run(const Graph& graph) {
     live[index(life.last) + 1] -= storage.bytes;
   }
   std::partial_sum(live.begin(), live.end(), live.begin());
+  for (const PlannedCall& call : plan.calls)
+    live[call.node] += workspace_of(graph, graph.nodes[call.node]);
   found.allocated_bytes = std::ranges::max(live);
   return found;
 }

@@ -12,12 +12,12 @@ namespace teson::graph {
 /// What an Executor would do with a graph. It is found from shapes alone, at any size.
 struct DryRun {
   std::int64_t arena_bytes = 0;
-  std::int64_t allocated_bytes = 0;  ///< the peak of results that operators allocate themselves
+  std::int64_t allocated_bytes = 0;  ///< the peak of what operators allocate themselves
   std::int64_t constant_bytes = 0;   ///< constants and the input
   std::set<std::string> operators;   ///< as they are called: "aten::mm.out"
   plan::PassWork work;               ///< meant for Target::gpu
 
-  /// Workspaces within kernels come on top.
+  /// Of the workspaces within kernels, it has only attention's.
   std::int64_t bytes() const { return arena_bytes + allocated_bytes + constant_bytes; }
 };
 

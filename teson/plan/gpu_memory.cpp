@@ -1,6 +1,7 @@
 #include "teson/plan/gpu_memory.h"
 
 #include "teson/job/model_kind.h"
+#include "teson/plan/device.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/plan/lane_sums.h"
 
@@ -30,6 +31,24 @@ Memory gpu_state(const job::Config& config, const Model& model, const Placement&
   return memory;
 }
 
+// For each channel, NCCL allocates 12 MiB per peer on the node (transport/p2p.cc) and 4 MiB for the
+// whole network (transport/net.cc). Its all-gather's ring and NVLS take less than two more peers.
+std::int64_t nccl_bytes(const job::ClusterSection& cluster, const Mesh& mesh) {
+  std::int64_t mebibytes = 0;
+  const auto add = [&](int ranks, int stride, int peers_max = gpus_per_node) {
+    const int local = std::clamp(gpus_per_node / stride, 1, ranks);
+    mebibytes += 12 * std::min(local - 1, peers_max) + (local < ranks ? 4 : 0);
+  };
+  const int tensor = cluster.tensor_parallel, stages = cluster.pipeline_parallel;
+  add(tensor, 1);
+  add(cluster.context_parallel, tensor);
+  add(mesh.shards, tensor);
+  add(stages, tensor * mesh.shards, 2);
+  add(mesh.replicas, tensor * mesh.shards * stages);
+  if (mesh.shards > 2) mebibytes += 24;
+  return nccl_channels_max * mebibytes << 20;
+}
+
 }  // namespace
 
 GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
@@ -42,6 +61,7 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
   GpuMemory memory{.device = gpu_state(config, model, placement),
                    .survivors = planned_survivors(config, mesh),
                    .evaluation = config.train.evaluate_batches > 0 ? pass.evaluation : 0,
+                   .nccl = nccl_bytes(config.cluster, mesh),
                    .host_program = program_resident_bytes(model),
                    .host_checkpoint = 3 * shard,
                    .capacity = capacity};

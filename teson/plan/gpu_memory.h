@@ -10,10 +10,10 @@
 
 namespace teson::plan {
 
-/// What is set aside for the CUDA or HIP context, NCCL and library workspaces: 5 GB, but less below
-/// 40 GB, or a small or shared GPU could run nothing.
+/// What is set aside for a process's CUDA or HIP context with its libraries, and as much again for
+/// the allocator's slack: 3 GB, but less below 24 GB, or a small or shared GPU could run nothing.
 constexpr double runtime_reserve(double capacity) {
-  return std::min(5e9, capacity / 8);
+  return std::min(3e9, capacity / 8);
 }
 
 inline constexpr std::int64_t pinned_bytes_max = 128 << 20;
@@ -25,16 +25,24 @@ struct GpuMemory {
   int survivors = 1;               ///< see planned_survivors
   std::int64_t recovery_peak = 0;  ///< on the device, with that many replicas or more
   std::int64_t evaluation = 0;     ///< of the evaluator process, on one GPU of the job
+  std::int64_t nccl = 0;           ///< its buffers, on nodes with NVLink
   std::int64_t host_program = 0;
   std::int64_t host_checkpoint = 0;  ///< pageable
   double capacity = 0;
 
   std::int64_t host_peak() const { return host_program + host_checkpoint + pinned_bytes_max; }
   bool fits() const { return has_room_for(recovery_peak); }
-  bool evaluation_fits() const { return has_room_for(device.total() + evaluation); }
-  bool has_room_for(std::int64_t bytes) const {
-    return static_cast<double>(bytes) + runtime_reserve(capacity) <= capacity;
+  /// The evaluator has a context of its own, and may run during a recovery.
+  bool evaluation_fits() const {
+    const auto context = static_cast<std::int64_t>(runtime_reserve(capacity) / 2);
+    return evaluation == 0 || has_room_for(recovery_peak + evaluation + context);
   }
+  bool has_room_for(std::int64_t bytes) const { return static_cast<double>(bytes) <= usable(); }
+  /// All that is no tensor. Small GPUs have no NVLink, and so few of NCCL's channels.
+  double reserve() const {
+    return runtime_reserve(capacity) + std::min(static_cast<double>(nccl), capacity / 10);
+  }
+  double usable() const { return capacity - reserve(); }
 };
 
 /// For a valid configuration. An unset train.recompute becomes "full" if

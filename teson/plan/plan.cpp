@@ -304,8 +304,7 @@ WorkerPlan plan_placed_worker(job::Config config, PassMemoryCache& passes, const
   };
   const auto spare_bytes = [&](const WorkerPlan& worker) {
     if (const auto& gpu = worker.gpu)
-      return gpu->capacity - runtime_reserve(gpu->capacity) -
-             static_cast<double>(gpu->recovery_peak);
+      return gpu->usable() - static_cast<double>(gpu->recovery_peak);
     return config.train.memory_budget.value_or(std::numeric_limits<double>::infinity()) -
            static_cast<double>(worker.memory.total());
   };

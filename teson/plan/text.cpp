@@ -239,8 +239,8 @@ std::string to_text(const GpuMemory& memory) {
     text += fmt::format(" ({} GB with {} replica{} left)", gigabytes(memory.recovery_peak),
                         memory.survivors, memory.survivors == 1 ? "" : "s");
   }
-  return fmt::format("{} plus {:.2f} GB for the runtime, and has {:.2f} GB.\n", text,
-                     1e-9 * runtime_reserve(memory.capacity), 1e-9 * memory.capacity);
+  return fmt::format("{} plus {:.2f} GB for the runtime and NCCL, and has {:.2f} GB.\n", text,
+                     1e-9 * memory.reserve(), 1e-9 * memory.capacity);
 }
 
 std::string to_text(const std::optional<Layout>& layout) {
@@ -328,7 +328,8 @@ std::string to_json(const Plan& plan) {
   }
   if (const auto& gpu = plan.worker.gpu) {
     json["device_capacity_bytes"] = static_cast<std::int64_t>(gpu->capacity);
-    json["runtime_reserve_bytes"] = static_cast<std::int64_t>(runtime_reserve(gpu->capacity));
+    json["runtime_reserve_bytes"] = static_cast<std::int64_t>(gpu->reserve());
+    json["nccl_bytes"] = gpu->nccl;
     auto& layout = json["suggested_layout"];
     if (plan.layout) {
       layout = {{"set", plan.layout->overrides},

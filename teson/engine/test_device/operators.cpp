@@ -90,11 +90,27 @@ void call_cpu_kernel(const c10::OperatorHandle& op, Stack* stack) {
   if (roots.defined()) stack->back().toTensor().copy_(roots);
 }
 
+// What FlashAttention's deterministic backward pass allocates on an H100, beside its results.
+std::size_t workspace_bytes(const c10::FunctionSchema& schema, Values arguments) {
+  if (schema.name() != "aten::_flash_attention_backward") return 0;
+  const at::Tensor &query = arguments[1].toTensor(), &key = arguments[2].toTensor();
+  const bool is_packed = query.dim() == 3;
+  const std::int64_t batch = is_packed ? arguments[6].toTensor().numel() - 1 : query.size(0);
+  const std::int64_t heads = query.size(-2), size = query.size(-1);
+  const std::int64_t tokens =
+      is_packed ? query.size(0) + 128 * batch : batch * ((query.size(1) + 127) / 128 * 128);
+  const std::int64_t splits = (132 + batch * heads - 1) / (batch * heads);
+  const std::int64_t rounded = size <= 128 ? (size + 31) / 32 * 32 : (size + 63) / 64 * 64;
+  const std::int64_t softmax_d = tokens * heads, dq_accum = splits * tokens * heads * rounded;
+  return sizeof(float) * (softmax_d + dq_accum) + (key.size(-2) < heads ? 2 * query.nbytes() : 0);
+}
+
 void run_operator(const c10::OperatorHandle& op, Stack* stack) {
   const c10::FunctionSchema& schema = op.schema();
   const std::string& name = schema.name();
   const Values arguments = arguments_of(op, stack);
   const c10::DeviceGuard guard(common_device(schema, arguments));
+  const c10::DataPtr workspace = device_allocator().allocate(workspace_bytes(schema, arguments));
   const bool is_blocking = synchronizes(op, arguments);
   const bool touches_data = !name.starts_with("aten::empty") && name != "aten::resize_" &&
                             name != "aten::set_" && name != "aten::is_set_to";

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "teson/graph/internal/call_plan.h"
+#include "teson/graph/internal/round_up.h"
 #include "teson/graph/parallel/mesh_operators.h"
 
 namespace teson::graph {
@@ -91,6 +92,28 @@ plan::PassWork work_of(const Graph& graph, const Node& node) {
   if (const double flops = matmul_flops(graph, node); flops > 0)
     return {.launches = 1, .matmul_flops = flops};
   return {.launches = 1, .pointwise_bytes = pointwise_bytes(graph, node)};
+}
+
+// FlashAttention's deterministic backward pass (flash_api.cpp) keeps an fp32 copy of dQ for each
+// block of a head, and dK and dV for every query head. Of packed rows, the worst case counts.
+std::int64_t workspace_of(const Graph& graph, const Node& node) {
+  constexpr std::int64_t multiprocessors = 132, block = 128, documents_max = 256;
+  if (operator_of(node) != "teson::flash_attention_backward") return 0;
+  const Value& queries = graph.at(named_argument(node, "queries").values.front());
+  const std::int64_t rows = queries.sizes[0], heads = queries.sizes[1], length = queries.sizes[2],
+                     size = queries.sizes[3];
+  if (queries.dtype != at::kBFloat16 || size % 8 != 0 || size > 256) return 0;
+  const auto sums = [&](std::int64_t sequences, std::int64_t tokens) {
+    const std::int64_t copies = (multiprocessors - 1) / (sequences * heads) + 1;
+    return 4 * tokens * heads * (copies * round_up(size, size <= 128 ? 32 : 64) + 1);
+  };
+  std::int64_t bytes = sums(rows, rows * round_up(length, block));
+  const bool is_packed = !named_argument(node, "host_positions").is_none();
+  for (std::int64_t count = 1; is_packed && count <= std::min(documents_max, rows * length);
+       ++count)
+    bytes = std::max(bytes, sums(count, std::min(count, rows) * length + block * count));
+  const bool shares_heads = graph.at(named_argument(node, "keys").values.front()).sizes[1] < heads;
+  return bytes + (shares_heads ? 4 * queries.elements() : 0);
 }
 
 }  // namespace teson::graph

@@ -167,12 +167,12 @@ std::string why_no_survivors(const job::Config& config) {
 
 // The options with which `teson simulate` counts the same cost. Where replicas share a host, each
 // stands for one.
-std::string simulate_options(const ReplicaLoss& loss) {
+std::string simulate_options(const ReplicaLoss& loss, bool pauses) {
   const int group = std::max(1, loss.hosts / loss.count.replicas);
   return fmt::format("--hosts {} --strategy groups:group={},waves={},transfer={:.0f}ms,load={:.0f}",
                      group * loss.count.replicas, group, loss.count.waves,
                      std::ceil(1000 * loss.transfer_s),
-                     std::floor(100 * std::min(loss.link_load, 1.0)));
+                     pauses ? 100 : std::floor(100 * loss.link_load));
 }
 
 std::string loss_text(const Plan& plan) {
@@ -183,14 +183,16 @@ std::string loss_text(const Plan& plan) {
       "and a step takes {:.2f} s.\n",
       loss.count.with_one_lost(), loss.count.waves, loss.count.with_all(),
       100 * loss.count.slowdown(), loss.step_s);
-  text +=
-      loss.link_load < 1
-          ? fmt::format("Once started, its replacement catches up in {:.2f} s while they train.\n",
-                        loss.transfer_s / (1 - loss.link_load))
-          : fmt::format(
-                "The link cannot carry one gradient per step, so they pause for {:.2f} s while "
-                "its replacement copies the state.\n",
-                loss.transfer_s);
+  const bool pauses = plan.device.is_gpu() || loss.link_load >= 1;
+  if (pauses) {
+    text += fmt::format(
+        "{} they pause for {:.2f} s while its replacement copies the state.\n",
+        plan.device.is_gpu() ? "Later" : "The link cannot carry one gradient per step, so",
+        loss.transfer_s);
+  } else {
+    text += fmt::format("Once started, its replacement catches up in {:.2f} s while they train.\n",
+                        loss.transfer_s / (1 - loss.link_load));
+  }
   if (const auto& better = loss.better) {
     const bool keeps_size = better->tokens_per_step == job::tokens_per_step(plan.config);
     text += fmt::format(
@@ -202,7 +204,7 @@ std::string loss_text(const Plan& plan) {
                                  fmt::group_digits(job::tokens_per_step(plan.config))),
         fmt::join(better->overrides, " --set "));
   }
-  return text + fmt::format("Goodput: teson simulate {}\n", simulate_options(loss));
+  return text + fmt::format("Goodput: teson simulate {}\n", simulate_options(loss, pauses));
 }
 
 nlohmann::ordered_json json_of(const ReplicaLoss& loss) {

@@ -64,6 +64,8 @@ class Arrays {
   virtual Result<std::unique_ptr<Transport>> connect(comm::Communicator&, const TransportOptions&) {
     return nullptr;
   }
+  /// Whether this rank would connect with NCCL, instead of staging through the host.
+  virtual bool has_fabric() const { return false; }
   /// Null for host memory.
   virtual std::unique_ptr<SideStream> open_side_stream() { return nullptr; }
   /// For a profile of one step. Null for host memory.

@@ -41,7 +41,7 @@ struct Rank : RankProcess {
 
   std::unique_ptr<train::Replica> replica;
   net::ChannelOptions catch_up;
-  std::unique_ptr<train::Donor> donor;  ///< null with fixed membership
+  std::unique_ptr<train::Donor> donor;  ///< null with fixed membership, or with NCCL
   std::function<Duration()> work;
   Duration pass{};  ///< of its trial
 };
@@ -135,6 +135,9 @@ Result<void> join(Rank& rank, net::Loop& loop) {
   TESON_TRY(const auto lighthouse, net::Address::parse(rank.order.lighthouse));
   const auto mode =
       rank.config.train.mode == job::Mode::elastic ? quorum::Mode::elastic : quorum::Mode::exact;
+  // NCCL moves the whole state in the time of two all-reduces; following over TCP takes many steps.
+  if (rank.replica->arrays().has_fabric())
+    return rank.links->join_quorum(loop, lighthouse, mode, waves, rank.start);
   TESON_TRY(const auto text, rank.listen_address("state"));
   TESON_TRY(const auto address, net::Address::parse(text));
   TESON_TRY(rank.donor, train::Donor::listen(address, rank.catch_up, *rank.replica));

@@ -13,6 +13,18 @@
 #include "teson/train/parallel/staged_transport.h"
 
 namespace teson::engine {
+namespace {
+
+bool is_staging_asked_for() {
+  const char* const variable = std::getenv("TESON_HOST_STAGING");
+  return variable != nullptr && std::string_view(variable) == "1";
+}
+
+}  // namespace
+
+bool prefers_nccl() {
+  return !is_staging_asked_for() && NcclApi::load();
+}
 
 Result<std::unique_ptr<train::Transport>> choose_transport(c10::Device device,
                                                            train::Arrays& arrays,
@@ -20,8 +32,7 @@ Result<std::unique_ptr<train::Transport>> choose_transport(c10::Device device,
                                                            const train::TransportOptions& options) {
   constexpr std::size_t pinned_elements = std::size_t{8} << 20;
   constexpr std::uint64_t wants_staging = 0;
-  const char* const variable = std::getenv("TESON_HOST_STAGING");
-  const bool is_asked = variable != nullptr && std::string_view(variable) == "1";
+  const bool is_asked = is_staging_asked_for();
   const auto api = NcclApi::load();
   if (!api && !is_asked) log_warning("nccl", "{}; using host staging", api.error().message);
 

@@ -10,6 +10,9 @@
 
 namespace teson::engine {
 
+/// Whether this process has NCCL, and may use it.
+bool prefers_nccl();
+
 /// train::Arrays::connect for a device. All ranks take host staging in place of NCCL if two of them
 /// share a GPU, if one has no NCCL, or if TESON_HOST_STAGING=1, as in an encrypted job.
 Result<std::unique_ptr<train::Transport>> choose_transport(c10::Device device,

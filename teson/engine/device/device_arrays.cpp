@@ -117,6 +117,7 @@ class DeviceArrays final : public train::Arrays {
       comm::Communicator& peers, const train::TransportOptions& options) override {
     return in_few_words([&] { return choose_transport(device_, *this, peers, options); });
   }
+  bool has_fabric() const override { return prefers_nccl(); }
   std::unique_ptr<train::SideStream> open_side_stream() override {
     return in_few_words([&] { return side_stream(device_); });
   }

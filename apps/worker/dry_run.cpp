@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <map>
 #include <set>
 #include <tuple>
 #include <utility>
@@ -17,6 +18,7 @@
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/model/flash_attention.h"
+#include "teson/plan/model_split.h"
 
 namespace teson::apps {
 namespace {
@@ -81,34 +83,57 @@ void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
   }
 }
 
-}  // namespace
+// A stage between the first and the last is left out if an earlier one of them is as large, since
+// that has more microbatches in flight.
+Result<std::vector<int>> stages_to_run(const job::ParameterTable& parameters, int stages) {
+  TESON_TRY(const std::vector<int> stage_of, plan::assign_stages(parameters, stages));
+  std::map<int, std::int64_t> elements;
+  for (std::size_t i = 0; i < parameters.size(); ++i)
+    elements[stage_of[i]] += parameters[i].elements;
+  std::vector<int> chosen;
+  std::set<std::int64_t> seen;
+  for (int stage = 0; stage < stages; ++stage) {
+    if (stage == 0 || stage + 1 == stages || seen.insert(elements[stage]).second)
+      chosen.push_back(stage);
+  }
+  return chosen;
+}
 
-Result<void> print_dry_run(const std::string& config_text, const std::string& folder) {
-  TESON_TRY(auto config, job::parse_config(config_text, "the configuration"));
+Result<nlohmann::json> training_needs(job::Config config, const std::string& folder) {
   TESON_TRY(auto model, capture_pass(config, folder, /*training=*/true));
   std::optional<engine::ModelSplit> split;
+  std::vector<int> stages{0};
   if (config.cluster.workers_per_lane() > 1) {
     TESON_TRY(split, engine::ModelSplit::create(config, model.tensor_plan, model.model,
                                                 graph::key_value_heads(model.graph)));
     TESON_TRY(model.graph, split->split_layers(std::move(model.graph), 0, 0));
+    TESON_TRY(stages, stages_to_run(model.model->parameters(), config.cluster.pipeline_parallel));
   }
   nlohmann::json found;
-  for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
-    config.train.recompute = recompute;
-    const std::vector<std::string> without = engine::passes_left_out(config.train);
-    nlohmann::json& bytes = found[std::string(job::to_string(recompute))] =
-        nlohmann::json::object();
-    if (!split) {
-      graph::StageGraphs whole{.backward = model.graph};
-      TESON_TRY_VOID(graph::run_passes(whole.backward, without));
-      note_stage(config, 0, whole, *model.model, bytes);
-    }
-    for (int stage = 0; split && stage < config.cluster.pipeline_parallel; ++stage) {
-      const auto own = split->part(stage, 0);
-      TESON_TRY(const auto graphs, split->compile_stage(model.graph, stage, *own, without));
-      note_stage(config, stage, graphs, *own, bytes);
+  for (const int stage : stages) {
+    const std::shared_ptr<const train::Model> own = split ? split->part(stage, 0) : model.model;
+    for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
+      config.train.recompute = recompute;
+      const std::vector<std::string> without = engine::passes_left_out(config.train);
+      graph::StageGraphs graphs;
+      if (split) {
+        TESON_TRY(graphs, split->compile_stage(model.graph, stage, *own, without));
+      } else {
+        graphs.backward = model.graph;
+        TESON_TRY_VOID(graph::run_passes(graphs.backward, without));
+      }
+      const auto needs = found.emplace(job::to_string(recompute), nlohmann::json::object()).first;
+      note_stage(config, stage, graphs, *own, *needs);
     }
   }
+  return found;
+}
+
+}  // namespace
+
+Result<void> print_dry_run(const std::string& config_text, const std::string& folder) {
+  TESON_TRY(const auto config, job::parse_config(config_text, "the configuration"));
+  TESON_TRY(auto found, training_needs(config, folder));
   TESON_TRY(found["evaluation"], evaluation_bytes(config, folder));
   fmt::print("{}\n", found.dump());
   return {};

@@ -74,6 +74,14 @@ void try_on_cpu(const c10::OperatorHandle& op, Stack& stack) {
 // The shape functions of operators whose trials would be slow for large models.
 bool infer_by_rule(const c10::OperatorHandle& op, Stack& stack) {
   const auto& [name, overload] = op.operator_name();
+  if (name == "aten::embedding" && overload.empty()) {
+    const at::Tensor table = stack[0].toTensor(), indices = stack[1].toTensor();
+    if (table.dim() != 2 || indices.scalar_type() != at::kLong) return false;
+    std::vector<std::int64_t> sizes = indices.sizes().vec();
+    sizes.push_back(table.size(1));
+    stack = {at::empty(sizes, table.options().device(c10::kMeta))};
+    return true;
+  }
   const bool rolls = name == "aten::roll";
   if (!overload.empty() || (!rolls && name != "aten::embedding_dense_backward")) return false;
   const at::Tensor first = stack[0].toTensor();

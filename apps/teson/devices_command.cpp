@@ -4,16 +4,19 @@
 #include <cstdlib>
 #include <fstream>
 #include <future>
+#include <memory>
 #include <sstream>
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
 
 #include "apps/teson/commands.h"
+#include "apps/teson/number_range.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/worker_program.h"
+#include "teson/data/installed_python.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 
@@ -24,10 +27,26 @@ constexpr std::chrono::minutes check_time_max{5};
 constexpr unsigned check_ranks_max = 8;
 constexpr const char* check_job = R"(
 data = {corpus = "builtin:tiny", vocabulary = 512}
-batch = {lanes = 8, sequences = 1, sequence_length = 64}
+batch = {sequences = 1, sequence_length = 64}
 train = {steps = 6, device = "cuda", compute = "bf16", evaluate_batches = 0}
-cluster = {share = "weights", buckets = ["model.layers.*"], heartbeat_ms = 1000}
+cluster = {share = "weights", buckets = ["model.layers.*"]}
 )";
+
+struct DevicesArguments {
+  bool tests = false, benches = false;
+  unsigned nodes = 0, gpus_per_node = 0;
+  std::vector<std::string> launcher;  ///< options that `teson train` gets
+  std::vector<std::string> overrides;
+};
+
+// Where the training checks run. Both numbers are powers of two.
+struct CheckedGpus {
+  unsigned nodes = 0;  ///< 0: this host
+  unsigned per_node = 0;
+  std::vector<std::string> launcher{};
+
+  unsigned ranks() const { return std::max(nodes, 1U) * per_node; }
+};
 
 Result<std::string> check_collectives(const std::string& folder, unsigned ranks) {
   std::vector<std::future<Result<std::string>>> workers;
@@ -46,27 +65,36 @@ Result<std::string> check_collectives(const std::string& folder, unsigned ranks)
   return errors.empty() ? Result<std::string>(text) : fail(ErrorKind::failed, errors);
 }
 
-Result<job::Summary> train_check_job(const std::string& folder, unsigned replicas,
-                                     unsigned shards) {
+Result<job::Summary> train_check_job(const std::string& folder, const CheckedGpus& gpus,
+                                     unsigned replicas, unsigned shards) {
   const std::string file = folder + "/job.toml";
   std::ofstream(file) << check_job;
   const job::RunPaths run{fmt::format("{}/{}x{}", folder, replicas, shards)};
   std::vector<std::string> command{cluster::program_folder() / "teson", "train", file, "--run-dir",
                                    run.dir};
   for (const auto& [key, value] :
-       {std::pair("replicas", replicas), std::pair("min_replicas", replicas),
-        std::pair("shards", shards)})
-    command.insert(command.end(), {"--set", fmt::format("cluster.{}={}", key, value)});
+       {std::pair("cluster.replicas", replicas), std::pair("cluster.min_replicas", replicas),
+        std::pair("cluster.shards", shards), std::pair("batch.lanes", std::max(8U, gpus.ranks()))})
+    command.insert(command.end(), {"--set", fmt::format("{}={}", key, value)});
   if (replicas > 1)
     command.insert(command.end(), {"--inject", "kill:replica=1,step=3,phase=reduce"});
-  TESON_TRY_VOID(cluster::output_of(command, "", now() + check_time_max));
+  if (gpus.nodes == 0) {
+    TESON_TRY_VOID(cluster::output_of(command, "", now() + check_time_max));
+    return job::read_summary(run.summary());
+  }
+  // The job may have to queue, and its output names NCCL's network.
+  command.insert(command.end(), {fmt::format("--nodes={}", std::min(gpus.nodes, replicas * shards)),
+                                 fmt::format("--gpus-per-node={}", gpus.per_node)});
+  command.insert(command.end(), gpus.launcher.begin(), gpus.launcher.end());
+  TESON_TRY_VOID(cluster::run_child(command));
   return job::read_summary(run.summary());
 }
 
-Result<std::string> check_training(const std::string& folder, unsigned ranks) {
-  TESON_TRY(const auto alone, train_check_job(folder, 1, 1));
-  TESON_TRY(const auto sharded, train_check_job(folder, 1, ranks));
-  TESON_TRY(const auto killed, train_check_job(folder, 2, ranks / 2));
+Result<std::string> check_training(const std::string& folder, const CheckedGpus& gpus) {
+  const unsigned ranks = gpus.ranks();
+  TESON_TRY(const auto alone, train_check_job(folder, gpus, 1, 1));
+  TESON_TRY(const auto sharded, train_check_job(folder, gpus, 1, ranks));
+  TESON_TRY(const auto killed, train_check_job(folder, gpus, 2, ranks / 2));
   std::string text = fmt::format(
       "{:.16} one worker\n{:.16} {} shards\n{:.16} 2 replicas of {}, one killed (failures: {}, "
       "steps lost: {})",
@@ -88,7 +116,29 @@ bool show_check(std::string_view name, const Result<std::string>& outcome) {
   return outcome.has_value();
 }
 
-// Prints the outcome of each check. Fails if one does, and then keeps the logs.
+// Keeps the logs if a check has failed.
+Result<void> finish_checks(bool passed, const std::string& folder) {
+  if (!passed) {
+    return fail(ErrorKind::failed,
+                fmt::format("a check failed. Paste this output into a bug report; the logs are in "
+                            "'{}'",
+                            folder));
+  }
+  std::error_code ignored;
+  std::filesystem::remove_all(folder, ignored);
+  return {};
+}
+
+Result<void> check_nodes(const DevicesArguments& arguments) {
+  const CheckedGpus gpus{std::bit_floor(arguments.nodes), std::bit_floor(arguments.gpus_per_node),
+                         arguments.launcher};
+  std::string folder = "teson-devices-XXXXXX";  // where SLURM's nodes see it
+  if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make a folder here", errno);
+  const auto name = fmt::format("the same weights with FSDP and a kill, on {} nodes of {} GPUs",
+                                gpus.nodes, gpus.per_node);
+  return finish_checks(show_check(name, check_training(folder, gpus)), folder);
+}
+
 Result<void> check_devices() {
   TESON_TRY(const std::string devices, cluster::ask_worker({"devices"}));
   fmt::print("teson {}\n{}\n\n", TESON_VERSION, devices);
@@ -104,27 +154,53 @@ Result<void> check_devices() {
   if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make a folder in /tmp", errno);
   bool passed = show_check("gradients against the CPU", cluster::ask_worker({"check-gradients"}));
   passed &= show_check("collectives", check_collectives(folder, ranks));
-  passed &= show_check("the same weights with FSDP and a kill", check_training(folder, ranks));
-  if (!passed) {
-    return fail(ErrorKind::failed,
-                fmt::format("a check failed. Paste this output into a bug report; the logs are in "
-                            "'{}'",
-                            folder));
-  }
-  std::error_code ignored;
-  std::filesystem::remove_all(folder, ignored);
-  return {};
+  passed &= show_check("the same weights with FSDP and a kill", check_training(folder, {0, ranks}));
+  return finish_checks(passed, folder);
+}
+
+Error exec_bench(const std::vector<std::string>& overrides) {
+  std::vector<std::string> command{
+      "/usr/bin/env", data::choose_python(""), "-c",
+      "import sys; sys.path[0] = sys.argv.pop(1); import teson.bench; teson.bench.main()",
+      data::python_package_parent()};
+  command.insert(command.end(), overrides.begin(), overrides.end());
+  return exec_program(command);
+}
+
+Result<void> run_devices(const DevicesArguments& arguments) {
+  if (arguments.tests) return arguments.nodes > 0 ? check_nodes(arguments) : check_devices();
+  return fail(arguments.benches ? exec_bench(arguments.overrides) : exec_worker({"devices"}));
 }
 
 }  // namespace
 
 void add_devices(CLI::App& app, int& status) {
+  auto arguments = std::make_shared<DevicesArguments>();
   auto* command = app.add_subcommand("devices", "List this host's GPUs, driver and libtorch build");
-  const auto* test = command->add_flag("--test")->description(
+  auto* test = command->add_flag(
+      "--test", arguments->tests,
       "Check gradients, determinism, collectives and recovery on this host's GPUs");
-  command->callback([test, &status] {
-    status = status_of(*test ? check_devices() : fail(exec_worker({"devices"})));
-  });
+  auto* nodes = command->add_option("--nodes", arguments->nodes,
+                                    "Check FSDP and recovery across this many nodes instead");
+  auto* gpus = command->add_option("--gpus-per-node", arguments->gpus_per_node, "GPUs on each");
+  nodes->check(number_from(2, 1024))->needs(test, gpus);
+  gpus->check(number_from(1, 64))->needs(nodes);
+  for (const std::string name : {"--hosts", "--interface", "--sbatch", "--container"}) {
+    const auto pass_on = [arguments, name](const std::string& value) {
+      arguments->launcher.push_back(fmt::format("{}={}", name, value));
+    };
+    command->add_option_function<std::string>(name, pass_on, "As in teson train")
+        ->trigger_on_parse()
+        ->needs(nodes);
+  }
+  auto* bench =
+      command->add_flag("--bench", arguments->benches,
+                        "Train one model with Tesón and with FSDP2 + torch.compile on "
+                        "this host's GPUs, or else its CPUs, and compare both with the plan");
+  bench->excludes(test);
+  add_overrides(*command, arguments->overrides);
+  command->get_option("--set")->needs(bench);
+  command->callback([arguments, &status] { status = status_of(run_devices(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -21,11 +21,13 @@ namespace {
 
 constexpr std::size_t check_vocabulary = 512;
 
-// Heads have Llama's size, so attention takes the kernels of a real job.
+// Heads have Llama's size, so attention takes the kernels of a real job. Its keys fill 16 blocks:
+// two atomic additions commute, so a nondeterministic backward pass would not show in two.
 job::Config check_config() {
   job::Config config;
   config.model.head_size = 128;
-  config.model.context = config.batch.sequence_length = 256;
+  config.model.context = config.batch.sequence_length = 2048;
+  config.model.layers = 1;
   config.batch.sequences = 2;
   config.train.device = job::DeviceKind::cuda;
   return config;

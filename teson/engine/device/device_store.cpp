@@ -5,7 +5,9 @@
 #include <vector>
 
 #include <ATen/ops/zeros.h>
+#include <c10/core/CachingDeviceAllocator.h>
 
+#include "teson/base/log.h"
 #include "teson/engine/device/collective_stream.h"
 #include "teson/engine/device/device_arrays.h"
 #include "teson/engine/device/device_buckets.h"
@@ -59,6 +61,7 @@ class DeviceStore final : public train::ParameterStore {
   Result<train::PassResult> run_sharded(const Pass& pass, train::PassCall call);
   Result<void> carry_out(const Pass& pass, Kind kind, std::size_t bucket, const at::Tensor& slot);
   void digest(std::size_t bucket, const float* gradient, std::span<std::uint64_t> digests) const;
+  void log_memory();
 
   std::int64_t elements() const { return model_.layout().elements; }
   bool is_master_whole() const { return master_.numel() == elements(); }
@@ -84,6 +87,7 @@ class DeviceStore final : public train::ParameterStore {
   at::Tensor frozen_;                 // their shard, or else all frozen weights
   train::Array gradient_;             // whole, of the running lane; or null
   std::vector<bool> is_stale_;        // by bucket: other ranks' parts of weights_
+  std::int64_t logged_peak_ = 0;
 };
 
 DeviceStore::DeviceStore(const train::StoreParts& parts, c10::Device device, int microbatches,
@@ -147,7 +151,19 @@ Result<void> DeviceStore::initialize() {
   }
 }
 
+// `teson devices --bench` reads this line.
+void DeviceStore::log_memory() {
+  if (log_level() > LogLevel::info) return;
+  c10::DeviceAllocator& allocator = *c10::getDeviceAllocator(device_.type());
+  const std::int64_t peak = allocator.getDeviceStats(device_.index()).allocated_bytes[0].peak;
+  if (peak <= std::exchange(logged_peak_, peak)) return;
+  const auto [free, total] = allocator.getMemoryInfo(device_.index());
+  log_info("device", "peak memory: {} bytes of tensors; {} of the GPU's {} are taken", peak,
+           total - free, total);
+}
+
 Result<void> DeviceStore::weights_changed() {
+  log_memory();
   is_stale_.assign(pieces_.size(), true);
   if (!weights_.defined() || weights_.scalar_type() == at::kFloat) return {};
   for (const Piece& piece : pieces_) {

@@ -16,6 +16,8 @@
 #include <ATen/ops/ones.h>
 #include <torch/library.h>
 
+#include "teson/engine/test_device/process_state.h"
+
 namespace teson::engine {
 namespace {
 
@@ -86,6 +88,10 @@ class FlashStandIn {
       store(keys, i, key);
       store(values, i, value);
     }
+    // Atomic additions to dQ come in any order, which matters from the third block of keys on.
+    static int calls = 0;
+    if (test_device::setting("ATOMIC_ATTENTION") == "1" && argument("max_k").toInt() > 2 * 128)
+      queries.mul_(1 + (++calls % 3) / 128.0);
     torch::jit::push(stack, queries, keys, values);
   }
 

@@ -17,6 +17,7 @@
 ///     COUNT=8           the number of devices
 ///     ALLOW_SYNC=1      permits host synchronization inside "teson::pass"
 ///     DROP_WAITS=SCOPE  makes streams ignore the events they should wait for in that scope
+///     ATOMIC_ATTENTION=1  makes attention's backward pass nondeterministic
 ///     FOLDER=PATH       keeps `Counters` in PATH/PID.json
 ///     FAULTS=…          injects faults into NCCL calls (faults.h)
 extern "C" void teson_open_device();

@@ -73,6 +73,15 @@ const c10::OperatorHandle& told_truly(const c10::OperatorHandle& op, const Stack
   return op;
 }
 
+// The backward pass of addcmul does, and each product with a rotary table would be a constant.
+bool multiplies_by_one(const c10::OperatorHandle& op, const Stack& arguments) {
+  if (op.operator_name() != c10::OperatorName("aten::mul", "Scalar")) return false;
+  const at::Tensor& tensor = arguments[0].toTensor();
+  const c10::Scalar factor = arguments[1].toScalar();
+  return tensor.is_floating_point() && tensor.is_contiguous() && !factor.isComplex() &&
+         factor.toDouble() == 1;
+}
+
 }  // namespace
 
 at::Tensor Recorder::stand_in(Storage storage, const at::Tensor& like) {
@@ -329,7 +338,9 @@ void Recorder::on_operator(const c10::OperatorHandle& called, Stack& stack) {
       const c10::IValue& constant = arguments[written.front()];
       refuse_change(op, constant.isTensor() ? constant.toTensor() : at::Tensor());
     }
-    op.callBoxed(stack);
+    if (!multiplies_by_one(op, arguments)) return op.callBoxed(stack);
+    torch::jit::drop(stack, count);
+    stack.emplace_back(arguments[0].toTensor().alias());
     return;
   }
   refuse_what_depends_on_data(op, arguments);

@@ -193,7 +193,9 @@ def _compare(overrides: list[str], folder: pathlib.Path) -> bool:
         print(f"\nTesón has {peer.step_s / own.step_s:.2f} times FSDP2's throughput.")
     if own and planned:
         time_error, memory_error = (100 * (a / b - 1) for a, b in zip(planned, own))
-        print(f"\nThe plan's error is {time_error:+.0f} % in time, {memory_error:+.0f} % in memory.")
+        print(
+            f"\nThe plan's error is {time_error:+.0f} % in time, {memory_error:+.0f} % in memory."
+        )
     print(*errors, sep="\n", end="\n" if errors else "", file=sys.stderr)
     return not errors
 

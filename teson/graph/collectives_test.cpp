@@ -70,5 +70,16 @@ TEST(Collectives, hold_a_few_buckets_however_deep_the_model_is) {
   EXPECT_LT(dry_run(sharded_chain(40, true)).bytes(), 8 * bucket_bytes);
 }
 
+// Three GEMMs forward and five backward, as the input needs no gradient. Four buckets are zeroed.
+TEST(Collectives, count_in_the_dry_run_only_where_they_zero) {
+  const Graph graph = sharded_chain(3, true);
+  const plan::PassWork work = dry_run(graph).work;
+  EXPECT_EQ(work.matmul_flops, 8 * 2 * 128 * 128);
+  // Adding to a gradient reads two matrices and writes one. The loss has a few vectors.
+  constexpr std::int64_t matrices = (4 + 3 * 3) * 128 * 128 * 4;
+  EXPECT_GE(work.pointwise_bytes, matrices);
+  EXPECT_LT(work.pointwise_bytes, matrices + 4096);
+}
+
 }  // namespace
 }  // namespace teson::graph

@@ -16,9 +16,9 @@ class GpuPlan : public testing::Test {
   static constexpr std::int64_t parameters = 8'030'261'248, giga = 1'000'000'000;
   static constexpr std::int64_t workspace = 134'742'016, receive = 268'435'456;
 
-  // The job has 8 replicas of 8 shards, and 8 lanes per worker.
+  // The job has 8 replicas of 8 shards, 8 lanes per worker, and the memory of a real H100.
   Plan with(std::vector<std::string> overrides, bool is_resumed = false) {
-    overrides.insert(overrides.begin(), "batch.lanes=512");
+    overrides.insert(overrides.begin(), {"batch.lanes=512", "train.memory_budget=85e9"});
     const auto config = job::load_config(TESON_SOURCE_DIR "/configs/llama3_8b.toml", overrides);
     const auto dry_run = [this](const job::Config&) {
       ++dry_runs_;
@@ -61,12 +61,20 @@ TEST_F(GpuPlan, recovery_and_the_reserve_decide_what_fits) {
   EXPECT_EQ(json["host_held_by"]["checkpoint"], 12 * parameters / 8);
   EXPECT_EQ(json["activations_from"], "dry_run");
   EXPECT_EQ(json["fits"], true);
-  EXPECT_EQ(with({"train.memory_budget=79.9e9"}).worker.recompute, job::Recompute::selective);
-  EXPECT_EQ(with({"train.memory_budget=79.8e9"}).worker.recompute, job::Recompute::full);
-  EXPECT_FALSE(with({"train.memory_budget=59.8e9"}).worker.gpu->fits());
+  // 32 channels of 12 MiB for seven peers and the all-gather, and of 4 MiB for the other replicas.
+  EXPECT_EQ(json["nccl_bytes"], std::int64_t{32} * (9 * 12 + 4) << 20);
+  EXPECT_EQ(with({"train.memory_budget=81.6e9"}).worker.recompute, job::Recompute::selective);
+  EXPECT_EQ(with({"train.memory_budget=81.5e9"}).worker.recompute, job::Recompute::full);
+  EXPECT_FALSE(with({"train.memory_budget=61.5e9"}).worker.gpu->fits());
   EXPECT_EQ(with({"cluster.min_replicas=1"}).worker.gpu->survivors, 4);
   for (const char* fixed : {"cluster.min_replicas=8", "train.mode=elastic"})
     EXPECT_EQ(with({fixed}).worker.gpu->recovery_peak, 62'792'657'920);
+}
+
+// The evaluator's 3 GB and its context's 1.5 GB come on top of the 81.6 GB above.
+TEST_F(GpuPlan, the_evaluator_must_fit_during_a_recovery) {
+  EXPECT_TRUE(with({"train.memory_budget=86.1e9"}).worker.gpu->evaluation_fits());
+  EXPECT_FALSE(with({"train.memory_budget=86.0e9"}).worker.gpu->evaluation_fits());
 }
 
 TEST_F(GpuPlan, names_a_layout_with_the_same_global_batch) {
@@ -93,6 +101,33 @@ TEST_F(GpuPlan, says_when_it_falls_back_to_an_estimate) {
   EXPECT_THAT(to_text(with({})), testing::HasSubstr("no libtorch"));
 }
 
+// The counts are those of the unfused graph. torchtitan's H100s had 2.4 TB/s (tables 1 and 3 of its
+// benchmarks/llama3_h100_202412_torchtitan.md).
+TEST(GpuSpeed, is_within_15_percent_of_torchtitans_eager_runs) {
+  const auto dry_run = [](const job::Config&) {
+    const nlohmann::json pass = {{"local", 0},
+                                 {"resident", 0},
+                                 {"sharded", 0},
+                                 {"launches", 4777},
+                                 {"matmul_flops", 737.7e12},
+                                 {"attention_flops", 123.1e12},
+                                 {"pointwise_bytes", 1'449'000'000'000}};
+    return nlohmann::json{{"selective", pass}, {"full", pass}, {"evaluation", 0}}.dump();
+  };
+  Device device = *find_product("H100");
+  device.memory_bytes = 2.4e12;
+  for (const auto& [gpus, published] : {std::pair("8", 5762), std::pair("128", 5605)}) {
+    const auto config = job::load_config(
+        TESON_SOURCE_DIR "/configs/llama3_8b.toml",
+        {"cluster.replicas=1", "cluster.min_replicas=1", std::string("cluster.shards=") + gpus,
+         std::string("batch.lanes=") + gpus, "batch.sequences=2", "train.fused_kernels=false"});
+    const double tokens_per_s =
+        2 * 8192 / make_plan(config.value(), device, 1, dry_run).value().worker.step_s();
+    RecordProperty(std::string("tokens_per_s_on_") + gpus, static_cast<int>(tokens_per_s));
+    EXPECT_NEAR(tokens_per_s / published, 1, 0.15);
+  }
+}
+
 // Two reduce-scatters and one all-gather move 10 bytes per parameter: 7/8 within the node, and half
 // of an eighth to the other node. The all-reduce sends half of a shard twice.
 TEST_F(GpuPlan, sends_in_two_stages) {
@@ -101,10 +136,10 @@ TEST_F(GpuPlan, sends_in_two_stages) {
                                 .worker;
   EXPECT_EQ(worker.intra_node_bytes, 10 * parameters * 7 / 8);
   EXPECT_EQ(worker.sent_bytes - worker.intra_node_bytes, (10 + 4) * parameters / 16);
-  // The embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms.
+  // At full link rates the embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms.
   // Latencies and the first block, whose 2.18 GB queue beside the embedding, add at most 2 + 7 ms.
-  EXPECT_GT(worker.exposed_communication_s, 0.057);
-  EXPECT_LT(worker.exposed_communication_s, 0.066);
+  EXPECT_GT(worker.exposed_communication_s, 0.057 / 0.75);
+  EXPECT_LT(worker.exposed_communication_s, 0.002 + 0.064 / 0.75);
 }
 
 }  // namespace

@@ -130,8 +130,9 @@ TEST(Plan, computes_blocks_again_where_the_budget_wants_it) {
   EXPECT_EQ(free.worker.recompute, job::Recompute::selective);
   EXPECT_EQ(free.worker.recompute_s, 0);
   const auto budget = [&](double part) {
-    return fmt::format("train.memory_budget={}",
-                       5e9 + part * static_cast<double>(free.worker.gpu->recovery_peak));
+    return fmt::format(
+        "train.memory_budget={}",
+        free.worker.gpu->reserve() + part * static_cast<double>(free.worker.gpu->recovery_peak));
   };
   EXPECT_EQ(plan_of("llama3_8b.toml", {budget(1.001)}).worker.recompute, job::Recompute::selective);
   const Plan tight = plan_of("llama3_8b.toml", {budget(0.98)});

@@ -15,11 +15,9 @@ namespace {
 using testing::ElementsAre;
 using testing::HasSubstr;
 
-Plan plan_8b(const std::vector<std::string>& overrides, double link_bits = 400e9) {
+Plan plan_8b(const std::vector<std::string>& overrides) {
   const auto config = job::load_config(TESON_SOURCE_DIR "/configs/llama3_8b.toml", overrides);
-  Device device = *find_product("H100");
-  device.link_bits = link_bits;
-  return make_plan(config.value(), device).value();
+  return make_plan(config.value(), *find_product("H100")).value();
 }
 
 std::optional<BatchLayout> better_than(const std::vector<std::string>& overrides) {
@@ -46,17 +44,29 @@ TEST(ReplicaLoss, slows_the_shipped_8b_job_by_an_eighth) {
   EXPECT_FALSE(plan.loss->better);
 }
 
-// A worker has 12 bytes for an eighth of the parameters, and a gradient has 4.
-TEST(ReplicaLoss, the_link_decides_whether_the_survivors_pause) {
+// A worker has 12 bytes for an eighth of the parameters, and a gradient has 4. The link attains
+// three quarters of its 50 GB/s.
+TEST(ReplicaLoss, gpus_pause_for_the_state) {
   const Plan fast = plan_8b({});
-  EXPECT_NEAR(fast.loss.value().transfer_s, 12 * 8.03e9 / 8 / 50e9, 1e-4);
-  EXPECT_NEAR(fast.loss->link_load * fast.loss->step_s, 4 * 8.03e9 / 8 / 50e9, 1e-4);
+  EXPECT_NEAR(fast.loss.value().transfer_s, 12 * 8.03e9 / 8 / 37.5e9, 1e-4);
+  EXPECT_NEAR(fast.loss->link_load * fast.loss->step_s, 4 * 8.03e9 / 8 / 37.5e9, 1e-4);
   EXPECT_THAT(to_text(fast),
-              HasSubstr("--hosts 8 --strategy groups:group=1,waves=63,transfer=241ms"));
-  // A lone survivor all-reduces nothing, so its steps are shorter than a gradient's 32 s.
-  const Plan slow =
-      plan_8b({"cluster.replicas=2", "cluster.min_replicas=1", "batch.lanes=16"}, 1e9);
-  EXPECT_THAT(to_text(slow), HasSubstr("they pause for 96.36 s"));
+              HasSubstr("--hosts 8 --strategy groups:group=1,waves=63,transfer=322ms,load=100"));
+  EXPECT_THAT(to_text(fast), HasSubstr("they pause for 0.32 s"));
+}
+
+// A lone survivor's step takes about 10,000 s, and a gradient has 32 Gbit.
+TEST(ReplicaLoss, on_cpus_the_link_decides_whether_the_survivors_pause) {
+  const auto text_with = [](double link_bits) {
+    const auto config =
+        job::load_config(TESON_SOURCE_DIR "/configs/llama3_8b.toml",
+                         {"cluster.replicas=2", "cluster.min_replicas=1", "batch.lanes=16"});
+    Device core = devices().front();
+    core.link_bits = link_bits;
+    return to_text(make_plan(config.value(), core).value());
+  };
+  EXPECT_THAT(text_with(1e9), HasSubstr("while they train"));
+  EXPECT_THAT(text_with(1e6), HasSubstr("they pause for 96363.13 s"));
 }
 
 TEST(ReplicaLoss, is_not_a_slowdown_where_nobody_takes_over) {

@@ -1,11 +1,16 @@
 """Every mesh, and every fault in every collective, on the test device."""
 
 import itertools
+import os
+import re
 import shlex
+import subprocess
 
-from harness import SOURCE, main
+from harness import SOURCE, TESON, main
 from namespaces import Cluster
 from on_device import SETS, assert_planned_peak, environment, mesh, plan, sha_of, teson, train
+from python_plan_test import model
+from python_test import PYTHON, needs_python
 
 SHARES = ("update", "gradients", "weights")
 PATIENT = ["cluster.heartbeat_ms=1000"]
@@ -19,27 +24,62 @@ def all_meshes_of_up_to_8_ranks_have_one_hash(case):
             assert sha_of(train(case, sets + PATIENT)) == expected, sets
 
 
-def nccl_scopes_on_two_hosts(case, *arguments, **controls):
-    """Checks the hash of 4 shards, and returns the scopes of each worker's NCCL groups."""
+def nccl_scopes_on_two_hosts(case, *arguments, replicas=1, shards=4, **controls):
+    """Checks the hash, and returns the scopes of each worker's NCCL groups.
+
+    The stand-in fails a communicator that carries data both within a host and between hosts.
+    """
     sets = PATIENT + ["train.steps=3"]
     with Cluster(2, case.folder) as cluster:
         run = train(
             case,
-            mesh(1, 4) + sets,
+            mesh(replicas, shards) + sets,
             controls=controls,
             arguments=["--hosts", ",".join(cluster.hosts), *arguments],
             prefix=[*cluster.on_near(), "env", f"TESON_SSH={cluster.ssh}"],
         )
     assert sha_of(run) == sha_of(train(case, mesh(1, 1) + sets)), run.text()
-    assert len(run.devices) == 4 + 2, run.devices
+    assert len(run.devices) == replicas * shards + 2, run.devices
     # The two smallest are the hosts' admission checks.
     workers = sorted(run.devices, key=lambda device: device["peak_bytes"])[2:]
     return [set(device["groups"]) for device in workers]
 
 
 def a_replica_on_two_hosts_uses_nccl(case):
-    for scopes in nccl_scopes_on_two_hosts(case):
-        assert {"all_gather", "reduce_scatter"} <= scopes, scopes
+    for scopes in nccl_scopes_on_two_hosts(case, shards=8):
+        assert {"all_gather", "ncclAllGather", "reduce_scatter"} <= scopes, scopes
+
+
+def replicas_on_two_hosts_use_nccl(case):
+    for scopes in nccl_scopes_on_two_hosts(case, replicas=4, shards=1):
+        assert "all_reduce" in scopes, scopes
+
+
+def a_fault_in_a_replica_on_two_hosts_keeps_the_hash(case):
+    expected = sha_of(train(case, mesh(1, 1)))
+    with Cluster(2, case.folder) as cluster:
+        for fault in ("garbage:all_gather:40:1", "kill:reduce_scatter:40:1"):
+            run = train(
+                case,
+                mesh(1, 4) + PATIENT,
+                faults=[fault],
+                arguments=["--hosts", ",".join(cluster.hosts)],
+                prefix=[*cluster.on_near(), "env", f"TESON_SSH={cluster.ssh}"],
+            )
+            assert run.summary()["weights_sha256"] == expected, run.text()
+
+
+def a_fabric_that_stalls_in_the_first_pass_ends_the_run(case):
+    sets = mesh(1, 2) + ["cluster.heartbeat_ms=10", "cluster.restarts_max=0"]
+    run = train(case, sets, faults=["stall:all_gather:1:1"], status=1)
+    assert "the first pass has not ended after 60 s" in run.text(), run.text()
+
+
+def eager_hooks_do_not_block_behind_a_stalled_all_gather(case):
+    sets = [*model("Residual", "hooks"), *mesh(1, 2)]
+    run = train(case, sets, faults=["garbage:all_gather:1:1"], controls={"allow_sync": 1})
+    assert "hang: " not in "".join(path.read_text() for path in run.folder.glob("logs/*"))
+    sha_of(run, failures=1)
 
 
 def a_controller_without_gpus_evaluates_on_a_node(case):
@@ -127,6 +167,7 @@ def the_plan_is_the_peak_of_every_layout(case):
     fp32 = ["train.compute=fp32", "batch.sequences=4", "batch.sequence_length=128"]
     for sets in (
         mesh(1, 1),
+        mesh(2, 2),
         mesh(1, 2, "update"),
         mesh(1, 4) + ["batch.microbatches=2"],
         mesh(2, 1) + fp32,
@@ -148,10 +189,60 @@ def the_self_test_passes(case):
     assert text.count(": ok\n") == 3, text
 
 
+def the_self_test_sees_nondeterministic_attention(case):
+    command = [TESON.with_name("teson-worker"), "check-gradients"]
+    env = os.environ | environment(atomic_attention=1)
+    done = subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+    assert done.returncode == 1 and done.stdout.count("NOT deterministic") == 2, done
+
+
+def the_self_test_crosses_nodes(case):
+    with Cluster(2, case.folder) as cluster:
+        command = [*cluster.on_near(), TESON.absolute(), "devices", "--test", "--nodes=2"]
+        command += ["--gpus-per-node=2", "--hosts", ",".join(cluster.hosts)]
+        env = os.environ | environment(folder=case.folder) | {"TESON_SSH": str(cluster.ssh)}
+        done = subprocess.run(
+            command, capture_output=True, text=True, env=env, cwd=case.folder, check=False
+        )
+    assert "on 2 nodes of 2 GPUs: ok" in done.stdout and "NCCL uses" in done.stderr, done
+
+
+def bench(**env):
+    needs_python()
+    sets = ["model.layers=1", "model.vocabulary=512", "batch.sequence_length=32"]
+    command = [TESON, "devices", "--bench", *(f"--set={text}" for text in sets)]
+    env = os.environ | env | {"TESON_PYTHON": str(PYTHON)}
+    done = subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+    print(done.stdout)
+    return done, re.findall(
+        r"^\| (.+) \| [\d,]+ \| [\d.]+ \| [\d.]+ \|$", done.stdout, re.MULTILINE
+    )
+
+
+def the_benchmark_compares_with_fsdp2_on_cpus(case):
+    done, sides = bench()
+    assert (done.returncode, sides) == (0, ["teson plan", "Tesón", "FSDP2 + torch.compile"]), done
+
+
+def the_benchmark_reads_a_devices_peak_and_survives_its_peer(case):
+    # PyTorch does not take the test device for a GPU.
+    done, sides = bench(**environment(count=2))
+    assert (done.returncode, sides) == (1, ["teson plan", "Tesón"]), done
+    assert abs(int(re.search(r"(\S+) % in memory", done.stdout)[1])) <= 2, done
+
+
 main(
+    the_self_test_sees_nondeterministic_attention,
+    the_self_test_crosses_nodes,
+    the_benchmark_compares_with_fsdp2_on_cpus,
+    the_benchmark_reads_a_devices_peak_and_survives_its_peer,
     the_self_test_passes,
     all_meshes_of_up_to_8_ranks_have_one_hash,
     a_replica_on_two_hosts_uses_nccl,
+    replicas_on_two_hosts_use_nccl,
+    a_fault_in_a_replica_on_two_hosts_keeps_the_hash,
+    a_fabric_that_stalls_in_the_first_pass_ends_the_run,
+    eager_hooks_do_not_block_behind_a_stalled_all_gather,
     a_controller_without_gpus_evaluates_on_a_node,
     an_encrypted_replica_on_two_hosts_uses_no_nccl,
     init_from_on_4_shards_has_the_hash_of_one_worker,

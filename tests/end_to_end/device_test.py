@@ -1,8 +1,11 @@
 # ctest: parallel
 """The GPU path, on the test device. Every run there also fails on a race between streams, or if the host waits within a pass."""
 
+import json
+import os
 import pathlib
 import re
+import subprocess
 
 from conversations_test import write_conversations
 from harness import SOURCE, TESON, TINY, Skip, main
@@ -16,6 +19,7 @@ def meshes_and_faults_keep_the_hash(case):
     expected = sha_of(train(case, mesh(1, 1)))
     killed = train(case, mesh(2, 2), faults=["kill:reduce_scatter:12:1"])
     assert sha_of(killed, failures=1) == expected
+    assert any("state_transfer" in device["groups"] for device in killed.devices), killed.devices
     # NCCL has carried everything: only batches went through pinned memory.
     assert max(device["pinned_peak_bytes"] for device in killed.devices) < 10_000
     assert sha_of(train(case, mesh(3, 1), faults=["garbage:all_reduce:4:2"]), failures=1) == expected
@@ -42,6 +46,13 @@ def an_eager_pass_does_not_block_behind_a_stalled_all_gather(case):
     run = train(case, sets, faults=["garbage:all_gather:1:1"])
     assert "hang: " not in "".join(path.read_text() for path in run.folder.glob("logs/*"))
     sha_of(run, failures=1)
+
+
+def a_deep_pass_does_not_fill_the_launch_queue_behind_a_stalled_all_gather(case):
+    # The forward pass alone has more launches than the queue takes.
+    sets = ["model.layers=100", "model.hidden=32", "model.feed_forward=32", "cluster.restarts_max=0"]
+    run = train(case, mesh(1, 2) + sets, faults=["garbage:all_gather:1:1"], status=1)
+    assert "hang: " not in "".join(path.read_text() for path in run.folder.glob("logs/*"))
 
 
 def workers_that_share_a_gpu_stage_through_bounded_host_memory(case):
@@ -77,10 +88,31 @@ def every_stream_wait_is_needed(case):
 
 
 def the_plan_is_the_peak_and_llama_8b_fits_one_node(case):
-    assert_planned_peak(case, mesh(2, 2))
+    run = assert_planned_peak(case, mesh(1, 4))
+    assert all("ncclAllGather" in device["groups"] for device in run.devices), run.devices
     found = plan(SOURCE / "configs" / "llama3_8b.toml", mesh(1, 8) + ["batch.lanes=16"])
     # 20 bytes a parameter over 8 GPUs, and 32 layers that keep at least gate and up for 8,192 tokens.
     assert found["fits"] and 20e9 + 32 * 8192 * 2 * 14336 * 2 < found["device_peak_bytes"] < 75e9, found
+
+
+def an_unfused_graph_is_planned_at_torchtitans_eager_speed(case):
+    sets = ["train.fused_kernels=false", "train.recompute=selective", "train.memory_budget=96e9"]
+    # Tables 1 and 3 of torchtitan's benchmarks/llama3_h100_202412_torchtitan.md.
+    for gpus, published in ((8, 5762), (128, 5605)):
+        batch = [f"batch.lanes={gpus}", "batch.sequences=2"]
+        found = plan(SOURCE / "configs" / "llama3_8b.toml", mesh(1, gpus) + batch + sets)
+        assert abs(2 * 8192 / found["step_s"] / published - 1) < 0.15, found
+    # 6 FLOPs for each weight of a matmul, and 7 for a causal pair of tokens and a channel.
+    flops = 2 * 8192 * (6 * (8_030_261_248 - 128256 * 4096) + 7 * 8192 * 4096 * 32)
+    assert abs(found["flops_per_pass"] / flops - 1) < 0.01, found
+
+
+def a_job_for_gpus_is_not_planned_for_cores(case):
+    job = [TESON, "plan", TINY, "--set", "train.device=cuda", "--json"]
+    found = subprocess.run(job, capture_output=True, text=True, env=os.environ | environment(), check=True)
+    assert json.loads(found.stdout)["device"] == "h100" and "speed is unknown" in found.stderr, found
+    none = subprocess.run(job, capture_output=True, text=True, env=os.environ | environment(count=0), check=False)
+    assert none.returncode == 2 and "--device: core, a100, h100" in none.stderr, none
 
 
 def the_graph_shows_its_collectives(case):
@@ -101,5 +133,7 @@ def a_gpu_that_is_not_there_is_refused_before_anything_starts(case):
 main(meshes_and_faults_keep_the_hash, the_all_reduce_of_one_shard_runs_within_the_backward_pass,
      an_eager_pass_does_not_block_behind_a_stalled_all_gather, workers_that_share_a_gpu_stage_through_bounded_host_memory,
      packed_microbatches_resume_on_another_mesh_and_match_the_cpu, a_module_in_cpp_trains_eagerly_or_fully_sharded, every_stream_wait_is_needed,
+     a_deep_pass_does_not_fill_the_launch_queue_behind_a_stalled_all_gather,
+     an_unfused_graph_is_planned_at_torchtitans_eager_speed, a_job_for_gpus_is_not_planned_for_cores,
      the_plan_is_the_peak_and_llama_8b_fits_one_node, the_graph_shows_its_collectives,
      a_gpu_that_is_not_there_is_refused_before_anything_starts)

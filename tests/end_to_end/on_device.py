@@ -74,7 +74,10 @@ def assert_planned_peak(case, sets):
         "optimizer.warmup_steps=0",
         *sets,
     ]
-    planned = plan(TINY, SETS + sets)["device_peak_bytes"]
-    peak = max(device["peak_bytes"] for device in train(case, sets).devices)
+    found, run = plan(TINY, SETS + sets), train(case, sets)
+    planned, peak = found["device_peak_bytes"], max(each["peak_bytes"] for each in run.devices)
     print(f"planned {planned}, peak {peak} ({planned / peak:.4f}): {sets[6:]}")
     assert abs(planned / peak - 1) < 0.02
+    nccl = max(device["nccl_peak_bytes"] for device in run.devices)
+    assert nccl <= found["nccl_bytes"] <= 1.2 * nccl, (nccl, found["nccl_bytes"])
+    return run

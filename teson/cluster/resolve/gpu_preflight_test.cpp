@@ -41,7 +41,7 @@ TEST(GpuPreflight, settles_recompute_and_warns_about_the_evaluator) {
               testing::HasSubstr("evaluator needs 9.00 GB"));
   EXPECT_EQ(config.train.recompute, job::Recompute::full);
   config.train.recompute.reset();
-  config.train.memory_budget = 61e9;
+  config.train.memory_budget = 64e9;
   EXPECT_EQ(fit_llama(config, {.capacity = 40e9}).value(), "");
   EXPECT_EQ(config.train.recompute, job::Recompute::selective);
 }

@@ -2,12 +2,17 @@
 #include <atomic>
 #include <numeric>
 
+#include <fmt/format.h>
 #include <gtest/gtest.h>
 
+#include "teson/base/pages.h"
 #include "teson/comm/group_fixture.h"
+#include "teson/plan/device_buffers.h"
 #include "teson/train/parallel/all_reduce.h"
 #include "teson/train/parallel/shard_collectives.h"
 #include "teson/train/parallel/staged_transport.h"
+#include "teson/train/parallel/tree_sum.h"
+#include "teson/train/state/shards.h"
 #include "teson/train/testing.h"
 
 namespace teson::train {
@@ -26,7 +31,7 @@ Floats lanes_sum(int first, int count, std::size_t length) {
 }
 
 // Shows each exchange to a test once it is done.
-class Watched final : public Transport {
+class Watched : public Transport {
  public:
   using Watch = std::function<Result<void>(const Exchange&)>;
   Watched(comm::Communicator& ranks, Arrays& arrays, Watch watch)
@@ -41,6 +46,90 @@ class Watched final : public Transport {
   std::unique_ptr<Transport> staged_;
   Watch watch_;
 };
+
+// Its all-gather is that of nccl.h: rank i of the group has the i-th equal part.
+class Gathering final : public Watched {
+ public:
+  Gathering(comm::Communicator& ranks, Arrays& arrays, Watch watch, int members)
+      : Watched(ranks, arrays, std::move(watch)), rank_(ranks.rank()), members_(members) {}
+  bool has_all_gather(int ranks) const override { return ranks == members_; }
+  Result<void> all_gather(std::span<const std::span<float>> arrays) override {
+    ++gathers;
+    Exchange exchange;
+    for (const std::span<float> all : arrays) {
+      const auto parts = chunks_of(all, all.size() / static_cast<std::size_t>(members_));
+      for (int member = 1; member < members_; ++member) {
+        const int peer = rank_ ^ member;
+        exchange.send(parts[static_cast<std::size_t>(rank_ % members_)], peer);
+        exchange.receive(parts[static_cast<std::size_t>(peer % members_)], peer);
+      }
+    }
+    return run(exchange);
+  }
+
+  int gathers = 0;
+
+ private:
+  int rank_, members_;
+};
+
+// These two touch no memory, so they work at any size.
+struct NoTransport final : Transport {
+  std::string name() const override { return "none"; }
+  Result<void> run(const Exchange&) override { return {}; }
+  Result<void> wait() override { return {}; }
+};
+
+struct CountedAdds final : Arrays {
+  using Blocks = std::span<const FlatBlock>;
+  void add(float*, const float*, std::size_t) override { ++launches; }
+  void sum_in_order(std::span<const OrderedSum> sums, int) override {
+    launches += (sums.size() + 63) / 64;
+  }
+  Array allocate(std::size_t elements) override {
+    const auto pages = allocate_pages(elements * sizeof(float));
+    return {reinterpret_cast<float*>(pages.get()), [pages](float*) {}};
+  }
+  Array allocate_copy(std::size_t) override { return {}; }
+  bool on_device() const override { return true; }
+  void clear(float*, std::size_t) override {}
+  void copy(std::span<const float>, float*) override {}
+  void read(const float*, std::span<float>) override {}
+  void write(std::span<const float>, float*) override {}
+  Reader concurrent_reader() override { return {}; }
+  void square_sums(Blocks, const float*, std::span<double>) override {}
+  void digest(std::span<const std::span<const float>>, std::span<std::uint64_t>) override {}
+  void update(Blocks, const AdamWStep&, float*, const float*, float*, float*) override {}
+  void update(Blocks, const SgdStep&, float*, const float*, float*) override {}
+  Result<void> update(std::int64_t, std::int64_t, const MuonStep&, float*, const float*,
+                      float*) override {
+    return {};
+  }
+  void average(Blocks, const float*, float, float*) override {}
+
+  std::size_t launches = 0;
+};
+
+FlatLayout llama_8b_layout() {
+  FlatLayout layout;
+  layout.add({"model.embed_tokens.weight", {128256, 4096}});
+  for (int layer = 0; layer < 32; ++layer) {
+    for (const auto& [name, rows] :
+         std::vector<std::pair<std::string, std::int64_t>>{{"self_attn.q_proj", 4096},
+                                                           {"self_attn.k_proj", 1024},
+                                                           {"self_attn.v_proj", 1024},
+                                                           {"self_attn.o_proj", 4096},
+                                                           {"mlp.gate_proj", 14336},
+                                                           {"mlp.up_proj", 14336},
+                                                           {"mlp.down_proj", 14336},
+                                                           {"input_layernorm", 1},
+                                                           {"post_attention_layernorm", 1}})
+      layout.add({fmt::format("model.layers.{}.{}.weight", layer, name), {rows, 4096}});
+  }
+  layout.add({"model.norm.weight", {4096}});
+  layout.add({"lm_head.weight", {128256, 4096}});
+  return layout;
+}
 
 class DeviceCollectives : public testing::Test {
  protected:
@@ -88,12 +177,77 @@ TEST_F(DeviceCollectives, two_stages_keep_the_bits_and_send_between_nodes_what_a
       ShardCollectives collectives(transport, *arrays_, {ranks.rank(), 8, per_node}, 1024);
       Floats data = lanes_sum(ranks.rank(), 1, 1000);
       EXPECT_TRUE(collectives.reduce_scatter(data.data(), cuts));
-      EXPECT_TRUE(collectives.all_gather(data.data(), cuts));
+      EXPECT_TRUE(collectives.all_gather(data.data(), cuts, /*is_copy=*/true));
       EXPECT_TRUE(same_bits(data, lanes_sum(0, 8, 1000))) << per_node;
       EXPECT_TRUE(ranks.barrier().wait());
     });
     EXPECT_EQ(between_nodes, 2 * 1000 * (8 / per_node - 1));
   }
+}
+
+TEST_F(DeviceCollectives, unequal_shards_take_the_transports_all_gather_where_that_is_safe) {
+  const Floats expected = lanes_sum(0, 1, 1000);
+  const auto gathers_with = [&](int per_node, std::size_t middle, bool is_copy) {
+    const std::vector<std::size_t> cuts = {0, 100, 100, 417, middle, 700, 701, 1000, 1000};
+    std::atomic<int> gathers = 0;
+    comm::test::TestGroup(8).run(1, [&](comm::Communicator& ranks) {
+      const ShardMesh mesh{ranks.rank(), 8, per_node};
+      const auto watch = [&](const Exchange& exchange) {
+        for (const auto& [data, peer] : exchange.sends)
+          EXPECT_TRUE(mesh.transport_options().talks_to(peer));
+        return Result<void>();
+      };
+      Gathering transport(ranks, *arrays_, watch, per_node == 1 ? 8 : per_node);
+      Floats data(1000);
+      const auto rank = static_cast<std::size_t>(ranks.rank());
+      std::copy(expected.data() + cuts[rank], expected.data() + cuts[rank + 1],
+                data.data() + cuts[rank]);
+      EXPECT_TRUE(
+          ShardCollectives(transport, *arrays_, mesh, 1024).all_gather(data.data(), cuts, is_copy));
+      EXPECT_TRUE(same_bits(data, expected)) << per_node;
+      gathers += transport.gathers;
+      EXPECT_TRUE(ranks.barrier().wait());
+    });
+    return gathers.load();
+  };
+  for (const int per_node : {1, 4, 8})
+    EXPECT_EQ(gathers_with(per_node, 432, true), 8);
+  EXPECT_EQ(gathers_with(4, 430, true), 0);
+  EXPECT_EQ(gathers_with(4, 432, false), 0);
+}
+
+TEST_F(DeviceCollectives, a_pass_of_llama_8b_on_512_gpus_has_under_1000_add_kernels) {
+  const FlatLayout layout = llama_8b_layout();
+  ASSERT_EQ(layout.elements, 8'030'261'248);
+  const Shards shards(layout, layout.buckets({}), 512);
+  CountedAdds arrays;
+  NoTransport transport;
+  ShardCollectives collectives(transport, arrays, {13, 512, 8},
+                               static_cast<std::size_t>(plan::receive_elements(layout.elements)));
+  const std::vector<std::int64_t>& ends = shards.buckets();
+  for (std::size_t i = 0; i + 1 < ends.size(); ++i) {
+    const auto cuts =
+        shards.cuts(static_cast<std::size_t>(ends[i]), static_cast<std::size_t>(ends[i + 1]));
+    ASSERT_TRUE(collectives.reduce_scatter(arrays.allocate(cuts.back()).get(), cuts));
+  }
+  RecordProperty("launches", std::to_string(arrays.launches));
+  // The receive buffer holds a 120th of the gradient, and a round has two stages.
+  EXPECT_GE(arrays.launches, 2 * 120);
+  EXPECT_LT(arrays.launches, 1000);
+}
+
+TEST_F(DeviceCollectives, equal_replicas_are_added_in_one_launch) {
+  Floats all;
+  for (int replica = 0; replica < 8; ++replica)
+    std::ranges::copy(lanes_sum(2 * replica, 2, 32), std::back_inserter(all));
+  Terms terms;
+  for (int replica = 0; replica < 8; ++replica)
+    terms[{1, replica}] = all.data() + std::ptrdiff_t{32} * replica;
+  CountedAdds counted;
+  tree_sum(counted, terms, 16, 32);
+  EXPECT_EQ(counted.launches, 1);
+  const float* const sum = tree_sum(*arrays_, terms, 16, 32);
+  EXPECT_TRUE(same_bits(Floats(sum, sum + 32), lanes_sum(0, 16, 32)));
 }
 
 TEST_F(DeviceCollectives, a_node_is_the_largest_subtree_on_one_host) {

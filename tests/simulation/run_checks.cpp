@@ -107,10 +107,13 @@ class Checks {
         .lanes = config_.batch.lanes,
         .samples_per_lane = config_.batch.sequences,
         .sample_hash = [this](std::int64_t step, int lane) { return planned_hash(step, lane); }};
-    const auto ledger = job::check_ledger(paths_.ledger(), plan);
-    if (!ledger) return fault(ledger.error().message);
-    if (!ledger->complete())
-      fault("the ledger: " + (ledger->problems.empty() ? "incomplete" : ledger->problems.front()));
+    const auto lines = job::read_ledger(paths_.ledger());
+    if (!lines) return fault(lines.error().message);
+    job::LedgerTally tally;
+    for (const job::LedgerLine& line : *lines)
+      tally.add(line, plan);
+    if (const job::LedgerCheck ledger = tally.check(plan); !ledger.complete())
+      fault("the ledger: " + (ledger.problems.empty() ? "incomplete" : ledger.problems.front()));
   }
 
   std::vector<std::vector<int>> lanes_of_ledger() {

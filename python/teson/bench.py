@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pathlib
+import random
 import re
 import resource
 import shutil
@@ -38,7 +39,7 @@ _MODELS = [
 ]
 _JOB = """
 model = {tied_head = false}
-data = {corpus = "builtin:tiny", vocabulary = 512, document_masking = false}
+data = {vocabulary = 512, document_masking = false}
 batch = {microbatches = 1, sequences = 1}
 train = {evaluate_batches = 0, generate_tokens = 0}
 optimizer = {warmup_steps = 0}
@@ -163,10 +164,15 @@ def _train_fsdp2(config: str, folder: pathlib.Path) -> _Outcome:
 def _compare(overrides: list[str], folder: pathlib.Path) -> bool:
     devices = output_of("devices")
     (folder / "job.toml").write_text(_JOB)
-    job = [str(folder / "job.toml"), *(f"--set={text}" for text in _settings(devices) + overrides)]
+    corpus = folder / "corpus.txt"
+    settings = [*_settings(devices), f"data.corpus={json.dumps(str(corpus))}", *overrides]
+    job = [str(folder / "job.toml"), *(f"--set={text}" for text in settings)]
     config, plan = output_of("config", *job), json.loads(output_of("plan", *job, "--json"))
     on_gpus = config_value(config, "train", "device") == "cuda"
     tokens, ranks = plan["tokens_per_step"], plan["shards"]
+    # A number takes at least one token, so a step needs less than all of them.
+    numbers = random.Random(0).choices(range(10_000), k=tokens + 20_000)
+    corpus.write_text(" ".join(map(str, numbers)))
     print(f"teson {output_of('--version').strip()}\n{devices}")
     print(
         f"Llama with {plan['parameters']:,} parameters, {tokens:,} tokens a step, "

@@ -57,7 +57,9 @@ Result<void> begin_history(Rank& rank) {
 // Waiting for a GPU takes CPU time, which counts as progress in a starting worker. So a fabric that
 // stalls without an error needs a deadline. The waiting thread may be stuck in the driver.
 Result<train::LaneRunner::Trial> run_trial(Rank& rank) {
-  net::Loop& loop = rank.proc->loop();
+  const Duration known(rank.order.others_train ? rank.order.pass_ns : 0);
+  if (!rank.replica->arrays().on_device() || rank.links->group().size() == 1)
+    return rank.replica->lanes().trial(known);
   const Duration limit =
       quorum::Bounds{std::chrono::milliseconds(rank.config.cluster.heartbeat_ms)}.long_wait();
   const auto give_up = [limit] {
@@ -67,12 +69,8 @@ Result<train::LaneRunner::Trial> run_trial(Rank& rank) {
               to_seconds(limit), quorum::timeout_advice);
     exit_at_once(1);
   };
-  const auto cancel = [&loop](net::Timer* timer) { loop.run([timer] { timer->cancel(); }); };
-  net::Timer timer;
-  const std::unique_ptr<net::Timer, decltype(cancel)> deadline(&timer, cancel);
-  if (rank.replica->arrays().on_device() && rank.links->group().size() > 1)
-    loop.run([&] { timer = loop.after(limit, give_up); });
-  return rank.replica->lanes().trial(Duration(rank.order.others_train ? rank.order.pass_ns : 0));
+  const net::Timer deadline = rank.proc->loop().after(limit, give_up);
+  return rank.replica->lanes().trial(known);
 }
 
 Result<void> build(Rank& rank, const train::MakeEngine& make_engine) {

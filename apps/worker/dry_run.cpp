@@ -35,11 +35,17 @@ struct StageNeeds {
 };
 
 // The two halves of a stage share an arena if the backward one's is large enough.
-StageNeeds needs_of(graph::StageGraphs rank, int in_flight,
+StageNeeds needs_of(graph::StageGraphs& rank, int in_flight,
                     const std::optional<graph::Sharding>& sharding) {
   const auto run = [&](graph::Graph& graph) {
-    if (sharding) graph::insert_collectives(graph, *sharding);
-    return graph::dry_run(graph);
+    if (!sharding) return graph::dry_run(graph);
+    // A stage has the whole model's values, which are slow to copy. The slots that are added to
+    // them here take no memory once their nodes are gone.
+    std::vector<graph::Node> nodes = graph.nodes;
+    graph::insert_collectives(graph, *sharding);
+    graph::DryRun found = graph::dry_run(graph);
+    graph.nodes = std::move(nodes);
+    return found;
   };
   graph::DryRun backward = run(rank.backward);
   const graph::DryRun forward = rank.forward ? run(*rank.forward) : graph::DryRun();
@@ -63,7 +69,7 @@ Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::stri
 }
 
 // Notes the most that any stage needs. The graph is the same for any number of shards above one.
-void note_stage(job::Config config, int stage, const graph::StageGraphs& graphs,
+void note_stage(job::Config config, int stage, graph::StageGraphs& graphs,
                 const train::Model& model, nlohmann::json& found) {
   const int in_flight =
       std::min(config.cluster.pipeline_parallel - stage, config.batch.microbatches);

@@ -5,6 +5,7 @@ import json
 import os
 import pathlib
 import random
+import shutil
 import signal
 import subprocess
 import time
@@ -141,6 +142,19 @@ def sft(case):
         case, "sft", lambda n: {"text": f"{n} squared is {n * n}. " * (1 + n % 3)}
     )
     assert_one_result(case, command, history(case))
+
+
+def a_resumed_mixture_of_experts_keeps_its_auxiliary_loss(case):
+    command = trl_command(case, "sft", lambda n: {"text": f"{n} squared is {n * n}."})
+    shutil.rmtree(case.folder / "model")
+    tiny_models.build("qwen3_moe", output_router_logits=True).save_pretrained(case.folder / "model")
+    tiny_models.tokenizer().save_pretrained(case.folder / "model")
+    launch(case, "resumed", command("resumed"), options=["--steps=11"])
+    assert sha_of(launch(case, "resumed", command("resumed"))) == sha_of(
+        launch(case, "one", command("one"))
+    )
+    losses = [line["aux_loss"] for line in history(case)("resumed") if "aux_loss" in line]
+    assert len(losses) == 12 and min(losses) > 0.5, losses
 
 
 def dpo(case):
@@ -319,6 +333,7 @@ main(
     hand_written_loop,
     classifier,
     sft,
+    a_resumed_mixture_of_experts_keeps_its_auxiliary_loss,
     dpo,
     kto,
     grpo,

@@ -17,12 +17,14 @@ Changes = dict[str, Any]
 _NUMBERS = (int, float)
 
 
+def _are_same(variables: dict[str, Any], before: dict[str, Any]) -> bool:
+    same_keys = len(variables) == len(before)
+    return same_keys and all(map(operator.is_, variables.values(), before.values()))
+
+
 def _undo_attributes(variables: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
     """Returns the numbers and tensors that have changed. A cache, such as RoPE's table for the
     longest sequence so far, would make results depend on a worker's earlier items."""
-    same_keys = len(variables) == len(before)
-    if same_keys and all(map(operator.is_, variables.values(), before.values())):
-        return {}
     changed = {}
     for key, value in list(variables.items()):
         old = before.get(key)
@@ -38,7 +40,7 @@ class Isolation:
 
     def __init__(self, kept: Kept, call: str, may_write: bool) -> None:
         self._call, self._may_write = call, may_write
-        self._modules = kept.modules()
+        self._modules, self._latches = kept.modules(), kept.latches
         self._norms: list[Any] = [
             module
             for module in self._modules
@@ -64,6 +66,11 @@ class Isolation:
         yield changes
         for index, (module, (variables, buffers)) in enumerate(zip(self._modules, modules)):
             vars(module)["training"] = variables["training"]
+            if _are_same(vars(module), variables) and _are_same(module._buffers, buffers):
+                continue
+            for key, value in vars(module).items():
+                if isinstance(value, bool) and value is not variables.get(key):
+                    self._latches.setdefault(module, set()).add(key)
             replaced = _undo_attributes(module._buffers, buffers)
             changed = _undo_attributes(vars(module), variables)
             is_cache = replaced or any(type(value) not in _NUMBERS for value in changed.values())

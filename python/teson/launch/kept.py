@@ -6,7 +6,7 @@ import ctypes
 import hashlib
 import random
 import weakref
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any, Callable
 
 import numpy
@@ -79,12 +79,22 @@ def tensors_of(kept: torch.nn.Module | torch.Tensor) -> dict[str, torch.Tensor]:
     return tensors
 
 
-def _settings_of(module: torch.nn.Module) -> dict[str, Any]:
+def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, Any]:
     """Its mode, numbers such as a dropout rate that a schedule sets, and its extra state."""
-    settings = {key: each for key, each in vars(module).items() if type(each) in (bool, int, float)}
+    numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
+    settings = {key: each for key, each in numbers if key not in latches}
     if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
         settings[_EXTRA] = module.get_extra_state()
     return settings
+
+
+def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
+    if _EXTRA in settings:
+        module.set_extra_state(settings.pop(_EXTRA))
+    for key, value in settings.items():
+        # A private flag that a new module lacks is a latch that was set outside the items.
+        if key in vars(module) or not (key.startswith("_") and isinstance(value, bool)):
+            vars(module)[key] = value
 
 
 class Kept:
@@ -94,6 +104,9 @@ class Kept:
         """`shard` gets each new module and trainable tensor."""
         self._shard = shard
         self.objects: dict[str, Any] = {}
+        # Flags by which a module notes what it has set up in this process, such as its hooks.
+        self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
+        self.latches = weakref.WeakKeyDictionary()
         self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
         self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
 
@@ -186,7 +199,7 @@ class Kept:
                 "tensors": changed[name],
                 "constants": self._constants[name],
                 "gradients": {key: t.grad for key, t in tensors.items() if t.requires_grad},
-                "settings": {path: _settings_of(module) for path, module in modules},
+                "settings": {path: _settings_of(m, self.latches.get(m, ())) for path, m in modules},
             }
         return states
 
@@ -231,10 +244,7 @@ class Kept:
             tensor.requires_grad_(key in state["gradients"])
             tensor.grad = source.load(state["gradients"].get(key), owner_of(tensor))
         for path, settings in source.load(state["settings"]).items():
-            module = self.objects[name].get_submodule(path)
-            if _EXTRA in settings:
-                module.set_extra_state(settings.pop(_EXTRA))
-            vars(module).update(settings)
+            _load_settings(self.objects[name].get_submodule(path), settings)
 
     def retire(self, name: str, as_name: str) -> None:
         """A finished training's module is still saved, for as long as the script holds on to it."""
@@ -247,6 +257,7 @@ class Kept:
             kept = reference()
             if kept is not None and all(kept is not each for each in self.objects.values()):
                 found[name] = Kept()
+                found[name].latches = self.latches
                 found[name].objects[name], found[name]._constants[name] = kept, constants
         return found
 

@@ -66,7 +66,16 @@ def groups(iterable, size):
         yield group
 
 
+def add_hook_on_first_use(module, flag):
+    """As transformers does to collect hidden states and router logits."""
+    if not getattr(module, flag, False):
+        setattr(module, flag, True)
+        module.register_forward_hook(lambda _, __, output: output / 2)
+
+
 def train(batch, count):
+    if "latches" in options:
+        add_hook_on_first_use(middle, "is_hooked")
     with torch.autocast("cpu", enabled="autocast" in options):
         logits = forward(batch[0].to(job.device))
     loss = nn.functional.cross_entropy(logits.float(), batch[1].to(job.device)) / count
@@ -118,6 +127,8 @@ for epoch in job.steps(range(int(os.environ.get("EPOCHS", "3")))):
         # While a replica is missing, the others are slow enough for it to find them at work.
         if "waits" in options and step > 4:
             job.once(wait_unless_all_train)
+        if "latches" in options:
+            add_hook_on_first_use(model[0], "_is_hooked")
         count = len(batches)
         losses = job.accumulate(lambda batch, count=count: train(batch, count), batches)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)

@@ -231,8 +231,11 @@ void LighthouseState::handle(Link link, const Beat& beat) {
   if (peer == nullptr) return;
   const Beat& last = peer->beat;
   if (beat.progress != last.progress || beat.phase != last.phase || beat.step != last.step) {
-    const bool is_work =
-        beat.phase == last.phase && (beat.phase == Phase::compute || beat.phase == Phase::applying);
+    const bool computes = last.phase == Phase::compute || last.phase == Phase::applying;
+    // A stand-in that gets through shows how slow the work can be that another was expelled for.
+    const bool is_work = patience_.stands_in(peer->hello.id.instance, last.step)
+                             ? computes || last.phase == Phase::item
+                             : computes && beat.phase == last.phase;
     if (is_work && stage_ == Stage::running && !round_ && peer->member) {
       patience_.on_pause(now_ - peer->progress_at);
     }

@@ -608,6 +608,23 @@ TEST_F(LighthouseStateTest, a_stand_in_that_stalls_too_has_slow_work) {
   EXPECT_EQ(stall({{c, compute}, {d, waiting_for_peers}}, hours(1)), 600);
 }
 
+TEST_F(LighthouseStateTest, an_item_that_hangs_on_every_worker_ends_after_the_long_wait) {
+  make(2);
+  const Link a = join(1, 0), b = join(2, 1);
+  EXPECT_EQ(stall({{a, Phase::item}, {b, Phase::waiting_for_peers}}, hours(1)), 60);
+  EXPECT_EQ(stall({{b, Phase::item}}, hours(1)), 600);
+}
+
+TEST_F(LighthouseStateTest, a_slow_item_that_its_stand_in_has_finished_costs_no_second_worker) {
+  using enum Phase;
+  make(3);
+  const Link a = join(1, 0), b = join(2, 1), c = join(3, 2);
+  EXPECT_EQ(stall({{a, item}, {b, waiting_for_peers}, {c, waiting_for_peers}}, hours(1)), 60);
+  stall({{b, item}, {c, waiting_for_peers}}, std::chrono::seconds(70));
+  stall({{b, script}, {c, script}}, std::chrono::seconds(1), 1);
+  EXPECT_EQ(stall({{b, item}, {c, waiting_for_peers}}, hours(1), 1), 4 * 70);
+}
+
 TEST_F(LighthouseStateTest, members_that_all_stall_share_one_long_wait) {
   make(2);
   const Link a = join(1, 0), b = join(2, 1);

@@ -159,15 +159,16 @@ void LighthouseState::watch_progress() {
       });
   Peer& peer = peers_.at(worst);
   if (peer.beat.phase == Phase::idle && waiting.empty()) return;  // nobody has anything to do
-  if (peer.beat.phase == Phase::script) {
-    // A script may pause for any time if it does so everywhere. So what counts is how long all
-    // other workers have waited for this one. A learner waits for the script's next step anyway.
+  if (is_in_script(peer.beat.phase)) {
+    // Between rounds, a script may pause for any time if it does so everywhere. So what counts is
+    // how long all others have waited for this one. A learner waits for the next step anyway.
     std::erase_if(waiting, [&](std::uint64_t i) { return !peers_.at(i).level; });
     const Duration patience = patience_.short_wait(Phase::script);
     const auto is_held_up = [&](std::uint64_t i) {
       return now_ - peers_.at(i).progress_at > patience;
     };
-    if (waiting.empty() || !std::ranges::all_of(waiting, is_held_up)) return;
+    if (waiting.empty() && peer.beat.phase == Phase::script) return;
+    if (!std::ranges::all_of(waiting, is_held_up)) return;
   }
   judge_stall(peer, suspects);
 }

@@ -192,7 +192,7 @@ void MemberClient::handle(const Fence& fence) {
   if (options_.on_fence) options_.on_fence(fence.epoch);
   // Whoever waited for peers waits no longer: a step loop that stays where it is now hangs.
   // A script hears of the epoch only in its next call.
-  if (Phase phase = phase_; phase != Phase::script)
+  if (Phase phase = phase_; !is_in_script(phase))
     phase_.compare_exchange_strong(phase, Phase::compute);
   uplink_.send(**status);
   changed_.notify_all();

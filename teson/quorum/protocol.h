@@ -17,7 +17,7 @@ namespace teson::quorum {
 /// The messages between the lighthouse, the members of a job and their agents (the controller, host
 /// agents). Aggregates for net::encode; on the wire the frame's kind is the message's index in its
 /// variant. Instants are CLOCK_MONOTONIC nanoseconds of the sender's host.
-inline constexpr std::uint32_t protocol_version = 4;
+inline constexpr std::uint32_t protocol_version = 5;
 
 /// What a member is doing, as its step loop says. Only waiting_for_peers makes it no suspect of a
 /// hang.
@@ -28,8 +28,12 @@ enum class Phase : std::uint8_t {
   waiting_for_peers,
   applying,
   checkpointing,
-  script  ///< in a user's script, whose progress is any activity of its process
+  script,  ///< in a user's script, whose progress is any activity of its process
+  item     ///< the same, within an item of a round
 };
+inline bool is_in_script(Phase phase) {
+  return phase == Phase::script || phase == Phase::item;
+}
 std::string_view to_string(Phase phase);
 
 // From members.

@@ -148,7 +148,7 @@ void mark_with_state(EpochRecord& record, std::uint64_t instance) {
 Duration Bounds::hang(Phase phase, Duration longest) const {
   const bool may_be_slow =
       phase != Phase::compute && phase != Phase::applying && phase != Phase::waiting_for_peers;
-  const int heartbeats = phase == Phase::script ? 600 : 10;
+  const int heartbeats = is_in_script(phase) ? 600 : 10;
   return std::max(
       {heartbeats * heartbeat, 4 * longest, may_be_slow ? 15 * hang_floor : hang_floor});
 }

@@ -1,7 +1,7 @@
 """With the default timeouts, what is only slow finishes, and a real hang still ends."""
 
 import launching
-from harness import main
+from harness import main, wait_until
 from python_test import PYTHON, needs_python
 
 SLOW = launching.SCRIPTS / "slow_step.py"
@@ -57,9 +57,24 @@ def a_hang_of_the_only_replica_ends_with_its_stack(case):
     assert "the step loop stands in" in evidence["cause"], evidence
 
 
+def an_item_that_hangs_on_every_worker_ends_with_its_stack(case):
+    needs_python()
+    env = {"SLOW": "forward", "SECONDS_OF_PAUSE": "9999"}
+    run = launching.start(case, "run", [SLOW], 2, sets=["cluster.heartbeat_ms=20"], env=env)
+
+    def hangs():
+        lines = run.lines("events.jsonl") if (run.folder / "events.jsonl").exists() else []
+        return [line["cause"] for line in lines if line["kind"] == "evidence"]
+
+    wait_until(lambda: len(hangs()) >= 2, 400, run.text)
+    assert "in phase item of step 30" in hangs()[1] and "slow_step.py" in hangs()[1], hangs()
+    assert "no other can take its place" in run.text(), run.text()
+
+
 if __name__ == "__main__":
     main(
         a_slow_step_of_a_module_finishes,
         a_slow_step_of_a_script_finishes,
         a_hang_of_the_only_replica_ends_with_its_stack,
+        an_item_that_hangs_on_every_worker_ends_with_its_stack,
     )

@@ -80,7 +80,10 @@ std::size_t ScriptReplica::first_item(int lane) const {
 }
 
 Result<std::string> ScriptReplica::compute(const Item& item) const {
-  return in_script([&] { return script_.compute(item); });
+  return in_script([&] {
+    membership_->set_phase(quorum::Phase::item);
+    return script_.compute(item);
+  });
 }
 
 Result<ItemValues> ScriptReplica::compute_wave(int wave, Item first) const {

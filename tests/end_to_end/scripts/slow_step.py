@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 # Longer than every timeout but the long wait, and thousands of times the usual step.
-SECONDS = 70
+SECONDS = int(os.environ.get("SECONDS_OF_PAUSE", "70"))
 
 
 def pause(place):

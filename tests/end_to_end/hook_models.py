@@ -119,15 +119,25 @@ def widened():
 
 
 def tangled_in_bf16():
-    """One matrix stays fp32, for code that leaves autocast."""
+    """One matrix stays fp32, for code that leaves autocast, and one meets a buffer of its dtype."""
 
     def in_fp32(layer, arguments, _):
         with torch.autocast(arguments[0].device.type, enabled=False):
             return F.linear(arguments[0].float(), layer.weight, layer.bias)
 
-    model = Tangled().to(torch.bfloat16)
+    def mixed(layer, arguments, _):
+        return F.linear(arguments[0], layer.anchor.lerp(layer.weight, 0.5), layer.bias)
+
+    model = Tangled()
+    model.layers[4].norm = nn.GroupNorm(2, WIDTH)  # It has no averaged buffer.
+    model.layers[0].down.register_buffer("anchor", torch.zeros(WIDTH, 2 * WIDTH))
+    model.to(torch.bfloat16).layers[0].down.register_forward_hook(mixed)
     model.layers[0].up.float().register_forward_hook(in_fp32)
     return model
+
+
+def averaged_in_bf16():
+    return Tangled().to(torch.bfloat16)
 
 
 def wide_in_bf16():

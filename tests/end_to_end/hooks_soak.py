@@ -63,6 +63,8 @@ def a_module_in_bf16_is_read_in_bf16(case):
     earlier = sha_of(train(case, job("in_bf16") + BF16 + ["train.version=2"]))
     assert earlier == sha_of(train(case, job("widened") + BF16))
     assert earlier != sha_of(train(case, job("in_bf16") + BF16))
+    averaged = job("averaged_in_bf16") + BF16
+    assert sha_of(train(case, averaged)) == sha_of(train(case, [*averaged, "train.version=2"]))
 
 
 def weights_in_bf16_have_one_hash_for_every_mesh(case):

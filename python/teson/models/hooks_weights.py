@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import weakref
 from dataclasses import dataclass
 from typing import Any
@@ -19,14 +20,17 @@ _HALF_SHARE_MIN = 0.9
 def has_bf16_weights(module: torch.nn.Module, settings: Settings) -> bool:
     """Whether passes read the trained weights rounded to bf16, in which they are then gathered.
 
-    The code of a module that was built in fp32 may rely on that dtype outside autocast.
+    The code of a module that was built in fp32 may rely on that dtype outside autocast, and
+    averaged buffers, which lie among those weights, must not be rounded.
     """
     matrices = [p for p in module.parameters() if p.requires_grad and p.dim() > 1]
+    buffers = [name for name, _ in module.named_buffers()]
     half = sum(p.numel() for p in matrices if p.dtype in _HALF_TYPES)
     return (
         settings["train.compute"] == "bf16"
         and settings["train.route"] is not None
         and train_version(settings) >= 3
+        and not any(fnmatch.filter(buffers, pattern) for pattern in settings["model.averaged"])
         and half > _HALF_SHARE_MIN * sum(p.numel() for p in matrices)
     )
 
@@ -101,7 +105,10 @@ class Weights:
             values = tensor.data
             if self._initial is not None:
                 values = self._initial.values(values)
-                values = values.float() if values.dtype in _HALF_TYPES else values
+                if values.dtype in _HALF_TYPES:
+                    values = values.to(
+                        torch.bfloat16 if self._stays_half(values) else torch.float32
+                    )
             tensor.data = values.to(device)
 
     def _point(self, entry: Entry, address: int, device: torch.device) -> torch.Tensor:
@@ -109,12 +116,14 @@ class Weights:
         dtype = torch.bfloat16 if self._is_bf16 else torch.float32
         dtype = self._frozen_type if entry.kind == "frozen" else dtype
         read = stored = tensor_at(address, tensor.numel(), dtype, device).view(tensor.shape)
-        needs_fp32 = tensor.dim() < 2 or tensor.dtype not in _HALF_TYPES
-        if self._is_bf16 and entry.kind != "frozen" and needs_fp32:
+        if self._is_bf16 and entry.kind != "frozen" and not self._stays_half(tensor):
             read = torch.empty_like(stored, dtype=torch.float32)
             entry.widened = read, stored
         tensor.data = read
         return stored
+
+    def _stays_half(self, tensor: torch.Tensor) -> bool:
+        return self._is_bf16 and tensor.dim() > 1 and tensor.dtype in _HALF_TYPES
 
     def draw(self, index: int, first: int, into: torch.Tensor) -> None:
         """Writes the initial values of an entry, from its element `first` on."""

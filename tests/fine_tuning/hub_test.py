@@ -165,6 +165,10 @@ def shards_follow_the_index_and_a_silent_hub_is_not_waited_for(case):
     teson(case, "train", path, "--run-dir", "online", env=env)
     hub.awake.clear()
     teson(case, "train", path, "--run-dir", "silent", env={**env, "HF_HUB_ETAG_TIMEOUT": "1"})
+    (cached,) = case.folder.glob("**/snapshots/*/part-1.safetensors")
+    cached.unlink()
+    part = teson(case, "train", path, env={**env, "HF_HUB_ETAG_TIMEOUT": "1"}, status=2)
+    says(part.stderr, "the Hub does not answer")
 
 
 def what_cannot_be_downloaded_is_explained(case):

@@ -78,6 +78,8 @@ def _weights(name: str, revision: str | None) -> pathlib.Path:
     folder = _snapshot(name, revision, [SINGLE_FILE, INDEX])
     if not is_whole(folder):
         _snapshot(name, folder.name, [glob.escape(file) for file in _weight_files(folder)])
+    if not is_whole(folder) and (_is_silent(name) or constants.HF_HUB_OFFLINE):
+        raise errors.LocalEntryNotFoundError("only a part of it is cached")
     return folder
 
 

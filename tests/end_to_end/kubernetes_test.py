@@ -130,6 +130,8 @@ def a_job_in_a_queue_does_not_grow(case):
         cluster.kubectl("uncordon", "n1", "n2")
         wait_until(lambda: "Kueue would suspend the Job" in run.text(), 90, lambda: f"{run.text()}\n{cluster.logs()}")
         assert cluster.kubectl("get", "job", "queued", "--output=jsonpath={.spec.parallelism}") == "2"
+        # It cannot train on one node, so it gives both back.
+        assert run.wait(120).status == 1 and "use --spares" in run.summary()["reason"], run.text()
 
 
 if __name__ == "__main__":

@@ -181,6 +181,11 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
   std::set<std::string> bad = remembered.names();
   bad.insert(census.bad.begin(), census.bad.end());
   const auto supply = run_.scheduler->find_nodes(shortage.nodes, bad);
+  if (!supply && supply.error().kind == ErrorKind::invalid) {
+    shortage.renewal = Scheduler::Renewal::none;
+    if (choose_remedy(shortage) == Remedy::fail)
+      return stops_.give_up(state + ", and there are no others: " + supply.error().message);
+  }
   if (!supply && (remedy == Remedy::grow || shortage.has_quorum))
     return run_.journal.warning(state + ", and there are no others: " + supply.error().message);
   if (remedy == Remedy::grow) return run_.journal.warning(state + "; waiting for new pods");
@@ -201,7 +206,8 @@ void HostSupply::give_up_for(const NodeShortage& shortage, const HostCensus& cen
   const std::string state = healthy_nodes_text(shortage, census);
   if (!run_.workers.exist() && census.admitted + census.rejected == 0)
     return stops_.give_up(
-        fmt::format("no agent has joined; see their logs in '{}'", run_.paths.logs().string()));
+        fmt::format("no agent has joined; see their logs in '{}'. If they were still starting, {}",
+                    run_.paths.logs().string(), quorum::timeout_advice));
   if (problem_.message.empty())
     return stops_.give_up(state + ", and this allocation cannot get others; resume in a new one");
   stops_.give_up(state + "; " + problem_.message, problem_.kind == ErrorKind::invalid);

@@ -9,8 +9,6 @@ namespace {
 
 // A lost agent may be restarted, or reconnect, within this time.
 constexpr Duration return_max = std::chrono::seconds(30);
-// A node's prolog may take minutes.
-constexpr Duration first_join_max = std::chrono::minutes(10);
 
 }  // namespace
 
@@ -49,8 +47,8 @@ HostCensus HostRoster::census(const std::function<bool(const std::string&)>& is_
     if (entry.state == State::admitted) ++census.admitted;
     if (entry.state == State::admitted && !is_bad) ++census.healthy;
   }
-  census.may_grow |= now() < grows_until_ || (std::ssize(entries_) < std::max(expected_, 1) &&
-                                              now() < opened_ + first_join_max);
+  census.may_grow |= now() < grows_until_ ||
+                     (std::ssize(entries_) < std::max(expected_, 1) && now() < joins_until_);
   return census;
 }
 

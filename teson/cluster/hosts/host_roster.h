@@ -27,7 +27,9 @@ class HostRoster {
  public:
   enum class State : std::uint8_t { checking, admitted, rejected };
 
-  explicit HostRoster(int expected) : expected_(expected) {}
+  /// The first join may follow a node's prolog and the import of an image.
+  HostRoster(int expected, Duration first_join_max)
+      : expected_(expected), joins_until_(now() + first_join_max) {}
 
   void add(const actor::Host& host);
   /// The admission check of a host of this name is over.
@@ -46,7 +48,7 @@ class HostRoster {
   };
 
   const int expected_;
-  const Instant opened_ = now();
+  const Instant joins_until_;
   mutable Mutex mutex_;
   std::vector<Entry> entries_;
   Instant grows_until_{};

@@ -19,6 +19,7 @@
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/timeouts.h"
 #include "teson/net/own_host.h"
 #include "teson/net/socket.h"
 
@@ -205,7 +206,8 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts,
                                                   wanted.keeps_compute, wanted.count, events.say);
   const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
-      wanted.uses_allocation() ? slurm_nodes() : static_cast<int>(wanted.names.size()));
+      wanted.uses_allocation() ? slurm_nodes() : static_cast<int>(wanted.names.size()),
+      Timeouts(config).quorum.long_wait());
   // Each machine is used once it was looked at, and has what workers read.
   const auto examined = [roster, copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
     roster->settle(host.name(), HostRoster::State::admitted);

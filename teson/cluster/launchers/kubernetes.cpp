@@ -127,7 +127,7 @@ class KubernetesScheduler final : public Scheduler {
                            R"(--output=jsonpath={.metadata.labels.kueue\.x-k8s\.io/queue-name}/)"
                            R"({.metadata.annotations.kueue\.x-k8s\.io/elastic-job})"}));
     if (!queue.starts_with('/') && !queue.ends_with("/true")) {
-      return fail(ErrorKind::failed,
+      return fail(ErrorKind::invalid,
                   "Kueue would suspend the Job if it grew; use --spares, or annotate it with "
                   "kueue.x-k8s.io/elastic-job=true");
     }

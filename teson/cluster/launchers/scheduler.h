@@ -37,6 +37,7 @@ class Scheduler {
 
   virtual Renewal renewal() const = 0;
   /// Whether there will be so many nodes besides the `bad` ones: now, or after a requeue.
+  /// `invalid` if this job can never get others.
   virtual Result<Supply> find_nodes(int nodes, const std::set<std::string>& bad) = 0;
   /// If the job requeues itself, it excludes these nodes and the user's, and no others.
   virtual void exclude(const std::set<std::string>& /*bad*/) {}

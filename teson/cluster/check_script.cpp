@@ -75,8 +75,8 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   }
   return fail(ErrorKind::invalid,
               fmt::format("check failed: with a restart after step {}, {}. The script has state "
-                          "that it does not pass to job.keep(), or depends on the time or the "
-                          "process. Both runs are in '{}'",
+                          "that is neither in its Trainer nor passed to job.keep(), or depends on "
+                          "the time or the process. Both runs are in '{}'",
                           steps / 2, difference, folder.string()));
 }
 

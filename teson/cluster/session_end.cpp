@@ -76,6 +76,9 @@ void tell_finished(const job::Config& config, const job::RunPaths& paths,
   const auto unfired = job::unfired(paths.faults(), faults);
   if (job::is_script(config) && summary.status == "completed") {
     console::tell("this run's script has ended. To run it again from its start: --start-anew\n");
+    if (const std::int64_t step = newest_checkpoint_step(config); step > 0)
+      console::tell(
+          fmt::format("To repeat only its end, and write its files: --rewind {}\n", step));
   } else {
     console::tell(
         fmt::format("this run has done its {} steps. To train on, give more: --steps {}. To begin "

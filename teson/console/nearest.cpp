@@ -35,14 +35,16 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
 std::string nearest(std::string_view word, const std::vector<std::string>& candidates) {
   word = word.substr(0, word_bytes_max);
   std::string best;
-  std::size_t best_distance = 0;
+  std::size_t best_distance = 0, best_edits = 0;
   for (const std::string& candidate : candidates) {
     const bool same_end = last_part(word) == last_part(candidate);
-    const std::size_t distance = same_end ? std::min<std::size_t>(1, edit_distance(word, candidate))
-                                          : edit_distance(word, candidate);
+    const std::size_t edits = edit_distance(word, candidate);
+    const std::size_t distance = same_end ? std::min<std::size_t>(1, edits) : edits;
     const bool near = same_end || 3 * distance <= std::max(word.size(), candidate.size());
-    if (near && (best.empty() || distance < best_distance)) {
+    const bool is_typo = distance == best_distance && edits <= 2 && edits < best_edits;
+    if (near && (best.empty() || distance < best_distance || is_typo)) {
       best = candidate;
+      best_edits = edits;
       best_distance = distance;
     }
   }

@@ -30,6 +30,10 @@ RC_GTEST_PROP(EditDistance, agrees_with_its_recursive_definition, ()) {
   RC_ASSERT(edit_distance(a, b) == edit_distance(b, a));
 }
 
+TEST(Nearest, a_typo_in_the_table_goes_before_another_table_with_that_key) {
+  EXPECT_EQ(nearest("checkpoints.dir", {"run.dir", "checkpoint.dir"}), "checkpoint.dir");
+}
+
 TEST(EditDistance, of_known_words) {
   EXPECT_EQ(edit_distance("kitten", "sitting"), 3u);
   EXPECT_EQ(edit_distance("lnaes", "lanes"), 1u);

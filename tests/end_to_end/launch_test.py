@@ -20,8 +20,8 @@ LOOP, CLASSIFIER = SCRIPTS / "loop.py", SCRIPTS / "classifier.py"
 
 
 def a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case):
-    plain(case, [LOOP, "alone.json", "dropout"])
-    command = [LOOP, "out.json", "dropout", "leaves_a_note"]
+    plain(case, [LOOP, "alone.json", "dropout", "latches"])
+    command = [LOOP, "out.json", "dropout", "latches", "leaves_a_note"]
     # With min_replicas the survivor waits, so the replacement cannot miss the end.
     sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=4,phase=reduce"]
     first = launch(case, "run", command, replicas=2, sets=sets, inject=kill, options=["--steps=9"])
@@ -38,6 +38,7 @@ def a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case):
     assert [len(line["lanes"]) for line in second.lines("ledger.jsonl")] == [4, 4, 4, 4, 4, 2] * 3
     again = launch(case, "run", command).text()
     assert "script has ended" in again and "teson:" not in again, again
+    assert "--rewind 9\n" in again, again
 
 
 def a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):

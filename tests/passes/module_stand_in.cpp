@@ -33,7 +33,7 @@ bool build_stand_in(const char*) {
                       {"kind", is_frozen_entry(layout.size()) ? "frozen" : "trained"},
                       {"shape", parameter.tensor.sizes().vec()}});
   }
-  answer() = layout.dump();
+  answer() = nlohmann::json{{"parameters", layout}, {"bf16_weights", false}}.dump();
   return true;
 }
 
@@ -44,7 +44,7 @@ bool place_stand_in(TesonPlace* place) {
     placed.push_back(engine::tensor_at(c10::Device(place->device), place->addresses[i],
                                        stand_in.values[i].tensor.sizes(),
                                        is_frozen_entry(i) ? stand_in.compute : at::kFloat));
-    place->storages[i] = placed.back().storage().unsafeGetStorageImpl();
+    place->storages[i] = place->stored[i] = placed.back().storage().unsafeGetStorageImpl();
   }
   answer() = "stand-in";
   return true;

@@ -379,9 +379,6 @@ std::vector<ConfigKey> train_keys() {
           "Version of the training rules, pinned per run so that it keeps its bits: "
           "docs/compatibility.md.",
           "that of the run, or else 3"),
-      key("train.fused_kernels", free, any, FIELD(train.fused_kernels),
-          "Use fused kernels on GPUs (docs/gpu.md); affects rounding, and is pinned per run.",
-          "that of the run, or else true if they pass their check"),
       key("train.evaluate_batches", free, whole(0, 1 << 20), FIELD(train.evaluate_batches),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),
@@ -396,6 +393,9 @@ std::vector<ConfigKey> train_keys() {
 std::vector<ConfigKey> throughput_keys() {
   using enum KeyScope;
   return {
+      key("train.fused_kernels", free, any, FIELD(train.fused_kernels),
+          "Use fused kernels on GPUs (docs/gpu.md); affects rounding, and is pinned per run.",
+          "that of the run, or else true if they pass their check"),
       key("train.flops_per_token", free, above(0, 1e18), FIELD(train.flops_per_token),
           "FLOPs of the forward and backward pass per token, for TFLOP/s and MFU.",
           "counted for built-in and compiled models"),

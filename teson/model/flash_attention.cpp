@@ -47,11 +47,12 @@ AttentionOutputs flash_forward(const Tensor& queries, const Tensor& keys, const 
   return has_fused_kernel(queries) ? fused_attention(in) : tiled_attention(in);
 }
 
+template <bool Balanced>
 AttentionGradients flash_backward(const Tensor& gradient, const Tensor& queries, const Tensor& keys,
                                   const Tensor& values, const Tensor& mixed, const Tensor& log_sums,
                                   const std::optional<Tensor>& host_positions, std::int64_t window,
                                   std::optional<double> scale) {
-  const AttentionInputs in{queries, keys, values, host_positions, window, scale};
+  const AttentionInputs in{queries, keys, values, host_positions, window, scale, Balanced};
   check_attention(in);
   if (queries.is_meta()) return empty_attention_gradients(in);
   return has_fused_kernel(queries) ? fused_attention_backward(in, {mixed, log_sums}, gradient)
@@ -62,13 +63,16 @@ TORCH_LIBRARY_FRAGMENT(teson, library) {
   library.def(
       "flash_attention(Tensor queries, Tensor keys, Tensor values, Tensor? host_positions, "
       "int window, float? scale) -> (Tensor, Tensor)");
-  library.def(
-      "flash_attention_backward(Tensor gradient, Tensor queries, Tensor keys, Tensor values, "
-      "Tensor mixed, Tensor log_sums, Tensor? host_positions, int window, float? scale) -> "
-      "(Tensor, Tensor, Tensor)");
+  const std::string backward =
+      "(Tensor gradient, Tensor queries, Tensor keys, Tensor values, Tensor mixed, "
+      "Tensor log_sums, Tensor? host_positions, int window, float? scale) -> "
+      "(Tensor, Tensor, Tensor)";
+  library.def(("flash_attention_backward" + backward).c_str());
+  library.def(("flash_attention_backward.balanced" + backward).c_str());
   for (const auto key : {c10::DispatchKey::CompositeExplicitAutograd, c10::DispatchKey::Meta}) {
     library.impl("flash_attention", torch::dispatch(key, &flash_forward));
-    library.impl("flash_attention_backward", torch::dispatch(key, &flash_backward));
+    library.impl("flash_attention_backward", torch::dispatch(key, &flash_backward<false>));
+    library.impl("flash_attention_backward.balanced", torch::dispatch(key, &flash_backward<true>));
   }
 }
 

@@ -22,7 +22,8 @@ namespace teson::model {
 /// `scale` defaults to 1 / sqrt(size).
 ///
 /// It runs as the custom operators teson::flash_attention and its _backward. Their result shapes do
-/// not depend on the documents, so one captured graph serves every batch.
+/// not depend on the documents, so one captured graph serves every batch. The overload
+/// _backward.balanced gives long documents launches of their own, and rounds differently.
 at::Tensor flash_attention(const at::Tensor& queries, const at::Tensor& keys,
                            const at::Tensor& values,
                            const std::optional<at::Tensor>& host_positions, std::int64_t window,

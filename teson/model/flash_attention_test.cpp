@@ -7,6 +7,7 @@
 #include <torch/csrc/jit/frontend/function_schema_parser.h>
 
 #include "teson/model/internal/attention_kernels.h"
+#include "teson/model/internal/balanced_launches.h"
 #include "teson/model/internal/call_operator.h"
 #include "teson/model/key_value_cache.h"
 #include "teson/model/language_model.h"
@@ -107,6 +108,21 @@ TEST(FlashAttention, fused_kernels_equal_the_definition_and_have_the_meta_stride
   expect_naive_results(/*fused=*/true, at::kBFloat16, 8, 2e-2);
   EXPECT_THROW(fused_attention(attention_cases(at::kFloat, 8).front()), c10::Error);
   EXPECT_THROW(fused_attention(attention_cases(at::kBFloat16, 6).front()), c10::Error);
+}
+
+TEST(FlashAttention, balanced_launches_give_each_document_its_own_gradients) {
+  at::manual_seed(1);
+  const auto heads = [](std::int64_t count) {
+    return at::randn({1, count, 1500, 8}, at::kBFloat16);
+  };
+  AttentionInputs in{heads(8), heads(2), heads(2), packed_positions(1, {9, 30, 1400, 1, 20, 40})};
+  ASSERT_GT(balanced_launches(in.document_offsets(), 8, 0).size(), 1);
+  const AttentionOutputs out = fused_attention(in);
+  const at::Tensor gradient = heads(8);
+  const auto [query, key, value] = fused_attention_backward(in, out, gradient);
+  in.balanced = true;
+  const auto [own_query, own_key, own_value] = fused_attention_backward(in, out, gradient);
+  EXPECT_TRUE(query.equal(own_query) && key.equal(own_key) && value.equal(own_value));
 }
 
 TEST(FlashAttention, refuses_arguments_that_do_not_match) {

@@ -15,6 +15,7 @@ struct AttentionInputs {
   std::optional<at::Tensor> host_positions;
   std::int64_t window = 0;
   std::optional<double> scale;
+  bool balanced = false;  ///< of the backward pass: see balanced_launches.h
 
   bool packed() const { return host_positions && host_positions->defined(); }
   /// Where each document starts among the B·T tokens, followed by B·T (cu_seqlens).

@@ -7,12 +7,10 @@
 #include <ATen/ops/empty.h>
 
 #include "teson/model/internal/attention_kernels.h"
+#include "teson/model/internal/balanced_launches.h"
 
 namespace teson::model {
 namespace {
-
-// CUDA's backward pass pads its fp32 accumulator by 128 tokens a document: 2 MiB for Llama 3 8B.
-constexpr std::size_t launch_documents_max = 256;
 
 // One call of the kernel, for a range of tokens if they are packed, and otherwise for all rows.
 struct FlashLaunch {
@@ -27,8 +25,11 @@ struct FlashLaunch {
 std::vector<FlashLaunch> packed_launches(const AttentionInputs& in) {
   const std::vector<std::int64_t> offsets = in.document_offsets();
   std::vector<FlashLaunch> launches;
-  for (std::size_t first = 0; first + 1 < offsets.size(); first += launch_documents_max) {
-    const std::size_t count = std::min(launch_documents_max, offsets.size() - 1 - first);
+  const auto counts = in.balanced ? balanced_launches(offsets, in.queries.size(1), in.window)
+                                  : std::vector<std::size_t>();
+  for (std::size_t first = 0, count = 0; first + 1 < offsets.size(); first += count) {
+    count = in.balanced ? counts[launches.size()]
+                        : std::min(launch_documents_max, offsets.size() - 1 - first);
     // The pinned allocator does not reuse this block until the copy has run.
     const at::Tensor staged = at::empty({static_cast<std::int64_t>(count + 1)},
                                         at::dtype(at::kInt).pinned_memory(!in.queries.is_cpu()));

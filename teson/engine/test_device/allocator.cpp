@@ -121,6 +121,14 @@ c10::Device device_of(const void* address, std::size_t bytes, const char* operat
   return heap->device;
 }
 
+std::size_t bytes_allocated_from(const std::byte* address) {
+  const Locked<Heap> heap;
+  const auto block = heap->live.lower_bound(address);
+  if (block == heap->live.end()) return 0;
+  const std::byte* const end = static_cast<const std::byte*>(block->first) + block->second.bytes;
+  return address < end ? static_cast<std::size_t>(end - address) : 0;
+}
+
 std::byte* backing_memory(const void* address) {
   if (address == nullptr) return nullptr;
   return static_cast<std::byte*>(const_cast<void*>(address)) + capacity_bytes;

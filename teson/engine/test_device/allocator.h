@@ -15,6 +15,9 @@ c10::DeviceAllocator& device_allocator();
 /// Throws unless the range lies within one live allocation.
 c10::Device device_of(const void* address, std::size_t bytes, const char* operation);
 
+/// The bytes from an address to the end of its allocation; 0 outside any.
+std::size_t bytes_allocated_from(const std::byte* address);
+
 /// Returns the host memory that backs a device address.
 std::byte* backing_memory(const void* address);
 

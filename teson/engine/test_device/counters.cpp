@@ -74,6 +74,12 @@ int count_group(const std::string& scope) {
   return number;
 }
 
+void count_kernel(std::size_t bytes) {
+  const Locked<Counters> counts;
+  ++counts->fused_launches;
+  counts->fused_bytes += bytes;
+}
+
 Counters counters() {
   return *Locked<Counters>();
 }

@@ -9,7 +9,8 @@
 ///
 /// Operators run at once with CPU kernels, but the host cannot dereference device addresses, and
 /// accesses that no event orders throw a c10::Error that starts with "race: ". A process has
-/// memory on one device index at a time. The library also exports the functions of `NcclApi`.
+/// memory on one device index at a time. The library also exports the functions of `NcclApi`, and
+/// those of NVRTC and of the CUDA driver that fused kernels need.
 ///
 /// These variables have the prefix TESON_TEST_DEVICE_ and are read at each use. SCOPE is the
 /// innermost RECORD_USER_SCOPE named "teson::SCOPE".
@@ -20,6 +21,7 @@
 ///     ATOMIC_ATTENTION=1  makes attention's backward pass nondeterministic
 ///     FOLDER=PATH       keeps `Counters` in PATH/PID.json
 ///     FAULTS=…          injects faults into NCCL calls (faults.h)
+///     MISCOMPILE=A|B    replaces A by B in the source of every fused kernel
 extern "C" void teson_open_device();
 
 namespace teson::test_device {
@@ -35,6 +37,8 @@ struct Counters {
   /// NCCL groups by scope, such as "all_gather". Those inside "teson::pass" also count as
   /// "all_gather in pass", and those with NCCL's own all-gather as "ncclAllGather".
   std::map<std::string, int> groups;
+  /// Of the kernels compiled at run time. Bytes count once per launch if read, and once if written.
+  std::size_t fused_launches = 0, fused_bytes = 0;
 };
 
 Counters counters();

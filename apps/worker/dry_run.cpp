@@ -63,7 +63,7 @@ Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::stri
                           !std::filesystem::exists(folder + "/evaluation.json", code)))
     return 0;
   TESON_TRY(auto forward, capture_pass(config, folder, /*training=*/false));
-  TESON_TRY_VOID(graph::run_passes(forward.graph));
+  TESON_TRY_VOID(graph::run_passes(forward.graph, engine::passes_left_out(config.train)));
   graph::insert_collectives(forward.graph, train::streaming_of(*forward.model));
   return graph::dry_run(forward.graph).bytes();
 }
@@ -158,10 +158,14 @@ Result<void> print_operators() {
           packed, packed ? 64 : 1, compute, !packed);
       TESON_TRY(const auto config, job::parse_config(text, "the configuration"));
       TESON_TRY(auto captured, capture_llama(config, graph::Target::gpu, /*training=*/true));
-      TESON_TRY_VOID(graph::run_passes(captured.graph));
-      operators.merge(graph::dry_run(captured.graph).operators);
+      for (const bool fused : {false, true}) {
+        graph::Graph graph = captured.graph;
+        TESON_TRY_VOID(graph::run_passes(graph, engine::passes_left_out({.fused_kernels = fused})));
+        operators.merge(graph::dry_run(graph).operators);
+      }
     }
   }
+  if (operators.erase("teson::addmm_") > 0) operators.insert("aten::addmm.dtype_out");
   for (const std::string& name : operators) {
     if (!name.starts_with("teson::flash_attention")) fmt::print("{}\n", name);
   }

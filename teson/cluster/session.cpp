@@ -53,10 +53,12 @@ Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
   return steps;
 }
 
-// Sets `wants_requeue` if the run is to go on in another allocation.
+// How a run is to go on after a session: in another allocation, or from the start because its
+// fused kernels have failed their check.
+enum class Sequel : std::uint8_t { none, requeue, unfused };
+
 Result<ExitStatus> train(const job::Config& given, const SessionOptions& options,
-                         SignalTarget& target, std::optional<Instant> time_limit,
-                         bool& wants_requeue) {
+                         SignalTarget& target, std::optional<Instant> time_limit, Sequel& sequel) {
   const std::stop_token stop = target.preparation.get_token();
   if (options.dry_run) return print_dry_run(given, options, stop);
   if (is_for_slurm(options.hosts)) {
@@ -99,24 +101,38 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     target.controller = &controller;
     end = controller.run();
     time_is_over = controller.time_is_over();
-    wants_requeue = controller.wants_requeue();
+    if (controller.wants_requeue()) sequel = Sequel::requeue;
     target.controller = nullptr;
+  }
+  // Agents that this session did not start have ended with it, and would not come back.
+  const bool can_repeat =
+      hosts.count == 0 || !hosts.names.empty() || hosts.from_here || hosts.uses_allocation();
+  if (const std::size_t advice = end.reason.find(job::fused_kernels_advice);
+      advice != std::string::npos && can_repeat && !given.train.fused_kernels &&
+      !job::has_begun(folder.paths())) {
+    journal->warning(end.reason.substr(0, advice) +
+                     "this run uses libtorch's kernels, which are slower");
+    sequel = Sequel::unfused;
+    return ExitStatus::interrupted;
   }
   return finish_session(config, folder.paths(), *journal, end, time_is_over);
 }
 
 // With --from-here there is no batch script to requeue the job, so this process does.
-Result<ExitStatus> train_through_requeues(const job::Config& config, SessionOptions options,
+Result<ExitStatus> train_through_requeues(job::Config config, SessionOptions options,
                                           SignalTarget& target) {
   const auto time_limit = options.time ? std::optional(now() + *options.time) : std::nullopt;
   for (int requeues = 0;; ++requeues) {
-    bool wants_requeue = false;
-    auto ended = train(config, options, target, time_limit, wants_requeue);
-    if (!options.hosts.from_here || !wants_requeue || ended != ExitStatus::interrupted ||
-        target.preparation.stop_requested() || requeues == requeues_max)
+    Sequel sequel = Sequel::none;
+    auto ended = train(config, options, target, time_limit, sequel);
+    const bool repeats =
+        sequel == Sequel::unfused || (sequel == Sequel::requeue && options.hosts.from_here);
+    if (!repeats || ended != ExitStatus::interrupted || target.preparation.stop_requested() ||
+        requeues == requeues_max)
       return ended;
     target.queue.clear();  // what is left there refers to the last controller
-    console::tell("teson: asking SLURM for a new allocation\n");
+    if (sequel == Sequel::unfused) config.train.fused_kernels = false;
+    if (sequel == Sequel::requeue) console::tell("teson: asking SLURM for a new allocation\n");
     // Until the run has begun, the nodes may still offer an earlier one.
     const bool was_anew = std::exchange(options.start_anew, false) || options.hosts.start_anew;
     options.hosts.start_anew = was_anew && !job::has_begun({job::run_dir(config)});

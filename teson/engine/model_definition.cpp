@@ -32,13 +32,14 @@ at::Tensor input_of(const data::Batch& batch) {
 
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    ModelDefinition definition, c10::Device device) {
+  TESON_TRY(auto backend, torch_backend(config, device));
   TESON_TRY(auto bound, BoundModel::create(config.train, std::move(definition)));
   // The module's own weights were freed one by one, in pieces too small for anything to come.
   ::malloc_trim(0);
   auto model = bound->parameters().model();
   const auto make_pass = config.train.engine == job::EngineKind::eager ? eager_pass : graph_pass;
   return std::make_unique<train::Engine>(std::move(model), make_pass(std::move(bound), device),
-                                         torch_backend(config, device));
+                                         std::move(backend));
 }
 
 }  // namespace teson::engine

@@ -1,7 +1,9 @@
 #include "teson/engine/torch_backend.h"
 
 #include <functional>
+#include <optional>
 #include <string>
+#include <utility>
 
 #include <ATen/TensorOperators.h>
 #include <ATen/Version.h>
@@ -39,11 +41,16 @@ std::string processor_class([[maybe_unused]] job::Compute compute) {
 
 }  // namespace
 
-std::unique_ptr<train::Backend> torch_backend(const job::Config& config, c10::Device device) {
+Result<std::unique_ptr<train::Backend>> torch_backend(const job::Config& config,
+                                                      c10::Device device) {
   if (!device.is_cpu()) {
-    return device_backend(
-        fmt::format("arithmetic {}, {}", arithmetic_version, device_class(device)), device,
-        config.batch.microbatches);
+    std::optional<ArrayKernels> fused;
+    if (config.train.fuses()) {
+      TESON_TRY(fused, ArrayKernels::load(device));
+    }
+    return device_backend(fmt::format("arithmetic {}, {}{}", arithmetic_version,
+                                      device_class(device), fused ? ", fused kernels" : ""),
+                          device, config.batch.microbatches, std::move(fused));
   }
   const int threads = config.train.threads;
   return train::host_backend(

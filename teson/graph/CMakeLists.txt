@@ -1,4 +1,10 @@
-teson_folder(graph TORCH PARTS parallel DEPENDS teson_base teson_profile teson::torch ${CMAKE_DL_LIBS})
+# What GPU kernels share is compiled at run time, so its text becomes a constant.
+file(READ gpu/arithmetic.h arithmetic)
+file(READ gpu/prelude.cu prelude)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS gpu/arithmetic.h gpu/prelude.cu)
+configure_file(gpu/prelude.cpp.in gpu_prelude.cpp @ONLY)
+teson_folder(graph TORCH PARTS gpu parallel DEPENDS teson_base teson_profile teson::torch ${CMAKE_DL_LIBS}
+  EXTRA_SOURCES ${CMAKE_CURRENT_BINARY_DIR}/gpu_prelude.cpp)
 # The inner loops of our own kernels, once for each instruction set; loops.cpp chooses at run time.
 set(loops -O3 -ffp-contract=fast -fno-math-errno)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
@@ -9,5 +15,6 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
       "${loops};-mavx512f;-mavx512bw;-mavx512dq;-mavx512vl;-mfma;-mprfchw;-mamx-tile;-mamx-bf16")
 endif()
 teson_unity_group(second chunk_loss.cpp attention.cpp chunk_loss_test.cpp attention_test.cpp)
+teson_unity_group(gpu gpu/*.cpp ${CMAKE_CURRENT_BINARY_DIR}/gpu_prelude.cpp)
 teson_unity_group(parallel parallel/*.cpp)
 teson_unity_group(third bf16_products_test.cpp)

@@ -10,7 +10,8 @@ namespace teson::graph {
 namespace {
 
 // A chain of linear layers, each a bucket. The last bucket is not used.
-Graph sharded_chain(std::size_t layers, bool transient, std::optional<std::int64_t> prefetch = {}) {
+Graph sharded_chain(std::size_t layers, bool transient, std::optional<std::int64_t> prefetch = {},
+                    const std::vector<std::string>& without = {"gradients"}) {
   const Model chain = [](const at::Tensor& input, const Weights& weights) {
     at::Tensor x = input;
     for (std::size_t i = 0; i + 1 < weights.size(); ++i)
@@ -20,7 +21,7 @@ Graph sharded_chain(std::size_t layers, bool transient, std::optional<std::int64
   const Trained trained(chain, std::vector(layers + 1, std::vector<std::int64_t>{128, 128}));
   Graph graph = trained.captured(at::zeros({1, 128})).value();
   graph.target = Target::gpu;
-  EXPECT_TRUE(run_passes(graph));
+  EXPECT_TRUE(run_passes(graph, without));
   Sharding sharding{.cuts = {0},
                     .transient_weights = transient,
                     .transient_gradients = transient,
@@ -35,7 +36,7 @@ Graph sharded_chain(std::size_t layers, bool transient, std::optional<std::int64
 std::string schedule_of(const Graph& graph) {
   std::string text;
   for (const Node& node : graph.nodes) {
-    if (node.name() == "aten::mm") text += "* ";
+    if (node.name() == "aten::mm" || node.name() == "aten::addmm_") text += "* ";
     if (const auto& step = node.collective)
       text += fmt::format("{}{} ", "GgrzSs"[static_cast<int>(step->kind)], step->bucket);
   }
@@ -46,6 +47,12 @@ TEST(Collectives, overlap_the_gemms_of_neighbouring_buckets) {
   EXPECT_EQ(schedule_of(sharded_chain(3, true)),
             "G0 g0 G1 * r0 g1 G2 * r1 g2 G1 * "
             "* * r2 z2 S2 * g1 * r1 z1 S1 * s2 z0 S0 s1 z3 S3 s0 s3 ");
+}
+
+TEST(Collectives, zero_a_gradient_before_the_gemm_that_adds_to_it) {
+  EXPECT_EQ(schedule_of(sharded_chain(3, true, {}, {})),
+            "G0 g0 G1 * r0 g1 G2 * r1 g2 G1 * "
+            "z2 * S2 * r2 z1 * S1 g1 * r1 s2 z0 * S0 s1 z3 S3 s0 s3 ");
 }
 
 TEST(Collectives, are_awaited_at_once_without_prefetch) {
@@ -79,6 +86,10 @@ TEST(Collectives, count_in_the_dry_run_only_where_they_zero) {
   constexpr std::int64_t matrices = (4 + 3 * 3) * 128 * 128 * 4;
   EXPECT_GE(work.pointwise_bytes, matrices);
   EXPECT_LT(work.pointwise_bytes, matrices + 4096);
+  // GEMMs that add to gradients themselves leave only the zeroing.
+  const plan::PassWork fused = dry_run(sharded_chain(3, true, {}, {})).work;
+  EXPECT_EQ(fused.matmul_flops, work.matmul_flops);
+  EXPECT_EQ(work.pointwise_bytes - fused.pointwise_bytes, 3 * 3 * 128 * 128 * 4);
 }
 
 }  // namespace

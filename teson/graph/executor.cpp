@@ -19,6 +19,8 @@
 
 #include "teson/base/check.h"
 #include "teson/graph/first_line.h"
+#include "teson/graph/gpu/add_product.h"
+#include "teson/graph/gpu/region_kernels.h"
 #include "teson/graph/internal/call_plan.h"
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/memory_plan.h"
@@ -69,12 +71,26 @@ at::Tensor host_bytes(const c10::Storage& storage) {
   return tensor_over(storage, c10::DispatchKey::CPU, all);
 }
 
+Result<std::optional<gpu::RegionKernels>> load_kernels(const Graph& graph, c10::Device device) {
+  if (device.is_cpu()) return std::nullopt;
+  const auto adds_product = [op = gpu::add_product_operator()](const Node& node) {
+    return node.op == op;
+  };
+  if (std::ranges::any_of(graph.nodes, adds_product))
+    TESON_TRY_VOID(gpu::check_add_product(device));
+  if (std::ranges::none_of(graph.nodes, [](const Node& node) { return node.kernel != nullptr; }))
+    return std::nullopt;
+  return gpu::RegionKernels::load(graph, device);
+}
+
 }  // namespace
 
 class Executor::Impl {
  public:
-  Impl(Graph graph, const void* weights, const ExecutorOptions& options)
+  Impl(Graph graph, const void* weights, const ExecutorOptions& options,
+       std::optional<gpu::RegionKernels> regions)
       : graph_(std::move(graph)),
+        regions_(std::move(regions)),
         options_(options),
         weights_(static_cast<const std::byte*>(weights)) {
     const CallPlan planned(graph_);
@@ -348,6 +364,7 @@ class Executor::Impl {
       outputs_.push_back(tensors_[size(result)].mutable_data_ptr());
     for (const ValueId gradient : node.adds_to)
       outputs_.push_back(tensors_[size(gradient)].mutable_data_ptr());
+    if (regions_) return regions_->launch(*node.kernel, inputs_, outputs_);
     node.kernel->run(inputs_, outputs_);
   }
 
@@ -362,6 +379,7 @@ class Executor::Impl {
   }
 
   Graph graph_;
+  std::optional<gpu::RegionKernels> regions_;  // on a device
   ExecutorOptions options_;
   std::vector<Call> calls_;
   MemoryPlan plan_;
@@ -394,8 +412,9 @@ Result<std::unique_ptr<Executor>> Executor::create(Graph graph, const void* weig
     return fail(ErrorKind::invalid, fmt::format("the loss is {}, expected float",
                                                 to_string(graph.at(graph.outputs.front().value))));
   try {
-    return std::unique_ptr<Executor>(
-        new Executor(std::make_unique<Impl>(std::move(graph), weights, options)));
+    TESON_TRY(auto regions, load_kernels(graph, options.device));
+    return std::unique_ptr<Executor>(new Executor(
+        std::make_unique<Impl>(std::move(graph), weights, options, std::move(regions))));
   } catch (const c10::OutOfMemoryError&) {
     throw;
   } catch (const std::exception& error) {

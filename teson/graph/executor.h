@@ -37,7 +37,8 @@ struct ExecutorOptions {
 class Executor {
  public:
   /// `weights`: the flat array that the graph's parameters lie in, of the type that they have; must
-  /// outlive this. Null if they are transient. `invalid`: the graph is not well-formed.
+  /// outlive this. Null if they are transient. `invalid`: the graph is not well-formed, or on a
+  /// device one of its fused kernels cannot be compiled or fails its check.
   static Result<std::unique_ptr<Executor>> create(Graph graph, const void* weights,
                                                   const ExecutorOptions& options = {});
   ~Executor();

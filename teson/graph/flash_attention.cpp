@@ -30,4 +30,18 @@ bool flash_attention(Graph& graph) {
   return changed;
 }
 
+bool balance_attention(Graph& graph) {
+  bool changed = false;
+  for (Node& node : graph.nodes) {
+    constexpr std::size_t host_positions = 6;
+    if (node.name() != "teson::flash_attention_backward" ||
+        node.arguments[host_positions].is_none())
+      continue;
+    node.op = c10::Dispatcher::singleton().findSchemaOrThrow("teson::flash_attention_backward",
+                                                             "balanced");
+    changed = true;
+  }
+  return changed;
+}
+
 }  // namespace teson::graph

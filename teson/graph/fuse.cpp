@@ -1,14 +1,17 @@
 #include <algorithm>
+#include <deque>
 #include <map>
 #include <span>
 #include <string>
 #include <unordered_map>
+#include <unordered_set>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/graph/gpu/gpu_region.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/grouping.h"
 #include "teson/graph/internal/modules.h"
@@ -25,9 +28,11 @@ class Assembly final : public RegionInMaking {
  public:
   Assembly(const Graph& in, const Grouping& grouping, const Grouping::Group& group)
       : RegionInMaking(in, grouping.makers(), RegionBuilder(group.rows, group.columns)),
-        grouping_(grouping) {}
+        grouping_(grouping),
+        group_(group) {}
 
   Variable read(ValueId value, std::span<const std::int64_t> shape) override {
+    if (graph.target == Target::gpu) repeat_if_cheap(value);
     if (const auto made = made_.find(grouping_.reshaped(value)); made != made_.end())
       return graph.at(value).dtype == at::kBFloat16 ? rounded(*made) : made->second;
     const auto [known, first] =
@@ -67,6 +72,16 @@ class Assembly final : public RegionInMaking {
   Node node;
 
  private:
+  // Computing a cast or a scaled copy again is faster than passing it through a GPU's memory.
+  void repeat_if_cheap(ValueId value) {
+    const Value& wanted = graph.at(value);
+    if (made_.contains(value) || wanted.sizes.empty() || wanted.sizes.back() != group_.columns ||
+        wanted.elements() != group_.rows * group_.columns)
+      return;
+    const Phase phase = graph.nodes[group_.places.back()].phase;
+    if (const Node* const maker = grouping_.cheap_maker(value, phase)) put(*maker);
+  }
+
   // As it is for those who read it from memory: so it has the same bits wherever it is computed.
   Variable rounded(const std::pair<const ValueId, Variable>& made) {
     const auto [known, first] = rounded_.try_emplace(made.first, no_variable);
@@ -75,6 +90,7 @@ class Assembly final : public RegionInMaking {
   }
 
   const Grouping& grouping_;
+  const Grouping::Group& group_;
   std::map<std::pair<ValueId, std::vector<std::int64_t>>, Variable> arguments_;
   std::unordered_map<ValueId, Variable> made_, rounded_;
   std::vector<std::string> names_;
@@ -93,29 +109,44 @@ std::string parameter_module(const Graph& graph, std::span<const std::size_t> pl
 
 bool fuse(Graph& graph) {
   const Loops* const fast = loops();
-  if (fast == nullptr) return false;
+  if (graph.target == Target::cpu && fast == nullptr) return false;
   const Grouping grouping(graph);
-  std::vector<std::pair<const Grouping::Group*, Node>> regions;
+  std::deque<Assembly> assemblies;
+  std::unordered_set<ValueId> between_regions;
   for (const Grouping::Group& group : grouping.groups()) {
-    Assembly region(graph, grouping, group);
+    Assembly& region = assemblies.emplace_back(graph, grouping, group);
     for (const std::size_t place : group.places)
       region.put(graph.nodes[place]);
+    for (const ValueId value : operands_of(region.node))
+      between_regions.insert(grouping.viewed(value));
+  }
+  std::vector<std::pair<const Grouping::Group*, Node>> regions;
+  for (const Grouping::Group& group : grouping.groups()) {
+    Assembly& region = assemblies[regions.size()];
     for (const std::size_t place : group.places) {
       const Node& part = graph.nodes[place];
-      if (part.adds_to.empty() && grouping.leaves(part.results[0], group))
+      if (part.adds_to.empty() &&
+          (grouping.leaves_regions(part.results[0]) || between_regions.contains(part.results[0])))
         region.output(part.results[0]);
     }
-    if (const std::int64_t floats = region.builder.scratch(); floats > 0)
-      region.node.results.push_back(graph.add_value({floats}, at::kFloat));
+    std::int64_t scratch = region.builder.scratch();
+    if (graph.target == Target::gpu) {
+      const auto kernel =
+          std::make_shared<gpu::GpuRegion>(region.builder.description(), region.name());
+      scratch = kernel->scratch();
+      region.node.kernel = kernel;
+    } else {
+      region.node.kernel = region.builder.build(*fast, region.name());
+    }
+    if (scratch > 0) region.node.results.push_back(graph.add_value({scratch}, at::kFloat));
     region.node.module = parameter_module(graph, group.places);
-    const std::string name = region.name();
-    region.node.kernel = region.builder.build(*fast, name);
     regions.emplace_back(&group, std::move(region.node));
   }
   // Not before all are made: groups are told apart by the nodes that they replace.
   for (auto& [group, node] : regions)
     replace_group(graph, group->places, std::move(node));
-  remove_unread(graph);
+  // A region may now stand after its readers, and would then seem unread.
+  if (sort_nodes(graph)) remove_unread(graph);
   return !regions.empty();
 }
 

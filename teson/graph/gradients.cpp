@@ -1,8 +1,11 @@
 #include <algorithm>
 #include <memory>
 #include <utility>
+#include <vector>
 
+#include "teson/graph/gpu/add_product.h"
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/index.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/parallel_for.h"
 #include "teson/graph/passes.h"
@@ -47,21 +50,6 @@ class EmbeddingGradient final : public Kernel {
   std::int64_t width_, padding_;
 };
 
-// The only node that reads a value; null if there are others, or none.
-Node* only_reader(Graph& graph, ValueId value) {
-  Node* reader = nullptr;
-  int reads = 0;
-  for (Node& node : graph.nodes) {
-    for (const Argument& argument : node.arguments) {
-      if (std::find(argument.values.begin(), argument.values.end(), value) == argument.values.end())
-        continue;
-      reader = &node;
-      ++reads;
-    }
-  }
-  return reads == 1 ? reader : nullptr;
-}
-
 // Whether a node is a sum of tensors of the same sizes, or adds such to a gradient.
 bool is_plain_sum(const Graph& graph, const Node* node, const char* name) {
   return node != nullptr && node->name() == name && !node->arguments[0].is_constant() &&
@@ -71,15 +59,26 @@ bool is_plain_sum(const Graph& graph, const Node* node, const char* name) {
              graph.at(node->arguments[1].values[0]).sizes;
 }
 
-}  // namespace
+// By value: the only node that reads it; null if there are others, or none.
+std::vector<Node*> only_readers(Graph& graph) {
+  std::vector<Node*> readers(graph.values.size());
+  std::vector<int> reads(graph.values.size());
+  for (Node& node : graph.nodes) {
+    for (const ValueId value : operands_of(node))
+      readers[index(value)] = ++reads[index(value)] == 1 ? &node : nullptr;
+  }
+  return readers;
+}
 
-ValueId take_from_sum(Graph& graph, ValueId value) {
-  Node* const reader = only_reader(graph, value);
+ValueId take_from_sum(Graph& graph, std::vector<Node*>& readers, ValueId value) {
+  Node* const reader = readers[index(value)];
   // Of a weight that is used twice: gradient += (other + value).
   if (is_plain_sum(graph, reader, "aten::add.Tensor")) {
-    Node* const last = only_reader(graph, reader->results[0]);
+    Node* const last = readers[index(reader->results[0])];
     if (!is_plain_sum(graph, last, "aten::add_.Tensor") || last->adds_to.empty()) return no_value;
     last->arguments[1] = reader->arguments[reader->arguments[0].values[0] == value ? 1 : 0];
+    if (Node*& of_other = readers[index(last->arguments[1].values[0])]; of_other == reader)
+      of_other = last;
     *reader = {};
     return last->adds_to[0];
   }
@@ -89,15 +88,13 @@ ValueId take_from_sum(Graph& graph, ValueId value) {
   return gradient;
 }
 
-namespace {
-
-bool add_rows(Graph& graph, Node& node) {
+bool add_rows(Graph& graph, std::vector<Node*>& readers, Node& node) {
   const Value &made = graph.at(node.results[0]), &rows = graph.at(node.arguments[0].values[0]);
   const bool is_narrow = rows.dtype == at::kBFloat16;
   if ((rows.dtype != at::kFloat && !is_narrow) || node.arguments[4].constant.toBool() ||
       !rows.contiguous() || graph.at(node.arguments[1].values[0]).dtype != at::kLong)
     return false;
-  const ValueId gradient = take_from_sum(graph, node.results[0]);
+  const ValueId gradient = take_from_sum(graph, readers, node.results[0]);
   if (gradient == no_value) return false;
   const Value& tokens = graph.at(node.arguments[1].values[0]);
   const std::int64_t padding = node.arguments[3].constant.toInt();
@@ -113,13 +110,19 @@ bool add_rows(Graph& graph, Node& node) {
   return true;
 }
 
-bool add_product(Graph& graph, Node& node) {
-  if (graph.at(node.results[0]).dtype != at::kFloat) return false;
-  const ValueId gradient = take_from_sum(graph, node.results[0]);
+bool add_product(Graph& graph, std::vector<Node*>& readers, Node& node) {
+  const at::ScalarType dtype = graph.at(node.results[0]).dtype;
+  const bool is_mixed = graph.target == Target::gpu && dtype == at::kBFloat16;
+  if (dtype != at::kFloat && !is_mixed) return false;
+  const ValueId gradient = take_from_sum(graph, readers, node.results[0]);
   if (gradient == no_value) return false;
   node.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::addmm_", "");
   node.arguments = {Argument::of(gradient), node.arguments[0], node.arguments[1],
                     Argument::number(1), Argument::number(1)};
+  if (is_mixed) {
+    node.op = gpu::add_product_operator();
+    node.arguments.resize(3);
+  }
   node.results.clear();
   node.adds_to = {gradient};
   return true;
@@ -127,12 +130,20 @@ bool add_product(Graph& graph, Node& node) {
 
 }  // namespace
 
+ValueId take_from_sum(Graph& graph, ValueId value) {
+  std::vector<Node*> readers = only_readers(graph);
+  return take_from_sum(graph, readers, value);
+}
+
 bool gradients(Graph& graph) {
-  if (loops() == nullptr) return false;
+  const bool on_cpu = graph.target == Target::cpu;
+  if (on_cpu && loops() == nullptr) return false;
+  std::vector<Node*> readers = only_readers(graph);
   bool changed = false;
   for (Node& node : graph.nodes) {
-    if (node.name() == "aten::embedding_dense_backward") changed |= add_rows(graph, node);
-    if (node.name() == "aten::mm") changed |= add_product(graph, node);
+    if (on_cpu && node.name() == "aten::embedding_dense_backward")
+      changed |= add_rows(graph, readers, node);
+    if (node.name() == "aten::mm") changed |= add_product(graph, readers, node);
   }
   return changed;
 }

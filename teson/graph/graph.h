@@ -125,7 +125,7 @@ struct Output {
   ValueId value = no_value;
 };
 
-/// What the passes compile for. A graph for `gpu` has no Kernel, and runs on any libtorch device.
+/// What the passes compile for. The only Kernel in a graph for `gpu` is gpu::GpuRegion.
 enum class Target : std::uint8_t { cpu, gpu };
 
 struct Graph {

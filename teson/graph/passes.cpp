@@ -23,13 +23,15 @@ struct Pass {
 constexpr std::array passes = {
     Pass{"simplify", simplify},
     Pass{"chunk_loss", chunk_loss, true},
-    Pass{"gradients", gradients, true, Target::cpu},
+    Pass{"gradients", gradients, true},
     Pass{"products", products, true, Target::cpu},
     Pass{"attention", attention, true, Target::cpu},
     Pass{"flash_attention", flash_attention, false, Target::gpu},
+    Pass{"balance_attention", balance_attention, false, Target::gpu},
+    Pass{"widen_norms", widen_norms, false, Target::gpu},
     Pass{"recompute_blocks", recompute_blocks},
     Pass{"recompute", recompute},
-    Pass{"fuse", fuse, true, Target::cpu},
+    Pass{"fuse", fuse, true},
 };
 
 }  // namespace

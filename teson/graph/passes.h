@@ -39,8 +39,8 @@ bool simplify(Graph& graph);
 /// at a time, with its gradient.
 bool chunk_loss(Graph& graph);
 
-/// Gradients are written in place: products add to them, and an embedding row by row, without a
-/// matrix between.
+/// Gradients are written in place: products add to them, and on CPUs an embedding row by row,
+/// without a matrix between.
 bool gradients(Graph& graph);
 
 /// Products of matrices become ours, on processors where libtorch's are slower: in fp32 on those of
@@ -54,6 +54,13 @@ bool attention(Graph& graph);
 /// For GPUs: causal attention, which a capture records with the CPU's kernel, becomes
 /// teson::flash_attention.
 bool flash_attention(Graph& graph);
+
+/// For GPUs: the backward pass of packed attention gives long documents launches of their own.
+bool balance_attention(Graph& graph);
+
+/// For GPUs: libtorch's norms compute in fp32, as under autocast. In bf16, and outside training,
+/// their CPU and GPU kernels return statistics of different types or shapes.
+bool widen_norms(Graph& graph);
 
 /// The backward pass computes all work within blocks (modules with a number for a name) again. Only
 /// what enters a block is kept. For where memory is small: it takes as long as the forward pass.

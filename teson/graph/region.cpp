@@ -85,7 +85,10 @@ RegionBuilder::Variable RegionBuilder::add(Array array) {
 
 RegionBuilder::Array RegionBuilder::in_memory(const Value& value,
                                               std::span<const std::int64_t> shape) const {
-  Array array{.source = Source::argument, .kind = Kind::single, .item = item_size(value.dtype)};
+  Array array{.source = Source::argument,
+              .kind = Kind::single,
+              .item = item_size(value.dtype),
+              .offset = value.offset};
   const std::size_t missing = shape.size() - value.sizes.size();
   bool repeated = true;
   std::int64_t rows = 1;
@@ -310,14 +313,8 @@ void Region::run_tile(std::int64_t first, std::int64_t count, const Pointers& po
       arrays[i].joined = stride == gapless || count == 1;
       continue;
     }
-    for (std::int64_t row = 0; row < count; ++row) {
-      std::int64_t rest = first + row, offset = 0;
-      for (std::size_t dimension = array.sizes.size(); dimension-- > 0;) {
-        offset += rest % array.sizes[dimension] * array.strides[dimension];
-        rest /= array.sizes[dimension];
-      }
-      to[row] = base + offset * array.item;
-    }
+    for (std::int64_t row = 0; row < count; ++row)
+      to[row] = base + array.offset_of(first + row) * array.item;
     arrays[i].joined = count == 1;
   }
   for (const Step& step : steps_) {

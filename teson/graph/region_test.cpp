@@ -7,6 +7,7 @@
 #include <ATen/Parallel.h>
 #include <gtest/gtest.h>
 
+#include "teson/graph/gpu/gpu_region.h"
 #include "teson/graph/test_loops.h"
 
 namespace teson::graph {
@@ -20,10 +21,17 @@ Value value_of(const at::Tensor& tensor) {
           .dtype = tensor.scalar_type()};
 }
 
+// Null stands for the arithmetic of GPUs.
+std::vector<const Loops*> region_loops() {
+  std::vector<const Loops*> all = loops_here();
+  all.push_back(nullptr);
+  return all;
+}
+
 // A region on tensors, run at once. Results begin as NaN.
 class OneRegion {
  public:
-  OneRegion(const Loops& loops, std::int64_t rows, std::int64_t columns)
+  OneRegion(const Loops* loops, std::int64_t rows, std::int64_t columns)
       : loops_(loops), builder_(rows, columns) {}
 
   Variable input(const at::Tensor& tensor, at::IntArrayRef shape) {
@@ -44,14 +52,17 @@ class OneRegion {
   RegionBuilder* operator->() { return &builder_; }
 
   void now() {
-    const at::Tensor scratch = at::full({builder_.scratch() + 1}, NAN);
-    if (builder_.scratch() > 0) results_.push_back(scratch.data_ptr());
+    gpu::GpuRegion for_gpu(builder_.description(), "region");
+    const std::int64_t floats = loops_ != nullptr ? builder_.scratch() : for_gpu.scratch();
+    const at::Tensor scratch = at::full({floats + 1}, NAN);
+    if (floats > 0) results_.push_back(scratch.data_ptr());
     results_.insert(results_.end(), gradients_.begin(), gradients_.end());
-    builder_.build(loops_, "region")->run(arguments_, results_);
+    if (loops_ == nullptr) return for_gpu.run(arguments_, results_);
+    builder_.build(*loops_, "region")->run(arguments_, results_);
   }
 
  private:
-  const Loops& loops_;
+  const Loops* loops_;
   RegionBuilder builder_;
   std::vector<const void*> arguments_;
   std::vector<void*> results_, gradients_;
@@ -67,7 +78,7 @@ double error_of(const at::Tensor& found, const at::Tensor& expected) {
 // Each operation on full arrays, on one number a row and on a constant, for widths around those of
 // vectors, beside libtorch in float64.
 TEST(Region, operations_agree_with_float64) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     using Exact =
         std::function<at::Tensor(const at::Tensor&, const at::Tensor&, const at::Tensor&)>;
     struct Case {
@@ -102,7 +113,7 @@ TEST(Region, operations_agree_with_float64) {
       for (const Case& test : cases) {
         for (int i = 0; i < 4; ++i) {
           const at::Tensor &a = arrays[i], &b = arrays[(i + 1) % 4], &c = arrays[(i + 3) % 4];
-          OneRegion run(*loops, rows, columns);
+          OneRegion run(loops, rows, columns);
           const Variable x = run.input(a, shape), y = run.input(b, shape), z = run.input(c, shape);
           const Variable result = test.operands == 1   ? run->apply(test.operation, {x})
                                   : test.operands == 2 ? run->apply(test.operation, {x, y})
@@ -123,10 +134,10 @@ TEST(Region, operations_agree_with_float64) {
 }
 
 TEST(Region, exponentials_are_exact_to_an_ulp_and_keep_infinities_and_nan) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     const at::Tensor x = at::linspace(-86.5, 88.7, 100'000, at::kDouble).to(at::kFloat);
     const at::Tensor found = at::empty_like(x);
-    OneRegion run(*loops, 100, 1000);
+    OneRegion run(loops, 100, 1000);
     const Variable input = run.input(x.view({100, 1000}), at::IntArrayRef{100, 1000});
     run.output(run->apply(Operation::exponential, {input}), found.view({100, 1000}));
     run.now();
@@ -135,7 +146,7 @@ TEST(Region, exponentials_are_exact_to_an_ulp_and_keep_infinities_and_nan) {
 
     const at::Tensor edges = at::tensor({-INFINITY, -1e30F, -88.0F, 89.0F, 1e30F, INFINITY, NAN});
     const at::Tensor results = at::empty({1, 7});
-    OneRegion at_edges(*loops, 1, 7);
+    OneRegion at_edges(loops, 1, 7);
     const Variable edge = at_edges.input(edges, at::IntArrayRef{1, 7});
     at_edges.output(at_edges->apply(Operation::exponential, {edge}), results);
     at_edges.now();
@@ -144,8 +155,20 @@ TEST(Region, exponentials_are_exact_to_an_ulp_and_keep_infinities_and_nan) {
   }
 }
 
+TEST(Region, logarithms_are_exact_to_an_ulp_for_all_magnitudes) {
+  for (const Loops* loops : region_loops()) {
+    const at::Tensor edges = at::tensor({0.0F, 1.0F, -1.0F, INFINITY, NAN});
+    const at::Tensor x = at::cat({edges, at::linspace(-103, 88, 9995).exp()}).view({10, 1000});
+    const at::Tensor found = at::empty_like(x);
+    OneRegion run(loops, 10, 1000);
+    run.output(run->apply(Operation::logarithm, {run.input(x, x.sizes())}), found);
+    run.now();
+    EXPECT_TRUE(at::allclose(found.to(at::kDouble), x.to(at::kDouble).log(), 2e-7, 0, true));
+  }
+}
+
 TEST(Region, sums_of_rows_and_columns_agree_with_float64) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     at::manual_seed(4);
     for (const std::int64_t columns : {1, 5, 64, 300, 5000}) {
       for (const std::int64_t rows : {1, 3, 1000}) {
@@ -153,7 +176,7 @@ TEST(Region, sums_of_rows_and_columns_agree_with_float64) {
         const at::Tensor exact = x.to(at::kDouble), before = gradient.clone();
         const at::Tensor sums = at::empty({rows, 1}), largest = at::empty({rows, 1}),
                          columns_found = at::empty({columns}), total = at::empty({});
-        OneRegion run(*loops, rows, columns);
+        OneRegion run(loops, rows, columns);
         const Variable input = run.input(x, x.sizes());
         const Variable row_sum = run->apply(Operation::row_sum, {input});
         const Variable column_sum = run->apply(Operation::column_sum, {input});
@@ -175,12 +198,12 @@ TEST(Region, sums_of_rows_and_columns_agree_with_float64) {
 
 // Rotation of heads that lie side by side in a wider array, as the rotary embedding does it.
 TEST(Region, reads_slices_and_repeats_what_has_fewer_dimensions) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     at::manual_seed(5);
     const at::Tensor wide = at::randn({2, 9, 3, 24}), cosine = at::randn({9, 1, 10});
     const at::Tensor x = wide.narrow(3, 6, 10);
     const at::Tensor to = at::zeros({2, 3, 9, 10}).transpose(1, 2);
-    OneRegion run(*loops, 2 * 9 * 3, 10);
+    OneRegion run(loops, 2 * 9 * 3, 10);
     const Variable input = run.input(x, x.sizes());
     const Variable rolled = run->apply(Operation::roll, {input}, 4);
     run.output(run->apply(Operation::multiply, {rolled, run.input(cosine, x.sizes())}), to);
@@ -190,10 +213,10 @@ TEST(Region, reads_slices_and_repeats_what_has_fewer_dimensions) {
 }
 
 TEST(Region, picks_and_places_by_column) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     const at::Tensor x = at::randn({5, 40}), which = at::tensor({0L, 39L, -100L, 17L, -100L});
     const at::Tensor picked = at::empty({5}), placed = at::empty({5, 40});
-    OneRegion run(*loops, 5, 40);
+    OneRegion run(loops, 5, 40);
     const Variable column = run.input(which.unsqueeze(1), at::IntArrayRef{5, 1});
     const Variable value = run->apply(Operation::pick, {run.input(x, x.sizes()), column}, -100);
     run.output(value, picked.unsqueeze(1));
@@ -210,11 +233,11 @@ TEST(Region, picks_and_places_by_column) {
 }
 
 TEST(Region, bf16_is_rounded_as_libtorch_does) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     const at::Tensor x = at::randn({6, 100}).to(at::kBFloat16), y = at::randn({6, 100});
     y[0][0] = NAN;
     const at::Tensor found = at::empty({6, 100}, at::kBFloat16);
-    OneRegion run(*loops, 6, 100);
+    OneRegion run(loops, 6, 100);
     const Variable sum =
         run->apply(Operation::add, {run.input(x, x.sizes()), run.input(y, y.sizes())});
     run.output(sum, found);
@@ -228,13 +251,13 @@ TEST(Region, bf16_is_rounded_as_libtorch_does) {
 }
 
 TEST(Region, bits_do_not_depend_on_the_number_of_threads) {
-  for (const Loops* loops : loops_here()) {
+  for (const Loops* loops : region_loops()) {
     const at::Tensor x = at::randn({3000, 130});
     std::vector<at::Tensor> results;
     for (const int threads : {1, 2, 3}) {
       at::set_num_threads(threads);
       const at::Tensor sum = at::empty({130});
-      OneRegion run(*loops, 3000, 130);
+      OneRegion run(loops, 3000, 130);
       run.output(run->apply(Operation::column_sum, {run.input(x, x.sizes())}), sum);
       run.now();
       results.push_back(sum);

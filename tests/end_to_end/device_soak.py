@@ -100,6 +100,22 @@ def a_controller_without_gpus_evaluates_on_a_node(case):
     assert run.summary()["val_loss"] == local.summary()["val_loss"] is not None, run.text()
 
 
+def nodes_that_cannot_compile_kernels_train_unfused_and_are_not_blamed(case):
+    sets = [*PATIENT, *mesh(2, 1)]
+    with Cluster(2, case.folder) as cluster:
+        device = environment(allow_sync=1, miscompile="adamw(|adamw((")
+        run = case.train(
+            sets=SETS + sets,
+            arguments=["--hosts=n1,n2"],
+            prefix=cluster.on_near(),
+            env={"TESON_SSH": str(cluster.ssh), **device, "TESON_HOST_STAGING": "1"},
+        )
+    assert re.search("NVRTC returned 6.*this run uses libtorch's kernels", run.text()), run.text()
+    listed = run.folder / "bad_hosts.tsv"
+    assert not listed.exists() or listed.read_text() == "", run.text()
+    assert sha_of(run) == sha_of(train(case, [*sets, "train.fused_kernels=false"]))
+
+
 def an_encrypted_replica_on_two_hosts_uses_no_nccl(case):
     scopes = nccl_scopes_on_two_hosts(case, "--encrypt", allow_sync=1)
     assert not any(scopes), scopes
@@ -245,6 +261,7 @@ main(
     a_fabric_that_stalls_in_the_first_pass_ends_the_run,
     eager_hooks_do_not_block_behind_a_stalled_all_gather,
     a_controller_without_gpus_evaluates_on_a_node,
+    nodes_that_cannot_compile_kernels_train_unfused_and_are_not_blamed,
     an_encrypted_replica_on_two_hosts_uses_no_nccl,
     init_from_on_4_shards_has_the_hash_of_one_worker,
     a_fault_in_any_collective_keeps_the_hash,

@@ -80,6 +80,22 @@ def a_module_in_cpp_trains_eagerly_or_fully_sharded(case):
         assert sha_of(train(case, sets + engine + mesh(1, 2, share))) == sha_of(train(case, sets + engine + mesh(1, 1, share)))
 
 
+def a_wrong_kernel_makes_a_new_run_unfused_and_a_run_keeps_its_choice(case):
+    sets = ["batch.lanes=2", "optimizer.decay_steps=1", *mesh(1, 1)]
+    half, wrong = sets + ["train.steps=3"], {"miscompile": "return 1.0F / (1.0F|return 1.0F / (1.0001F"}
+    unfused = sha_of(train(case, sets + ["train.fused_kernels=false"]))
+    text = train(case, half, name="fallen", controls=wrong).text()
+    assert re.search(r"region\[.*silu.*differs from the host.*this run uses libtorch's kernels", text), text
+    # Without the key, this is the record of a run from before there were fused kernels.
+    record = case.runs[-1].folder / "config.toml"
+    assert "fused_kernels = false\n" in record.read_text()
+    record.write_text(record.read_text().replace("fused_kernels = false\n", ""))
+    assert sha_of(train(case, sets, name="fallen")) == unfused
+    train(case, half, name="fused")
+    assert "train.fused_kernels = false" in train(case, sets, name="fused", controls=wrong, status=2).text()
+    assert sha_of(train(case, sets, name="fused")) != unfused
+
+
 def every_stream_wait_is_needed(case):
     for wait in ("all_gather", "wait_all_gather", "reduce_scatter", "wait_reduce_scatter"):
         run = case.start(wait, sets=ON_DEVICE + mesh(1, 2) + ["cluster.restarts_max=0"], env=environment(drop_waits=wait)).wait()
@@ -135,5 +151,6 @@ main(meshes_and_faults_keep_the_hash, the_all_reduce_of_one_shard_runs_within_th
      packed_microbatches_resume_on_another_mesh_and_match_the_cpu, a_module_in_cpp_trains_eagerly_or_fully_sharded, every_stream_wait_is_needed,
      a_deep_pass_does_not_fill_the_launch_queue_behind_a_stalled_all_gather,
      an_unfused_graph_is_planned_at_torchtitans_eager_speed, a_job_for_gpus_is_not_planned_for_cores,
+     a_wrong_kernel_makes_a_new_run_unfused_and_a_run_keeps_its_choice,
      the_plan_is_the_peak_and_llama_8b_fits_one_node, the_graph_shows_its_collectives,
      a_gpu_that_is_not_there_is_refused_before_anything_starts)

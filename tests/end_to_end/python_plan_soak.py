@@ -4,7 +4,7 @@ import json
 import subprocess
 
 import on_device
-from harness import Skip, main
+from harness import SOURCE, Skip, main
 from python_test import PYTHON
 
 LLAMA_3_8B = {
@@ -22,10 +22,14 @@ LLAMA_3_8B = {
 }
 
 
-def llama_3_8b_with_lora_is_planned_from_its_configuration_alone(case):
+def write_base_model(case):
     if subprocess.run([PYTHON, "-c", "import peft"], capture_output=True, check=False).returncode:
         raise Skip("no transformers and peft (tools/setup --test-tools)")
     (case.folder / "config.json").write_text(json.dumps(LLAMA_3_8B))
+
+
+def llama_3_8b_with_lora_is_planned_from_its_configuration_alone(case):
+    write_base_model(case)
     job = case.folder / "job.toml"
     job.write_text(f"""
         model.python = "{PYTHON}"
@@ -43,5 +47,26 @@ def llama_3_8b_with_lora_is_planned_from_its_configuration_alone(case):
     assert plan["fits"] and plan["activations_from"] == "dry_run", plan
 
 
+def llama_3_8b_is_fused_whether_built_in_or_exported(case):
+    write_base_model(case)
+    exported = case.folder / "job.toml"
+    exported.write_text(f"""
+        model = {{python = "{PYTHON}", module = "teson.hf:causal_lm"}}
+        train = {{init_from = "{case.folder}", compute = "bf16", device = "cuda"}}
+        data.corpus = "builtin:tiny"
+    """)
+    sets = ["batch.lanes=8", "batch.sequences=2", "batch.sequence_length=8192"]
+    sets += ["train.recompute=selective", "train.memory_budget=96e9", *on_device.mesh(1, 8)]
+    for job in (SOURCE / "configs" / "llama3_8b.toml", exported):
+        plan = on_device.plan(job, sets)
+        launches, traffic = plan["launches_per_pass"], plan["pointwise_bytes_per_pass"]
+        print(f"{job.name}: {launches} launches, {traffic / 1e9:.0f} GB")
+        # The embedding and the loss count against the 32 blocks.
+        assert launches <= 32 * 50 and traffic <= 400e9, plan
+
+
 if __name__ == "__main__":
-    main(llama_3_8b_with_lora_is_planned_from_its_configuration_alone)
+    main(
+        llama_3_8b_with_lora_is_planned_from_its_configuration_alone,
+        llama_3_8b_is_fused_whether_built_in_or_exported,
+    )

@@ -162,9 +162,9 @@ Result<bool> FolderCopies::has_same_run(Machine& machine) const {
                           paths_.dir.string()));
 }
 
-// It may have begun on another kind of processor.
-Result<void> FolderCopies::keep_compute(const fs::path& checkpoint) const {
-  if (!keeps_compute_) return {};
+// It may have begun on another kind of processor, or without fused kernels.
+Result<void> FolderCopies::keep_rounding(const fs::path& checkpoint) const {
+  if (!keeps_compute_ && !config_.train.fused_kernels) return {};
   const auto before =
       checkpoint::Reader::open(checkpoint).and_then([](const checkpoint::Reader& reader) {
         return job::parse_config(reader.meta().config_text, "the checkpoint's configuration");
@@ -172,9 +172,20 @@ Result<void> FolderCopies::keep_compute(const fs::path& checkpoint) const {
   // Who reads it next says what is wrong with it.
   if (!before) return {};
   TESON_TRY(job::Config config, job::load_config(paths_.config()));
-  if (before->train.compute == config.train.compute) return {};
-  config.train.compute = before->train.compute;
-  say_(fmt::format("train.compute = \"{}\", as the run began", to_string(config.train.compute)));
+  job::TrainSection& train = config.train;
+  const bool fused = before->train.fused_kernels.value_or(false);
+  const bool changes_kernels =
+      before->train.device == train.device && train.fused_kernels == !fused;
+  const bool changes_compute = keeps_compute_ && before->train.compute != train.compute;
+  if (!changes_kernels && !changes_compute) return {};
+  if (changes_kernels) {
+    train.fused_kernels = fused;
+    say_(fmt::format("train.fused_kernels = {}, as the run began", fused));
+  }
+  if (changes_compute) {
+    train.compute = before->train.compute;
+    say_(fmt::format("train.compute = \"{}\", as the run began", to_string(train.compute)));
+  }
   return write_file_atomic(paths_.config(), job::to_toml(config));
 }
 
@@ -201,7 +212,7 @@ Result<void> FolderCopies::find_newest(Machine& machine) {
   say_(fmt::format("the newest checkpoint lies on host '{}': copying '{}'", machine.host.name(),
                    there.front().path.string()));
   TESON_TRY_VOID(copy(*machine.files, own_, there.front().path));
-  TESON_TRY_VOID(keep_compute(there.front().path));
+  TESON_TRY_VOID(keep_rounding(there.front().path));
   for (Machine& other : machines_)
     if (other.is_ready && other.files) TESON_TRY_VOID(send(other));
   return {};

@@ -76,7 +76,7 @@ class FolderCopies {
   /// Takes the newest checkpoint of the run if it lies there, and not here.
   Result<void> find_newest(Machine& machine);
   Result<bool> has_same_run(Machine& machine) const;
-  Result<void> keep_compute(const std::filesystem::path& checkpoint) const;
+  Result<void> keep_rounding(const std::filesystem::path& checkpoint) const;
   /// Newest first.
   Result<std::vector<checkpoint::Entry>> checkpoints_of(HostFiles& files) const;
   Result<void> send(Machine& machine);

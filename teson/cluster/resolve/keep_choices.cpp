@@ -48,6 +48,9 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
   const int pod_gpus = parse_number<int>(variable(pod_gpus_variable)).value_or(0);
   train.device = presumed_device(config, before, pod_gpus > 0);
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
+  if (before && before->train.device == job::DeviceKind::cuda && !train.fused_kernels &&
+      !job::is_script(config))
+    train.fused_kernels = before->train.fused_kernels.value_or(false);
   choose_engine(config, before);
   if (!before || !job::is_python_model(config) || !job::is_python_model(*before)) return {};
   // With a route, the module is built in another way, and frozen weights might get other values.

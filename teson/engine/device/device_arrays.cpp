@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <cstring>
+#include <limits>
 #include <memory>
 #include <optional>
 #include <stdexcept>
@@ -21,7 +22,6 @@
 #include <c10/core/Event.h>
 #include <c10/core/StreamGuard.h>
 
-#include "teson/base/random.h"
 #include "teson/engine/device/choose_transport.h"
 #include "teson/engine/device/event_clock.h"
 #include "teson/engine/device/side_stream.h"
@@ -70,15 +70,6 @@ at::Tensor number(float value) {
   return at::scalar_tensor(value, at::kFloat);
 }
 
-// int64 [2, flat_block / 2]: random, odd, and the same in every process.
-at::Tensor digest_keys(c10::Device device) {
-  const at::Tensor keys = at::empty({2, train::flat_block / 2}, at::kLong);
-  for (std::int64_t i = 0; i < keys.numel(); ++i)
-    keys.mutable_data_ptr<std::int64_t>()[i] =
-        static_cast<std::int64_t>(mix({static_cast<std::uint64_t>(i)}) | 1U);
-  return keys.to(device);
-}
-
 at::Tensor host_view(std::span<const float> floats) {
   return tensor_at(c10::kCPU, floats.data(), {std::ssize(floats)});
 }
@@ -95,8 +86,9 @@ auto in_few_words(const Work& work) {
 
 class DeviceArrays final : public train::Arrays {
  public:
-  DeviceArrays(c10::Device device, std::int64_t elements)
+  DeviceArrays(c10::Device device, std::int64_t elements, std::optional<ArrayKernels> fused)
       : device_(device),
+        fused_(std::move(fused)),
         at_once_(plan::workspace_elements(elements)),
         workspace_(at::empty({2, at_once_}, at::device(device).dtype(at::kFloat))),
         keys_(digest_keys(device)) {}
@@ -110,6 +102,10 @@ class DeviceArrays final : public train::Arrays {
   }
   void add(float* left, const float* right, std::size_t elements) override {
     in_few_words([&] { of(left, elements).add_(of(right, elements)); });
+  }
+  void sum_in_order(std::span<const train::OrderedSum> sums, int terms) override {
+    if (!fused_) return Arrays::sum_in_order(sums, terms);
+    in_few_words([&] { fused_->sum_in_order(sums, terms); });
   }
 
   bool on_device() const override { return true; }
@@ -178,6 +174,7 @@ class DeviceArrays final : public train::Arrays {
   void copy_rows(Pieces pieces, const at::Tensor& rows) const;
 
   c10::Device device_;
+  std::optional<ArrayKernels> fused_;
   std::int64_t at_once_;
   at::Tensor workspace_, keys_;
   std::optional<c10::Stream> reader_stream_;
@@ -213,6 +210,10 @@ void DeviceArrays::square_sums(std::span<const FlatBlock> blocks, const float* g
     pieces.emplace_back(gradients + block.begin,
                         gradients + (block.averaged ? block.begin : block.end));
   in_few_words([&] {
+    if (fused_) {
+      std::memcpy(sums.data(), fused_->square_sums(pieces).const_data_ptr(), sums.size_bytes());
+      return;
+    }
     const at::Tensor rows = workspace_.view(at::kDouble).view({rows_at_once(), train::flat_block});
     std::vector<at::Tensor> found;
     for (const Pieces some :
@@ -224,30 +225,39 @@ void DeviceArrays::square_sums(std::span<const FlatBlock> blocks, const float* g
   });
 }
 
-// A multilinear hash modulo 2^64 (Lemire and Kaser, 2014) of 64-bit words and of their upper
-// halves. Integer sums are exact in any order.
 void DeviceArrays::digest(Pieces pieces, std::span<std::uint64_t> digests) {
   if (pieces.empty()) return;
   in_few_words([&] {
+    if (fused_) {
+      std::memcpy(digests.data(), fused_->digest(pieces, keys_).const_data_ptr(),
+                  digests.size_bytes());
+      return;
+    }
     std::vector<at::Tensor> found;
     for (const Pieces some : train::chunks_of(pieces, static_cast<std::size_t>(rows_at_once()))) {
       const auto rows = [&](int half) {
         return temporary(half, std::ssize(some) * train::flat_block).view({-1, train::flat_block});
       };
       copy_rows(some, rows(0));
-      const at::Tensor words = rows(0).view(at::kLong);
-      const at::Tensor upper = rows(1).view(at::kLong).copy_(words).bitwise_right_shift_(32);
-      found.push_back(words.mul_(keys_[0]).add_(upper.mul_(keys_[1])).sum(1));
+      found.push_back(digest_of_words(rows(0).view(at::kLong), rows(1).view(at::kLong), keys_));
     }
     std::memcpy(digests.data(), at::cat(found).cpu().const_data_ptr(), digests.size_bytes());
   });
 }
 
-// Each line rounds as the loop of adamw_update does.
+// Unfused, each line rounds as the loop of adamw_update does, except that CUDA divides by a scalar
+// through its reciprocal.
 void DeviceArrays::update(std::span<const FlatBlock> blocks, const train::AdamWStep& step,
                           float* weights, const float* gradients, float* m, float* v) {
   in_few_words([&] {
-    for (const Range& range : ranges_of(blocks, at_once_)) {
+    for (const Range& range :
+         ranges_of(blocks, fused_ ? std::numeric_limits<std::int32_t>::max() : at_once_)) {
+      if (fused_) {
+        fused_->adamw(step, range.decay,
+                      {weights + range.begin, static_cast<std::size_t>(range.elements)},
+                      gradients + range.begin, m + range.begin, v + range.begin);
+        continue;
+      }
       const float decay = range.decay ? step.weight_decay : 0.0F;
       const at::Tensor w = of(weights + range.begin, range.elements);
       const at::Tensor first = of(m + range.begin, range.elements);
@@ -331,8 +341,9 @@ Result<void> copy_initial(const train::Model& model, std::int64_t begin, const a
   });
 }
 
-std::unique_ptr<train::Arrays> device_arrays(c10::Device device, std::int64_t elements) {
-  return in_few_words([&] { return std::make_unique<DeviceArrays>(device, elements); });
+std::unique_ptr<train::Arrays> device_arrays(c10::Device device, std::int64_t elements,
+                                             const std::optional<ArrayKernels>& fused) {
+  return in_few_words([&] { return std::make_unique<DeviceArrays>(device, elements, fused); });
 }
 
 }  // namespace teson::engine

@@ -11,7 +11,9 @@
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
 #include "teson/engine/device/test_support.h"
+#include "teson/engine/devices.h"
 #include "teson/engine/llama_engine.h"
+#include "teson/engine/test_device/test_device.h"
 #include "teson/train/optim/adamw.h"
 #include "teson/train/optim/muon.h"
 #include "teson/train/optim/sgd.h"
@@ -47,12 +49,14 @@ struct Side {
   train::Array weights, gradient, m, v;
 };
 
-class DeviceArraysTest : public testing::Test {
+// The parameter is train.fused_kernels.
+class DeviceArraysTest : public testing::TestWithParam<bool> {
  protected:
   static job::Config make_config() {
     job::Config config;
     config.train.engine = job::EngineKind::eager;
     config.model.hidden = 512;  // matrices of whole blocks, and of parts of them
+    config.train.fused_kernels = GetParam();
     return config;
   }
   void expect_equal(const char* what) {
@@ -75,7 +79,7 @@ class DeviceArraysTest : public testing::Test {
   const std::vector<train::FlatBlock>& blocks_ = host_.engine->layout().blocks;
 };
 
-TEST_F(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
+TEST_P(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
   for (std::int64_t update = 1; update <= 3; ++update) {
     for (Side* side : {&host_, &device_}) {
       side->arrays->update(blocks_, train::adamw_step(config_.optimizer, 1e-2, update, 0.7F),
@@ -100,7 +104,7 @@ TEST_F(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
   expect_equal("muon");
 }
 
-TEST_F(DeviceArraysTest, a_digest_depends_on_every_bit_and_place_but_not_on_other_pieces) {
+TEST_P(DeviceArraysTest, a_digest_depends_on_every_bit_and_place_but_not_on_other_pieces) {
   train::Arrays& arrays = *device_.arrays;
   float* const array = device_.weights.get();
   const auto alone = [&](std::span<const float> piece) {
@@ -126,7 +130,7 @@ TEST_F(DeviceArraysTest, a_digest_depends_on_every_bit_and_place_but_not_on_othe
   EXPECT_EQ(distinct.size(), 5 * 32);
 }
 
-TEST_F(DeviceArraysTest, square_sums_differ_by_rounding_alone_and_not_by_who_asks) {
+TEST_P(DeviceArraysTest, square_sums_differ_by_rounding_alone_and_not_by_who_asks) {
   std::vector<double> expected(blocks_.size()), found = expected, alone = expected;
   host_.arrays->square_sums(blocks_, host_.gradient.get(), expected);
   device_.arrays->square_sums(blocks_, device_.gradient.get(), found);
@@ -137,6 +141,82 @@ TEST_F(DeviceArraysTest, square_sums_differ_by_rounding_alone_and_not_by_who_ask
     device_.arrays->square_sums(std::span(blocks_).subspan(first, count), device_.gradient.get(),
                                 std::span(alone).subspan(first, count));
   EXPECT_EQ(alone, found);
+}
+
+INSTANTIATE_TEST_SUITE_P(Fused, DeviceArraysTest, testing::Bool(),
+                         testing::PrintToStringParamName());
+
+std::unique_ptr<train::Arrays> plain_arrays(bool fused) {
+  const c10::Device device = take_device(on_test_device({}).train).value();
+  return device_arrays(device, 1,
+                       fused ? std::optional(ArrayKernels::load(device).value()) : std::nullopt);
+}
+
+// NOLINTNEXTLINE(misc-no-recursion): it is the definition
+float lane_tree_sum(const float* first, std::size_t terms, std::size_t stride) {
+  if (terms == 1) return *first;
+  const std::size_t left = std::bit_ceil(terms) / 2;
+  return lane_tree_sum(first, left, stride) +
+         lane_tree_sum(first + left * stride, terms - left, stride);
+}
+
+TEST(DeviceArrays, ordered_sums_follow_the_lane_tree_in_one_launch_for_64) {
+  constexpr std::size_t sums = 70, stride = sums * 3;
+  for (const bool fused : {false, true}) {
+    const auto arrays = plain_arrays(fused);
+    for (const std::size_t terms : {1, 2, 7, 64, 131}) {
+      CounterRandom random({terms});
+      std::vector<float> values(terms * stride), found(stride);
+      for (float& value : values)
+        value = 1e-3F * static_cast<float>(random.below(1 << 20)) - 500;
+      const train::Array array = arrays->allocate(values.size());
+      arrays->write(values, array.get());
+      std::vector<train::OrderedSum> all;
+      for (std::size_t i = 0; i < sums; ++i)
+        all.push_back({{array.get() + 3 * i, i % 4}, array.get() + stride + 3 * i, stride});
+      const std::size_t before = test_device::counters().fused_launches;
+      arrays->sum_in_order(all, static_cast<int>(terms));
+      if (fused && terms == 64) {
+        EXPECT_EQ(test_device::counters().fused_launches - before, 2);
+      }
+      arrays->read(array.get(), found);
+      for (std::size_t i = 0; i < stride; ++i) {
+        const bool is_summed = i % 3 < i / 3 % 4;
+        ASSERT_EQ(found[i], lane_tree_sum(&values[i], is_summed ? terms : 1, stride)) << terms;
+      }
+    }
+  }
+}
+
+// A step digests the gradient, and an eighth of weights and moments.
+TEST(DeviceArrays, a_fused_step_moves_under_50_bytes_a_parameter_and_digests_are_as_unfused) {
+  constexpr std::size_t elements = 8 * train::flat_block;
+  std::vector<float> values(4 * elements);
+  for (std::size_t i = 0; i < values.size(); ++i)
+    values[i] = static_cast<float>(mix({i}) % 1000) - (i < 3 * elements ? 500.0F : 0);
+  std::vector<train::FlatBlock> blocks;
+  for (std::int64_t i = 0; i < 8; ++i)
+    blocks.push_back({i * train::flat_block, (i + 1) * train::flat_block});
+  std::set<std::uint64_t> digests;
+  for (const bool fused : {false, true}) {
+    const auto arrays = plain_arrays(fused);
+    const train::Array array = arrays->allocate(values.size());
+    float* const at = array.get();
+    arrays->write(values, at);
+    const std::size_t before = test_device::counters().fused_bytes;
+    std::vector<double> sums(blocks.size());
+    arrays->square_sums(blocks, at + elements, sums);
+    const std::uint64_t of_gradient = train::digest_of(*arrays, {at + elements, elements - 1});
+    arrays->update(blocks, train::adamw_step({}, 1e-2, 1, 1), at, at + elements, at + 2 * elements,
+                   at + 3 * elements);
+    digests.insert(mix({of_gradient, train::digest_of(*arrays, {at, 3 * elements / 8})}));
+    const std::size_t bytes = test_device::counters().fused_bytes - before;
+    // 28 for AdamW, 4 for the norm, 5.5 for digests, and in so small a model 2 for their keys.
+    if (fused) {
+      EXPECT_NEAR(static_cast<double>(bytes) / elements, 39.5, 0.01);
+    }
+  }
+  EXPECT_EQ(digests.size(), 1);
 }
 
 }  // namespace

@@ -31,12 +31,16 @@ Result<void> load_weights(const train::Model& model, const train::ReadFloats& re
 
 class DeviceBackend final : public train::Backend {
  public:
-  DeviceBackend(std::string execution_class, c10::Device device, int microbatches)
-      : class_(std::move(execution_class)), device_(device), microbatches_(microbatches) {}
+  DeviceBackend(std::string execution_class, c10::Device device, int microbatches,
+                std::optional<ArrayKernels> fused)
+      : class_(std::move(execution_class)),
+        device_(device),
+        microbatches_(microbatches),
+        fused_(std::move(fused)) {}
 
   std::string execution_class() const override { return class_; }
   std::unique_ptr<train::Arrays> make_arrays(const train::FlatLayout& layout) const override {
-    return device_arrays(device_, layout.elements);
+    return device_arrays(device_, layout.elements, fused_);
   }
   Result<std::unique_ptr<train::ParameterStore>> make_store(
       const train::StoreParts& parts) const override {
@@ -83,13 +87,16 @@ class DeviceBackend final : public train::Backend {
   std::string class_;
   c10::Device device_;
   int microbatches_;
+  std::optional<ArrayKernels> fused_;
 };
 
 }  // namespace
 
 std::unique_ptr<train::Backend> device_backend(std::string execution_class, c10::Device device,
-                                               int microbatches) {
-  return std::make_unique<DeviceBackend>(std::move(execution_class), device, microbatches);
+                                               int microbatches,
+                                               std::optional<ArrayKernels> fused) {
+  return std::make_unique<DeviceBackend>(std::move(execution_class), device, microbatches,
+                                         std::move(fused));
 }
 
 }  // namespace teson::engine

@@ -81,6 +81,8 @@ std::vector<std::string> passes_left_out(const job::TrainSection& settings) {
   std::vector<std::string> names;
   // To find a fault, each of libtorch's operators is to be seen.
   if (settings.engine == job::EngineKind::debug) names = graph::own_kernel_passes();
+  if (settings.device != job::DeviceKind::cpu && !settings.fuses())
+    names.insert(names.end(), {"gradients", "balance_attention", "fuse"});
   if (settings.recompute != job::Recompute::full) names.emplace_back("recompute_blocks");
   return names;
 }

@@ -5,6 +5,7 @@
 #include <string_view>
 #include <vector>
 
+#include "teson/graph/gpu/gpu_region.h"
 #include "teson/graph/internal/call_plan.h"
 #include "teson/graph/internal/round_up.h"
 #include "teson/graph/parallel/mesh_operators.h"
@@ -74,7 +75,8 @@ double matmul_flops(const Graph& graph, const Node& node) {
     return (is_backward ? 4 : 2) * elements_in(graph, output) * elements_in(graph, weight) /
            static_cast<double>(graph.at(weight).sizes.front());
   }
-  if (!name.starts_with("aten::") || !(name.ends_with("mm") || name.ends_with("mm_"))) return 0;
+  const bool is_known = name.starts_with("aten::") || name == "teson::addmm_";
+  if (!is_known || !(name.ends_with("mm") || name.ends_with("mm_"))) return 0;
   // What is added to the product comes before its two factors.
   const std::size_t left = name.find("add") == std::string_view::npos ? 0 : 1;
   return 2 * elements_in(graph, operands[left]) *
@@ -91,7 +93,10 @@ plan::PassWork work_of(const Graph& graph, const Node& node) {
             .attention_flops = attention_flops(graph, node, name.ends_with("_backward"))};
   if (const double flops = matmul_flops(graph, node); flops > 0)
     return {.launches = 1, .matmul_flops = flops};
-  return {.launches = 1, .pointwise_bytes = pointwise_bytes(graph, node)};
+  // A second kernel finishes each of a region's column sums.
+  const auto* const region = dynamic_cast<const gpu::GpuRegion*>(node.kernel.get());
+  return {.launches = 1 + (region != nullptr ? std::ssize(region->description().sums) : 0),
+          .pointwise_bytes = pointwise_bytes(graph, node)};
 }
 
 // FlashAttention's deterministic backward pass (flash_api.cpp) keeps an fp32 copy of dQ for each

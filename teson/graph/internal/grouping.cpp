@@ -37,10 +37,6 @@ class Trial final : public RegionInMaking {
   bool fits = true;
 };
 
-bool is_in(const std::vector<std::size_t>& places, std::size_t place) {
-  return std::binary_search(places.begin(), places.end(), place);
-}
-
 }  // namespace
 
 Grouping::Grouping(const Graph& graph)
@@ -77,9 +73,29 @@ ValueId Grouping::viewed(ValueId value) const {
   return graph::viewed(graph_, makers_, value);
 }
 
-bool Grouping::leaves(ValueId value, const Group& group) const {
-  return std::any_of(readers_[index(value)].begin(), readers_[index(value)].end(),
-                     [&](std::size_t reader) { return !is_in(group.places, reader); });
+bool Grouping::leaves_regions(ValueId value) const {
+  return std::ranges::any_of(readers_[index(value)], [&](std::size_t reader) {
+    return reader == items_.size() || items_[reader].role == Role::fixed;
+  });
+}
+
+const Node* Grouping::cheap_maker(ValueId value, Phase phase) const {
+  const Value& made = graph_.at(value);
+  for (ValueId link = value; makers_[index(link)] >= 0;) {
+    const std::size_t place = index(makers_[index(link)]);
+    const Node& node = graph_.nodes[place];
+    if (items_[place].role != Role::region || node.phase != phase ||
+        !(node.op->hasTag(at::Tag::pointwise) || node.name() == "aten::_to_copy"))
+      break;
+    std::vector<ValueId> large = items_[place].reads;
+    std::erase_if(large,
+                  [&](ValueId read) { return graph_.at(read).elements() < made.elements(); });
+    if (large.size() != 1) break;
+    link = large.front();
+    if (c10::elementSize(graph_.at(link).dtype) <= c10::elementSize(made.dtype))
+      return &graph_.nodes[index(makers_[index(value)])];
+  }
+  return nullptr;
 }
 
 bool Grouping::fits_region(std::size_t place, Item& item) const {

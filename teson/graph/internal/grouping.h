@@ -22,8 +22,13 @@ class Grouping {
   const std::vector<std::int32_t>& makers() const { return makers_; }
   /// The value that `value` shows in other sizes, with all elements in the same order.
   ValueId reshaped(ValueId value) const;
-  /// Whether a value is read by other nodes than those of the group, or after the run.
-  bool leaves(ValueId value, const Group& group) const;
+  /// The value that `value` is a view of, or else itself.
+  ValueId viewed(ValueId value) const;
+  /// Whether a value is read by a node that no region replaces, or after the run.
+  bool leaves_regions(ValueId value) const;
+  /// The element-wise node that makes `value` of one array of its size, if a region that repeats
+  /// that node, and those before it, reads no more bytes than `value` has. Otherwise null.
+  const Node* cheap_maker(ValueId value, Phase phase) const;
 
  private:
   enum class Role : std::uint8_t {
@@ -41,7 +46,6 @@ class Grouping {
     std::int64_t gap = 0;  // of a region's node: it runs before the fixed node of this number
   };
 
-  ValueId viewed(ValueId value) const;
   bool fits_region(std::size_t place, Item& item) const;
   bool adds_column_sum(const Node& node) const;
   void classify();

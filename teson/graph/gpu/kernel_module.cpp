@@ -1,0 +1,186 @@
+#include "teson/graph/gpu/kernel_module.h"
+
+#include <cstdlib>
+#include <stdexcept>
+
+#include <ATen/detail/CUDAHooksInterface.h>
+#include <c10/core/DeviceGuard.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+#include <dlfcn.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+namespace teson::graph::gpu {
+namespace {
+
+// The first of several libraries that has `symbol`, itself or in one that it depends on.
+class Library {
+ public:
+  Library(const std::vector<const char*>& names, const char* symbol) {
+    for (const char* const name : names) {
+      handle_ = ::dlopen(name, RTLD_LAZY);
+      if (handle_ != nullptr && ::dlsym(handle_, symbol) != nullptr) return;
+    }
+    problem_ = fmt::format("none of {} provides {}", fmt::join(names, ", "), symbol);
+  }
+
+  template <typename Function>
+  void find(Function& function, const std::string& name) {
+    if (!problem_.empty()) return;
+    function = reinterpret_cast<Function>(::dlsym(handle_, name.c_str()));
+    if (function == nullptr) problem_ = ::dlerror();
+  }
+  Result<void> found_all() const {
+    return problem_.empty() ? Result<void>() : fail(ErrorKind::failed, problem_);
+  }
+
+ private:
+  void* handle_ = nullptr;
+  std::string problem_;
+};
+
+// PyTorch's own builds depend on their run-time compiler.
+Library compiler_library(bool is_hip) {
+  if (is_hip) return {{"libtorch_hip.so", "libhiprtc.so"}, "hiprtcCreateProgram"};
+  return {{"libtorch_cuda.so", "libnvrtc.so.13", "libnvrtc.so.12"}, "nvrtcCreateProgram"};
+}
+
+std::string first_error(const std::string& log) {
+  const std::size_t found = log.find("error");
+  const std::size_t begin = found == std::string::npos ? 0 : log.rfind('\n', found) + 1;
+  return log.substr(begin, log.find('\n', begin) - begin);
+}
+
+// Contraction is off. Both compilers otherwise keep denormals, and round division and square
+// roots correctly.
+Result<CompiledKernels> compile(Library library, bool is_hip, std::vector<std::string> options,
+                                std::string_view source) {
+  int (*create)(void**, const char*, const char*, int, const char**, const char**) = nullptr;
+  int (*build)(void* program, int count, const char** options) = nullptr;
+  int (*destroy)(void** program) = nullptr;
+  const std::string prefix = is_hip ? "hiprtc" : "nvrtc";
+  library.find(create, prefix + "CreateProgram");
+  library.find(build, prefix + "CompileProgram");
+  library.find(destroy, prefix + "DestroyProgram");
+  TESON_TRY_VOID(library.found_all());
+  options.insert(options.end(),
+                 {"-std=c++17", "-w", is_hip ? "-ffp-contract=off" : "--fmad=false"});
+  if (is_hip) options.emplace_back("-O3");
+  std::vector<const char*> words;
+  for (const std::string& option : options)
+    words.push_back(option.c_str());
+  const std::string text = std::string(kernel_prelude).append(source);
+  void* program = nullptr;
+  int status = create(&program, text.c_str(), "teson.cu", 0, nullptr, nullptr);
+  if (status == 0) status = build(program, static_cast<int>(words.size()), words.data());
+  const auto read = [&](const std::string& part) {
+    int (*size_of)(void* program, std::size_t* size) = nullptr;
+    int (*get)(void* program, char* into) = nullptr;
+    library.find(size_of, prefix + "Get" + part + "Size");
+    library.find(get, prefix + "Get" + part);
+    std::size_t size = 0;
+    if (get == nullptr || size_of(program, &size) != 0 || size == 0) return std::string();
+    std::string bytes(size, '\0');
+    return get(program, bytes.data()) == 0 ? bytes : std::string();
+  };
+  CompiledKernels compiled{.log = read("ProgramLog").c_str()};
+  if (status == 0) compiled.binary = read(is_hip ? "Code" : "CUBIN");
+  destroy(&program);
+  if (!compiled.binary.empty()) return compiled;
+  return fail(ErrorKind::failed, fmt::format("{} returned {}: {}", is_hip ? "hipRTC" : "NVRTC",
+                                             status, first_error(compiled.log)));
+}
+
+}  // namespace
+
+// The part of CUDA's driver API that we call, or of HIP's.
+struct KernelModule::Driver {
+  int (*error_string)(int status, const char** text) = nullptr;
+  int (*load_module)(void** module, const void* binary) = nullptr;
+  int (*get_function)(void** function, void* module, const char* name) = nullptr;
+  int (*launch)(void* function, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned,
+                unsigned shared_bytes, void* stream, const void* const* parameters,
+                void** extra) = nullptr;
+  int (*get_device)(int* device, int number) = nullptr;
+  int (*get_attribute)(int* value, int attribute, int device) = nullptr;
+  int (*retain_context)(void** context, int device) = nullptr;
+  int (*set_context)(void* context) = nullptr;
+
+  void check(int status, std::string_view what) const {
+    if (status == 0) return;
+    const char* text = nullptr;
+    error_string(status, &text);
+    throw std::runtime_error(
+        fmt::format("{}: {} ({})", what, text != nullptr ? text : "unknown error", status));
+  }
+};
+
+Result<CompiledKernels> compile_for(const std::string& architecture, std::string_view source) {
+  const bool is_hip = architecture.starts_with("gfx");
+  return compile(compiler_library(is_hip), is_hip,
+                 {(is_hip ? "--offload-arch=" : "--gpu-architecture=") + architecture,
+                  is_hip ? "-Rpass-analysis=kernel-resource-usage" : "--ptxas-options=-v"},
+                 source);
+}
+
+Result<KernelModule> KernelModule::load(c10::Device device, std::string_view source) {
+  const bool is_hip = device.is_cuda() && at::detail::getCUDAHooks().hasROCM();
+  const char* const plugin = device.is_cuda() ? nullptr : std::getenv("TESON_DEVICE_PLUGIN");
+  Library library({plugin != nullptr ? plugin
+                   : is_hip          ? "libtorch_hip.so"
+                                     : "libcuda.so.1"},
+                  is_hip ? "hipDeviceGet" : "cuDeviceGet");
+  const auto api = std::make_shared<Driver>();
+  library.find(api->error_string, is_hip ? "hipDrvGetErrorString" : "cuGetErrorString");
+  library.find(api->load_module, is_hip ? "hipModuleLoadData" : "cuModuleLoadData");
+  library.find(api->get_function, is_hip ? "hipModuleGetFunction" : "cuModuleGetFunction");
+  library.find(api->launch, is_hip ? "hipModuleLaunchKernel" : "cuLaunchKernel");
+  if (!is_hip) {
+    library.find(api->get_device, "cuDeviceGet");
+    library.find(api->get_attribute, "cuDeviceGetAttribute");
+    library.find(api->retain_context, "cuDevicePrimaryCtxRetain");
+    library.find(api->set_context, "cuCtxSetCurrent");
+  }
+  TESON_TRY_VOID(library.found_all());
+  const c10::DeviceGuard guard(device);
+  KernelModule made(device);
+  made.driver_ = api;
+  std::vector<std::string> options;  // hipRTC compiles for the current device by itself
+  if (!is_hip) {
+    constexpr int capability_major = 75, capability_minor = 76;  // CUdevice_attribute
+    int handle = 0, major = 0, minor = 0;
+    api->check(api->get_device(&handle, device.index()), "finding the GPU");
+    api->check(api->get_attribute(&major, capability_major, handle), "finding the GPU");
+    api->check(api->get_attribute(&minor, capability_minor, handle), "finding the GPU");
+    api->check(api->retain_context(&made.context_, handle), "opening the GPU's context");
+    api->check(api->set_context(made.context_), "opening the GPU's context");
+    options.push_back(fmt::format("--gpu-architecture=sm_{}{}", major, minor));
+  }
+  TESON_TRY(
+      const CompiledKernels compiled,
+      compile(plugin != nullptr ? library : compiler_library(is_hip), is_hip, options, source));
+  api->check(api->load_module(&made.module_, compiled.binary.data()), "loading kernels");
+  return made;
+}
+
+void* KernelModule::function(const std::string& name) const {
+  void* found = nullptr;
+  driver_->check(driver_->get_function(&found, module_, name.c_str()), name);
+  return found;
+}
+
+void KernelModule::launch(void* function, std::int64_t blocks, int threads,
+                          std::span<const void* const> parameters) const {
+  if (blocks == 0) return;
+  const c10::DeviceGuard guard(device_);
+  // libtorch makes the context current only in threads that have called CUDA's runtime.
+  if (context_ != nullptr) driver_->check(driver_->set_context(context_), "launching a kernel");
+  void* const stream =
+      c10::impl::VirtualGuardImpl(device_.type()).getStream(device_).native_handle();
+  driver_->check(
+      driver_->launch(function, static_cast<unsigned>(blocks), 1, 1, static_cast<unsigned>(threads),
+                      1, 1, 0, stream, parameters.data(), nullptr),
+      "launching a kernel");
+}
+
+}  // namespace teson::graph::gpu

@@ -51,7 +51,8 @@ package: programs ## repacks the wheel as an archive that runs on other Linux ma
 check: build ## format, clang-tidy, headers alone, sanitizers: the long check before a change lands
 	@tools/check $(PRESET)
 
-check-cuda: programs ## checks our NCCL declarations and GPU operators against torch for CUDA; needs no GPU, but 5 GB of disk
+check-cuda: programs ## checks our NCCL declarations, GPU operators and fused kernels against torch for CUDA; needs no GPU, but 5 GB of disk
+	@cmake --build $(BUILD) -j $(JOBS) --target teson_gpu_graphs
 	@tools/check_cuda $(BUILD)
 
 format: ## formats all C++ in place

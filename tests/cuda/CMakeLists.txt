@@ -1,0 +1,15 @@
+# Checks of the GPU path that need no GPU. tools/check_cuda has those that need torch for CUDA.
+if(NOT TESON_WITH_TORCH)
+  return()
+endif()
+add_executable(teson_gpu_graphs gpu_graphs.cpp ${PROJECT_SOURCE_DIR}/apps/worker/captured_llama.cpp)
+teson_unity(teson_gpu_graphs)
+target_compile_options(teson_gpu_graphs PRIVATE -O0 -g0)
+target_link_libraries(teson_gpu_graphs PRIVATE teson_engine nlohmann_json::nlohmann_json teson::compile)
+
+set(python ${PROJECT_SOURCE_DIR}/build/venv/bin/python)
+if(NOT EXISTS ${python})
+  set(python ${Python3_EXECUTABLE})
+endif()
+add_test(NAME device.result_types COMMAND ${python} ${CMAKE_CURRENT_SOURCE_DIR}/result_types.py $<TARGET_FILE:teson_gpu_graphs>)
+set_tests_properties(device.result_types PROPERTIES LABELS engine TIMEOUT ${teson_hang_seconds} SKIP_RETURN_CODE 77)

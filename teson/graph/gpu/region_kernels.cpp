@@ -27,7 +27,7 @@ struct RegionSources {
                             fmt::format("region{}", known.size()));
       names.emplace_back(region, kernel->second);
       if (!is_new) continue;
-      // The second bound gives a CUDA thread 128 registers, or ptxas would spill to fit more blocks.
+      // The second bound gives a CUDA thread 128 registers, or ptxas spills to fit more blocks.
       text += fmt::format(
           "\n// {}\nextern \"C\" __global__ void __launch_bounds__({}, is_hip ? 1 : {})\n    {}{}",
           region->name(), region->layout().threads, 512 / region->layout().threads, kernel->second,

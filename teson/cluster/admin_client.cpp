@@ -55,7 +55,8 @@ Result<std::string> ask_admin(const std::string& run, std::string_view line, Dur
   TESON_TRY(net::Socket socket, connect(run));
   const Instant deadline = std::chrono::steady_clock::now() + wait;
   const std::string request = std::string(line) + "\n";
-  TESON_TRY_VOID(socket.send_all(std::as_bytes(std::span(request)), deadline));
+  const auto sent = socket.send_all(std::as_bytes(std::span(request)), deadline);
+  if (!sent && sent.error().kind != ErrorKind::disconnected) return Failure(sent.error());
   std::string answer;
   std::string part(read_bytes, '\0');
   while (!answer.ends_with('\n')) {
@@ -69,7 +70,8 @@ Result<std::string> ask_admin(const std::string& run, std::string_view line, Dur
                   fmt::format("the answer has more than {} bytes", answer_bytes_max));
     }
   }
-  answer.pop_back();
+  // An error about the connection itself, such as a timeout, may follow the answer.
+  answer.resize(answer.find('\n'));
   if (!answer.starts_with("{\"error\"")) return answer;
   const auto json = nlohmann::json::parse(answer, nullptr, false);
   return fail(ErrorKind::failed, json.is_object() && json["error"].is_string()

@@ -123,6 +123,8 @@ void AdminServer::serve(net::Socket& socket) const {
     auto line = read_line(socket, buffer, cancel_.get());
     if (line && !*line) return;
     const auto answer = line ? answer_to(**line) : Result<std::string>(Failure(line.error()));
+    // A server that is ending only hangs up. A line would pass for the answer to a request.
+    if (!answer && answer.error().kind == ErrorKind::aborted) return;
     const auto sent = send_line(socket, answer ? *answer : admin_error(answer.error()));
     if (!answer || !sent) return;
   }

@@ -118,6 +118,14 @@ TEST_F(AdminTest, its_socket_is_for_its_user_alone_and_goes_with_it) {
   EXPECT_EQ(ask("{\"what\":\"ps\"}\n")["pid"], ::getpid());
 }
 
+TEST_F(AdminTest, a_server_that_ends_sends_nothing_after_its_last_answer) {
+  auto socket = connect();
+  send(socket, "{\"what\":\"ps\"}\n");
+  ASSERT_TRUE(contains(read(socket, 1), "\"pid\""));
+  ASSERT_TRUE(system.serve_admin(address())) << "which ends the earlier server";
+  EXPECT_EQ(read(socket, 1), "");
+}
+
 TEST_F(AdminTest, answers_rubbish_with_one_line_and_closes) {
   for (const std::string_view rubbish :
        {"\n", "ps\n", "{}\n", "[]\n", "null\n", "{\"what\": 1}\n", "{\"what\": \"all\"}\n",

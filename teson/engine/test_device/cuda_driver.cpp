@@ -53,7 +53,7 @@ class Footprint {
       auto [begin, end] = *next;
       const auto* const address = std::bit_cast<const std::byte*>(begin);
       const std::uintptr_t limit = begin + bytes_allocated_from(address);
-      while (++next != ranges_.end() && next->first <= end && next->first < limit)
+      for (++next; next != ranges_.end() && next->first <= end && next->first < limit; ++next)
         end = std::max(end, next->second);
       queue_access(stream, {address, end - begin, is_write, kernel});
       bytes += end - begin;

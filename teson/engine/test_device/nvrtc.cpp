@@ -113,7 +113,8 @@ bool build_library(Program& program) {
         "'{0}' -std=c++20 -O0 -w -ffp-contract=off -fno-strict-aliasing -fPIC -shared -pipe "
         "'{1}.cpp' -o '{1}' 2>&1 && mv '{1}.cpp' '{2}.cpp' && mv '{1}' '{2}.so'",
         TESON_CXX, own, stem);
-    if (std::FILE* const output = ::popen(command.c_str(), "re")) {  // NOLINT(cert-env33-c)
+    // NOLINTNEXTLINE(bugprone-command-processor,cert-env33-c)
+    if (std::FILE* const output = ::popen(command.c_str(), "re")) {
       for (int letter = 0; (letter = std::fgetc(output)) != EOF;)
         program.log += static_cast<char>(letter);
       ::pclose(output);

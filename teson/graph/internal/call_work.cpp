@@ -18,7 +18,8 @@ std::string_view operator_of(const Node& node) {
 }
 
 const Argument& named_argument(const Node& node, const char* name) {
-  return node.arguments[static_cast<std::size_t>(*node.op->schema().argumentIndexWithName(name))];
+  const int index = node.op->schema().argumentIndexWithName(name).value();
+  return node.arguments[static_cast<std::size_t>(index)];
 }
 
 double elements_in(const Graph& graph, ValueId value) {

@@ -19,6 +19,7 @@
 #include "teson/base/fd.h"
 #include "teson/base/host_name.h"
 #include "teson/base/parse_number.h"
+#include "teson/base/shared_library.h"
 #include "teson/engine/device/nccl_api.h"
 
 namespace teson::engine {
@@ -73,14 +74,13 @@ class Driver {
   Driver() {
     const bool rocm = at::detail::getCUDAHooks().hasROCM();
     // HIP's library is among those that libtorch was linked with.
-    void* const library = rocm ? RTLD_DEFAULT : ::dlopen("libcuda.so.1", RTLD_LAZY);
-    if (!rocm && library == nullptr) return;
+    SharedLibrary library = rocm ? SharedLibrary() : SharedLibrary({"libcuda.so.1"}, "cuInit");
     const std::string prefix = rocm ? "hip" : "cu";
-    find(library, prefix + "Init", init_);
-    find(library, prefix + "DeviceGet", get_);
-    find(library, prefix + "DeviceGetName", name_);
-    find(library, prefix + (rocm ? "DeviceTotalMem" : "DeviceTotalMem_v2"), memory_);
-    find(library, prefix + "DeviceGetPCIBusId", bus_id_);
+    library.find(init_, prefix + "Init");
+    library.find(get_, prefix + "DeviceGet");
+    library.find(name_, prefix + "DeviceGetName");
+    library.find(memory_, prefix + (rocm ? "DeviceTotalMem" : "DeviceTotalMem_v2"));
+    library.find(bus_id_, prefix + "DeviceGetPCIBusId");
   }
   // Without an answer, the number itself.
   std::string bus_id(int number) const {
@@ -103,10 +103,6 @@ class Driver {
   }
 
  private:
-  template <typename Function>
-  static void find(void* library, const std::string& name, Function& function) {
-    function = reinterpret_cast<Function>(::dlsym(library, name.c_str()));
-  }
   int (*init_)(unsigned) = nullptr;
   int (*get_)(int* device, int number) = nullptr;
   int (*name_)(char* name, int bytes, int device) = nullptr;

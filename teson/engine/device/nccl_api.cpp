@@ -2,8 +2,9 @@
 
 #include <string>
 
-#include <dlfcn.h>
 #include <fmt/format.h>
+
+#include "teson/base/shared_library.h"
 
 namespace teson::engine {
 
@@ -11,24 +12,20 @@ Result<NcclApi> NcclApi::load() {
   // Earlier versions can hang when a non-blocking communicator is aborted.
   constexpr int version_min = 22600;
   NcclApi api;
-  std::string missing;
-  const auto find = [&]<typename Function>(Function& function, const char* name) {
-    function = reinterpret_cast<Function>(::dlsym(RTLD_DEFAULT, name));
-    if (function == nullptr && missing.empty()) missing = name;
-  };
-  find(api.get_version, "ncclGetVersion");
-  find(api.get_error_string, "ncclGetErrorString");
-  find(api.get_unique_id, "ncclGetUniqueId");
-  find(api.comm_init_rank_config, "ncclCommInitRankConfig");
-  find(api.comm_get_async_error, "ncclCommGetAsyncError");
-  find(api.comm_abort, "ncclCommAbort");
-  find(api.group_start, "ncclGroupStart");
-  find(api.group_end, "ncclGroupEnd");
-  find(api.send, "ncclSend");
-  find(api.recv, "ncclRecv");
-  find(api.all_gather, "ncclAllGather");
-  if (!missing.empty())
-    return fail(ErrorKind::failed, fmt::format("libtorch loads no NCCL or RCCL with {}", missing));
+  SharedLibrary loaded;
+  loaded.find(api.get_version, "ncclGetVersion");
+  loaded.find(api.get_error_string, "ncclGetErrorString");
+  loaded.find(api.get_unique_id, "ncclGetUniqueId");
+  loaded.find(api.comm_init_rank_config, "ncclCommInitRankConfig");
+  loaded.find(api.comm_get_async_error, "ncclCommGetAsyncError");
+  loaded.find(api.comm_abort, "ncclCommAbort");
+  loaded.find(api.group_start, "ncclGroupStart");
+  loaded.find(api.group_end, "ncclGroupEnd");
+  loaded.find(api.send, "ncclSend");
+  loaded.find(api.recv, "ncclRecv");
+  loaded.find(api.all_gather, "ncclAllGather");
+  if (const auto found = loaded.found_all(); !found)
+    return fail(found.error().in("libtorch loads no NCCL or RCCL"));
   if (api.get_version(&api.version) != success || api.version < version_min) {
     return fail(ErrorKind::failed, fmt::format("NCCL or RCCL has version {}, expected {} or later",
                                                api.version, version_min));

@@ -6,41 +6,15 @@
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
-#include <dlfcn.h>
 #include <fmt/format.h>
-#include <fmt/ranges.h>
+
+#include "teson/base/shared_library.h"
 
 namespace teson::graph::gpu {
 namespace {
 
-// The first of several libraries that has `symbol`, itself or in one that it depends on.
-class Library {
- public:
-  Library(const std::vector<const char*>& names, const char* symbol) {
-    for (const char* const name : names) {
-      handle_ = ::dlopen(name, RTLD_LAZY);
-      if (handle_ != nullptr && ::dlsym(handle_, symbol) != nullptr) return;
-    }
-    problem_ = fmt::format("none of {} provides {}", fmt::join(names, ", "), symbol);
-  }
-
-  template <typename Function>
-  void find(Function& function, const std::string& name) {
-    if (!problem_.empty()) return;
-    function = reinterpret_cast<Function>(::dlsym(handle_, name.c_str()));
-    if (function == nullptr) problem_ = ::dlerror();
-  }
-  Result<void> found_all() const {
-    return problem_.empty() ? Result<void>() : fail(ErrorKind::failed, problem_);
-  }
-
- private:
-  void* handle_ = nullptr;
-  std::string problem_;
-};
-
 // PyTorch's own builds depend on their run-time compiler.
-Library compiler_library(bool is_hip) {
+SharedLibrary compiler_library(bool is_hip) {
   if (is_hip) return {{"libtorch_hip.so", "libhiprtc.so"}, "hiprtcCreateProgram"};
   return {{"libtorch_cuda.so", "libnvrtc.so.13", "libnvrtc.so.12"}, "nvrtcCreateProgram"};
 }
@@ -53,8 +27,8 @@ std::string first_error(const std::string& log) {
 
 // Contraction is off. Both compilers otherwise keep denormals, and round division and square
 // roots correctly.
-Result<CompiledKernels> compile(Library library, bool is_hip, std::vector<std::string> options,
-                                std::string_view source) {
+Result<CompiledKernels> compile(SharedLibrary library, bool is_hip,
+                                std::vector<std::string> options, std::string_view source) {
   int (*create)(void**, const char*, const char*, int, const char**, const char**) = nullptr;
   int (*build)(void* program, int count, const char** options) = nullptr;
   int (*destroy)(void** program) = nullptr;
@@ -126,10 +100,10 @@ Result<CompiledKernels> compile_for(const std::string& architecture, std::string
 Result<KernelModule> KernelModule::load(c10::Device device, std::string_view source) {
   const bool is_hip = device.is_cuda() && at::detail::getCUDAHooks().hasROCM();
   const char* const plugin = device.is_cuda() ? nullptr : std::getenv("TESON_DEVICE_PLUGIN");
-  Library library({plugin != nullptr ? plugin
-                   : is_hip          ? "libtorch_hip.so"
-                                     : "libcuda.so.1"},
-                  is_hip ? "hipDeviceGet" : "cuDeviceGet");
+  SharedLibrary library({plugin != nullptr ? plugin
+                         : is_hip          ? "libtorch_hip.so"
+                                           : "libcuda.so.1"},
+                        is_hip ? "hipDeviceGet" : "cuDeviceGet");
   const auto api = std::make_shared<Driver>();
   library.find(api->error_string, is_hip ? "hipDrvGetErrorString" : "cuGetErrorString");
   library.find(api->load_module, is_hip ? "hipModuleLoadData" : "cuModuleLoadData");

@@ -219,12 +219,6 @@ class BackwardKernel final : public AttentionKernel {
   std::vector<Heads> from_, to_;
 };
 
-const Argument& argument_of(const Node& node, const std::string& name) {
-  const std::optional<int> index = node.op->schema().argumentIndexWithName(name);
-  TESON_CHECK(index, name);
-  return node.arguments[static_cast<std::size_t>(*index)];
-}
-
 // Whether it is one of the operators of model/document_attention.h.
 bool has_documents(const Node& node) {
   return node.name().starts_with("teson::document_attention");
@@ -232,9 +226,8 @@ bool has_documents(const Node& node) {
 
 bool is_causal_without_dropout(const Node& node) {
   if (has_documents(node)) return true;
-  return argument_of(node, "attn_mask").is_none() &&
-         argument_of(node, "is_causal").constant.toBool() &&
-         argument_of(node, "dropout_p").constant.toDouble() == 0;
+  return node.argument("attn_mask").is_none() && node.argument("is_causal").constant.toBool() &&
+         node.argument("dropout_p").constant.toDouble() == 0;
 }
 
 // Whether our kernels compute what this node does: `tensors` and then the results are all fp32 or
@@ -277,7 +270,7 @@ class Replacement {
     ours.kernel = std::move(kernel);
     for (const ValueId value : from)
       ours.arguments.push_back(Argument::of(value));
-    if (has_documents(node_)) ours.arguments.push_back(argument_of(node_, "positions"));
+    if (has_documents(node_)) ours.arguments.push_back(node_.argument("positions"));
     ours.results = to;
     nodes.push_back(std::move(ours));
     std::ranges::move(after_, std::back_inserter(nodes));
@@ -324,9 +317,9 @@ Options options_of(const Graph& graph, const Node& node, std::size_t queries) {
   Options options;
   options.scale = 1 / std::sqrt(static_cast<double>(size));
   if (has_documents(node)) {
-    options.window = argument_of(node, "window").constant.toInt();
-    options.positions = graph.at(argument_of(node, "positions").values[0]);
-  } else if (const c10::IValue& scale = argument_of(node, "scale").constant; !scale.isNone()) {
+    options.window = node.argument("window").constant.toInt();
+    options.positions = graph.at(node.argument("positions").values[0]);
+  } else if (const c10::IValue& scale = node.argument("scale").constant; !scale.isNone()) {
     options.scale = scale.toDouble();
   }
   return options;

@@ -59,6 +59,17 @@ bool Argument::is_none() const {
          (constant.isNone() || (constant.isTensor() && !constant.toTensor().defined()));
 }
 
+const Argument* Node::find_argument(std::string_view name) const {
+  const std::optional<int> index = op.value().schema().argumentIndexWithName(name);
+  return index ? &arguments[static_cast<std::size_t>(*index)] : nullptr;
+}
+
+const Argument& Node::argument(std::string_view name) const {
+  const Argument* const found = find_argument(name);
+  TESON_CHECK(found != nullptr, name);
+  return *found;
+}
+
 std::string Node::name() const {
   if (kernel) return kernel->name();
   if (collective) {

@@ -116,6 +116,9 @@ struct Node {
 
   /// "aten::mm" or the kernel's name; "nothing" for a node that a pass has emptied.
   std::string name() const;
+  /// Of an operator, by the name in its schema; null if it has none of that name.
+  const Argument* find_argument(std::string_view name) const;
+  const Argument& argument(std::string_view name) const;
   bool empty() const { return !op && !kernel && !collective; }
 };
 

@@ -17,11 +17,6 @@ std::string_view operator_of(const Node& node) {
   return node.op ? std::string_view(node.op->operator_name().name) : "";
 }
 
-const Argument& named_argument(const Node& node, const char* name) {
-  const int index = node.op->schema().argumentIndexWithName(name).value();
-  return node.arguments[static_cast<std::size_t>(index)];
-}
-
 double elements_in(const Graph& graph, ValueId value) {
   return static_cast<double>(graph.at(value).elements());
 }
@@ -59,9 +54,9 @@ std::int64_t pointwise_bytes(const Graph& graph, const Node& node) {
 
 // The forward pass has two matmuls over the causal pairs, and the backward pass five.
 double attention_flops(const Graph& graph, const Node& node, bool is_backward) {
-  const ValueId queries = named_argument(node, "queries").values.front();
+  const ValueId queries = node.argument("queries").values.front();
   const auto length = static_cast<double>(graph.at(queries).sizes[2]);
-  const auto limit = static_cast<double>(named_argument(node, "window").constant.toInt());
+  const auto limit = static_cast<double>(node.argument("window").constant.toInt());
   const double window = limit > 0 ? std::min(limit, length) : length;
   return (is_backward ? 10 : 4) * elements_in(graph, queries) * window * (1 - window / length / 2);
 }
@@ -71,7 +66,7 @@ double matmul_flops(const Graph& graph, const Node& node) {
   const std::vector<ValueId> operands = operands_of(node);
   if (name == "aten::convolution" || name == "aten::convolution_backward") {
     const bool is_backward = name.ends_with("_backward");
-    const ValueId weight = named_argument(node, "weight").values.front();
+    const ValueId weight = node.argument("weight").values.front();
     const ValueId output = is_backward ? operands.front() : node.results.front();
     return (is_backward ? 4 : 2) * elements_in(graph, output) * elements_in(graph, weight) /
            static_cast<double>(graph.at(weight).sizes.front());
@@ -105,7 +100,7 @@ plan::PassWork work_of(const Graph& graph, const Node& node) {
 std::int64_t workspace_of(const Graph& graph, const Node& node) {
   constexpr std::int64_t multiprocessors = 132, block = 128, documents_max = 256;
   if (operator_of(node) != "teson::flash_attention_backward") return 0;
-  const Value& queries = graph.at(named_argument(node, "queries").values.front());
+  const Value& queries = graph.at(node.argument("queries").values.front());
   const std::int64_t rows = queries.sizes[0], heads = queries.sizes[1], length = queries.sizes[2],
                      size = queries.sizes[3];
   if (queries.dtype != at::kBFloat16 || size % 8 != 0 || size > 256) return 0;
@@ -114,11 +109,11 @@ std::int64_t workspace_of(const Graph& graph, const Node& node) {
     return 4 * tokens * heads * (copies * round_up(size, size <= 128 ? 32 : 64) + 1);
   };
   std::int64_t bytes = sums(rows, rows * round_up(length, block));
-  const bool is_packed = !named_argument(node, "host_positions").is_none();
+  const bool is_packed = !node.argument("host_positions").is_none();
   for (std::int64_t count = 1; is_packed && count <= std::min(documents_max, rows * length);
        ++count)
     bytes = std::max(bytes, sums(count, std::min(count, rows) * length + block * count));
-  const bool shares_heads = graph.at(named_argument(node, "keys").values.front()).sizes[1] < heads;
+  const bool shares_heads = graph.at(node.argument("keys").values.front()).sizes[1] < heads;
   return bytes + (shares_heads ? 4 * queries.elements() : 0);
 }
 

@@ -57,10 +57,6 @@ class SignatureRules {
     return graph_.at(operands_[operand]).sizes;
   }
   std::size_t rank(std::size_t operand) const { return sizes(operand).size(); }
-  const Argument* argument(const char* name) const {
-    const auto place = node_.op->schema().argumentIndexWithName(name);
-    return place ? &node_.arguments[static_cast<std::size_t>(*place)] : nullptr;
-  }
   static Labels counting(std::size_t count) {
     Labels labels(count);
     std::iota(labels.begin(), labels.end(), 0);
@@ -69,7 +65,7 @@ class SignatureRules {
 
   // An operator that is given none works on all.
   std::vector<std::size_t> dimensions(const char* name, std::size_t count) const {
-    const Argument* const given = argument(name);
+    const Argument* const given = node_.find_argument(name);
     Labels listed;
     if (given != nullptr && !given->is_none())
       listed =
@@ -124,7 +120,7 @@ class SignatureRules {
   }
 
   Signature reduction() const {
-    const Argument* const keepdim = argument("keepdim");
+    const Argument* const keepdim = node_.find_argument("keepdim");
     const bool keeps = keepdim != nullptr && keepdim->constant.toBool();
     const std::vector<std::size_t> reduced = dimensions("dim", rank(0));
     Labels labels = counting(rank(0)), result;
@@ -138,7 +134,7 @@ class SignatureRules {
 
   // Weight, bias and their gradients have only the normalized dimensions.
   std::optional<Signature> layer_norm() const {
-    const std::size_t normalized = argument("normalized_shape")->constant.toIntVector().size();
+    const std::size_t normalized = node_.argument("normalized_shape").constant.toIntVector().size();
     if (normalized >= rank(0)) return std::nullopt;
     Labels rows = counting(rank(0) - normalized);
     rows.resize(rank(0), whole);
@@ -152,7 +148,7 @@ class SignatureRules {
   }
 
   std::optional<Signature> embedding() const {
-    if (argument("scale_grad_by_freq")->constant.toBool()) return std::nullopt;
+    if (node_.argument("scale_grad_by_freq").constant.toBool()) return std::nullopt;
     const Labels tokens = counting(rank(1)), vectors = counting(rank(1) + 1);
     const Labels table{whole, vectors.back()};
     return is({"aten::embedding"}) ? Signature{{table, tokens}, {vectors}}
@@ -160,9 +156,9 @@ class SignatureRules {
   }
 
   std::optional<Signature> loss() const {
-    if (!argument("weight")->is_none() ||
-        argument("reduction")->constant.toInt() != at::Reduction::Sum ||
-        graph_.at(argument("self")->values[0]).sizes.size() != 2)
+    if (!node_.argument("weight").is_none() ||
+        node_.argument("reduction").constant.toInt() != at::Reduction::Sum ||
+        graph_.at(node_.argument("self").values[0]).sizes.size() != 2)
       return std::nullopt;
     return is({"aten::nll_loss_forward"}) ? Signature{{{0, whole}, {0}}, {{}, {}}}
                                           : Signature{{{}, {0, whole}, {0}, {}}, {{0, whole}}};
@@ -170,7 +166,7 @@ class SignatureRules {
 
   Signature attention() const {
     const Labels heads{whole, 1, whole, whole}, sums{whole, 1, whole};
-    const Argument* const mask = argument("attn_mask");
+    const Argument* const mask = node_.find_argument("attn_mask");
     Signature signature;
     for (std::size_t operand = 0; operand < operands_.size(); ++operand) {
       const bool is_mask = mask != nullptr && mask->values == std::vector{operands_[operand]};

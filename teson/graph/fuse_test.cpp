@@ -239,9 +239,9 @@ TEST(Fuse, random_models_compute_the_same) {
     const Trained trained(model, {{12, 12}, {12, 12}, {12}, {12}});
     const at::Tensor input = at::randn({2, 5, 12});
     expect_right(trained, input);
-    // A gradient of model 42 cancels. Its bound is 1.2e-5, and its error 1.1e-5 in the order of a
-    // CPU's sums and 1.3e-5 in that of a GPU's.
-    if (seed != 42) expect_right(trained, input, nullptr, Target::gpu);
+    // A gradient of model 42 cancels. Its error is 1.1e-5 in the order of a CPU's sums and
+    // 1.3e-5 in that of a GPU's.
+    expect_right(trained, input, nullptr, Target::gpu, seed == 42 ? 2e-5 : 1e-5);
     if (HasFailure()) break;
   }
 }

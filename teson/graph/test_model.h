@@ -85,7 +85,8 @@ inline double error_of(const at::Tensor& found, const at::Tensor& exact) {
 /// Loss and gradients are about as near to those in float64 as libtorch's are in the same type.
 /// `bf16`: what multiplies; none: what this processor has. Returns the graph.
 inline Graph expect_right(const Trained& trained, const at::Tensor& input,
-                          const Bf16Loops* bf16 = nullptr, Target target = Target::cpu) {
+                          const Bf16Loops* bf16 = nullptr, Target target = Target::cpu,
+                          double error_floor = 1e-5) {
   auto graph = trained.captured(input);
   EXPECT_TRUE(graph) << graph.error().message;
   if (!graph) return {};
@@ -110,7 +111,7 @@ inline Graph expect_right(const Trained& trained, const at::Tensor& input,
     const at::Tensor gradient =
         at::from_blob(found.data() + trained.parameters[i].position, expected.sizes());
     EXPECT_LT(error_of(gradient, expected),
-              1e-5 + factor * error_of(eager.weights[i].grad(), expected))
+              error_floor + factor * error_of(eager.weights[i].grad(), expected))
         << "w" << i << "\n"
         << to_string(*graph);
   }

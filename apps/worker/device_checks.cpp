@@ -59,7 +59,10 @@ Result<void> time_collectives(comm::Communicator& peers) {
   constexpr int rounds = 3;
   const job::Config config = check_config();
   TESON_TRY(const auto device, engine::take_device(config.train));
-  const auto arrays = engine::device_arrays(device, elements);
+  // A new run takes the same choice.
+  const auto fused = engine::ArrayKernels::load(device);
+  const auto arrays =
+      engine::device_arrays(device, elements, fused ? std::optional(*fused) : std::nullopt);
   TESON_TRY(const auto transport, arrays->connect(peers, {}));
   const int rank = peers.rank(), size = peers.size();
   train::ShardCollectives collectives(*transport, *arrays, {rank, size, size}, elements);

@@ -4,6 +4,7 @@ import itertools
 import os
 import re
 import shlex
+import shutil
 import subprocess
 
 from harness import SOURCE, TESON, main
@@ -114,6 +115,26 @@ def nodes_that_cannot_compile_kernels_train_unfused_and_are_not_blamed(case):
     listed = run.folder / "bad_hosts.tsv"
     assert not listed.exists() or listed.read_text() == "", run.text()
     assert sha_of(run) == sha_of(train(case, [*sets, "train.fused_kernels=false"]))
+
+
+def a_run_that_is_found_on_the_nodes_keeps_its_kernels_unless_they_are_given(case):
+    sets = [*PATIENT, *mesh(2, 1), "optimizer.decay_steps=1"]
+    unfused = "train.fused_kernels=false"
+    sessions = [["train.steps=3"], ["train.steps=6", unfused], ["train.steps=9"]]
+    with Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
+        device = environment(allow_sync=1)
+        for session in sessions:
+            # The nodes' disks are mounted on the folder itself.
+            for entry in (case.folder / "apart").glob("*"):
+                shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            run = case.train(
+                "apart",
+                sets=SETS + sets + session,
+                arguments=["--hosts=n1,n2"],
+                prefix=cluster.on_near(),
+                env={"TESON_SSH": str(cluster.ssh), **device, "TESON_HOST_STAGING": "1"},
+            )
+            assert sha_of(run) == sha_of(train(case, sets + session, name="local")), session
 
 
 def an_encrypted_replica_on_two_hosts_uses_no_nccl(case):
@@ -262,6 +283,7 @@ main(
     eager_hooks_do_not_block_behind_a_stalled_all_gather,
     a_controller_without_gpus_evaluates_on_a_node,
     nodes_that_cannot_compile_kernels_train_unfused_and_are_not_blamed,
+    a_run_that_is_found_on_the_nodes_keeps_its_kernels_unless_they_are_given,
     an_encrypted_replica_on_two_hosts_uses_no_nccl,
     init_from_on_4_shards_has_the_hash_of_one_worker,
     a_fault_in_any_collective_keeps_the_hash,

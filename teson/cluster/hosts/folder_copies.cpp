@@ -29,11 +29,11 @@ constexpr std::uint64_t small_file_bytes = 1 << 20;
 }  // namespace
 
 FolderCopies::FolderCopies(const job::RunPaths& paths, const job::Config& config, bool adopts,
-                           bool keeps_compute, int machines, Say say)
+                           KeptRounding keeps, int machines, Say say)
     : paths_(paths),
       config_(config),
       adopts_(adopts),
-      keeps_compute_(keeps_compute),
+      keeps_(keeps),
       machines_wanted_(machines),
       say_(std::move(say)),
       thread_("teson-copies", [this] {
@@ -150,7 +150,7 @@ Result<bool> FolderCopies::has_same_run(Machine& machine) const {
                           });
   if (!config) return false;
   job::Config own = config_;
-  if (keeps_compute_) own.train.compute = config->train.compute;
+  if (keeps_.compute) own.train.compute = config->train.compute;
   if (job::config_difference(*config, own).empty()) return true;
   // What was taken from the base model may have come out differently, without the user's doing.
   own.train.init_revision = config->train.init_revision;
@@ -164,7 +164,7 @@ Result<bool> FolderCopies::has_same_run(Machine& machine) const {
 
 // It may have begun on another kind of processor, or without fused kernels.
 Result<void> FolderCopies::keep_rounding(const fs::path& checkpoint) const {
-  if (!keeps_compute_ && !config_.train.fused_kernels) return {};
+  if (!keeps_.compute && !keeps_.fused_kernels) return {};
   const auto before =
       checkpoint::Reader::open(checkpoint).and_then([](const checkpoint::Reader& reader) {
         return job::parse_config(reader.meta().config_text, "the checkpoint's configuration");
@@ -175,8 +175,8 @@ Result<void> FolderCopies::keep_rounding(const fs::path& checkpoint) const {
   job::TrainSection& train = config.train;
   const bool fused = before->train.fused_kernels.value_or(false);
   const bool changes_kernels =
-      before->train.device == train.device && train.fused_kernels == !fused;
-  const bool changes_compute = keeps_compute_ && before->train.compute != train.compute;
+      keeps_.fused_kernels && before->train.device == train.device && train.fused_kernels == !fused;
+  const bool changes_compute = keeps_.compute && before->train.compute != train.compute;
   if (!changes_kernels && !changes_compute) return {};
   if (changes_kernels) {
     train.fused_kernels = fused;

@@ -22,6 +22,12 @@
 
 namespace teson::cluster {
 
+/// The choices that the user has left open. A run that is found on the machines keeps its own.
+struct KeptRounding {
+  bool compute = true;        ///< train.compute was "auto"
+  bool fused_kernels = true;  ///< train.fused_kernels was not given
+};
+
 /// The run's folder on machines that do not share it, through their agents. What workers read is
 /// sent there before any is started; checkpoints and logs that they write are brought here, so that
 /// each checkpoint lies on two machines. A run that goes on finds the newest, wherever it lies.
@@ -31,11 +37,11 @@ class FolderCopies {
   using Say = std::function<void(const std::string& line)>;
 
   /// `adopts`: there is nothing here to go on from, so that what machines have of a run like this
-  /// is taken for it. `keeps_compute`: such a run keeps its own train.compute, and workers find it
+  /// is taken for it. `keeps`: what such a run keeps of its own, which workers find
   /// in the folder's configuration. `machines`: how many will train. `say`: a line for people; on a
   /// thread of this object. The configuration outlives it.
   FolderCopies(const job::RunPaths& paths, const job::Config& config, bool adopts,
-               bool keeps_compute, int machines, Say say);
+               KeptRounding keeps, int machines, Say say);
   /// Waits until what was to be brought is here.
   ~FolderCopies();
   FolderCopies(const FolderCopies&) = delete;
@@ -89,7 +95,7 @@ class FolderCopies {
   const job::RunPaths paths_;
   const job::Config& config_;
   const bool adopts_;
-  const bool keeps_compute_;
+  const KeptRounding keeps_;
   const int machines_wanted_;
   const Say say_;
   OwnFiles own_;

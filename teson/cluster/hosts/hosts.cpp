@@ -203,8 +203,8 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   std::unique_ptr<Hosts> hosts(new Hosts(system, wanted, folder.paths().controller()));
   TESON_TRY(const auto address, listen_address(wanted));
   const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
-  hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts,
-                                                  wanted.keeps_compute, wanted.count, events.say);
+  hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts, wanted.keeps,
+                                                  wanted.count, events.say);
   const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
       wanted.uses_allocation() ? slurm_nodes() : static_cast<int>(wanted.names.size()),
       Timeouts(config).quorum.long_wait());

@@ -47,8 +47,7 @@ struct HostsWanted {
   HealthMode health = HealthMode::act;
   /// What machines have of the run's folder is of earlier runs.
   bool start_anew = false;
-  /// train.compute was "auto": what machines have of the run keeps what that stood for.
-  bool keeps_compute = true;
+  KeptRounding keeps;
   int gpus_per_node = 0;  ///< 0: none are asked for
   std::string interface;  ///< of the network that carries the run's traffic; empty: by the route
   std::vector<std::string> slurm_options;  ///< the site's own, for sbatch or salloc

@@ -62,8 +62,9 @@ Result<void> choose_device(Draft& draft) {
   TESON_TRY_VOID(job::validate_config(draft.config, "the configuration"));
   if (was_open) choose_engine(draft.config, std::nullopt);
   const bool on_gpu = train.device == job::DeviceKind::cuda;
+  hosts.keeps = {.compute = train.compute == job::Compute::automatic,
+                 .fused_kernels = !train.fused_kernels};
   if (on_gpu && !job::is_script(draft.config)) train.fused_kernels = train.fuses();
-  hosts.keeps_compute = train.compute == job::Compute::automatic;
   train.compute = job::choose_compute(train.compute, on_gpu);
   if (!on_gpu && was_open && !has_gpu_driver() && (!hosts.names.empty() || hosts.from_here))
     console::tell(

@@ -149,7 +149,9 @@ def _kept_in_fp32(model: Any, dtype: torch.dtype) -> set[str]:
     """The tensors that `from_pretrained(dtype=dtype)` leaves in fp32, such as a router's bias."""
     if dtype == torch.float32:
         return set()
-    patterns = [pattern.replace("*", ".*") for pattern in model._get_dtype_plan(dtype)]
+    # In transformers 5.0 the plan is an attribute, which holds for every dtype.
+    plan = model._get_dtype_plan(dtype) if hasattr(model, "_get_dtype_plan") else model.dtype_plan
+    patterns = [pattern.replace("*", ".*") for pattern in plan]
     kept = {name for name in model.state_dict() if any(re.search(p, name) for p in patterns)}
     # Others are created with a dtype of their own. A subclass may need more than a configuration.
     with contextlib.suppress(TypeError), torch.device("meta"):

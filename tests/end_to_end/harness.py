@@ -139,6 +139,7 @@ class Case:
     def __init__(self, folder):
         self.folder = folder
         self.runs = []
+        os.environ["TESON_CACHE_DIR"] = str(folder / ".cache")
 
     def start(self, name="run", config=TINY, sets=(), inject=(), arguments=(), env=None, program=TESON, prefix=()):
         folder = self.folder / name

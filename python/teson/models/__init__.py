@@ -9,6 +9,7 @@ from typing import Any
 # A job's dotted keys and its folders: job::python_settings.
 Settings = Mapping[str, Any]
 TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
+MODEL_FILE, WEIGHTS_FILE = "model.json", "model.safetensors"  # docs/formats/model.md
 
 
 def train_version(settings: Settings) -> int:

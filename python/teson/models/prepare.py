@@ -6,21 +6,21 @@ The caller is cluster::prepare_python_model. docs/formats/model.md describes the
 from __future__ import annotations
 
 import json
-import os
 import pathlib
 import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import zip_longest
-from typing import Any, BinaryIO
+from typing import Any
 
 import torch
 
 from teson.prepare.problems import InputError, abridged
+from teson.prepare.replacing import replacing
 
-from . import Settings, verify
+from . import MODEL_FILE, WEIGHTS_FILE, Settings, verify
 from .batch_checks import sample
 from .batch_layout import offsets_of, signature, tensors_of
 from .batches import Batches, open_batches
@@ -30,29 +30,15 @@ from .hooks_weights import has_bf16_weights
 from .lazy import initialize_lazy
 from .library import open_library
 from .program import Unsupported, Value, encode
-from .state import WEIGHTS_FILE, State
+from .state import State
 from .task import Task, build_module
 from .tensor_plan import tensor_plan
 from .trace import trace
 from .user_code import evaluating, import_all, users_errors
 
 FORMAT = 1
-MODEL_FILE = "model.json"
 SAMPLED_BATCHES = 16
 SHORT_ROW = 256  # tokens that are compared if a microbatch is too large
-
-
-@contextmanager
-def _replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
-    unfinished = path.with_name(f"{path.name}.unfinished")
-    try:
-        with unfinished.open("wb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        unfinished.replace(path)
-    finally:
-        unfinished.unlink(missing_ok=True)
 
 
 def _recorded(path: pathlib.Path) -> Any:
@@ -110,7 +96,7 @@ class _Exporter:
         if self._settings["train.route"] in ("auto", "compiler"):
             try:
                 exported = model | self._export(before)
-                with _replacing(path) as file:
+                with replacing(path) as file:
                     file.write(json.dumps(exported).encode())
                 checked = self._check() if self._request.get("check") else ""
                 model = exported
@@ -118,7 +104,7 @@ class _Exporter:
                 model["reason"] = abridged(problem)
         # A resumed run that has to keep the compiler is refused, and must find its files again.
         if model["route"] == "hooks" and self._settings["train.route"] != "compiler":
-            with _replacing(path) as file:
+            with replacing(path) as file:
                 file.write(json.dumps(model).encode())
             for stale in self._folder.iterdir():
                 if stale != path:
@@ -164,7 +150,7 @@ class _Exporter:
         if has_weights and self._request["keeps_weights"]:
             table = _unchanged(before["parameters"], table)
         elif not self._settings["describe"]:
-            with _replacing(self._folder / WEIGHTS_FILE) as file:
+            with replacing(self._folder / WEIGHTS_FILE) as file:
                 self._state.write(table, file)
         plan = tensor_plan(self._task.module)
         return {"route": "compiler", "reason": "", "parameters": table, **found, **plan}
@@ -225,7 +211,7 @@ class _Exporter:
     def _write_program(self, stem: pathlib.Path, batch: Any) -> tuple[list[Value], dict[str, Any]]:
         traced = trace(self._task, self._state, batch, self._settings)
         calls = traced.program.live(traced.loss)
-        with _replacing(stem.with_suffix(".bin")) as constants:
+        with replacing(stem.with_suffix(".bin")) as constants:
             program = {
                 "format": FORMAT,
                 "batch": signature(batch),
@@ -233,7 +219,7 @@ class _Exporter:
                 "loss": encode(calls, constants),
                 "count": encode(traced.program.needed_for([traced.count]), constants),
             }
-        with _replacing(stem.with_suffix(".json")) as file:
+        with replacing(stem.with_suffix(".json")) as file:
             file.write(json.dumps(program).encode())
         forward, backward = count_flops(calls)
         return calls, {

@@ -17,7 +17,6 @@ from .deferred import InitialValues
 from .mapped_file import FileRange, bytes_of, weight_files
 from .program import Unsupported
 
-WEIGHTS_FILE = "model.safetensors"
 _STORED_TYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
 
 

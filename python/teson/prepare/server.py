@@ -15,6 +15,16 @@ from .problems import InputError, StorageError, how_to_install
 _HEADER = struct.Struct("<cI")
 
 
+def _examine_model(request: dict[str, Any]) -> dict[str, Any]:
+    if request["command"] == "trial":
+        from teson.models.trial import try_packing
+
+        return try_packing(request)
+    from teson.models.prepare import prepare
+
+    return prepare(request)
+
+
 class Server:
     def __init__(self, requests: IO[bytes], replies: IO[bytes]) -> None:
         self._requests, self._replies = requests, replies
@@ -56,14 +66,10 @@ class Server:
                 self._reader = DocumentReader(request["options"])
             path = os.fsdecode(argument)
             return self._reader.read(path, request["kind"], request["first_line"], self._emit)
-        if command == "model":
-            from teson.models.prepare import prepare
+        if command in ("model", "trial"):
+            from .export_cache import cached
 
-            return prepare(request)
-        if command == "trial":
-            from teson.models.trial import try_packing
-
-            return try_packing(request)
+            return cached(request, _examine_model)
         if command == "download":
             from .hub import download
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import mmap
-import os
 import pathlib
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
+
+from teson.prepare.cache import cache_folder
 
 from . import objects
 from .downloads import download
@@ -93,8 +94,7 @@ class Storage:
 
     def fetch_run(self, url: str) -> str:
         """Copies the run's small files into the user's cache, and returns their folder."""
-        cache = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
-        folder = cache / "teson" / url.replace("://", "/")
+        folder = cache_folder(url.replace("://", "/"))
         files = read_index(url).get("files", {})
         wanted = [name for name in files if name.startswith(("config.toml", "base_config/"))]
         restore(url, {name: files[name] for name in wanted}, folder)

@@ -43,7 +43,7 @@ class Engine:
         self.task = Task(self.module, settings)
         initialize_lazy(self.task, settings)
         self.batches = open_batches(settings)
-        self.checked_batches = RepeatedBatch(self.batches)
+        self.checked_batches = RepeatedBatch(self.batches, settings)
         self.buffers = list(buffers_of(self.module))
         self.averages = [buffer for buffer in self.buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
         self.weights = Weights(self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings)

@@ -6,8 +6,10 @@ from typing import Any
 
 from teson.prepare.problems import InputError, words_of
 
+from . import Settings
 from .batches import Batches
 from .mutation import digest_of
+from .prefetch import Prefetcher
 
 
 def sample(batches: Batches, step: int, lane: int, microbatch: int) -> Any:
@@ -26,8 +28,8 @@ def sample(batches: Batches, step: int, lane: int, microbatch: int) -> Any:
 class RepeatedBatch:
     """A worker begins by computing one microbatch twice. This sees whether it is the same."""
 
-    def __init__(self, batches: Batches | None) -> None:
-        self._batches = batches
+    def __init__(self, batches: Batches | None, settings: Settings) -> None:
+        self._batches = batches and Prefetcher(batches, settings)
         self._first: list[tuple[object, bytes]] = []
 
     def training(self, *place: int) -> Any:

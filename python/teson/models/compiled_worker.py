@@ -32,7 +32,7 @@ class _Packer:
         parsed = json.loads(settings)
         seed_all(parsed["train.seed"] % 2**32)
         self._batches = open_batches(parsed)
-        self._checked = RepeatedBatch(self._batches)
+        self._checked = RepeatedBatch(self._batches, parsed)
         self._allows_hooks = all(
             parsed[f"cluster.{kind}_parallel"] == 1 for kind in ("tensor", "context", "pipeline")
         )

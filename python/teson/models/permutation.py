@@ -15,7 +15,7 @@ def _scramble(value: int) -> int:
     return value ^ value >> 31
 
 
-def _mix(*keys: int) -> int:
+def mix(*keys: int) -> int:
     state = _GOLDEN
     for key in keys:
         state = _scramble((_scramble(state + _GOLDEN) ^ _scramble(key + 2 * _GOLDEN)) + _GOLDEN)
@@ -28,7 +28,7 @@ class Permutation:
     def __init__(self, size: int, seed: int, epoch: int) -> None:
         self._size = size
         self._half_bits = ((size - 1).bit_length() + 1) // 2
-        self._keys = [_mix(seed, epoch, size, index) for index in range(_ROUNDS)]
+        self._keys = [mix(seed, epoch, size, index) for index in range(_ROUNDS)]
 
     def __call__(self, position: int) -> int:
         mask = (1 << self._half_bits) - 1

@@ -6,7 +6,7 @@ CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAK
 SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
 # Many tests mostly wait, so one more runs than there are cores. An OpenMP thread that spun would take the core that its peer needs.
 RUN_TESTS = OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
-.PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch soak fuzz clean
+.PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -84,6 +84,10 @@ bench-ddp: build ## trains a Hugging Face Llama on two replicas at 1 Gbit/s, bes
 bench-launch: programs ## runs a Trainer script under teson launch and torchrun: throughput, and time lost to kills
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_launch
+
+bench-finetune: programs ## fine-tunes a chat model beside TRL, from the command to the saved model
+	@tools/setup --test-tools
+	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_finetune
 
 soak: build ## runs the long tests: many injected failures
 	@tools/setup --test-tools

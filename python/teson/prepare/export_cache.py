@@ -15,7 +15,6 @@ import pathlib
 import re
 import shutil
 import sys
-import tempfile
 import time
 import zipfile
 from collections.abc import Iterable
@@ -119,7 +118,6 @@ class _Entry:
         elif WEIGHTS_FILE not in names:
             return False
         else:
-            folder.mkdir(exist_ok=True)
             self._extract(archive, folder / WEIGHTS_FILE)
         for name in sorted(names - {WEIGHTS_FILE}, key=MODEL_FILE.__eq__):
             self._extract(archive, folder / os.path.basename(name))
@@ -140,17 +138,13 @@ class _Entry:
         # A file that has changed meanwhile may not be the one that ran.
         if any(changed_ns >= self._began_ns for *_, changed_ns in code.values()):
             return
-        folder = self._path.parent
-        folder.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
-            with zipfile.ZipFile(file, "w") as archive:
-                record = {"answer": answer, "warnings": warnings, "code": code}
-                archive.writestr(_RECORD, json.dumps(record))
-                for path in self._folder.iterdir() if self._folder else ():
-                    if path.name != WEIGHTS_FILE or path.stat().st_size <= _WEIGHT_BYTES_MAX:
-                        archive.write(path, path.name)
-        os.replace(file.name, self._path)
-        for path in sorted(folder.iterdir(), key=os.path.getmtime)[:-_ENTRIES_MAX]:
+        with replacing(self._path, is_shared=True) as file, zipfile.ZipFile(file, "w") as archive:
+            record = {"answer": answer, "warnings": warnings, "code": code}
+            archive.writestr(_RECORD, json.dumps(record))
+            for path in self._folder.iterdir() if self._folder else ():
+                if path.name != WEIGHTS_FILE or path.stat().st_size <= _WEIGHT_BYTES_MAX:
+                    archive.write(path, path.name)
+        for path in sorted(self._path.parent.iterdir(), key=os.path.getmtime)[:-_ENTRIES_MAX]:
             path.unlink()
 
 

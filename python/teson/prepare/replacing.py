@@ -10,8 +10,15 @@ from typing import BinaryIO
 
 
 @contextmanager
-def replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
-    unfinished = path.with_name(f"{path.name}.unfinished")
+def replacing(path: pathlib.Path, *, is_shared: bool = False) -> Iterator[BinaryIO]:
+    """A file that takes the place of `path` once it is complete and on disk.
+
+    `is_shared`: other processes may write it at the same time. A sole writer instead overwrites
+    what a killed one has left.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    name = f".{path.name}.{os.getpid()}" if is_shared else f"{path.name}.unfinished"
+    unfinished = path.with_name(name)
     try:
         with unfinished.open("wb") as file:
             yield file

@@ -7,25 +7,12 @@ import os
 import pathlib
 import re
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import BinaryIO
+from collections.abc import Callable
 
 from teson.prepare.problems import InputError
+from teson.prepare.replacing import replacing
 
 from . import objects
-
-
-@contextmanager
-def replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
-    """A file that takes the place of `path` once it is complete and on disk."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    with partial.open("wb") as file:
-        yield file
-        file.flush()
-        os.fsync(file.fileno())
-    partial.replace(path)
 
 
 def _matches(key: str, pattern: str) -> bool:
@@ -60,7 +47,7 @@ def download(
         if path.exists() and (path.stat().st_size, int(path.stat().st_mtime)) == stamp:
             continue
         print(f"downloading '{bucket}/{each['path']}'", file=sys.stderr)
-        with replacing(path) as file:
+        with replacing(path, is_shared=True) as file:
             objects.read(f"{bucket}/{each['path']}", 0, each["size"], file.write)
             file.flush()
             os.utime(file.fileno(), (stamp[1], stamp[1]))

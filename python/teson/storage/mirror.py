@@ -12,9 +12,9 @@ import time
 from typing import Any
 
 from teson.prepare.problems import InputError, StorageError
+from teson.prepare.replacing import replacing
 
 from . import objects
-from .downloads import replacing
 from .lease import RENEW_SECONDS, Lease
 
 _CHUNK_BYTES = 2 << 20
@@ -46,7 +46,7 @@ def _digest(chunk: bytes) -> str:
 
 
 def _replace(path: pathlib.Path, chunks: Any) -> None:
-    with replacing(path) as file:
+    with replacing(path, is_shared=True) as file:
         file.writelines(chunks)
 
 

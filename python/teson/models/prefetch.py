@@ -12,7 +12,6 @@ import io
 import os
 import pathlib
 import pickle
-import random
 import signal
 import subprocess
 import sys
@@ -29,7 +28,7 @@ from . import Settings
 from .batches import Batches, open_batches
 from .mutation import digest_of
 from .permutation import mix
-from .user_code import seed_all
+from .user_code import generator_states, seed_all, set_generator_states
 
 # The child imports torch and opens the data set again, which has to be worth it.
 _LOADING_SECONDS_MIN, _LOADING_SHARE_MIN = 2.0, 0.02
@@ -46,21 +45,15 @@ class _Loaded(NamedTuple):
     """Dropout goes on from the generators as the samples leave them."""
 
     batch: Any
-    generators: tuple[Any, Any, Any]
+    generators: tuple[Any, ...]
 
     @classmethod
     def of(cls, batches: Batches, place: _Place, seed: int) -> _Loaded:
         seed_all(mix(seed, *place) >> 32)  # train::random_seed
-        batch, numpy = batches.training(*place), sys.modules.get("numpy")
-        return cls(
-            batch, (torch.get_rng_state(), random.getstate(), numpy and numpy.random.get_state())
-        )
+        return cls(batches.training(*place), generator_states())
 
     def take(self) -> Any:
-        torch.set_rng_state(self.generators[0])
-        random.setstate(self.generators[1])
-        if self.generators[2] and "numpy" in sys.modules:
-            sys.modules["numpy"].random.set_state(self.generators[2])
+        set_generator_states(self.generators)
         return self.batch
 
 
@@ -104,9 +97,7 @@ class Prefetcher:
         self._batches, self._settings = batches, settings
         self._is_possible = bool(settings["data.dataset"])
         self._child: _Child | None = None
-        self._expected: bytes | None = (
-            None  # the digest of the child's first answer, until it comes
-        )
+        self._expected: bytes | None = None  # the digest that its first answer must have
         self._last: _Place | None = None
         self._successors: dict[tuple[int, int], _Place] = {}  # whose step is relative
         self._began, self._loading_seconds = time.monotonic(), 0.0
@@ -145,7 +136,7 @@ class Prefetcher:
             return answer
         if child.has_answer():
             found, expected, self._expected = child.answer(), self._expected, None
-            if expected not in (None, digest_of(found and found.batch)):
+            if expected is not None and expected != digest_of(found and found.batch):
                 raise ValueError("another process makes another batch of the same samples")
         return None
 

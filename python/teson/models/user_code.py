@@ -10,7 +10,7 @@ import random
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -89,14 +89,27 @@ def seed_all(seed: int) -> None:
         sys.modules["numpy"].random.seed(seed)
 
 
+def generator_states() -> tuple[Any, ...]:
+    """Of the generators that `seed_all` seeds."""
+    numpy = sys.modules.get("numpy")
+    return torch.get_rng_state(), random.getstate(), numpy and numpy.random.get_state()
+
+
+def set_generator_states(states: tuple[Any, ...]) -> None:
+    torch.set_rng_state(states[0])
+    random.setstate(states[1])
+    if states[2] and "numpy" in sys.modules:
+        sys.modules["numpy"].random.set_state(states[2])
+
+
 @contextmanager
 def keeping_generators() -> Iterator[None]:
     """Afterwards, the generators that `seed_all` seeds are as they were before."""
-    with ExitStack() as stack, torch.random.fork_rng(devices=[]):
-        stack.callback(random.setstate, random.getstate())
-        if numpy := sys.modules.get("numpy"):
-            stack.callback(numpy.random.set_state, numpy.random.get_state())
+    states = generator_states()
+    try:
         yield
+    finally:
+        set_generator_states(states)
 
 
 @contextmanager

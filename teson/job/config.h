@@ -136,6 +136,8 @@ struct TrainSection {
   std::optional<int> version{};
   /// On GPUs. Settled before workers start; a run that has none recorded began without them.
   std::optional<bool> fused_kernels{};
+  /// By how much each step moves a router's bias towards an even load (Wang et al., 2024).
+  double router_bias_rate = 0;
 
   bool fuses() const { return fused_kernels.value_or(true); }
 };
@@ -184,7 +186,11 @@ struct ClusterSection {
   std::optional<double> bucket_mb{}, prefetch_mb{};
   std::optional<double> link_gbps{};  ///< of a worker, between hosts; unset: measured or nominal
   int tensor_parallel = 1, context_parallel = 1, pipeline_parallel = 1;
+  /// Among how many neighbouring shards tokens travel to their experts. Any value asks for the
+  /// hooks route, so that 1 has the bits of the others.
+  std::optional<int> expert_parallel{};
 
+  bool moves_tokens() const { return expert_parallel.value_or(1) > 1; }
   /// The workers that compute one lane together.
   int workers_per_lane() const { return tensor_parallel * context_parallel * pipeline_parallel; }
   int workers_per_replica() const { return shards * workers_per_lane(); }

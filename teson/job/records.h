@@ -33,6 +33,9 @@ struct StepRecord {
   std::int64_t batch = 0;  ///< see data.skip_batches; also left out where it equals `step`
   double tflops = 0;       ///< model TFLOP/s per worker
   double mfu = 0;          ///< tflops as a fraction of the device's peak
+  // Of a mixture of experts, and otherwise NaN. A load is an expert's share of its layer's tokens,
+  // relative to an even share.
+  double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
 
   /// Unlike a step that merely has no loss, or one whose scaled gradient has overflowed.
   bool has_diverged() const { return !std::isfinite(loss) && !std::isfinite(gradient_norm); }
@@ -58,6 +61,9 @@ inline constexpr std::array step_metrics = {
     StepMetric{.name = "tokens_per_s", .field = &StepRecord::tokens_per_s, .is_optional = false},
     StepMetric{.name = "tflops", .field = &StepRecord::tflops, .has_curve = false},
     StepMetric{.name = "mfu", .field = &StepRecord::mfu, .has_curve = false},
+    StepMetric{.name = "router_aux_loss", .field = &StepRecord::router_aux_loss},
+    StepMetric{.name = "expert_load_max", .field = &StepRecord::expert_load_max},
+    StepMetric{.name = "expert_load_min", .field = &StepRecord::expert_load_min},
 };
 
 /// What each says, and with which fields: docs/formats/run_folder.md.

@@ -91,11 +91,10 @@ inline std::string_view part_or_self(std::string_view module) {
   return block.empty() ? module : module.substr(0, module.find('.', block.size() + 1));
 }
 
-/// The buckets of such entries: see train::FlatLayout::buckets.
 template <typename Entries>
-std::vector<std::int64_t> cut_by_name(Entries& entries, std::int64_t elements,
-                                      const std::vector<std::string>& patterns,
-                                      std::optional<double> bucket_mb) {
+std::vector<std::int64_t> cut_by_module(Entries& entries, std::int64_t elements,
+                                        const std::vector<std::string>& patterns,
+                                        std::optional<double> bucket_mb) {
   if (patterns.empty()) {
     return cut_buckets(cut_between(entries, elements, block_or_self),
                        cut_between(entries, elements, part_or_self),
@@ -109,6 +108,22 @@ std::vector<std::int64_t> cut_by_name(Entries& entries, std::int64_t elements,
     }
     return own;
   });
+}
+
+/// The buckets of such entries: see train::FlatLayout::buckets.
+template <typename Entries>
+std::vector<std::int64_t> cut_by_name(Entries& entries, std::int64_t elements,
+                                      const std::vector<std::string>& patterns,
+                                      std::optional<double> bucket_mb) {
+  std::vector<std::int64_t> cuts = cut_by_module(entries, elements, patterns, bucket_mb);
+  bool follows_experts = false;
+  for (const auto& entry : entries) {
+    if (entry.stays_with_owner || follows_experts) cuts.push_back(entry.offset);
+    follows_experts = entry.stays_with_owner;
+  }
+  std::ranges::sort(cuts);
+  cuts.erase(std::ranges::unique(cuts).begin(), cuts.end());
+  return cuts;
 }
 
 }  // namespace teson::plan

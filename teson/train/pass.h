@@ -20,6 +20,7 @@ struct Batch;
 namespace teson::train {
 
 class ReplicaMesh;
+struct PassExperts;
 
 /// The seed of a pass's random numbers: a function of the run's seed and the batch's place.
 std::uint32_t random_seed(const data::Batch& batch, std::uint64_t seed);
@@ -80,6 +81,7 @@ struct PassCall {
   GradientListener* listener = nullptr;  ///< may be told of final parts; null with `buckets`
   Transport* transport = nullptr;  ///< of `buckets` on a device; its failure ends a wait for that
   bool is_trial = false;           ///< the pass may compile, and block the host
+  const PassExperts* experts = nullptr;  ///< null without expert parallelism
 };
 
 struct PassResult {
@@ -89,6 +91,7 @@ struct PassResult {
   /// With PassTraits::reports_use, for each entry of the layout: whether the last training pass
   /// gave it a gradient. It is valid until the next pass.
   std::span<const std::uint8_t> used;
+  std::span<const float> routing{};  ///< see Totals::routing; valid as long as `used`
 };
 
 /// How a pass can get weights that are sharded.
@@ -102,6 +105,7 @@ struct PassTraits {
   std::string execution_class{};  ///< what it adds to that of the backend
   Gathers gathers = Gathers::never;
   bool reports_use = false;  ///< it may leave parameters without a gradient
+  std::vector<std::size_t> experts{};  ///< of each layer whose routing it reports
 };
 
 /// A way to run a model's code: operator by operator, as a graph, or in Python with module hooks.

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -53,6 +54,7 @@ struct Item {
 struct StepFigures {
   double loss = 0, learning_rate = 0, gradient_norm = 0;
   std::int64_t tokens = 0;
+  double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
 };
 
 /// What Script::save has written, by rank of the replica. A learner gets only its own part.

@@ -29,7 +29,7 @@ Result<void> run(const ReportArguments& arguments) {
     TESON_TRY(const std::string text, report::prometheus_text(runs.front()));
     return write_file_atomic(arguments.prometheus, text);
   }
-  TESON_TRY(const std::string page, report::make_page(runs));
+  TESON_TRY(const std::string page, report::make_page(runs, cluster::shell_command));
   fs::path output = arguments.output;
   if (output.empty()) {
     const fs::path own = job::RunPaths{runs.front()}.report();

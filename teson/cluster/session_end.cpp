@@ -42,9 +42,10 @@ void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t st
     fmt::print("\nfor a report: teson report {}\n", shell_command({paths.dir.string()}));
     return (void)std::fflush(stdout);
   }
-  const auto written = report::make_page({paths.dir}).and_then([&](const std::string& page) {
-    return write_file_atomic(paths.report(), page);
-  });
+  const auto written =
+      report::make_page({paths.dir}, shell_command).and_then([&](const std::string& page) {
+        return write_file_atomic(paths.report(), page);
+      });
   if (!written) return console::tell_message(written.error().in("the report").message);
   fmt::print("\nreport: {}\n", paths.report().string());
   std::fflush(stdout);

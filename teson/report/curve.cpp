@@ -11,7 +11,7 @@ Curve thin_out(const std::vector<StepValue>& values, std::size_t points_max) {
   if (values.empty()) return curve;
   const auto points = static_cast<std::int64_t>(points_max);
   // Counted from step 1, so that runs of one length have their points at the same steps.
-  const std::int64_t width = (values.back().step + points - 1) / points;
+  const std::int64_t width = std::max<std::int64_t>(1, (values.back().step + points - 1) / points);
   for (std::size_t at = 0; at < values.size();) {
     const std::int64_t last = (values[at].step + width - 1) / width * width;
     double sum = 0, count = 0;

@@ -10,9 +10,11 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/json.h"
+#include "teson/console/live_line.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/spikes.h"
 #include "teson/job/summary.h"
 #include "teson/report/curve.h"
 #include "teson/report/html.h"
@@ -28,6 +30,7 @@ using Json = nlohmann::ordered_json;
 constexpr std::size_t points_of_all_runs = 4000;
 constexpr std::size_t points_of_a_run = 1000;
 constexpr std::size_t failures_max = 1000;
+constexpr std::size_t spikes_max = 100;
 /// Into which the time of a run is cut where people see how many replicas trained.
 constexpr std::size_t time_parts = 400;
 
@@ -54,7 +57,14 @@ Result<Run> read_run(const fs::path& folder) {
   TESON_TRY(run.events, job::read_event_records(paths.events()));
   std::ifstream metrics(paths.metrics(), std::ios::binary);
   run.lines = std::count(std::istreambuf_iterator<char>(metrics), {}, '\n');
-  if (auto summary = job::read_summary(paths.summary())) run.summary = std::move(*summary);
+  // While a resumed run goes on, the summary is still that of the session before.
+  bool is_open = false;
+  for (const auto& event : run.events) {
+    if (event.kind == job::EventKind::started) is_open = true;
+    if (event.kind == job::EventKind::finished) is_open = false;
+  }
+  if (auto summary = job::read_summary(paths.summary()); summary && !is_open)
+    run.summary = std::move(*summary);
   // Steps beyond were lost and not done again.
   while (run.summary && !run.steps.empty() && run.steps.back().step > run.summary->steps)
     run.steps.pop_back();
@@ -69,6 +79,10 @@ Json number(double value) {
 Json number(const std::optional<double>& value) {
   return value ? number(*value) : Json();
 }
+// For what the terminal prints too, which rounding twice might change.
+Json exact(const std::optional<double>& value) {
+  return value ? Json(*value) : Json();
+}
 Json numbers(const std::vector<double>& values) {
   Json list = Json::array();
   for (const double value : values)
@@ -76,20 +90,25 @@ Json numbers(const std::vector<double>& values) {
   return list;
 }
 
-Json curve_of(const Run& run, std::size_t points, const job::StepMetric& metric) {
-  std::vector<StepValue> values;
-  values.reserve(run.steps.size());
-  for (const auto& step : run.steps)
-    if (metric.is_in(step)) values.push_back({step.step, step.*metric.field});
+Json curve_of(const std::vector<StepValue>& values, std::size_t points) {
   const Curve curve = thin_out(values, points);
   Json json = {{"steps", curve.steps}, {"mean", numbers(curve.mean)}};
+  if (!curve.mean.empty()) json["mean"].back() = exact(curve.mean.back());
   if (curve.low == curve.high) return json;
   json["low"] = numbers(curve.low);
   json["high"] = numbers(curve.high);
   return json;
 }
 
-Json validation_of(const Run& run) {
+std::vector<StepValue> values_of(const Run& run, const job::StepMetric& metric) {
+  std::vector<StepValue> values;
+  values.reserve(run.steps.size());
+  for (const auto& step : run.steps)
+    if (metric.is_in(step)) values.push_back({step.step, step.*metric.field});
+  return values;
+}
+
+std::vector<StepValue> validation_of(const Run& run) {
   std::map<std::int64_t, double> by_step;
   for (const auto& event : run.events) {
     if (event.kind == job::EventKind::evaluation && event.step && event.loss)
@@ -100,8 +119,56 @@ Json validation_of(const Run& run) {
   std::vector<StepValue> values;
   for (const auto& [step, loss] : by_step)
     values.push_back({step, loss});
-  const Curve curve = thin_out(values, points_of_a_run);
-  return {{"steps", curve.steps}, {"mean", numbers(curve.mean)}};
+  return values;
+}
+
+Json spikes_of(const Run& run, ShellCommand shell_command) {
+  const auto value = [](const job::Spike::Value& each) {
+    return Json{
+        {"found", number(each.found)}, {"usual", number(each.usual)}, {"high", each.is_high}};
+  };
+  const std::string folder =
+      (run.folder.string().starts_with('-') ? "./" : "") + run.folder.string();
+  const auto spikes = job::find_spikes(run.steps);
+  Json latest = Json::array();
+  for (const job::Spike& spike : std::span(spikes).last(std::min(spikes.size(), spikes_max))) {
+    const std::string step = std::to_string(spike.step);
+    latest.push_back({{"step", spike.step},
+                      {"loss", value(spike.loss)},
+                      {"gradient_norm", value(spike.gradient_norm)},
+                      {"command", shell_command({"teson", "replay", folder, "--step", step})}});
+  }
+  return {{"total", spikes.size()}, {"latest", std::move(latest)}};
+}
+
+// The figures that the terminal prints too: the summary's once there is one, and in its format.
+Json headline_of(const Run& run) {
+  job::Summary summary = run.summary.value_or(job::Summary{});
+  if (!run.summary && !run.steps.empty()) {
+    summary.tokens = run.steps.back().tokens;
+    summary.loss_last = run.steps.back().loss;
+    double tokens = 0, seconds = 0;
+    for (const auto& step : run.steps) {
+      tokens += step.tokens_per_s * step.seconds;
+      seconds += step.seconds;
+    }
+    summary.tokens_per_s = tokens / seconds;
+    if (const auto losses = validation_of(run); !losses.empty())
+      summary.val_loss = losses.back().value;
+  }
+  const auto loss = [](const std::optional<double>& value) {
+    return value && std::isfinite(*value) ? fmt::format("{:.4f}", *value) : "–";
+  };
+  const auto count = [&](double value) {
+    return summary.tokens > 0 ? console::format_count(value) : "–";
+  };
+  const std::string time = summary.seconds < 60 ? fmt::format("{:.1f} s", summary.seconds)
+                                                : console::format_seconds(summary.seconds);
+  return {{"loss", loss(summary.loss_last)},
+          {"validation", loss(summary.val_loss)},
+          {"tokens", count(static_cast<double>(summary.tokens))},
+          {"tokens_per_s", count(summary.tokens_per_s)},
+          {"seconds", run.summary ? Json(time) : Json()}};
 }
 
 Json rewinds_of(const Run& run) {
@@ -144,7 +211,7 @@ Json median_of(const Run& run, const job::StepMetric& metric) {
 Json figures_of(const Timeline& timeline, int replicas) {
   const FailureFigures figures = failure_figures(timeline, replicas);
   const auto phase = [](const FailureFigures::Phase& times) {
-    return Json{number(times.median), number(times.most), number(times.slowest)};
+    return Json{exact(times.median), exact(times.most), exact(times.slowest)};
   };
   return {{"between", number(figures.seconds_between)},
           {"between_low", number(figures.between.low)},
@@ -172,11 +239,11 @@ Json time_of(const Run& run) {
                         {"step", failure.step},
                         {"at", number(failure.at)},
                         {"back", number(failure.back)},
-                        {"detect", number(failure.detect_ms)},
+                        {"detect", exact(failure.detect_ms)},
                         {"fence", number(failure.fence_ms)},
-                        {"reconfigure", number(failure.reconfigure_ms)},
-                        {"commit", number(failure.commit_ms)},
-                        {"rejoin", number(failure.rejoin_ms)}});
+                        {"reconfigure", exact(failure.reconfigure_ms)},
+                        {"commit", exact(failure.commit_ms)},
+                        {"rejoin", exact(failure.rejoin_ms)}});
   }
   int hosts = 0;
   for (const auto& session : timeline.sessions)
@@ -207,7 +274,7 @@ std::int64_t steps_planned(const Run& run) {
                   run.steps.empty() ? 0 : run.steps.back().step);
 }
 
-Json run_json(const Run& run, std::size_t points) {
+Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
   Json json = {{"name", run.config.run.name},
                {"folder", run.folder.string()},
                {"status", run.summary ? run.summary->status : "not finished"},
@@ -220,10 +287,13 @@ Json run_json(const Run& run, std::size_t points) {
   }
   json["counts_samples"] = run.config.batch.sequence_length == 1;
   for (const job::StepMetric& metric : job::step_metrics) {
-    json[metric.name] = metric.has_curve ? curve_of(run, points, metric) : median_of(run, metric);
+    json[metric.name] =
+        metric.has_curve ? curve_of(values_of(run, metric), points) : median_of(run, metric);
     if (metric.has_curve) json["curves"].push_back(metric.name);
   }
-  json["validation"] = validation_of(run);
+  json["validation"] = curve_of(validation_of(run), points_of_a_run);
+  json["headline"] = headline_of(run);
+  json["spikes"] = spikes_of(run, shell_command);
   json["rewinds"] = rewinds_of(run);
   json["audits"] = audits_of(run);
   json["time"] = time_of(run);
@@ -250,7 +320,7 @@ Json differences(const std::vector<Run>& runs) {
 
 }  // namespace
 
-Result<std::string> make_page(const std::vector<fs::path>& folders) {
+Result<std::string> make_page(const std::vector<fs::path>& folders, ShellCommand shell_command) {
   std::vector<Run> runs;
   for (const fs::path& folder : folders) {
     TESON_TRY(auto run, read_run(folder));
@@ -260,7 +330,7 @@ Result<std::string> make_page(const std::vector<fs::path>& folders) {
       std::clamp<std::size_t>(points_of_all_runs / runs.size(), 100, points_of_a_run);
   Json data = {{"runs", Json::array()}, {"differences", differences(runs)}};
   for (const Run& run : runs)
-    data["runs"].push_back(run_json(run, points));
+    data["runs"].push_back(run_json(run, points, shell_command));
   if (runs.size() == 1) data["configuration"] = job::to_toml(runs.front().config);
   return make_html(dump_json(data), page_js);
 }

@@ -2,12 +2,14 @@
 #include <fstream>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include "teson/base/test_folder.h"
 #include "teson/job/config.h"
 #include "teson/job/records.h"
+#include "teson/job/summary.h"
 #include "teson/report/curve.h"
 #include "teson/report/page.h"
 #include "teson/report/prometheus.h"
@@ -27,6 +29,10 @@ TEST(Curve, few_steps_stay_as_they_are) {
   EXPECT_THAT(curve.steps, ElementsAre(1, 3));
   EXPECT_THAT(curve.mean, ElementsAre(5, 4));
   EXPECT_EQ(curve.low, curve.high);
+}
+
+TEST(Curve, a_validation_before_the_first_step_is_a_point) {
+  EXPECT_THAT(thin_out({{0, 5}}, 10).steps, ElementsAre(0));
 }
 
 TEST(Curve, a_single_peak_among_many_steps_is_kept) {
@@ -233,9 +239,15 @@ struct FakeRun {
   std::filesystem::path path;
 };
 
+Result<std::string> page_of(const std::vector<std::filesystem::path>& runs) {
+  return make_page(runs, [](const std::vector<std::string>& words) {
+    return fmt::format("{}", fmt::join(words, "|"));
+  });
+}
+
 TEST(Page, of_a_long_run_is_under_a_megabyte_and_asks_for_nothing) {
   const TestFolder folder;
-  const auto page = make_page({FakeRun(folder, "long", 100'000).path});
+  const auto page = page_of({FakeRun(folder, "long", 100'000).path});
   ASSERT_TRUE(page) << page.error().message;
   EXPECT_LT(page->size(), 1'000'000U);
   for (const char* request : {"src=", "href=", "@import", "url(", "fetch(", "XMLHttpRequest"})
@@ -244,7 +256,7 @@ TEST(Page, of_a_long_run_is_under_a_megabyte_and_asks_for_nothing) {
 
 TEST(Page, names_what_differs_and_no_text_of_a_run_becomes_part_of_the_page) {
   const TestFolder folder;
-  const auto page = make_page(
+  const auto page = page_of(
       {FakeRun(folder, "one", 10).path,
        FakeRun(folder, "two", 10, {"train.seed=7", "train.generate_prompt=</script><b>"}).path});
   ASSERT_TRUE(page) << page.error().message;
@@ -252,6 +264,32 @@ TEST(Page, names_what_differs_and_no_text_of_a_run_becomes_part_of_the_page) {
   EXPECT_EQ(page->find(R"("key":"batch.lanes")"), std::string::npos);
   EXPECT_EQ(page->find("</script><b>"), std::string::npos);
   EXPECT_THAT(*page, HasSubstr(R"(\u003c/script>\u003cb>)"));
+}
+
+TEST(Page, has_the_summarys_figures_unless_a_later_session_is_running) {
+  const TestFolder folder;
+  const FakeRun run(folder, "one", 40);
+  const job::Summary summary{
+      .steps = 30, .tokens = 3000, .loss_last = 0.25, .tokens_per_s = 16'249};
+  ASSERT_TRUE(job::write_summary(summary, run.path / "summary.json"));
+  EXPECT_THAT(
+      page_of({run.path}).value(),
+      HasSubstr(R"("loss":"0.2500","validation":"–","tokens":"3.00k","tokens_per_s":"16.2k")"));
+  std::ofstream(run.path / "events.jsonl", std::ios::app)
+      << job::to_json(event(5000, EventKind::started, "resumed")) << "\n";
+  EXPECT_THAT(page_of({run.path}).value(),
+              HasSubstr(R"("loss":"0.1250","validation":"–","tokens":"4.00k")"));
+}
+
+TEST(Page, gives_a_spike_its_replay_command) {
+  const TestFolder folder;
+  const FakeRun run(folder, "one", 100);
+  job::StepRecord spike = step(77, 1, 2);
+  spike.loss = 3;
+  std::ofstream(run.path / "metrics.jsonl", std::ios::app) << job::to_json(spike) << "\n";
+  const std::string page = page_of({run.path}).value();
+  EXPECT_THAT(page, HasSubstr(R"("spikes":{"total":1,)"));
+  EXPECT_THAT(page, HasSubstr(fmt::format("teson|replay|{}|--step|77", run.path.string())));
 }
 
 TEST(Prometheus, reads_the_newest_step_and_counts_failures_by_cause) {
@@ -282,7 +320,7 @@ TEST(Prometheus, reads_the_newest_step_and_counts_failures_by_cause) {
 
 TEST(Page, a_folder_that_is_no_runs_is_refused) {
   const TestFolder folder;
-  EXPECT_THAT(make_page({folder.path()}).error().message, HasSubstr("not the folder of a run"));
+  EXPECT_THAT(page_of({folder.path()}).error().message, HasSubstr("not the folder of a run"));
 }
 
 }  // namespace

@@ -10,31 +10,27 @@ function duration(seconds) {
   const hours = Math.floor(minutes / 60);
   return hours < 48 ? `${hours} h ${minutes % 60} min` : `${Math.floor(hours / 24)} d ${hours % 24} h`;
 }
-const milliseconds = value => known(value) ? duration(value / 1000) : '–';
-const last = list => list.length ? list[list.length - 1] : null;
+const milliseconds = value => known(value) ? value.toFixed(1) : '–';
 const lostSeconds = run => run.time.shares.reduce((sum, share) => sum + (share.lost ? share.seconds : 0), 0);
-const useful = run => run.time.seconds ? `${(100 * run.time.shares[0].seconds / run.time.seconds).toFixed(1)} %` : '–';
+const goodput = run => run.time.seconds ? `${(100 * run.time.shares[0].seconds / run.time.seconds).toFixed(1)} %` : '–';
 const mfuOf = run => known(run.mfu) ? `${(100 * run.mfu).toFixed(1)} %` : '–';
-const speedOf = run => run.tokens_per_s.mean.length ? [...run.tokens_per_s.mean].sort((a, b) => a - b)[run.tokens_per_s.mean.length >> 1] : null;
+const timeOf = run => run.time.sessions.length === 1 && run.headline.seconds || duration(run.time.seconds);
 
-// Curves over steps, one colour a run. Where points stand for several steps, a band shows the least and the most.
-function chart(title, name, options = {}) {
+// Curves over steps. Each of `parts` is a label and a function that gives a run's curve, and each curve has its own colour.
+// Where points stand for several steps, a band shows the least and the most. `options.spikes` names the metric whose spikes are marked.
+function chart(title, parts, options = {}) {
   const readout = make('div', {className: 'readout'});
   const place = make('div');
   const section = make('section', {}, make('div', {className: 'head'}, make('h2', {textContent: title}), readout), place);
   const tables = [], lines = [];
-  runs.forEach((run, index) => {
-    const curve = run[name];
-    if (curve.steps.length) {
-      const banded = curve.low !== undefined;
-      tables.push([curve.steps, curve.mean, ...(banded ? [curve.low, curve.high] : [])]);
-      lines.push({index, banded});
-    }
-    if (options.points && run[options.points].steps.length) {
-      tables.push([run[options.points].steps, run[options.points].mean]);
-      lines.push({index, points: true});
-    }
-  });
+  runs.forEach((run, index) => parts.forEach(([label, of], part) => {
+    const curve = of(run);
+    if (!curve || !curve.steps.length) return;
+    const banded = curve.low !== undefined;
+    tables.push([curve.steps, curve.mean, ...(banded ? [curve.low, curve.high] : [])]);
+    lines.push({index: index + part * runs.length, label: several && part ? `${run.name} ${label}` : label, banded,
+                points: curve === run.validation || curve.steps.length === 1});
+  }));
   if (!tables.length) return null;
   let plot = null;
   const draw = () => {
@@ -82,6 +78,7 @@ function chart(title, name, options = {}) {
           for (const run of runs) for (const rewind of run.rewinds) mark(rewind.step, 'rewind');
           context.restore();
         }],
+        draw: options.spikes ? [u => markSpikes(u, options.spikes)] : [],
         setCursor: [u => tell(u, shown)],
       },
     }, uPlot.join(tables), place);
@@ -89,41 +86,78 @@ function chart(title, name, options = {}) {
   };
   const tell = (u, shown) => {
     const at = u.cursor.idx;
-    const parts = shown.map(line => {
+    const texts = shown.map(line => {
       const values = u.data[line.at];
       let index = known(at) ? at : values.length - 1;
       while (index >= 0 && !known(values[index])) --index;
-      return index < 0 ? '' : `${line.points ? 'validation ' : ''}${short(values[index])}`;
+      return index < 0 ? '' : `${line.label} ${short(values[index])}`.trim();
     });
-    readout.replaceChildren(known(at) ? `step ${u.data[0][at].toLocaleString('en')}` : 'last');
-    shown.forEach((line, i) => parts[i] && readout.append(dot(line.index), parts[i]));
+    readout.replaceChildren(known(at) ? `step ${u.data[0][at].toLocaleString('en')}` : lines.some(line => line.banded) ? 'mean of the last steps' : 'last step');
+    shown.forEach((line, i) => texts[i] && readout.append(dot(line.index), texts[i]));
   };
   charts.push({draw, fit: () => plot && plot.setSize({width: place.clientWidth, height: options.height || 190})});
   return section;
 }
 const charts = [];
 
+// A ring around each spike, with its step where there is room. A value that is not finite is at the top.
+function markSpikes(u, name) {
+  const context = u.ctx, {left, top, width} = u.bbox, radius = 5 * devicePixelRatio;
+  context.save();
+  context.setLineDash([]);
+  context.lineWidth = 1.5 * devicePixelRatio;
+  context.strokeStyle = context.fillStyle = colour('bad');
+  context.textAlign = 'right';
+  let labelled = left;
+  for (const spike of runs.flatMap(run => run.spikes.latest).filter(each => each[name].high).sort((a, b) => a.step - b.step)) {
+    const x = u.valToPos(spike.step, 'x', true), y = known(spike[name].found) ? u.valToPos(spike[name].found, 'y', true) : top;
+    if (x < left || x > left + width) continue;
+    context.beginPath();
+    context.arc(x, y, radius, 0, 2 * Math.PI);
+    context.stroke();
+    const label = `step ${spike.step}`;
+    if (x - context.measureText(label).width - 3 * radius > labelled) context.fillText(label, x - radius, y - 2 * radius);
+    labelled = x;
+  }
+  context.restore();
+}
+
+function spikeTable() {
+  const cell = value => make('td', {className: value.high ? 'high' : ''},
+    `${value.high && !known(value.found) ? 'not finite' : short(value.found)} (${short(value.usual)})`);
+  const rows = runs.flatMap((run, index) => run.spikes.latest.map(spike => make('tr', {},
+    make('td', {}, several ? dot(index) : null, String(spike.step)), cell(spike.loss), cell(spike.gradient_norm),
+    make('td', {className: 'left wide'}, make('code', {textContent: spike.command})))));
+  if (!rows.length) return null;
+  const total = runs.reduce((sum, run) => sum + run.spikes.total, 0);
+  const columns = ['step', 'loss (median before)', 'gradient norm (median before)', 'to see its samples and gradients'];
+  return make('section', {id: 'spikes'}, make('h2', {textContent: 'Spikes'}), make('div', {className: 'scroll spikes'}, make('table', {},
+    make('tr', {}, ...columns.map((name, i) => make('th', {textContent: name, className: i === 3 ? 'left' : ''}))), ...rows.reverse())),
+    total > rows.length ? make('p', {className: 'note', textContent: `the latest ${rows.length} of ${total}`}) : null);
+}
+
 function figures() {
   if (several) {
-    const columns = ['run', 'steps', 'loss', 'validation', unit, `${unit}/s`, 'TFLOP/s per worker', 'MFU', 'time', 'useful', 'failures', 'lost to them'];
+    const columns = ['run', 'steps', 'loss', 'validation loss', unit, `${unit} a second`, 'p50 TFLOP/s per worker', 'p50 MFU', 'time', 'goodput', 'failures', 'time lost'];
     return make('section', {className: 'scroll'}, make('table', {},
       make('tr', {}, ...columns.map(name => make('th', {textContent: name}))),
       ...runs.map((run, index) => make('tr', {},
         make('td', {title: run.folder}, dot(index), run.name),
-        ...[(run.steps || 0).toLocaleString('en'), short(last(run.loss.mean)), short(last(run.validation.mean)), short(run.tokens),
-            short(speedOf(run)), short(run.tflops), mfuOf(run), duration(run.time.seconds), useful(run), run.time.failures_total, duration(lostSeconds(run))]
+        ...[(run.steps || 0).toLocaleString('en'), run.headline.loss, run.headline.validation, run.headline.tokens,
+            run.headline.tokens_per_s, short(run.tflops), mfuOf(run), timeOf(run), goodput(run), run.time.failures_total, duration(lostSeconds(run))]
           .map(text => make('td', {textContent: text}))))));
   }
   const run = runs[0], figure = (value, name) => make('div', {}, make('b', {textContent: value}), make('span', {textContent: name}));
   return make('section', {className: 'figures'},
-    figure(short(last(run.loss.mean)), 'loss, nats a token'),
-    figure(short(last(run.validation.mean)), 'validation loss'),
-    figure(`${(run.steps || 0).toLocaleString('en')} / ${run.steps_planned.toLocaleString('en')}`, 'steps'),
-    figure(short(run.tokens), unit),
-    figure(short(speedOf(run)), `${unit} a second`),
-    known(run.tflops) ? figure(short(run.tflops), 'TFLOP/s per worker') : null,
-    known(run.mfu) ? figure(mfuOf(run), 'MFU') : null,
-    figure(duration(run.time.seconds), `time, ${useful(run)} useful`),
+    figure(run.headline.loss, 'loss'),
+    figure(run.headline.validation, 'validation loss'),
+    figure(`${(run.steps || 0).toLocaleString('en')} of ${run.steps_planned.toLocaleString('en')}`, 'steps'),
+    figure(run.headline.tokens, unit),
+    figure(run.headline.tokens_per_s, `${unit} a second${run.headline.seconds && run.time.sessions.length > 1 ? ', last session' : ''}`),
+    known(run.tflops) ? figure(short(run.tflops), 'p50 TFLOP/s per worker') : null,
+    known(run.mfu) ? figure(mfuOf(run), 'p50 MFU') : null,
+    figure(timeOf(run), run.time.sessions.length > 1 ? 'time, all sessions' : 'time'),
+    figure(goodput(run), 'goodput'),
     figure(String(run.time.failures_total), run.time.failures_total ? `failures; ${duration(lostSeconds(run))} lost` : 'failures'));
 }
 
@@ -153,8 +187,7 @@ function replicas(run, index) {
       ...time.sessions.slice(1).map(([begin]) => make('i', {className: 'cut', style: `left: ${100 * begin / total}%`})),
       ...time.failures.filter(failure => failure.replica === replica).map(failure => make('i', {
         className: 'bad', style: place(failure.at, failure.back),
-        title: `${failure.cause} after step ${failure.step}; the others went on after ${milliseconds(failure.commit)}, ` +
-               `this one was back after ${duration(failure.back - failure.at)}`})))));
+        title: `${failure.cause} after step ${failure.step}; first commit ${milliseconds(failure.commit)} ms, rejoin ${milliseconds(failure.rejoin)} ms`})))));
   const ticks = [0, 1, 2, 3, 4].map(part => make('i', {style: `left: ${25 * part}%`, textContent: part ? duration(total * part / 4) : '0'}));
   return make('div', {className: 'run'}, several ? make('div', {}, dot(index), run.name) : null, crowd(time), ...rows,
     time.replicas > shown.length ? make('p', {className: 'note', textContent: `${time.replicas - shown.length} more replicas are not shown`}) : null,
@@ -180,13 +213,13 @@ function shares(run, index) {
 
 // How often replicas failed, and how long most recoveries took.
 const often = run => run.time.failures_total < 1 ? null : make('p', {}, several ? dot(runs.indexOf(run)) : null,
-  `a failure every ${duration(run.time.figures.between)} (${duration(run.time.figures.between_low)} to ${duration(run.time.figures.between_high)} ` +
-  `with a confidence of 95 %), ${short(run.time.figures.replica_hour)} for each replica and hour` +
-  (run.time.hosts > 1 ? `, ${short(run.time.figures.host_hour)} for each machine and hour` : '') +
+  `MTBF ${duration(run.time.figures.between)} (95 % confidence interval: ${duration(run.time.figures.between_low)} to ` +
+  `${duration(run.time.figures.between_high)}), ${short(run.time.figures.replica_hour)} failures per replica-hour` +
+  (run.time.hosts > 1 ? `, ${short(run.time.figures.host_hour)} per host-hour` : '') +
   (run.time.hosts > 1 && run.time.figures.worst_hosts.length
     ? `. Most often on ${run.time.figures.worst_hosts.map(([host, count]) => `${host} (${count})`).join(', ')}` : ''));
 const phases = ['detect', 'reconfigure', 'commit', 'rejoin'];
-const quantiles = (run, index) => run.time.failures_total < 2 ? [] : ['half within', '90 % within', 'all within'].map((name, i) => make('tr', {},
+const quantiles = (run, index) => run.time.failures_total < 2 ? [] : ['p50', 'p90', 'max'].map((name, i) => make('tr', {},
   make('td', {}, several ? dot(index) : null, name), make('td'), make('td'), make('td'),
   ...phases.map(phase => make('td', {textContent: milliseconds(run.time.figures[phase][i])}))));
 
@@ -195,13 +228,13 @@ function failureTable() {
   const all = runs.flatMap((run, index) => run.time.failures.map(failure => ({...failure, index})));
   if (!all.length) return null;
   const total = runs.reduce((sum, run) => sum + run.time.failures_total, 0);
-  const columns = ['at', 'replica', 'cause', 'after step', 'found in', 'new epoch in', 'next step in', 'replacement ready in'];
+  const columns = ['at', 'replica', 'cause', 'after step', 'detect ms', 'reconfigure ms', 'first commit ms', 'rejoin ms'];
   return make('section', {}, make('h2', {textContent: 'Failures'}), ...runs.map(often).filter(line => line), make('div', {className: 'scroll'}, make('table', {},
     make('tr', {}, ...columns.map((name, i) => make('th', {textContent: name, className: i === 2 ? 'left' : ''}))),
     ...all.slice(-failures_max).map(failure => make('tr', {},
       make('td', {}, several ? dot(failure.index) : null, duration(failure.at)),
       make('td', {textContent: failure.replica}),
-      make('td', {className: 'left wide', textContent: failure.cause + (known(failure.detect) ? ' (on purpose)' : '')}),
+      make('td', {className: 'left wide', textContent: failure.cause + (known(failure.detect) ? ' (injected)' : '')}),
       make('td', {textContent: failure.step.toLocaleString('en')}),
       ...phases.map(phase => make('td', {textContent: milliseconds(failure[phase])})))), ...runs.flatMap(quantiles))),
     total > failures_max ? make('p', {className: 'note', textContent: `the newest ${failures_max} of ${total}; all are in events.jsonl`}) : null);
@@ -239,17 +272,26 @@ const ratio = curve => {
   return high / low;
 };
 const positive = name => runs.every(run => (run[name].low || run[name].mean).every(value => value > 0));
-const titles = {gradient_norm: 'Gradient norm, before clipping', tokens_per_s: `${Unit} a second`, learning_rate: 'Learning rate'};
-for (const name of runs[0].curves) if (name !== 'loss') titles[name] ??= name;
+const titles = new Map([
+  ['gradient_norm', 'Gradient norm, before clipping'], ['tokens_per_s', `${Unit} a second`], ['learning_rate', 'Learning rate'],
+  ['router_aux_loss', 'Router auxiliary loss'], ['expert_load_max', 'Expert load'], ['idle_experts', 'Idle experts']]);
+for (const name of runs[0].curves) {
+  if (!titles.has(name) && name !== 'loss' && name !== 'expert_load_min') titles.set(name, name);
+}
+const named = (label, name) => [label, run => run[name]];
+function metricChart(name, title) {
+  if (name === 'expert_load_max') return chart(title, [named('max', name), named('min', 'expert_load_min')]);
+  return chart(title, [named('', name)], name !== 'gradient_norm' ? {} : {spikes: name, log: positive(name) && runs.some(run => ratio(run[name]) > 30)});
+}
 document.querySelector('main').append(...[
   make('header', {}, make('h1', {textContent: several ? `${runs.length} runs` : runs[0].name}),
     make('p', {textContent: several ? 'Drag over a curve to look closer; a double click shows all again.'
       : `${runs[0].status} · ${runs[0].folder} · drag over a curve to look closer, a double click shows all again`})),
   figures(),
-  chart('Loss', 'loss', {height: 320, points: 'validation'}),
+  chart('Loss', [named('training', 'loss'), ['validation', run => run.validation]], {height: 320, spikes: 'loss'}),
+  spikeTable(),
   make('div', {className: 'two'}, ...[
-    ...Object.entries(titles).map(([name, title]) =>
-      chart(title, name, {log: name === 'gradient_norm' && positive(name) && runs.some(run => ratio(run[name]) > 30)})),
+    ...[...titles].map(([name, title]) => metricChart(name, title)),
     several ? null : timeSection(),
   ].filter(part => part)),
   several ? timeSection() : null,

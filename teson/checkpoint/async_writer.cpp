@@ -11,8 +11,13 @@
 namespace teson::checkpoint {
 
 struct AsyncWriter::State {
-  State(const Store& store_, std::size_t keep_, Callback callback_, WriteTeam team_)
-      : store(store_), keep(keep_), callback(std::move(callback_)), team(std::move(team_)) {}
+  State(const Store& store_, std::size_t keep_, Callback callback_, WriteTeam team_,
+        Annotate annotate_)
+      : store(store_),
+        keep(keep_),
+        callback(std::move(callback_)),
+        team(std::move(team_)),
+        annotate(std::move(annotate_)) {}
 
   void run();
   Outcome write(const std::stop_token& stop);
@@ -21,6 +26,7 @@ struct AsyncWriter::State {
   const std::size_t keep;
   const Callback callback;
   const WriteTeam team;
+  const Annotate annotate;
 
   mutable Mutex mutex;
   Condition changed;
@@ -41,6 +47,7 @@ Outcome AsyncWriter::State::write(const std::stop_token& token) {
   for (const Section& section : copy.sections)
     bytes += section.size();
   const bool leads = team.rank == 0;
+  if (leads && annotate) annotate(meta);
   // Where this fails the write does too, and says why. All of a team have about as much.
   const auto room = leads ? store.make_room(bytes * static_cast<std::uint64_t>(team.size))
                           : std::vector<std::filesystem::path>();
@@ -72,8 +79,10 @@ void AsyncWriter::State::run() {
   }
 }
 
-AsyncWriter::AsyncWriter(const Store& store, std::size_t keep, Callback callback, WriteTeam team)
-    : state_(std::make_unique<State>(store, keep, std::move(callback), std::move(team))) {
+AsyncWriter::AsyncWriter(const Store& store, std::size_t keep, Callback callback, WriteTeam team,
+                         Annotate annotate)
+    : state_(std::make_unique<State>(store, keep, std::move(callback), std::move(team),
+                                     std::move(annotate))) {
   state_->thread = Thread("teson-writer", [state = state_.get()] { state->run(); });
 }
 

@@ -36,11 +36,14 @@ struct Outcome {
 class AsyncWriter {
  public:
   using Callback = std::function<void(const Outcome&)>;
+  using Annotate = std::function<void(Meta&)>;
 
   /// `store` outlives the writer. `keep`: how many complete checkpoints stay (at least 1).
   /// `callback` may be empty. `team`: the writers that write each checkpoint together, all of them
   /// from the same start(); rank 0 removes old ones, and its callback tells of them.
-  AsyncWriter(const Store& store, std::size_t keep, Callback callback = {}, WriteTeam team = {});
+  /// `annotate` may add counters to rank 0's meta, on the writer's thread.
+  AsyncWriter(const Store& store, std::size_t keep, Callback callback = {}, WriteTeam team = {},
+              Annotate annotate = {});
   AsyncWriter(const AsyncWriter&) = delete;
   AsyncWriter& operator=(const AsyncWriter&) = delete;
   ~AsyncWriter();

@@ -235,7 +235,7 @@ struct Candidate {
   std::uint64_t bytes = 0;         ///< of its arrays
   std::int64_t steps_skipped = 0;  ///< from the first step on, up to it
   bool last_skipped = false;       ///< whether its own step was
-  std::int64_t audited_step = 0;
+  std::int64_t audited_step = 0, spike_step = 0;
   std::optional<double> loss;
 
   std::int64_t step() const { return static_cast<std::int64_t>(entry.id.step); }
@@ -254,6 +254,7 @@ Candidate candidate_of(const Entry& entry, const Reader& reader) {
   };
   candidate.steps_skipped = step - counter("updates", step);
   candidate.last_skipped = counter("skipped_in_a_row", 0) > 0;
+  candidate.spike_step = spike_step(meta);
   return candidate;
 }
 
@@ -281,6 +282,14 @@ std::size_t before_skips(const std::vector<Candidate>& candidates, std::size_t a
 std::size_t newest_audited(const std::vector<Candidate>& candidates) {
   std::size_t at = 0;
   while (at < candidates.size() && candidates[at].step() > candidates.front().audited_step)
+    ++at;
+  return at;
+}
+
+/// Where a replay of the latest spike would start; candidates.size() if there is none.
+std::size_t before_spike(const std::vector<Candidate>& candidates) {
+  std::size_t at = 0;
+  while (at < candidates.size() && candidates[at].step() >= candidates.front().spike_step)
     ++at;
   return at;
 }
@@ -507,7 +516,7 @@ Result<std::vector<fs::path>> Store::remove_old(std::size_t keep, Verify newest)
   if (audited < candidates.size()) TESON_TRY_VOID(mark_audited(disk_, candidates[audited]));
   std::vector<fs::path> removed;
   for (std::size_t i = keep; i < candidates.size(); ++i) {
-    if (i == before_trouble || i == audited) continue;
+    if (i == before_trouble || i == audited || i == before_spike(candidates)) continue;
     if (may_be_best(candidates, i, options_.keep_best)) continue;
     const fs::path& path = candidates[i].entry.path;
     TESON_TRY(const bool discarded, discard(disk_, path));

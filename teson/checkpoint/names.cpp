@@ -71,6 +71,11 @@ std::optional<Id> parse_folder_name(std::string_view name) {
   return Id{*incarnation, *step};
 }
 
+std::int64_t spike_step(const Meta& meta) {
+  const auto found = meta.counters.find(spike_step_counter);
+  return found == meta.counters.end() ? 0 : found->second;
+}
+
 fs::path removing_name(const fs::path& path) {
   return path.parent_path() /
          fmt::format("{}{:016x}-{}", removing_prefix, entropy64(), path.filename().string());

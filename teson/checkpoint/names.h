@@ -22,6 +22,11 @@ inline constexpr const char* loss_file_name = "validation_loss";
 /// A bucket cannot rename a folder, so a damaged checkpoint's manifest gets this name instead.
 inline constexpr const char* damaged_manifest_name = "damaged-manifest.json";
 
+/// In Meta::counters of a run that has had a spike (job/spikes.h): the step of the latest.
+inline constexpr const char* spike_step_counter = "spike_step";
+/// That counter, or 0.
+std::int64_t spike_step(const Meta& meta);
+
 /// ".removing-<random>-<name>" beside `path`.
 std::filesystem::path removing_name(const std::filesystem::path& path);
 

@@ -163,10 +163,11 @@ void RankProcess::open_checkpoints() {
   store = std::make_unique<checkpoint::Store>(
       job::checkpoint_dir(config), *disk,
       checkpoint::Options{.keep_best = static_cast<std::size_t>(config.checkpoint.keep_best)});
+  spikes = std::make_unique<SpikeWatch>(*store, paths.metrics());
   writer = std::make_unique<checkpoint::AsyncWriter>(
       *store, static_cast<std::size_t>(config.checkpoint.keep),
       [to = observer()](const checkpoint::Outcome& outcome) { report_checkpoint(to, outcome); },
-      writers_of(*links, observer()));
+      writers_of(*links, observer()), std::bind_front(&SpikeWatch::annotate, spikes.get()));
   if (!links->group().leads()) return;
   if (const auto cleaned = store->clean_stale(); !cleaned)
     log_warning("checkpoint", "{}", cleaned.error().message);
@@ -201,6 +202,10 @@ Result<train::TrainerOptions> RankProcess::trainer_options(
     return links->connect(record, rank);
   };
   options.events = report_to(observer(), order, origin);
+  options.events.committed = [this, tell = options.events.committed](const job::StepReport& step) {
+    tell(step);
+    spikes->add(step.step);
+  };
   const Departure departure{order,     config.cluster.min_replicas, *control, *links, *writer,
                             observer()};
   options.events.wants_to_leave = std::bind_front(&Departure::is_due, departure);

@@ -14,6 +14,7 @@
 #include "teson/train/recovery/links.h"
 #include "teson/worker/control_actor.h"
 #include "teson/worker/reports.h"
+#include "teson/worker/spike_watch.h"
 #include "teson/worker/start_reports.h"
 
 namespace teson::worker {
@@ -53,6 +54,7 @@ struct RankProcess {
   checkpoint::SystemDisk own_disk;
   checkpoint::Disk* disk = &own_disk;
   std::unique_ptr<checkpoint::Store> store;
+  std::unique_ptr<SpikeWatch> spikes;
   std::unique_ptr<checkpoint::AsyncWriter> writer;
   bool has_told_failure = false;
 };

@@ -11,7 +11,7 @@ auto casting_to(const actor::Actor<job::RunObserver>& observer) {
 std::string trouble_of(const checkpoint::Outcome& outcome) {
   if (!outcome.tidied) return "old checkpoints were not removed: " + outcome.tidied.error().message;
   if (outcome.removed_early.empty()) return "";
-  return "the disk has no room for checkpoint.keep checkpoints and one more: the oldest are "
+  return "the disk has no room for one more checkpoint: the oldest are "
          "removed before the next is written";
 }
 

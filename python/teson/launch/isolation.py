@@ -35,6 +35,12 @@ def _undo_attributes(variables: dict[str, Any], before: dict[str, Any]) -> dict[
     return changed
 
 
+def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
+    """Removing a parametrization registers its weight anew, as the last."""
+    if list(parameters) != order and parameters.keys() == set(order):
+        parameters.update({name: parameters.pop(name) for name in order})
+
+
 class Isolation:
     """For the items of one round. Only that of a `once` may change parameters and settings."""
 
@@ -61,9 +67,12 @@ class Isolation:
         """What it yields is filled afterwards."""
         modules = [(dict(vars(module)), dict(module._buffers)) for module in self._modules]
         tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
+        orders = [list(module._parameters) for module in self._modules]
         norms = [{key: each.clone() for key, each in persistent_buffers(n)} for n in self._norms]
         changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
         yield changes
+        for module, order in zip(self._modules, orders):
+            _restore_order(module._parameters, order)
         for index, (module, (variables, buffers)) in enumerate(zip(self._modules, modules)):
             vars(module)["training"] = variables["training"]
             if _are_same(vars(module), variables) and _are_same(module._buffers, buffers):

@@ -51,6 +51,10 @@ def _adapt_torch(seed: int, torch: Any) -> None:
     torch._C._set_deterministic_fill_uninitialized_memory(False)
     register_optimizer_step_pre_hook(_check_optimizer)
     torch.distributed.init_process_group = _refuse_process_group
+    # A parametrization sets a weight to itself, and peft registers one in each pass of experts.
+    parametrize = torch.nn.utils.parametrize
+    assign = parametrize._maybe_set
+    parametrize._maybe_set = lambda weight, value: weight is value or assign(weight, value)
 
 
 def _refuse_process_group(*_: Any, **__: Any) -> None:

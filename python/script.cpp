@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "python/engines/make_engine.h"
+#include "python/engines/transfers.h"
 #include "teson/base/hash.h"
-#include "teson/train/script/shard_exchange.h"
 #include "teson/worker/script_rank.h"
 
 /// train::Script. Each function gives its text or bytes to teson_script_answer. One that fails
@@ -42,14 +42,6 @@ struct TesonStanding {
   std::int64_t step;
   std::uint64_t incarnation;
   bool leads;
-};
-
-/// One send or receive of a train::ShardExchange.
-struct TesonTransfer {
-  float* data;
-  std::size_t elements, stage;
-  int peer;
-  bool is_send, on_device;
 };
 
 namespace teson::python {
@@ -134,25 +126,15 @@ TESON_EXPORT const char* teson_script_open_device() {
   return self.device.name.c_str();
 }
 
-/// A collective of the replica: returns everybody's `own`, each followed by a comma.
+/// See gather_json.
 TESON_EXPORT const char* teson_script_meet(const char* own) {
-  std::string& all = teson::python::answer();
-  all.clear();
-  for (const auto& text : script().or_exit([=] { return script().rank.group().gather_texts(own); }))
-    all += text + ",";
-  return all.c_str();
+  const auto gather = [=] { return teson::python::gather_json(script().rank.group(), own); };
+  return (teson::python::answer() = script().or_exit(gather)).c_str();
 }
 
 TESON_EXPORT void teson_script_transfer(const TesonTransfer* transfers, std::size_t count) {
-  std::vector<teson::train::Exchange> on_host, on_device;
-  for (const TesonTransfer& each : std::span(transfers, count)) {
-    auto& stages = each.on_device ? on_device : on_host;
-    if (stages.size() <= each.stage) stages.resize(each.stage + 1, {.name = "teson::shards"});
-    const std::span data(each.data, each.elements);
-    each.is_send ? stages[each.stage].send(data, each.peer)
-                 : stages[each.stage].receive(data, each.peer);
-  }
-  script().or_exit([&] { return script().exchange->start(std::move(on_host), on_device); });
+  script().or_exit(
+      [=] { return teson::python::start_transfers(*script().exchange, {transfers, count}); });
 }
 
 TESON_EXPORT void teson_script_wait_for_transfers() {

@@ -20,7 +20,7 @@ namespace teson::apps {
 namespace {
 
 struct LaunchArguments : SessionArguments {
-  std::optional<int> replicas, shards;
+  std::optional<int> replicas, shards, expert_parallel;
   int lanes = 1;
   bool is_module = false;
   bool check = false;
@@ -72,6 +72,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
     arguments.overrides.push_back(fmt::format("cluster.replicas={}", *arguments.replicas));
   if (arguments.shards)
     arguments.overrides.push_back(fmt::format("cluster.shards={}", *arguments.shards));
+  if (const auto degree = arguments.expert_parallel)
+    arguments.overrides.push_back(fmt::format("cluster.expert_parallel={}", *degree));
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
@@ -115,6 +117,11 @@ void add_launch(CLI::App& app, int& status) {
       ->add_option("--shards", arguments->shards,
                    "Workers in each replica, a power of two. They shard its parameters, gradients "
                    "and optimizer state (FSDP). The result does not depend on it")
+      ->check(number_from(1, 1024));
+  command
+      ->add_option("--expert-parallel", arguments->expert_parallel,
+                   "Shards among which tokens travel to their experts, a divisor of --shards. The "
+                   "result does not depend on it")
       ->check(number_from(1, 1024));
   command
       ->add_option("--lanes", arguments->lanes,

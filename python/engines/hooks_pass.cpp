@@ -1,5 +1,6 @@
 #include "python/engines/hooks_pass.h"
 
+#include <algorithm>
 #include <atomic>
 #include <map>
 #include <new>
@@ -10,8 +11,11 @@
 #include <nlohmann/json.hpp>
 
 #include "python/engines/make_engine.h"
+#include "python/engines/transfers.h"
 #include "teson/data/batch.h"
 #include "teson/profile/scope.h"
+#include "teson/train/sharding/pass_experts.h"
+#include "teson/train/state/routing.h"
 
 namespace teson::python {
 namespace {
@@ -37,14 +41,14 @@ void on_torch_threads(int threads, std::int64_t count,
 }
 
 Result<std::shared_ptr<train::Model>> build_model(const job::Config& config,
-                                                  const TesonModule& module) {
-  TESON_TRY_VOID(checked(module.build(job::python_settings(config).c_str()), ErrorKind::invalid));
+                                                  const TesonModule& module,
+                                                  const nlohmann::json& layout) {
   job::ParameterTable table;
-  const auto layout = nlohmann::json::parse(answer());
   for (const auto& entry : layout.at("parameters")) {
     table.push_back({entry.at("name").get<std::string>(),
                      entry.at("shape").get<std::vector<std::int64_t>>(),
                      job::parameter_kind(entry.at("kind").get<std::string>()).value()});
+    table.back().stays_with_owner = entry.at("stays_with_owner").get<bool>();
   }
   const auto draw = [module](std::size_t entry, std::int64_t first, std::span<float> into) {
     return checked(
@@ -66,18 +70,23 @@ class HooksPass final : public train::Pass {
   using PointStorage = decltype(HooksDevice::point_storage);
   /// `point` is empty on a CPU, where the parameters stay in the model's own arrays.
   HooksPass(const TesonModule& module, std::shared_ptr<const train::Model> model,
-            std::uint64_t seed, PointStorage point)
+            std::uint64_t seed, PointStorage point, std::vector<std::size_t> experts)
       : module_(module),
         model_(std::move(model)),
         seed_(seed),
         point_(std::move(point)),
         storages_(model_->parameters().size()),
         stored_(storages_.size()),
-        used_(model_->layout().entries.size()) {}
+        used_(model_->layout().entries.size()),
+        experts_(std::move(experts)),
+        routing_(train::routing_elements(experts_)) {}
 
   Result<void> place(const std::string& device);
   train::PassTraits traits() const override {
-    return {.execution_class = class_, .gathers = train::Gathers::on_demand, .reports_use = true};
+    return {.execution_class = class_,
+            .gathers = train::Gathers::on_demand,
+            .reports_use = true,
+            .experts = experts_};
   }
   Result<train::PassResult> run(const train::PassCall& call) override;
 
@@ -104,6 +113,8 @@ class HooksPass final : public train::Pass {
   std::multimap<std::int64_t, std::size_t> entries_;  // by offset
   std::vector<void*> storages_, stored_;
   std::vector<std::uint8_t> used_;
+  std::vector<std::size_t> experts_;
+  std::vector<float> routing_;
   std::string class_;
 };
 
@@ -139,13 +150,18 @@ Result<train::PassResult> HooksPass::run(const train::PassCall& call) {
                  .seed = train::random_seed(batch, seed_),
                  .training = call.kind == train::PassKind::training,
                  .gradient = call.gradient,
-                 .used = used_.data()};
+                 .used = used_.data(),
+                 .routing = routing_.data(),
+                 .shard = call.experts != nullptr ? call.experts->parts.group.rank() : -1,
+                 .is_first = call.experts != nullptr && call.experts->is_first,
+                 .is_last = call.experts != nullptr && call.experts->is_last};
   std::optional<TesonBuckets> buckets;
   if (call.buckets != nullptr) {
     const std::vector<std::int64_t>& cuts = call.sharding->cuts;
-    pass.buckets = &buckets.emplace(*call.buckets, [&](std::size_t bucket) {
+    const auto on_gathered = [&](std::size_t bucket) {
       locate(cuts[bucket], cuts[bucket + 1], call.buckets->transient_weights(bucket), point);
-    });
+    };
+    pass.buckets = &buckets.emplace(*call.buckets, on_gathered, call.experts);
     pass.cuts = cuts.data();
     pass.bucket_count = std::ssize(cuts) - 1;
   }
@@ -157,7 +173,7 @@ Result<train::PassResult> HooksPass::run(const train::PassCall& call) {
   // The loss of another rank is no fault of the model's, whatever Python has made of it.
   if (buckets && buckets->error) return fail(*buckets->error);
   TESON_TRY_VOID(checked(succeeded, pass.is_refused ? ErrorKind::invalid : ErrorKind::failed));
-  return train::PassResult{pass.loss, pass.targets, pass.samples, used_};
+  return train::PassResult{pass.loss, pass.targets, pass.samples, used_, routing_};
 }
 
 // No exception may reach ctypes, and no collective may follow one that has failed.
@@ -176,7 +192,9 @@ int attempt_in(TesonBuckets& buckets, const std::function<Result<void>()>& call)
 Result<std::unique_ptr<train::Engine>> hooks_engine(const job::Config& config,
                                                     const TesonModule& module,
                                                     std::optional<HooksDevice> device) {
-  TESON_TRY(auto model, build_model(config, module));
+  TESON_TRY_VOID(checked(module.build(job::python_settings(config).c_str()), ErrorKind::invalid));
+  const auto layout = nlohmann::json::parse(answer());
+  TESON_TRY(auto model, build_model(config, module, layout));
   if (!device) {
     const auto orthogonalize = [module](float* matrix, std::int64_t rows, std::int64_t columns) {
       return checked(module.orthogonalize(matrix, rows, columns), ErrorKind::failed);
@@ -184,7 +202,8 @@ Result<std::unique_ptr<train::Engine>> hooks_engine(const job::Config& config,
     const auto parallel_for = std::bind_front(on_torch_threads, config.train.threads);
     device = {"cpu", train::host_backend("", {parallel_for, orthogonalize}), {}};
   }
-  auto pass = std::make_unique<HooksPass>(module, model, config.train.seed, device->point_storage);
+  auto pass = std::make_unique<HooksPass>(module, model, config.train.seed, device->point_storage,
+                                          layout.at("experts").get<std::vector<std::size_t>>());
   TESON_TRY_VOID(pass->place(device->name));
   return std::make_unique<train::Engine>(std::move(model), std::move(pass),
                                          std::move(device->backend));
@@ -230,4 +249,44 @@ TESON_EXPORT int teson_open_gradient(TesonBuckets* buckets, std::size_t bucket, 
 
 TESON_EXPORT int teson_scatter(TesonBuckets* buckets, std::size_t bucket) {
   return teson::python::attempt_in(*buckets, [&] { return buckets->collectives.scatter(bucket); });
+}
+
+// The same for train::PassExperts.
+
+/// `all`: see gather_json. It lives until the next answer.
+TESON_EXPORT int teson_experts_meet(TesonBuckets* buckets, const char* own, const char** all) {
+  using namespace teson::python;
+  return attempt_in(*buckets, [&]() -> teson::Result<void> {
+    TESON_TRY(answer(), gather_json(buckets->experts->parts.group, own));
+    *all = answer().c_str();
+    return {};
+  });
+}
+
+TESON_EXPORT int teson_experts_start(TesonBuckets* buckets, const TesonTransfer* transfers,
+                                     std::size_t count) {
+  return teson::python::attempt_in(*buckets, [&] {
+    return teson::python::start_transfers(*buckets->experts->exchange, {transfers, count});
+  });
+}
+
+TESON_EXPORT int teson_experts_wait(TesonBuckets* buckets) {
+  return teson::python::attempt_in(*buckets, [&] { return buckets->experts->exchange->wait(); });
+}
+
+TESON_EXPORT int teson_experts_shard(TesonBuckets* buckets, std::size_t bucket,
+                                     TesonExpertShard* into) {
+  return teson::python::attempt_in(*buckets, [&]() -> teson::Result<void> {
+    const teson::train::PassExperts::Shard shard = buckets->experts->shard(bucket);
+    *into = {shard.weights.data, shard.weights.width, shard.sum, into->cuts};
+    std::ranges::copy(shard.cuts, into->cuts);
+    return {};
+  });
+}
+
+TESON_EXPORT int teson_experts_summed(TesonBuckets* buckets, std::size_t bucket) {
+  return teson::python::attempt_in(*buckets, [&]() -> teson::Result<void> {
+    buckets->experts->on_summed(bucket);
+    return {};
+  });
 }

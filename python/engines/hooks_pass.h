@@ -17,7 +17,16 @@
 struct TesonBuckets {
   teson::train::PassBuckets& collectives;
   std::function<void(std::size_t bucket)> on_gathered;
+  const teson::train::PassExperts* experts;
   std::optional<teson::Error> error;  ///< the first one, which ends the pass
+};
+
+/// train::PassExperts::Shard.
+struct TesonExpertShard {
+  const void* weights;
+  std::size_t width;
+  float* sum;
+  std::size_t* cuts;  ///< Python's, with an element for each rank and one more
 };
 
 /// Where a pass reports final gradients, through teson_report_final.
@@ -45,6 +54,9 @@ struct TesonPass {
   std::uint8_t* used;             ///< the answer: PassResult::used
   const TesonListener* listener;  ///< null unless the all-reduce overlaps this pass
   bool is_refused;                ///< the answer of a failed pass: another try would not help
+  float* routing;                 ///< the answer: PassResult::routing
+  std::int32_t shard;             ///< under expert parallelism, like the next two; else -1
+  bool is_first, is_last;         ///< of its lane
 };
 
 /// Where the module's tensors belong. Each array has an element for each entry of Python's layout.

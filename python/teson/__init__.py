@@ -67,6 +67,7 @@ def train(
     context_parallel: int | None = None,
     pipeline_parallel: int | None = None,
     inject: str | Sequence[str] | None = None,
+    expert_parallel: int | None = None,
 ) -> dict[str, Any]:
     """Trains a model in worker processes, and returns the run's summary.json as a dictionary.
 
@@ -96,6 +97,7 @@ def train(
         shards: Workers over which parameters, gradients and optimizer state are sharded (FSDP).
         tensor_parallel, context_parallel, pipeline_parallel: Workers that split each layer, each
             sequence, or the list of blocks. A replica has their product times `shards`.
+        expert_parallel: Shards among which tokens travel to their experts.
         replicas: Data-parallel copies of these; a failed one recovers from the others.
         nodes, hosts: As `teson train --nodes` and `--hosts`.
         run_dir: The run's folder. An earlier run in it is resumed, or with `start_anew` moved aside.
@@ -135,6 +137,7 @@ def train(
             "cluster.tensor_parallel": tensor_parallel,
             "cluster.context_parallel": context_parallel,
             "cluster.pipeline_parallel": pipeline_parallel,
+            "cluster.expert_parallel": expert_parallel,
             "cluster.replicas": replicas,
         }
         keys = {"model.python": sys.executable, **keywords.merge(given, settings or {})}

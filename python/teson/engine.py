@@ -1,7 +1,6 @@
 """A user's module as the step loop needs it: weights in one array, gradients added to a buffer, random numbers from a seed."""
 
 import ctypes
-import fnmatch
 from contextlib import nullcontext
 from functools import partial
 
@@ -9,6 +8,7 @@ import torch
 from torch.utils._pytree import tree_map
 
 from teson.loss import count_value
+from teson.models import routing
 from teson.models.batch_checks import RepeatedBatch
 from teson.models.batches import open_batches
 from teson.models.deferred import build_deferred
@@ -45,10 +45,11 @@ class Engine:
         self.batches = open_batches(settings)
         self.checked_batches = RepeatedBatch(self.batches, settings)
         self.buffers = list(buffers_of(self.module))
-        self.averages = [buffer for buffer in self.buffers if any(fnmatch.fnmatchcase(buffer.name, pattern) for pattern in settings["model.averaged"])]
+        averaged = routing.averaged_buffers(self.module, settings)
+        self.averages = [buffer for buffer in self.buffers if buffer.name in averaged]
         self.weights = Weights(self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings)
         if settings["train.recompute"] == "full":
-            recompute_blocks(self.module, (buffer.tensor for buffer in self.averages))
+            recompute_blocks(self.module, (buffer.tensor for buffer in self.averages if averaged[buffer.name] is None))
         self.sharding = None
 
     def layout(self):
@@ -132,12 +133,22 @@ class Engine:
                 buffer.set(value)
         if not call.training:
             return self.evaluate(batch)
-        loss, count = self.forward(batch)
+        routed = routing.Routing(self.weights.layers)
+        with routed.counting():
+            loss, count = self.forward(batch)
         self.backward(loss, count, call.listener)
+        tokens = self.report_routing(routed, call) if self.weights.layers else {}
         # In the gradient stands by how much the pass has changed a running average.
         for buffer, entry, value in zip(self.averages, self.weights.averaged, before):
-            entry.tensor.grad = (buffer.now().detach() - value).float()
+            is_bias = entry.balances is not None
+            entry.tensor.grad = routing.excess(tokens[entry.balances], value) if is_bias else (buffer.now().detach() - value).float()
         return loss, count
+
+    def report_routing(self, routed: routing.Routing, call: "ctypes.Structure") -> "dict[torch.nn.Module, torch.Tensor]":
+        """Returns the tokens of each layer's experts, if their biases follow them."""
+        totals = routed.totals()
+        tensor_at(call.routing, len(totals), torch.float32, CPU).copy_(totals)
+        return routing.counts_to_balance(totals, self.weights.layers) if self.settings["train.router_bias_rate"] else {}
 
     def forward(self, batch):
         # The cache would hold a copy of every weight until the forward pass ends.

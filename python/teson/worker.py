@@ -20,7 +20,8 @@ class Pass(ctypes.Structure):
                 ("lane", ctypes.c_int32), ("microbatch", ctypes.c_int32), ("seed", ctypes.c_uint32), ("training", ctypes.c_bool),
                 ("gradient", ctypes.c_void_p), ("buckets", ctypes.c_void_p), ("cuts", ctypes.POINTER(ctypes.c_int64)), ("bucket_count", ctypes.c_int64),
                 ("loss", ctypes.c_float), ("targets", ctypes.c_double), ("samples", ctypes.c_int64), ("used", ctypes.POINTER(ctypes.c_uint8)),
-                ("listener", ctypes.c_void_p), ("is_refused", ctypes.c_bool)]
+                ("listener", ctypes.c_void_p), ("is_refused", ctypes.c_bool), ("routing", ctypes.c_void_p), ("shard", ctypes.c_int32),
+                ("is_first", ctypes.c_bool), ("is_last", ctypes.c_bool)]
 
 
 class Place(ctypes.Structure):

@@ -56,6 +56,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   job::Config plain = config;
   plain.run.dir = folder / "plain";
   plain.cluster.replicas = plain.cluster.min_replicas = plain.cluster.shards = 1;
+  if (plain.cluster.expert_parallel) plain.cluster.expert_parallel = 1;
   SessionOptions alone;
   alone.hosts.gpus_per_node = options.hosts.gpus_per_node;
   alone.keeps_replicas = true;

@@ -383,6 +383,9 @@ std::vector<ConfigKey> train_keys() {
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),
           "Stop after this many consecutive steps skipped for NaN or infinite gradients."),
+      key("train.router_bias_rate", identity, real(0, 1), FIELD(train.router_bias_rate),
+          "Step size of auxiliary-loss-free load balancing, for routers with a bias; DeepSeek-V3 "
+          "used 0.001. See docs/experts.md."),
       key("train.generate_prompt", free, length(0, 4096), FIELD(train.generate_prompt),
           "Prompt for the sample generated after training."),
       key("train.generate_tokens", free, whole(0, 1 << 16), FIELD(train.generate_tokens),
@@ -456,6 +459,10 @@ std::vector<ConfigKey> cluster_keys() {
           "the key/value heads of a tensor-parallel rank."),
       key("cluster.pipeline_parallel", plan, whole(1, 64), FIELD(cluster.pipeline_parallel),
           "Pipeline stages, through which a lane's batch.microbatches flow in a 1F1B schedule."),
+      key("cluster.expert_parallel", plan, whole(1, 4096), FIELD(cluster.expert_parallel),
+          "Expert-parallel degree: shards among which tokens travel to their experts. It divides "
+          "cluster.shards and the experts of a layer. See docs/experts.md.",
+          "experts are sharded like other weights"),
       key("cluster.share", plan, any, FIELD(cluster.share),
           "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
           "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). The "

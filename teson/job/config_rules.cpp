@@ -369,7 +369,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
     std::ranges::move(check_script_keys(config), std::back_inserter(problems));
     check_interval(config, problems);
     check_cluster(config, problems);
-    return problems;
+    return problems.empty() ? check_experts(config) : problems;
   }
   if (config.script.lanes != 1)
     problems.push_back({{"script.lanes"}, "is for `teson launch`; use batch.lanes"});
@@ -387,6 +387,7 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   check_groups(config, problems);
   check_cluster(config, problems);
   check_features(config, problems);
+  if (problems.empty()) problems = check_experts(config);
   if (problems.empty()) return check_model_parallelism(config);
   return problems;
 }

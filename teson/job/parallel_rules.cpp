@@ -90,6 +90,40 @@ std::string rank_text(const ClusterSection& cluster, int rank) {
   return text;
 }
 
+std::string experts_key(const Config& config) {
+  if (config.cluster.expert_parallel) return "cluster.expert_parallel";
+  return config.train.router_bias_rate > 0 ? "train.router_bias_rate" : "";
+}
+
+std::vector<ConfigProblem> check_experts(const Config& config) {
+  const ClusterSection& cluster = config.cluster;
+  const std::string key = experts_key(config);
+  if (key.empty()) return {};
+  if (const int degree = cluster.expert_parallel.value_or(1); cluster.shards % degree != 0) {
+    std::vector<int> fitting;
+    for (int each = 1; each <= cluster.shards; each *= 2)
+      fitting.push_back(each);
+    return {{{key, "cluster.shards"},
+             fmt::format("expected a divisor of cluster.shards = {}, found {}; {} fit{}",
+                         cluster.shards, degree, fmt::join(fitting, ", "),
+                         fitting.size() == 1 ? "s, unless you raise cluster.shards" : "")}};
+  }
+  const ModelKind kind = model_kind(config);
+  if (kind == ModelKind::script) return {};
+  if (kind == ModelKind::python_whole)
+    return {{{key, "train.route"}, R"(needs train.route = "auto" or "hooks")"}};
+  if (kind == ModelKind::cpp_module ||
+      (kind == ModelKind::built_in && config.train.init_from.empty())) {
+    return {{{key},
+             "needs a mixture of experts from transformers, in train.init_from or in a Python "
+             "model.module"}};
+  }
+  if (const std::string split = model_parallel_key(cluster); !split.empty())
+    return {{{key, split}, fmt::format("cannot be combined with {}; leave one out", split)}};
+  if (!cluster.moves_tokens() || cluster.share == Share::weights) return {};
+  return {{{key, "cluster.share"}, R"(needs cluster.share = "weights")"}};
+}
+
 std::vector<ConfigProblem> check_model_parallelism(const Config& config) {
   const ClusterSection& cluster = config.cluster;
   const std::string key = model_parallel_key(cluster);

@@ -19,4 +19,9 @@ std::string replica_text(const ClusterSection& cluster);
 /// " stage 1 tensor 0": where a rank of a replica is, on each axis that has several.
 std::string rank_text(const ClusterSection& cluster, int rank);
 
+/// The key that asks for Tesón's own handling of experts, and so for the hooks route; or "".
+std::string experts_key(const Config& config);
+/// What can be said of that key without the model.
+std::vector<ConfigProblem> check_experts(const Config& config);
+
 }  // namespace teson::job

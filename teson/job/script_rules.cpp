@@ -11,14 +11,24 @@ namespace teson::job {
 
 std::vector<ConfigProblem> check_script_keys(const Config& config) {
   std::vector<ConfigProblem> out;
-  constexpr std::array applying = {"model.python",          "batch.lanes",
-                                   "train.steps",           "train.seed",
-                                   "train.threads",         "train.device",
-                                   "cluster.replicas",      "cluster.min_replicas",
-                                   "cluster.lighthouse",    "cluster.heartbeat_ms",
-                                   "cluster.restarts_max",  "cluster.restart_window_s",
-                                   "cluster.grace_seconds", "cluster.audit_cost",
-                                   "cluster.shards",        "cluster.prefetch_mb"};
+  constexpr std::array applying = {"model.python",
+                                   "batch.lanes",
+                                   "train.steps",
+                                   "train.seed",
+                                   "train.threads",
+                                   "train.device",
+                                   "cluster.replicas",
+                                   "cluster.min_replicas",
+                                   "cluster.lighthouse",
+                                   "cluster.heartbeat_ms",
+                                   "cluster.restarts_max",
+                                   "cluster.restart_window_s",
+                                   "cluster.grace_seconds",
+                                   "cluster.audit_cost",
+                                   "cluster.shards",
+                                   "cluster.prefetch_mb",
+                                   "cluster.expert_parallel",
+                                   "train.router_bias_rate"};
   Config defaults;
   if (config.data.vocabulary != 0) resolve(defaults);
   for (const ConfigKey& key : config_keys()) {

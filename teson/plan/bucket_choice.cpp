@@ -37,8 +37,8 @@ std::vector<Unit> units_of(const Model& model, bool whole_blocks) {
     const auto own = std::string_view(parameter.name).substr(0, parameter.name.rfind('.'));
     const std::string_view name = whole_blocks ? block_or_self(own) : part_or_self(own);
     if (units.empty() || units.back().name != name) units.push_back({name, block_of(own), {}});
-    units.back().reads.push_back(joined_offset(model, parameter));
-    units.back().parameters += parameter.elements;
+    if (!parameter.stays_with_owner) units.back().reads.push_back(joined_offset(model, parameter));
+    units.back().parameters += active_elements(parameter);
     units.back().has_matrix |= parameter.shape.size() > 1;
   }
   // Norms are often registered after the modules that they precede, so all of a block reads them.

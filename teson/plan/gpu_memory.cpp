@@ -43,6 +43,7 @@ std::int64_t nccl_bytes(const job::ClusterSection& cluster, const Mesh& mesh) {
   add(tensor, 1);
   add(cluster.context_parallel, tensor);
   add(mesh.shards, tensor);
+  if (cluster.moves_tokens()) add(mesh.shards, tensor);
   add(stages, tensor * mesh.shards, 2);
   add(mesh.replicas, tensor * mesh.shards * stages);
   if (mesh.shards > 2) mebibytes += 24;

@@ -86,6 +86,7 @@ Passing passing_of(const job::Config& config, const Model& model, const Placemen
   // Norms weigh nothing.
   if (model.llama)
     std::erase_if(buckets, [&](std::int64_t size) { return size <= 2 * model.dimension; });
+  if (buckets.empty()) buckets.push_back(0);  // Only experts are trained.
   const std::int64_t largest = std::ranges::max(buckets);
   // A table that is the head, too, gets gradients from the beginning to the end. So long its
   // weights are read if there is a block beside it.

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <map>
+#include <numeric>
 #include <ranges>
 #include <string_view>
 #include <utility>
@@ -62,11 +63,25 @@ void guess_transformer(const PythonModel& table, Model& model) {
   for (const job::Parameter& row : table.rows) {
     const std::size_t rank = row.shape.size();
     if (rank < 2 || row.shape == first.shape) continue;
-    const std::int64_t width = row.shape[rank - 1] + row.shape[rank - 2];
+    const std::int64_t width = (row.shape[rank - 1] + row.shape[rank - 2]) *
+                               std::max<std::int64_t>(row.experts_per_token, 1);
     model.all_widths += width;
     model.block_width = std::max(model.block_width, widths[block_of(row.name)] += width);
   }
   model.blocks = std::ssize(widths);
+}
+
+// The cuts that would result if the parameters that stay with their owners were taken out.
+std::vector<std::int64_t> travelling_cuts(const Model& model, const job::ClusterSection& cluster,
+                                          bool frozen) {
+  std::vector<std::int64_t> cuts = bucket_cuts(model, cluster.buckets, cluster.bucket_mb, frozen);
+  for (const job::Parameter& each : std::views::reverse(model.parameters)) {
+    if (!each.stays_with_owner || each.is_frozen() != frozen) continue;
+    for (auto cut = cuts.erase(std::ranges::lower_bound(cuts, each.offset)); cut != cuts.end();
+         ++cut)
+      *cut -= each.elements;
+  }
+  return cuts;
 }
 
 }  // namespace
@@ -86,7 +101,18 @@ std::int64_t Buckets::largest() const {
   return parameters.empty() ? 0 : std::ranges::max(parameters);
 }
 
+std::int64_t Buckets::total() const {
+  return std::reduce(parameters.begin(), parameters.end());
+}
+
+std::int64_t active_elements(const job::Parameter& parameter) {
+  if (parameter.experts_per_token == 0) return parameter.elements;
+  return parameter.elements / parameter.shape.front() * parameter.experts_per_token;
+}
+
 void Model::add(job::Parameter parameter) {
+  active += active_elements(parameter);
+  has_experts |= parameter.experts_per_token > 0;
   std::int64_t& end = parameter.is_frozen() ? frozen : trained;
   parameter.offset = std::exchange(end, end + parameter.elements);
   parameters.push_back(std::move(parameter));
@@ -115,13 +141,14 @@ std::string unmatched_buckets_warning(const Model& model,
 }
 
 Model with_buckets(Model model, const job::ClusterSection& cluster) {
-  const auto cuts = bucket_cuts(model, cluster.buckets, cluster.bucket_mb, /*frozen=*/false);
+  for (job::Parameter& each : model.parameters)
+    each.stays_with_owner = each.experts_per_token > 0 && cluster.moves_tokens();
+  const auto cuts = travelling_cuts(model, cluster, /*frozen=*/false);
   // The first bucket stays if the head is there, and the backward pass looks up no table.
   model.buckets = Buckets::between(
       cuts, model.llama && !model.tied_head && cuts[1] > model.vocabulary * model.dimension);
-  model.frozen_buckets =
-      Buckets::between(bucket_cuts(model, cluster.buckets, cluster.bucket_mb, /*frozen=*/true),
-                       /*reads_first_again=*/false);
+  model.frozen_buckets = Buckets::between(travelling_cuts(model, cluster, /*frozen=*/true),
+                                          /*reads_first_again=*/false);
   return model;
 }
 
@@ -153,7 +180,7 @@ Model describe_table(const job::Config& config, const PythonModel& table) {
   double forward = table.forward_flops / tokens, backward = table.backward_flops / tokens;
   if (forward == 0 && table.reads_tokens) {
     const auto all = static_cast<double>(model.trained + model.frozen);
-    forward = 2 * all - (model.tied_head ? 0 : head);
+    forward = 2 * static_cast<double>(model.active) - (model.tied_head ? 0 : head);
     backward = forward * (1 + static_cast<double>(model.trained) / all);
   }
   model.operations = {std::max(0.0, forward - head), std::min(forward, head), backward};

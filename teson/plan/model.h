@@ -20,6 +20,7 @@ struct Buckets {
   static Buckets between(const std::vector<std::int64_t>& cuts, bool reads_first_again);
   std::int64_t first() const { return parameters.empty() ? 0 : parameters.front(); }
   std::int64_t largest() const;
+  std::int64_t total() const;
 };
 
 /// The FLOPs of one token: a multiplication and an addition for each weight that it meets, and for
@@ -34,8 +35,10 @@ struct Operations {
 /// What the planner knows of a model, built in or from Python. Sizes are in elements.
 struct Model {
   std::int64_t trained = 0, frozen = 0;
-  job::ParameterTable parameters;  ///< trained and frozen ones count their offsets separately
-  Buckets buckets, frozen_buckets;
+  std::int64_t active = 0;  ///< of both, those that a token uses: all but most experts
+  bool has_experts = false;
+  job::ParameterTable parameters;   ///< trained and frozen ones count their offsets separately
+  Buckets buckets, frozen_buckets;  ///< without the experts that stay with their owners
   Operations operations;
   std::int64_t constant_bytes = 0;
 
@@ -56,6 +59,9 @@ struct Model {
   /// Appends a parameter behind the others of its kind.
   void add(job::Parameter parameter);
 };
+
+/// Those that one token uses.
+std::int64_t active_elements(const job::Parameter& parameter);
 
 /// The cuts of the trained or the frozen parameters: see cut_by_name.
 std::vector<std::int64_t> bucket_cuts(const Model& model, const std::vector<std::string>& patterns,

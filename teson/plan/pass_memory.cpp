@@ -6,6 +6,7 @@
 
 #include "teson/base/json.h"
 #include "teson/plan/buckets.h"
+#include "teson/plan/experts.h"
 #include "teson/plan/memory.h"
 #include "teson/plan/model_parallel.h"
 
@@ -29,7 +30,8 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
       master_bytes * std::min(tokens, gpu_loss_chunk_tokens) * model.vocabulary;
   const auto with = [&](job::Recompute recompute) -> PassMemory::BySharding {
     config.train.recompute = recompute;
-    const std::int64_t kept = activation_bytes(config, model) + model.constant_bytes;
+    const std::int64_t kept = activation_bytes(config, model) + model.constant_bytes +
+                              expert_working_bytes(config, model);
     if (config.train.engine == job::EngineKind::eager) return {kept, kept, kept};
     // One bucket is in use while others are in flight: see BucketSchedule.
     const std::int64_t local = kept + (model.llama ? logits : 0);
@@ -37,9 +39,14 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
     return {local, resident, resident + 2 * gathered_bytes + prefetched_bytes};
   };
   const std::int64_t in_block = tokens * width * model.block_width;
+  // The evaluator has no owners.
+  std::int64_t evaluated = gathered_bytes;
+  for (const job::Parameter& each : model.parameters)
+    if (each.stays_with_owner)
+      evaluated = std::max(evaluated, weight_bytes(config, model) * each.elements);
   return {.selective = with(job::Recompute::selective),
           .full = with(job::Recompute::full),
-          .evaluation = 2 * gathered_bytes + std::max(in_block, 2 * logits),
+          .evaluation = 2 * evaluated + std::max(in_block, 2 * logits),
           .source = {model.block_width > 0 ? PassSource::Kind::estimate : PassSource::Kind::unknown,
                      std::move(reason)}};
 }

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "teson/job/model_kind.h"
+#include "teson/plan/experts.h"
 #include "teson/plan/model_parallel.h"
 
 namespace teson::plan {
@@ -107,9 +108,9 @@ std::int64_t bucket_count(const Buckets& trained, const Model& model, const Plac
 // Within a replica whose workers have no memory in common.
 Traffic traffic_within(const job::Config& config, const Model& model, const Placement& placement,
                        const Mesh& mesh) {
-  const double whole = fp32_bytes * static_cast<double>(model.trained);
   const Buckets buckets = cpu_buckets(model, placement);
-  const std::int64_t first_bucket = buckets.parameters.front();
+  const double whole = fp32_bytes * static_cast<double>(buckets.total());
+  const std::int64_t first_bucket = buckets.first();
   const double first = fp32_bytes * static_cast<double>(first_bucket);
   const auto& batch = config.batch;
   // Of a table that is only looked up, the rows of a pass and of a lane, if they are few.
@@ -198,6 +199,21 @@ WorkerPlan with_model_parallelism(WorkerPlan worker, const job::Config& config, 
   return worker;
 }
 
+WorkerPlan with_experts(WorkerPlan worker, const job::Config& config, const Model& model,
+                        const Device& device, int ranks_per_node) {
+  if (worker.work) return worker;  // A dry run has counted them.
+  const ExpertCost cost =
+      expert_cost(config, model, device, Mesh(config, worker.placement).waves, ranks_per_node);
+  const double again_s = cost.recomputed_flops * flop_seconds(config, device);
+  worker.all_to_all_bytes = static_cast<std::int64_t>(cost.token_bytes);
+  worker.sent_bytes += static_cast<std::int64_t>(cost.token_bytes + cost.weight_bytes);
+  if (device.is_gpu()) worker.intra_node_bytes += static_cast<std::int64_t>(cost.intra_node_bytes);
+  worker.exposed_communication_s += cost.exposed_s;
+  worker.recompute_s += again_s;
+  worker.compute_s += again_s + cost.gradient_bytes / device.memory_bytes;
+  return worker;
+}
+
 WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const Device& device,
                            const Placement& placement, bool near) {
   config.train.recompute = choose_recompute(
@@ -232,9 +248,9 @@ WorkerPlan plan_cpu_worker(job::Config config, PassMemoryCache& passes, const De
                           .compute_s = compute.all_s,
                           .recompute_s = compute.recompute_s,
                           .exposed_communication_s = exposed_s};
-  return with_model_parallelism(
-      worker, config, passes.model(), device,
-      near ? config.cluster.workers_per_replica() : config.cluster.tensor_parallel);
+  const int per_node = near ? config.cluster.workers_per_replica() : config.cluster.tensor_parallel;
+  return with_model_parallelism(with_experts(worker, config, model, device, per_node), config,
+                                passes.model(), device, per_node);
 }
 
 // The full size of what a replica's GPUs all-gather and reduce-scatter in a step.
@@ -247,7 +263,7 @@ double gpu_collectives(const job::Config& config, const Model& model, const Plac
       placement.weights ? static_cast<double>(mesh.waves) * config.batch.microbatches : 1;
   const Traffic frozen = frozen_gathers(config, model, placement, mesh);
   return gathers * static_cast<double>(weight_bytes(config, model)) * fetched +
-         mesh.waves * fp32_bytes * static_cast<double>(model.trained) + frozen.beside_passes +
+         mesh.waves * fp32_bytes * static_cast<double>(buckets.total()) + frozen.beside_passes +
          frozen.alone;
 }
 
@@ -292,7 +308,8 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       .recompute_s = compute.recompute_s,
       .exposed_communication_s =
           all_reduce_s - hidden_s + (cost ? cost->exposed_s : speed.byte_s * size)};
-  return with_model_parallelism(worker, config, passes.model(), device, per_node);
+  return with_model_parallelism(with_experts(worker, config, model, device, per_node), config,
+                                passes.model(), device, per_node);
 }
 
 WorkerPlan plan_placed_worker(job::Config config, PassMemoryCache& passes, const Device& device,
@@ -366,6 +383,23 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
           .better = gpu && !gpu->fits() ? std::nullopt : find_batch_layout(plan.config, fits)};
 }
 
+void compare_expert_degrees(Plan& plan, Model model, int machines) {
+  job::Config config = plan.config;
+  if (config.cluster.shards == 1 || config.cluster.workers_per_lane() > 1) return;
+  config.cluster.share = job::Share::weights;
+  model.has_hooks = true;
+  double best_s = std::numeric_limits<double>::infinity();
+  for (const int degree : expert_degrees(config, model)) {
+    config.cluster.expert_parallel = degree;
+    PassMemoryCache passes(model, {});
+    const WorkerPlan& worker = plan.by_expert_degree[degree] =
+        plan_placed_worker(config, passes, plan.device, placement_of(config), machines);
+    if (worker.step_s() >= best_s || (worker.gpu && !worker.gpu->fits())) continue;
+    best_s = worker.step_s();
+    plan.suggested_degree = degree;
+  }
+}
+
 }  // namespace
 
 WorkerPlan plan_worker(const job::Config& config, PassMemoryCache& passes, const Device& device,
@@ -382,12 +416,14 @@ Plan make_plan(const job::Config& config, PassMemoryCache passes, Device device,
             .device = device,
             .parameters = model.trained + model.frozen,
             .frozen = model.frozen,
-            .worker = plan_placed_worker(config, passes, device, placement_of(config), machines)};
+            .worker = plan_placed_worker(config, passes, device, placement_of(config), machines),
+            .active = model.active};
+  compare_expert_degrees(plan, model, machines);
   const auto& gpu = plan.worker.gpu;
   if (gpu || !passes.model(config).llama) plan.source = passes.of(config).source;
   if (gpu && !gpu->fits()) plan.layout = find_layout(config, passes, gpu->capacity, is_resumed);
   if (survives_loss(config)) plan.loss = plan_loss(plan, passes, machines);
-  if (config.cluster.sharding_degree() == 1) return plan;
+  if (config.cluster.sharding_degree() == 1 || config.cluster.moves_tokens()) return plan;
   for (const Placement& placement : placements) {
     if (device.is_gpu() && placement.gradients && config.train.engine == job::EngineKind::eager)
       continue;

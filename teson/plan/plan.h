@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -35,6 +36,7 @@ struct WorkerPlan {
   double exposed_communication_s = 0;  ///< meanwhile nothing is computed
   std::int64_t activation_bytes = 0;   ///< the part of `sent_bytes` for model parallelism
   double bubble_s = 0;                 ///< a pipeline stage waits for the others
+  std::int64_t all_to_all_bytes = 0;   ///< the part of `sent_bytes` that is tokens for experts
   double step_s() const { return compute_s + exposed_communication_s + bubble_s; }
 };
 
@@ -49,6 +51,10 @@ struct Plan {
   std::optional<PassSource> source;   ///< unset for the built-in model on CPUs
   std::optional<Layout> layout;       ///< one that fits the GPU, if `worker` does not
   std::optional<ReplicaLoss> loss{};  ///< see survives_loss
+  std::int64_t active = 0;            ///< the parameters that a token uses
+  /// Of a mixture of experts: `worker` on the hooks route, by cluster.expert_parallel.
+  std::map<int, WorkerPlan> by_expert_degree{};
+  std::optional<int> suggested_degree{};  ///< the fastest of these that fits
 };
 
 /// Plans for workers on so many machines, or on more if their GPUs do not suffice. An unset

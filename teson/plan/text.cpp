@@ -105,6 +105,7 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
   if (on_gpu) add_bytes("of that inter-node", inter_node_bytes);
   if (config.cluster.workers_per_lane() > 1)
     add_bytes("activations sent", &WorkerPlan::activation_bytes);
+  if (config.cluster.moves_tokens()) add_bytes("all-to-all sent", &WorkerPlan::all_to_all_bytes);
   if (config.cluster.pipeline_parallel > 1) add_seconds("pipeline bubble", &WorkerPlan::bubble_s);
   add_seconds("exposed communication", &WorkerPlan::exposed_communication_s);
   add_seconds("recomputation", &WorkerPlan::recompute_s);
@@ -126,6 +127,7 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
                                  {"sent_bytes_per_rank", worker.sent_bytes},
                                  {"exposed_communication_s", worker.exposed_communication_s},
                                  {"activation_bytes_per_rank", worker.activation_bytes},
+                                 {"all_to_all_bytes_per_rank", worker.all_to_all_bytes},
                                  {"bubble_s", worker.bubble_s},
                                  {"step_s", worker.step_s()}};
   for (const auto& [name, mb] : {std::pair("bucket_mb", bucket_mb(worker, config)),
@@ -155,6 +157,30 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   json["evaluation_fits"] = gpu->evaluation_fits();
   json["inter_node_bytes_per_rank"] = inter_node_bytes(worker);
   return json;
+}
+
+std::string experts_text(const Plan& plan) {
+  if (plan.by_expert_degree.size() < 2) return "";
+  Table table{{"cluster.expert_parallel"},
+              {"peak per worker, GB"},
+              {"sent per worker, GB"},
+              {"of that all-to-all, GB"},
+              {"step, s"}};
+  for (const auto& [degree, worker] : plan.by_expert_degree) {
+    const std::array column{std::to_string(degree), gigabytes(worker.memory.total()),
+                            gigabytes(worker.sent_bytes), gigabytes(worker.all_to_all_bytes),
+                            fmt::format("{:.2f}", worker.step_s())};
+    for (std::size_t row = 0; row < column.size(); ++row)
+      table[row].push_back(column.at(row));
+  }
+  std::string text = "\nWith ZeRO-3 on the hooks route, and an even load of the experts:\n" +
+                     console::format_table(table, 1);
+  const std::optional<int> degree = plan.suggested_degree;
+  if (!degree || degree == plan.config.cluster.expert_parallel.value_or(1)) return text;
+  return text + fmt::format(
+                    "The fastest of these is:\n  --set cluster.expert_parallel={} --set "
+                    "cluster.share=weights\n",
+                    *degree);
 }
 
 std::string why_no_survivors(const job::Config& config) {
@@ -285,10 +311,12 @@ std::string to_text(const Plan& plan) {
   const auto& cluster = plan.config.cluster;
   std::vector<WorkerPlan> workers{plan.worker};
   workers.insert(workers.end(), plan.others.begin(), plan.others.end());
-  const std::string trained =
-      plan.frozen == 0
-          ? ""
-          : fmt::format(" ({} trained)", fmt::group_digits(plan.parameters - plan.frozen));
+  std::vector<std::string> counts;
+  if (plan.frozen > 0)
+    counts.push_back(fmt::format("{} trained", fmt::group_digits(plan.parameters - plan.frozen)));
+  if (plan.active < plan.parameters)
+    counts.push_back(fmt::format("{} active", fmt::group_digits(plan.active)));
+  const std::string trained = counts.empty() ? "" : fmt::format(" ({})", fmt::join(counts, ", "));
   std::string text = fmt::format(
       "{} parameters{}, {} tokens a step\n{} replica{} of {}: {} workers on {}, {:g} Gbit/s "
       "each\n\n{}",
@@ -306,18 +334,20 @@ std::string to_text(const Plan& plan) {
   } else if (!note.empty()) {
     text += "\n" + note;
   }
-  return text + "\n" + loss_text(plan);
+  return text + experts_text(plan) + "\n" + loss_text(plan);
 }
 
 std::string to_json(const Plan& plan) {
   nlohmann::ordered_json json = {
       {"parameters", plan.parameters},
       {"frozen_parameters", plan.frozen},
+      {"active_parameters", plan.active},
       {"replicas", plan.config.cluster.replicas},
       {"shards", plan.config.cluster.shards},
       {"tensor_parallel", plan.config.cluster.tensor_parallel},
       {"context_parallel", plan.config.cluster.context_parallel},
       {"pipeline_parallel", plan.config.cluster.pipeline_parallel},
+      {"expert_parallel", plan.config.cluster.expert_parallel.value_or(1)},
       {"tokens_per_step", job::tokens_per_step(plan.config)},
       {"device", plan.device.name},
       {"device_trains", true},
@@ -339,6 +369,7 @@ std::string to_json(const Plan& plan) {
                 {"recovery_peak_bytes", plan.layout->recovery_peak}};
     }
   }
+  if (plan.suggested_degree) json["suggested_expert_parallel"] = *plan.suggested_degree;
   json["lost_replica"] = plan.loss ? json_of(*plan.loss) : nullptr;
   auto& others = json["others"] = nlohmann::ordered_json::array();
   for (const WorkerPlan& worker : plan.others)

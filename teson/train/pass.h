@@ -104,7 +104,7 @@ enum class Gathers : std::uint8_t {
 struct PassTraits {
   std::string execution_class{};  ///< what it adds to that of the backend
   Gathers gathers = Gathers::never;
-  bool reports_use = false;  ///< it may leave parameters without a gradient
+  bool reports_use = false;            ///< it may leave parameters without a gradient
   std::vector<std::size_t> experts{};  ///< of each layer whose routing it reports
 };
 

@@ -9,6 +9,7 @@
 #include "teson/base/log.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/recovery/open_column.h"
+#include "teson/train/state/routing.h"
 #include "teson/train/step/memory_peak.h"
 
 namespace teson::train {
@@ -296,6 +297,7 @@ job::StepReport Trainer::report_of(const StepOutcome& update) const {
   record.tokens_per_s = seconds > 0 ? static_cast<double>(update.tokens) / seconds : 0;
   record.learning_rate = update.learning_rate;
   record.gradient_norm = update.gradient_norm;
+  record_routing(update.routing, replica_.shard().experts(), record);
   record.seconds = seconds;
   record.replicas = static_cast<int>(epoch().members.size());
   record.epoch = static_cast<std::uint64_t>(epoch().epoch);

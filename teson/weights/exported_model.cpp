@@ -33,7 +33,13 @@ job::Parameter parse_exported_parameter(JsonFields& fields) {
     }
     parameter.elements *= size;
   }
-  return {parameter.name, parameter.shape, kind.value_or(parameter.kind)};
+  parameter = {parameter.name, parameter.shape, kind.value_or(parameter.kind)};
+  if (!fields.is_set("experts_per_token")) return parameter;
+  parameter.experts_per_token = fields.whole<std::int64_t>("experts_per_token");
+  if (parameter.shape.size() < 2 || parameter.experts_per_token < 1 ||
+      parameter.experts_per_token > parameter.shape.front())
+    fields.wrong("experts_per_token", "from 1 to the first of several sizes");
+  return parameter;
 }
 
 // `calls`: how many stand before this argument's.

@@ -51,8 +51,8 @@ def sha_of(run, failures=0):
     return summary["weights_sha256"]
 
 
-def assert_gradient_of_pytorch(name, run, compute="fp32"):
-    command = [PYTHON, MODELS, name, run.folder / "checkpoints", compute]
+def assert_gradient_of_pytorch(name, run, compute="fp32", models=MODELS):
+    command = [PYTHON, models, name, run.folder / "checkpoints", compute]
     done = subprocess.run(command, stdout=subprocess.PIPE, cwd=run.folder.parent, check=True)
     errors = json.loads(done.stdout)
     worst = max(errors, key=errors.get)

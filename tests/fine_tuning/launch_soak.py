@@ -11,7 +11,7 @@ import subprocess
 import time
 
 import tiny_models
-from reference import transformers
+from reference import torch, transformers
 from support import TESON, main, need, write_lines
 
 # isort: split
@@ -157,6 +157,25 @@ def a_resumed_mixture_of_experts_keeps_its_auxiliary_loss(case):
     assert len(losses) == 12 and min(losses) > 0.5, losses
 
 
+def trl_with_expert_parallelism(case):
+    """DPO has a reference model, and GRPO generates."""
+    base = trl_command(case, "sft", lambda n: preference(n) | {"completion": f" {n}"})
+    shutil.rmtree(case.folder / "model")
+    tiny_models.build("qwen3_moe", output_router_logits=True).save_pretrained(case.folder / "model")
+    tiny_models.tokenizer().save_pretrained(case.folder / "model")
+    for script, options in (("sft", ()), ("dpo", ()), ("grpo", GRPO)):
+        runs, saved = [], []
+        for name, layout in ((script, []), (f"{script}-2", ["--shards=2", "--expert-parallel=2"])):
+            words = ["-m", f"trl.scripts.{script}", *base(name)[2:], *options, "--max_steps=8"]
+            runs.append(launch(case, name, words, options=layout))
+            saved.append((case.folder / f"{name}-out/model.safetensors").read_bytes())
+        assert sha_of(runs[0]) == sha_of(runs[1]) and saved[0] == saved[1], script
+        assert_close(history(case)(f"{script}-2"), history(case)(script), 0)
+        last = runs[1].lines("metrics.jsonl")[-1]
+        assert last["expert_load_min"] < 1 < last["expert_load_max"], last
+        assert script != "sft" or last["router_aux_loss"] > 0.5, last
+
+
 def dpo(case):
     assert_one_result(case, trl_command(case, "dpo", preference), history(case))
 
@@ -282,6 +301,24 @@ def every_architecture_has_its_unsharded_results(case):
     assert sum(isinstance(each[0][0], float) for each in whole.values()) > 200
 
 
+def every_mixture_of_experts_has_its_unsharded_results(case):
+    def is_fused(kind):
+        with contextlib.suppress(Exception), torch.device("meta"):
+            parts = tiny_models.build(kind).modules()
+            return min(part.num_experts for part in parts if hasattr(part, "_apply_gate")) > 1
+
+    script = pathlib.Path(__file__).with_name("sharded_architectures.py")
+    kinds = list(filter(is_fused, tiny_models.KINDS))
+    for name, layout in (("1", []), ("2", ["--shards=2", "--expert-parallel=2"])):
+        run = start(case, name, [script, f"{name}-out", *kinds], options=layout)
+        assert run.wait(3600).status == 0, run.text()
+    whole, sliced = (dict(read_lines(case.folder / f"{n}-out/found.jsonl")) for n in (1, 2))
+    assert [kind for kind in whole if whole[kind] != sliced[kind]] == []
+    trained = sum(isinstance(each[0][0], float) for each in whole.values())
+    print(f"    {trained} of {len(kinds)} architectures train")
+    assert trained > 60
+
+
 def no_shard_holds_half_of_the_training_state(case):
     """TRL's SFT script trains and saves 0.47B parameters. With their gradients and AdamW's moments,
     they take 16 bytes each."""
@@ -334,6 +371,7 @@ main(
     classifier,
     sft,
     a_resumed_mixture_of_experts_keeps_its_auxiliary_loss,
+    trl_with_expert_parallelism,
     dpo,
     kto,
     grpo,
@@ -342,6 +380,7 @@ main(
     trainer_variants,
     a_replacement_enters_the_second_of_two_trainings,
     every_architecture_has_its_unsharded_results,
+    every_mixture_of_experts_has_its_unsharded_results,
     no_shard_holds_half_of_the_training_state,
     lanes_give_the_batch_of_torchrun,
 )

@@ -12,7 +12,9 @@ from typing import Any
 import torch
 
 from . import Refusal
+from .kept_experts import expert_weights
 from .rounds import Item
+from .shard_group import Owner
 from .sharded_tensor import owner_of
 
 _ALIGNMENT = 16  # train::flat_alignment
@@ -32,15 +34,16 @@ class Gradients:
                     f"{name} is {parameter.dtype}, but gradients are summed in float32; "
                     "convert it to float32, bfloat16 or float16"
                 )
-        counts = (each.numel() * self._is_here(each) for each in self._parameters)
+        self._shapes = [self._shape_here(each) for each in self._parameters]
+        counts = (each.numel() for each in self._shapes)
         self._offsets = list(itertools.accumulate((n + -n % _ALIGNMENT for n in counts), initial=0))
         self.elements = max(self._offsets[-1], _ALIGNMENT)
 
-    def layout(self) -> list[tuple[int, int | None]]:
+    def layout(self) -> list[tuple[int, Owner | None]]:
         return [(each.numel(), owner_of(each)) for each in self._parameters]
 
-    def _is_here(self, parameter: torch.Tensor) -> bool:
-        return True
+    def _shape_here(self, parameter: torch.Tensor) -> torch.Size:
+        return parameter.shape
 
     def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
         return self._view(total, index)
@@ -55,8 +58,8 @@ class Gradients:
         return before
 
     def _view(self, flat: torch.Tensor, index: int) -> torch.Tensor:
-        parameter, offset = self._parameters[index], self._offsets[index]
-        return flat[offset : offset + parameter.numel()].view(parameter.shape)
+        shape, offset = self._shapes[index], self._offsets[index]
+        return flat[offset : offset + shape.numel()].view(shape)
 
     @torch.no_grad()
     def _store(self, item: Item, flat: torch.Tensor, index: int) -> None:
@@ -126,7 +129,10 @@ class Gradients:
     def norm(self, total: torch.Tensor) -> float:
         """In pieces, since a long sum in fp32 loses digits. They do not depend on the shards."""
         sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
-        parameters = torch.split(total[: self._offsets[-1]], sizes)
+        parameters, experts = list(torch.split(total[: self._offsets[-1]], sizes)), expert_weights()
+        for index in reversed(range(len(parameters))):
+            if self._parameters[index] in experts and sizes[index]:
+                parameters[index : index + 1] = self._view(total, index).flatten(1)
         pieces = (piece for each in parameters for piece in torch.split(each, 1 << 20))
         norms = torch.stack([torch.linalg.vector_norm(piece) for piece in pieces]).tolist()
         return math.sqrt(math.fsum(self._of_all_shards([each * each for each in norms])))

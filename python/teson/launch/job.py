@@ -14,10 +14,13 @@ from typing import Any, Callable, TypeVar
 
 import torch
 
+from teson.models import routing
+
 from . import Refusal, randomness
 from .gradients import Gradients
 from .isolation import Isolation
 from .kept import Kept
+from .kept_experts import KeptExperts, layers_for
 from .loop_source import check_loop
 from .position import took_another_path
 from .progress import Progress
@@ -60,13 +63,15 @@ class Job:
         (`--shards`). Large parameters have been sharded since they were built; this adds the small
         ones and balances them, and so belongs before the optimizer and any copy. `keep` does the
         same for a module that has been left out."""
+        degree, shards = self._workers.expert_parallel, self._workers.shards
+        layers = layers_for(module, degree, shards) if degree else []
         if self._sharding and not self._sharding.group.read_in_item:
             named = (
                 [("a tensor", module)]
                 if isinstance(module, torch.Tensor)
                 else module.named_parameters()
             )
-            self._sharding.place(dict(named))
+            self._sharding.place(dict(named), layers)
         return module
 
     def keep(self, **objects: Any) -> None:
@@ -183,25 +188,30 @@ class Job:
         call = f"job.accumulate() at {_place(_caller())}"
         isolation = Isolation(self._kept, call, may_write=False)
         gradients = self._gradients(call, len(items), self._may_overlap if overlap else False)
+        experts = KeptExperts(list(self._kept.of_type(torch.nn.Module).values()), self._workers)
         results: list[Any] = []
 
         def compute(item: Item) -> bytes:
+            routed = routing.Routing(experts.layers)
             with self._locally(item.number), isolation.item() as changes:
-                with gradients.collecting(item) as unused:
+                with gradients.collecting(item) as unused, routed.counting():
                     value = function(item.number)
-            return Packed((value, changes, unused), f"the value of {call}").to_bytes()
+            totals = routed.totals() if experts.layers else None
+            return Packed((value, changes, unused, totals), f"the value of {call}").to_bytes()
 
         def take_gradient(total: torch.Tensor, values: list[bytes]) -> Figures:
             results[:] = [from_bytes(value, self.device) for value in values]
             gradients.take(total, set.intersection(*(set(result[2]) for result in results)))
             isolation.merge([result[1] for result in results])
-            return self._figures(items, [result[0] for result in results], gradients.norm(total))
+            figures = self._figures(items, [result[0] for result in results], gradients.norm(total))
+            return Figures(*figures[:4], *experts.take([result[3] for result in results]))
 
         claims = _claims(call) | {"the trainable parameters": digest(gradients.layout())}
         in_waves = self._in_waves(Kind.accumulate, compute, gradients)
         round_ = Round(Kind.accumulate, claims, items, in_waves, take_gradient)
         round_.elements, round_.steps_left = gradients.elements, steps_left
         values = self._progress.run(round_)
+        experts.balance()  # only now, since an audit repeats items after their sum
         if overlap:
             self._may_overlap = gradients.may_overlap
         # A worker on its way to a saved place gets only the values.
@@ -221,7 +231,8 @@ class Job:
         if any(owner_of(each) is None for each in trainable):
             self._sharding.place({name: each for each, name in trainable.items()})
         self._sharding.check_sources(self._kept.tensors())
-        return ShardedGradients(trainable, may_overlap is not False, self._sharding.group)
+        group, dispatcher = self._sharding.group, self._sharding.dispatcher
+        return ShardedGradients(trainable, may_overlap is not False, group, dispatcher)
 
     def _trainable(self, call: str) -> dict[torch.Tensor, str]:
         trainable = self._progress.trainable()

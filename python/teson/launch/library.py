@@ -38,6 +38,9 @@ class Figures(ctypes.Structure):
         ("learning_rate", c_double),
         ("gradient_norm", c_double),
         ("tokens", c_int64),
+        ("router_aux_loss", c_double),
+        ("expert_load_max", c_double),
+        ("expert_load_min", c_double),
     ]
 
 
@@ -55,17 +58,6 @@ class Round(ctypes.Structure):
 
 class Standing(ctypes.Structure):
     _fields_ = [("step", c_int64), ("incarnation", c_uint64), ("leads", c_bool)]
-
-
-class Transfer(ctypes.Structure):
-    _fields_ = [
-        ("data", c_pointer),
-        ("elements", c_size_t),
-        ("stage", c_size_t),
-        ("peer", c_int),
-        ("is_send", c_bool),
-        ("on_device", c_bool),
-    ]
 
 
 CALLBACKS = {
@@ -89,7 +81,7 @@ def declare(library: ctypes.CDLL) -> None:
         "attach": (c_char_p, POINTER(c_int), POINTER(c_int), POINTER(c_bool)),
         "open_device": (c_char_p,),
         "meet": (c_char_p, c_char_p),
-        "transfer": (None, POINTER(Transfer), c_size_t),
+        "transfer": (None, c_pointer, c_size_t),
         "wait_for_transfers": (None,),
         "join": (c_size_t, POINTER(Script), c_char_p, c_int64),
         "part_size": (c_uint64, c_size_t),

@@ -41,7 +41,11 @@ class Progress:
             if saved.skeleton["format"] != _FORMAT:
                 raise ValueError("a later release of Tesón has saved this state; use that release")
             self._saved = saved
+            saved.has_other_owners |= saved.skeleton.get("expert_parallel", 1) != self._degree()
             self.position.target = [Frame(**each) for each in saved.load(saved.skeleton["frames"])]
+
+    def _degree(self) -> int:
+        return self._workers.expert_parallel or 1
 
     def peek(self, name: str) -> Any:
         """The state that a kept object is about to get, or None."""
@@ -108,6 +112,7 @@ class Progress:
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
             "rounds": self._rounds,
+            "expert_parallel": self._degree(),
             "value": digest(self._value),
             "random": randomness.get_state(),
             "kept": self._kept.save(),

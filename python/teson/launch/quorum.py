@@ -39,10 +39,14 @@ class Quorum(Workers):
         self.shards = process.settings["cluster.shards"]
         self.lanes = process.settings["script.lanes"]
         self.lanes_max = process.settings["batch.lanes"]
+        self.expert_parallel = process.settings["cluster.expert_parallel"]
+        self.router_bias_rate = process.settings["train.router_bias_rate"]
         self.sharding: Sharding | None = None
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
-            self.sharding = Sharding(group, process.settings["cluster.prefetch_mb"])
+            self.sharding = Sharding(
+                group, process.settings["cluster.prefetch_mb"], self.expert_parallel or 1
+            )
             map_large_blocks()
         self.step = self._rounds = 0
         self.leads = False

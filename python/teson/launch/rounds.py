@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
@@ -44,6 +45,9 @@ class Figures(NamedTuple):
     learning_rate: float
     gradient_norm: float
     tokens: int
+    router_aux_loss: float = math.nan
+    expert_load_max: float = math.nan
+    expert_load_min: float = math.nan
 
 
 @dataclasses.dataclass
@@ -75,6 +79,8 @@ class Workers:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
         self.replicas = self.shards = self.lanes = 1
         self.lanes_max = LANES_DEFAULT
+        self.expert_parallel: int | None = None
+        self.router_bias_rate = 0.0
         self.step = 0
         self.leads = True
 

@@ -11,14 +11,15 @@ import ctypes
 import json
 import weakref
 from collections.abc import Sequence
-from typing import Any, Callable, NamedTuple, Protocol
+from typing import Any, Callable, NamedTuple, Protocol, Union
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from . import Refusal, library
+from teson.models.transfers import Transfers, buffer_for
 
-_WORD = 4  # The transports carry floats.
+from . import Refusal
+
 _PIECE_BYTES_MIN = 64 << 10
 NOT_ALIKE = (
     "the workers of a replica have not made or changed the same tensors. With --shards, code that "
@@ -26,11 +27,19 @@ NOT_ALIKE = (
 )
 
 
+# Fused experts have several, each of which has an equal slice of the bytes, in this order.
+Owner = Union[int, tuple[int, ...]]
+
+
+def ranks_of(owner: Owner) -> tuple[int, ...]:
+    return owner if isinstance(owner, tuple) else (owner,)
+
+
 class Block:
-    """The bytes of a tensor and of its views. Only its owner has `data`."""
+    """The bytes of a tensor and of its views. Only an owner has `data`."""
 
     def __init__(
-        self, group: ShardGroup, owner: int, like: torch.Tensor, device: torch.device, data: Any
+        self, group: ShardGroup, owner: Owner, like: torch.Tensor, device: torch.device, data: Any
     ) -> None:
         self.group, self.owner, self.device, self.data = group, owner, device, data
         self.size, self.elements = like.nbytes, like.numel()
@@ -40,41 +49,23 @@ class Block:
         self.version = 0  # All workers count its writes.
         self.number = group.add(self)
 
+    @property
+    def owners(self) -> tuple[int, ...]:
+        return ranks_of(self.owner)
+
+    def own_slice(self, values: torch.Tensor) -> torch.Tensor:
+        """An owner's part of the whole bytes, or of a tensor that is laid out like them."""
+        if len(self.owners) == 1:
+            return values
+        return values.chunk(len(self.owners))[self.owners.index(self.group.rank)]
+
 
 class Part(NamedTuple):
     """A block, whose owner may first convert it from one dtype to another."""
 
     number: int
     cast: tuple[torch.dtype, ...] = ()
-
-
-class Transfers:
-    """Those of one meeting. Both sides name them in the same order."""
-
-    def __init__(self) -> None:
-        self.calls: list[library.Transfer] = []
-        self.afterwards: list[Callable[[], object]] = []
-        self._memory: list[torch.Tensor] = []
-
-    def send(self, data: torch.Tensor, peer: int, stage: int = 0) -> None:
-        """If `data` is still to be received, it lies in a `buffer_for`."""
-        end = (int(data.storage_offset()) + len(data)) * data.element_size()
-        if end + -end % _WORD > data.untyped_storage().nbytes():
-            data = buffer_for(data.nbytes, data.device).view(data.dtype).copy_(data)
-        self._add(data, stage, peer, is_send=True)
-
-    def receive(self, data: torch.Tensor, peer: int, stage: int = 0) -> None:
-        """`data` is whole floats, or the end of a `buffer_for`."""
-        self._add(data, stage, peer, is_send=False)
-
-    def _add(self, data: torch.Tensor, stage: int, peer: int, is_send: bool) -> None:
-        self._memory.append(data)
-        words, on_device = -(-data.nbytes // _WORD), data.device.type != "cpu"
-        self.calls.append(library.Transfer(data.data_ptr(), words, stage, peer, is_send, on_device))
-
-
-def buffer_for(size: int, device: torch.device) -> torch.Tensor:
-    return torch.empty(size + -size % _WORD, dtype=torch.uint8, device=device)[:size]
+    slice: int = 0  # in transfers, which have one owner
 
 
 class Reduction(Protocol):
@@ -93,6 +84,7 @@ class ShardGroup:
         self.parameters = 0  # elements of the largest module that has been placed
         self.reduction: Reduction | None = None
         self.read_in_item: Callable[[Part], torch.Tensor] | None = None  # while there is one
+        self.serve_experts: Callable[[list[Any]], None] | None = None
         self.may_differ = False  # The running code may branch on the worker, as a callback does.
         self._native, self._check = native, check
         self._made = 0
@@ -124,6 +116,8 @@ class ShardGroup:
         """Serves the others until all have come here. Returns everybody's `value`, as JSON."""
         while True:
             notes = self._meet((), is_done=True, value=value)[1]
+            if self.serve_experts and (requests := _requests_in(notes)):
+                self.serve_experts(requests)
             if all(note["done"] for note in notes):
                 if any(note["made"] != self._made for note in notes):
                     raise Refusal(NOT_ALIKE)
@@ -132,25 +126,40 @@ class ShardGroup:
         self.finish()
         return [note["value"] for note in notes]
 
+    def wait_for_experts(self, request: Any) -> list[Any]:
+        """Serves the others until each has a request too, or is done. Returns these, or None."""
+        while True:
+            notes = self._meet((), is_done=False, value=request)[1]
+            if requests := _requests_in(notes):
+                return requests
+
     def expect_equal(self, value: Any) -> None:
         if any(each != value for each in self.settle(value)):
             raise Refusal(NOT_ALIKE)
 
+    def start(self, transfers: Transfers) -> None:
+        """All workers call it."""
+        self.finish()
+        self._native.teson_script_transfer(*transfers.calls())
+        self._running = transfers
+
     def finish(self) -> None:
-        """Waits for the transfers of the last meeting."""
+        """Waits for the transfers that were started last."""
         transfers, self._running = self._running, None
         if transfers is not None:
             self._native.teson_script_wait_for_transfers()
-            for call in transfers.afterwards:
-                call()
+            transfers.complete()
 
     def _meet(
         self, parts: Sequence[Part], is_done: bool, value: Any
     ) -> tuple[dict[Part, torch.Tensor], list[Any]]:
         self._check()
         self.finish()
-        found = {part: self._memory_for(part) for part in parts}
-        wanted = (part for part in found if self.blocks[part.number].owner != self.rank)
+        found: dict[Part, torch.Tensor] = {}
+        slices: dict[Part, torch.Tensor] = {}
+        for part in dict.fromkeys(parts):
+            found[part] = self._make_room(part, slices)
+        wanted = (part for part in slices if self._owner(part) != self.rank)
         own = {
             "wants": [self._name(part) for part in wanted],
             "done": is_done,
@@ -158,51 +167,58 @@ class ShardGroup:
             "value": value,
             "offer": self.reduction and self.reduction.offer(),
         }
-        notes = json.loads(
-            b"[" + self._native.teson_script_meet(json.dumps(own).encode())[:-1] + b"]"
-        )
+        notes = json.loads(self._native.teson_script_meet(json.dumps(own).encode()))
         readers: dict[str, list[int]] = {}
         for rank, note in enumerate(notes):
             for name in note["wants"]:
                 readers.setdefault(name, []).append(rank)
         transfers = Transfers()
         for name, ranks in readers.items():
-            self._broadcast(name, ranks, found, transfers)
+            self._broadcast(name, ranks, slices, transfers)
         if self.reduction:
             offers, are_done = zip(*((note["offer"], note["done"]) for note in notes))
             self.reduction.plan(list(offers), list(are_done), transfers)
-        calls = (library.Transfer * len(transfers.calls))(*transfers.calls)
-        self._native.teson_script_transfer(calls, len(calls))
-        self._running = transfers
+        self.start(transfers)
         return found, notes
+
+    def _owner(self, part: Part) -> int:
+        return self.blocks[part.number].owners[part.slice]
 
     def _name(self, part: Part) -> str:
         block = self.blocks[part.number]
         dtypes = (str(dtype).removeprefix("torch.") for dtype in part.cast)
-        return " ".join(map(str, (block.owner, block.number, block.version, block.size, *dtypes)))
+        words = self._owner(part), block.number, part.slice, block.version, block.size
+        return " ".join(map(str, (*words, *dtypes)))
 
-    def _memory_for(self, part: Part) -> torch.Tensor:
-        """On the owner it has the bytes."""
+    def _make_room(self, part: Part, slices: dict[Part, torch.Tensor]) -> torch.Tensor:
+        """Returns where the whole part will be, and adds its slices."""
         block = self.blocks[part.number]
+        if block.owner == self.rank:
+            return slices.setdefault(part, self._own_bytes(part))
         source, target = part.cast or (torch.uint8, torch.uint8)
-        if block.owner != self.rank:
-            return buffer_for(block.size // source.itemsize * target.itemsize, block.device)
-        data: torch.Tensor = block.data.view(source).to(target).view(torch.uint8)
+        data = buffer_for(block.size // source.itemsize * target.itemsize, block.device)
+        if self.rank in block.owners:
+            block.own_slice(data).copy_(self._own_bytes(part))
+        for index, each in enumerate(data.chunk(len(block.owners))):
+            slices[part._replace(slice=index)] = each
+        return data
+
+    def _own_bytes(self, part: Part) -> torch.Tensor:
+        source, target = part.cast or (torch.uint8, torch.uint8)
+        data: torch.Tensor = self.blocks[part.number].data.view(source).to(target).view(torch.uint8)
         return data
 
     def _broadcast(
         self, name: str, readers: list[int], found: dict[Part, torch.Tensor], transfers: Transfers
     ) -> None:
         words = name.split()
-        owner, part = (
-            int(words[0]),
-            Part(int(words[1]), tuple(getattr(torch, w) for w in words[4:])),
-        )
+        owner, cast = int(words[0]), tuple(getattr(torch, word) for word in words[5:])
+        part = Part(int(words[1]), cast, int(words[2]))
         if self.rank == owner and (part.number not in self.blocks or self._name(part) != name):
             raise Refusal(NOT_ALIKE)
         if self.rank != owner and self.rank not in readers:
             return
-        data = found[part] if part in found else self._memory_for(part)
+        data = found[part] if part in found else self._own_bytes(part)
         pieces = {owner: slice(0, len(data))}
         if len(readers) == self.size - 1:
             pieces = self.pieces(len(data), 1, owner)
@@ -217,3 +233,10 @@ class ShardGroup:
                     transfers.send(data[piece], reader, stage=1)
             elif self.rank != owner:
                 transfers.receive(data[piece], relay, stage=1)
+
+
+def _requests_in(notes: list[Any]) -> list[Any]:
+    """Those for experts, by rank, if there is one and all workers are ready to exchange tokens."""
+    requests = [None if note["done"] else note["value"] for note in notes]
+    is_ready = all(request or note["done"] for request, note in zip(requests, notes))
+    return requests if is_ready and any(requests) else []

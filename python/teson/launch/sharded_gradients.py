@@ -10,13 +10,15 @@ from typing import Any
 import torch
 
 from teson.models.devices import tensor_at
+from teson.models.transfers import Transfers, buffer_for, tree_sum, zeros
 
 from . import Refusal
 from .gradients import Gradients
 from .heap import Trimmer
 from .rounds import Item
-from .shard_group import Block, ShardGroup, Transfers, buffer_for
-from .sharded_tensor import ShardedTensor, owner_of, whole
+from .shard_group import Block, ShardGroup
+from .sharded_experts import Remote, ShardedDispatcher
+from .sharded_tensor import ShardedTensor, whole
 
 _SENT = (
     "an item reads or changes a .grad after its reduce-scatter has begun, as by a second "
@@ -35,39 +37,40 @@ class _Sent(torch.Tensor):
         raise Refusal(_SENT)
 
 
-def _tree_sum(terms: list[torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
-    """In fp32."""
-    if len(terms) == 1:
-        return terms[0].float() if out is None else out.copy_(terms[0])
-    middle = 1 << (len(terms) - 1).bit_length() - 1
-    return torch.add(_tree_sum(terms[:middle]), _tree_sum(terms[middle:]), out=out)
-
-
 class ShardedGradients(Gradients):
     """The flat buffer has this worker's parameters only. A gradient stays with the worker that has
     computed it until each of the others has its own, or has finished its item without one."""
 
-    def __init__(self, names: dict[torch.Tensor, str], overlaps: bool, group: ShardGroup) -> None:
-        self._group = group
+    def __init__(
+        self,
+        names: dict[torch.Tensor, str],
+        overlaps: bool,
+        group: ShardGroup,
+        dispatcher: ShardedDispatcher,
+    ) -> None:
+        self._group, self._dispatcher = group, dispatcher
         super().__init__(names, overlaps)
 
-    def _is_here(self, parameter: torch.Tensor) -> bool:
-        return owner_of(parameter) == self._group.rank
+    def _shape_here(self, parameter: Any) -> torch.Size:
+        return torch.Size([0]) if (local := parameter.local()) is None else local.shape
 
     def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
         parameter = self._parameters[index]
         like = torch.empty(parameter.shape, dtype=torch.float32, device="meta")
         data = None
-        if self._is_here(parameter):
-            address = self._view(total, index).data_ptr()
-            data = tensor_at(address, like.nbytes, torch.uint8, total.device)
+        if (own := self._view(total, index)).numel():
+            data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
         return ShardedTensor.over(
-            Block(self._group, self._owner(index), like, total.device, data), like
+            Block(self._group, self._block(index).owner, like, total.device, data), like
         )
 
+    def _block(self, index: int) -> Block:
+        parameter = self._parameters[index]
+        assert isinstance(parameter, ShardedTensor)
+        return parameter.block
+
     def _owner(self, index: int) -> int:
-        owner = owner_of(self._parameters[index])
-        assert owner is not None
+        (owner,) = self._block(index).owners
         return owner
 
     def _of_all_shards(self, squares: list[float]) -> list[float]:
@@ -78,8 +81,8 @@ class ShardedGradients(Gradients):
         assert item.gradient is not None
         self._item, self._flat, self._window = item, item.gradient, window
         self._own: dict[int, torch.Tensor] = {}  # that have not been sent
-        self._news: list[int] = []
-        self._holders: dict[int, set[int]] = {}
+        self._news: list[tuple[int, bool]] = []  # and whether it is Remote
+        self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
         self._left = set(range(len(self._parameters)))
         # The sums of pieces that are still to go to their owners: all know which, and one has it.
         self._relayed: dict[int, torch.Tensor] = {}
@@ -109,8 +112,10 @@ class ShardedGradients(Gradients):
 
     def _add(self, index: int, gradient: torch.Tensor) -> None:
         self._expect_unsent(index)
-        self._own[index] = whole(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
-        self._news.append(index)
+        self._news.append((index, isinstance(gradient, Remote)))
+        if not isinstance(gradient, Remote):
+            gradient = whole(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
+        self._own[index] = gradient
 
     def _accumulated(self, index: int, parameter: torch.Tensor) -> None:
         if parameter.grad is None:
@@ -124,10 +129,10 @@ class ShardedGradients(Gradients):
             device=parameter.device,
         )
         # Usually they go along when the next weights are asked for.
-        if sum(self._own[each].numel() for each in self._news) > 2 * self._window:
+        if sum(self._own[each].numel() for each, _ in self._news) > 2 * self._window:
             self._group.request(())
 
-    def offer(self) -> list[int]:
+    def offer(self) -> list[tuple[int, bool]]:
         news, self._news = self._news, []
         return news
 
@@ -135,24 +140,25 @@ class ShardedGradients(Gradients):
         return not self._left and not self._relayed
 
     @torch.no_grad()
-    def plan(self, offers: list[list[int]], are_done: list[bool], transfers: Transfers) -> None:
+    def plan(self, offers: list[Any], are_done: list[bool], transfers: Transfers) -> None:
         relayed, self._relayed = self._relayed, {}
         for index, piece in relayed.items():
             self._collect_pieces(index, piece, transfers)
         for rank, indices in enumerate(offers):
-            for index in indices:
-                self._holders.setdefault(index, set()).add(rank)
+            for index, is_remote in indices:
+                self._holders.setdefault(index, {})[rank] = is_remote
         busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
         for index in list(self._holders) if busy else sorted(self._left):
-            if busy <= self._holders.get(index, set()):
+            if busy <= self._holders.get(index, {}).keys():
                 self._left.remove(index)
-                self._scatter(index, self._holders.pop(index, set()), transfers)
+                scatter = self._scatter if len(self._block(index).owners) == 1 else self._add_slices
+                scatter(index, self._holders.pop(index, {}), transfers)
 
     def _pieces(self, index: int) -> dict[int, slice]:
         parameter = self._parameters[index]
         return self._group.pieces(parameter.numel(), parameter.element_size(), self._owner(index))
 
-    def _scatter(self, index: int, holders: set[int], transfers: Transfers) -> None:
+    def _scatter(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
         rank, device, dtype = self._group.rank, self._flat.device, self._parameters[index].dtype
         pieces, own = self._pieces(index), self._own.pop(index, None)
         for summer, piece in pieces.items():
@@ -164,7 +170,7 @@ class ShardedGradients(Gradients):
         count, terms = piece.stop - piece.start, []
         for lane in range(self._item.ranks):
             if lane not in holders:
-                terms.append(torch.zeros((), device=device).expand(count))
+                terms.append(zeros(count, device))
             elif lane == rank and own is not None:
                 terms.append(own[piece])
             else:
@@ -174,13 +180,46 @@ class ShardedGradients(Gradients):
             out = self._flat[self._offsets[index] :][piece]
         else:
             out = torch.empty(count, dtype=torch.float32, device=device)
-        transfers.afterwards.append(partial(_tree_sum, terms, out))
+        transfers.afterwards.append(partial(tree_sum, terms, out))
         if len(pieces) > 1:
             self._relayed[index] = out
         else:
             transfers.afterwards.append(partial(self._finish, index))
 
+    def _add_slices(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+        """Each worker of a group adds up its slice of the group's gradients of experts."""
+        rank, parameter, group = self._group.rank, self._parameters[index], self._dispatcher.group
+        count, computed = (
+            parameter.numel() // len(group),
+            self._dispatcher.gradients.pop(parameter, {}),
+        )
+        own = self._own.pop(index, None)
+        # If this item has gathered the experts, it has their whole gradient.
+        for peer, piece in zip(group, () if own is None or holders[rank] else torch.split(own, count)):
+            if peer == rank:
+                computed[rank] = piece
+            else:
+                transfers.send(piece, peer)
+        for lane in group:
+            if lane != rank and holders.get(lane) is False:
+                computed[lane] = transfers.receive_like(count, parameter, lane)
+        nothing = zeros(count, self._flat.device)
+        lanes = range(group.start, max(min(group.stop, self._item.ranks), group.start + 1))
+        terms = [computed.get(lane, nothing) if lane in holders else nothing for lane in lanes]
+        is_final = len(group) == self._group.size
+        out = self._view(self._flat, index).view(-1) if is_final else self._flat.new_empty(count)
+        transfers.afterwards.append(partial(tree_sum, terms, out))
+        if is_final:
+            transfers.afterwards.append(partial(self._finish, index))
+        else:
+            self._relayed[index] = out
+
     def _collect_pieces(self, index: int, own: torch.Tensor, transfers: Transfers) -> None:
+        if len(self._block(index).owners) > 1:
+            out, lanes = self._view(self._flat, index).view(-1), self._item.ranks
+            self._dispatcher.reduce(self._parameters[index], own, lanes, out, transfers)
+            transfers.afterwards.append(partial(self._finish, index))
+            return
         owner = self._owner(index)
         if owner != self._group.rank:
             transfers.send(own, owner)
@@ -192,7 +231,7 @@ class ShardedGradients(Gradients):
 
     def _finish(self, index: int) -> None:
         begin, end = self._offsets[index : index + 2]
-        self._flat[begin + self._parameters[index].numel() : end].zero_()
+        self._flat[begin + self._shapes[index].numel() : end].zero_()
         if self._flat.is_cpu:
             self._trimmer.add((end - begin) * self._flat.itemsize)
         if self._item.listener and begin < end:

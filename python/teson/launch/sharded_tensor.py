@@ -7,6 +7,7 @@ it is called:
   saves no weights, and weights travel in the compute dtype.
 - Elsewhere all workers call it. If the tensors that it writes, or else those that it reads, have
   one owner, it runs there alone, and its result is sharded too. That shards any optimizer.
+- Fused experts may be sliced among several owners. An element-wise operator then runs on each.
 - In all other cases every worker fetches the tensors, and runs it.
 """
 
@@ -21,7 +22,8 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from . import Refusal
-from .shard_group import Block, Part, ShardGroup
+from .shard_group import Block, Owner, Part, ShardGroup, ranks_of
+from .sliced import runs_by_slice
 
 _aten = torch.ops.aten
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
@@ -65,17 +67,19 @@ class ShardedTensor(torch.Tensor):
 
     @staticmethod
     def of(
-        group: ShardGroup, owner: int, like: torch.Tensor, device: torch.device, values: Any
+        group: ShardGroup, owner: Owner, like: torch.Tensor, device: torch.device, values: Any
     ) -> ShardedTensor:
-        """Only the owner needs `values`. It takes over their memory if that is laid out alike."""
-        like, data = torch.empty_like(_meta(like)), None
-        if owner == group.rank:
-            assert (values.shape, values.dtype) == (like.shape, like.dtype)
+        """Only an owner needs `values`: its slice, if there are several. It takes over their
+        memory if that is laid out alike."""
+        like, data, owners = torch.empty_like(_meta(like)), None, ranks_of(owner)
+        own = like if len(owners) == 1 else like.chunk(len(owners))[0]
+        if group.rank in owners:
+            assert (values.shape, values.dtype) == (own.shape, own.dtype)
             storage = values.untyped_storage()
-            fits = values.stride() == like.stride() and storage.nbytes() == like.nbytes
+            fits = values.stride() == own.stride() and storage.nbytes() == own.nbytes
             if not fits or not storage.resizable():  # A mapped file would stay in memory.
-                values = torch.empty_like(like, device=device).copy_(values)
-            data = values.detach().as_strided((like.numel(),), (1,)).view(torch.uint8)
+                values = torch.empty_like(own, device=device).copy_(values)
+            data = values.detach().as_strided((own.numel(),), (1,)).view(torch.uint8)
         return ShardedTensor.over(Block(group, owner, like, device, data), like)
 
     @staticmethod
@@ -91,6 +95,18 @@ class ShardedTensor(torch.Tensor):
     def part(self) -> Part:
         return Part(self.block.number, self._cast.dtypes if self._cast else ())
 
+    @property
+    def is_sliced(self) -> bool:
+        """Whether it has several owners, each of which has some of its rows."""
+        slices = len(self.block.owners)
+        is_whole = self.nbytes == self.block.size and self.is_contiguous() and self.ndim > 0
+        return slices > 1 and is_whole and len(self) % slices == 0
+
+    @property
+    def is_local(self) -> bool:
+        """Whether `local` can be called. Not every view of a sliced tensor is sliced."""
+        return len(self.block.owners) == 1 or self.is_sliced
+
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
         if rest := len(data) % self.itemsize:  # It views the block as a wider dtype.
@@ -98,12 +114,16 @@ class ShardedTensor(torch.Tensor):
         return data.view(self.dtype).as_strided(self.shape, self.stride(), self.storage_offset())
 
     def local(self) -> torch.Tensor | None:
-        """On its owner."""
-        return None if self.block.data is None else self.within(self.block.data)
+        """What an owner has of it."""
+        data: torch.Tensor | None = self.block.data
+        if data is None or len(self.block.owners) == 1:
+            return None if data is None else self.within(data)
+        assert self.is_sliced
+        return data.view(self.dtype).view(-1, *self.shape[1:])
 
     def _become(self, other: torch.Tensor) -> None:
         if not isinstance(other, ShardedTensor):
-            other = ShardedTensor.in_place_of(self.block.group, self.block.owner, other)
+            other = ShardedTensor.in_place_of(self.block.group, self.block.owners[0], other)
         if other.block is not self.block and self.block.group.read_in_item:
             raise Refusal(WRITTEN_IN_ITEM)
         other.block.placed_among = max(other.block.placed_among, self.block.placed_among)
@@ -141,10 +161,10 @@ class ShardedTensor(torch.Tensor):
         return self._as_this(whole(self)).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
-        block, local = self.block, self.local()
-        if block.group.read_in_item:
+        block = self.block
+        if block.group.read_in_item or not self.is_local:
             return self._as_this(whole(self).clone())
-        values = None if local is None else local.clone()
+        values = None if (local := self.local()) is None else local.clone()
         copy = ShardedTensor.of(block.group, block.owner, self, self.device, values)
         copy.block.placed_among = block.placed_among
         return self._as_this(copy)
@@ -171,7 +191,7 @@ def whole(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.within(_bytes_of([tensor])[0]) if isinstance(tensor, ShardedTensor) else tensor
 
 
-def owner_of(tensor: torch.Tensor) -> int | None:
+def owner_of(tensor: torch.Tensor) -> Owner | None:
     return tensor.block.owner if isinstance(tensor, ShardedTensor) else None
 
 
@@ -180,6 +200,8 @@ def forget_pointers() -> None:
 
 
 def _bytes_of(tensors: list[ShardedTensor]) -> list[torch.Tensor]:
+    if not tensors:
+        return []
     group = tensors[0].block.group
     read = group.read_in_item or group.fetch([each.part for each in tensors]).__getitem__
     copies = (each._cast.copy if each._cast else None for each in tensors)
@@ -270,9 +292,11 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
     group = sharded[0].block.group
     if group.read_in_item:
         return _compute_in_item(func, args, kwargs, sharded, targets)
-    owners = {each.block.owner for each in targets or sharded}
+    owners = {each.block.owners[0] for each in targets or sharded}
     is_random = torch.Tag.nondeterministic_seeded in func.tags
-    if is_random and len(tensors) == len(targets) == 1:
+    if any(len(each.block.owners) > 1 for each in sharded):
+        result = _compute_sliced(func, args, kwargs, tensors, written)
+    elif is_random and len(tensors) == len(targets) == 1:
         # It overwrites its tensor. The others draw too, so that their generators stay alike.
         local = targets[0].local()
         if local is None:
@@ -295,14 +319,66 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
     ):
         owner = owners.pop()
         values = _run_on(owner, func, args, kwargs, sharded)
-        device = torch.empty(0, device=kwargs.get("device") or sharded[0].device).device
-        values = values[0] if isinstance(values, list) else values
-        result = ShardedTensor.of(group, owner, like, device, values)
+        result = _result_on(owner, like, kwargs, sharded[0], values)
     else:
         result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
     for target in targets:
         target.block.version += 1
     return result
+
+
+def _compute_sliced(
+    func: Any, args: Any, kwargs: Any, tensors: list[torch.Tensor], written: list[torch.Tensor]
+) -> Any:
+    sharded = _sharded(tensors)
+    first = next(each for each in sharded if len(each.block.owners) > 1)
+    block, scalars = first.block, [each for each in sharded if each.ndim == 0]
+
+    def is_alike(tensor: torch.Tensor) -> bool:
+        if isinstance(tensor, ShardedTensor):
+            return tensor.is_sliced and (tensor.shape, tensor.block.owner) == (
+                first.shape,
+                block.owner,
+            )
+        return tensor.shape == first.shape and tensor.is_contiguous()
+
+    like = None if written or block.group.may_differ else _result_like(func, args, kwargs)
+    if not (
+        all(each.ndim == 0 or is_alike(each) for each in (first, *tensors))
+        and all(isinstance(each, ShardedTensor) and each.is_sliced for each in written)
+        and (written or (like is not None and like.is_contiguous()))
+        and first.ndim > 0
+        and runs_by_slice(func, first, len(block.owners))
+    ):
+        data = _bytes_of(sharded)
+        result = _run(func, args, kwargs, sharded, data)
+        for each, changed in zip(sharded, data):
+            is_copy = len(each.block.owners) > 1 and each.block.data is not None
+            if is_copy and any(each is target for target in written):
+                each.block.data.copy_(each.block.own_slice(changed))
+        return result
+    plain = dict(zip(map(id, scalars), map(ShardedTensor.within, scalars, _bytes_of(scalars))))
+
+    def own(tensor: torch.Tensor) -> Any:
+        if tensor.ndim == 0:
+            return plain.get(id(tensor), tensor)
+        return tensor.local() if isinstance(tensor, ShardedTensor) else block.own_slice(tensor)
+
+    values = None
+    if block.data is not None:
+        own_args, own_kwargs = _map(own, (args, kwargs))
+        values = func(*own_args, **own_kwargs)
+    if like is None:
+        return written[0] if func._schema.returns else None
+    return _result_on(block.owner, like, kwargs, first, values)
+
+
+def _result_on(
+    owner: Owner, like: torch.Tensor, options: Any, operand: ShardedTensor, values: Any
+) -> ShardedTensor:
+    device = torch.empty(0, device=options.get("device") or operand.device).device
+    values = values[0] if isinstance(values, list) else values
+    return ShardedTensor.of(operand.block.group, owner, like, device, values)
 
 
 def _compute_in_item(

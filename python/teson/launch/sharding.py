@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Callable
+from typing import Any, Callable
 
 import torch
+
+from teson.models import experts
 
 from . import Refusal
 from .prefetch import Prefetcher
 from .rounds import Item, Kind
-from .shard_group import Block, Part, ShardGroup
+from .shard_group import Block, Owner, Part, ShardGroup, ranks_of
+from .sharded_experts import ShardedDispatcher
 from .sharded_gradients import ShardedGradients
 from .sharded_tensor import ShardedTensor, forget_pointers
 
@@ -24,8 +27,10 @@ _IMBALANCE_MAX = 1.25
 
 
 class Sharding:
-    def __init__(self, group: ShardGroup, window_mb: float | None) -> None:
-        self.group = group
+    def __init__(self, group: ShardGroup, window_mb: float | None, degree: int) -> None:
+        """`degree`: of expert parallelism."""
+        self.group, self.dispatcher = group, ShardedDispatcher(group, degree)
+        group.serve_experts = self.dispatcher.serve
         self._prefetcher = Prefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
 
@@ -37,9 +42,9 @@ class Sharding:
             owner = self._built.index(min(self._built))
             self._built[owner] += parameter.nbytes * self._convert(parameter, owner)
 
-    def place(self, parameters: dict[str, torch.Tensor]) -> None:
+    def place(self, parameters: dict[str, torch.Tensor], layers: Sequence[Any] = ()) -> None:
         """Gives them their owners, which depend only on their sizes and order, and so are
-        the same in all replicas."""
+        the same in all replicas. `layers`: the fused experts among them."""
         shared: dict[object, ShardedTensor] = {}
         for name, parameter in parameters.items():
             if _can_shard(parameter):
@@ -57,12 +62,23 @@ class Sharding:
                 )
         names = {p.block: name for name, p in parameters.items() if isinstance(p, ShardedTensor)}
         total = sum(block.elements for block in names)
+        sliced = {block for block in names if len(block.owners) > 1}
+        for layer in layers if self.dispatcher.degree > 1 else ():
+            self.dispatcher.add(layer)
+            sliced |= {each.block for each in experts.weights_of(layer) if each.is_contiguous()}
         if all(block.placed_among >= total for block in names):  # a part of a larger module
             return
-        loads, owners = [0] * self.group.size, {}
-        for block in sorted(names, key=lambda block: -block.elements):
-            owners[block], block.placed_among = loads.index(min(loads)), total
-            loads[owners[block]] += block.elements
+        loads = [0] * self.group.size
+        owners: dict[Block, Owner] = {}
+        for block in sorted(names, key=lambda block: (block not in sliced, -block.elements)):
+            # Slice i stays among the workers that compute it, which are `slices` apart.
+            slices = self.dispatcher.degree if block in sliced else 1
+            ranks = [
+                min(range(i, len(loads), slices), key=loads.__getitem__) for i in range(slices)
+            ]
+            owners[block], block.placed_among = tuple(ranks) if slices > 1 else ranks[0], total
+            for rank in ranks:
+                loads[rank] += block.elements // slices
         self._move({block: owners[block] for block in names if owners[block] != block.owner})
         self.group.parameters = max(self.group.parameters, total)
         if len(names) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * total:
@@ -81,7 +97,7 @@ class Sharding:
             if not isinstance(parameter, ShardedTensor):
                 continue
             source, parameter.block.source = parameter.block.source, None
-            if source is None or parameter.block.owner == self.group.rank or source.expired():  # type: ignore[no-untyped-call]
+            if source is None or parameter.block.data is not None or source.expired():  # type: ignore[no-untyped-call]
                 continue
             gc.collect()
             if not source.expired():  # type: ignore[no-untyped-call]
@@ -106,17 +122,21 @@ class Sharding:
                 setattr(parameter, name, hooks)  # That attaches them to the new tensor.
         return True
 
-    def _move(self, owners: dict[Block, int]) -> None:
+    def _move(self, owners: dict[Block, Owner]) -> None:
         while owners:
             batch, elements = {}, 0
             while owners and elements < _MOVED_ELEMENTS_MAX:
                 block, owner = owners.popitem()
                 batch[block] = owner
                 elements += block.elements
-            own = [Part(block.number) for block, to in batch.items() if to == self.group.rank]
+            own = [
+                Part(block.number) for block, to in batch.items() if self.group.rank in ranks_of(to)
+            ]
             arrived = self.group.fetch(own)
             for block, owner in batch.items():
                 block.owner, block.data = owner, arrived.get(Part(block.number))
+                if len(block.owners) > 1 and block.data is not None:
+                    block.data = block.own_slice(block.data).clone()
 
     def compute(
         self,
@@ -130,8 +150,11 @@ class Sharding:
         if gradients:
             gradients.begin_wave(item, self._prefetcher.window)
         self.group.read_in_item, self.group.reduction = self._prefetcher.read, gradients
+        self.dispatcher.takes_gradients = bool(gradients and gradients.may_overlap)
+        experts.current.dispatcher = self.dispatcher
         value = function(item) if self.group.rank < item.ranks else b""
         self.group.settle()
+        experts.current.dispatcher = None
         self.group.read_in_item = self.group.reduction = None
         return value
 

@@ -21,7 +21,7 @@ from teson.actor import codec
 from teson.program import LIBRARY
 
 from . import Refusal
-from .shard_group import ShardGroup
+from .shard_group import Owner, ShardGroup, ranks_of
 from .sharded_tensor import ShardedTensor, whole
 
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
@@ -33,11 +33,11 @@ _SCALARS = (type(None), bool, int, float, str, bytes)
 class Slot:
     """A tensor in a skeleton."""
 
-    offset: int
+    offset: int | tuple[int, ...]  # one for each owner
     dtype: torch.dtype
     shape: tuple[int, ...]
     on_device: bool
-    owner: int | None = None  # If it has one, `offset` counts from the end of that one's part.
+    owner: Owner | None = None  # If it has one, `offset` counts from the end of that one's part.
 
 
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
@@ -115,11 +115,14 @@ class Packed:
         if not isinstance(leaf, torch.Tensor):
             return leaf
         slot = Slot(self.size, leaf.dtype, tuple(leaf.shape), leaf.device.type != "cpu")
-        if isinstance(leaf, ShardedTensor) and self._ends is not None:
-            owner, local = leaf.block.owner, leaf.local()
+        if isinstance(leaf, ShardedTensor) and leaf.is_local and self._ends is not None:
+            owners, local = leaf.block.owners, leaf.local()
             self._owned += [] if local is None else [local]
-            self._ends[owner] -= leaf.nbytes
-            return dataclasses.replace(slot, offset=self._ends[owner], owner=owner)
+            for owner in owners:
+                self._ends[owner] -= leaf.nbytes // len(owners)
+            offsets = tuple(self._ends[owner] for owner in owners)
+            offset = offsets if len(owners) > 1 else offsets[0]
+            return dataclasses.replace(slot, offset=offset, owner=leaf.block.owner)
         self._tensors.append(leaf)
         self.size += leaf.numel() * leaf.element_size()
         return slot
@@ -152,8 +155,9 @@ class Unpacked:
         self, read: Read, sizes: list[int], device: torch.device, group: ShardGroup | None = None
     ) -> None:
         self._read, self._sizes, self._device, self._group = read, sizes, device, group
-        self._is_resharded = len(sizes) != (group.size if group else 1)
-        self._part = group.rank if group and not self._is_resharded else 0
+        # It was saved on another number of shards, or with another degree of expert parallelism.
+        self.has_other_owners = len(sizes) != (group.size if group else 1)
+        self._part = group.rank if group and not self.has_other_owners else 0
         length = int.from_bytes(self._bytes(0, _LENGTH_BYTES), "little")
         self.skeleton = codec.decode(memoryview(self._bytes(_LENGTH_BYTES, length)))
         self._start = _LENGTH_BYTES + length
@@ -168,34 +172,60 @@ class Unpacked:
         self._read(self._part, offset, ctypes.addressof(buffer), size)
         return buffer.raw
 
-    def load(self, value: Any, owner: int | None = None) -> Any:
-        """Returns a part of the skeleton with its tensors. If the state was saved on another number
-        of shards, they go to `owner`."""
+    def load(self, value: Any, owner: Owner | None = None) -> Any:
+        """Returns a part of the skeleton with its tensors. With `has_other_owners`, they go to
+        `owner`."""
         return map_leaves(
             lambda leaf: self._tensor(leaf, owner) if isinstance(leaf, Slot) else leaf, value
         )
 
-    def _tensor(self, slot: Slot, wanted: int | None) -> torch.Tensor:
+    def _tensor(self, slot: Slot, wanted: Owner | None) -> torch.Tensor:
         try:
             like = torch.empty(slot.shape, dtype=slot.dtype, device="meta")
-            part = self._part if slot.owner is None else range(len(self._sizes)).index(slot.owner)
-            offset = slot.offset + (self._start if slot.owner is None else self._sizes[part])
-        except (TypeError, RuntimeError) as error:
+            slices = self._slices(slot, like.nbytes)
+        except (TypeError, RuntimeError, ZeroDivisionError) as error:
             raise ValueError(f"no tensor: {slot}") from error
         device, owner = self._device if slot.on_device else torch.device("cpu"), slot.owner
-        if self._is_resharded and wanted is not None and (slot.shape or owner is not None):
+        if self.has_other_owners and wanted is not None and (slot.shape or owner is not None):
             owner = wanted
         if self._group is None or owner is None:
-            return self._values(part, offset, like).to(device)
-        owner %= self._group.size
-        values = self._values(part, offset, like).to(device) if owner == self._group.rank else None
+            return self._values(slices, like, 0).to(device)
+        owners = tuple(each % self._group.size for each in ranks_of(owner))
+        count, rows = len(owners), (slot.shape or (1,))[0]
+        if len(set(owners)) < count or rows % count or like.nbytes % (8 * count):
+            owners = owners[:1]
+        values = None
+        if self._group.rank in owners:
+            own = like if len(owners) == 1 else like.chunk(count)[0]
+            values = self._values(slices, own, owners.index(self._group.rank) * own.nbytes).to(
+                device
+            )
+        owner = owners if len(owners) > 1 else owners[0]
         return ShardedTensor.of(self._group, owner, like, device, values)
 
-    def _values(self, part: int, offset: int, like: torch.Tensor) -> torch.Tensor:
-        self._check(part, offset, like.nbytes)
+    def _slices(self, slot: Slot, size: int) -> list[tuple[int, int, int]]:
+        """The part, offset and size of each."""
+        offsets = ranks_of(slot.offset)
+        if slot.owner is None:
+            return [(self._part, self._start + offsets[0], size)]
+        parts = [range(len(self._sizes)).index(owner) for owner in ranks_of(slot.owner)]
+        if len(parts) != len(offsets) or size % len(parts):
+            raise ValueError(f"no tensor: {slot}")
+        return [(p, self._sizes[p] + at, size // len(parts)) for p, at in zip(parts, offsets)]
+
+    def _values(
+        self, slices: list[tuple[int, int, int]], like: torch.Tensor, first: int
+    ) -> torch.Tensor:
+        """Reads from byte `first` of the whole tensor on."""
+        reads = []
+        for index, (part, offset, size) in enumerate(slices):
+            begin, end = max(first, index * size), min(first + like.nbytes, (index + 1) * size)
+            if begin < end:
+                self._check(part, offset, size)
+                reads.append((part, offset + begin - index * size, begin - first, end - begin))
         tensor = torch.empty(like.shape, dtype=like.dtype, device="cpu")
-        if like.nbytes:
-            self._read(part, offset, tensor.data_ptr(), like.nbytes)
+        for part, offset, place, size in reads:
+            self._read(part, offset, tensor.data_ptr() + place, size)
         return tensor
 
 
@@ -244,14 +274,15 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     owned: dict[int, ShardedTensor] = {}
     for index, tensor in enumerate(tensors):
         local: torch.Tensor | None = tensor
-        if isinstance(tensor, ShardedTensor):
+        if isinstance(tensor, ShardedTensor) and tensor.is_local:
             owned[index], local = tensor, tensor.local()
         sums.append(0 if local is None else _checksum(local))
     sums = [int(each) for each in sums]
     if owned:
         by_rank = next(iter(owned.values())).block.group.settle(sums)
         for index, tensor in owned.items():
-            sums[index] = by_rank[tensor.block.owner][index]
+            total = sum(by_rank[owner][index] for owner in tensor.block.owners)
+            sums[index] = ctypes.c_int64(total).value  # It wraps, as the sum of the whole does.
     return sums
 
 

@@ -25,6 +25,8 @@ def tensor_at(
 ) -> torch.Tensor:
     """A tensor with a storage of its own over memory that it does not own."""
     size = elements * dtype.itemsize
+    if not size:
+        return torch.empty(0, dtype=dtype, device=device)
     if device.type == "cpu":
         return torch.frombuffer((ctypes.c_ubyte * size).from_address(address), dtype=dtype)
     storage: Any = torch._C._construct_storage_from_data_pointer(address, device, size)

@@ -9,9 +9,10 @@ from typing import Any, Callable, TypeVar
 import torch
 from torch import nn
 
-from . import Settings
+from . import Settings, experts
 from .hooks_buckets import REMEDY, Buckets, is_dynamo_loaded
 from .hooks_casts import recasting
+from .hooks_experts import HooksDispatcher
 from .hooks_gradients import Gradients
 from .hooks_schedule import OnDemand, Schedule, Scheduled
 from .hooks_units import units_of
@@ -37,7 +38,8 @@ class Sharding:
         self._recasts = settings["train.compute"] == "bf16" and not self._keeps
         self._schedule: Schedule | None = None
         self._pass: OnDemand | Scheduled | None = None
-        indices = {id(entry.tensor): index for index, entry in enumerate(weights.entries)}
+        self._dispatcher: HooksDispatcher | None = None
+        indices = {id(each.tensor): i for i, each in enumerate(weights.entries) if not each.stays}
         self._units = {
             unit: {indices[id(tensor)] for tensor in parameters if id(tensor) in indices}
             for unit, parameters in units_of(module, settings["cluster.buckets"]).items()
@@ -60,12 +62,19 @@ class Sharding:
         """All ranks must have the same batch in their first call."""
         self._buckets.begin(call)
         if self._schedule is None:
+            if self._buckets.staying:
+                self._dispatcher = experts.current.dispatcher = HooksDispatcher(
+                    call, self._weights, self._gradients, self._buckets, self._on_exchange
+                )
+                self._dispatcher.begin(call)
             with self._on_demand(self._keeps) as warm_up, self._saving():
                 self._gradients.begin(None)
                 run()
             self._schedule = Schedule(warm_up.stages, self._buckets, self._keeps)
         self._gradients.begin(call.gradient)
-        with self._running(Scheduled(self._schedule, self._buckets)):
+        if self._dispatcher:
+            self._dispatcher.begin(call)
+        with self._running(Scheduled(self._schedule, self._buckets, self._dispatcher)):
             with self._buckets.checking(), self._saving():
                 result = run()
         if late := self._gradients.take_arrivals():
@@ -76,6 +85,10 @@ class Sharding:
     def begin_backward(self, loss: torch.Tensor) -> None:
         assert self._pass is not None
         self._pass.begin_backward(loss)
+
+    def _on_exchange(self, entries: list[int]) -> None:
+        assert self._pass is not None
+        self._pass.exchange(entries)
 
     @contextmanager
     def _on_demand(self, keeps: bool) -> Iterator[OnDemand]:

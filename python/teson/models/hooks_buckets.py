@@ -49,7 +49,7 @@ class Buckets:
     def __init__(
         self, library: ctypes.CDLL, call: Any, entries: list[Entry], gradients: Gradients
     ) -> None:
-        self._library, self._entries, self._gradients = library, entries, gradients
+        self.library, self._entries, self._gradients = library, entries, gradients
         self._cuts: list[int] = call.cuts[: call.bucket_count + 1]
         # Frozen parameters beyond the last cut are always there.
         self.bucket_of = {
@@ -57,6 +57,8 @@ class Buckets:
             for index, entry in enumerate(entries)
             if entry.offset < self._cuts[-1]
         }
+        # Those of experts that stay with their owners. Each has one entry, which is the value.
+        self.staying = {self.bucket_of[i]: i for i, entry in enumerate(entries) if entry.stays}
         self._members: list[list[int]] = [[] for _ in self._cuts[1:]]
         for index, bucket in self.bucket_of.items():
             self._members[bucket].append(index)
@@ -85,7 +87,7 @@ class Buckets:
         """Waits for bucket `upcoming[first]`, and prefetches those that follow it."""
         start = ctypes.byref(upcoming, first * ctypes.sizeof(ctypes.c_size_t))
         count = ctypes.c_size_t(len(upcoming) - first)
-        _check(self._library.teson_gather(self._handle, start, count))
+        check(self.library.teson_gather(self._handle, start, count))
         self.present.add(upcoming[first])
         self._guard(upcoming[first], is_released=False)
         for index in self._members[upcoming[first]]:
@@ -95,17 +97,17 @@ class Buckets:
         """Under cluster.share = "gradients", the memory stays."""
         self._guard(bucket, is_released=True)
         self.present.remove(bucket)
-        self._library.teson_drop(self._handle, ctypes.c_size_t(bucket))
+        self.library.teson_drop(self._handle, ctypes.c_size_t(bucket))
 
     def scatter(self, bucket: int) -> None:
         address = None
         if not self._has_whole_gradient:
             slot = ctypes.c_void_p()
-            opens = self._library.teson_open_gradient
-            _check(opens(self._handle, ctypes.c_size_t(bucket), ctypes.byref(slot)))
+            opens = self.library.teson_open_gradient
+            check(opens(self._handle, ctypes.c_size_t(bucket), ctypes.byref(slot)))
             address = (slot.value or 0) - self._cuts[bucket] * torch.float32.itemsize
         self._gradients.collect(self._members[bucket], address)
-        _check(self._library.teson_scatter(self._handle, ctypes.c_size_t(bucket)))
+        check(self.library.teson_scatter(self._handle, ctypes.c_size_t(bucket)))
 
     @contextmanager
     def watching(self, on_read: Callable[[int], None]) -> Iterator[None]:
@@ -134,6 +136,6 @@ def is_dynamo_loaded() -> bool:
     return "torch._dynamo" in sys.modules
 
 
-def _check(succeeded: int) -> None:
+def check(succeeded: int) -> None:
     if not succeeded:
         raise ConnectionError("a collective of this replica has failed")

@@ -31,8 +31,17 @@ class Gradients:
         if address != self._address:
             self._address = address
             self._views = [self._view(entry, address) for entry in self._entries] if address else []
-        for parameter, view in zip(self._parameters, self._views):
-            parameter.grad = view if parameter.dtype == view.dtype else None
+        for parameter, view, entry in zip(self._parameters, self._views, self._entries):
+            parameter.grad = view if parameter.dtype == view.dtype and not entry.stays else None
+
+    def takes(self, index: int) -> bool:
+        """Whether a gradient counts that other ranks are about to compute for this pass."""
+        if not self._discards:
+            self.used.add(index)
+        return not self._discards
+
+    def whole(self, index: int) -> torch.Tensor:
+        return self._views[index]
 
     def discard(self) -> None:
         """For the rest of this pass, all that counts is which parameters get a gradient."""

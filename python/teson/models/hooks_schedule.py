@@ -19,7 +19,10 @@ from typing import Any, Callable
 import torch
 from torch import nn
 
+from teson.prepare.problems import InputError
+
 from .hooks_buckets import Buckets
+from .hooks_experts import HooksDispatcher
 from .hooks_gradients import Gradients
 
 
@@ -30,6 +33,8 @@ class Stage:
     unit: nn.Module | None
     forward: set[int]
     backward: set[int] = field(default_factory=set)
+    # For each all-to-all of the forward and of the backward pass, the entries of its experts.
+    exchanges: tuple[list[list[int]], list[list[int]]] = field(default_factory=lambda: ([], []))
 
 
 class Marks:
@@ -71,7 +76,7 @@ class OnDemand:
     ) -> None:
         self.stages = [Stage(None, set())]
         self._buckets, self._units, self._gradients, self._keeps = buckets, units, gradients, keeps
-        self._needed = self.stages[0].forward
+        self._needed, self._exchanges = self.stages[0].forward, self.stages[0].exchanges[0]
         self._running: list[nn.Module] = []
         self._marks = Marks()
         self._is_backward = False
@@ -81,6 +86,9 @@ class OnDemand:
         for bucket in self._buckets.of([index]) - self._buckets.present:
             self._buckets.gather((ctypes.c_size_t * 1)(bucket))
 
+    def exchange(self, entries: list[int]) -> None:
+        self._exchanges.append(entries)
+
     def enter(self, unit: nn.Module) -> None:
         if self._is_backward:  # activation checkpointing
             self._read_all(self._units[unit])
@@ -88,6 +96,7 @@ class OnDemand:
         self._running.append(unit)
         self._marks.add(len(self.stages))
         self.stages.append(Stage(unit, set().union(*map(self._units.__getitem__, self._running))))
+        self._exchanges = self.stages[-1].exchanges[0]
         self._begin(self.stages[-1].forward)
 
     def leave(self) -> None:
@@ -99,13 +108,23 @@ class OnDemand:
         self._marks.watch(loss, lambda stage: self._begin_backward_stage(self.stages[stage]))
 
     def end(self) -> None:
-        self._needed |= self._gradients.take_arrivals()
+        self._take_arrivals()
         for bucket in sorted(self._buckets.present):
             self._buckets.release(bucket)
 
+    def _take_arrivals(self) -> None:
+        arrived = self._gradients.take_arrivals()
+        if not arrived.isdisjoint(self._buckets.staying.values()):
+            raise InputError(
+                "cluster.expert_parallel: the loss also depends on the experts' weights outside "
+                "their module, as with a penalty or a parametrization; set that key to 1"
+            )
+        self._needed |= arrived
+
     def _begin_backward_stage(self, stage: Stage) -> None:
-        self._needed |= self._gradients.take_arrivals()
+        self._take_arrivals()
         stage.backward |= stage.forward
+        self._exchanges = stage.exchanges[1]
         self._begin(stage.backward)
 
     def _begin(self, needed: set[int]) -> None:
@@ -127,6 +146,7 @@ class _Transition:
     releases: list[int]
     scatters: list[int]
     gathers: range  # in Schedule.upcoming
+    exchanges: int  # the all-to-alls within that stage
 
 
 class Schedule:
@@ -139,11 +159,16 @@ class Schedule:
         entries = [stage.forward for stage in stages]
         entries += [stage.forward | stage.backward for stage in reversed(stages)]
         # What the warm-up has not reached, such as an expert without tokens, may be read any time.
-        always = buckets.of(set(buckets.bucket_of).difference(*entries))
+        always = buckets.of(set(buckets.bucket_of).difference(*entries)) - buckets.staying.keys()
         needs = [buckets.of(each) | always for each in entries]
         self.last = len(needs) - 1
 
         last_use = {bucket: position for position, each in enumerate(needs) for bucket in each}
+        exchanges = [stage.exchanges[0] for stage in stages]
+        exchanges += [stage.exchanges[1] for stage in reversed(stages)]
+        last_use |= dict.fromkeys(buckets.staying, self.last)
+        for position, calls in enumerate(exchanges):
+            last_use |= {bucket: position for call in calls for bucket in buckets.of(call)}
         scatters: dict[int, list[int]] = {}
         for bucket, position in sorted(last_use.items(), reverse=True):
             kinds = buckets.kinds(bucket)
@@ -154,12 +179,14 @@ class Schedule:
         self.transitions: list[_Transition] = []
         upcoming: list[int] = []
         present: set[int] = set()
-        for position, each in enumerate([*needs, set()]):
+        for position, (each, calls) in enumerate([*zip(needs, exchanges), (set(), [])]):
             wanted = each | present if keeps and position <= self.last else each
             first = len(upcoming)
             upcoming += sorted(wanted - present)
             releases, gathers = sorted(present - wanted), range(first, len(upcoming))
-            self.transitions.append(_Transition(releases, scatters.get(position, []), gathers))
+            self.transitions.append(
+                _Transition(releases, scatters.get(position, []), gathers, len(calls))
+            )
             present = wanted
         self.upcoming = (ctypes.c_size_t * len(upcoming))(*upcoming)
 
@@ -167,8 +194,12 @@ class Schedule:
 class Scheduled:
     """A pass that follows a schedule."""
 
-    def __init__(self, schedule: Schedule, buckets: Buckets) -> None:
-        self._schedule, self._buckets = schedule, buckets
+    def __init__(
+        self, schedule: Schedule, buckets: Buckets, dispatcher: HooksDispatcher | None
+    ) -> None:
+        self._schedule, self._buckets, self._dispatcher = schedule, buckets, dispatcher
+        self._exchanges_left = 0
+        self._summed: set[int] = set()  # entries of experts
         self._position = -1
         self._marks = Marks()
         self._is_backward = False
@@ -185,6 +216,14 @@ class Scheduled:
     def leave(self) -> None:
         pass
 
+    def exchange(self, entries: list[int]) -> None:
+        if not self._exchanges_left or not self._summed.isdisjoint(entries):
+            raise InputError(
+                "cluster.expert_parallel follows the first microbatch, and this one calls a layer "
+                "of experts where that did not. Set that key to 1, or use `teson launch`"
+            )
+        self._exchanges_left -= 1
+
     def begin_backward(self, loss: torch.Tensor) -> None:
         self._is_backward = True
         self._marks.watch(loss, lambda stage: self._advance(self._schedule.last - stage))
@@ -196,9 +235,17 @@ class Scheduled:
         while self._position < position:
             self._position += 1
             transition = self._schedule.transitions[self._position]
+            if self._dispatcher:
+                for _ in range(self._exchanges_left):
+                    self._dispatcher.serve_others()
+                self._exchanges_left = transition.exchanges
             for bucket in transition.releases:
                 self._buckets.release(bucket)
             for bucket in transition.scatters:
-                self._buckets.scatter(bucket)
+                if self._dispatcher and bucket in self._buckets.staying:
+                    self._summed.add(self._buckets.staying[bucket])
+                    self._dispatcher.reduce_scatter(self._buckets.staying[bucket])
+                else:
+                    self._buckets.scatter(bucket)
             for first in transition.gathers:
                 self._buckets.gather(self._schedule.upcoming, first)

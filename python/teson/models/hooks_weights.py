@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import fnmatch
 import weakref
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from . import Settings, train_version
+from . import Settings, experts, train_version
 from .deferred import InitialValues
 from .devices import tensor_at
+from .hooks_units import is_compiled
+from .routing import averaged_buffers
 
 _HALF_TYPES = (torch.bfloat16, torch.float16)
 _HALF_SHARE_MIN = 0.9
@@ -24,13 +25,12 @@ def has_bf16_weights(module: torch.nn.Module, settings: Settings) -> bool:
     averaged buffers, which lie among those weights, must not be rounded.
     """
     matrices = [p for p in module.parameters() if p.requires_grad and p.dim() > 1]
-    buffers = [name for name, _ in module.named_buffers()]
     half = sum(p.numel() for p in matrices if p.dtype in _HALF_TYPES)
     return (
         settings["train.compute"] == "bf16"
         and settings["train.route"] is not None
         and train_version(settings) >= 3
-        and not any(fnmatch.filter(buffers, pattern) for pattern in settings["model.averaged"])
+        and not averaged_buffers(module, settings)
         and half > _HALF_SHARE_MIN * sum(p.numel() for p in matrices)
     )
 
@@ -43,6 +43,8 @@ class Entry:
     offset: int = 0  # frozen elements are counted on from the end of the others
     # If it is stored in bf16 but read in fp32: an alias of `tensor`, and the stored values.
     widened: tuple[torch.Tensor, torch.Tensor] | None = None
+    stays: bool = False  # with its owner, under expert parallelism
+    balances: Any = None  # the layer of experts, if this averaged buffer is its router's bias
 
     def refresh(self) -> None:
         """The stored values have changed or arrived. No dispatch mode takes this for a read."""
@@ -73,20 +75,41 @@ class Weights:
         self.averaged = [
             Entry(name, "averaged", b.detach().float().clone()) for name, b in averaged.items()
         ]
+        layers = averaged_buffers(module, settings)
+        for entry in self.averaged:
+            entry.balances = layers.get(entry.name)
         self.entries += self.averaged
         self.entries += [Entry(name, "frozen", p) for name, p in named if self._shards_frozen(p)]
         for entry in self.trained:
             self._check_trained(entry)
+        self.layers = list(experts.layers_of(module).values())
+        self.shards, self.degree = settings["cluster.shards"], settings["cluster.expert_parallel"]
+        if self.degree:
+            experts.take_degree(experts.layers_of(module), self.degree, self.shards)
+            self._keep_experts()
         self._sources = {index: entry.tensor.data for index, entry in enumerate(self.entries)}
         self._computed: dict[int, torch.Tensor] = {}
         self._storages: list[torch.UntypedStorage] = []
 
+    def _keep_experts(self) -> None:
+        """Compiled code needs ordinary weights, so its experts are gathered."""
+        compiled = {part for m in self._module.modules() if is_compiled(m) for part in m.modules()}
+        staying = {w for m in self.layers if m not in compiled for w in experts.weights_of(m)}
+        for entry in self.entries:
+            entry.stays = self.degree > 1 and entry.tensor in staying
+
     def layout(self) -> dict[str, Any]:
         rows = [
-            {"name": entry.name, "kind": entry.kind, "shape": list(entry.tensor.shape)}
+            {
+                "name": entry.name,
+                "kind": entry.kind if entry.balances is None else "balanced",
+                "shape": list(entry.tensor.shape),
+                "stays_with_owner": entry.stays,
+            }
             for entry in self.entries
         ]
-        return {"parameters": rows, "bf16_weights": self._is_bf16}
+        counts = [layer.num_experts for layer in self.layers]
+        return {"parameters": rows, "bf16_weights": self._is_bf16, "experts": counts}
 
     def place(self, place: Any, device: torch.device) -> None:
         """Points each entry at its address in a TesonPlace, and moves all else to the device."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fnmatch
 import json
 import os
 import pathlib
@@ -12,10 +11,11 @@ from typing import Any, BinaryIO
 
 import torch
 
-from . import Settings
+from . import Settings, experts
 from .deferred import InitialValues
 from .mapped_file import FileRange, bytes_of, weight_files
 from .program import Unsupported
+from .routing import averaged_buffers
 
 _STORED_TYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
 
@@ -26,9 +26,13 @@ class Entry:
     kind: str  # "trained", "frozen" or "averaged"
     tensor: torch.Tensor  # the module's own
     initial: torch.Tensor  # for InitialValues
+    experts_per_token: int = 0  # if it is of fused experts
 
     def describe(self) -> dict[str, Any]:
-        return {"name": self.name, "kind": self.kind, "shape": list(self.tensor.shape)}
+        row = {"name": self.name, "kind": self.kind, "shape": list(self.tensor.shape)}
+        return row | (
+            {"experts_per_token": self.experts_per_token} if self.experts_per_token else {}
+        )
 
 
 class State:
@@ -37,15 +41,22 @@ class State:
     def __init__(self, module: torch.nn.Module, initial: InitialValues, settings: Settings) -> None:
         self.dtype = torch.bfloat16 if settings["train.compute"] == "bf16" else torch.float32
         self._module, self._initial = module, initial
+        layers = experts.layers_of(module)
+        if degree := settings.get("cluster.expert_parallel"):
+            experts.take_degree(layers, degree, settings["cluster.shards"])
+        active = {
+            w: experts.experts_per_token(m) for m in layers.values() for w in experts.weights_of(m)
+        }
         self.entries = [
-            Entry(name, "trained" if tensor.requires_grad else "frozen", tensor, tensor.data)
-            for name, tensor in module.named_parameters()
-            if tensor.is_floating_point() and tensor.numel()
+            Entry(name, "trained" if p.requires_grad else "frozen", p, p.data, active.get(p, 0))
+            for name, p in module.named_parameters()
+            if p.is_floating_point() and p.numel()
         ]
+        averaged = averaged_buffers(module, settings)
         self.entries += [
             Entry(name, "averaged", tensor, tensor.data.float())
             for name, tensor in module.named_buffers()
-            if any(fnmatch.fnmatchcase(name, pattern) for pattern in settings["model.averaged"])
+            if name in averaged
         ]
         self._indices = {id(entry.tensor): index for index, entry in enumerate(self.entries)}
         self._storages = {entry.initial.untyped_storage()._cdata for entry in self.entries}

@@ -36,6 +36,8 @@ bool is_bare(const fs::path& model) {
 const char* key_that_needs_python(const job::Config& config) {
   if (config.lora.rank > 0) return "lora.rank";
   if (config.train.route) return "train.route";
+  if (config.cluster.expert_parallel) return "cluster.expert_parallel";
+  if (config.train.router_bias_rate > 0) return "train.router_bias_rate";
   if (!config.model.loss.empty()) return "model.loss";
   if (!job::parse_rope_scaling(config.model.rope_scaling.value_or("none")))
     return "model.rope_scaling";

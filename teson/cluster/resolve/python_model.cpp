@@ -68,6 +68,7 @@ Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest
 
 std::string obstacle_to_compiler(const job::Config& config) {
   if (config.train.engine == job::EngineKind::eager) return "train.engine = \"eager\"";
+  if (const std::string key = job::experts_key(config); !key.empty()) return key + " is set";
   if (!file_exists(program_folder() / "teson-worker"))
     return "this build of Tesón has no teson-worker";
   const auto torch = torch_library_path();

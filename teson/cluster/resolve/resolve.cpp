@@ -121,6 +121,7 @@ Result<void> isolate(Draft& draft, const std::filesystem::path& folder) {
   config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
   config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
   config.cluster.pipeline_parallel = 1;
+  if (config.cluster.expert_parallel) config.cluster.expert_parallel = 1;
   return {};
 }
 

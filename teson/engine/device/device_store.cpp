@@ -13,6 +13,7 @@
 #include "teson/engine/device/device_buckets.h"
 #include "teson/engine/flat_parameters.h"
 #include "teson/engine/torch_error.h"
+#include "teson/train/sharding/pass_experts.h"
 #include "teson/train/state/gradient_buffer.h"
 
 namespace teson::engine {
@@ -62,6 +63,7 @@ class DeviceStore final : public train::ParameterStore {
   Result<void> carry_out(const Pass& pass, Kind kind, std::size_t bucket, const at::Tensor& slot);
   void digest(std::size_t bucket, const float* gradient, std::span<std::uint64_t> digests) const;
   void log_memory();
+  train::PassExperts::Weights own_weights(const Piece& piece, bool is_frozen) const;
 
   std::int64_t elements() const { return model_.layout().elements; }
   bool is_master_whole() const { return master_.numel() == elements(); }
@@ -87,6 +89,7 @@ class DeviceStore final : public train::ParameterStore {
   at::Tensor frozen_;                 // their shard, or else all frozen weights
   train::Array gradient_;             // whole, of the running lane; or null
   std::vector<bool> is_stale_;        // by bucket: other ranks' parts of weights_
+  std::unique_ptr<train::PassExperts> experts_;  // null without expert parallelism
   std::int64_t logged_peak_ = 0;
 };
 
@@ -134,8 +137,15 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, c10::Device device, int
                 : zeros(pieces_.back().place + pieces_.back().elements, job::Compute::fp32);
 }
 
+train::PassExperts::Weights DeviceStore::own_weights(const Piece& piece, bool is_frozen) const {
+  const at::Tensor own = is_frozen ? frozen_of(piece) : master_of(piece);
+  return {own.const_data_ptr(), own.itemsize()};
+}
+
 Result<void> DeviceStore::initialize() {
   try {
+    TESON_TRY(experts_, train::PassExperts::connect(
+                            parts_, std::bind_front(&DeviceStore::own_weights, this)));
     for (const Piece& piece : pieces_)
       TESON_TRY_VOID(
           copy_initial(model_, static_cast<std::int64_t>(piece.begin), master_of(piece)));
@@ -237,7 +247,9 @@ Result<train::PassResult> DeviceStore::run_sharded(const Pass& pass, train::Pass
   if (asks_for_buckets_) {
     call.buckets = &buckets;
     call.sharding = &sharding_;
+    call.experts = experts_.get();
   }
+  if (experts_) experts_->begin(pass.microbatch, pass.shard);
   const std::size_t unasked = asks_for_buckets_ ? 0 : pieces_.size();
   for (std::size_t bucket = 0; bucket < unasked; ++bucket)
     TESON_TRY_VOID(buckets.gather({&bucket, 1}, std::nullopt));

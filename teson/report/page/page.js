@@ -274,7 +274,7 @@ const ratio = curve => {
 const positive = name => runs.every(run => (run[name].low || run[name].mean).every(value => value > 0));
 const titles = new Map([
   ['gradient_norm', 'Gradient norm, before clipping'], ['tokens_per_s', `${Unit} a second`], ['learning_rate', 'Learning rate'],
-  ['router_aux_loss', 'Router auxiliary loss'], ['expert_load_max', 'Expert load'], ['idle_experts', 'Idle experts']]);
+  ['router_aux_loss', 'Router auxiliary loss'], ['expert_load_max', 'Expert load']]);
 for (const name of runs[0].curves) {
   if (!titles.has(name) && name !== 'loss' && name !== 'expert_load_min') titles.set(name, name);
 }

@@ -111,7 +111,8 @@ Result<StepOutcome> Optimizer::apply(const float* sum, double sum_of_squares, st
       .gradient_norm = std::sqrt(sum_of_squares) / targets,
       .learning_rate = learning_rate(config_.optimizer, training.step, config_.train.steps),
       .tokens = !config_.data.function.empty() && counted > 0 ? counted : tokens,
-      .skipped = !std::isfinite(totals.loss) || !std::isfinite(sum_of_squares)};
+      .skipped = !std::isfinite(totals.loss) || !std::isfinite(sum_of_squares),
+      .routing = totals.routing};
   ++training.step;
   training.tokens += outcome.tokens;
   training.skipped_in_a_row = outcome.skipped ? training.skipped_in_a_row + 1 : 0;
@@ -159,9 +160,22 @@ bool Optimizer::are_alike(const Step& step, std::size_t entry, std::size_t other
   const std::vector<FlatEntry>& entries = state_.layout().entries;
   return entry == other ||
          (rules_[entry] == rules_[other] && rules_[entry].method != job::Method::muon &&
-          entries[entry].is_averaged() == entries[other].is_averaged() &&
+          entries[entry].kind == entries[other].kind &&
           step.has_gradient(entry) == step.has_gradient(other) &&
           missed_updates(entry) == missed_updates(other));
+}
+
+// On the host, since there is one number for each expert. The gaps are zero, and stay so.
+void Optimizer::balance(std::span<const FlatBlock> blocks, const float* excess,
+                        float* biases) const {
+  const std::int64_t first = blocks.front().begin;
+  std::vector<float> signs(static_cast<std::size_t>(blocks.back().end - first)), values = signs;
+  state_.arrays().read(excess + first, signs);
+  state_.arrays().read(biases + first, values);
+  const auto rate = static_cast<float>(config_.train.router_bias_rate);
+  for (std::size_t i = 0; i < values.size(); ++i)
+    if (signs[i] != 0) values[i] -= std::copysign(rate, signs[i]);
+  state_.arrays().write(values, biases + first);
 }
 
 Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std::size_t entry,
@@ -172,7 +186,11 @@ Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std
     origin -= piece.place;  // blocks count from the shard's start
   const auto [weights, m, v] = origins;
   const FlatEntry& parameter = state_.layout().entries[entry];
-  if (parameter.is_averaged()) arrays.average(blocks, step.sum, step.passes, weights);
+  if (parameter.is_balanced()) {
+    balance(blocks, step.sum, weights);
+  } else if (parameter.is_averaged()) {
+    arrays.average(blocks, step.sum, step.passes, weights);
+  }
   if (parameter.is_averaged() || !step.has_gradient(entry)) return {};
 
   const UpdateRule& rule = rules_[entry];

@@ -27,6 +27,7 @@ struct StepOutcome {
   std::int64_t tokens = 0;
   bool skipped = false;                   ///< non-finite: the step counts, the weights stay
   std::optional<UpdateScalars> update{};  ///< unless it was skipped
+  std::vector<float> routing{};           ///< see Totals
 };
 
 /// How one parameter is updated.
@@ -69,6 +70,7 @@ class Optimizer {
   bool are_alike(const Step& step, std::size_t entry, std::size_t other) const;
   Result<void> update(const Step& step, const Shards::Piece& piece, std::size_t entry,
                       std::span<const FlatBlock> blocks);
+  void balance(std::span<const FlatBlock> blocks, const float* excess, float* biases) const;
 
   const job::Config& config_;
   ShardedState& state_;

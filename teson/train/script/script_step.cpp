@@ -155,7 +155,10 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
       .gradient_norm = figures.gradient_norm,
       .seconds = seconds,
       .replicas = static_cast<int>(epoch.members.size()),
-      .epoch = static_cast<std::uint64_t>(epoch.epoch)};
+      .epoch = static_cast<std::uint64_t>(epoch.epoch),
+      .router_aux_loss = figures.router_aux_loss,
+      .expert_load_max = figures.expert_load_max,
+      .expert_load_min = figures.expert_load_min};
   has_diverged_ = record.has_diverged();
   if (options_.events.committed) {
     options_.events.committed({options_.replica, committed, epoch.incarnation, record, ledger_,

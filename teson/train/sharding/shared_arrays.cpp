@@ -1,5 +1,6 @@
 #include "teson/train/sharding/shared_arrays.h"
 
+#include "teson/base/pages.h"
 #include "teson/comm/work.h"
 #include "teson/train/sharding/gathered_arrays.h"
 #include "teson/train/sharding/mapped_arrays.h"
@@ -21,7 +22,27 @@ Result<std::unique_ptr<SharedArrays>> SharedArrays::create(const Parts& parts, b
     shared->sharding_.add_frozen(parts.frozen_shards->buckets());
   }
   shared->forget(0, shared->elements());
+  TESON_TRY_VOID(shared->connect_experts());
   return shared;
+}
+
+Result<void> SharedArrays::connect_experts() {
+  const auto find = [this](const Shards::Piece& piece, bool is_frozen) {
+    const std::size_t width = model().width_at(is_frozen ? model().layout().elements : 0);
+    const std::span<std::byte> array = is_frozen ? model().weights().frozen : pass_weights();
+    return PassExperts::Weights{array.data() + piece.begin * width, width};
+  };
+  TESON_TRY(experts_, PassExperts::connect(parts(), find));
+  if (!experts_) return {};
+  experts_->on_summed = [this](std::size_t bucket) {
+    const auto [begin, end] = range(bucket);
+    // The pass has kept its earlier microbatches' gradients there.
+    if (!experts_->is_first)
+      clear_pages(std::as_writable_bytes(std::span(gradient() + begin, end - begin)));
+    taken_[bucket] = true;
+    on_taken(begin, end);
+  };
+  return {};
 }
 
 SharedArrays::SharedArrays(const Parts& parts)
@@ -40,6 +61,7 @@ Result<PassResult> SharedArrays::run(PassCall call) {
   if (in_buckets()) {
     call.buckets = frozen_ ? static_cast<PassBuckets*>(frozen_.get()) : this;
     call.sharding = &sharding_;
+    call.experts = experts_.get();
   }
   return HostStore::run(call);
 }
@@ -56,6 +78,7 @@ Result<void> SharedArrays::visit(const FlatEntry& entry, const Visit& show) {
 Result<PassResult> SharedArrays::add_gradient(const Microbatch& microbatch, float* shard) {
   const std::span sum(shard, pieces_.back().place + pieces_.back().elements);
   listener_ = microbatch.listener;
+  if (experts_) experts_->begin(microbatch, shard);
   auto result = add_to_lane(microbatch.batch, microbatch.last ? sum_into(sum) : Take());
   listener_ = nullptr;
   return result;
@@ -72,6 +95,7 @@ Result<float> SharedArrays::trial(const data::Batch& batch, std::span<std::uint6
     add_digests(begin, part, digests);
     return comm::ended_work({});
   };
+  if (experts_) experts_->begin({batch}, nullptr);
   return add_to_lane(batch, digest).map([](const PassResult& result) { return result.loss; });
 }
 

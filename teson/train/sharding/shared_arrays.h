@@ -12,6 +12,7 @@
 #include "teson/comm/communicator.h"
 #include "teson/train/sharding/frozen_shard.h"
 #include "teson/train/sharding/host_store.h"
+#include "teson/train/sharding/pass_experts.h"
 
 namespace teson::train {
 
@@ -97,10 +98,12 @@ class SharedArrays : public HostStore, public PassBuckets {
  private:
   Result<PassResult> run(PassCall call) final;
   Result<void> scatter(std::size_t bucket) final;
+  Result<void> connect_experts();
 
   std::vector<Shards::Piece> pieces_;
   plan::Sharding sharding_;
   std::unique_ptr<FrozenShard> frozen_;   ///< null unless frozen weights are sharded
+  std::unique_ptr<PassExperts> experts_;  ///< null without expert parallelism
   const Take* take_ = nullptr;            ///< of the running pass, if it is a lane's last
   std::vector<bool> taken_;               ///< by bucket
   GradientListener* listener_ = nullptr;  ///< of the running pass

@@ -1,23 +1,27 @@
 #include "teson/train/state/gradient_buffer.h"
 
+#include <algorithm>
 #include <limits>
 
 namespace teson::train {
 namespace {
 
-// The four scalars are padded to this length, and the uses to a multiple of it.
+// The four scalars are padded to this length, and the two lists together to a multiple of it.
 constexpr auto padded_scalars = static_cast<std::size_t>(flat_alignment);
 
 }  // namespace
 
 std::size_t GradientBuffer::elements() const {
-  return shard_elements_ + (1 + (uses_ + padded_scalars - 1) / padded_scalars) * padded_scalars;
+  return shard_elements_ +
+         (1 + (uses_ + routing_ + padded_scalars - 1) / padded_scalars) * padded_scalars;
 }
 
 Totals GradientBuffer::read_totals(const float* buffer) const {
-  std::vector<float> tail(padded_scalars + uses_);
+  std::vector<float> tail(padded_scalars + uses_ + routing_);
   arrays_.read(buffer + shard_elements_, tail);
-  return {tail[0], tail[1], tail[2], {tail.begin() + flat_alignment, tail.end()}, tail[3]};
+  const auto uses = tail.begin() + flat_alignment;
+  const auto routing = uses + static_cast<std::ptrdiff_t>(uses_);
+  return {tail[0], tail[1], tail[2], {uses, routing}, tail[3], {routing, tail.end()}};
 }
 
 void GradientBuffer::write_totals(const Totals& totals, float* buffer) const {
@@ -28,6 +32,7 @@ void GradientBuffer::write_totals(const Totals& totals, float* buffer) const {
   tail[3] = totals.samples;
   for (std::size_t i = 0; i < uses_; ++i)
     tail[padded_scalars + i] = totals.uses.at(i);
+  std::ranges::copy(totals.routing, tail.data() + padded_scalars + uses_);
   arrays_.write(tail, buffer + shard_elements_);
 }
 

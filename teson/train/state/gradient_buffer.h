@@ -16,14 +16,18 @@ struct Totals {
   /// whose count is 0, as torch.optim does when `grad` is None.
   std::vector<float> uses;
   float samples = 0;  ///< in the batches of data.function
+  /// Of a mixture of experts: the sum of the auxiliary losses, their number, and then the tokens of
+  /// each expert of each layer.
+  std::vector<float> routing{};
 };
 
 /// The layout of the buffers that are summed over lanes: a rank's shard of the gradient (a sum over
 /// targets, not a mean), then the Totals. The buffers lie in the memory of Arrays.
 class GradientBuffer {
  public:
-  GradientBuffer(Arrays& arrays, std::size_t shard_elements, std::size_t uses)
-      : arrays_(arrays), shard_elements_(shard_elements), uses_(uses) {}
+  GradientBuffer(Arrays& arrays, std::size_t shard_elements, std::size_t uses,
+                 std::size_t routing = 0)
+      : arrays_(arrays), shard_elements_(shard_elements), uses_(uses), routing_(routing) {}
 
   std::size_t elements() const;
   Totals read_totals(const float* buffer) const;
@@ -35,7 +39,7 @@ class GradientBuffer {
 
  private:
   Arrays& arrays_;
-  std::size_t shard_elements_, uses_;
+  std::size_t shard_elements_, uses_, routing_;
 };
 
 }  // namespace teson::train

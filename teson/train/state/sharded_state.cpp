@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "teson/base/hash.h"
+#include "teson/train/state/routing.h"
 
 namespace teson::train {
 
@@ -13,7 +14,8 @@ ShardedState::ShardedState(const StoreParts& parts, ParameterStore& store, const
       mesh_(mesh),
       store_(store),
       pieces_(parts.shards.pieces(parts.group.rank())),
-      blocks_(parts.shards.blocks(parts.group.rank())) {
+      blocks_(parts.shards.blocks(parts.group.rank())),
+      experts_(parts.engine.pass().traits().experts) {
   for (Array* moments : {&adam_m_, &adam_v_}) {
     *moments = arrays().allocate(elements());
     arrays().clear(moments->get(), elements());
@@ -24,6 +26,10 @@ ShardedState::ShardedState(const StoreParts& parts, ParameterStore& store, const
   }
   if (parts.engine.pass().traits().reports_use)
     training_.missed_updates.resize(layout().entries.size());
+}
+
+GradientBuffer ShardedState::buffer() const {
+  return {arrays(), elements(), training_.missed_updates.size(), routing_elements(experts_)};
 }
 
 Shards::Piece ShardedState::piece_of(const FlatEntry& entry) const {

@@ -38,7 +38,8 @@ class ShardedState {
   ParameterStore& store() const { return store_; }
   TrainingState& training() { return training_; }
   const TrainingState& training() const { return training_; }
-  GradientBuffer buffer() const { return {arrays(), elements(), training_.missed_updates.size()}; }
+  GradientBuffer buffer() const;
+  const std::vector<std::size_t>& experts() const { return experts_; }  ///< see PassTraits
 
   /// The length of the shard's arrays, in which its pieces follow each other.
   std::size_t elements() const { return pieces_.back().place + pieces_.back().elements; }
@@ -87,6 +88,7 @@ class ShardedState {
   ParameterStore& store_;
   std::vector<Shards::Piece> pieces_;
   std::vector<FlatBlock> blocks_;
+  std::vector<std::size_t> experts_;
   Array adam_m_, adam_v_;
   TrainingState training_;
 };

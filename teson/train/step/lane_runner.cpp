@@ -8,8 +8,26 @@
 
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
+#include "teson/train/state/routing.h"
 
 namespace teson::train {
+namespace {
+
+// A collective: the sum of all ranks' lists along the lane tree. A group has 2^n ranks.
+Result<std::vector<float>> sum_over(const Group& group, const std::vector<float>& own) {
+  if (own.empty()) return own;
+  TESON_TRY(std::vector<float> all, group.concatenate(own));
+  for (std::size_t width = own.size(); width < all.size(); width *= 2) {
+    for (std::size_t left = 0; left < all.size(); left += 2 * width) {
+      for (std::size_t i = left; i < left + own.size(); ++i)
+        all[i] += all[i + width];
+    }
+  }
+  all.resize(own.size());
+  return all;
+}
+
+}  // namespace
 
 // Of the loss, then of each parameter's gradient.
 Result<std::vector<std::uint64_t>> LaneRunner::digests_of(const data::Batch& batch) const {
@@ -103,6 +121,7 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
   const ReplicaMesh& mesh = state_.mesh();
   Lane own;
   std::vector<float> uses(state_.training().missed_updates.size());
+  std::vector<float> routing(routing_elements(state_.experts()));
   std::vector<data::SampleId> ids;
   const auto count = [&](const data::Batch& batch, const PassResult& result) {
     own.loss += result.loss;
@@ -110,6 +129,8 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
     own.function_samples += result.samples;
     for (std::size_t i = 0; i < uses.size(); ++i)
       uses[i] += static_cast<float>(result.used[i]);
+    for (std::size_t i = 0; i < routing.size(); ++i)
+      routing[i] += result.routing[i];
     ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
     on_progress();
   };
@@ -129,12 +150,8 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
     }
   }
   Wave result{.totals = {.loss = lanes.front().loss, .targets = lanes.front().targets}};
-  if (!uses.empty()) {
-    TESON_TRY(const auto of_all_ranks, mesh.sharding().concatenate(uses));
-    result.totals.uses.resize(uses.size());
-    for (std::size_t i = 0; i < of_all_ranks.size(); ++i)
-      result.totals.uses[i % uses.size()] += of_all_ranks[i];
-  }
+  TESON_TRY(result.totals.uses, sum_over(mesh.sharding(), uses));
+  TESON_TRY(result.totals.routing, sum_over(mesh.sharding(), routing));
   for (const Lane& each : lanes) {
     result.lanes.push_back(each.samples);
     result.totals.samples += static_cast<float>(each.function_samples);

@@ -1,4 +1,4 @@
-#include "teson/train/script/shard_exchange.h"
+#include "teson/train/parallel/shard_exchange.h"
 
 #include <utility>
 

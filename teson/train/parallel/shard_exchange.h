@@ -10,8 +10,8 @@
 
 namespace teson::train {
 
-/// Moves a script's tensors between the ranks of its replica while they compute. The script decides
-/// what moves, and one set of transfers is under way at a time. One thread.
+/// Moves Python's tensors between the ranks of a replica while they compute. Python decides what
+/// moves, and one set of transfers is under way at a time. One thread.
 class ShardExchange {
  public:
   /// A collective of the group, which has several ranks. The arguments outlive it.

@@ -1,0 +1,27 @@
+#pragma once
+
+#include <cstddef>
+#include <span>
+#include <string>
+
+#include "teson/base/error.h"
+#include "teson/train/group.h"
+#include "teson/train/parallel/shard_exchange.h"
+
+/// One send or receive of a train::ShardExchange.
+struct TesonTransfer {
+  float* data;
+  std::size_t elements, stage;
+  int peer;
+  bool is_send, on_device;
+};
+
+namespace teson::python {
+
+Result<void> start_transfers(train::ShardExchange& exchange,
+                             std::span<const TesonTransfer> transfers);
+
+/// A collective: a JSON array of everybody's `own`, which is JSON too.
+Result<std::string> gather_json(const train::Group& group, const std::string& own);
+
+}  // namespace teson::python

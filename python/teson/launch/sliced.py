@@ -1,0 +1,36 @@
+"""Which operators give the bits of a whole tensor when they run on each of its slices."""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Any
+
+import torch
+
+_EXACT = re.compile(
+    r"(_foreach_)?(clone|copy|_to_copy|fill|zero|(empty|zeros|ones|full)_like)_?\.",
+)
+_OVER_LISTS = re.compile(r"_foreach_(?!norm|max\.|powsum)|_fused_(adam|sgd|adagrad)")
+_VECTOR = 64  # elements; every CPU's vector loop takes a divisor of it at a time
+_GRAIN = 32768  # at::internal::GRAIN_SIZE
+
+
+def runs_by_slice(func: Any, tensor: torch.Tensor, slices: int) -> bool:
+    """A CPU may round the tail of a vector loop differently, so there must be none."""
+    is_exact, is_pointwise = _kind_of(func)
+    if is_exact or not is_pointwise:
+        return is_exact
+    return tensor.is_cuda or not any(map(_has_tail, (tensor.numel(), tensor.numel() // slices)))
+
+
+@functools.cache
+def _kind_of(func: Any) -> tuple[bool, bool]:
+    is_pointwise = torch.Tag.pointwise in func.tags or bool(_OVER_LISTS.match(func.__name__))
+    is_random = torch.Tag.nondeterministic_seeded in func.tags
+    return bool(_EXACT.match(func.__name__)), is_pointwise and not is_random
+
+
+def _has_tail(elements: int) -> bool:
+    threads = min(torch.get_num_threads(), -(-elements // _GRAIN))
+    return elements % (_VECTOR * threads) != 0

@@ -69,7 +69,7 @@ bench-training: build ## runs the benchmark of training beside PyTorch, eager an
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_smollm bench_train
 
-bench-fsdp: build ## trains sharded beside DDP, FSDP2 and SimpleFSDP, and compares bucket settings (PARTS=fsdp or buckets)
+bench-fsdp: build ## trains sharded beside DDP, FSDP2 and SimpleFSDP, and compares bucket settings (PARTS=fsdp, buckets or experts)
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) $(addprefix bench_,$(or $(PARTS),fsdp buckets))
 

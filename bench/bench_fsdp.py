@@ -142,7 +142,9 @@ class Bench:
                 output = subprocess.PIPE if rank == 0 else sys.stderr
                 ranks.append(
                     subprocess.Popen(
-                        [*place, *command], stdout=output, env=env | {"RANK": str(rank)}
+                        [*place, *command],
+                        stdout=output,
+                        env=env | {"RANK": str(rank), "LOCAL_RANK": "0"},
                     )
                 )
             answer = ranks[0].stdout.readline()
@@ -157,6 +159,11 @@ class Bench:
     def own_sides(self, cluster):
         return [OWN, *([OWN_ON_ONE_HOST] if cluster else [])]
 
+    def turn_of(self, side, sequences, cluster):
+        if side in self.asked.peers:
+            return self.peer_turn(side, sequences, cluster)
+        return self.own_turn(sequences, cluster if side == OWN else None)
+
     def compare(self, sequences, rounds, cluster=None):
         """Returns each side's turns. Each round begins with another side."""
         sides = self.own_sides(cluster)
@@ -165,10 +172,7 @@ class Bench:
         for number in range(rounds):
             first = number % len(sides)
             for side in sides[first:] + sides[:first]:
-                if side in self.asked.peers:
-                    turn = self.peer_turn(side, sequences, cluster)
-                else:
-                    turn = self.own_turn(sequences, cluster if side == OWN else None)
+                turn = self.turn_of(side, sequences, cluster)
                 turn["tokens_per_s"] = RANKS * sequences * LENGTH / turn["seconds"]
                 found[side].append(turn)
                 print(

@@ -1,8 +1,8 @@
-"""The model that every side of bench_fsdp.py trains: transformers' Llama, unchanged."""
+"""The models that every side of bench_fsdp.py and its kin trains: transformers' own, unchanged."""
 
 from __future__ import annotations
 
-from transformers import LlamaConfig, LlamaForCausalLM
+from transformers import LlamaConfig, LlamaForCausalLM, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
 
 def _llama(hidden: int, layers: int, feed_forward: int, vocabulary: int) -> LlamaForCausalLM:
@@ -34,3 +34,20 @@ def small() -> LlamaForCausalLM:
 def tiny() -> LlamaForCausalLM:
     """For trying the benchmark itself."""
     return _llama(hidden=192, layers=2, feed_forward=256, vocabulary=16384)
+
+
+def experts() -> Qwen3MoeForCausalLM:
+    """225 million parameters, for bench_experts.py. A token visits 2 of each layer's 32 experts."""
+    return Qwen3MoeForCausalLM(
+        Qwen3MoeConfig(
+            vocab_size=16384,
+            hidden_size=512,
+            moe_intermediate_size=512,
+            num_experts=32,
+            num_experts_per_tok=2,
+            num_hidden_layers=8,
+            num_attention_heads=8,
+            num_key_value_heads=4,
+            use_cache=False,
+        )
+    )

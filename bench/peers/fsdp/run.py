@@ -82,10 +82,20 @@ def graph_trainer(model, mesh):
     return model, titan.TracedStep(model, loss_of(model), blocks_as_buckets(model), RANKS)
 
 
-WAYS = {
-    way.__name__: way
-    for way in (ddp, ddp_small_buckets, fsdp2, fsdp2_compiled, simple_fsdp, graph_trainer)
-}
+def transformers_experts(model, _):
+    """Its all-to-all for the experts, and FSDP2 for the rest. Only from_pretrained applies these."""
+    from transformers.distributed import DistributedConfig
+
+    folder = os.environ["TORCHINDUCTOR_CACHE_DIR"]
+    model.save_pretrained(folder)
+    dist.barrier()
+    layout = DistributedConfig(fsdp_size=RANKS, ep_size=RANKS, ep_implementation="all_to_all")
+    model = type(model).from_pretrained(folder, distributed_config=layout).train()
+    return model, loss_of(model)
+
+
+FSDP = (fsdp2, fsdp2_compiled, simple_fsdp, graph_trainer)
+WAYS = {way.__name__: way for way in (ddp, ddp_small_buckets, *FSDP, transformers_experts)}
 
 
 def peak_memory():

@@ -91,6 +91,8 @@ std::string to_json(const StepRecord& record) {
     if (metric.is_optional && metric.is_in(record))
       json[metric.name] = finite_or_null(record.*metric.field);
   }
+  if (record.gradient_digest != 0)
+    json["gradient_digest"] = fmt::format("{:016x}", record.gradient_digest);
   return dump_json(json);
 }
 
@@ -140,6 +142,7 @@ Result<StepRecord> parse_step_record(std::string_view line) {
   record.epoch = fields.whole<std::uint64_t>("epoch");
   record.skipped = fields.flag("skipped");
   record.batch = fields.optional_whole<std::int64_t>("batch").value_or(0);
+  if (fields.is_set("gradient_digest")) record.gradient_digest = fields.hash("gradient_digest");
   TESON_TRY_VOID(fields.check());
   return record;
 }

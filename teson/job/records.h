@@ -33,6 +33,8 @@ struct StepRecord {
   std::int64_t batch = 0;  ///< see data.skip_batches; also left out where it equals `step`
   double tflops = 0;       ///< model TFLOP/s per worker
   double mfu = 0;          ///< tflops as a fraction of the device's peak
+  /// A hash of the partial sums that gradient_norm is made of. It is the same on every layout.
+  std::uint64_t gradient_digest = 0;
   // Of a mixture of experts, and otherwise NaN. A load is an expert's share of its layer's tokens,
   // relative to an even share.
   double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
@@ -86,6 +88,7 @@ enum class EventKind : std::uint8_t {
   finished,
   rewound,
   audit,
+  hardware,
 };
 
 /// One line of events.jsonl. Fields that are not set are left out of the line.

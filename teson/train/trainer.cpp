@@ -6,8 +6,10 @@
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
+#include "teson/base/hash.h"
 #include "teson/base/log.h"
 #include "teson/quorum/deal.h"
+#include "teson/train/optim/gradient_norm.h"
 #include "teson/train/recovery/open_column.h"
 #include "teson/train/state/routing.h"
 #include "teson/train/step/memory_peak.h"
@@ -191,7 +193,7 @@ Result<quorum::Outcome> Trainer::run_step() {
                         ? options_.requests->stop.load()
                         : replica_.shard().buffer().read_totals(reducer_.sum()).stops > 0;
   const auto take_norm = [this]() -> Result<void> {
-    TESON_TRY(sum_of_squares_, replica_.optimizer().sum_of_squares(reducer_.sum()));
+    TESON_TRY(square_sums_, replica_.optimizer().square_sums(reducer_.sum()));
     return {};
   };
   const Ballot ballot{.sum_digest = reducer_.digest(),
@@ -249,7 +251,9 @@ CommittedStep Trainer::begin_update(const quorum::Outcome& outcome) {
   options_.inject(outcome.step, job::FaultPhase::apply);
   is_updating_ = true;
   if (options_.donor != nullptr) options_.donor->before_update();
-  return {.sum = reducer_.sum(), .sum_of_squares = sum_of_squares_, .tokens = step_tokens_};
+  return {.sum = reducer_.sum(),
+          .sum_of_squares = combine_square_sums(square_sums_),
+          .tokens = step_tokens_};
 }
 
 Result<void> Trainer::end_update(const Result<StepOutcome>& update) {
@@ -297,6 +301,7 @@ job::StepReport Trainer::report_of(const StepOutcome& update) const {
   record.tokens_per_s = seconds > 0 ? static_cast<double>(update.tokens) / seconds : 0;
   record.learning_rate = update.learning_rate;
   record.gradient_norm = update.gradient_norm;
+  record.gradient_digest = hash64(std::as_bytes(std::span(square_sums_)));
   record_routing(update.routing, replica_.shard().experts(), record);
   record.seconds = seconds;
   record.replicas = static_cast<int>(epoch().members.size());

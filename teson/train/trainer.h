@@ -96,8 +96,8 @@ class Trainer {
   GradientReducer reducer_;
   Voter voter_;
   Auditor auditor_;
-  std::int64_t step_tokens_ = 0;  ///< that the sum covers
-  double sum_of_squares_ = 0;
+  std::int64_t step_tokens_ = 0;     ///< that the sum covers
+  std::vector<double> square_sums_;  ///< of its blocks
   Instant step_began_{};
   Instant committed_{};       ///< the step before
   Duration compute_time_{};   ///< of this rank's lanes in the running step

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -126,8 +125,9 @@ class Gradients:
             else:
                 parameter.grad.add_(self._summed(total, index).to(parameter.device))
 
-    def norm(self, total: torch.Tensor) -> float:
-        """In pieces, since a long sum in fp32 loses digits. They do not depend on the shards."""
+    def squares(self, total: torch.Tensor) -> list[float]:
+        """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and
+        without zeros, and so do not depend on the shards."""
         sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
         parameters, experts = list(torch.split(total[: self._offsets[-1]], sizes)), expert_weights()
         for index in reversed(range(len(parameters))):
@@ -135,4 +135,4 @@ class Gradients:
                 parameters[index : index + 1] = self._view(total, index).flatten(1)
         pieces = (piece for each in parameters for piece in torch.split(each, 1 << 20))
         norms = torch.stack([torch.linalg.vector_norm(piece) for piece in pieces]).tolist()
-        return math.sqrt(math.fsum(self._of_all_shards([each * each for each in norms])))
+        return sorted(filter(None, self._of_all_shards([each * each for each in norms])), key=repr)

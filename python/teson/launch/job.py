@@ -203,8 +203,9 @@ class Job:
             results[:] = [from_bytes(value, self.device) for value in values]
             gradients.take(total, set.intersection(*(set(result[2]) for result in results)))
             isolation.merge([result[1] for result in results])
-            figures = self._figures(items, [result[0] for result in results], gradients.norm(total))
-            return Figures(*figures[:4], *experts.take([result[3] for result in results]))
+            losses, squares = [result[0] for result in results], gradients.squares(total)
+            figures = self._figures(items, losses, squares)
+            return Figures(*figures[:5], *experts.take([result[3] for result in results]))
 
         claims = _claims(call) | {"the trainable parameters": digest(gradients.layout())}
         in_waves = self._in_waves(Kind.accumulate, compute, gradients)
@@ -269,7 +270,7 @@ class Job:
             raise took_another_path("it has ended before the saved step")
         self._workers.end()
 
-    def _figures(self, items: list[Any], values: list[Any], norm: float) -> Figures:
+    def _figures(self, items: list[Any], values: list[Any], squares: list[float]) -> Figures:
         losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
         try:
             loss = sum(float(each) for each in losses)
@@ -277,7 +278,8 @@ class Job:
             loss = math.nan
         optimizers = list(self._kept.of_type(torch.optim.Optimizer).values())
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
-        return Figures(loss, math.nan if rate is None else float(rate), norm, _tokens(items))
+        rate, norm = math.nan if rate is None else float(rate), math.sqrt(math.fsum(squares))
+        return Figures(loss, rate, norm, _tokens(items), digest(repr(squares)))
 
 
 def _tokens(items: list[Any]) -> int:

@@ -38,6 +38,7 @@ class Figures(ctypes.Structure):
         ("learning_rate", c_double),
         ("gradient_norm", c_double),
         ("tokens", c_int64),
+        ("gradient_digest", c_uint64),
         ("router_aux_loss", c_double),
         ("expert_load_max", c_double),
         ("expert_load_min", c_double),

@@ -45,6 +45,7 @@ class Figures(NamedTuple):
     learning_rate: float
     gradient_norm: float
     tokens: int
+    gradient_digest: int
     router_aux_loss: float = math.nan
     expert_load_max: float = math.nan
     expert_load_min: float = math.nan

@@ -90,11 +90,15 @@ Optimizer::Optimizer(const job::Config& config, ShardedState& state, std::vector
   TESON_CHECK(blocks_.size() == state.blocks().size(), blocks_.size());
 }
 
-Result<double> Optimizer::sum_of_squares(const float* sum) const {
+Result<std::vector<double>> Optimizer::square_sums(const float* sum) const {
   const profile::Scope scope(profile::Label{.name = "gradient norm"});
   std::vector<double> own(blocks_.size());
   state_.arrays().square_sums(blocks_, sum, own);
-  TESON_TRY(const auto all, state_.gather_by_block(own));
+  return state_.gather_by_block(own);
+}
+
+Result<double> Optimizer::sum_of_squares(const float* sum) const {
+  TESON_TRY(const auto all, square_sums(sum));
   return combine_square_sums(all);
 }
 

@@ -53,7 +53,9 @@ class Optimizer {
   Optimizer(const job::Config& config, ShardedState& state, std::vector<UpdateRule> rules);
 
   const std::vector<UpdateRule>& rules() const { return rules_; }
-  /// The squared norm of the whole gradient. Its bits do not depend on the mesh.
+  /// The squared norm of each block of the whole gradient. Its bits do not depend on the mesh.
+  Result<std::vector<double>> square_sums(const float* sum) const;
+  /// Their total.
   Result<double> sum_of_squares(const float* sum) const;
   /// Updates the weights and counts the step; ParameterStore::weights_changed has to follow.
   /// `tokens` includes masked ones. If the loss or the norm is not finite, the step counts and the

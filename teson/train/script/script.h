@@ -54,6 +54,7 @@ struct Item {
 struct StepFigures {
   double loss = 0, learning_rate = 0, gradient_norm = 0;
   std::int64_t tokens = 0;
+  std::uint64_t gradient_digest = 0;
   double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
 };
 

@@ -156,6 +156,7 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
       .seconds = seconds,
       .replicas = static_cast<int>(epoch.members.size()),
       .epoch = static_cast<std::uint64_t>(epoch.epoch),
+      .gradient_digest = figures.gradient_digest,
       .router_aux_loss = figures.router_aux_loss,
       .expert_load_max = figures.expert_load_max,
       .expert_load_min = figures.expert_load_min};

@@ -108,6 +108,15 @@ struct CorpusCounts {
 /// call. An error stops the reading and is returned as it is.
 using TakeDocument = std::function<Result<void>(std::string_view text)>;
 
+/// Where a document lies in the sources.
+struct RecordPlace {
+  /// `text_line`: of plain text, whose later lines follow in the document.
+  enum class Unit : std::uint32_t { line, row, record, text_line };  // NOLINT(*-enum-size)
+  std::uint64_t number = 0;                                          ///< counted from 1
+  std::uint32_t source = 0;  ///< its index among the sources
+  Unit unit = Unit::record;
+};
+
 /// Takes a source after its last document, with the SHA-256 of its bytes as read (hexadecimal).
 using SourceDone = std::function<void(const Source& source, const std::string& sha256)>;
 
@@ -117,10 +126,11 @@ using SourceDone = std::function<void(const Source& source, const std::string& s
 /// a text file), bytes that are not UTF-8 (with the offset), a bad JSON line, one without the text
 /// field or too long (with the line number), an archive that is damaged or cut short, a token
 /// outside the vocabulary. A corpus without any document is `invalid` too. Errors (failed): the
-/// file cannot be opened or read.
+/// file cannot be opened or read. During each call of `take`, `place` is that document's.
 Result<CorpusCounts> read_documents(const CorpusOptions& options,
                                     const std::vector<Source>& sources, const TakeDocument& take,
-                                    const SourceDone& done = {}, Findings* findings = nullptr);
+                                    const SourceDone& done = {}, Findings* findings = nullptr,
+                                    RecordPlace* place = nullptr);
 
 /// The digest that decides about the split and about equality: two independent 64-bit hashes of the
 /// text.

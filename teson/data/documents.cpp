@@ -32,10 +32,12 @@ std::size_t cut_at(std::string_view text, std::size_t bytes_max) {
 
 class DocumentReader {
  public:
-  DocumentReader(const CorpusOptions& options, const TakeDocument& take, Findings& findings)
+  DocumentReader(const CorpusOptions& options, const TakeDocument& take, Findings& findings,
+                 RecordPlace& record)
       : options_(options),
         take_(take),
         findings_(findings),
+        record_(record),
         tokenizer_(options.tokenizer ? *options.tokenizer : Tokenizer::from_merges({}, turn_names)),
         records_(options, tokenizer_, findings) {}
 
@@ -52,6 +54,7 @@ class DocumentReader {
       counts_.source_bytes += source.bytes;
       return read_token_file(source.path, options_, [&](std::string_view tokens) {
         findings_.add({"tokenized documents", place_});
+        ++record_.number;
         return emit_whole(tokens);
       });
     }
@@ -59,6 +62,7 @@ class DocumentReader {
       return read_json_lines(source);
     if (kind != SourceKind::text) return read_records(source, kind, 1);
     findings_.add({"plain text files", place_});
+    record_ = {1, record_.source, RecordPlace::Unit::text_line};
     TESON_TRY(TextReader reader, TextReader::open(source.path, true));
     TESON_TRY_VOID(read_plain(reader));
     counts_.source_bytes += reader.bytes_read();
@@ -83,6 +87,7 @@ class DocumentReader {
     TESON_TRY_VOID(builtin_documents([&](std::string_view text) {
       digest.update(text);
       counts_.source_bytes += text.size();
+      ++record_.number;
       return emit(text);
     }));
     return digest.finish();
@@ -137,10 +142,13 @@ class DocumentReader {
     TESON_TRY(TextReader reader, TextReader::open(source.path, false));
     std::uint64_t records = 0;
     TESON_TRY(const auto other,
-              read_text_lines(reader, source.path, options_, *work_, [&](std::string_view text) {
-                ++records;
-                return is_conversation(text) ? emit_whole(text) : emit_in_pieces(text);
-              }));
+              read_text_lines(reader, source.path, options_, *work_,
+                              [&](std::string_view text, std::uint64_t line) {
+                                ++records;
+                                record_ = {line, record_.source, RecordPlace::Unit::line};
+                                return is_conversation(text) ? emit_whole(text)
+                                                             : emit_in_pieces(text);
+                              }));
     if (records > 0) {
       has_seen_field_ = true;
       findings_.add(
@@ -155,7 +163,7 @@ class DocumentReader {
                                    std::uint64_t first_line) {
     has_read_records_ = true;
     TESON_TRY(const bool has_field,
-              records_.read(source, kind, first_line, [&](std::string_view document) {
+              records_.read(source, kind, first_line, record_, [&](std::string_view document) {
                 if (is_marked_text(document)) return emit_whole(document);
                 std::string text(document);
                 normalise_line_ends(text);
@@ -208,12 +216,21 @@ class DocumentReader {
   }
 
   Result<void> emit_stripped(std::string_view text) {
-    text = strip(text);
-    if (text.empty()) {
+    const std::string_view stripped = strip(text);
+    const std::size_t blank = stripped.empty() ? 0 : text.find(stripped.front());
+    pass_lines(text.substr(0, blank));
+    if (stripped.empty()) {
       ++counts_.empty;
-      return {};
+    } else {
+      TESON_TRY_VOID(emit_whole(stripped));
     }
-    return emit_whole(text);
+    pass_lines(text.substr(blank));
+    return {};
+  }
+
+  void pass_lines(std::string_view text) {
+    if (record_.unit == RecordPlace::Unit::text_line)
+      record_.number += static_cast<std::uint64_t>(std::ranges::count(text, '\n'));
   }
 
   Result<void> emit_whole(std::string_view text) {
@@ -234,6 +251,7 @@ class DocumentReader {
   const TakeDocument& take_;
   CorpusCounts counts_;
   Findings& findings_;
+  RecordPlace& record_;  ///< that is being read
   Tokenizer tokenizer_;  ///< if one is to be learned, a stand-in with its special tokens
   RecordReader records_;
   SeenDocuments seen_;
@@ -247,10 +265,14 @@ class DocumentReader {
 
 Result<CorpusCounts> read_documents(const CorpusOptions& options,
                                     const std::vector<Source>& sources, const TakeDocument& take,
-                                    const SourceDone& done, Findings* findings) {
+                                    const SourceDone& done, Findings* findings,
+                                    RecordPlace* place) {
   Findings found;
-  DocumentReader reader(options, take, found);
+  RecordPlace unwanted;
+  RecordPlace& record = place != nullptr ? *place : unwanted;
+  DocumentReader reader(options, take, found, record);
   for (const Source& source : sources) {
+    record = {.source = static_cast<std::uint32_t>(&source - sources.data())};
     TESON_TRY(const std::string sha256, reader.read(source));
     if (done) done(source, sha256);
   }

@@ -22,7 +22,7 @@ Failure too_long(const std::string& path, std::uint64_t line, const CorpusOption
 struct Chunk {
   std::string path, lines;
   std::uint64_t line = 1;  // the number of the first; afterwards, of the one that ended parsing
-  std::vector<std::string> texts;
+  std::vector<std::pair<std::string, std::uint64_t>> texts;  // with their lines
   Result<bool> is_all_text = true;
 
   Result<bool> parse(const CorpusOptions& options) {
@@ -40,7 +40,7 @@ struct Chunk {
       if (!text) return fail(text.error().in(fmt::format("'{}' line {}", path, line)));
       if (!*text) return false;
       normalise_line_ends(**text);
-      texts.push_back(std::move(**text));
+      texts.emplace_back(std::move(**text), line);
     }
     return true;
   }
@@ -50,7 +50,7 @@ struct Chunk {
 
 Result<std::optional<std::uint64_t>> read_text_lines(TextReader& reader, const std::string& path,
                                                      const CorpusOptions& options,
-                                                     OrderedWork& work, const TakeDocument& take) {
+                                                     OrderedWork& work, const TakeLine& take) {
   std::optional<std::uint64_t> other;
   std::uint64_t first = 1;  // the number of the first line that is not handed on yet
   const auto hand_on = [&](std::string whole_lines) {
@@ -63,8 +63,8 @@ Result<std::optional<std::uint64_t>> read_text_lines(TextReader& reader, const s
     return work.add(parse, [chunk, &other, &take]() -> Result<void> {
       if (other) return {};
       TESON_TRY(const bool is_all_text, chunk->is_all_text);
-      for (const std::string& text : chunk->texts)
-        TESON_TRY_VOID(take(text));
+      for (const auto& [text, line] : chunk->texts)
+        TESON_TRY_VOID(take(text, line));
       if (!is_all_text) other = chunk->line;
       return {};
     });

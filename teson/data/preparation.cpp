@@ -25,7 +25,6 @@ namespace {
 constexpr std::uint64_t bytes_between_progress = 4 << 20;
 constexpr std::size_t batch_bytes = 128 << 10;
 constexpr std::size_t manifest_bytes_max = 1 << 30;
-constexpr std::size_t spool_head_bytes = 8;
 
 /// Entropy of a frequency table, in nats.
 double entropy_of(const std::vector<std::uint64_t>& counts) {
@@ -115,7 +114,9 @@ Result<void> Preparation::run() {
   frequency_.assign(tokenizer_->vocabulary_size(), 0);
   manifest_.train_parts.assign(options_.corpus.sources.size(), 0);
   TESON_TRY_VOID(encode(true));
+  TESON_TRY(origins_, OriginWriter::make(options_.folder));
   TESON_TRY_VOID(encode(false));
+  TESON_TRY_VOID(origins_.finish());
   if (std::all_of(frequency_.begin(), frequency_.end(), [](auto count) { return count == 0; })) {
     return fail(ErrorKind::invalid,
                 "there is nothing to learn: no message of the conversations is the assistant's");
@@ -142,7 +143,7 @@ Result<bool> Preparation::resume() {
   if (!tokenizer || tokenizer->fingerprint() != found->tokenizer) return false;
   const CorpusCounts& counts = found->counts;
   auto spool = Spool::open(options_.folder / documents_file,
-                           counts.bytes + spool_head_bytes * counts.documents);
+                           counts.bytes + Spool::head_bytes * counts.documents);
   if (!spool) return false;
   manifest_ = std::move(*found);
   tokenizer_ = std::move(*tokenizer);
@@ -202,6 +203,7 @@ Result<void> Preparation::read() {
   stages_.begin(PrepareStage::reading, total);
   std::uint64_t told = 0;          // of a source's bytes; a packed one gives more text than it has
   std::optional<SourceKind> kind;  // of the source that is being read
+  RecordPlace place;
   const auto take = [&](std::string_view bytes) -> Result<void> {
     const std::size_t number = manifest_.sources.size();
     const Source& source = sources_[number];
@@ -209,7 +211,8 @@ Result<void> Preparation::read() {
       TESON_TRY(kind, recognise(source, options_.corpus));
     }
     const bool is_tokens = kind == SourceKind::tokens;
-    const Spool::Document document{.bytes = bytes, .part = source.part, .is_tokens = is_tokens};
+    const Spool::Document document{
+        .bytes = bytes, .part = source.part, .is_tokens = is_tokens, .place = place};
     add(document);
     TESON_TRY_VOID(spool_->append(document));
     const std::uint64_t now = std::min<std::uint64_t>(bytes.size(), source.bytes - told);
@@ -223,7 +226,7 @@ Result<void> Preparation::read() {
     kind.reset();
   };
   TESON_TRY(manifest_.counts,
-            read_documents(options_.corpus, sources_, take, done, &manifest_.findings));
+            read_documents(options_.corpus, sources_, take, done, &manifest_.findings, &place));
   return choose_split();
 }
 
@@ -327,9 +330,9 @@ Result<Tokenizer> Preparation::learn() {
 Result<Preparation::Progress> Preparation::count_finished(const std::vector<ShardEntry>& finished,
                                                           bool validation) {
   if (finished.empty()) return Progress{};
-  std::vector<std::uint32_t> parts;  // of the documents of this split
+  std::vector<RecordPlace> places;  // of the documents of this split
   TESON_TRY_VOID(for_each([&](const Spool::Document& document, DocumentHash, bool to_validation) {
-    if (to_validation == validation) parts.push_back(document.part);
+    if (to_validation == validation) places.push_back(document.place);
     return stages_.advance(0);
   }));
   TESON_TRY(const auto stream,
@@ -339,16 +342,19 @@ Result<Preparation::Progress> Preparation::count_finished(const std::vector<Shar
   for (std::uint64_t at = 0; at < stream.size(); at += tokens.size()) {
     tokens.resize(std::min<std::uint64_t>(batch_bytes, stream.size() - at));
     TESON_TRY_VOID(stream.read(at, tokens));
-    for (const std::int64_t token : tokens) {
-      if (done.documents >= parts.size()) {
+    for (std::uint64_t offset = at; const std::int64_t token : tokens) {
+      if (done.documents >= places.size()) {
         return fail(ErrorKind::invalid,
                     fmt::format("the token shards in '{}' are of another corpus: remove them",
                                 options_.folder.string()));
       }
       if (!validation) {
         if (token >= 0) ++frequency_[static_cast<std::size_t>(token)];
-        ++manifest_.train_parts[parts[done.documents]];
+        const RecordPlace& place = places[done.documents];
+        ++manifest_.train_parts[sources_[place.source].part];
+        if (done.tokens == 0) TESON_TRY_VOID(origins_.append({offset, place}));
       }
+      ++offset;
       ++done.tokens;
       // It stands after each document, and nowhere else.
       if (std::max(token, ~token) != static_cast<std::int64_t>(tokenizer_->end_of_text())) continue;
@@ -437,6 +443,8 @@ Result<void> Preparation::encode(bool validation) {
   const auto write = [&](const Batch& batch) -> Result<void> {
     for (std::size_t i = 0; i < batch.pieces.size(); ++i) {
       // Of the first document the shards may have some already.
+      if (!validation && done.tokens == 0)
+        TESON_TRY_VOID(origins_.append({split.tokens, batch.pieces[i].place}));
       const auto tokens = std::span(batch.tokens[i]).subspan(std::exchange(done.tokens, 0));
       TESON_TRY_VOID(writer.append(tokens));
       count(batch.pieces[i], tokens, validation);
@@ -458,7 +466,8 @@ Result<void> Preparation::encode(bool validation) {
     if (split.documents++ < done.documents) return {};
     batch->bytes += document.bytes;
     batch->pieces.push_back({batch->bytes.size(), document.part, document.is_tokens,
-                             !document.is_tokens && is_marked_text(document.bytes)});
+                             !document.is_tokens && is_marked_text(document.bytes),
+                             document.place});
     return batch->bytes.size() < batch_bytes ? Result<void>{} : hand_on();
   };
   TESON_TRY_VOID(for_each(take));

@@ -10,6 +10,7 @@
 #include "teson/base/error.h"
 #include "teson/data/bpe.h"
 #include "teson/data/ordered_work.h"
+#include "teson/data/origins.h"
 #include "teson/data/prepare.h"
 #include "teson/data/spool.h"
 
@@ -57,6 +58,7 @@ class Preparation {
       std::uint32_t part;
       bool is_tokens;
       bool is_marked;
+      RecordPlace place;
     };
     std::vector<Piece> pieces;
     std::vector<std::vector<TokenId>> tokens;  ///< of each
@@ -95,6 +97,7 @@ class Preparation {
   std::uint64_t validation_bytes_ = 0;  ///< of the documents that their hash alone puts there
   std::uint64_t hash_max_ = 0;
   std::vector<IndexedConversation> index_;  ///< of the split that is being encoded
+  OriginWriter origins_;
   SplitRule rule_;
   bool masked_ = false;                   ///< some document is a conversation
   std::vector<std::uint64_t> frequency_;  ///< of training tokens that are not masked

@@ -227,9 +227,9 @@ TEST(Prepare, leaves_other_files_alone_and_no_text_behind) {
   std::set<std::string> names;
   for (const auto& entry : fs::directory_iterator(folder.path()))
     names.insert(entry.path().filename().string());
-  EXPECT_THAT(names,
-              ::testing::ElementsAre("corpus.json", "notes.txt", "prepare.lock", "tokenizer.json",
-                                     "train-00000.tokens", "use.lock", "validation-00000.tokens"));
+  EXPECT_THAT(names, ::testing::ElementsAre("corpus.json", "notes.txt", "prepare.lock",
+                                            "tokenizer.json", "train-00000.tokens", "train.origins",
+                                            "use.lock", "validation-00000.tokens"));
 }
 
 TEST(Prepare, stops_on_request_and_begins_again) {

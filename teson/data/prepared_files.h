@@ -17,6 +17,7 @@ inline constexpr const char* use_lock_file =
     "use.lock";  ///< shared by readers, exclusive while files are replaced
 inline constexpr const char* train_index_file = "train.index";
 inline constexpr const char* validation_index_file = "validation.index";
+inline constexpr const char* origins_file = "train.origins";
 inline constexpr const char* shard_suffix = ".tokens";
 
 /// Why a file of a prepared folder could not be opened: `invalid` if it is missing. For any other

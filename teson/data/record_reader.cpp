@@ -1,5 +1,6 @@
 #include "teson/data/record_reader.h"
 
+#include <cstring>
 #include <utility>
 
 #include <nlohmann/json.hpp>
@@ -10,7 +11,7 @@
 namespace teson::data {
 
 Result<bool> RecordReader::read(const Source& source, SourceKind kind, std::uint64_t first_line,
-                                const TakeDocument& take) {
+                                RecordPlace& place, const TakeDocument& take) {
   nlohmann::json request = {
       {"command", "read"}, {"kind", enum_name(kind)}, {"first_line", first_line}};
   if (!std::exchange(has_sent_options_, true)) {
@@ -24,7 +25,15 @@ Result<bool> RecordReader::read(const Source& source, SourceKind kind, std::uint
         {"record_bytes_max", options_.json_line_bytes_max},
         {"chat_format", options_.tokenizer_config.chat_format(tokenizer_, options_.date)}};
   }
-  TESON_TRY(const auto result, python_.call(request, source.path, take));
+  // A frame is a RecordPlace without its source, and then the document.
+  const auto take_frame = [&](std::string_view frame) -> Result<void> {
+    if (frame.size() < sizeof place) return fail(ErrorKind::failed, "a record has no place");
+    const std::uint32_t index = place.source;
+    std::memcpy(&place, frame.data(), sizeof place);
+    place.source = index;
+    return take(frame.substr(sizeof place));
+  };
+  TESON_TRY(const auto result, python_.call(request, source.path, take_frame));
   JsonFields fields(result);
   findings_.chat_template = fields.optional_text("chat_template");
   for (std::string& name : fields.texts("stop_tokens"))

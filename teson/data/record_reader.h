@@ -19,9 +19,10 @@ class RecordReader {
         python_(options.python, options.stop) {}
 
   /// Hands on each record from `first_line` on, as text that is not yet stripped or as marked text.
-  /// Returns whether some record had the field CorpusOptions::json_field.
+  /// Before that, it sets the number and the unit of `place`. Returns whether some record had the
+  /// field CorpusOptions::json_field.
   Result<bool> read(const Source& source, SourceKind kind, std::uint64_t first_line,
-                    const TakeDocument& take);
+                    RecordPlace& place, const TakeDocument& take);
 
  private:
   const CorpusOptions& options_;

@@ -156,6 +156,15 @@ std::vector<SampleId> Sampler::samples_of(std::uint64_t step, std::uint32_t lane
   return ids;
 }
 
+const Sampler::Part& Sampler::part_of(SampleId id) const {
+  return *std::prev(std::ranges::upper_bound(parts_, id.index, {}, &Part::first_sample));
+}
+
+std::vector<TokenRange> Sampler::ranges_of(SampleId id) const {
+  const Part& part = part_of(id);
+  return part.sequences.ranges_of(id.index - part.first_sample);
+}
+
 Result<Batch> Sampler::read(std::uint64_t step, std::uint32_t lane,
                             std::uint32_t microbatch) const {
   std::vector<SampleId> ids = samples_of(step, lane, microbatch);
@@ -164,9 +173,7 @@ Result<Batch> Sampler::read(std::uint64_t step, std::uint32_t lane,
   TESON_TRY_VOID(tokens_.check_sizes());
   Batch batch;
   for (const SampleId& id : ids) {
-    const Part& part = *std::prev(std::upper_bound(
-        parts_.begin(), parts_.end(), id.index,
-        [](std::uint64_t index, const Part& each) { return index < each.first_sample; }));
+    const Part& part = part_of(id);
     TESON_TRY_VOID(part.sequences.append_to(batch, id.index - part.first_sample));
   }
   batch.samples = std::move(ids);

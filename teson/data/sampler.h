@@ -80,6 +80,8 @@ class Sampler {
                                    std::uint32_t microbatch) const;
   /// `failed`, naming the file, if a shard was cut short or cannot be read.
   Result<Batch> read(std::uint64_t step, std::uint32_t lane, std::uint32_t microbatch) const;
+  /// See Sequences::ranges_of.
+  std::vector<TokenRange> ranges_of(SampleId id) const;
 
  private:
   /// A stretch of the split with samples of its own.
@@ -90,6 +92,7 @@ class Sampler {
   };
   Sampler(TokenStream tokens, SamplerOptions options);
   Result<void> set_parts();
+  const Part& part_of(SampleId id) const;
 
   TokenStream tokens_;
   SamplerOptions options_;

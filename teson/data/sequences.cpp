@@ -88,16 +88,24 @@ Result<void> Sequences::append_tokens(Batch& batch, std::uint64_t begin, std::si
   return {};
 }
 
+std::vector<TokenRange> Sequences::ranges_of(std::uint64_t index) const {
+  if (index < windows_) {
+    const TextRun& run =
+        *std::prev(std::ranges::upper_bound(runs_, index, {}, &TextRun::first_window));
+    const std::uint64_t begin = run.first_token + (index - run.first_window) * length_;
+    return {{begin, begin + length_ + 1}};
+  }
+  std::vector<TokenRange> ranges;
+  for (const std::uint32_t item : packing_.row(index - windows_))
+    ranges.push_back({begins_[item], begins_[item] + lengths_[item]});
+  return ranges;
+}
+
 Result<void> Sequences::append_to(Batch& batch, std::uint64_t index) const {
   TESON_CHECK(index < size(), index, size());
   batch.width = length_ + std::size_t{1};
   ++batch.rows;
-  if (index < windows_) {
-    const TextRun& run =
-        *std::prev(std::ranges::upper_bound(runs_, index, {}, &TextRun::first_window));
-    return append_tokens(batch, run.first_token + (index - run.first_window) * length_, batch.width,
-                         true);
-  }
+  if (index < windows_) return append_tokens(batch, ranges_of(index)[0].begin, batch.width, true);
   for (const std::uint32_t item : packing_.row(index - windows_)) {
     const std::size_t first = batch.tokens.size();
     TESON_TRY_VOID(append_tokens(batch, begins_[item], lengths_[item], is_text_[item]));

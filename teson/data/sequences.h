@@ -34,6 +34,10 @@ struct PackingCounts {
   PackingCounts& operator+=(const PackingCounts& other);
 };
 
+struct TokenRange {
+  std::uint64_t begin = 0, end = 0;
+};
+
 /// A stretch of a split as numbered rows of sequence_length + 1 tokens. First come the windows of
 /// its text, of which neighbours share a token. Then come rows that are packed with whole
 /// conversations and with the text that fills no window. Immutable. Threads: any.
@@ -47,6 +51,8 @@ class Sequences {
   const PackingCounts& counts() const { return counts_; }
   /// Appends a row to the batch. Errors are those of TokenStream::read.
   Result<void> append_to(Batch& batch, std::uint64_t index) const;
+  /// The tokens of the split that a row is made of, in its order.
+  std::vector<TokenRange> ranges_of(std::uint64_t index) const;
 
  private:
   struct TextRun {

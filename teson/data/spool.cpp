@@ -18,7 +18,9 @@ namespace {
 constexpr std::size_t buffer_bytes = 1 << 20;
 struct Head {
   std::uint32_t bytes, origin;  ///< part · 2 + is_tokens
+  RecordPlace place;
 };
+static_assert(sizeof(Head) == Spool::head_bytes);
 
 }  // namespace
 
@@ -56,7 +58,7 @@ Result<void> Spool::flush() {
 Result<void> Spool::append(const Document& document) {
   TESON_CHECK(document.bytes.size() <= UINT32_MAX, document.bytes.size());
   const Head head{static_cast<std::uint32_t>(document.bytes.size()),
-                  document.part << 1 | (document.is_tokens ? 1U : 0U)};
+                  document.part << 1 | (document.is_tokens ? 1U : 0U), document.place};
   buffer_.append(reinterpret_cast<const char*>(&head), sizeof head);
   buffer_ += document.bytes;
   return buffer_.size() >= buffer_bytes ? flush() : Result<void>{};
@@ -95,7 +97,8 @@ Result<void> Spool::for_each(const std::function<Result<void>(const Document&)>&
     TESON_TRY_VOID(need(sizeof head + head.bytes));
     TESON_TRY_VOID(take({.bytes = std::string_view(window).substr(at + sizeof head, head.bytes),
                          .part = head.origin >> 1,
-                         .is_tokens = (head.origin & 1) != 0}));
+                         .is_tokens = (head.origin & 1) != 0,
+                         .place = head.place}));
     at += sizeof head + head.bytes;
   }
   return {};

@@ -8,6 +8,7 @@
 
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
+#include "teson/data/corpus.h"
 
 namespace teson::data {
 
@@ -23,7 +24,9 @@ class Spool {
     std::string_view bytes;  ///< at most UINT32_MAX (checked)
     std::uint32_t part;      ///< Source::part
     bool is_tokens;          ///< see TakeDocument
+    RecordPlace place;
   };
+  static constexpr std::size_t head_bytes = 24;  ///< that the file has before each document
   Result<void> append(const Document& document);
   /// Everything is on the disk. Returns the bytes of the file.
   Result<std::uint64_t> finish();

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +15,9 @@ from .problems import InputError, Notes
 
 if TYPE_CHECKING:
     from .chat import ChatFormat
+
+_PLACE = struct.Struct("<Q4xI")  # data::RecordPlace
+_UNITS = ("line", "row", "record")
 
 
 class DocumentReader:
@@ -31,19 +35,24 @@ class DocumentReader:
     def read(
         self, path: str, kind: str, first_line: int, emit: Callable[[bytes], None]
     ) -> dict[str, Any]:
-        """Emits the documents from `first_line` on, and returns what was found."""
+        """Emits the documents from `first_line` on, each behind its place, and returns what was
+        found."""
         notes = Notes()
         forms = Forms(self._options["text_field"], self._options["ignore_fields"], notes)
         unit = "row" if kind in ("parquet", "arrow") else "line"
         result: dict[str, Any] = {}
+        count = 0
         try:
             for number, value in self._records(path, kind, forms):
                 notes.next_record(f"'{path}' {unit} {number}")
                 records = forms.unwrap(value) if number >= first_line else []
                 for index, record in enumerate(records, 1):
+                    count += 1
+                    place = _PLACE.pack(number, _UNITS.index(unit))
                     if record is not value:
                         notes.next_record(f"'{path}' {unit} {number}, record {index}")
-                    emit(self._document(record, forms, notes))
+                        place = _PLACE.pack(count, _UNITS.index("record"))
+                    emit(place + self._document(record, forms, notes))
         except files.RecordError as error:
             raise InputError(f"'{path}' {unit} {error.number}: {error}") from None
         except InputError as error:

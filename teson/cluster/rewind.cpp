@@ -112,10 +112,6 @@ Result<std::vector<std::int64_t>> past_rewinds(const job::RunPaths& paths) {
   return steps;
 }
 
-std::string archive_name(std::size_t number) {
-  return fmt::format("before-rewind-{}", number);
-}
-
 // One rewind, in a folder that this process has locked.
 class Rewinder {
  public:
@@ -124,7 +120,7 @@ class Rewinder {
         paths_{job::run_dir(config)},
         root_(job::checkpoint_dir(config)),
         past_(std::move(past)),
-        archive_(archive_name(past_.size() + 1)) {}
+        archive_(rewind_archive(past_.size() + 1)) {}
 
   Result<void> run(const Rewind& rewind, const std::stop_token& stop) {
     TESON_TRY(const auto entries, checkpoint::Store(root_, disk_).list());
@@ -172,7 +168,8 @@ class Rewinder {
     for (std::size_t number = past_.size() + 1; number > 0; --number) {
       if (number <= past_.size())
         common = std::min(common, static_cast<std::uint64_t>(past_[number - 1]));
-      TESON_TRY(const auto archived, checkpoint::Store(root_ / archive_name(number), disk_).list());
+      TESON_TRY(const auto archived,
+                checkpoint::Store(root_ / rewind_archive(number), disk_).list());
       for (const checkpoint::Entry& entry : archived) {
         if (entry.id.step <= common) entries.push_back(entry);
       }
@@ -229,6 +226,17 @@ class Rewinder {
 
 }  // namespace
 
+std::string rewind_archive(std::size_t number) {
+  return fmt::format("before-rewind-{}", number);
+}
+
+job::Config with_amendments_of(const job::Config& other, job::Config config) {
+  for (const job::ConfigKey& key : job::config_keys()) {
+    if (is_amendment(key)) key.write(config, key.read(other));
+  }
+  return config;
+}
+
 Result<void> refuse_unfinished_rewind(const job::Config& config) {
   const auto step = read_file(job::run_dir(config) / rewind_marker, 32);
   if (!step) return {};
@@ -256,11 +264,8 @@ Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
   };
   // A run that goes on under SLURM holds the lock, and the same command attaches to it.
   if (!is_done()) {
-    job::Config unamended = config;
-    for (const job::ConfigKey& key : job::config_keys()) {
-      if (is_amendment(key)) key.write(unamended, key.read(before));
-    }
-    TESON_TRY(const auto locked, job::RunFolder::open(paths.dir, unamended, options));
+    TESON_TRY(const auto locked,
+              job::RunFolder::open(paths.dir, with_amendments_of(before, config), options));
     TESON_TRY_VOID(refuse_checkpoints_of_another_run(config));
     TESON_TRY_VOID(job::set_aside_damaged_lines<job::EventRecord>(paths.events()));
     TESON_TRY(auto past, past_rewinds(paths));

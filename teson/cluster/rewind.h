@@ -1,8 +1,10 @@
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <stop_token>
+#include <string>
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
@@ -23,6 +25,11 @@ struct Rewind {
 /// call does nothing, so that a scheduler may restart the command.
 Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
                         const job::RunFolderOptions& options, const std::stop_token& stop);
+
+/// The name of the folders that hold what the rewind of this number, from 1, has abandoned.
+std::string rewind_archive(std::size_t number);
+/// `config` with the other's value of every key that a rewind may change.
+job::Config with_amendments_of(const job::Config& other, job::Config config);
 
 /// `invalid` if a rewind of the run has begun and not ended.
 Result<void> refuse_unfinished_rewind(const job::Config& config);

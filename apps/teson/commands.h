@@ -39,6 +39,7 @@ void add_scale(CLI::App& app, int& status);
 void add_drain(CLI::App& app, int& status);
 void add_logs(CLI::App& app, int& status);
 void add_report(CLI::App& app, int& status);
+void add_replay(CLI::App& app, int& status);
 void add_diff(CLI::App& app, int& status);
 void add_simulate(CLI::App& app, int& status);
 void add_trace(CLI::App& app, int& status);

@@ -79,6 +79,7 @@ int run(int argc, char** argv) {
   apps::add_logs(app, status);
   apps::add_trace(app, status);
   apps::add_report(app, status);
+  apps::add_replay(app, status);
   apps::add_diff(app, status);
   apps::add_simulate(app, status);
   apps::add_worker(app, status);

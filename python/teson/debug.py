@@ -9,21 +9,26 @@ import contextlib
 import ctypes
 import json
 import os
+import pdb
 import shutil
 import signal
 import subprocess
 import sys
 import time
+from bdb import BdbQuit
 from collections.abc import Iterator
 from subprocess import DEVNULL, PIPE
+from types import FrameType
 from typing import Any, Callable
 
 import torch
 
 from teson.models.batches import open_batches
 from teson.models.library import open_library
+from teson.models.task import Task
 from teson.models.user_code import keeping_generators
 from teson.program import program_environment
+from teson.replay import replayed_step
 from teson.worker import callbacks
 
 OnStep = Callable[[dict[str, Any]], object]
@@ -139,6 +144,15 @@ def _train_in(folder: str, on_step: OnStep | None) -> dict[str, Any]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+def _stop_in_forward(frame: FrameType, event: str, _: object) -> None:
+    if event != "call" or frame.f_code.co_name != "forward":
+        return
+    module = frame.f_locals.get("self")
+    if isinstance(module, torch.nn.Module) and not isinstance(module, Task):
+        sys.setprofile(None)
+        pdb.Pdb().set_trace(frame)
+
+
 def _train(run: _Run, settings: dict[str, Any], on_step: OnStep | None) -> dict[str, Any]:
     began = time.monotonic()
     batches = open_batches(settings) if settings["data.dataset"] else None
@@ -147,7 +161,14 @@ def _train(run: _Run, settings: dict[str, Any], on_step: OnStep | None) -> dict[
     plan = run.call("build", ctypes.byref(run.module), size)
     losses = []
     skipped = skipped_in_a_row = 0
-    for _ in range(plan["step"], plan["steps"]):
+    replayed = replayed_step(settings)
+    if replayed:
+        plan["steps"] = replayed
+        sys.breakpointhook = lambda *_, **__: None  # The model's own are for that step too.
+    for step in range(plan["step"] + 1, plan["steps"] + 1):
+        if step == replayed:
+            sys.breakpointhook = sys.__breakpointhook__
+            sys.setprofile(_stop_in_forward)
         line = run.call("step")
         losses.append(line["loss"])
         loss = "not finite" if line["loss"] is None else f"{line['loss']:.4f}"
@@ -173,6 +194,8 @@ def main() -> None:
     folder = sys.argv.pop()
     try:
         summary = _train_in(folder, None)
+    except BdbQuit:
+        return
     except JobError as error:
         sys.exit("teson: " + "".join(c if c.isprintable() else " " for c in str(error)))
     if summary["val_loss"] is not None:

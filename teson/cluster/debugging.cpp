@@ -69,17 +69,21 @@ Result<void> exec_python(const fs::path& folder) {
 
 }  // namespace
 
+Result<fs::path> make_temporary_folder(const std::string& prefix) {
+  std::error_code code;
+  std::string folder = (fs::temp_directory_path(code) / (prefix + "-XXXXXX")).string();
+  if (::mkdtemp(folder.data()) != nullptr) return fs::absolute(folder);
+  return fail(ErrorKind::failed, fmt::format("cannot create '{}': {}; set TMPDIR", folder,
+                                             std::generic_category().message(errno)));
+}
+
 Result<fs::path> prepare_debugging(const job::Config& config, const SessionOptions& options) {
   std::stop_source stop;
   const Signals signals([&stop](int) { stop.request_stop(); });
+  TESON_TRY(fs::path folder, make_temporary_folder("teson-debug"));
+  const auto filled = fill_debug_folder(config, options, folder, stop.get_token());
+  if (filled) return folder;
   std::error_code code;
-  std::string folder = (fs::temp_directory_path(code) / "teson-debug-XXXXXX").string();
-  if (::mkdtemp(folder.data()) == nullptr) {
-    return fail(ErrorKind::failed, fmt::format("cannot create '{}': {}; set TMPDIR", folder,
-                                               std::generic_category().message(errno)));
-  }
-  const auto filled = fill_debug_folder(config, options, fs::absolute(folder), stop.get_token());
-  if (filled) return fs::absolute(folder);
   fs::remove_all(folder, code);
   return fail(filled.error());
 }

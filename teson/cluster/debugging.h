@@ -1,12 +1,16 @@
 #pragma once
 
 #include <filesystem>
+#include <string>
 
 #include "teson/base/error.h"
 #include "teson/cluster/session.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
+
+/// A new one under TMPDIR, by its absolute path. The caller removes it.
+Result<std::filesystem::path> make_temporary_folder(const std::string& prefix);
 
 /// Makes a temporary run folder in which one process can train the job eagerly: its config.toml,
 /// its tokens, and a link "start" to the checkpoint that --rewind names. The job's own folder is

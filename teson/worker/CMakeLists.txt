@@ -1,4 +1,4 @@
-teson_folder(worker DEPENDS teson_train teson_weights teson_actor TEST_DEPENDS teson_sim)
+teson_folder(worker DEPENDS teson_train teson_weights teson_actor PRIVATE nlohmann_json::nlohmann_json TEST_DEPENDS teson_sim)
 # GCC's own library tells functions and lines of a stack. Without it there are addresses.
 include(CheckIncludeFileCXX)
 check_include_file_cxx(backtrace.h TESON_HAS_BACKTRACE)

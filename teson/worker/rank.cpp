@@ -30,6 +30,7 @@
 #include "teson/worker/evaluator.h"
 #include "teson/worker/first_state.h"
 #include "teson/worker/rank_process.h"
+#include "teson/worker/replay_loop.h"
 #include "teson/worker/step_profiler.h"
 
 namespace teson::worker {
@@ -176,8 +177,10 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine) {
   }
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));
   control.begin(*rank.links);
-  auto ended =
-      catching([&] { return train::run_training_loop(trainer, rank.replica->optimizer()); });
+  auto ended = catching([&] {
+    if (!rank.replay) return train::run_training_loop(trainer, rank.replica->optimizer());
+    return run_replay_loop(trainer, *rank.replica, rank.order.replica, rank.replay->step);
+  });
   control.end();  // before the trainer goes
   if (ended || (control.stopping() && train::is_interruption(ended.error().kind))) return {};
   rank.tell_failure(ended.error());

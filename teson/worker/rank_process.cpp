@@ -132,6 +132,7 @@ Result<std::string> RankProcess::listen_address(std::string_view kind) const {
 Result<void> RankProcess::open_links() {
   paths.dir = order.run_dir;
   TESON_TRY(config, job::load_config(paths.config()));
+  replay = job::ReplayOrder::read(paths.dir);
   if (order.bucket_mb) config.cluster.bucket_mb = order.bucket_mb;
   if (order.prefetch_mb) config.cluster.prefetch_mb = order.prefetch_mb;
   train::LinkOptions options{.job = config.run.name,
@@ -175,6 +176,7 @@ void RankProcess::open_checkpoints() {
 
 // The leader chooses: while a group starts, the others go on writing checkpoints.
 Result<std::optional<checkpoint::Reader>> RankProcess::newest_checkpoint() {
+  if (replay && !replay->checkpoint.empty()) return checkpoint::Reader::open(replay->checkpoint);
   const train::Group& group = links->group();
   TESON_TRY(
       const auto newest,
@@ -196,7 +198,7 @@ Result<train::TrainerOptions> RankProcess::trainer_options(
   TESON_TRY(auto plan, job::parse_faults(order.faults));
   train::TrainerOptions options;
   options.replica = order.replica;
-  options.checkpoints = writer.get();
+  options.checkpoints = replay ? nullptr : writer.get();
   options.requests = control->requests();
   options.connect = [this](const quorum::EpochRecord& record, int rank) {
     return links->connect(record, rank);

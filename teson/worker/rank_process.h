@@ -10,6 +10,7 @@
 
 #include "teson/actor/proc.h"
 #include "teson/checkpoint/async_writer.h"
+#include "teson/job/replay_order.h"
 #include "teson/job/run_folder.h"
 #include "teson/train/recovery/links.h"
 #include "teson/worker/control_actor.h"
@@ -47,6 +48,7 @@ struct RankProcess {
   std::vector<job::GroupPlace> groups;
   job::RunPaths paths;
   job::Config config;
+  std::optional<job::ReplayOrder> replay;
   std::string secret;
   Origin origin;
   train::StartingPoint start;

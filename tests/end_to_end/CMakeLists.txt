@@ -23,7 +23,7 @@ if(TARGET teson-worker)
   foreach(soak soak slurm_soak kubernetes_soak sick_machines_soak compiled_soak hugging_face_soak memory_soak report_soak pytorch_parity_soak
       device_soak compiler_soak hooks_soak python_plan_soak scaling_soak buckets_soak parallel_soak
       sites_soak slow_steps_soak checked_soak module_db_soak releases_soak launch_soak launch_shards_soak storage_soak
-      prefetch_soak experts_soak)
+      prefetch_soak experts_soak replay_soak)
     add_test(NAME end_to_end.${soak} COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/${soak}.py)
     set_tests_properties(end_to_end.${soak} PROPERTIES LABELS soak TIMEOUT 7200 RUN_SERIAL ON SKIP_RETURN_CODE 77
         ENVIRONMENT "TESON=$<TARGET_FILE:teson>;PYTHONDONTWRITEBYTECODE=1")

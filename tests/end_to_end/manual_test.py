@@ -86,6 +86,19 @@ def the_pages_on_running_work(case):
     assert "peak per worker" in follow(case, "docs/memory.md")
 
 
+def the_tutorial_on_spikes_works(case):
+    enter_checkout(case)
+    printed, page = follow(case, "docs/replay.md"), (SOURCE / "docs/replay.md").read_text()
+    assert re.search(r"highest loss\n.*\n.*ships.jsonl' line 4303: ", printed), printed
+    advice = re.search(r"stop the run and give:\n  (.*)", printed)[1]
+    assert f"\n    {advice}\n" in page and "differ at step 58.\n  samples" in printed, printed
+    spiked, skipped = (
+        json.loads((case.folder / run / "metrics.jsonl").read_text().splitlines()[57])["loss"]
+        for run in ("runs/spiked", "runs/ships")
+    )
+    assert skipped < 1 < 1.2 < spiked, (skipped, spiked)
+
+
 def the_tutorial_on_own_models_works(case):
     needs_python()
     enter_checkout(case)
@@ -114,6 +127,7 @@ if __name__ == "__main__":
         the_readme_works_outside_a_checkout,
         a_trial_of_two_steps_reports_its_mfu,
         the_pages_on_running_work,
+        the_tutorial_on_spikes_works,
         the_tutorial_on_own_models_works,
         the_tutorial_on_fine_tuning_works,
     )

@@ -16,10 +16,11 @@ _WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors(\.index\.json)?")
 
 
 def on_leader(function: Callable[[], Any]) -> Any:
-    """Works like Job.once, but returns None in place of a value that is not data."""
+    """Works like Job.once, but returns None in place of a value that is not data. A replay writes
+    nothing."""
 
     def call() -> Any:
-        value = function()
+        value = None if job._workers.replayed_step else function()
         return value if is_data(value) else None
 
     job = current.job()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -17,6 +18,10 @@ from .shard_group import Owner
 from .sharded_tensor import owner_of
 
 _ALIGNMENT = 16  # train::flat_alignment
+
+
+def exact_norm(gradient: torch.Tensor) -> float:
+    return float(torch.linalg.vector_norm(gradient.detach(), dtype=torch.float64))
 
 
 class Gradients:
@@ -124,6 +129,13 @@ class Gradients:
                 parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index))
             else:
                 parameter.grad.add_(self._summed(total, index).to(parameter.device))
+
+    def norms(self, total: torch.Tensor) -> dict[str, float]:
+        """Of each parameter's gradient. All shards call it."""
+        count = len(self._names)
+        own = [exact_norm(self._view(total, index)) ** 2 for index in range(count)]
+        squares = self._of_all_shards(own)
+        return {name: math.sqrt(sum(squares[i::count])) for i, name in enumerate(self._names)}
 
     def squares(self, total: torch.Tensor) -> list[float]:
         """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and

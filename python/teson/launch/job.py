@@ -16,7 +16,7 @@ import torch
 
 from teson.models import routing
 
-from . import Refusal, randomness
+from . import Refusal, findings, randomness
 from .gradients import Gradients
 from .isolation import Isolation
 from .kept import Kept
@@ -187,6 +187,8 @@ class Job:
     ) -> list[R]:
         call = f"job.accumulate() at {_place(_caller())}"
         isolation = Isolation(self._kept, call, may_write=False)
+        explains = self._workers.replayed_step == self._workers.step + 1
+        overlap = overlap and not explains
         gradients = self._gradients(call, len(items), self._may_overlap if overlap else False)
         experts = KeptExperts(list(self._kept.of_type(torch.nn.Module).values()), self._workers)
         results: list[Any] = []
@@ -196,6 +198,9 @@ class Job:
             with self._locally(item.number), isolation.item() as changes:
                 with gradients.collecting(item) as unused, routed.counting():
                     value = function(item.number)
+                    if explains:
+                        trainable = self._progress.trainable()
+                        findings.of_item(item.number, len(items), _loss([value]), trainable)
             totals = routed.totals() if experts.layers else None
             return Packed((value, changes, unused, totals), f"the value of {call}").to_bytes()
 
@@ -203,6 +208,8 @@ class Job:
             results[:] = [from_bytes(value, self.device) for value in values]
             gradients.take(total, set.intersection(*(set(result[2]) for result in results)))
             isolation.merge([result[1] for result in results])
+            if explains:
+                findings.of_parameters(gradients.norms(total))
             losses, squares = [result[0] for result in results], gradients.squares(total)
             figures = self._figures(items, losses, squares)
             return Figures(*figures[:5], *experts.take([result[3] for result in results]))
@@ -271,15 +278,18 @@ class Job:
         self._workers.end()
 
     def _figures(self, items: list[Any], values: list[Any], squares: list[float]) -> Figures:
-        losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
-        try:
-            loss = sum(float(each) for each in losses)
-        except (TypeError, ValueError, RuntimeError):
-            loss = math.nan
         optimizers = list(self._kept.of_type(torch.optim.Optimizer).values())
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
         rate, norm = math.nan if rate is None else float(rate), math.sqrt(math.fsum(squares))
-        return Figures(loss, rate, norm, _tokens(items), digest(repr(squares)))
+        return Figures(_loss(values), rate, norm, _tokens(items), digest(repr(squares)))
+
+
+def _loss(values: list[Any]) -> float:
+    losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
+    try:
+        return sum(float(each) for each in losses)
+    except (TypeError, ValueError, RuntimeError):
+        return math.nan
 
 
 def _tokens(items: list[Any]) -> int:

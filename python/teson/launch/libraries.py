@@ -7,7 +7,7 @@ import os
 import random
 from typing import Any, Callable
 
-from . import Refusal, sharded_libraries
+from . import Refusal, process, sharded_libraries
 from .imports import AfterImport
 
 NEVER_JOINED = (
@@ -99,7 +99,8 @@ def _saves_once(class_name: str) -> Callable[[Any], None]:
                 return save(self, folder, *others, **keywords)
 
             if not current.has_job() or not current.job()._progress.has_joined:
-                return write(save_directory)
+                is_replay = process.current and process.current.replayed_step
+                return None if is_replay else write(save_directory)
             if keywords.get("push_to_hub"):  # The folder's name is the repository's.
                 return files.on_leader(lambda: write(save_directory))
             return files.on_leader(lambda: files.write_whole(save_directory, write))

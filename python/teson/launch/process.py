@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 from teson.models.library import open_library
 from teson.prepare.problems import words_of
+from teson.replay import replayed_step
 
 from . import Refusal, library
 from .output import Output
@@ -32,6 +33,7 @@ class Process:
         settings = self.library.teson_script_attach(replica, shard, others_train)
         self.shard = shard.value
         self.settings: dict[str, Any] = json.loads(settings)
+        self.replayed_step = replayed_step(self.settings)
         self.is_first_try = not others_train.value  # nobody has got further in this session
         is_first = replica.value == self.shard == 0
         self.output = Output(self.library, speaks=self.is_first_try and is_first)

@@ -41,6 +41,7 @@ class Quorum(Workers):
         self.lanes_max = process.settings["batch.lanes"]
         self.expert_parallel = process.settings["cluster.expert_parallel"]
         self.router_bias_rate = process.settings["train.router_bias_rate"]
+        self.replayed_step = process.replayed_step
         self.sharding: Sharding | None = None
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
@@ -100,6 +101,8 @@ class Quorum(Workers):
         del self._round
         self._rounds += 1
         self._update()
+        if self.step == self.replayed_step:  # It stops here, before the script saves its results.
+            self.boundary(self._rounds)
         return values
 
     def end(self) -> None:

@@ -76,6 +76,8 @@ class Script(Protocol):
 class Workers:
     """By itself it is the one process of plain `python`, in which errors reach the script."""
 
+    replayed_step: int | None = None  # that `teson replay` explains
+
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
         self.replicas = self.shards = self.lanes = 1

@@ -10,11 +10,14 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from teson.prepare.problems import InputError
+from teson.replay import leave_findings
 
 from . import TRANSFORMERS_MODULE, Settings
 from .calling import Forward
 from .permutation import Permutation
 from .user_code import import_all, load
+
+_DESCRIPTION_MAX = 4096  # characters
 
 
 class Batches(Protocol):
@@ -90,7 +93,9 @@ class DatasetBatches:
         self.validation_batches: int = min(full_batches, settings["train.evaluate_batches"])
 
     def training(self, step: int, lane: int, microbatch: int) -> Any:
+        """A replay adds (row + 1) · batch.microbatches to `microbatch` for copies of one row."""
         lanes, microbatches = self._settings["batch.lanes"], self._settings["batch.microbatches"]
+        alone, microbatch = divmod(microbatch, microbatches)
         first = ((step * lanes + lane) * microbatches + microbatch) * self._rows
         orders: dict[int, Permutation] = {}
         indices = []
@@ -99,7 +104,15 @@ class DatasetBatches:
             if epoch not in orders:
                 orders[epoch] = Permutation(self.size, self._settings["train.seed"], epoch)
             indices.append(orders[epoch](position))
+        if alone:
+            indices = [indices[alone - 1]] * self._rows
+            self._describe(f"{lane} {microbatch} {alone - 1}", indices[0])
         return self._fetch(self._dataset, indices)
+
+    def _describe(self, place: str, index: int) -> None:
+        index = self._split(index) if self._split else index
+        sample = {"index": index, "text": repr(self._dataset[index])[:_DESCRIPTION_MAX]}
+        leave_findings(self._settings, place, samples={place: sample})
 
     def validation(self, index: int) -> Any:
         """Spreads the samples evenly over the set. One smaller than a batch repeats samples."""

@@ -40,7 +40,7 @@ struct Steps {
 };
 
 // In the order of Purpose.
-constexpr std::array<Steps, 8> steps_by_purpose = {{
+constexpr std::array<Steps, 9> steps_by_purpose = {{
     {.needs = Needs::weights, .launches = true, .runs_here = true},     // train
     {.needs = Needs::weights, .launches = true, .checks_ahead = true},  // submit
     {.needs = Needs::weights, .launches = true},                        // attach
@@ -49,6 +49,7 @@ constexpr std::array<Steps, 8> steps_by_purpose = {{
     {.needs = Needs::tokenizer},                                        // prepare
     {.needs = Needs::shape},                                            // plan
     {.needs = Needs::shape},                                            // graph
+    {.needs = Needs::nothing, .runs_here = true},                       // replay
 }};
 
 // How many steps train.epochs is follows from the corpus. Until that is prepared, the run counts as
@@ -265,7 +266,8 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
     draft.mirror = std::make_unique<RunMirror>(config, request.stop);
     TESON_TRY_VOID(draft.mirror->open(request.options.start_anew));
   }
-  draft.before = resumed_config(config, request.options.start_anew);
+  draft.before =
+      purpose == Purpose::replay ? config : resumed_config(config, request.options.start_anew);
   draft.is_resumed = draft.before.has_value();
 
   if (job::is_script(config) && (request.options.profile || purpose == Purpose::prepare)) {
@@ -303,6 +305,11 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
     tell_run(config, recorded && draft.folder->existed() ? *recorded : config);
   } else if (purpose == Purpose::debug) {
     TESON_TRY_VOID(prepare_data(draft));
+    TESON_TRY_VOID(write_record(config));
+  } else if (purpose == Purpose::replay) {
+    TESON_TRY_VOID(open_folder(draft));
+    TESON_TRY_VOID(fit_memory(draft));
+    TESON_TRY_VOID(prepare_sizing(draft));
     TESON_TRY_VOID(write_record(config));
   } else if (purpose == Purpose::prepare) {
     TESON_TRY_VOID(prepare_corpus_alone(draft));

@@ -28,6 +28,7 @@ enum class Purpose : std::uint8_t {
   prepare,  ///< only the corpus; none of the user's code runs
   plan,     ///< only the model's description, for the train.device that the caller has set
   graph,    ///< only the configuration
+  replay,   ///< a run's own record, on this host: its data and its model are there already
 };
 
 struct JobRequest {
@@ -57,7 +58,7 @@ struct ResolvedJob {
   std::optional<DescribedModel> model{};  ///< for `plan`, and for `train` if memory is checked
   std::optional<ReadyCorpus> corpus{};    ///< for `prepare`
 
-  // These are for `train`.
+  // These are for `train` and `replay`.
   std::unique_ptr<job::RunFolder> folder{};
   std::unique_ptr<RunMirror> mirror{};  ///< if checkpoint.dir is a URL; also for `submit`
   SizeCheck check_size{};

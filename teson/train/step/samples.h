@@ -38,6 +38,7 @@ class Samples {
 
   /// The corpus; null where the engine makes the batches.
   const data::PreparedCorpus* corpus() const { return corpus_ ? &*corpus_ : nullptr; }
+  const data::Sampler* sampler() const { return sampler_ ? &*sampler_ : nullptr; }
   /// The data::TokenizerConfig of a model that is trained on these samples, as JSON; may be empty.
   const std::string& tokenizer_config() const { return tokenizer_config_; }
 

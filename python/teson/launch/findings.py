@@ -1,0 +1,34 @@
+"""What a script's worker finds in the step that `teson replay` explains."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+
+import torch
+
+from teson.replay import finite_or_none, leave_findings
+
+from . import process
+from .gradients import exact_norm
+from .sharded_experts import Remote
+from .sharded_tensor import whole
+
+
+def of_item(number: int, count: int, loss: float, parameters: Iterable[torch.Tensor]) -> None:
+    """One of `count` items has just left its gradient in `.grad`, except for remote experts."""
+    assert process.current is not None
+    settings = process.current.settings
+    lane = ((number + 1) * min(count, settings["batch.lanes"]) - 1) // count
+    here = (each.grad for each in parameters if not isinstance(each.grad, Remote))
+    gradients = (whole(each).to_dense() for each in here if each is not None)
+    item = {"lane": lane, "item": number, "loss": finite_or_none(loss)}
+    norm = {"gradient_norm": finite_or_none(math.hypot(*map(exact_norm, gradients)))}
+    key = f"item-{number}"
+    leave_findings(settings, key, lanes={key: item | norm}, samples={key: item})
+
+
+def of_parameters(norms: Mapping[str, float]) -> None:
+    assert process.current is not None
+    parameters = {name: finite_or_none(norm) for name, norm in norms.items()}
+    leave_findings(process.current.settings, "parameters", parameters=parameters)

@@ -1,0 +1,339 @@
+"""Finds planted samples with `teson replay`, for every kind of model, data and layout."""
+
+import json
+import math
+import os
+import pathlib
+import random
+import signal
+import string
+import subprocess
+
+import launching
+import on_device
+import on_experts
+import on_hooks
+from harness import ENDLESS, SOURCE, TESON, main
+from python_test import PYTHON, model, needs_python
+from releases_test import unpack
+from replay_test import SMALL, assert_differs, teson, write_records
+
+PLANTED = 4321  # the corrupt record's index; its line is one more
+DATASET = pathlib.Path(__file__).with_name("planted_dataset.py")
+MESH = ["cluster.replicas=2", "cluster.shards=2", "cluster.share=weights", "checkpoint.keep=20"]
+KILLS = ["kill:replica=1,step=12", "kill:replica=0,step=40"]
+
+
+def noise(length):
+    return "".join(random.Random(1).choices(string.ascii_uppercase, k=length)) + "\x1b[2J"
+
+
+def sentences():
+    return [f"Ship {n} passed the lighthouse and sailed on." for n in range(10_000)]
+
+
+def steps_of(run):
+    """A step that was lost and repeated has two lines."""
+    return list({line["step"]: line for line in run.lines("metrics.jsonl")}.values())
+
+
+def replay(case, run, step, *sets, **arguments):
+    words = [word for value in sets for word in ("--set", value)]
+    done = teson(case, "replay", run.folder, "--step", step, "--json", *words, **arguments)
+    found = json.loads(done.stdout)
+    record = steps_of(run)[step - 1]
+    assert found["same_bits"] and found["loss"] == record["loss"], (found, record)
+    if "targets" in found["lanes"][0] and found["loss"] is not None:
+        total = sum(lane["loss"] * lane["targets"] for lane in found["lanes"])
+        mean = total / sum(lane["targets"] for lane in found["lanes"])
+        assert math.isclose(mean, record["loss"], rel_tol=1e-5), (found, record)
+    return found
+
+
+def assert_alike(left, right):
+    if isinstance(left, dict):
+        assert left.keys() == right.keys(), (left, right)
+        left, right = list(left.values()), [right[key] for key in left]
+    if isinstance(left, list):
+        for pair in zip(left, right, strict=True):
+            assert_alike(*pair)
+    else:
+        assert left == right or math.isclose(left, right, rel_tol=1e-9), (left, right)
+
+
+def contents(folder):
+    return {p: (p.stat().st_mtime_ns, p.is_file() and p.read_bytes()) for p in folder.rglob("*")}
+
+
+def jump(lines, step):
+    return lines[step - 1]["loss"] - lines[step - 2]["loss"]
+
+
+def find_and_remove_spike(case, sets):
+    """Returns the worst sample of the step whose loss jumps most."""
+    run = case.train("the run's", sets=[*MESH, *sets], inject=KILLS, seconds=300)
+    assert len(run.summary()["failures"]) == len(KILLS), run.text()
+    lines = steps_of(run)
+    step = max(range(2, len(lines) + 1), key=lambda step: jump(lines, step))
+    before = contents(run.folder)
+    found = replay(case, run, step)
+    assert_alike(found, replay(case, run, step, *MESH[:2]))
+    said = teson(case, "replay", run.folder, "--step", step).stdout
+    assert contents(run.folder) == before and "\x1b" not in said, said
+    assert found["checkpoint"] == (step - 1) // 25 * 25 > 0 and found["command"] in said, said
+    path = {"PATH": f"{TESON.absolute().parent}:{os.environ['PATH']}"}
+    options = {"cwd": case.folder, "env": os.environ | path, "capture_output": True}
+    subprocess.run(["sh", "-c", found["command"]], check=True, **options)
+    after = steps_of(run)
+    assert len(after) == len(lines) and jump(after, step) < jump(lines, step) / 4, after[step - 1]
+    assert replay(case, run, step)["batch"] == step + 1
+    return found["samples"][0]
+
+
+def a_corrupt_document_is_named_and_skipped(case):
+    texts = sentences()
+    texts[PLANTED] = noise(60)
+    write_records(case.folder / "log.jsonl", ({"text": text} for text in texts))
+    sample = find_and_remove_spike(case, ["data.corpus=log.jsonl", "train.steps=120"])
+    worst = sample["documents"][0]
+    assert (worst["file"], worst["line"]) == (str(case.folder / "log.jsonl"), PLANTED + 1), sample
+    assert worst["text"][:10] in texts[PLANTED], worst
+
+
+def a_corrupt_conversation_is_named_and_skipped(case):
+    needs_python()
+    turns = [(text, "Noted, and all is well.") for text in sentences()]
+    turns[PLANTED] = ("Well?", noise(40))
+    write_records(
+        case.folder / "chat.jsonl",
+        (
+            {
+                "prompt": [{"role": "user", "content": question}],
+                "completion": [{"role": "assistant", "content": answer}],
+            }
+            for question, answer in turns
+        ),
+    )
+    sets = [
+        "data.corpus=chat.jsonl",
+        "train.epochs=1",
+        "batch.sequence_length=96",
+        "data.validation_fraction=0",
+    ]
+    worst = find_and_remove_spike(case, sets)["documents"][0]
+    assert (worst["file"], worst["line"]) == (str(case.folder / "chat.jsonl"), PLANTED + 1), worst
+
+
+def dataset_sets(route):
+    needs_python()
+    return [
+        f"model.module={DATASET}:Net",
+        f"model.python={PYTHON}",
+        f"data.dataset={DATASET}:Points",
+        f"train.route={route}",
+        "batch.sequences=16",
+        "optimizer.learning_rate=0.03",
+    ]
+
+
+def a_corrupt_sample_of_a_dataset_is_named_and_skipped(case):
+    sample = find_and_remove_spike(case, [*dataset_sets("compiler"), "train.epochs=1"])
+    assert sample["index"] == PLANTED and "1000." in sample["text"], sample
+
+
+def the_debugger_stops_in_the_step(case):
+    run = case.train(sets=[*dataset_sets("hooks"), *SMALL[:3], "checkpoint.every=3"])
+    assert len({sample["index"] for sample in replay(case, run, 5)["samples"]}) == 5
+    typed = "p 'rows', len(points)\nq\n"
+    done = teson(case, "replay", run.folder, "--step", 5, "--debug", typed=typed)
+    assert "planted_dataset.py" in done.stdout and "('rows', 16)" in done.stdout, done.stdout
+    assert "step 4/5" in done.stderr and "step 3/" not in done.stderr, done.stderr
+    assert "step 5/5" not in done.stderr and "Traceback" not in done.stderr, done.stderr
+
+
+def tables_and_wrapped_records_are_named(case):
+    needs_python()
+    texts = sentences()[:300]
+    (case.folder / "a.json").write_text(json.dumps({"data": [{"text": t} for t in texts]}))
+    (case.folder / "a.csv").write_text("\n".join(["text", *texts]))
+    write = "parquet.write_table(csv.read_csv('a.csv'), 'a.parquet')"
+    launching.plain(case, ["-c", f"from pyarrow import csv, parquet; {write}"])
+    for kind, unit, first in (("json", "record", 1), ("csv", "line", 2), ("parquet", "row", 1)):
+        run = case.train(kind, sets=[*SMALL, f"data.corpus=a.{kind}"])
+        documents = [d for sample in replay(case, run, 2)["samples"] for d in sample["documents"]]
+        whole = [each for each in documents if each["text"].partition("<|")[0] in texts]
+        assert whole and all(e["text"].startswith(texts[e[unit] - first]) for e in whole), documents
+
+
+def one_lane_and_one_sample_have_the_figures_of_the_step(case):
+    run = case.train(sets=[*SMALL, "batch.lanes=1", "batch.sequences=1", "data.vocabulary=257"])
+    found, record = replay(case, run, 3), run.lines("metrics.jsonl")[2]
+    assert_alike(found["lanes"][0]["gradient_norm"], record["gradient_norm"])
+    (sample,) = found["samples"]
+    assert_alike(sample["loss"], record["loss"])
+    total = sum(each["loss"] * each["targets"] for each in sample["documents"])
+    assert math.isclose(total / 64, record["loss"], rel_tol=1e-5), sample
+    norms = [module["gradient_norm"] for module in found["modules"]]
+    assert norms == sorted(norms, reverse=True) and math.hypot(*norms) < record["gradient_norm"]
+
+
+def every_kind_of_model_is_replayed(case):
+    needs_python()
+    digits = SOURCE / "examples/python/digits.py"
+    keys = {"model.module": "Net", "model.loss": "loss", "data.function": "batch"}
+    compiled = [f"model.module={DATASET}:bigrams"]
+    kinds = {
+        "whole": model("with_everything"),
+        "hooks": [*model("Net", shards=2), "train.route=hooks", "cluster.share=weights"],
+        "compiled": [*model("Net"), *compiled, "train.route=compiler"],
+        "function": [f"model.python={PYTHON}", *(f"{k}={digits}:{v}" for k, v in keys.items())],
+        "eager": ["train.engine=eager", "train.compute=bf16", "train.mode=elastic"],
+    }
+    if (program := TESON.absolute().with_name("example_own_model")).exists():
+        kinds["cpp"] = [f"model.module={program}"]
+    for name, sets in kinds.items():
+        run = case.train(name, sets=[*SMALL, *sets, "train.steps=7", "checkpoint.every=5"])
+        found = replay(case, run, 7)
+        assert found["checkpoint"] == 5 and found["samples"] and found["modules"], (name, found)
+
+
+def a_fine_tuned_hugging_face_model_is_replayed(case):
+    needs_python()
+    case.train("base", sets=SMALL)
+    teson(case, "export", "base", "hf")
+    job = case.folder / "job.toml"
+    job.write_text('train.init_from = "hf"\nlora.rank = 2\nbatch.sequence_length = 32\n')
+    run = case.train(config=job, sets=[*SMALL, "checkpoint.every=4"])
+    found = replay(case, run, 6)
+    assert "lora_" in found["modules"][0]["module"], found
+    assert "loss" in found["samples"][0]["documents"][0], found
+
+
+def model_parallel_runs_are_replayed(case):
+    sets = [*SMALL, "checkpoint.every=4", "batch.microbatches=2", "model.tied_head=false"]
+    stages = "cluster.pipeline_parallel=2"
+    for name in ("tensor", "context"):
+        run = case.train(name, sets=[*sets, f"cluster.{name}_parallel=2", stages])
+        left, right = replay(case, run, 6), replay(case, run, 6, stages)
+        assert_alike(left, right)
+
+
+def a_run_on_a_device_is_replayed(case):
+    run = on_device.train(case, [*on_device.mesh(1, 2), "checkpoint.every=4"])
+    env = on_device.environment()
+    assert_alike(*(replay(case, run, 6, f"cluster.shards={n}", env=env) for n in (1, 2)))
+
+
+def scripts_get_lanes_modules_and_items(case):
+    """Neither script may write its results again. Each has a log that its own code appends to."""
+    for name, steps in (("classifier", (7, 18)), ("loop", (7,))):
+        (out := case.folder / f"{name}-out").mkdir()
+        command = [launching.SCRIPTS / f"{name}.py", out / ("" if name == "classifier" else "x")]
+        sets = ["checkpoint.every=4", "checkpoint.keep=9"]
+        run = launching.launch(case, name, command, options=["--shards", 2], sets=sets)
+        log = out / ("lines.jsonl" if name == "classifier" else "x.log")
+        log.unlink()
+        before = contents(run.folder), contents(out)
+        for step in steps:
+            found = replay(case, run, step, env=launching.ENVIRONMENT)
+            ledger = run.lines("ledger.jsonl")[step - 1]["lanes"]
+            assert [lane["item"] for lane in found["lanes"]] == list(range(len(ledger))), found
+            assert_alike(sum(lane["loss"] for lane in found["lanes"]), found["loss"])
+            assert found["samples"][0]["loss"] == max(lane["loss"] for lane in found["lanes"])
+            assert sum(lane["gradient_norm"] for lane in found["lanes"]) >= found["gradient_norm"]
+            assert found["modules"][0]["module"].startswith("model."), found
+        assert_alike(found, replay(case, run, step, *MESH[:2], env=launching.ENVIRONMENT))
+        log.unlink()
+        assert (contents(run.folder), contents(out)) == before
+
+
+def runs_with_expert_parallelism_are_replayed(case):
+    spread = ["cluster.shards=2", "cluster.expert_parallel=2"]
+    run = on_hooks.train(case, on_experts.job("mixtral", 2, 2))
+    assert_alike(replay(case, run, 2), replay(case, run, 2, *spread))
+    run, env = on_experts.launch(case, ["mixtral"], 2, 2), launching.ENVIRONMENT
+    assert_alike(*(replay(case, run, 2, *sets, env=env)["modules"] for sets in ([], spread)))
+
+
+def a_replay_works_beside_a_live_run_and_after_it_was_amended(case):
+    run = case.start(sets=[*SMALL, *ENDLESS, "checkpoint.every=20"])
+    run.wait_step(50)
+    assert replay(case, run, run.step())["checkpoint"] > 0
+    run.process.send_signal(signal.SIGINT)
+    assert run.wait().status == 130 and not run.summary()["failures"], run.text()
+
+    sets = [*SMALL, "checkpoint.every=2", "checkpoint.keep=9"]
+    case.train("amended", sets=sets)
+    case.train("amended", sets=[*sets, "train.steps=12"])
+    more = ["train.steps=12", "optimizer.learning_rate=0.01"]
+    run = case.train("amended", sets=[*sets, *more], arguments=["--rewind", "10"])
+    for step in (4, 8, 12):
+        replay(case, run, step)
+
+
+def a_run_of_an_earlier_release_is_replayed(case):
+    unpack(case, "8c7a1da")
+    done = subprocess.run(
+        [TESON.absolute(), "replay", "run", "--step", "2"],
+        cwd=case.folder,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    # Another CPU has computed the stored steps.
+    assert done.returncode == 0 or "does not give the run's bits" in done.stderr, done.stderr
+    loss = json.loads((case.folder / "run/metrics.jsonl").read_text().splitlines()[1])["loss"]
+    assert f"step 2: loss {loss:.4f}" in done.stdout and "source unknown" in done.stdout, done
+
+
+def diff_finds_an_edited_document_a_rate_and_a_flipped_bit(case):
+    texts, corpus = sentences()[:200], case.folder / "log.jsonl"
+    sets = [
+        *SMALL,
+        "train.steps=20",
+        "data.corpus=log.jsonl",
+        "data.vocabulary=257",
+        "data.validation_fraction=0",
+    ]
+    write_records(corpus, ({"text": text} for text in texts))
+    case.train("a", sets=sets)
+    case.train("mesh", sets=[*sets, *MESH], inject=KILLS[:1])
+    assert teson(case, "diff", "a", "mesh").stdout.startswith("No difference in the 20 steps")
+    case.train("rate", sets=[*sets, "optimizer.learning_rate=0.002"])
+    assert_differs(case, "a", "rate", 1, "configuration: optimizer.learning_rate: 0.003 vs 0.002")
+    # The flip comes before the step's gradient. One in a moment shows only after the update.
+    flipped = case.train("flipped", sets=sets, inject=["bitflip:replica=0,step=9"])
+    assert not flipped.summary()["faults_unfired"]
+    said = teson(case, "diff", "a", "flipped", status=1).stdout
+    assert said.startswith(
+        tuple(f"The runs first differ at step {n}.\n  arithmetic" for n in (9, 10))
+    ), said
+    texts[99] = texts[99].replace("lighthouse", "lighthorse")
+    write_records(corpus, ({"text": text} for text in texts))
+    edited = case.train("edited", sets=sets)
+    plain = (case.folder / "a/metrics.jsonl").read_text().splitlines()
+    pairs = zip(map(json.loads, plain), edited.lines("metrics.jsonl"))
+    step = next(left["step"] for left, right in pairs if left["loss"] != right["loss"])
+    assert_differs(
+        case, "a", "edited", step, f"samples: other tokens, first in '{corpus}' line 100"
+    )
+
+
+if __name__ == "__main__":
+    main(
+        a_corrupt_document_is_named_and_skipped,
+        a_corrupt_conversation_is_named_and_skipped,
+        a_corrupt_sample_of_a_dataset_is_named_and_skipped,
+        the_debugger_stops_in_the_step,
+        tables_and_wrapped_records_are_named,
+        one_lane_and_one_sample_have_the_figures_of_the_step,
+        every_kind_of_model_is_replayed,
+        a_fine_tuned_hugging_face_model_is_replayed,
+        model_parallel_runs_are_replayed,
+        a_run_on_a_device_is_replayed,
+        scripts_get_lanes_modules_and_items,
+        runs_with_expert_parallelism_are_replayed,
+        a_replay_works_beside_a_live_run_and_after_it_was_amended,
+        a_run_of_an_earlier_release_is_replayed,
+        diff_finds_an_edited_document_a_rate_and_a_flipped_bit,
+    )

@@ -31,8 +31,8 @@ def assert_same_results(case, cases, layouts, gathers=()):
 
 def a_script_has_transformers_gradients_and_one_hash(case):
     cases = [f"{name}+compared" for name in (*FAMILIES, "skewed")]
-    # Their tensors are too odd for a CPU to update slices with the bits of the whole.
-    alone = assert_same_results(case, cases, [(2, 1), (2, 2), (4, 2), (4, 4)], gathers=cases)
+    # The biases of gpt-oss are too short for a CPU to update slices with the bits of the whole.
+    alone = assert_same_results(case, cases, [(2, 1), (2, 2), (4, 2), (4, 4)], ["gpt_oss+compared"])
     errors = {name: found["error"] for name, found in alone.results.items()}
     print(errors)
     assert max(errors.values()) < 1e-5, errors
@@ -63,9 +63,10 @@ def a_script_survives_faults_and_changes_its_degree(case):
 
 
 def a_script_balances_by_the_bias(case):
+    """Its weights stand still, so that only the bias moves the load."""
     arguments = {"sets": BALANCING, "env": {"STEPS": "30"}}
-    alone = launch(case, ["unbalanced"], **arguments)
-    run = launch(case, ["unbalanced"], 2, 2, replicas=2, inject=KILL, **arguments)
+    alone = launch(case, ["unbalanced+still"], **arguments)
+    run = launch(case, ["unbalanced+still"], 2, 2, replicas=2, inject=KILL, **arguments)
     assert run.results == alone.results, run.text()
     assert_balanced(alone)
     first = launch(case, ["skewed"], sets=BALANCING, env={"STEPS": "1"}).results["skewed"]
@@ -85,11 +86,12 @@ def assert_balanced(run):
 
 
 def a_script_runs_on_the_test_device(case):
+    """With a shared expert, the order of autograd's sums matters."""
     arguments = {"sets": ["train.device=cuda"], "env": on_device.environment()}
-    alone = launch(case, ["mixtral"], **arguments)
+    alone = launch(case, ["glm4_moe"], **arguments)
     for shards in (2, 4):
-        run = launch(case, ["mixtral"], shards, 2, **arguments)
-        assert run.results == alone.results and run.traffic["mixtral"]["answers"], run.text()
+        run = launch(case, ["glm4_moe"], shards, 2, **arguments)
+        assert run.results == alone.results and run.traffic["glm4_moe"]["answers"], run.text()
 
 
 def mistakes_are_refused_with_the_remedy(case):
@@ -152,7 +154,7 @@ def a_job_changes_its_degree_and_balances_by_the_bias(case):
 
 
 def a_job_runs_on_the_test_device(case):
-    for name, sets in (("wide", ["batch.microbatches=1"]), ("unbalanced", [*BALANCING, *BF16])):
+    for name, sets in (("unbalanced", [*BALANCING, *BF16]), ("wide", ["batch.microbatches=1"])):
         sets, env = [*sets, "train.device=cuda"], on_device.environment()
         expected = sha_of(train(case, job(name) + sets, env=env))
         assert sha_of(train(case, job(name, 4, 2) + sets, env=env)) == expected, name

@@ -259,9 +259,11 @@ def _autocast(device: torch.device, dtype: str | None) -> torch.autocast:
 
 @contextmanager
 def _own_graph() -> Iterator[None]:
-    """This rank may serve from within anything, such as its own activation checkpointing."""
-    with torch.inference_mode(False), torch.enable_grad():
-        with torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda saved: saved):
+    """This rank may serve from within anything, such as its own activation checkpointing. If a
+    device's thread took that work, this one would meanwhile go on with its own backward pass."""
+    saving = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda saved: saved)
+    with torch.inference_mode(False), torch.enable_grad(), saving:
+        with torch.autograd.set_multithreading_enabled(False):
             yield
 
 

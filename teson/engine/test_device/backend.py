@@ -24,6 +24,11 @@ def run_in(dtype: torch.dtype, name: str, *args: Any, **kwargs: Any) -> Any:
         return getattr(torch.ops.aten, name).default(*map(cast, args), **keywords)
 
 
+def histc(values: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+    """Unlike a CPU, a GPU also takes integers, as transformers' experts know."""
+    return torch.histc(values.cpu().double(), *args, **kwargs).to(values.device, values.dtype)
+
+
 def register() -> None:
     backend: Any = types.ModuleType("torch.test")
     backend.get_amp_supported_dtype = lambda: [torch.bfloat16]
@@ -39,6 +44,8 @@ def register() -> None:
     library: Any = torch.library.Library
     backend.fallback = library("_", "IMPL", "AutocastPrivateUse1")
     backend.fallback.fallback(torch.library.fallthrough_kernel)
+    backend.kernels = library("aten", "IMPL", "PrivateUse1")
+    backend.kernels.impl("histc", histc)
     backend.casts = library("aten", "IMPL", "AutocastPrivateUse1")
     for dtype, names in ((torch.bfloat16, IN_BF16), (torch.float32, IN_FP32)):
         for name in names:

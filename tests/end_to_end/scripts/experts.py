@@ -104,7 +104,8 @@ def run(name, *given):
     average = copy.deepcopy(model).requires_grad_(False)
     trained = [each for each in model.parameters() if each.requires_grad]
     kind = {"fused": {"fused": True}, "foreach": {"foreach": True}}
-    optimizer = torch.optim.AdamW(trained, 1e-2, **next((kind[k] for k in options & {*kind}), {}))
+    rate = 0 if "still" in options else 1e-2
+    optimizer = torch.optim.AdamW(trained, rate, **next((kind[k] for k in options & {*kind}), {}))
     if "adafactor" in options:
         optimizer = torch.optim.Adafactor(trained)
     job.keep(model=model, average=average, optimizer=optimizer, found=found)
@@ -143,5 +144,7 @@ def run(name, *given):
     return found | {"sha": sha.hexdigest(), "biases": biases, "traffic": seen}
 
 
-results = {case: run(*case.split("+")) for case in sys.argv[2:]}
+job.keep(results=(results := {}))
+for case in sys.argv[2:]:
+    results[case] = run(*case.split("+"))
 job.once(lambda: pathlib.Path(sys.argv[1]).write_text(json.dumps(results)))

@@ -59,8 +59,7 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
       (ended.expelled == quorum::Cause::link_lost || exit.signal != 0))
     run_.journal.cause_known(group.replica, cause);
   if (!run_.config.cluster.fault_tolerance) {
-    stops_.end({.reason = "with cluster.fault_tolerance = false the run cannot go on: " +
-                          exit.describe("workers")});
+    stops_.end({.reason = std::string(no_recovery_reason) + exit.describe("workers")});
     return false;
   }
   if (ended.hung)

@@ -1,8 +1,14 @@
 #pragma once
 
+#include <string_view>
+
 #include "teson/cluster/control/host_supply.h"
 
 namespace teson::cluster {
+
+/// Begins the reason for which a run without fault tolerance ends after a failure.
+inline constexpr std::string_view no_recovery_reason =
+    "with cluster.fault_tolerance = false the run cannot go on: ";
 
 /// Takes a replica group from the end of one life to the start of the next. GroupRestarts decides
 /// when and where.

@@ -39,6 +39,20 @@ struct ReplayStart {
   }
 };
 
+Result<std::optional<checkpoint::Entry>> checkpoint_before(const job::Config& config,
+                                                           std::int64_t step) {
+  TESON_TRY(const auto entries, checkpoint_store(config).list());
+  for (const checkpoint::Entry& entry : entries) {
+    if (std::cmp_greater_equal(entry.id.step, step)) continue;
+    const auto whole = checkpoint::Reader::open(entry.path).and_then([](const auto& file) {
+      return file.verify({}, checkpoint::Verify::sizes);
+    });
+    if (whole) return entry;
+    console::tell_message("a checkpoint is passed over: " + whole.error().message, "warning");
+  }
+  return std::nullopt;
+}
+
 // A run may be extended whenever it resumes, which moves its learning rate from there on.
 void take_length_of_checkpoint(ReplayStart& start, std::int64_t step) {
   const auto resumes_between = [&](const job::EventRecord& event) {
@@ -62,10 +76,7 @@ Result<ReplayStart> find_start(const ReplayRequest& request, bool may_be_next) {
                             request.run.string(), step, last));
   }
   TESON_TRY_VOID(refuse_unfinished_rewind(start.run.config));
-  TESON_TRY(const auto entries, checkpoint_store(start.run.config).list());
-  const auto before = std::ranges::find_if(
-      entries, [&](const auto& entry) { return std::cmp_less(entry.id.step, step); });
-  if (before != entries.end()) start.checkpoint = *before;
+  TESON_TRY(start.checkpoint, checkpoint_before(start.run.config, step));
   start.config = start.run.config_at(step);
   take_length_of_checkpoint(start, step);
   job::ClusterSection& cluster = start.config.cluster;
@@ -143,11 +154,14 @@ Result<void> train_until(const job::Config& config, std::int64_t step) {
   if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
   // Like the run itself, it may end there for train.nan_limit.
   if (end.step == step) return {};
-  return fail(
-      end.users_mistake ? ErrorKind::invalid : ErrorKind::failed,
-      end.kind == job::EndKind::failed
-          ? end.reason
-          : fmt::format("the script has ended after step {}; restore it as it was", end.step));
+  if (end.kind != job::EndKind::failed) {
+    return fail(ErrorKind::invalid,
+                fmt::format("the script has ended after step {}; restore it as it was", end.step));
+  }
+  // The user has not chosen the fixed membership.
+  const std::size_t cause =
+      end.reason.starts_with(no_recovery_reason) ? no_recovery_reason.size() : 0;
+  return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason.substr(cause));
 }
 
 Result<Explanation> replay_in(const fs::path& folder, const ReplayStart& start, std::int64_t step) {

@@ -92,6 +92,7 @@ def the_tutorial_on_spikes_works(case):
     assert re.search(r"highest loss\n.*\n.*ships.jsonl' line 4303: ", printed), printed
     advice = re.search(r"stop the run and give:\n  (.*)", printed)[1]
     assert f"\n    {advice}\n" in page and "differ at step 58.\n  samples" in printed, printed
+    assert "ships --step 58" in (case.folder / "runs/spiked/report.html").read_text()
     spiked, skipped = (
         json.loads((case.folder / run / "metrics.jsonl").read_text().splitlines()[57])["loss"]
         for run in ("runs/spiked", "runs/ships")

@@ -5,6 +5,7 @@ import math
 import os
 import pathlib
 import random
+import re
 import signal
 import string
 import subprocess
@@ -13,14 +14,16 @@ import launching
 import on_device
 import on_experts
 import on_hooks
+import s3
 from harness import ENDLESS, SOURCE, TESON, main
+from manual_test import shell
 from python_test import PYTHON, model, needs_python
 from releases_test import unpack
 from replay_test import SMALL, assert_differs, teson, write_records
 
 PLANTED = 4321  # the corrupt record's index; its line is one more
 DATASET = pathlib.Path(__file__).with_name("planted_dataset.py")
-MESH = ["cluster.replicas=2", "cluster.shards=2", "cluster.share=weights", "checkpoint.keep=20"]
+MESH = ["cluster.replicas=2", "cluster.shards=2", "cluster.share=weights"]
 KILLS = ["kill:replica=1,step=12", "kill:replica=0,step=40"]
 
 
@@ -78,12 +81,12 @@ def find_and_remove_spike(case, sets):
     before = contents(run.folder)
     found = replay(case, run, step)
     assert_alike(found, replay(case, run, step, *MESH[:2]))
-    said = teson(case, "replay", run.folder, "--step", step).stdout
+    marks = re.findall(r'"command":(".*?")}', (run.folder / "report.html").read_text())
+    (command,) = (each for each in map(json.loads, marks) if each.endswith(f" --step {step}"))
+    said = shell(case, command)
     assert contents(run.folder) == before and "\x1b" not in said, said
     assert found["checkpoint"] == (step - 1) // 25 * 25 > 0 and found["command"] in said, said
-    path = {"PATH": f"{TESON.absolute().parent}:{os.environ['PATH']}"}
-    options = {"cwd": case.folder, "env": os.environ | path, "capture_output": True}
-    subprocess.run(["sh", "-c", found["command"]], check=True, **options)
+    shell(case, "exec " + found["command"])  # as it is, without the settings that tests add
     after = steps_of(run)
     assert len(after) == len(lines) and jump(after, step) < jump(lines, step) / 4, after[step - 1]
     assert replay(case, run, step)["batch"] == step + 1
@@ -271,6 +274,40 @@ def a_replay_works_beside_a_live_run_and_after_it_was_amended(case):
         replay(case, run, step)
 
 
+def a_checkpoint_in_a_bucket_is_replayed(case):
+    with s3.serve(case.folder) as store:
+        sets = [*SMALL, "checkpoint.every=4", f"checkpoint.dir={s3.URL}"]
+        run = case.train(sets=sets, env=store.environment)
+        keys = store.keys()
+        assert replay(case, run, 6, env=store.environment)["checkpoint"] == 4
+        assert store.keys() == keys
+
+
+def a_signal_ends_a_replay_and_leaves_no_files(case):
+    run = case.train(sets=[*SMALL, "train.steps=300", "checkpoint.every=0"])
+    (scratch := case.folder / "tmp").mkdir()
+    words = [TESON.absolute(), "replay", run.folder, "--step", "300"]
+    env = os.environ | {"TMPDIR": str(scratch)}
+    with subprocess.Popen(words, env=env, stderr=subprocess.PIPE, text=True) as process:
+        next(line for line in process.stderr if line.startswith("step "))
+        process.send_signal(signal.SIGINT)
+        process.communicate()
+    assert process.returncode == 130 and not list(scratch.iterdir())
+
+
+def a_step_that_is_not_finite_and_a_damaged_checkpoint_are_explained(case):
+    sets = [*SMALL, "optimizer.learning_rate=1000", "optimizer.weight_decay=100", "train.steps=40"]
+    run = case.train(status=1, sets=[*sets, "train.nan_limit=2", "checkpoint.every=2"])
+    found = replay(case, run, run.step())
+    assert found["gradient_norm"] is None and found["modules"][0]["gradient_norm"] is None, found
+    assert "not finite" in teson(case, "replay", run.folder, "--step", run.step()).stdout
+    (weights,) = run.folder.glob(f"checkpoints/inc-*0{found['checkpoint']}/weights-*")
+    weights.write_bytes(weights.read_bytes()[:-4096])
+    before = contents(run.folder)
+    assert replay(case, run, run.step())["checkpoint"] < found["checkpoint"]
+    assert contents(run.folder) == before
+
+
 def a_run_of_an_earlier_release_is_replayed(case):
     unpack(case, "8c7a1da")
     done = subprocess.run(
@@ -334,6 +371,9 @@ if __name__ == "__main__":
         scripts_get_lanes_modules_and_items,
         runs_with_expert_parallelism_are_replayed,
         a_replay_works_beside_a_live_run_and_after_it_was_amended,
+        a_checkpoint_in_a_bucket_is_replayed,
+        a_signal_ends_a_replay_and_leaves_no_files,
+        a_step_that_is_not_finite_and_a_damaged_checkpoint_are_explained,
         a_run_of_an_earlier_release_is_replayed,
         diff_finds_an_edited_document_a_rate_and_a_flipped_bit,
     )

@@ -383,9 +383,6 @@ std::vector<ConfigKey> train_keys() {
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),
           "Stop after this many consecutive steps skipped for NaN or infinite gradients."),
-      key("train.router_bias_rate", identity, real(0, 1), FIELD(train.router_bias_rate),
-          "Step size of auxiliary-loss-free load balancing, for routers with a bias; DeepSeek-V3 "
-          "used 0.001. See docs/experts.md."),
       key("train.generate_prompt", free, length(0, 4096), FIELD(train.generate_prompt),
           "Prompt for the sample generated after training."),
       key("train.generate_tokens", free, whole(0, 1 << 16), FIELD(train.generate_tokens),
@@ -396,6 +393,9 @@ std::vector<ConfigKey> train_keys() {
 std::vector<ConfigKey> throughput_keys() {
   using enum KeyScope;
   return {
+      key("train.router_bias_rate", identity, real(0, 1), FIELD(train.router_bias_rate),
+          "Step size of auxiliary-loss-free load balancing, for routers with a bias; DeepSeek-V3 "
+          "used 0.001. See docs/experts.md."),
       key("train.fused_kernels", free, any, FIELD(train.fused_kernels),
           "Use fused kernels on GPUs (docs/gpu.md); affects rounding, and is pinned per run.",
           "that of the run, or else true if they pass their check"),

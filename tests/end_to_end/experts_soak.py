@@ -163,8 +163,9 @@ def a_job_runs_on_the_test_device(case):
 
 
 def workers_send_as_much_as_was_planned(case):
+    """With many tokens, since the plan leaves out that shards end at blocks and not at experts."""
     sets = [each for each in job("wide", 2, 2, replicas=2) if not each.startswith(BATCHES)]
-    sets += ["data.vocabulary=512", "batch.sequences=4", "batch.sequence_length=256"]
+    sets += ["data.vocabulary=512", "batch.sequences=16", "batch.sequence_length=256"]
     counted = sent_by_a_worker(case, "run", sets, APART)
     planned = plan(sets, machines=4)["sent_bytes_per_rank"]
     print(f"planned {planned}, counted {counted}")

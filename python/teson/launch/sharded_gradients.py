@@ -195,7 +195,8 @@ class ShardedGradients(Gradients):
         )
         own = self._own.pop(index, None)
         # If this item has gathered the experts, it has their whole gradient.
-        for peer, piece in zip(group, () if own is None or holders[rank] else torch.split(own, count)):
+        pieces = () if own is None or holders[rank] else torch.split(own, count)
+        for peer, piece in zip(group, pieces):
             if peer == rank:
                 computed[rank] = piece
             else:

@@ -92,6 +92,7 @@ VARIANTS = {
     "with_aux_loss": functools.partial(build, "qwen3_moe", output_router_logits=True),
     "eager": functools.partial(build, "mixtral", implementation="eager"),
     "six_experts": functools.partial(build, "mixtral", num_local_experts=6),
+    "deep": functools.partial(build, "mixtral", intermediate_size=4096, num_hidden_layers=24),
     # A slice of its experts is several blocks of the flat layout, but not a whole number.
     "wide": functools.partial(build, "mixtral", intermediate_size=1000),
 }

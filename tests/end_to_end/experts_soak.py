@@ -172,6 +172,14 @@ def workers_send_as_much_as_was_planned(case):
     assert abs(planned / counted - 1) < 0.1, (planned, counted)
 
 
+def no_owner_holds_the_gradients_of_all_layers(case):
+    """These are 377 MB, and a worker's state is twice that."""
+    sets = ["batch.microbatches=1", "batch.lanes=2", "train.steps=2"]
+    runs = (train(case, job("deep", 2, degree) + sets, apart=True) for degree in (1, 2))
+    gathering, owning = (max(run.summary()["memory_peaks"]) for run in runs)
+    assert owning < gathering + 100e6, (owning, gathering)
+
+
 def the_shipped_job_fits_in_the_plan(case):
     words = [TESON, "plan", "configs/qwen3_30b_a3b.toml", "--device=h100", "--json"]
     done = subprocess.run(
@@ -197,5 +205,6 @@ if __name__ == "__main__":
         a_job_changes_its_degree_and_balances_by_the_bias,
         a_job_runs_on_the_test_device,
         workers_send_as_much_as_was_planned,
+        no_owner_holds_the_gradients_of_all_layers,
         the_shipped_job_fits_in_the_plan,
     )

@@ -66,14 +66,14 @@ class Sharding:
                 self._dispatcher = experts.current.dispatcher = HooksDispatcher(
                     call, self._weights, self._gradients, self._buckets, self._on_exchange
                 )
-                self._dispatcher.begin(call)
+                self._dispatcher.begin(call, is_warm_up=True)
             with self._on_demand(self._keeps) as warm_up, self._saving():
                 self._gradients.begin(None)
                 run()
             self._schedule = Schedule(warm_up.stages, self._buckets, self._keeps)
         self._gradients.begin(call.gradient)
         if self._dispatcher:
-            self._dispatcher.begin(call)
+            self._dispatcher.begin(call, is_warm_up=False)
         with self._running(Scheduled(self._schedule, self._buckets, self._dispatcher)):
             with self._buckets.checking(), self._saving():
                 result = run()

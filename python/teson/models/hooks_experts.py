@@ -46,16 +46,17 @@ class HooksDispatcher(Dispatcher):
         self._indices = {each.tensor: i for i, each in enumerate(weights.entries) if each.stays}
         self._running: Transfers | None = None
 
-    def begin(self, call: Any) -> None:
+    def begin(self, call: Any, is_warm_up: bool) -> None:
+        """A warm-up pass sums no gradients, so those of all layers would pile up."""
         self._call, self._handle = call, ctypes.c_void_p(call.buckets)
-        self.gradients.clear()
+        self._is_warm_up = is_warm_up
 
     def number_of(self, layer: Any) -> int | None:
         stays = all(weight in self._indices for weight in experts.weights_of(layer))
         return self._weights.layers.index(layer) if stays else None
 
     def wants_gradient(self, weight: torch.Tensor) -> bool:
-        return self._lane.takes(self._indices[weight])
+        return not self._is_warm_up and self._lane.takes(self._indices[weight])
 
     def serve_others(self) -> None:
         """Takes the place of an all-to-all that this rank's pass has skipped."""

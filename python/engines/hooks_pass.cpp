@@ -48,7 +48,7 @@ Result<std::shared_ptr<train::Model>> build_model(const job::Config& config,
     table.push_back({entry.at("name").get<std::string>(),
                      entry.at("shape").get<std::vector<std::int64_t>>(),
                      job::parameter_kind(entry.at("kind").get<std::string>()).value()});
-    table.back().stays_with_owner = entry.at("stays_with_owner").get<bool>();
+    table.back().stays_with_owner = entry.value("stays_with_owner", false);
   }
   const auto draw = [module](std::size_t entry, std::int64_t first, std::span<float> into) {
     return checked(
@@ -203,7 +203,7 @@ Result<std::unique_ptr<train::Engine>> hooks_engine(const job::Config& config,
     device = {"cpu", train::host_backend("", {parallel_for, orthogonalize}), {}};
   }
   auto pass = std::make_unique<HooksPass>(module, model, config.train.seed, device->point_storage,
-                                          layout.at("experts").get<std::vector<std::size_t>>());
+                                          layout.value("experts", std::vector<std::size_t>()));
   TESON_TRY_VOID(pass->place(device->name));
   return std::make_unique<train::Engine>(std::move(model), std::move(pass),
                                          std::move(device->backend));

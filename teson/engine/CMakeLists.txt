@@ -7,7 +7,7 @@ if(TESON_BUILD_TESTS)
   add_subdirectory(test_device)
   target_sources(teson_engine_test PRIVATE test_device/test_device_test.cpp)
   # One suite over every pass and backend, the hooks route's too.
-  set(suite tests/passes/passes_test.cpp tests/passes/module_stand_in.cpp python/engines/hooks_pass.cpp python/engines/libtorch/make_engine.cpp)
+  set(suite tests/passes/passes_test.cpp tests/passes/module_stand_in.cpp python/engines/hooks_pass.cpp python/engines/transfers.cpp python/engines/libtorch/make_engine.cpp)
   list(TRANSFORM suite PREPEND ${PROJECT_SOURCE_DIR}/)
   target_sources(teson_engine_test PRIVATE ${suite})
   set_source_files_properties(${suite} PROPERTIES UNITY_GROUP main)

@@ -192,10 +192,13 @@ def _train(run: _Run, settings: dict[str, Any], on_step: OnStep | None) -> dict[
 
 def main() -> None:
     folder = sys.argv.pop()
+    is_replay = replayed_step({"run_dir": folder}) is not None
     try:
         summary = _train_in(folder, None)
     except BdbQuit:
-        return
+        if is_replay:
+            return
+        raise
     except JobError as error:
         sys.exit("teson: " + "".join(c if c.isprintable() else " " for c in str(error)))
     if summary["val_loss"] is not None:

@@ -58,7 +58,7 @@ TEST_F(ExpertsPlan, tokens_travel_in_the_place_of_experts) {
 }
 
 TEST_F(ExpertsPlan, suggests_the_fastest_degree_that_divides_the_experts) {
-  const Plan plan = plan_with({"cluster.expert_parallel=1"}, 24);
+  const Plan plan = plan_with({"cluster.expert_parallel=1", "train.recompute=full"}, 24);
   ASSERT_EQ(plan.by_expert_degree.size(), 4);
   ASSERT_TRUE(plan.suggested_degree);
   for (const auto& [degree, worker] : plan.by_expert_degree) {

@@ -34,15 +34,17 @@ def figures(bench: Replicas) -> Iterator[dict[str, Any]]:
         yield figure(f"1gbit.{key}.to_default", "tokens/s", found, key, "ddp", group="ddp")
 
 
-def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+def parse_arguments(
+    about: str, peers: list[str], steps: int, sizes: list[str]
+) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=about.partition("\n")[0])
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round")
-    parser.add_argument("--peers", nargs="*", choices=PEERS, default=PEERS)
+    parser.add_argument("--peers", nargs="*", choices=peers, default=peers)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=5, help="timed steps per turn")
-    parser.add_argument("--sequences", type=int, default=2, help="per replica and step")
-    parser.add_argument("--size", choices=["small", "tiny"], default="small")
+    parser.add_argument("--steps", type=int, default=steps, help="timed steps per turn")
+    parser.add_argument("--sequences", type=int, default=2, help="per worker and step")
+    parser.add_argument("--size", choices=sizes, default=sizes[0])
     asked = parser.parse_args()
     if asked.quick:
         asked.rounds = 1
@@ -50,4 +52,4 @@ def parse_arguments() -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    report(parse_arguments(), Replicas, figures)
+    report(parse_arguments(__doc__, PEERS, steps=5, sizes=["small", "tiny"]), Replicas, figures)

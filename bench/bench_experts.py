@@ -12,6 +12,7 @@ import argparse
 from collections.abc import Iterator
 from typing import Any
 
+from bench_ddp import parse_arguments
 from bench_fsdp import HERE, OWN, Bench, figure, report
 
 PEERS = ["fsdp2", "transformers_experts"]
@@ -44,18 +45,10 @@ def figures(bench: ExpertsBench) -> Iterator[dict[str, Any]]:
             yield line | {"peer": line["peer"] if side in PEERS else f"teson {side}"}
 
 
-def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--json", action="store_true")
-    parser.add_argument("--quick", action="store_true", help="one round")
-    parser.add_argument("--peers", nargs="*", choices=PEERS, default=PEERS)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=3, help="timed steps per turn")
-    parser.add_argument("--sequences", type=int, default=2, help="per rank and step")
-    asked = parser.parse_args(namespace=argparse.Namespace(size="experts"))
-    asked.rounds = 1 if asked.quick else asked.rounds
-    return asked
-
-
 if __name__ == "__main__":
-    report(parse_arguments(), ExpertsBench, figures, needs_peers=False)
+    report(
+        parse_arguments(__doc__, PEERS, steps=3, sizes=["experts"]),
+        ExpertsBench,
+        figures,
+        needs_peers=False,
+    )

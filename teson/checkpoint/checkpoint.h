@@ -204,8 +204,8 @@ class Store {
   /// Removes all but the newest `keep` (at least 1) complete ones. Before it removes anything, the
   /// newest kept one is verified; damaged ones count for nothing, and stay. Where
   /// steps were skipped, the newest one from before them stays too, until `keep` in a row have been
-  /// written without another skip. So does the newest one up to the last clean audit. Returns
-  /// what was removed.
+  /// written without another skip. So do the newest one up to the last clean audit, and that
+  /// before the latest spike. Returns what was removed.
   Result<std::vector<std::filesystem::path>> remove_old(std::size_t keep,
                                                         Verify newest = Verify::all) const;
 

@@ -178,8 +178,8 @@ std::string experts_text(const Plan& plan) {
   const std::optional<int> degree = plan.suggested_degree;
   if (!degree || degree == plan.config.cluster.expert_parallel.value_or(1)) return text;
   return text + fmt::format(
-                    "The fastest of these is:\n  --set cluster.expert_parallel={} --set "
-                    "cluster.share=weights\n",
+                    "The fastest of these that fits is:\n  --set cluster.expert_parallel={} "
+                    "--set cluster.share=weights\n",
                     *degree);
 }
 

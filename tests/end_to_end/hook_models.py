@@ -114,6 +114,13 @@ def in_bf16():
     return Stack().to(torch.bfloat16)
 
 
+def sharing_a_buffer_in_bf16():
+    model = in_bf16()
+    model.register_buffer("first", torch.ones(1))
+    model.register_buffer("second", model.first)
+    return model
+
+
 def widened():
     return in_bf16().float()
 

@@ -65,6 +65,9 @@ def a_module_in_bf16_is_read_in_bf16(case):
     assert earlier != sha_of(train(case, job("in_bf16") + BF16))
     averaged = job("averaged_in_bf16") + BF16
     assert sha_of(train(case, averaged)) == sha_of(train(case, [*averaged, "train.version=2"]))
+    # As in d91eebb, a buffer's second name does not make the weights fp32.
+    shared = [*job("sharing_a_buffer_in_bf16"), *BF16, 'model.averaged=["second"]']
+    assert sha_of(train(case, shared)) != sha_of(train(case, [*shared, "train.version=2"]))
 
 
 def weights_in_bf16_have_one_hash_for_every_mesh(case):

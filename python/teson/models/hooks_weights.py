@@ -26,11 +26,12 @@ def has_bf16_weights(module: torch.nn.Module, settings: Settings) -> bool:
     """
     matrices = [p for p in module.parameters() if p.requires_grad and p.dim() > 1]
     half = sum(p.numel() for p in matrices if p.dtype in _HALF_TYPES)
+    averaged = averaged_buffers(module, settings)
     return (
         settings["train.compute"] == "bf16"
         and settings["train.route"] is not None
         and train_version(settings) >= 3
-        and not averaged_buffers(module, settings)
+        and not any(name in averaged for name, _ in module.named_buffers())
         and half > _HALF_SHARE_MIN * sum(p.numel() for p in matrices)
     )
 
@@ -75,17 +76,18 @@ class Weights:
         self.averaged = [
             Entry(name, "averaged", b.detach().float().clone()) for name, b in averaged.items()
         ]
-        layers = averaged_buffers(module, settings)
+        balanced = averaged_buffers(module, settings)
         for entry in self.averaged:
-            entry.balances = layers.get(entry.name)
+            entry.balances = balanced.get(entry.name)
         self.entries += self.averaged
         self.entries += [Entry(name, "frozen", p) for name, p in named if self._shards_frozen(p)]
         for entry in self.trained:
             self._check_trained(entry)
-        self.layers = list(experts.layers_of(module).values())
+        layers = experts.layers_of(module)
+        self.layers = list(layers.values())
         self.shards, self.degree = settings["cluster.shards"], settings["cluster.expert_parallel"]
         if self.degree:
-            experts.take_degree(experts.layers_of(module), self.degree, self.shards)
+            experts.take_degree(layers, self.degree, self.shards)
             self._keep_experts()
         self._sources = {index: entry.tensor.data for index, entry in enumerate(self.entries)}
         self._computed: dict[int, torch.Tensor] = {}

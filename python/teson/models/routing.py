@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 import functools
+import importlib
 import math
 import sys
 from collections.abc import Iterator, Mapping
@@ -18,6 +19,8 @@ from . import Settings, experts
 
 _BIAS_NAMES = ("e_score_correction_bias", "expert_bias")
 _AUXILIARY_LOSS = "load_balancing_loss_func"
+# TRL's chunked loss calls this architecture's function for every model.
+_TRL_LOSS_FILE = "transformers.models.mixtral.modeling_mixtral"
 
 
 class Routing:
@@ -32,6 +35,8 @@ class Routing:
     def counting(self) -> Iterator[None]:
         if self._layers:
             experts.enter_library()
+            if "trl" in sys.modules:
+                _watch_loss(_TRL_LOSS_FILE)
         for layer in self._layers:
             _watch_loss(type(layer).__module__)
         experts.current.routing = self
@@ -66,7 +71,7 @@ class Routing:
 
 @functools.cache
 def _watch_loss(file_name: str) -> None:
-    file = sys.modules[file_name]
+    file = importlib.import_module(file_name)
     function: Any = getattr(file, _AUXILIARY_LOSS, None)
 
     @functools.wraps(function)

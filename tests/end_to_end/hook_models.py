@@ -255,6 +255,7 @@ class Peeks(Stack):
 
 def gradient_errors(name, checkpoints, autocasts):
     """Relative errors of the first step's gradient, for each tensor and for all together."""
+    torch.set_num_threads(1)  # as the workers: LayerNorm rounds each thread's sums to bf16
     torch.manual_seed(SEED)
     model = globals()[name]().train()
     halves = [p for p in model.parameters() if p.dim() > 1 and p.dtype == torch.bfloat16]

@@ -74,7 +74,7 @@ TEST(ExpertRules, name_what_fits_or_is_missing) {
     return job ? "" : job.error().message;
   };
   using testing::HasSubstr;
-  EXPECT_THAT(refusal("cluster.expert_parallel=3"), HasSubstr("1, 2, 4, 8, 16 fit"));
+  EXPECT_THAT(refusal("cluster.expert_parallel=3"), HasSubstr("1, 2, 4, 8, 16, 32 fit"));
   EXPECT_THAT(refusal("cluster.share=update"), HasSubstr("cluster.share = \"weights\""));
   EXPECT_EQ(refusal("cluster.expert_parallel=8"), "");
   const auto dense =

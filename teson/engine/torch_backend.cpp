@@ -22,7 +22,7 @@ namespace teson::engine {
 namespace {
 
 // Of our own operations and their order. Raise it with every change that gives other bits.
-constexpr int arithmetic_version = 7;
+constexpr int arithmetic_version = 8;
 
 // What libtorch chooses its GEMM kernels by, besides the vector instructions that it names itself.
 std::string processor_class([[maybe_unused]] job::Compute compute) {

@@ -139,6 +139,24 @@ TEST(Fuse, a_block_in_bf16_adds_to_fp32_gradients_and_has_our_attention) {
 }
 #endif
 
+TEST(Fuse, only_the_tanh_form_of_gelu_becomes_a_region) {
+  for (const Target target : {Target::cpu, Target::gpu}) {
+    for (const std::string form : {"tanh", "none"}) {
+      at::manual_seed(2);
+      const Model model = [&](const at::Tensor& x, const Weights& w) {
+        return (at::gelu(at::linear(x, w[0], w[1]), form) * w[2]).sum({0, 1});
+      };
+      // Rows from nearly 0 to far into both tails.
+      const at::Tensor input = at::randn({40, 24}) * at::logspace(-4, 2, 40).unsqueeze(1);
+      int left = 0;
+      for (const Node& node :
+           expect_right({model, {{37, 24}, {37}, {37}}}, input, nullptr, target).nodes)
+        left += node.name().starts_with("aten::gelu") ? 1 : 0;
+      EXPECT_EQ(left == 0, form == "tanh" && (target == Target::gpu || loops() != nullptr));
+    }
+  }
+}
+
 // Three query heads on one head of keys and values, whose work is cut into four parts.
 TEST(Fuse, threads_share_a_long_attention_head_without_changing_bits) {
   at::manual_seed(3);

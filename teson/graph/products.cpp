@@ -3,6 +3,7 @@
 #include <functional>
 #include <memory>
 #include <utility>
+#include <vector>
 
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/own_products.h"
@@ -29,6 +30,18 @@ bool fits(const Value& value) {
   return value.sizes.size() == 2 && (value.strides[0] == 1 || value.strides[1] == 1);
 }
 
+// Whether it is a linear layer in fp32.
+bool adds_bias(const Graph& graph, const Node& node) {
+  if (node.name() != "aten::addmm" || node.arguments[0].is_constant()) return false;
+  const Value &bias = graph.at(node.arguments[0].values[0]), &result = graph.at(node.results[0]);
+  const auto is_one = [&](const char* name) {
+    return node.argument(name).constant.toScalar().equal(1);
+  };
+  return is_one("alpha") && is_one("beta") && bias.dtype == at::kFloat &&
+         result.dtype == at::kFloat && bias.contiguous() &&
+         bias.sizes == std::vector{result.sizes[1]};
+}
+
 // On these MKL, which libtorch multiplies with, takes its general path.
 bool is_from_amd() {
 #if defined(__x86_64__)
@@ -38,7 +51,7 @@ bool is_from_amd() {
 #endif
 }
 
-// (left, right) -> their product, or added to a gradient
+// (left, right, perhaps a bias) -> their product, or added to a gradient
 class Product final : public Kernel {
  public:
   using Multiply = std::function<void(const ProductShape& shape, const std::byte* left,
@@ -72,9 +85,13 @@ class Product final : public Kernel {
       const std::int64_t begin = first * split_unit, end = std::min(count, last * split_unit);
       ProductShape part = shape_;
       (by_rows ? part.rows : part.columns) = end - begin;
+      std::byte* const to = result + begin * (by_rows ? shape_.result : 1) * result_bytes_;
+      for (std::int64_t row = 0; arguments.size() > 2 && row < part.rows; ++row) {
+        std::copy_n(static_cast<const float*>(arguments[2]) + (by_rows ? 0 : begin), part.columns,
+                    reinterpret_cast<float*>(to) + row * part.result);
+      }
       multiply_(part, left + (by_rows ? begin * shape_.left.row * bytes_ : 0),
-                right + (by_rows ? 0 : begin * shape_.right.column * bytes_),
-                result + begin * (by_rows ? shape_.result : 1) * result_bytes_);
+                right + (by_rows ? 0 : begin * shape_.right.column * bytes_), to);
     });
   }
 
@@ -108,9 +125,9 @@ Product::Multiply multiply_with(const Bf16Loops& loops) {
 bool put_in_products(Graph& graph, const OwnProducts& own) {
   bool changed = false;
   for (Node& node : graph.nodes) {
-    const bool adds = node.name() == "aten::addmm_";
-    if (!adds && node.name() != "aten::mm") continue;
-    const std::size_t first = adds ? 1 : 0;
+    const bool adds = node.name() == "aten::addmm_", has_bias = adds_bias(graph, node);
+    if (!adds && !has_bias && node.name() != "aten::mm") continue;
+    const std::size_t first = adds || has_bias ? 1 : 0;
     ValueId to = adds ? node.adds_to[0] : node.results[0];
     const Value &left = graph.at(node.arguments[first].values[0]),
                 &right = graph.at(node.arguments[first + 1].values[0]);
@@ -129,9 +146,10 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
     }
     node.kernel =
         std::make_shared<Product>(is_narrow ? multiply_with(*own.bf16) : multiply_with(*own.fp32),
-                                  left, right, graph.at(to), !node.adds_to.empty());
+                                  left, right, graph.at(to), has_bias || !node.adds_to.empty());
     node.op.reset();
-    node.arguments = {node.arguments[first], node.arguments[first + 1]};
+    node.arguments = {node.arguments[first], node.arguments[first + 1], node.arguments[0]};
+    node.arguments.resize(has_bias ? 3 : 2);
     changed = true;
   }
   return changed;

@@ -29,7 +29,8 @@ TEST(Products, agree_with_float64) {
                                                 {7, 17, 9},
                                                 {47, 33, 256},
                                                 {265, 15, 257},
-                                                {530, 40, 600}}) {
+                                                {530, 40, 600},
+                                                {1061, 530, 17}}) {
       for (int way = 0; way < 8; ++way) {
         const std::int64_t rows = size[0], columns = size[1], inner = size[2];
         const at::Tensor left =
@@ -64,9 +65,9 @@ TEST(Products, threads_share_them_and_an_embeddings_gradient_without_changing_bi
   if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own on this CPU";
   at::manual_seed(2);
   const Model model = [](const at::Tensor& tokens, const Weights& w) {
-    return at::linear(at::embedding(w[0], tokens), w[1]).square().sum({0, 1});
+    return at::linear(at::embedding(w[0], tokens), w[1], w[2]).square().sum({0, 1});
   };
-  const Trained trained(model, {{50, 256}, {200, 256}});
+  const Trained trained(model, {{50, 256}, {200, 256}, {200}});
   const at::Tensor tokens = at::randint(50, {256}, at::kLong);
   Graph graph = trained.captured(tokens).value();
   ASSERT_TRUE(run_passes(graph, {"products", "attention", "fuse"}));

@@ -196,6 +196,19 @@ TEST(Region, sums_of_rows_and_columns_agree_with_float64) {
   }
 }
 
+// As in a softmax over a large vocabulary: each small term alone is lost beside the first.
+TEST(Region, a_long_row_keeps_its_small_terms) {
+  constexpr std::int64_t columns = 1 << 17;
+  const at::Tensor x = at::full({1, columns}, 5e-8F), sum = at::empty({1, 1});
+  x[0][0] = 1;
+  for (const Loops* loops : loops_here()) {
+    OneRegion run(loops, 1, columns);
+    run.output(run->apply(Operation::row_sum, {run.input(x, x.sizes())}), sum);
+    run.now();
+    EXPECT_NEAR(sum.item<double>(), 1 + 5e-8 * (columns - 1), 1e-5);
+  }
+}
+
 // Rotation of heads that lie side by side in a wider array, as the rotary embedding does it.
 TEST(Region, reads_slices_and_repeats_what_has_fewer_dimensions) {
   for (const Loops* loops : region_loops()) {

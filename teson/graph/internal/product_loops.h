@@ -8,8 +8,9 @@
 namespace teson::graph {
 namespace {
 
-constexpr long inner_block = 256;  // a panel of so many rows fits in a core's first cache
-constexpr long row_block = 264;    // and so many rows of the left matrix in its second
+constexpr long inner_block = 256;   // a tile of the left matrix stays in the L1 cache,
+constexpr long column_block = 256;  // a packed block of the right one in L2,
+constexpr long row_block = 1056;    // and a block of the left one in L3
 
 /// Rows that lie across memory -> tiles of tile_rows rows, each [inner, rows of the tile].
 inline void pack_rows(const float* from, long stride, long rows, long inner, float* to) {
@@ -28,7 +29,7 @@ inline void pack_rows(const float* from, long stride, long rows, long inner, flo
   }
 }
 
-/// The panel that is packed next. Each tile prefetches a few of its lines into the L2
+/// A block that is needed next. Each of `tiles` calls prefetches a few of its lines into the L2
 /// cache, since weights and saved activations come from main memory.
 class Upcoming {
  public:
@@ -52,30 +53,6 @@ class Upcoming {
   long lines_ = 0, length_ = 0, stride_ = 0, lines_a_tile_ = 0;
 };
 
-/// One panel of the result, or a part of it that is narrower.
-inline void multiply_panel(long rows, long columns, long inner, Left left, bool packed,
-                           const float* right, float* result, long stride, bool add,
-                           Upcoming next) {
-  for (long row = 0; row < rows; row += tile_rows) {
-    next.prefetch();
-    const long count = rows - row < tile_rows ? rows - row : tile_rows;
-    const Left tile = packed ? Left{left.at + row * inner, 1, count}
-                             : Left{left.at + row * left.row, left.row, 1};
-    float* const to = result + row * stride;
-    if (columns == panel) {
-      multiply_rows(count, tile, right, 0, inner, to, stride, add);
-      continue;
-    }
-    float narrow[tile_rows * panel];
-    multiply_rows(count, tile, right, 0, inner, narrow, panel, false);
-    for (long i = 0; i < count; ++i) {
-      for (long column = 0; column < columns; ++column)
-        to[i * stride + column] =
-            narrow[i * panel + column] + (add ? to[i * stride + column] : 0.0F);
-    }
-  }
-}
-
 /// The size of blocks that are about equal, at most `most`, and multiples of `unit` as that is.
 inline long even_block(long count, long most, long unit) {
   const long blocks = (count + most - 1) / most;
@@ -86,44 +63,93 @@ inline long at_most(long most, long count) {
   return count < most ? count : most;
 }
 
+/// Into panels, as `pack` does, but reading memory in its order.
+inline void pack_block(const float* from, MatrixStrides strides, long inner, long columns,
+                       float* to) {
+  if (strides.column != 1) return pack_transposed(from, strides.column, columns, inner, to);
+  for (long k = 0; k < inner; k += square) {
+    for (long column = 0; column < columns; column += panel) {
+      pack(from + k * strides.row + column, strides.row, at_most(square, inner - k),
+           at_most(panel, columns - column), to + column * inner + k * panel);
+    }
+  }
+}
+
+/// A tile that may be narrower than a panel.
+inline void multiply_columns(long rows, long columns, long inner, Left left, const float* right,
+                             float* result, long stride, bool add) {
+  if (columns == panel) return multiply_rows(rows, left, right, 0, inner, result, stride, add);
+  float narrow[tile_rows * panel];
+  multiply_rows(rows, left, right, 0, inner, narrow, panel, false);
+  for (long i = 0; i < rows; ++i) {
+    for (long column = 0; column < columns; ++column)
+      result[i * stride + column] =
+          narrow[i * panel + column] + (add ? result[i * stride + column] : 0.0F);
+  }
+}
+
+/// `right` is packed, and so is `left` if it lay across memory. The result is written along its
+/// rows, which the CPU prefetches.
+inline void multiply_block(const ProductShape& block, const float* left, const float* right,
+                           float* result, Upcoming next_right) {
+  const bool is_packed = block.left.column != 1;
+  const long stride = is_packed ? block.inner : block.left.row;
+  const long panels = (block.columns + panel - 1) / panel;
+  for (long row = 0; row < block.rows; row += tile_rows) {
+    const long rows = at_most(tile_rows, block.rows - row);
+    const float* const at = left + row * stride;
+    const Left tile = is_packed ? Left{at, 1, rows} : Left{at, stride, 1};
+    Upcoming next_left(at + rows * stride, {stride, 1}, at_most(tile_rows, block.rows - row - rows),
+                       block.inner, panels);
+    for (long column = 0; column < block.columns; column += panel) {
+      next_right.prefetch();
+      next_left.prefetch();
+      multiply_columns(rows, at_most(panel, block.columns - column), block.inner, tile,
+                       right + column * block.inner, result + row * block.result + column,
+                       block.result, block.add);
+    }
+  }
+}
+
 /// After Goto and van de Geijn, "Anatomy of high-performance matrix multiplication" (2008).
 void multiply(const ProductShape& shape, const float* left, const float* right, float* result,
               float* memory) {
   float* const packed_right = memory;
-  float* const packed_left = memory + inner_block * panel;
+  float* const packed_left = memory + inner_block * column_block;
   const bool across = shape.left.column != 1;
-  const long row_step = even_block(shape.rows, row_block, tile_rows), tiles = row_step / tile_rows;
+  const long row_step = even_block(shape.rows, row_block, tile_rows);
   const long inner_step = even_block(shape.inner, inner_block, 16);
-  const auto right_panel = [&](long k, long column) -> Upcoming {
-    return {right + k * shape.right.row + column * shape.right.column, shape.right,
-            at_most(inner_step, shape.inner - k), at_most(panel, shape.columns - column), tiles};
+  const long column_step = even_block(shape.columns, column_block, panel);
+  const auto right_at = [&](long k, long column) {
+    return right + k * shape.right.row + column * shape.right.column;
   };
+  const auto upcoming = [&](long k, long column) -> Upcoming {
+    return {right_at(k, column), shape.right, at_most(inner_step, shape.inner - k),
+            at_most(column_step, shape.columns - column),
+            row_step / tile_rows * (column_step / panel)};
+  };
+  ProductShape block = shape;
   for (long row = 0; row < shape.rows; row += row_step) {
-    const long rows = at_most(row_step, shape.rows - row);
+    block.rows = at_most(row_step, shape.rows - row);
     for (long k = 0; k < shape.inner; k += inner_step) {
-      const long inner = at_most(inner_step, shape.inner - k);
-      const long next_k = k + inner < shape.inner ? k + inner : 0;
+      block.inner = at_most(inner_step, shape.inner - k);
+      block.add = shape.add || k > 0;
+      const long next_k = k + inner_step < shape.inner ? k + inner_step : 0;
       const float* const part = left + row * shape.left.row + k * shape.left.column;
-      if (across) pack_rows(part, shape.left.column, rows, inner, packed_left);
-      for (long column = 0; column < shape.columns; column += panel) {
-        const long columns = at_most(panel, shape.columns - column);
-        const float* const from = right + k * shape.right.row + column * shape.right.column;
-        if (shape.right.column == 1) {
-          pack(from, shape.right.row, inner, columns, packed_right);
-        } else {
-          pack_transposed(from, shape.right.column, columns, inner, packed_right);
-        }
-        const bool is_last = column + columns == shape.columns;
-        multiply_panel(rows, columns, inner, {across ? packed_left : part, shape.left.row, 1},
-                       across, packed_right, result + row * shape.result + column, shape.result,
-                       shape.add || k > 0,
-                       is_last ? right_panel(next_k, 0) : right_panel(k, column + panel));
+      if (across) pack_rows(part, shape.left.column, block.rows, block.inner, packed_left);
+      for (long column = 0; column < shape.columns; column += column_step) {
+        block.columns = at_most(column_step, shape.columns - column);
+        pack_block(right_at(k, column), shape.right, block.inner, block.columns, packed_right);
+        const long next = column + column_step;
+        multiply_block(block, across ? packed_left : part, packed_right,
+                       result + row * shape.result + column,
+                       next < shape.columns ? upcoming(k, next) : upcoming(next_k, 0));
       }
     }
   }
 }
 
-constexpr long multiply_memory = inner_block * (panel + row_block);
+constexpr long multiply_memory = inner_block * (column_block + row_block);
 
 }  // namespace
 }  // namespace teson::graph

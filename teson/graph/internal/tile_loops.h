@@ -124,23 +124,36 @@ struct RoundToBf16 {
   }
 };
 
-/// One number of each row. Four sums side by side, since each addition waits for the one before.
+/// Four sums side by side, since each addition waits for the one before.
+template <typename Join>
+float reduce(const float* from, long count, float start, Join both) {
+  Vector part[4] = {all(start), all(start), all(start), all(start)};
+  long i = 0;
+  for (; i + 4 * width <= count; i += 4 * width) {
+    for (int j = 0; j < 4; ++j)
+      part[j] = both(part[j], load(from + i + j * width));
+  }
+  for (; i + width <= count; i += width)
+    part[0] = both(part[0], load(from + i));
+  float value = join(both(both(part[0], part[1]), both(part[2], part[3])), both);
+  for (; i < count; ++i)
+    value = both(value, from[i]);
+  return value;
+}
+
+/// One number of each row. Long rows go in blocks, or a softmax over a large vocabulary would lose
+/// all the small terms that follow its largest.
 template <typename Join>
 void each_row(const Tile& tile, const TileArray& result, const TileArray* operands, float start,
               Join both) {
+  constexpr long block = 2048;
   for (long row = 0; row < tile.rows; ++row) {
     const auto* from = static_cast<const float*>(operands[0].rows[row]);
-    Vector part[4] = {all(start), all(start), all(start), all(start)};
-    long i = 0;
-    for (; i + 4 * width <= tile.columns; i += 4 * width) {
-      for (int j = 0; j < 4; ++j)
-        part[j] = both(part[j], load(from + i + j * width));
+    float value = start;
+    for (long i = 0; i < tile.columns; i += block) {
+      const long rest = tile.columns - i;
+      value = both(value, reduce(from + i, rest < block ? rest : block, start, both));
     }
-    for (; i + width <= tile.columns; i += width)
-      part[0] = both(part[0], load(from + i));
-    float value = join(both(both(part[0], part[1]), both(part[2], part[3])), both);
-    for (; i < tile.columns; ++i)
-      value = both(value, from[i]);
     *static_cast<float*>(result.rows[row]) = value;
   }
 }

@@ -1,6 +1,7 @@
 #include "teson/graph/internal/translate.h"
 
 #include <string>
+#include <string_view>
 #include <unordered_map>
 
 #include <ATen/core/Reduction.h>
@@ -44,6 +45,7 @@ class Arguments {
   }
   std::int64_t integer(std::size_t i) const { return node_.arguments[i].constant.toInt(); }
   bool is_none(std::size_t i) const { return node_.arguments[i].is_none(); }
+  std::string_view text(std::size_t i) const { return node_.arguments[i].constant.toStringView(); }
   Shape list(std::size_t i) const { return node_.arguments[i].constant.toIntVector(); }
 
   const Shape& shape() const { return shape_; }
@@ -118,6 +120,32 @@ Variable silu_backward(Arguments& of) {
   const Variable x = of[1], one = of.constant(1), s = of.apply(sigmoid, {x});
   const Variable slope = of.apply(multiply_add, {one, x, of.apply(subtract, {one, s})});
   return of.apply(multiply, {of[0], of.apply(multiply, {s, slope})});
+}
+
+// GELU's tanh approximation is x · sigmoid(x · (a + b · x²)).
+constexpr double gelu_a = 1.5957691216057308, gelu_b = 0.044715 * gelu_a;  // a = √(8 / π)
+
+Variable gelu_gate(Arguments& of, Variable x, Variable square) {
+  const Variable factor =
+      of.apply(multiply_add, {of.constant(gelu_a), of.constant(gelu_b), square});
+  return of.apply(sigmoid, {of.apply(multiply, {x, factor})});
+}
+
+Variable gelu(Arguments& of) {
+  if (of.text(1) != "tanh") return no_variable;
+  const Variable x = of[0];
+  return of.apply(multiply, {x, gelu_gate(of, x, of.apply(multiply, {x, x}))});
+}
+
+// g · (s + s · (1 - s) · x · (a + 3b · x²)), where s is the gate
+Variable gelu_backward(Arguments& of) {
+  if (of.text(2) != "tanh") return no_variable;
+  const Variable x = of[1], square = of.apply(multiply, {x, x}), s = gelu_gate(of, x, square);
+  const Variable spread = of.apply(multiply, {s, of.apply(subtract, {of.constant(1), s})});
+  const Variable factor =
+      of.apply(multiply_add, {of.constant(gelu_a), of.constant(3 * gelu_b), square});
+  const Variable slope = of.apply(multiply_add, {s, of.apply(multiply, {spread, x}), factor});
+  return of.apply(multiply, {of[0], slope});
 }
 
 Variable log_softmax(Arguments& of) {
@@ -201,6 +229,8 @@ const std::unordered_map<std::string, Translation>& translations() {
       {"aten::linalg_vector_norm", length},
       {"aten::roll", rolled},
       {"aten::silu_backward", silu_backward},
+      {"aten::gelu", gelu},
+      {"aten::gelu_backward", gelu_backward},
       {"aten::_log_softmax", log_softmax},
       {"aten::_log_softmax_backward_data", log_softmax_backward},
       {"aten::nll_loss_forward", loss},

@@ -41,6 +41,9 @@ struct Options {
   std::int64_t window = 0;
   // The kernel's last argument, if it has documents: int64 [batch, positions], 0 where one starts.
   std::optional<Value> positions;
+  // The argument before it, with dropout: bool [batch, heads, queries, keys].
+  std::optional<Value> kept;
+  double dropout = 0;
 };
 
 // A value [batch, heads, positions, size], or without the last one.
@@ -71,6 +74,10 @@ class AttentionKernel : public Kernel {
     shape_.scale = static_cast<float>(options.scale);
     shape_.window = options.window;
     shape_.parts = parts_of(keys);
+    if (!options.kept) return;
+    kept_.emplace(*options.kept);
+    shape_.kept_strides = kept_->strides;
+    shape_.kept_scale = static_cast<float>(1 / (1 - options.dropout));
   }
 
  protected:
@@ -87,6 +94,10 @@ class AttentionKernel : public Kernel {
         task.shape.part = index % shape_.parts;
         for (; task.begin < shape_.length; task.begin += task.shape.length) {
           task.shape.length = document_end(task, from) - task.begin;
+          if (kept_) {
+            const auto* const kept = static_cast<const std::uint8_t*>(from[from.size() - 2]);
+            task.shape.kept = kept_->at(kept, task, task.query_head) + task.begin;
+          }
           work(task);
         }
       }
@@ -106,6 +117,7 @@ class AttentionKernel : public Kernel {
   const Loops& loops_;
   std::int64_t batch_, kv_heads_;
   std::optional<Value> positions_;
+  std::optional<Heads> kept_;
   AttentionShape shape_;
 };
 
@@ -224,7 +236,11 @@ bool has_documents(const Node& node) {
   return node.name().starts_with("teson::document_attention");
 }
 
-bool is_causal_without_dropout(const Node& node) {
+bool has_dropout(const Node& node) {
+  return has_documents(node) && !node.argument("kept").is_none();
+}
+
+bool is_plain_causal(const Node& node) {
   if (has_documents(node)) return true;
   return node.argument("attn_mask").is_none() && node.argument("is_causal").constant.toBool() &&
          node.argument("dropout_p").constant.toDouble() == 0;
@@ -244,7 +260,7 @@ bool fits(const Graph& graph, const Node& node, std::size_t tensors, std::size_t
   }
   const Value& query = graph.at(node.arguments[queries].values[0]);
   const Value& key = graph.at(node.arguments[queries + 1].values[0]);
-  return is_causal_without_dropout(node) && query.sizes[2] == key.sizes[2] &&
+  return is_plain_causal(node) && query.sizes[2] == key.sizes[2] &&
          query.sizes[1] % key.sizes[1] == 0 && query.elements() > 0;
 }
 
@@ -270,6 +286,7 @@ class Replacement {
     ours.kernel = std::move(kernel);
     for (const ValueId value : from)
       ours.arguments.push_back(Argument::of(value));
+    if (has_dropout(node_)) ours.arguments.push_back(node_.argument("kept"));
     if (has_documents(node_)) ours.arguments.push_back(node_.argument("positions"));
     ours.results = to;
     nodes.push_back(std::move(ours));
@@ -319,6 +336,8 @@ Options options_of(const Graph& graph, const Node& node, std::size_t queries) {
   if (has_documents(node)) {
     options.window = node.argument("window").constant.toInt();
     options.positions = graph.at(node.argument("positions").values[0]);
+    if (has_dropout(node)) options.kept = graph.at(node.argument("kept").values[0]);
+    options.dropout = node.argument("dropout").constant.toDouble();
   } else if (const c10::IValue& scale = node.argument("scale").constant; !scale.isNone()) {
     options.scale = scale.toDouble();
   }

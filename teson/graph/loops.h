@@ -24,6 +24,10 @@ struct AttentionShape {
   long part = 0, parts = 1;
   HeadStrides queries, keys, values, mixed, log_sums;
   HeadStrides query_gradient, key_gradient, value_gradient, mixed_gradient;
+  /// With dropout: [group, queries, keys], whether a weight stays, and what it is then scaled by.
+  const std::uint8_t* kept = nullptr;
+  HeadStrides kept_strides;
+  float kept_scale = 1;
 };
 
 struct AttentionForward {

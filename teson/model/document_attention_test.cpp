@@ -34,5 +34,23 @@ TEST(DocumentAttention, equals_a_softmax_over_the_window_within_the_document) {
   }
 }
 
+TEST(DocumentAttention, drops_the_weights_that_libtorch_drops) {
+  const at::Tensor positions = at::cat({at::arange(9), at::arange(31)}).expand({2, 40});
+  const at::Tensor mask = at::block_diag({at::ones({9, 9}), at::ones({31, 31})}).tril().triu(-19);
+  const at::Tensor in = at::randn({2, 8, 40, 4}, at::kDouble).requires_grad_();
+  const at::Tensor queries = in.slice(1, 0, 4), keys = in.slice(1, 4, 6), values = in.slice(1, 6);
+  at::manual_seed(1);
+  const at::Tensor expected =
+      at::scaled_dot_product_attention(queries, keys, values, mask > 0, 0.3, false, {}, true);
+  at::manual_seed(1);
+  const at::Tensor found = document_attention(queries, keys, values, positions, 20, 0.3);
+  EXPECT_TRUE(at::allclose(found, expected));
+  const at::Tensor gradient = at::randn_like(expected);
+  expected.backward(gradient, /*retain_graph=*/true);
+  const at::Tensor expected_gradient = std::exchange(in.mutable_grad(), at::Tensor());
+  found.backward(gradient);
+  EXPECT_TRUE(at::allclose(in.grad(), expected_gradient));
+}
+
 }  // namespace
 }  // namespace teson::model

@@ -2,15 +2,18 @@
 
 import collections
 import json
+import math
 import pathlib
 import random
 import resource
+from unittest import mock
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from teson.models import verify
 from teson.models.deferred import build_deferred
 from teson.models.prepare import prepare
 from teson.prepare.problems import InputError
@@ -182,6 +185,43 @@ def only_causal_masks_are_replaced():
     assert not attention(lambda back, t, p: back > -2)
 
 
+def gelu_scaled_projections_and_dropout_are_rewritten():
+    def operators(middle, **settings):
+        def set_up(self):
+            self.down, self.up = nn.Linear(8, 1, bias=False), nn.Linear(1, 8, bias=False)
+
+        with mock.patch.dict(SETTINGS, settings):
+            assert export(set_up=set_up, middle=middle)["route"] == "compiler"
+        return [call["op"] for call in stored("training.json")["loss"]]
+
+    def gelu(factor=0.044715, power=3.0, other=lambda x: x):
+        def middle(self, x, *_):
+            inner = math.sqrt(2 / math.pi) * (x + factor * torch.pow(other(x), power))
+            return 0.5 * x * (1.0 + torch.tanh(inner))
+
+        return "aten::gelu" in operators(middle)
+
+    assert gelu() and not (gelu(factor=0.04) or gelu(power=2.0) or gelu(other=torch.abs))
+    found = operators(lambda self, x, *_: self.up(self.down(x)) * 3)
+    products = [op for op in found if op in ("aten::linear", "aten::mul.Tensor")]
+    assert products[:3] == ["aten::linear", "aten::mul.Tensor", "aten::linear"], found
+
+    def attention(self, x, *_):
+        heads = [x[:, None]] * 3
+        return F.scaled_dot_product_attention(*heads, dropout_p=0.1, is_causal=True)[:, 0]
+
+    assert "teson::attention" in operators(attention)
+    assert "teson::attention" not in operators(attention, **{"train.device": "cuda"})
+
+
+def the_checks_reference_keeps_the_small_terms_of_a_softmax():
+    logits = torch.full((1, 1 << 17), -17.0)
+    logits[0, 0] = 0
+    with verify._AccurateSoftmax():
+        found = F.cross_entropy(logits, torch.tensor([0])).item()
+    assert math.isclose(found, math.log1p((2**17 - 1) * math.exp(-17)), rel_tol=1e-4), found
+
+
 class Large(nn.Module):
     """2 GiB of weights, initialized in many ways."""
 
@@ -238,4 +278,6 @@ if __name__ == "__main__":
     a_damaged_record_of_the_model_is_named()
     activation_checkpointing_becomes_recomputation()
     only_causal_masks_are_replaced()
+    gelu_scaled_projections_and_dropout_are_rewritten()
+    the_checks_reference_keeps_the_small_terms_of_a_softmax()
     deferred_tensors_have_their_values_and_take_no_memory()

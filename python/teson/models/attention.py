@@ -58,7 +58,8 @@ def _unrepeated(heads: Value) -> Value | None:
 class CausalAttention:
     """A rewrite like those of rewrites.py. `positions`: the calls that select a batch's."""
 
-    def __init__(self) -> None:
+    def __init__(self, takes_dropout: bool) -> None:
+        self._takes_dropout = takes_dropout
         self.positions: list[Value] = []
         self._known: dict[tuple[Value, int], _Causal | None] = {}
 
@@ -77,7 +78,8 @@ class CausalAttention:
             if (mask, length) not in self._known:
                 self._known[mask, length] = self._recognize(program, mask, length)
             causal = self._known[mask, length]
-        if causal is None or call.args.get("dropout_p"):
+        dropout = call.args.get("dropout_p") or 0
+        if causal is None or (dropout and not (self._takes_dropout and 0 < dropout < 1)):
             return None
         few = _unrepeated(key), _unrepeated(value)
         if few[0] and few[1] and few[0].like.shape == few[1].like.shape:
@@ -88,6 +90,8 @@ class CausalAttention:
         if causal.packed and query.like.size(0) != self.positions[0].like.size(0):
             return None
         args = {"query": query, "key": key, "value": value, "scale": call.args.get("scale")}
+        if dropout:
+            args["dropout_p"] = dropout
         result = program.add(Value(ATTENTION, {**args, **vars(causal)}, call.like))
         # The views that follow were traced with these strides.
         if not call.like.transpose(1, 2).is_contiguous():

@@ -134,6 +134,8 @@ class Program:
 
 
 def _is_random(value: Value) -> bool:
+    if value.op == ATTENTION:
+        return "dropout_p" in value.args
     if torch.Tag.nondeterministic_seeded not in getattr(value.op, "tags", ()):
         return False
     names = {argument.name for argument in value.op._schema.arguments}

@@ -5,6 +5,7 @@ Each function is shown a call before it is added to the program, and may return 
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
@@ -74,6 +75,47 @@ def rotary(program: Program, call: Value) -> Value | None:
     return program.call(aten.mul.Tensor, rolled, program.call(aten.cat.default, halves, -1))
 
 
+def _before(value: Any, op: Any, number: float) -> Any:
+    """The x of `op(x, number)`, or None."""
+    if not isinstance(value, Value) or not value.is_a(op) or value.args.get("alpha", 1) != 1:
+        return None
+    given = value.args.get("other", value.args.get("exponent"))
+    return value.args["self"] if isinstance(given, (int, float)) and given == number else None
+
+
+def tanh_gelu(program: Program, call: Value) -> Value | None:
+    """GPT-2's `0.5 * x * (1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x**3)))` is one operator."""
+    mul, add = aten.mul.Tensor, aten.add.Tensor
+    x = _before(call.args["self"], mul, 0.5) if call.is_a(mul) else None
+    tanh = x and _before(call.args["other"], add, 1)
+    if not tanh or not tanh.is_a(aten.tanh.default) or not x.like.is_floating_point():
+        return None
+    inner = _before(tanh.args["self"], mul, math.sqrt(2 / math.pi))
+    if not inner or not inner.is_a(add) or inner.args["self"] is not x or "alpha" in inner.args:
+        return None
+    cube = _before(inner.args["other"], mul, 0.044715)
+    parts = [*call.needs, tanh, *tanh.needs, inner, inner.args["other"], cube]
+    if _before(cube, aten.pow.Tensor_Scalar, 3) is not x or not program.can_repeat(*parts):
+        return None
+    return program.call(aten.gelu.default, x, approximate="tanh")
+
+
+def scaled_projection(program: Program, call: Value) -> Value | None:
+    """`linear(x, W) * scale` scales x instead if that is much narrower, as in LoRA or a head."""
+    if not call.is_a(aten.mul.Tensor) or not isinstance(call.args["other"], (int, float)):
+        return None
+    linear = call.args["self"]
+    if not linear.is_a(aten.linear.default) or linear.args.get("bias") is not None:
+        return None
+    x, weight = linear.args["input"], linear.args["weight"]
+    widens = weight.like.dim() == 2 and 8 * weight.like.size(1) <= weight.like.size(0)
+    if not widens or not x.like.is_floating_point() or not program.can_repeat(linear):
+        return None
+    scaled = program.call(aten.mul.Tensor, x, call.args["other"])
+    scaled.like = x.like
+    return program.call(aten.linear.default, scaled, weight)
+
+
 def cross_entropy(program: Program, call: Value) -> Value | None:
     """A mean becomes a sum over a count: that can be chunked, and is 0 without targets.
 
@@ -129,6 +171,8 @@ def additive_mask(program: Program, call: Value) -> Value | None:
 REWRITES = (
     mean_square,
     rotary,
+    tanh_gelu,
+    scaled_projection,
     cross_entropy,
     experts,
     expert_counts,

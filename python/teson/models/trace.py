@@ -119,10 +119,10 @@ def _export(flat: _Flat, tensors: list[torch.Tensor], guard: Guard) -> torch.exp
 class _Converter:
     """Copies an FX graph into a program, with its regions inlined and its patterns rewritten."""
 
-    def __init__(self, program: Program, packed: Value | None) -> None:
+    def __init__(self, program: Program, packed: Value | None, settings: Settings) -> None:
         self._program = program
         self._packed = packed
-        self._attention = CausalAttention()
+        self._attention = CausalAttention(takes_dropout=settings["train.device"] != "cuda")
 
     def run(self, module: GraphModule, inputs: Sequence[Any]) -> Any:
         known: dict[Node, Any] = {}
@@ -222,7 +222,7 @@ def trace(task: Task, state: State, batch: Any, settings: Settings) -> Trace:
         inputs.append(value)
     packed = inputs[-1] if has_corpus(settings) and tensors[0].dim() == 3 else None
     try:
-        *_, loss, count = _Converter(program, packed).run(exported.graph_module, inputs)
+        *_, loss, count = _Converter(program, packed, settings).run(exported.graph_module, inputs)
     except (AttributeError, LookupError, RuntimeError, TypeError) as error:
         raise Unsupported(f"its exported graph cannot be converted: {error!r}") from error
     # On fake tensors, some operators leave the version counter alone.

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import IO, Any
 
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from teson.prepare.problems import InputError, abridged, words_of
 
@@ -119,6 +120,17 @@ def start_worker(check: dict[str, Any], *folders: pathlib.Path) -> Iterator[Work
                 yield Worker(process, errors, check["splits"])
             finally:
                 process.kill()
+
+
+class _AccurateSoftmax(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """libtorch's log-softmax on CPUs loses the small terms of a large vocabulary, which can move a
+    pretrained model's gradients by 0.3 %. Its `sum` adds pairwise."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func is torch.ops.aten._log_softmax.default and result.dtype == torch.float32:
+            result -= result.exp().sum(args[1], keepdim=True).log()
+        return result
 
 
 class Comparison:
@@ -231,7 +243,8 @@ class Comparison:
         is_bf16 = self._state.dtype == torch.bfloat16
         seed_all(0)
         watch = ParameterWatch(self._task.module, samples=True)
-        with watch.watching() if self._refuses_changes else nullcontext():
+        accurate = _AccurateSoftmax()  # type: ignore[no-untyped-call]
+        with accurate, watch.watching() if self._refuses_changes else nullcontext():
             with torch.autocast("cpu", torch.bfloat16, enabled=is_bf16, cache_enabled=False):
                 loss, count = self._task(batch)
             loss.backward()

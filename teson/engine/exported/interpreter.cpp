@@ -110,9 +110,12 @@ class Interpreter {
     std::optional<at::Tensor> positions;
     if (argument_of(call, "packed").whole != 0)
       positions = inputs_.batch.select(0, 1).narrow(1, 0, length);
-    if (inputs_.target == graph::Target::gpu)
+    const ExportedArgument* const dropout = find_argument(call, "dropout_p");
+    if (inputs_.target == graph::Target::gpu) {
+      TORCH_CHECK(dropout == nullptr, "the model was exported for CPUs");
       return model::flash_attention(query, key, value, positions, window, scale);
-    if (!positions && window == 0) {
+    }
+    if (!positions && window == 0 && dropout == nullptr) {
       return at::scaled_dot_product_attention(query, key, value, std::nullopt, /*dropout_p=*/0,
                                               /*is_causal=*/true, scale,
                                               /*enable_gqa=*/key.size(1) != query.size(1));
@@ -123,7 +126,8 @@ class Interpreter {
     const auto factor = static_cast<float>(scale ? *scale * std::sqrt(query.size(3)) : 1);
     const at::Tensor wide = query.to(at::kFloat);
     return model::document_attention(factor == 1 ? wide : wide.mul(factor), key.to(at::kFloat),
-                                     value.to(at::kFloat), *positions, window)
+                                     value.to(at::kFloat), *positions, window,
+                                     dropout == nullptr ? 0 : dropout->real)
         .to(query.scalar_type());
   }
 

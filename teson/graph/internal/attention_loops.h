@@ -105,6 +105,19 @@ inline float exponentials(float* scores, long seen, float scale, float offset) {
   return sum(total + value);
 }
 
+/// Applies dropout to one row of a block.
+inline void drop(const AttentionShape& shape, long head, const Block& block, long row,
+                 float* __restrict scores) {
+  if (shape.kept == nullptr) return;
+  const std::uint8_t* __restrict const kept = shape.kept + head * shape.kept_strides.head +
+                                              (block.query + row) * shape.kept_strides.position +
+                                              block.key;
+  const long seen = block.seen(row);
+  const float scale = shape.kept_scale;
+  for (long i = 0; i < seen; ++i)
+    scores[i] *= scale * static_cast<float>(kept[i]);
+}
+
 inline float largest(const float* scores, long seen) {
   const Vector lowest = all(-__builtin_inff());
   Vector value = lowest;
@@ -164,6 +177,7 @@ void attention_forward(const AttentionShape& shape, const AttentionForward& at, 
           const float now = shape.scale * largest(scores, block.seen(row));
           highest[row] = key > start && before > now ? before : now;
           const float sum = exponentials(scores, block.seen(row), shape.scale, highest[row]);
+          drop(shape, head, block, row, scores);
           if (key == start) {
             total[row] = sum;
             continue;
@@ -260,6 +274,7 @@ void attention_backward(const AttentionShape& shape, const AttentionBackward& at
           float* weights = work.weights + row * score_stride;
           float* slopes = work.slopes + row * score_stride;
           exponentials(weights, block.seen(row), shape.scale, log_sum);
+          drop(shape, head, block, row, slopes);
           const long read = round_up(block.seen(row) + 1, width) + width;
           for (long i = 0; i < read; i += width) {
             const Vector weight = load(weights + i);
@@ -267,6 +282,7 @@ void attention_backward(const AttentionShape& shape, const AttentionBackward& at
             store(slopes + i,
                   weight == 0.0F ? Vector{} : weight * (load(slopes + i) - mean) * shape.scale);
           }
+          drop(shape, head, block, row, weights);
         }
         const long first = key * stride;
         multiply_transposed(block, work.weights, work.mixed_gradient, size,

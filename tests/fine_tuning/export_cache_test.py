@@ -53,7 +53,7 @@ class Job:
             return {"route": route}
 
         with contextlib.redirect_stderr(io.StringIO()) as said:
-            assert export_cache.cached(request, export) == {"route": route}
+            assert export_cache.cached(request, export, export_cache.Start()) == {"route": route}
         assert said.getvalue() == "a warning\n"
         assert {path.name: path.read_bytes() for path in (run / "model").iterdir()} == FILES
         return bool(calls)

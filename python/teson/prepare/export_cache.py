@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import importlib
 import json
 import os
 import pathlib
@@ -40,6 +41,10 @@ _IRRELEVANT = re.compile(
 _ENVIRONMENT = re.compile("TORCH|PYTORCH|ATEN|MKL|ONEDNN|DNNL|TRANSFORMERS|PEFT|USE_|LD_")
 
 
+def _has_users_code(settings: Settings) -> bool:
+    return settings["model.module"] != TRANSFORMERS_MODULE or any(map(settings.get, _USERS_CODE))
+
+
 def _stamps(paths: Iterable[str | pathlib.Path]) -> dict[str, list[int]]:
     stamps = {}
     for path in paths:
@@ -55,7 +60,7 @@ def _cpu_features() -> list[str]:
     return re.findall(r"^(?:flags|Features|vendor_id)\s*:.*", text, re.MULTILINE)[:2]
 
 
-def _key(request: Request) -> str:
+def _key(request: Request, start: Start) -> str:
     settings: Settings = request["settings"]
     run, base = pathlib.Path(settings["run_dir"]), pathlib.Path(settings["base_model_dir"])
     data = [pathlib.Path(settings["data.prepared"] or run / "data", "corpus.json")]
@@ -65,9 +70,7 @@ def _key(request: Request) -> str:
         {name: value for name, value in settings.items() if not _IRRELEVANT.fullmatch(name)},
         [path.read_text() for path in data if path.exists()],
         _stamps(base.resolve().iterdir()),
-        # A package that is installed changes its folder, and may change what transformers does.
-        [sys.executable, sys.version, os.getcwd(), _stamps(sys.path)],
-        {name: value for name, value in os.environ.items() if _ENVIRONMENT.match(name)},
+        start.facts,
         _cpu_features(),
     ]
     return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:32]
@@ -87,10 +90,36 @@ class _Recorder:
         return getattr(self._stream, name)
 
 
+class Start:
+    """The process before it imports any library.
+
+    Those change the module path and the environment, and their loggers keep the stream they find.
+    """
+
+    def __init__(self) -> None:
+        self.time_ns = time.time_ns()
+        self.stderr: Any = _Recorder(sys.stderr)
+        self.facts = [
+            # A package that is installed changes its folder, and may change what transformers does.
+            [sys.executable, sys.version, os.getcwd(), _stamps(sys.path)],
+            {name: value for name, value in os.environ.items() if _ENVIRONMENT.match(name)},
+        ]
+
+    def import_ahead(self, settings: Settings) -> None:
+        """For a "model" request that will follow, and that reports what is missing."""
+        names = ["teson.models.prepare", "torch.export._trace"]
+        if not _has_users_code(settings):  # which may configure the libraries first
+            names += ["teson.hf.pretrained", "transformers.modeling_utils"]
+            names += ["teson.hf.lora"] if settings["lora.rank"] else []
+        with contextlib.redirect_stderr(self.stderr), contextlib.suppress(Exception):
+            for name in names:
+                importlib.import_module(name)
+
+
 class _Entry:
-    def __init__(self, request: Request) -> None:
-        self._request, self._began_ns = request, time.time_ns()
-        self._path = cache_folder("exports") / f"{_key(request)}.zip"
+    def __init__(self, request: Request, start: Start) -> None:
+        self._request, self._began_ns = request, start.time_ns
+        self._path = cache_folder("exports") / f"{_key(request, start)}.zip"
         self._folder = pathlib.Path(request["folder"]) if "folder" in request else None
 
     def load(self) -> Answer | None:
@@ -150,25 +179,24 @@ class _Entry:
 
 def _is_cacheable(request: Request) -> bool:
     settings = request["settings"]
-    if settings["model.module"] != TRANSFORMERS_MODULE or any(map(settings.get, _USERS_CODE)):
+    if _has_users_code(settings):
         return False
     exports = settings["train.route"] in ("auto", "compiler") and not request.get("obstacle")
     return request["command"] == "trial" or (exports and not settings["describe"])
 
 
-def cached(request: Request, compute: Callable[[Request], Answer]) -> Answer:
+def cached(request: Request, compute: Callable[[Request], Answer], start: Start) -> Answer:
     """Answers a "model" or "trial" request as `compute` would, with the same files."""
     entry = None
     with contextlib.suppress(Exception):
-        entry = _Entry(request) if _is_cacheable(request) else None
+        entry = _Entry(request, start) if _is_cacheable(request) else None
         if entry and (answer := entry.load()) is not None:
             return answer
-    recorder: Any = _Recorder(sys.stderr)
-    with contextlib.redirect_stderr(recorder):
+    with contextlib.redirect_stderr(start.stderr):
         answer = compute(request)
     # A failure may pass, and a resumed run is not compared with eager PyTorch.
     is_good = answer.get("is_certain") or answer.get("route") == "compiler"
     if entry and is_good and not request.get("resumes"):
         with contextlib.suppress(OSError):
-            entry.store(answer, recorder.text)
+            entry.store(answer, start.stderr.text)
     return answer

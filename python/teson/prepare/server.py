@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import pathlib
 import struct
 import sys
-from typing import IO, Any
+from typing import IO, Any, Callable
 
 from .documents import DocumentReader
 from .problems import InputError, StorageError, how_to_install
 
 _HEADER = struct.Struct("<cI")
-
-
-def _examine_model(request: dict[str, Any]) -> dict[str, Any]:
-    if request["command"] == "trial":
-        from teson.models.trial import try_packing
-
-        return try_packing(request)
-    from teson.models.prepare import prepare
-
-    return prepare(request)
+# Imports and tracing make millions of objects that stay, which the default would scan many times.
+_YOUNG_OBJECTS_MAX = 200_000
 
 
 class Server:
@@ -31,6 +24,8 @@ class Server:
         self._reader = DocumentReader({})
         self._tokenizer: Any = None
         self._storage: Any = None
+        self._start: Any = None
+        self._after_reply: list[Callable[[], None]] = []
 
     def run(self) -> None:
         while header := self._requests.read(_HEADER.size):
@@ -38,6 +33,8 @@ class Server:
             kind, text = self._answer(json.loads(request), argument)
             self._send(kind, text.encode(errors="replace"))
             self._replies.flush()
+            while self._after_reply:
+                self._after_reply.pop()()
 
     def _answer(self, request: dict[str, Any], argument: bytes) -> tuple[bytes, str]:
         try:
@@ -66,10 +63,8 @@ class Server:
                 self._reader = DocumentReader(request["options"])
             path = os.fsdecode(argument)
             return self._reader.read(path, request["kind"], request["first_line"], self._emit)
-        if command in ("model", "trial"):
-            from .export_cache import cached
-
-            return cached(request, _examine_model)
+        if command in ("model", "trial", "import"):
+            return self._about_model(request)
         if command == "download":
             from .hub import download
 
@@ -88,6 +83,7 @@ class Server:
         elif command == "decode":
             self._emit(self._tokenizer.decode(request["ids"]).encode())
         elif command == "transformers":
+            gc.set_threshold(_YOUNG_OBJECTS_MAX)
             from teson.hf.requests import answer
 
             answer(request, pathlib.Path(os.fsdecode(argument)), self._emit_at_once)
@@ -97,6 +93,26 @@ class Server:
             chat = ChatFormat(request["chat_format"], Rules())
             self._emit(chat.prompt(argument.decode(errors="replace")))
         return {}
+
+    def _about_model(self, request: dict[str, Any]) -> dict[str, Any]:
+        from .export_cache import Start, cached
+
+        gc.set_threshold(_YOUNG_OBJECTS_MAX)
+        self._start = self._start or Start()
+        if request["command"] != "import":
+            return cached(request, self._examine_model, self._start)
+        self._after_reply.append(lambda: self._start.import_ahead(request["settings"]))
+        return {}
+
+    def _examine_model(self, request: dict[str, Any]) -> dict[str, Any]:
+        self._emit_at_once(b"")  # tells the parent that the cache had no answer
+        if request["command"] == "trial":
+            from teson.models.trial import try_packing
+
+            return try_packing(request)
+        from teson.models.prepare import prepare
+
+        return prepare(request)
 
     def _emit(self, data: bytes) -> None:
         self._send(b"d", data)

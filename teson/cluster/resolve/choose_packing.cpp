@@ -32,7 +32,15 @@ Result<void> choose_packing(Draft& draft) {
   TESON_TRY_VOID(corpus.train().read(0, tokens));
   const nlohmann::json request = {
       {"command", "trial"}, {"tokens", tokens}, {"padding", corpus.tokenizer().end_of_text()}};
-  TESON_TRY(const nlohmann::json found, ask_model_python(config, request, draft.stop));
+  // The export needs the trial's answer, but its imports take nearly as long.
+  const auto start_exporter = [&]() -> Result<void> {
+    if (!draft.folder) return {};
+    TESON_TRY(draft.exporter, model_helper(config, draft.stop));
+    TESON_TRY_VOID(ask_model_python(*draft.exporter, config, {{"command", "import"}}));
+    return {};
+  };
+  TESON_TRY(const auto helper, model_helper(config, draft.stop));
+  TESON_TRY(const nlohmann::json found, ask_model_python(*helper, config, request, start_exporter));
   const std::string problem = console::printable(found.at("problem").get<std::string>());
   const bool is_asked_for = config.data.packing == true || config.data.document_masking == true;
   if (problem.empty() || (is_asked_for && found.at("is_certain") == false)) return {};

@@ -34,7 +34,8 @@ struct ExportRequest {
   std::size_t last_rows = 0;  // of the last validation batch of a corpus
   std::string obstacle;       // why the compiler cannot serve, if that is known
   const data::PreparedCorpus* corpus = nullptr;
-  nlohmann::json check;  // see check_request
+  nlohmann::json check;                        // see check_request
+  std::unique_ptr<data::PythonHelper> helper;  // null: a new one
 };
 
 // The global batches of the first steps, counted from 0.
@@ -48,10 +49,14 @@ Result<std::vector<std::int64_t>> first_batches(const job::Config& config) {
   return batches;
 }
 
-Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest& request,
+Result<nlohmann::json> run_export(const job::Config& config, ExportRequest& request,
                                   const std::stop_token& stop) {
+  auto helper = std::move(request.helper);
+  if (!helper) {
+    TESON_TRY(helper, model_helper(config, stop));
+  }
   TESON_TRY(const auto batches, first_batches(config));
-  return ask_model_python(config,
+  return ask_model_python(*helper, config,
                           {{"command", "model"},
                            {"settings", {{"describe", request.describes}}},
                            {"folder", request.folder.string()},
@@ -62,8 +67,7 @@ Result<nlohmann::json> run_export(const job::Config& config, const ExportRequest
                            {"keeps_base", weights::builds_on_base_model(config)},
                            {"packed", request.packed},
                            {"last_rows", request.last_rows},
-                           {"obstacle", request.obstacle}},
-                          stop);
+                           {"obstacle", request.obstacle}});
 }
 
 std::string obstacle_to_compiler(const job::Config& config) {
@@ -158,14 +162,19 @@ Result<void> take_route(job::Config& config, const nlohmann::json& found) {
 
 }  // namespace
 
-Result<nlohmann::json> ask_model_python(const job::Config& config, nlohmann::json request,
-                                        const std::stop_token& stop) {
+Result<std::unique_ptr<data::PythonHelper>> model_helper(const job::Config& config,
+                                                         const std::stop_token& stop) {
+  TESON_TRY(const auto interpreter, model_python(config));
+  return std::make_unique<data::PythonHelper>(interpreter.string(), stop);
+}
+
+Result<nlohmann::json> ask_model_python(data::PythonHelper& helper, const job::Config& config,
+                                        nlohmann::json request,
+                                        const std::function<Result<void>()>& on_miss) {
   TESON_TRY(const nlohmann::json settings, parse_json(job::python_settings(config)));
   request["settings"].update(settings);
-  TESON_TRY(const auto interpreter, model_python(config));
-  return data::PythonHelper(interpreter.string(), stop).call(request, "", [](std::string_view) {
-    return Result<void>();
-  });
+  return helper.call(request, "",
+                     [&](std::string_view) { return on_miss ? on_miss() : Result<void>(); });
 }
 
 Result<void> prepare_python_model(Draft& draft) {
@@ -173,15 +182,17 @@ Result<void> prepare_python_model(Draft& draft) {
   const bool has_route = job::model_kind(config) != job::ModelKind::python_whole;
   if (!has_route && config.data.dataset.empty()) return {};
   const data::PreparedCorpus* corpus = draft.corpus ? &draft.corpus->corpus : nullptr;
-  ExportRequest request{
-      .folder = job::model_dir(config), .resumes = draft.is_resumed, .corpus = corpus};
+  ExportRequest request{.folder = job::model_dir(config),
+                        .resumes = draft.is_resumed,
+                        .corpus = corpus,
+                        .helper = std::move(draft.exporter)};
   if (corpus != nullptr) request.packed = data::sampler_options(config, *corpus).layout.positions;
   if (corpus != nullptr && config.train.evaluate_batches > 0) {
     TESON_TRY(const auto validation, data::validation_set(config, *corpus));
     TESON_TRY(const auto last, validation.read(validation.batches() - 1));
     request.last_rows = last.rows;
   }
-  TESON_TRY(const nlohmann::json found, export_model(config, request, draft.stop));
+  TESON_TRY(const nlohmann::json found, export_model(config, std::move(request), draft.stop));
   TESON_TRY_VOID(take_data_findings(config, found));
   if (has_route) TESON_TRY_VOID(take_route(config, found));
   if (!config.data.dataset_size) return {};
@@ -193,9 +204,9 @@ Result<void> prepare_python_model(Draft& draft) {
 
 Result<void> describe_python_model(const job::Config& config, const std::filesystem::path& folder,
                                    const std::stop_token& stop) {
-  const ExportRequest request{
+  ExportRequest request{
       .folder = folder, .describes = true, .packed = config.data.document_masking.value_or(false)};
-  return export_model(config, request, stop).map([](const nlohmann::json&) {});
+  return export_model(config, std::move(request), stop).map([](const nlohmann::json&) {});
 }
 
 }  // namespace teson::cluster

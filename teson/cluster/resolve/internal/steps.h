@@ -3,6 +3,7 @@
 // The steps of resolve_job, in the order in which it takes them. Only they change a configuration.
 
 #include <filesystem>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <stop_token>
@@ -11,6 +12,7 @@
 #include <nlohmann/json_fwd.hpp>
 
 #include "teson/cluster/resolve/resolve.h"
+#include "teson/data/python_helper.h"
 #include "teson/plan/device.h"
 #include "teson/weights/model_source.h"
 
@@ -24,6 +26,7 @@ struct Draft : ResolvedJob {
   const job::Config* record = nullptr;  ///< `before`, if it has this job's base model and corpus
   std::unique_ptr<weights::ModelSource> base_model{};  ///< null until it is needed
   std::string gpus{};  ///< what `teson-worker devices` prints here, if the run uses GPUs
+  std::unique_ptr<data::PythonHelper> exporter{};  ///< if set, it is importing for the export
 };
 
 inline bool uses_transformers(const job::Config& config) {
@@ -94,9 +97,13 @@ Result<void> prepare_python_model(Draft& draft);
 /// The same export without weights and without a run, into an existing `folder`: for a plan.
 Result<void> describe_python_model(const job::Config& config, const std::filesystem::path& folder,
                                    const std::stop_token& stop);
-/// Adds the job's settings to `request`, and has a new process of the model's Python answer it.
-Result<nlohmann::json> ask_model_python(const job::Config& config, nlohmann::json request,
-                                        const std::stop_token& stop);
+/// A process of the model's Python, for one trial or export.
+Result<std::unique_ptr<data::PythonHelper>> model_helper(const job::Config& config,
+                                                         const std::stop_token& stop);
+/// Adds the job's settings to `request`. Calls `on_miss` if the export cache has no answer.
+Result<nlohmann::json> ask_model_python(data::PythonHelper& helper, const job::Config& config,
+                                        nlohmann::json request,
+                                        const std::function<Result<void>()>& on_miss = {});
 
 /// For a built-in or Python model whose train.device and train.compute are settled. A Python model
 /// is exported into a temporary folder, unless the run's folder is open and so holds its export.

@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Trains a model of SmolLM2-135M's shape on two cores, beside transformers and torch.compile.
 
+The jobs `distilgpt2` and `lora` fine-tune models from the Hugging Face Hub instead.
+
 All sides stay alive and take turns of one step. Between its turns, a run of `teson train` is frozen
 with SIGSTOP. A turn lasts from one committed step to the next, so it includes data loading, the
 all-reduce, the vote and the update.
@@ -42,7 +44,7 @@ LAYOUTS = {
 }
 # A peer that is this much slower than another in each of the first rounds takes no more turns.
 TRIAL_ROUNDS, BEHIND = 2, 1.05
-JOB = """
+BUILT_IN = """
 [model]
 hidden = {hidden}
 heads = {heads}
@@ -52,6 +54,8 @@ layers = {job.layers}
 vocabulary = {job.vocabulary}
 context = {job.length}
 tied_head = true
+"""
+JOB = """
 [batch]
 sequence_length = {job.length}
 [train]
@@ -69,15 +73,29 @@ interval = "off"
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    layers: int
-    vocabulary: int
     length: int
     memory: float  # bytes that both layouts and the peer need at once
+    layers: int = 0
+    vocabulary: int = 0
+    pretrained: str = ""
+    lora_rank: int = 0
+
+    def toml(self) -> str:
+        text = JOB.format(job=self)
+        if not self.pretrained:
+            shape = {"hidden": HIDDEN, "heads": HEADS, "kv_heads": KV_HEADS}
+            return text + BUILT_IN.format(job=self, feed_forward=FEED_FORWARD, **shape)
+        text = text.replace("[train]", f'[train]\ninit_from = "{self.pretrained}"')
+        return text + (f"[lora]\nrank = {self.lora_rank}" if self.lora_rank else "")
 
 
 JOBS = {
     "1024": Job(layers=30, vocabulary=49152, length=1024, memory=19e9),
     "4096": Job(layers=5, vocabulary=8192, length=4096, memory=8e9),
+    "distilgpt2": Job(pretrained="distilbert/distilgpt2", length=512, memory=10e9),
+    "lora": Job(
+        pretrained="HuggingFaceTB/SmolLM2-135M-Instruct", lora_rank=16, length=512, memory=10e9
+    ),
     "tiny": Job(layers=1, vocabulary=1024, length=256, memory=0),  # tries the benchmark itself
 }
 
@@ -140,7 +158,7 @@ def parameters_of(config: pathlib.Path) -> int:
 @contextlib.contextmanager
 def started_peer(job: Job, dtype: str) -> Iterator[tuple[int, Callable[[str], float]]]:
     """Yields its number of parameters, and a function that times one step in a given way."""
-    config = {
+    config: dict[str, object] = {
         "hidden_size": HIDDEN,
         "num_attention_heads": HEADS,
         "num_key_value_heads": KV_HEADS,
@@ -151,6 +169,8 @@ def started_peer(job: Job, dtype: str) -> Iterator[tuple[int, Callable[[str], fl
         "tie_word_embeddings": True,
         "use_cache": False,
     }
+    if job.pretrained:
+        config = {"pretrained": job.pretrained, "lora_rank": job.lora_rank}
     command = [HERE.parent / "build/venv/bin/python", "-W", "ignore"]
     command += [HERE / "peers/pytorch/smollm.py", json.dumps(config), dtype]
     command += [str(number) for number in (CORES, SEQUENCES, job.length)]
@@ -223,13 +243,9 @@ def compare(
         case = Case(folder)
         stack.callback(case.end)
         config = folder / "job.toml"
-        config.write_text(
-            JOB.format(
-                job=job, hidden=HIDDEN, heads=HEADS, kv_heads=KV_HEADS, feed_forward=FEED_FORWARD
-            )
-        )
+        config.write_text(job.toml())
         parameters, peer_turn = stack.enter_context(started_peer(job, dtype))
-        if parameters_of(config) != parameters:
+        if not job.pretrained and parameters_of(config) != parameters:
             sys.exit(f"Tesón trains {parameters_of(config)} parameters, but the peer {parameters}")
         sides: dict[str, Callable[[], float]] = {}
         for layout in layouts:

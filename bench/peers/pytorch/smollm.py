@@ -1,8 +1,9 @@
-"""The peer of bench_smollm.py: transformers' Llama in a plain PyTorch loop.
+"""The peer of bench_smollm.py: a model of transformers in a plain PyTorch loop.
 
     smollm.py CONFIG DTYPE THREADS SEQUENCES LENGTH
 
-CONFIG holds the arguments of LlamaConfig as JSON. DTYPE is fp32, or bf16 with fp32 master weights.
+CONFIG holds the arguments of LlamaConfig as JSON, or a `pretrained` model's name and a `lora_rank`.
+DTYPE is fp32, or bf16 with fp32 master weights.
 It prints the number of parameters. Then it answers each line with the seconds of one step:
 
     eager      the model as it is
@@ -20,6 +21,7 @@ from typing import Any, Callable
 
 import torch
 import transformers
+from transformers.pytorch_utils import Conv1D
 
 
 def seconds_of(work: Callable[[], object]) -> float:
@@ -28,17 +30,34 @@ def seconds_of(work: Callable[[], object]) -> float:
     return time.monotonic() - began
 
 
+def build(config: dict[str, Any]) -> Any:
+    auto: Any = transformers.AutoModelForCausalLM
+    if "pretrained" not in config:
+        return auto.from_config(transformers.LlamaConfig(**config))
+    model = auto.from_pretrained(config["pretrained"], dtype="float32", use_cache=False).train()
+    if rank := config["lora_rank"]:
+        import peft
+
+        lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear")
+        peft.get_peft_model(model, lora)
+    return model
+
+
+def blocks_of(model: Any) -> Any:
+    return next(part for part in model.modules() if isinstance(part, torch.nn.ModuleList))
+
+
 class Training:
-    def __init__(self, config: Any, dtype: torch.dtype, batch: tuple[int, int]) -> None:
-        self.batch = batch
-        self.model: Any = transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
-        self.weights = list(self.model.parameters())
+    def __init__(self, model: Any, dtype: torch.dtype, batch: tuple[int, int]) -> None:
+        self.model, self.batch = model, batch
+        self.weights = [weight for weight in model.parameters() if weight.requires_grad]
         self.copies = []
         if dtype == torch.bfloat16:
             self.copies = self.weights
             self.weights = [weight.detach().clone() for weight in self.copies]
             self.model.bfloat16()
-        for module in [*self.model.model.layers, self.model.model.norm]:
+        norms = [part for part in model.base_model.children() if "Norm" in type(part).__name__]
+        for module in [*blocks_of(model), *norms]:
             module.compile()
         self.model.loss_function = torch.compile(self.model.loss_function)
         self.adam = torch.optim.AdamW(
@@ -64,18 +83,20 @@ class Limit:
 
     BLOCKS_MAX = 3
 
-    def __init__(self, config: Any, dtype: torch.dtype, batch: tuple[int, int]) -> None:
-        self.config, self.dtype, self.batch = config, dtype, batch
+    def __init__(self, model: Any, dtype: torch.dtype, batch: tuple[int, int]) -> None:
+        self.model, self.dtype, self.batch = model, dtype, batch
         self.kernels: dict[tuple[int, int, int], int] = {}
 
-    def linear(self, outputs: int, inputs: int) -> float:
-        """The forward GEMM, and those for the gradients of input and weight."""
+    def linear(self, layer: Any) -> float:
+        """The forward GEMM, and those for the gradients of the input and of a trained weight."""
+        outputs, inputs = layer.weight.shape[:: -1 if isinstance(layer, Conv1D) else 1]
         tokens = self.batch[0] * self.batch[1]
         x, y, w = (
             self.filled(*s) for s in ((tokens, inputs), (tokens, outputs), (outputs, inputs))
         )
         seconds = 0.0
-        for index, (a, b, out) in enumerate(((x, w.t(), y), (y, w, x), (y.t(), x, w))):
+        products = ((x, w.t(), y), (y, w, x), (y.t(), x, w))[: 2 + layer.weight.requires_grad]
+        for index, (a, b, out) in enumerate(products):
             kernels = [functools.partial(torch.mm, a, b, out=out)]
             # In fp32 torch.mm calls MKL, and this oneDNN.
             if self.dtype == torch.float32 and torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
@@ -93,12 +114,13 @@ class Limit:
         return torch.randn(sizes[-1], dtype=self.dtype).expand(sizes).contiguous()
 
     def attention(self) -> float:
-        config = self.config
+        config = self.model.config
+        queries = config.num_attention_heads
         heads = [
-            torch.randn(*self.batch, count, config.head_dim, dtype=self.dtype)
+            torch.randn(*self.batch, count, config.hidden_size // queries, dtype=self.dtype)
             .transpose(1, 2)
             .requires_grad_()
-            for count in (config.num_attention_heads, *2 * [config.num_key_value_heads])
+            for count in (queries, *2 * [getattr(config, "num_key_value_heads", queries)])
         ]
 
         def both_passes() -> None:
@@ -110,26 +132,22 @@ class Limit:
         return seconds_of(both_passes)
 
     def seconds(self) -> float:
-        config = self.config
-        hidden, inner = config.hidden_size, config.intermediate_size
-        keys = config.num_key_value_heads * config.head_dim
-        linears = [*2 * [(hidden, hidden), (keys, hidden), (inner, hidden)], (hidden, inner)]
-        blocks = [
-            self.attention() + sum(self.linear(*sizes) for sizes in linears)
-            for _ in range(min(self.BLOCKS_MAX, config.num_hidden_layers))
+        blocks = blocks_of(self.model)
+        linears = [m for m in blocks[0].modules() if isinstance(m, (torch.nn.Linear, Conv1D))]
+        seconds = [
+            self.attention() + sum(map(self.linear, linears)) for _ in blocks[: self.BLOCKS_MAX]
         ]
-        layers: int = config.num_hidden_layers
-        return layers * min(blocks) + self.linear(config.vocab_size, hidden)
+        return len(blocks) * min(seconds) + self.linear(self.model.lm_head)
 
 
 def main() -> None:
-    config = transformers.LlamaConfig(**json.loads(sys.argv[1]))
     dtype = {"fp32": torch.float32, "bf16": torch.bfloat16}[sys.argv[2]]
     threads, sequences, length = map(int, sys.argv[3:])
     torch.set_num_threads(threads)
     torch.manual_seed(7)
-    training = Training(config, dtype, (sequences, length))
-    limit = Limit(config, dtype, (sequences, length))
+    model = build(json.loads(sys.argv[1]))
+    training = Training(model, dtype, (sequences, length))
+    limit = Limit(model, dtype, (sequences, length))
     ways: dict[str, Callable[[], float]] = {
         "eager": lambda: seconds_of(lambda: training.step(compiled=False)),
         "compile": lambda: seconds_of(lambda: training.step(compiled=True)),

@@ -48,14 +48,15 @@ def ratio(folder: Path, layout: list[str], steps: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--json", action="store_true", help="the output is always JSON")
-    parser.add_argument("--quick", action="store_true", help="once instead of three times")
+    parser.add_argument("--quick", action="store_true", help="one round instead of nine")
     parser.add_argument("--steps", type=int, default=50, help="after the checkpoint")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for name, layout in LAYOUTS.items():
-            repeats = range(1 if arguments.quick else 3)
-            value = statistics.median(ratio(Path(folder), layout, arguments.steps) for _ in repeats)
-            print(json.dumps({"name": f"replay.{name}", "value": value, "unit": "x"}), flush=True)
+            rounds = range(1 if arguments.quick else 9)
+            ratios = sorted(ratio(Path(folder), layout, arguments.steps) for _ in rounds)
+            line = {"name": f"replay.{name}", "value": statistics.median(ratios), "unit": "x"}
+            print(json.dumps(line | {"range": [ratios[0], ratios[-1]]}), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <iterator>
+#include <memory>
 #include <set>
 #include <string>
 #include <unordered_map>
@@ -13,6 +14,7 @@
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
+#include "teson/graph/internal/sort_tokens.h"
 #include "teson/graph/internal/views.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/passes.h"
@@ -57,6 +59,8 @@ class Head {
       gradient_ = take_from_sum(graph_, weight_gradient_);
       if (gradient_ == no_value) return false;
     }
+    sorted_ = {hidden_, targets_, hidden_gradient_};
+    if (graph_.target == Target::cpu) sort_tokens();
     const std::int64_t rows = round_up((tokens + chunks - 1) / chunks, 16);
     for (std::int64_t begin = 0; begin < tokens; begin += rows)
       add_chunk(begin, std::min(rows, tokens - begin));
@@ -178,6 +182,22 @@ class Head {
     made_.push_back(std::move(node));
   }
 
+  // Tokens without a loss go last, as rows of zeros, which our products skip.
+  void sort_tokens() {
+    const Value hidden = graph_.at(hidden_), targets = graph_.at(targets_);
+    if (!hidden.contiguous() || !targets.contiguous() || targets.dtype != at::kLong) return;
+    sorted_.hidden = graph_.add_value(hidden.sizes, hidden.dtype);
+    sorted_.targets = graph_.add_value(targets.sizes, at::kLong);
+    sorted_.places = graph_.add_value(targets.sizes, at::kLong);
+    if (hidden_gradient_ != no_value)
+      sorted_.hidden_gradient = graph_.add_value(hidden.sizes, graph_.at(hidden_gradient_).dtype);
+    Node sort;
+    sort.kernel = std::make_shared<SortTokens>(hidden, node(loss_).arguments[4].constant.toInt());
+    sort.arguments = {Argument::of(hidden_), Argument::of(targets_)};
+    sort.results = {sorted_.hidden, sorted_.targets, sorted_.places};
+    add_node(std::move(sort));
+  }
+
   // Rows of a value that is there for all tokens.
   ValueId rows_of(ValueId value) {
     Value rows = graph_.at(value);
@@ -211,7 +231,7 @@ class Head {
 
   ValueId result_of(ValueId value) {
     if (value == hidden_gradient_) {
-      hidden_gradients_.push_back(rows_of(value));
+      hidden_gradients_.push_back(rows_of(sorted_.hidden_gradient));
       return hidden_gradients_.back();
     }
     const Value like = graph_.at(value);
@@ -223,8 +243,8 @@ class Head {
   void add_chunk(std::int64_t begin, std::int64_t rows) {
     begin_ = begin;
     rows_ = rows;
-    parts_[hidden_] = cut(hidden_);
-    parts_[targets_] = cut(targets_);
+    parts_[hidden_] = cut(sorted_.hidden);
+    parts_[targets_] = cut(sorted_.targets);
     for (const std::size_t place : members_) {
       if (node(place).name() == "aten::nll_loss_backward") add_scale(node(place));
       Node part = node(place);
@@ -277,7 +297,12 @@ class Head {
     }
     if (hidden_gradient_ == no_value) return;
     Argument rows{.values = hidden_gradients_, .list = true, .constant = {}};
-    add_node(make_node("aten::cat", "", {std::move(rows), Argument::number(0)}, hidden_gradient_));
+    const ValueId joined = sorted_.hidden_gradient;
+    add_node(make_node("aten::cat", "", {std::move(rows), Argument::number(0)}, joined));
+    if (sorted_.places == no_value) return;
+    add_node(make_node("aten::index_select", "",
+                       {Argument::of(joined), Argument::number(0), Argument::of(sorted_.places)},
+                       hidden_gradient_));
   }
 
   // All chunks stand where the loss was.
@@ -308,6 +333,10 @@ class Head {
   ValueId hidden_gradient_ = no_value, weight_gradient_ = no_value;
   ValueId gradient_ = no_value;  // that the latter is added to
   std::int64_t columns_ = 0;     // of the logits
+  struct {
+    ValueId hidden = no_value, targets = no_value, hidden_gradient = no_value;
+    ValueId places = no_value;  // of each token; none if they keep their order
+  } sorted_;
 
   std::int64_t begin_ = 0, rows_ = 0;           // of the running chunk
   std::unordered_map<ValueId, ValueId> parts_;  // of the running chunk by the whole

@@ -60,6 +60,19 @@ TEST(ChunkLoss, gives_the_same_without_the_logits_of_all_tokens) {
   }
 }
 
+// Whole chunks are then without a target, and one in part.
+TEST(ChunkLoss, sorts_out_tokens_without_a_target) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
+  at::manual_seed(1);
+  const Trained trained(loss, {{vocabulary, width}, {width, width}, {vocabulary, width}});
+  for (const double share : {0.0, 0.002, 0.4}) {
+    const at::Tensor tokens = at::randint(1, vocabulary, {rows, length + 1}, at::kLong);
+    const Graph graph =
+        expect_right(trained, tokens.where(at::rand(tokens.sizes()) < share, -tokens));
+    EXPECT_NE(to_string(graph).find("sort_tokens"), std::string::npos);
+  }
+}
+
 TEST(ChunkLoss, a_target_that_is_no_class_is_refused_with_and_without_chunks) {
   for (const std::int64_t classes : {vocabulary, std::int64_t{16}}) {
     const Trained trained(

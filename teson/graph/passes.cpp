@@ -26,6 +26,7 @@ constexpr std::array passes = {
     Pass{"gradients", gradients, true},
     Pass{"products", products, true, Target::cpu},
     Pass{"attention", attention, true, Target::cpu},
+    Pass{"dropout", dropout, true, Target::cpu},
     Pass{"flash_attention", flash_attention, false, Target::gpu},
     Pass{"balance_attention", balance_attention, false, Target::gpu},
     Pass{"widen_norms", widen_norms, false, Target::gpu},

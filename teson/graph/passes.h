@@ -36,7 +36,7 @@ std::size_t count_calls(const Graph& graph);
 bool simplify(Graph& graph);
 
 /// A loss over so many tokens that their logits would take much memory is computed for some tokens
-/// at a time, with its gradient.
+/// at a time, with its gradient. On CPUs, tokens without a target are sorted to the end.
 bool chunk_loss(Graph& graph);
 
 /// Gradients are written in place: products add to them, and on CPUs an embedding row by row,
@@ -50,6 +50,9 @@ bool products(Graph& graph);
 /// Libtorch's causal attention, forward and backward, becomes ours, which is quicker. It computes
 /// in fp32; what is bf16 is converted before and after.
 bool attention(Graph& graph);
+
+/// Dropout masks are drawn in bulk, with the bits that libtorch draws one by one.
+bool dropout(Graph& graph);
 
 /// For GPUs: causal attention, which a capture records with the CPU's kernel, becomes
 /// teson::flash_attention.

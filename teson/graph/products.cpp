@@ -2,6 +2,7 @@
 #include <cstddef>
 #include <functional>
 #include <memory>
+#include <numeric>
 #include <utility>
 #include <vector>
 
@@ -51,6 +52,18 @@ bool is_from_amd() {
 #endif
 }
 
+// How many lines of a matrix are left without those at its end that hold only zeros.
+template <typename Word>
+std::int64_t lines_in_use(const void* matrix, std::int64_t lines, std::int64_t length,
+                          std::int64_t stride) {
+  for (; lines > 0; --lines) {
+    const Word* const line = static_cast<const Word*>(matrix) + (lines - 1) * stride;
+    const Word bits = std::reduce(line, line + length, Word{}, std::bit_or<Word>());
+    if (static_cast<Word>(bits << 1) != 0) break;  // without the sign
+  }
+  return lines;
+}
+
 // (left, right, perhaps a bias) -> their product, or added to a gradient
 class Product final : public Kernel {
  public:
@@ -76,6 +89,8 @@ class Product final : public Kernel {
     auto* const result = static_cast<std::byte*>(results[0]);
     // Threads share out what would else be packed by each of them.
     const bool by_rows = shape_.left.column != 1;
+    const ProductShape used = arguments.size() > 2 ? shape_ : without_zeros(left, result);
+    if (used.rows == 0) return;
     const std::int64_t count = by_rows ? shape_.rows : shape_.columns;
     const std::int64_t grain = std::max<std::int64_t>(
         64, thread_work /
@@ -83,7 +98,7 @@ class Product final : public Kernel {
     const std::int64_t units = (count + split_unit - 1) / split_unit;
     parallel_for(units, grain / split_unit, [&](std::int64_t first, std::int64_t last) {
       const std::int64_t begin = first * split_unit, end = std::min(count, last * split_unit);
-      ProductShape part = shape_;
+      ProductShape part = used;
       (by_rows ? part.rows : part.columns) = end - begin;
       std::byte* const to = result + begin * (by_rows ? shape_.result : 1) * result_bytes_;
       for (std::int64_t row = 0; arguments.size() > 2 && row < part.rows; ++row) {
@@ -96,6 +111,23 @@ class Product final : public Kernel {
   }
 
  private:
+  // What remains to be multiplied if `left` ends in zeros, as for tokens without a loss. Writes the
+  // other rows of the result.
+  ProductShape without_zeros(const std::byte* left, std::byte* result) const {
+    const auto in_use = bytes_ == 2 ? lines_in_use<std::uint16_t> : lines_in_use<std::uint32_t>;
+    ProductShape used = shape_;
+    if (shape_.left.column == 1) {
+      used.rows = in_use(left, shape_.rows, shape_.inner, shape_.left.row);
+    } else {
+      used.inner = in_use(left, shape_.inner, shape_.rows, shape_.left.column);
+      if (used.inner == 0) used.rows = 0;
+    }
+    const std::int64_t row_bytes = shape_.result * result_bytes_;
+    if (!shape_.add)
+      std::fill(result + used.rows * row_bytes, result + shape_.rows * row_bytes, std::byte{});
+    return used;
+  }
+
   Multiply multiply_;
   std::int64_t bytes_, result_bytes_;  // of an element
   ProductShape shape_;

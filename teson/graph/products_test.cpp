@@ -60,6 +60,29 @@ TEST(Products, agree_with_float64) {
   }
 }
 
+// As the left factor, `x` has rows of zeros, and the gradient has such rows and, turned, columns.
+TEST(Products, skip_zeros_at_the_end_of_the_left_factor) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own on this CPU";
+  at::manual_seed(2);
+  const Model model = [](const at::Tensor& x, const Weights& w) {
+    return at::linear(at::linear(x, w[0]), w[1]).square().sum();
+  };
+  const Trained trained(model, {{40, 24}, {33, 40}});
+  for (const std::int64_t used : {0, 1, 37, 64}) {
+    const at::Tensor x = at::randn({64, 24});
+    x.narrow(0, used, 64 - used).mul_(0);  // some are -0
+    Graph graph = trained.captured(x).value();
+    ASSERT_TRUE(put_in_products(graph, {.fp32 = loops()}) && sort_nodes(graph));
+    std::vector<float> found = run(trained, graph, x);
+    const Reference exact(trained, x, at::kDouble);
+    for (std::size_t i = 0; i < exact.weights.size(); ++i) {
+      const at::Tensor& expected = exact.weights[i].grad();
+      float* const gradient = found.data() + trained.parameters[i].position;
+      EXPECT_LT(error_of(at::from_blob(gradient, expected.sizes()), expected), 1e-5) << used;
+    }
+  }
+}
+
 // Our fp32 products are only chosen on some CPUs, so the test puts them in.
 TEST(Products, threads_share_them_and_an_embeddings_gradient_without_changing_bits) {
   if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own on this CPU";

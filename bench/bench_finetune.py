@@ -29,13 +29,13 @@ from launching import PYTHON
 
 SCRIPT, PEER = HERE / "peers/pytorch/sft_script.py", "trl"
 CONVERSATIONS = HERE.parent / "examples/data/lighthouse_keeper.jsonl"
-HELD_OUT = 20
+HELD_OUT = 15  # the others pack into ten rows, so both sides take the same number of steps
 JOBS = {"full": {"rank": 0, "learning_rate": 1e-4}, "lora": {"rank": 16, "learning_rate": 1e-3}}
 # The optimizer is the Trainer's default.
 SFT = """
 data = {{corpus = "{train}", validation = "{validation}", assistant_only_loss = false}}
 batch = {{lanes = {sequences}, sequences = 1, sequence_length = {length}}}
-train = {{init_from = "{model}", epochs = {epochs}, evaluate_batches = 0, compute = "fp32"}}
+train = {{init_from="{model}", epochs={epochs}, evaluate_batches=0, compute="fp32", seed={seed}}}
 optimizer = {{learning_rate={learning_rate}, schedule="linear", beta2=0.999, weight_decay=0}}
 cluster.replicas = {sequences}
 checkpoint.interval = "off"
@@ -83,8 +83,8 @@ class Bench:
             sys.exit(f"{command[:3]} failed:\n{log.read_text()[-3000:]}")
         return 1024 * usage.ru_maxrss
 
-    def turn(self, side: str, name: str) -> dict[str, float]:
-        job, folder = self._job | JOBS[name], self.case.folder
+    def turn(self, side: str, name: str, seed: int) -> dict[str, float]:
+        job, folder = self._job | JOBS[name] | {"seed": seed}, self.case.folder
         for stale in ("run", "saved", ".cache"):
             shutil.rmtree(folder / stale, ignore_errors=True)
         lora = f"lora.rank = {job['rank']}" if job["rank"] else ""
@@ -117,7 +117,7 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
         found: dict[str, list[dict[str, float]]] = {OWN: [], PEER: []}
         for number in range(bench.asked.rounds):
             for side in (OWN, PEER) if number % 2 else (PEER, OWN):
-                found[side].append(bench.turn(side, name))
+                found[side].append(bench.turn(side, name, seed=number + 1))
                 print(f"{name}, {side}: {found[side][-1]}", file=sys.stderr, flush=True)
         for key, unit in (("seconds", "s"), ("peak_bytes", "bytes"), ("validation_loss", "")):
             yield figure(f"{name}.{key}", unit, found, key, PEER, group="finetune")
@@ -127,7 +127,8 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
             free = bench.step_seconds(0)
             ratios.append(bench.step_seconds(free) / free)
             print(f"loading: {free:.4f} s a step, × {ratios[-1]:.3f}", file=sys.stderr, flush=True)
-        yield {"name": "finetune.loading.slowdown", "value": statistics.median(ratios), "unit": ""}
+        line = {"name": "finetune.loading.slowdown", "value": statistics.median(ratios), "unit": ""}
+        yield line | {"range": [min(ratios), max(ratios)]}
 
 
 def parse_arguments() -> argparse.Namespace:

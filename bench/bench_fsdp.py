@@ -203,6 +203,8 @@ def figure(name, unit, found, key, peer, group="fsdp"):
     if peer:
         line |= {"peer": f"pytorch {peer}", "peer_value": median(found[peer], key)}
         line["ratio"] = ratio(found[OWN], found[peer], key)
+        ratios = [mine[key] / theirs[key] for mine, theirs in zip(found[OWN], found[peer])]
+        line["range"] = [min(ratios), max(ratios)]
     return line
 
 
@@ -225,6 +227,8 @@ def figures(bench):
         for peer in [peer for peer in COMPILED_PEERS if peer in found] or [None]:
             name = f"first_step_s.to_{peer}" if peer else "first_step_s"
             yield figure(name, "s", cold, "first_step_s", peer)
+        if "ddp" in found:
+            yield figure("first_step_s.to_ddp", "s", found, "first_step_s", "ddp")
     if "one_sequence" in asked.settings:
         yield from beside_best_and_fsdp2("one_sequence", bench.compare(1, 1), "peak_bytes")
     if "1gbit" in asked.settings:
@@ -281,6 +285,7 @@ def report(asked, make_bench, figures, needs_peers=True):
                 if "peer" in line
                 else ""
             )
+            beside += ", range {:.3f} to {:.3f}".format(*line["range"]) if "range" in line else ""
             print(
                 json.dumps(line)
                 if asked.json

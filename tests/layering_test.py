@@ -22,7 +22,7 @@ GRPC = re.compile(r"^(grpc|grpcpp|google/protobuf|absl)/|\.pb\.h$")
 HEAVY = re.compile(r"^(torch/torch\.h|spdlog/|nlohmann/json\.hpp|toml\+\+/|toml\.hpp|CLI/|httplib\.h|grpc|google/protobuf"
                    r"|gtest/|gmock/|rapidcheck)")
 # Headers that only tests include may use a test library.
-FOR_TESTS = re.compile(r"(^|_)(testing|test_support|test_util|fixture)\.h$")
+FOR_TESTS = re.compile(r"(^|_)(testing|test_model|test_support|test_util|fixture)\.h$")
 
 
 def includes(path):

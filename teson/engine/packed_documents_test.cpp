@@ -9,8 +9,6 @@
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
 #include "teson/engine/llama_engine.h"
-#include "teson/graph/test_model.h"
-#include "teson/model/document_attention.h"
 #include "teson/train/testing.h"
 
 namespace teson::engine {
@@ -132,31 +130,6 @@ TEST(PackedDocuments, without_targets_give_no_loss_and_no_gradient) {
   for (const EngineKind kind : {EngineKind::eager, EngineKind::debug, EngineKind::graph}) {
     const auto engine = make({}, kind);
     EXPECT_EQ(Sums(*engine, {batch}), Sums(*engine, {}));
-  }
-}
-
-// The longer document takes two blocks of keys, and several tasks share a head.
-TEST(PackedDocuments, drop_the_same_attention_weights_in_a_graph) {
-  const at::Tensor positions = at::cat({at::arange(70), at::arange(460)}).repeat({2, 1});
-  for (const std::int64_t window : {0, 150}) {
-    const graph::Trained trained(
-        [window](const at::Tensor& where, const graph::Weights& w) {
-          return model::document_attention(w[0], w[1], w[2], where, window, 0.25)
-              .square()
-              .sum({0, 1, 2, 3});
-        },
-        {{2, 4, 530, 8}, {2, 2, 530, 8}, {2, 2, 530, 8}});
-    graph::Graph graph = trained.captured(positions).value();
-    ASSERT_TRUE(graph::run_passes(graph));
-    at::manual_seed(1);
-    std::vector<float> found = graph::run(trained, graph, positions);
-    at::manual_seed(1);
-    const graph::Reference exact(trained, positions, at::kDouble);
-    for (std::size_t i = 0; i < exact.weights.size(); ++i) {
-      const at::Tensor& expected = exact.weights[i].grad();
-      float* const gradient = found.data() + trained.parameters[i].position;
-      EXPECT_LT(graph::error_of(at::from_blob(gradient, expected.sizes()), expected), 1e-5) << i;
-    }
   }
 }
 

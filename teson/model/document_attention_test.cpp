@@ -6,6 +6,8 @@
 #include <ATen/ATen.h>
 #include <gtest/gtest.h>
 
+#include "teson/graph/test_model.h"
+
 namespace teson::model {
 namespace {
 
@@ -50,6 +52,31 @@ TEST(DocumentAttention, drops_the_weights_that_libtorch_drops) {
   const at::Tensor expected_gradient = std::exchange(in.mutable_grad(), at::Tensor());
   found.backward(gradient);
   EXPECT_TRUE(at::allclose(in.grad(), expected_gradient));
+}
+
+// The longer document takes two blocks of keys, and several tasks share a head.
+TEST(DocumentAttention, drops_the_same_weights_in_a_graph) {
+  const at::Tensor positions = at::cat({at::arange(70), at::arange(460)}).repeat({2, 1});
+  for (const std::int64_t window : {0, 150}) {
+    const graph::Trained trained(
+        [window](const at::Tensor& where, const graph::Weights& w) {
+          return document_attention(w[0], w[1], w[2], where, window, 0.25)
+              .square()
+              .sum({0, 1, 2, 3});
+        },
+        {{2, 4, 530, 8}, {2, 2, 530, 8}, {2, 2, 530, 8}});
+    graph::Graph graph = trained.captured(positions).value();
+    ASSERT_TRUE(graph::run_passes(graph));
+    at::manual_seed(1);
+    std::vector<float> found = graph::run(trained, graph, positions);
+    at::manual_seed(1);
+    const graph::Reference exact(trained, positions, at::kDouble);
+    for (std::size_t i = 0; i < exact.weights.size(); ++i) {
+      const at::Tensor& expected = exact.weights[i].grad();
+      float* const gradient = found.data() + trained.parameters[i].position;
+      EXPECT_LT(graph::error_of(at::from_blob(gradient, expected.sizes()), expected), 1e-5) << i;
+    }
+  }
 }
 
 }  // namespace

@@ -19,6 +19,7 @@ from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import SFTTrainer
 
 action, job, folder = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
+transformers.set_seed(job["seed"])  # for the adapters
 
 
 def trainer(model: Any, scratch: str, lora: Any = None) -> Any:
@@ -35,6 +36,7 @@ def trainer(model: Any, scratch: str, lora: Any = None) -> Any:
         per_device_eval_batch_size=1000,  # so the loss is a mean over all tokens
         num_train_epochs=job["epochs"],
         learning_rate=job["learning_rate"],
+        seed=job["seed"],
         optim="adamw_torch_fused",
         save_strategy="no",
         disable_tqdm=True,

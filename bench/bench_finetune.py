@@ -31,14 +31,20 @@ SCRIPT, PEER = HERE / "peers/pytorch/sft_script.py", "trl"
 CONVERSATIONS = HERE.parent / "examples/data/lighthouse_keeper.jsonl"
 HELD_OUT = 15  # the others pack into ten rows, so both sides take the same number of steps
 JOBS = {"full": {"rank": 0, "learning_rate": 1e-4}, "lora": {"rank": 16, "learning_rate": 1e-3}}
-# The optimizer is the Trainer's default.
+# The optimizer is the Trainer's default, and both sides are one process with two threads.
 SFT = """
 data = {{corpus = "{train}", validation = "{validation}", assistant_only_loss = false}}
 batch = {{lanes = {sequences}, sequences = 1, sequence_length = {length}}}
-train = {{init_from="{model}", epochs={epochs}, evaluate_batches=0, compute="fp32", seed={seed}}}
 optimizer = {{learning_rate={learning_rate}, schedule="linear", beta2=0.999, weight_decay=0}}
-cluster.replicas = {sequences}
+cluster.replicas = 1
 checkpoint.interval = "off"
+[train]
+init_from = "{model}"
+epochs = {epochs}
+seed = {seed}
+evaluate_batches = 0
+compute = "fp32"
+threads = 2
 """
 LOADING = """
 model = {module = "loading.py:net", loss = "torch.nn.functional:mse_loss", python = "%s"}
@@ -87,7 +93,7 @@ class Bench:
         job, folder = self._job | JOBS[name] | {"seed": seed}, self.case.folder
         for stale in ("run", "saved", ".cache"):
             shutil.rmtree(folder / stale, ignore_errors=True)
-        lora = f"lora.rank = {job['rank']}" if job["rank"] else ""
+        lora = f"[lora]\nrank = {job['rank']}" if job["rank"] else ""
         (folder / "sft.toml").write_text(SFT.format(**job) + lora)
         began = time.monotonic()
         if side == OWN:

@@ -14,11 +14,13 @@ from typing import Any
 
 import datasets
 import peft
+import torch
 import transformers
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import SFTTrainer
 
 action, job, folder = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
+torch.set_num_threads(2)
 transformers.set_seed(job["seed"])  # for the adapters
 
 

@@ -117,6 +117,7 @@ class Head {
     if (reader.arguments[0].values.empty()) return false;
     const std::string name = reader.name();
     if (name == "aten::mm") {
+      if (reader.phase == Phase::forward) return false;  // its result is no gradient
       const bool transposed = !graph_.at(reader.arguments[0].values[0]).contiguous();
       ValueId& result = transposed ? weight_gradient_ : hidden_gradient_;
       const ValueId other = reader.arguments[1].values[0];

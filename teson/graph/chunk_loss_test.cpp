@@ -73,6 +73,24 @@ TEST(ChunkLoss, sorts_out_tokens_without_a_target) {
   }
 }
 
+TEST(ChunkLoss, keeps_the_logits_of_ignored_tokens_for_another_reader) {
+  at::manual_seed(1);
+  const Model model = [](const at::Tensor& targets, const Weights& w) {
+    const at::Tensor logits = at::linear(at::embedding(w[0], targets.abs()), w[1]);
+    return at::cross_entropy_loss(logits, targets.clamp_min(-1), {}, at::Reduction::Sum, -1) +
+           logits.mm(w[2]).square().sum();
+  };
+  const Trained trained(model, {{vocabulary, width}, {vocabulary, width}, {vocabulary, width}});
+  const at::Tensor targets = some_tokens().flatten();
+  const auto pass = [&](const at::Tensor& x) { return model(x, trained.weights); };
+  Graph graph = capture(trained.parameters, targets, pass, false).value();
+  const auto passed = run_passes(graph);
+  ASSERT_TRUE(passed) << passed.error().message;
+  const auto executor = Executor::create(std::move(graph), trained.flat.const_data_ptr()).value();
+  const auto expected = pass(targets).item<float>();
+  EXPECT_NEAR(executor->run(targets.const_data_ptr(), nullptr).value(), expected, 1e-4 * expected);
+}
+
 TEST(ChunkLoss, a_target_that_is_no_class_is_refused_with_and_without_chunks) {
   for (const std::int64_t classes : {vocabulary, std::int64_t{16}}) {
     const Trained trained(

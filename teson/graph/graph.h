@@ -71,8 +71,8 @@ struct Argument {
 };
 
 /// A computation of our own that takes the place of operators. Made for the shapes of its node's
-/// values, and holds whatever numbers it needs. It must be a function of its arguments alone, with
-/// the same bits for any number of threads.
+/// values, and holds whatever numbers it needs. Unless its node is `random`, it must be a function
+/// of its arguments alone. It gives the same bits for any number of threads.
 class Kernel {
  public:
   virtual ~Kernel() = default;

@@ -172,6 +172,22 @@ def differences_take_hooks_and_rounding_does_not():
     expect("hooks: the compiled pass fails: teson-worker ends with status -11", Net, check=crash)
 
 
+class Peaked(nn.Module):
+    """libtorch's softmax loses some of the small terms. Ours takes up to 2^18 classes."""
+
+    def __init__(self, classes):
+        super().__init__()
+        self.logits = nn.Parameter(torch.cat([torch.zeros(1), torch.full((classes - 1,), -17.0)]))
+
+    def forward(self, x, _):
+        return F.cross_entropy(self.logits + x[:, :1], torch.ones(4, dtype=torch.long))
+
+
+def either_rounding_of_a_large_softmax_matches():
+    for classes in (1 << 18, (1 << 18) + 8):
+        expect(MATCH, lambda classes=classes: Peaked(classes))
+
+
 class Tokens(nn.Module):
     def __init__(self):
         super().__init__()
@@ -280,6 +296,7 @@ def only_a_change_of_a_buffers_values_is_refused():
 
 if __name__ == "__main__":
     differences_take_hooks_and_rounding_does_not()
+    either_rounding_of_a_large_softmax_matches()
     what_does_not_fit_is_shortened_or_not_compared()
     every_change_of_a_parameter_is_refused()
     hidden_counters_take_hooks()

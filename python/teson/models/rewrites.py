@@ -86,7 +86,7 @@ def _before(value: Any, op: Any, number: float) -> Any:
 def tanh_gelu(program: Program, call: Value) -> Value | None:
     """GPT-2's `0.5 * x * (1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x**3)))` is one operator."""
     mul, add = aten.mul.Tensor, aten.add.Tensor
-    x = _before(call.args["self"], mul, 0.5) if call.is_a(mul) else None
+    x: Any = _before(call.args["self"], mul, 0.5) if call.is_a(mul) else None
     tanh = x and _before(call.args["other"], add, 1)
     if not tanh or not tanh.is_a(aten.tanh.default) or not x.like.is_floating_point():
         return None

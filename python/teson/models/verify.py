@@ -180,13 +180,15 @@ class Comparison:
         scales = [size + floor * (kind == "trained") for size, kind in zip(sizes, kinds)]
         limits = plain = [_TOLERANCE[self._state.dtype] * scale for scale in scales]
         # Rounding can flip a near tie in a router or a ReLU, or be amplified. Then eager PyTorch
-        # differs as much from itself, with its weights moved one way or the opposite way.
-        for sign in (1, -1):
+        # differs as much from itself, with its weights moved one way or the opposite way. A graph
+        # whose log-softmax is not fused has the error of libtorch's.
+        for sign, factor in ((0, 1), (1, _SENSITIVITIES_MAX), (-1, _SENSITIVITIES_MAX)):
             if all(error <= limit for error, limit in zip(errors, limits)):
                 return
-            moved = map(_distance, self._eager(batch, sign).results, eager.results)
+            other = self._eager(batch, sign, corrects_softmax=sign != 0)
+            moved = map(_distance, other.results, eager.results)
             limits = [
-                max(limit, base + _SENSITIVITIES_MAX * by) if by < math.inf else limit
+                max(limit, base + factor * by) if by < math.inf else limit
                 for limit, base, by in zip(limits, plain, moved)
             ]
         names = [
@@ -208,7 +210,7 @@ class Comparison:
             parts += [torch.tensor([index, values.numel()]), values]
         return parts
 
-    def _eager(self, batch: Any, sign: int = 0) -> _Pass:
+    def _eager(self, batch: Any, sign: int = 0, corrects_softmax: bool = True) -> _Pass:
         state = self._state
         generator = torch.Generator().manual_seed(1)
         for index, entry in enumerate(state.entries):
@@ -221,7 +223,8 @@ class Comparison:
             entry.tensor.grad = None
         before = {id(buffer.tensor): buffer.tensor.clone() for buffer in self._averages}
         try:
-            loss, count = self._forward_and_backward(map_tensors(batch, torch.clone))
+            with _AccurateSoftmax() if corrects_softmax else nullcontext():  # type: ignore[no-untyped-call]
+                loss, count = self._forward_and_backward(map_tensors(batch, torch.clone))
         except (InputError, MemoryError):
             raise
         except Exception as error:
@@ -243,8 +246,7 @@ class Comparison:
         is_bf16 = self._state.dtype == torch.bfloat16
         seed_all(0)
         watch = ParameterWatch(self._task.module, samples=True)
-        accurate = _AccurateSoftmax()  # type: ignore[no-untyped-call]
-        with accurate, watch.watching() if self._refuses_changes else nullcontext():
+        with watch.watching() if self._refuses_changes else nullcontext():
             with torch.autocast("cpu", torch.bfloat16, enabled=is_bf16, cache_enabled=False):
                 loss, count = self._task(batch)
             loss.backward()

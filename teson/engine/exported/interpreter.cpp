@@ -112,7 +112,8 @@ class Interpreter {
       positions = inputs_.batch.select(0, 1).narrow(1, 0, length);
     const ExportedArgument* const dropout = find_argument(call, "dropout_p");
     if (inputs_.target == graph::Target::gpu) {
-      TORCH_CHECK(dropout == nullptr, "the model was exported for CPUs");
+      TORCH_CHECK(dropout == nullptr,
+                  "the model was exported for CPUs; keep train.device = \"cpu\"");
       return model::flash_attention(query, key, value, positions, window, scale);
     }
     if (!positions && window == 0 && dropout == nullptr) {

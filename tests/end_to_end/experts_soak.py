@@ -151,6 +151,11 @@ def a_job_changes_its_degree_and_balances_by_the_bias(case):
         "print(model.layers[1].mlp.gate.e_score_correction_bias.tolist())"
     )
     assert_moved_once(json.loads(launching.plain(case, ["-c", code])))
+    adapted = train(case, [*job("skewed"), *BALANCING, "train.steps=1", "lora.rank=4"])
+    export = [TESON, "export", adapted.folder, case.folder / "merged"]
+    assert "--merge" in subprocess.run(export, capture_output=True, text=True, check=False).stderr
+    subprocess.run([*export, "--merge"], check=True)
+    assert_moved_once(json.loads(launching.plain(case, ["-c", code.replace("exported", "merged")])))
 
 
 def a_job_runs_on_the_test_device(case):

@@ -16,6 +16,8 @@ from typing import Any
 
 import torch
 
+from teson.prepare.problems import InputError
+
 from . import inherited, pretrained
 from .libraries import need
 from .trained import TrainedModel, is_instance
@@ -103,6 +105,11 @@ def _read_adapters(trained: TrainedModel, dtype: torch.dtype) -> None:
 
 
 def _write_adapter(trained: TrainedModel, folder: pathlib.Path, dtype: torch.dtype) -> None:
+    if trained.settings.get("train.router_bias_rate"):
+        raise InputError(
+            "an adapter cannot hold the routers' biases, which train.router_bias_rate has trained; "
+            "export the whole model with --merge"
+        )
     _read_adapters(trained, dtype)
     config, model = trained.adapted.peft_config["default"], trained.module
     if name := trained.settings["train.init_from"]:

@@ -82,6 +82,13 @@ Result<void> Trainer::applied(const Result<StepOutcome>& update) {
   return leave_epoch(done.error());
 }
 
+Result<void> Trainer::wait_for_replicas() {
+  membership_.set_phase(Phase::waiting_for_peers);
+  TESON_TRY_VOID(group().from_leaders(*column_.communicator, 0));
+  membership_.set_phase(Phase::applying);
+  return {};
+}
+
 void Trainer::save_committed() {
   // One rank of several has but its shard.
   if (!failed_as_speaker_ || is_updating_ || group().size() > 1 || replica_.state().step == 0)

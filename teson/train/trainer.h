@@ -49,6 +49,9 @@ class Trainer {
   /// the weights and reports the step; then audits, starts a checkpoint or leaves the job, if due.
   Result<void> applied(const Result<StepOutcome>& update);
 
+  /// A collective of all replicas, for work of the caller's that the job must not end without.
+  Result<void> wait_for_replicas();
+
   void request_stop() const { options_.requests->stop = true; }
   void request_checkpoint() const { options_.requests->checkpoint = true; }
 

@@ -228,7 +228,10 @@ Result<void> run_replay_loop(train::Trainer& trainer, train::Replica& replica, i
     if (is_wanted) trainer.request_stop();
     TESON_TRY(const auto committed, trainer.commit());
     if (!committed) return {};
-    if (is_wanted) TESON_TRY_VOID(explain_step(replica, replica_index, committed->sum));
+    if (is_wanted) {
+      TESON_TRY_VOID(explain_step(replica, replica_index, committed->sum));
+      TESON_TRY_VOID(trainer.wait_for_replicas());
+    }
     TESON_TRY_VOID(trainer.applied(
         replica.optimizer().apply(committed->sum, committed->sum_of_squares, committed->tokens)));
   }

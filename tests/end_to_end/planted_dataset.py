@@ -1,5 +1,8 @@
 """A regression whose data set has one wrong target."""
 
+import os
+import time
+
 import torch
 from torch import nn
 
@@ -9,6 +12,7 @@ class Points(torch.utils.data.Dataset):
         return 10_000
 
     def __getitem__(self, index):
+        time.sleep(4 * (os.environ.get("SLOW_INDEX") == str(index)))
         point = torch.randn(8, generator=torch.Generator().manual_seed(index))
         return point, torch.tensor(1000.0) if index == 4321 else point.sum()
 

@@ -144,6 +144,14 @@ def a_corrupt_sample_of_a_dataset_is_named_and_skipped(case):
     assert sample["index"] == PLANTED and "1000." in sample["text"], sample
 
 
+def a_slow_replica_explains_its_lanes_too(case):
+    sets = [*dataset_sets("compiler"), "batch.lanes=2", "batch.sequences=1", "train.steps=2"]
+    run = case.train(sets=sets)
+    alone = replay(case, run, 1)
+    env = {"SLOW_INDEX": str(next(x["index"] for x in alone["samples"] if x["lane"] == 1))}
+    assert_alike(replay(case, run, 1, "cluster.replicas=2", env=env), alone)
+
+
 def the_debugger_stops_in_the_step(case):
     run = case.train(sets=[*dataset_sets("hooks"), *SMALL[:3], "checkpoint.every=3"])
     assert len({sample["index"] for sample in replay(case, run, 5)["samples"]}) == 5
@@ -255,7 +263,7 @@ def runs_with_expert_parallelism_are_replayed(case):
     run = on_hooks.train(case, on_experts.job("mixtral", 2, 2))
     assert_alike(replay(case, run, 2), replay(case, run, 2, *spread))
     run, env = on_experts.launch(case, ["mixtral"], 2, 2), launching.ENVIRONMENT
-    assert_alike(*(replay(case, run, 2, *sets, env=env)["modules"] for sets in ([], spread)))
+    assert_alike(*(replay(case, run, 2, *sets, env=env) for sets in ([], spread)))
 
 
 def a_replay_works_beside_a_live_run_and_after_it_was_amended(case):
@@ -323,6 +331,15 @@ def a_run_of_an_earlier_release_is_replayed(case):
     assert f"step 2: loss {loss:.4f}" in done.stdout and "source unknown" in done.stdout, done
 
 
+def diff_finds_that_conversations_see_each_other(case):
+    turns = ([{"role": role, "content": x} for role in ("user", "assistant")] for x in sentences())
+    write_records(case.folder / "chat.jsonl", ({"messages": each} for each in list(turns)[:300]))
+    sets = [*SMALL, "data.corpus=chat.jsonl", "batch.sequence_length=128"]
+    case.train("a", sets=sets)
+    case.train("b", sets=[*sets, "data.document_masking=false"])
+    assert_differs(case, "a", "b", 1, "configuration: data.document_masking")
+
+
 def diff_finds_an_edited_document_a_rate_and_a_flipped_bit(case):
     texts, corpus = sentences()[:200], case.folder / "log.jsonl"
     sets = [
@@ -361,6 +378,7 @@ if __name__ == "__main__":
         a_corrupt_document_is_named_and_skipped,
         a_corrupt_conversation_is_named_and_skipped,
         a_corrupt_sample_of_a_dataset_is_named_and_skipped,
+        a_slow_replica_explains_its_lanes_too,
         the_debugger_stops_in_the_step,
         tables_and_wrapped_records_are_named,
         one_lane_and_one_sample_have_the_figures_of_the_step,
@@ -375,5 +393,6 @@ if __name__ == "__main__":
         a_signal_ends_a_replay_and_leaves_no_files,
         a_step_that_is_not_finite_and_a_damaged_checkpoint_are_explained,
         a_run_of_an_earlier_release_is_replayed,
+        diff_finds_that_conversations_see_each_other,
         diff_finds_an_edited_document_a_rate_and_a_flipped_bit,
     )

@@ -67,6 +67,7 @@ def diff_names_the_first_step_and_the_cause(case):
     for words, refusal in (
         (["diff", "a", "nowhere"], "'nowhere' holds no run"),
         (["replay", "a", "--step", 7], "its last step is 6"),
+        (["replay", "a", "--step", 2, "--set", "train.threads=2"], "train.threads was 1"),
         (["replay", "a", "--step", 1, "--debug"], "--debug is for Python models"),
     ):
         assert refusal in teson(case, *words, status=2).stderr

@@ -11,17 +11,15 @@ from teson.replay import finite_or_none, leave_findings
 
 from . import process
 from .gradients import exact_norm
-from .sharded_experts import Remote
 from .sharded_tensor import whole
 
 
 def of_item(number: int, count: int, loss: float, parameters: Iterable[torch.Tensor]) -> None:
-    """One of `count` items has just left its gradient in `.grad`, except for remote experts."""
+    """One of `count` items has just left its gradient in `.grad`."""
     assert process.current is not None
     settings = process.current.settings
     lane = ((number + 1) * min(count, settings["batch.lanes"]) - 1) // count
-    here = (each.grad for each in parameters if not isinstance(each.grad, Remote))
-    gradients = (whole(each).to_dense() for each in here if each is not None)
+    gradients = (whole(each.grad).to_dense() for each in parameters if each.grad is not None)
     item = {"lane": lane, "item": number, "loss": finite_or_none(loss)}
     norm = {"gradient_norm": finite_or_none(math.hypot(*map(exact_norm, gradients)))}
     key = f"item-{number}"

@@ -96,7 +96,10 @@ Result<std::string> first_other_token(const Runs& runs, std::int64_t step) {
   for (std::uint32_t index = 0; index < rows; ++index) {
     TESON_TRY(const auto ours, left.row(index));
     TESON_TRY(const auto theirs, right.row(index));
-    if (ours.tokens == theirs.tokens) continue;
+    if (ours.tokens == theirs.tokens) {
+      if (ours.positions != theirs.positions) return "the same tokens, at other positions";
+      continue;
+    }
     const auto token = static_cast<std::size_t>(
         std::ranges::mismatch(ours.tokens, theirs.tokens).in1 - ours.tokens.begin());
     TESON_TRY(const std::string here, left.source_of(ours, token));

@@ -138,7 +138,10 @@ std::string explanation_text(const Json& step) {
   for (const Json& sample : step["samples"])
     text += sample_lines(sample);
   if (step["command"].is_null()) return text;
-  return text + fmt::format("\nTo rewind and skip this batch, stop the run and give:\n  {}\n",
+  const char* const how = step["checkpoint"] == 0
+                              ? "No checkpoint is earlier. To start anew and skip this batch"
+                              : "To rewind and skip this batch";
+  return text + fmt::format("\n{}, stop the run and give:\n  {}\n", how,
                             console::printable(step["command"].get<std::string>()));
 }
 
@@ -186,8 +189,8 @@ Result<Explanation> explain_replay(const RecordedRun& run, const RecordedRun& re
   if (comparison.differs_at) {
     explanation.difference = fmt::format(
         "this replay does not give the run's bits, so its figures may differ from the run's. "
-        "Replay with the build, code and kind of machine that trained it. The first difference is "
-        "at step {} (run vs replay):\n{}",
+        "Replay with the build, code, settings and kind of machine that trained it. The first "
+        "difference is at step {} (run vs replay):\n{}",
         *comparison.differs_at, comparison.details.substr(0, comparison.details.size() - 1));
   }
   return explanation;

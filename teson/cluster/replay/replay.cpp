@@ -84,6 +84,13 @@ Result<ReplayStart> find_start(const ReplayRequest& request, bool may_be_next) {
   if (cluster.expert_parallel) cluster.expert_parallel = 1;
   TESON_TRY(start.config, job::parse_config(job::to_toml(start.config), "the run's configuration",
                                             request.overrides));
+  if (const auto changed = job::config_difference(start.run.config_at(step), start.config);
+      !changed.empty()) {
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("--set: {} was {} in this step, and a replay can change only the layout",
+                    changed.front().key, changed.front().left));
+  }
   if (!job::is_script(start.config)) start.config.train.evaluate_batches = 0;
   console::tell(fmt::format("replay: steps {} to {}, from {}\n", start.step() + 1, step,
                             start.checkpoint ? "'" + start.checkpoint->path.string() + "'"

@@ -176,7 +176,15 @@ void RankProcess::open_checkpoints() {
 
 // The leader chooses: while a group starts, the others go on writing checkpoints.
 Result<std::optional<checkpoint::Reader>> RankProcess::newest_checkpoint() {
-  if (replay && !replay->checkpoint.empty()) return checkpoint::Reader::open(replay->checkpoint);
+  const auto chosen = [this](const std::string& path, checkpoint::Reader checkpoint) {
+    origin.checkpoint = path;
+    origin.step = static_cast<std::int64_t>(checkpoint.meta().step);
+    return checkpoint;
+  };
+  if (replay && !replay->checkpoint.empty()) {
+    TESON_TRY(auto checkpoint, checkpoint::Reader::open(replay->checkpoint));
+    return chosen(replay->checkpoint, std::move(checkpoint));
+  }
   const train::Group& group = links->group();
   TESON_TRY(
       const auto newest,
@@ -188,9 +196,7 @@ Result<std::optional<checkpoint::Reader>> RankProcess::newest_checkpoint() {
   // It was there a moment ago: if it is gone, there is a newer one, which the next try will find.
   if (!checkpoint) return fail(ErrorKind::failed, checkpoint.error().message);
   checkpoint->on_damage(std::bind_front(pass_over, std::cref(*store), observer(), newest));
-  origin.checkpoint = newest.path;
-  origin.step = static_cast<std::int64_t>(checkpoint->meta().step);
-  return std::move(*checkpoint);
+  return chosen(newest.path, std::move(*checkpoint));
 }
 
 Result<train::TrainerOptions> RankProcess::trainer_options(

@@ -73,5 +73,12 @@ def diff_names_the_first_step_and_the_cause(case):
         assert refusal in teson(case, *words, status=2).stderr
 
 
+def replay_tells_its_controller_where_it_starts(case):
+    """Otherwise the controller holds back every step while it waits for the earlier ones."""
+    case.train("a", sets=[*SMALL, "checkpoint.every=4"])
+    said = teson(case, "replay", "a", "--step", 5).stderr
+    assert "resumed from step 4 " in said, said
+
+
 if __name__ == "__main__":
-    main(diff_names_the_first_step_and_the_cause)
+    main(diff_names_the_first_step_and_the_cause, replay_tells_its_controller_where_it_starts)

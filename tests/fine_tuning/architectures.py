@@ -102,7 +102,8 @@ def assert_step_is_that_of_transformers(case, model, samples):
             parameter -= RATE * parameter.grad
         # Loading changes some models: Youtu's sets the padding token's row to 0.
         model.save_pretrained(case.folder / "expected")
-        model = type(model).from_pretrained(case.folder / "expected")
+        # EXAONE is saved with its own tensor names, but with Llama's model_type.
+        model = type(model).from_pretrained(case.folder / "expected", config=model.config)
         exported = export(case)
         assert type(exported) is type(model), f"the export is a {type(exported).__name__}"
         torch.testing.assert_close(

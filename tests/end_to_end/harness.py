@@ -2,7 +2,7 @@
 
 A test file calls main(test, …) with functions of one argument, a Case. Each is named after the behaviour it shows; the file
 prints one line a test and exits with 0, 1, or 77 when nothing was tried because the machine lacks a part of what it takes.
-`--list` prints the names; names as arguments run those tests alone.
+`--list` prints the names; names as arguments run those tests alone. pytest runs the same functions (tests/conftest.py).
 """
 
 import contextlib
@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
 
 TESON = pathlib.Path(os.environ.get("TESON", "build/release/bin/teson"))
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
@@ -22,7 +23,7 @@ TINY = SOURCE / "configs" / "tiny.toml"
 
 
 # Soaks and benchmarks have the machine to themselves, and keep the product's time limits.
-SHARES_MACHINE = sys.argv[0].endswith("_test.py")
+SHARES_MACHINE = sys.argv[0].endswith("_test.py") or ("PYTEST_VERSION" in os.environ and "soak.py" not in " ".join(sys.argv))
 # More than 1 under a sanitizer, whose programs are slow.
 SLOWDOWN = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
 SANITIZED = SLOWDOWN > 1
@@ -187,7 +188,15 @@ class Case:
                 raise AssertionError(f"processes were left behind: {left}")
 
 
+def slice_of(items):
+    """With TESON_TEST_SLICE=K/N, every Nth item from the Kth on. CTest divides long soak tests that way."""
+    number, count = map(int, os.environ.get("TESON_TEST_SLICE", "1/1").split("/"))
+    return list(items)[number - 1::count]
+
+
 def main(*tests):
+    if sys._getframe(1).f_globals["__name__"] != "__main__":  # pytest or another test is importing the file
+        return
     wanted = sys.argv[1:]
     if wanted == ["--list"]:
         print("\n".join(test.__name__ for test in tests))
@@ -211,6 +220,7 @@ def main(*tests):
         except Skip as reason:
             outcome = f"skipped: {reason}"
         except Exception as error:  # a failed test must not hide the others
+            traceback.print_tb(error.__traceback__, file=sys.stdout)
             outcome = f"FAILED: {type(error).__name__}: {error}"
         outcomes.append(outcome.split(":")[0])
         print(f"{test.__name__}: {outcome} ({time.monotonic() - began:.1f} s)", flush=True)

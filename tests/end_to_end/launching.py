@@ -4,15 +4,14 @@ import contextlib
 import json
 import math
 import os
-import pathlib
 import signal
 import subprocess
 import time
 
-from harness import HANG_SECONDS, TESON, Run, wait_until
+from harness import HANG_SECONDS, SOURCE, TESON, Run, wait_until
 from python_test import PACKAGE, PYTHON, needs_python
 
-SCRIPTS = pathlib.Path(__file__).with_name("scripts")
+SCRIPTS = SOURCE / "tests/launch/scripts"
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 PATIENT = ["cluster.heartbeat_ms=1000", "cluster.grace_seconds=60"]
 TIMINGS = ("_runtime", "_per_second", "_time")

@@ -97,4 +97,4 @@ def come_back(owner):
 
 if __name__ == "__main__":
     arguments = sys.argv[1:]
-    soak(float(arguments[0]) if arguments else 300, int(arguments[1]) if len(arguments) > 1 else time.time_ns() % 1_000_000)
+    soak(float(arguments[0]) if arguments else 600, int(arguments[1]) if len(arguments) > 1 else time.time_ns() % 1_000_000)

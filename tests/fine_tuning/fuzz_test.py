@@ -8,10 +8,10 @@ import os
 import random
 import sys
 
-from support import SOURCE, main, need, turns
+from support import TESON, main, need, turns
 
 need("jinja2")
-sys.path.insert(0, str(SOURCE / "python"))
+sys.path.insert(0, str(TESON.parents[1] / "python"))
 from teson.prepare import documents, files, problems  # noqa: E402
 
 SEED, RUNS = int(os.environ.get("FUZZ_SEED", "1")), int(os.environ.get("FUZZ_RUNS", "3000"))

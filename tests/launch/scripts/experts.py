@@ -19,7 +19,7 @@ import teson
 from teson.launch.shard_group import ShardGroup
 from teson.models.dispatcher import Dispatcher
 
-sys.path.append(str(pathlib.Path(__file__).parents[1]))
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "end_to_end"))
 import expert_models
 
 job, traffic = teson.join(), collections.Counter()

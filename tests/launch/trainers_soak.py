@@ -11,10 +11,6 @@ import subprocess
 import time
 
 import tiny_models
-from reference import torch, transformers
-from support import TESON, main, need, write_lines
-
-# isort: split
 from harness import wait_until
 from launching import (
     SCRIPTS,
@@ -29,6 +25,8 @@ from launching import (
     start,
     workers,
 )
+from reference import torch, transformers
+from support import TESON, main, need, write_lines
 
 need("trl")
 CLASSIFIER, LOOP = SCRIPTS / "classifier.py", SCRIPTS / "loop.py"
@@ -292,7 +290,7 @@ def a_replacement_enters_the_second_of_two_trainings(case):
 
 
 def every_architecture_has_its_unsharded_results(case):
-    script = pathlib.Path(__file__).with_name("sharded_architectures.py")
+    script = SCRIPTS / "sharded_architectures.py"
     for shards in (1, 2):
         run = start(case, f"{shards}", [script, f"{shards}-out"], options=[f"--shards={shards}"])
         assert run.wait(3600).status == 0, run.text()
@@ -307,7 +305,7 @@ def every_mixture_of_experts_has_its_unsharded_results(case):
             parts = tiny_models.build(kind).modules()
             return min(part.num_experts for part in parts if hasattr(part, "_apply_gate")) > 1
 
-    script = pathlib.Path(__file__).with_name("sharded_architectures.py")
+    script = SCRIPTS / "sharded_architectures.py"
     kinds = list(filter(is_fused, tiny_models.KINDS))
     for name, layout in (("1", []), ("2", ["--shards=2", "--expert-parallel=2"])):
         run = start(case, name, [script, f"{name}-out", *kinds], options=layout)

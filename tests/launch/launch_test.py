@@ -1,6 +1,6 @@
 # ctest: parallel
 """`teson launch`: scripts with their own loop. launch_soak.py has faults and clusters, and
-fine_tuning/launch_soak.py all layouts and trainers."""
+trainers_soak.py all layouts and trainers."""
 
 import json
 import re

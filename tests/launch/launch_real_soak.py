@@ -2,10 +2,8 @@
 
 import json
 
-from support import SOURCE, harness, main, need
-
-# isort: split
 from launching import launch, sha_of
+from support import SOURCE, harness, main, need
 
 need("trl")
 

@@ -9,6 +9,7 @@ import json
 import pathlib
 import sys
 
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "fine_tuning"))
 import tiny_models
 from reference import torch
 

@@ -17,12 +17,17 @@ MODELS = pathlib.Path(__file__).with_name("own_models.py")
 SETS = ["train.steps=20", "checkpoint.every=5"]
 
 
+def needs(*libraries):
+    """Does not import them, which takes seconds. So one that is installed but broken fails the test."""
+    search = "import importlib.util as u, sys; sys.exit(None in map(u.find_spec, sys.argv[1:]))"
+    if subprocess.run([PYTHON, "-c", search, *libraries], check=False).returncode != 0:
+        raise Skip(f"it needs {' and '.join(libraries)} in {PYTHON}; run tools/setup --test-tools")
+
+
 def needs_python():
     if not (PACKAGE / "teson" / "rank.so").exists():
         raise Skip(f"no package in {PACKAGE}")
-    found = subprocess.run([PYTHON, "-c", "import torch"], capture_output=True, text=True)
-    if found.returncode != 0:
-        raise Skip(f"{PYTHON} has no torch: {found.stderr.strip().splitlines()[-1]}")
+    needs("torch")
 
 
 def model(name, replicas=1, shards=1):

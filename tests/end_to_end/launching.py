@@ -17,10 +17,30 @@ PATIENT = ["cluster.heartbeat_ms=1000", "cluster.grace_seconds=60"]
 TIMINGS = ("_runtime", "_per_second", "_time")
 
 
-def start(case, name, command, replicas=1, inject=(), sets=(), options=(), env=None, prefix=()):
-    needs_python()
+def start(
+    case,
+    name,
+    command,
+    replicas=1,
+    inject=(),
+    sets=(),
+    options=(),
+    env=None,
+    prefix=(),
+    program=None,
+):
+    if not program:
+        needs_python()
     folder, output = case.folder / name, case.folder / f"{name}-{len(case.runs)}.txt"
-    words = [*prefix, TESON.absolute(), "launch", "--run-dir", folder, "--replicas", replicas]
+    words = [
+        *prefix,
+        program or TESON.absolute(),
+        "launch",
+        "--run-dir",
+        folder,
+        "--replicas",
+        replicas,
+    ]
     for value in (f"model.python={PYTHON}", *PATIENT, *sets):
         words += ["--set", value]
     for value in inject:

@@ -142,14 +142,15 @@ def a_tensor_parallel_run_of_d91eebb_chats_exports_reports_and_resumes(case):
     resume_d91eebb(case, "tensor_parallel")
 
 
-def the_python_interface_of_d91eebb_is_still_there(case):
+def the_python_interface_of_each_release_is_still_there(case):
     needs_python()
-    run(case, PYTHON, RELEASES / "python_api.py", RELEASES / "d91eebb/python_api.json")
+    records = [RELEASES / release / "python_api.json" for release in ("d91eebb", "24ba1a2f")]
+    run(case, PYTHON, RELEASES / "python_api.py", *records)
 
 
 def their_configurations_are_accepted(case):
     configs = sorted(RELEASES.glob("*/configs/*.toml"))
-    assert len(configs) >= 12
+    assert len(configs) >= 13
     for config in configs:
         assert f'name = "{config.stem}"'.replace("_", "-") in teson(
             case, "config", config
@@ -168,6 +169,6 @@ if __name__ == "__main__":
         a_sharded_run_of_8c7a1da_generates_exports_reports_and_resumes,
         a_moved_checkpoint_of_2ccb38d_asks_for_its_tokenizer,
         a_tensor_parallel_run_of_d91eebb_chats_exports_reports_and_resumes,
-        the_python_interface_of_d91eebb_is_still_there,
+        the_python_interface_of_each_release_is_still_there,
         their_configurations_are_accepted,
     )

@@ -1,4 +1,4 @@
-"""python_api.py [FILE]: checks that the imported package accepts every call that FILE allows.
+"""python_api.py [FILE…]: checks that the imported package accepts every call that a FILE allows.
 
 Without a file, it prints one: the public names, each with its parameters if it is callable.
 """
@@ -36,6 +36,8 @@ def public_names():
             things[path] = thing
             for member in members_of(thing) if inspect.isclass(thing) else ():
                 things[f"{path}.{member}"] = getattr(thing, member, None)
+    job = type(teson.join())
+    things |= {f"teson.join().{member}": getattr(job, member, None) for member in members_of(job)}
     return {path: parameters_of(thing) for path, thing in things.items()}
 
 
@@ -55,6 +57,7 @@ def faults(released):
 
 
 if len(sys.argv) > 1:
-    sys.exit("\n".join(faults(json.loads(pathlib.Path(sys.argv[1]).read_text()))) or 0)
+    records = [json.loads(pathlib.Path(file).read_text()) for file in sys.argv[1:]]
+    sys.exit("\n".join(fault for record in records for fault in faults(record)) or 0)
 lines = (f" {json.dumps(path)}: {json.dumps(each)}" for path, each in public_names().items())
 print("{\n" + ",\n".join(lines) + "\n}")

@@ -4,8 +4,9 @@
     tools/compare_builds.py OLD/build/release build/release
     tools/compare_builds.py OLD/build/release build/release 'hooks-zero3-*' --resume
 
-A job is named MODEL-SHARDING-DTYPE-DEVICE-FEATURE. Without a pattern, a quick set runs that has
-every value of each of these. The exit status is 0 only if all jobs succeed and are equal.
+A job of `teson train` is named MODEL-SHARDING-DTYPE-DEVICE-FEATURE, and one of `teson launch`
+launch-SCRIPT-LAYOUT. Without a pattern, a quick set runs that has every value of each of these.
+The exit status is 0 only if all jobs succeed and are equal.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ sys.path.insert(0, str(TESTS))
 import conversations_test  # type: ignore[import-not-found]  # noqa: E402
 import harness  # type: ignore[import-not-found]  # noqa: E402
 import on_mesh  # type: ignore[import-not-found]  # noqa: E402
+import released_scripts  # type: ignore[import-not-found]  # noqa: E402
 from python_test import PYTHON  # type: ignore[import-not-found]  # noqa: E402
 
 ZOO = TESTS / "zoo.py"
@@ -74,6 +76,7 @@ QUICK = """
     llama-single-bf16-cpu-context  llama-zero3-fp32-cpu-packed  llama-zero1-bf16-cpu-eager
     cpp-zero3-fp32-cpu-plain  compiled-zero3-bf16-cpu-function  hooks-zero3-bf16-emulated-plain
     routeless-single-fp32-cpu-validation  transformers-single-fp32-cpu-lora
+    launch-loop-sharded  launch-trainer-replicated  launch-experts-sharded  launch-grpo-single
 """.split()
 SAVE_BASE = """import exports, pathlib, sys
 exports.save_tiny(pathlib.Path(sys.argv[1]), "granite", intermediate_size=64)"""
@@ -103,40 +106,92 @@ class Job(NamedTuple):
             return [each.replace(":nanogpt", ":llama") for each in sets]
         return sets
 
+    def steps(self) -> int:
+        return STEPS
 
-JOBS = {
+    def inputs(self) -> list[object]:
+        files = [ZOO, Path(conversations_test.__file__), harness.TINY]
+        return [self.sets(), *(path.read_bytes() for path in files)]
+
+    def prepare(self, folder: Path, cache: Path) -> None:
+        if self.model == "transformers" and not (cache / "base/model.safetensors").exists():
+            command = [PYTHON, "-c", SAVE_BASE, cache / "base"]
+            subprocess.run(command, cwd=ROOT / "tests/fine_tuning", check=True, capture_output=True)
+        conversations_test.write_conversations(folder)
+        (folder / "base").symlink_to(cache / "base")
+
+    def run(self, case: Any, build: Path, sets: list[str]) -> Any:
+        # A run resumes only with the same model.module.
+        (case.folder / "own_model").unlink(missing_ok=True)
+        (case.folder / "own_model").symlink_to(build / "bin/example_own_model")
+        env = {"TESON_TEST_DEVICE_COUNT": "64"}
+        if self.device == "emulated":
+            env["TESON_DEVICE_PLUGIN"] = str(build / "bin/libteson_test_device.so")
+        sets = [*self.sets(), "cluster.heartbeat_ms=1000", *sets]
+        return case.train(sets=sets, env=env, program=build / "bin/teson", seconds=600)
+
+    def saved(self, run: Path) -> dict[str, Any]:
+        """The execution class is recorded as a part of plan_hash."""
+        checkpoint = max(run.glob("checkpoints/inc-*"))
+        manifest = json.loads((checkpoint / "manifest.json").read_text())["checkpoint"]
+        found = {key: manifest["meta"][key] for key in ("parameters", "plan_hash")}
+        for section in manifest["sections"]:
+            files = [(checkpoint / file["name"]).read_bytes() for file in section["files"]]
+            layout = repr([section.get("pieces"), section.get("blocked")]).encode()
+            found[f"checkpoint.{section['name']}"] = digest(b"".join([*files, layout]))
+        return found
+
+
+class Script(NamedTuple):
+    script: str
+    layout: str
+
+    def steps(self) -> int:
+        return int(released_scripts.STEPS)
+
+    def inputs(self) -> list[object]:
+        files = [Path(released_scripts.__file__), *released_scripts.RELEASE.glob("jobs/*.py")]
+        return [self, *(path.read_bytes() for path in sorted(files))]
+
+    def run(self, case: Any, build: Path, sets: list[str]) -> Any:
+        return released_scripts.launch(case, "run", *self, sets=sets, program=build / "bin/teson")
+
+    def saved(self, run: Path) -> dict[str, Any]:
+        """A Trainer's checkpoint holds timings, so only --resume tests a script's checkpoints."""
+        lines = json.loads(run.with_name("logged.json").read_text())
+        return {f"logged.{key}": [x.get(key) for x in lines] for line in lines for key in line}
+
+
+SCRIPT_AXES = [released_scripts.COMMANDS, released_scripts.LAYOUTS]
+JOBS: dict[str, Job | Script] = {
     "-".join(job): job for job in map(Job._make, itertools.product(*AXES)) if job.is_supported()
 }
+JOBS |= {"-".join(("launch", *each)): Script(*each) for each in itertools.product(*SCRIPT_AXES)}
 
 
 def digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def results_of(run: Any) -> dict[str, Any]:
-    """JSON keeps every bit of a number. The execution class is recorded as a part of plan_hash."""
+def results_of(job: Job | Script, run: Any) -> dict[str, Any]:
+    """JSON keeps every bit of a number."""
     summary, metrics = run.summary(), run.lines("metrics.jsonl")
     assert (summary["status"], summary["failures_total"]) == ("completed", 0), run.text()
-    assert summary["weights_sha256"] and len(metrics) == STEPS, run.text()
-    checkpoint = max(run.folder.glob("checkpoints/inc-*"))
-    manifest = json.loads((checkpoint / "manifest.json").read_text())["checkpoint"]
+    assert summary["weights_sha256"] and len(metrics) == job.steps(), run.text()
     found = {key: summary[key] for key in ("weights_sha256", "val_loss")}
     for key in ("loss", "gradient_norm", "learning_rate"):
         found[key] = [line[key] for line in metrics]
+    for key in ("router_aux_loss", "expert_load_max", "expert_load_min"):
+        found[key] = [line.get(key) for line in metrics]
     found["ledger"] = [
         [line["step"], lane["lane"], lane["samples"], lane["sample_hash"]]
         for line in run.lines("ledger.jsonl")
         for lane in line["lanes"]
     ]
-    found |= {key: manifest["meta"][key] for key in ("parameters", "plan_hash")}
-    for section in manifest["sections"]:
-        files = [(checkpoint / file["name"]).read_bytes() for file in section["files"]]
-        layout = [section.get("pieces"), section.get("blocked")]
-        found[f"checkpoint.{section['name']}"] = digest(b"".join([*files, repr(layout).encode()]))
-    return found
+    return found | job.saved(run.folder)
 
 
-def train(job: Job, cache: Path, *sessions: tuple[Path, list[str]]) -> dict[str, Any]:
+def train(job: Job | Script, cache: Path, *sessions: tuple[Path, list[str]]) -> dict[str, Any]:
     """Each session is a build and its own settings. A job that fails leaves its folder."""
     # Both builds get the same folder, since plan_hash covers the absolute path of a base model.
     name = digest(repr([cache, job]).encode())[:8]
@@ -144,19 +199,12 @@ def train(job: Job, cache: Path, *sessions: tuple[Path, list[str]]) -> dict[str,
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
     case = harness.Case(folder)
-    conversations_test.write_conversations(case.folder)
-    (case.folder / "base").symlink_to(cache / "base")
+    if isinstance(job, Job):
+        job.prepare(folder, cache)
     try:
         for build, sets in sessions:
-            # A run resumes only with the same model.module.
-            (case.folder / "own_model").unlink(missing_ok=True)
-            (case.folder / "own_model").symlink_to(build / "bin/example_own_model")
-            env = {"TESON_TEST_DEVICE_COUNT": "64"}
-            if job.device == "emulated":
-                env["TESON_DEVICE_PLUGIN"] = str(build / "bin/libteson_test_device.so")
-            sets = [*job.sets(), "cluster.heartbeat_ms=1000", *sets]
-            run = case.train(sets=sets, env=env, program=build / "bin/teson", seconds=600)
-        found = results_of(run)
+            run = job.run(case, build, sets)
+        found = results_of(job, run)
     except (AssertionError, OSError) as error:
         raise RuntimeError(f"with {build}, in {case.folder}: {error}") from None
     finally:
@@ -165,31 +213,28 @@ def train(job: Job, cache: Path, *sessions: tuple[Path, list[str]]) -> dict[str,
     return found
 
 
-def cached(job: Job, cache: Path, build: Path, sets: list[str]) -> dict[str, Any]:
+def cached(job: Job | Script, cache: Path, build: Path, sets: list[str]) -> dict[str, Any]:
     """Trains again once the job, the build, its Python sources or their libraries have changed."""
     programs = ("teson", "teson-worker", "example_own_model", "libteson_test_device.*")
     patterns = [f"bin/{name}" for name in programs]
-    patterns += ["python/teson/*.so", "python/teson/*.py", "python/teson/*/*.py"]
+    patterns += ["python/teson/*.so", "python/teson/*.py", "python/teson/*/**/*.py"]
     files = [path for pattern in patterns for path in build.glob(pattern)]
-    files += [Path(__file__), ZOO, Path(conversations_test.__file__), harness.TINY]
-    files += PYTHON.parents[1].glob("lib/*/site-packages/*.dist-info")
     stamps = [(str(path), path.stat().st_mtime_ns) for path in sorted(files)]
-    path = cache / f"{digest(repr([job.sets(), sets, stamps]).encode())}.json"
+    libraries = sorted(p.name for p in PYTHON.parents[1].glob("lib/*/site-packages/*.dist-info"))
+    key = [Path(__file__).read_bytes(), job.inputs(), sets, stamps, libraries]
+    path = cache / f"{digest(repr(key).encode())}.json"
     if not path.exists():
         path.write_text(json.dumps(train(job, cache, (build, sets))))
     found: dict[str, Any] = json.loads(path.read_text())
     return found
 
 
-def compare(job: Job, options: argparse.Namespace) -> list[str]:
+def compare(job: Job | Script, options: argparse.Namespace) -> list[str]:
     """Returns a line for each result that differs."""
     cache = options.cache
-    if job.model == "transformers" and not (cache / "base/model.safetensors").exists():
-        command = [PYTHON, "-c", SAVE_BASE, cache / "base"]
-        subprocess.run(command, cwd=ROOT / "tests/fine_tuning", check=True, capture_output=True)
     old = cached(job, cache, options.old, [])
     if options.resume:
-        half = [f"train.steps={STEPS // 2}"]
+        half = [f"train.steps={job.steps() // 2}"]
         new = train(job, cache, (options.old, half), (options.new, options.set))
     else:
         new = cached(job, cache, options.new, options.set)

@@ -50,7 +50,9 @@ def planted_differences_and_failures_are_found(case):
 def the_quick_set_has_every_value_of_each_axis(case):
     tool = runpy.run_path(str(TOOL))
     jobs = [tool["JOBS"][name] for name in tool["QUICK"]]
-    assert [set(values) for values in zip(*jobs)] == [set(axis) for axis in tool["AXES"]]
+    for kind, axes in (("Job", "AXES"), ("Script", "SCRIPT_AXES")):
+        columns = zip(*(job for job in jobs if isinstance(job, tool[kind])))
+        assert [set(values) for values in columns] == [set(axis) for axis in tool[axes]]
 
 
 if __name__ == "__main__":

@@ -33,7 +33,9 @@ def join() -> Job:
     """Returns the job of a script that has its own training loop: docs/launch.md. Under plain
     `python` that is a job of one worker, without checkpoints."""
     from teson.launch import current
+    from teson.launch.integrations.torch import clip_by_expert
 
+    clip_by_expert()  # so that plain `python` rounds as the workers do
     return current.job()
 
 
@@ -216,7 +218,7 @@ def load(run: _Path, module: torch.nn.Module) -> int:
     The others keep their dtype and device.
     """
     from teson.hf.checkpoint import Checkpoint
-    from teson.prepare.problems import InputError
+    from teson.common.problems import InputError
 
     places = {**dict(module.named_parameters()), **dict(module.named_buffers())}
     try:

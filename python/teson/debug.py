@@ -23,8 +23,8 @@ from typing import Any, Callable
 
 import torch
 
+from teson.common.library import open_library
 from teson.models.batches import open_batches
-from teson.models.library import open_library
 from teson.models.task import Task
 from teson.models.user_code import keeping_generators
 from teson.program import program_environment

@@ -7,23 +7,24 @@ from functools import partial
 import torch
 from torch.utils._pytree import tree_map
 
+from teson.hf import add_lora
 from teson.loss import count_value
-from teson.models import routing
+from teson.moe import routing
 from teson.models.batch_checks import RepeatedBatch
 from teson.models.batches import open_batches
 from teson.models.deferred import build_deferred
-from teson.models.devices import open_device, tensor_at
-from teson.models.hooks import Sharding
-from teson.models.hooks_buckets import Buckets
-from teson.models.hooks_gradients import Gradients
-from teson.models.hooks_overlap import reporting_backward
-from teson.models.hooks_recompute import recompute_blocks
-from teson.models.hooks_weights import Weights
+from teson.common.devices import open_device, tensor_at
+from teson.models.hooks.sharding import Sharding
+from teson.models.hooks.buckets import Buckets
+from teson.models.hooks.gradients import Gradients
+from teson.models.hooks.overlap import reporting_backward
+from teson.models.hooks.recompute import recompute_blocks
+from teson.models.hooks.weights import Weights
 from teson.models.lazy import initialize_lazy
 from teson.models.mutation import ConstantBuffer, ParameterWatch, buffers_of, refuses_changes
 from teson.models.task import Task, build_module
 from teson.models.user_code import evaluating, import_all, load, seed_all
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
 
 CPU = torch.device("cpu")
 
@@ -39,7 +40,7 @@ class Engine:
         self.has_route = settings["train.route"] is not None
         if self.has_route:
             import_all(settings)  # what the user's files draw must not be deferred
-        self.module, initial = build_deferred(lambda: build_module(settings)) if self.has_route else (build_module(settings), None)
+        self.module, initial = build_deferred(lambda: build_module(settings, add_lora)) if self.has_route else (build_module(settings, add_lora), None)
         self.task = Task(self.module, settings)
         initialize_lazy(self.task, settings)
         self.batches = open_batches(settings)

@@ -75,7 +75,8 @@ class Records:
 
     def _module_reads(self, record: dict[str, Any]) -> bool:
         """Whether the user's own `forward` takes these columns, and so needs no tokens of ours."""
-        from teson.models import TRANSFORMERS_MODULE, calling, deferred, user_code
+        from teson.common.settings import TRANSFORMERS_MODULE
+        from teson.models import calling, deferred, user_code
 
         name = self._value("model", "module") or self._model
         if not name or name == TRANSFORMERS_MODULE:

@@ -8,7 +8,7 @@ import pathlib
 from collections.abc import Mapping
 from typing import Any
 
-from teson.prepare.replacing import replacing
+from teson.common.replacing import replacing
 
 
 def replayed_step(settings: Mapping[str, Any]) -> int | None:

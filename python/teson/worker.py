@@ -8,7 +8,7 @@ import json
 import sys
 from functools import partial
 
-from teson.models.library import open_library, reporting, run_rank
+from teson.common.library import open_library, reporting, run_rank
 
 TEXT = ctypes.c_char_p
 

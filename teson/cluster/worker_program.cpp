@@ -91,7 +91,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
     python.environment["PYTHONHASHSEED"] = "0";  // the order of a set must be the same everywhere
     python.environment["TESON_NO_OVERLAP"] = variable("TESON_NO_OVERLAP");  // for other hosts
   }
-  if (is_compiled) python.arguments = {"-m", "teson.models.compiled_worker"};
+  if (is_compiled) python.arguments = {"-m", "teson.models.export.compiled_worker"};
   TESON_TRY(python.program, model_python(config));
   if (const fs::path package = program_folder().parent_path() / "python"; fs::exists(package)) {
     const std::string others = variable("PYTHONPATH");

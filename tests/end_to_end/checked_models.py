@@ -73,7 +73,7 @@ class Planted(Net):
 
 class CrashesInTheCheck(Net):
     def middle(self, x):
-        if "teson.models.prepare" in sys.modules and not torch.compiler.is_exporting():
+        if "teson.models.export.prepare" in sys.modules and not torch.compiler.is_exporting():
             os.kill(os.getpid(), 9)
         return x
 

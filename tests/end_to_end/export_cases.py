@@ -13,10 +13,10 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from teson.models import verify
+from teson.common.problems import InputError
 from teson.models.deferred import build_deferred
-from teson.models.prepare import prepare
-from teson.prepare.problems import InputError
+from teson.models.export import verify
+from teson.models.export.prepare import prepare
 
 LENGTH = 8
 SETTINGS = {

@@ -7,7 +7,7 @@ import sys
 
 from harness import TESON
 
-from teson.models.prepare import prepare
+from teson.models.export.prepare import prepare
 
 SETTINGS = {
     "model.module": "in_process:module",

@@ -9,8 +9,8 @@ from torch import nn
 
 from teson.loss import sum_and_count
 from teson.models.batches import open_batches
+from teson.models.export.trial import try_packing
 from teson.models.task import Task
-from teson.models.trial import try_packing
 
 
 def settings(**given):

@@ -12,7 +12,7 @@ from support import SOURCE, TESON, documents, job, main, need, prepare, says, te
 
 need("peft")
 sys.path.insert(0, str(TESON.parents[1] / "python"))
-hf, problems = need("teson.hf"), need("teson.prepare.problems")
+hf, problems = need("teson.hf"), need("teson.common.problems")
 
 
 def gpt2_fine_tunes_from_its_folder(case):

@@ -12,7 +12,8 @@ from support import TESON, main, need, turns
 
 need("jinja2")
 sys.path.insert(0, str(TESON.parents[1] / "python"))
-from teson.prepare import documents, files, problems  # noqa: E402
+from teson.common import problems  # noqa: E402
+from teson.prepare import documents, files  # noqa: E402
 
 SEED, RUNS = int(os.environ.get("FUZZ_SEED", "1")), int(os.environ.get("FUZZ_RUNS", "3000"))
 OPTIONS = {

@@ -10,7 +10,7 @@ torch, datasets = map(need, ("torch", "datasets"))
 sys.path.insert(0, str(TESON.parents[1] / "python"))
 teson = need("teson")
 batches, calling, layout = (
-    need(f"teson.models.{name}") for name in ("batches", "calling", "batch_layout")
+    need(f"teson.models.{name}") for name in ("batches", "calling", "export.batch_layout")
 )
 InputError = batches.InputError
 
@@ -122,7 +122,7 @@ def text_beside_tokens_is_dropped_unless_the_collator_reads_it(case):
     raw = {"text": [row["text"] for row in TOKENIZED]}
     assert batches.without_unread_text({**raw, "input_ids": 1}, forward) == {"input_ids": 1}
     raises(InputError, lambda: batches.without_unread_text(raw, forward), "['text']", "data.corpus")
-    assert len(need("teson.prepare.problems").words_of(KeyError(raw))) < 1000
+    assert len(need("teson.common.problems").words_of(KeyError(raw))) < 1000
     assert len(layout.signature(raw)) < 100
     assert layout.signature(raw) != layout.signature({"text": raw["text"][1:]})
 

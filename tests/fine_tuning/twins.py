@@ -19,9 +19,9 @@ from typing import Any
 from support import SOURCE, need
 
 sys.path.insert(0, str(SOURCE / "python"))
+from teson.common.problems import InputError, Notes
 from teson.prepare.chat import ChatFormat, Rules
 from teson.prepare.forms import Forms
-from teson.prepare.problems import InputError, Notes
 
 FOLDER = pathlib.Path(need("trl").__file__).with_name("chat_templates")
 render = need("transformers.utils.chat_template_utils").render_jinja_template

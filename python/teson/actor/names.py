@@ -7,6 +7,7 @@ import importlib.machinery
 import sys
 import threading
 import types
+from typing import Callable, TypeVar
 
 # A proc imports the main script under this name, so that its `__main__` guard holds. It is the
 # name that multiprocessing uses, so the workers of an actor's DataLoader find its classes too.
@@ -15,6 +16,19 @@ _MAIN_IN_PROC = "__mp_main__"
 _lock = threading.RLock()
 _unloaded_main: tuple[str, str | None] | None = None
 _importer: int | None = None
+_stored_names: dict[type, str] = {}
+_stored_classes: dict[str, type] = {}
+C = TypeVar("C", bound=type)
+
+
+def stored_as(name: str) -> Callable[[C], C]:
+    """Gives a class a fixed name in stored values, so that it can be moved and renamed."""
+
+    def register(cls: C) -> C:
+        _stored_names[cls], _stored_classes[name] = name, cls
+        return cls
+
+    return register
 
 
 def name_of(cls: type) -> str:
@@ -23,10 +37,12 @@ def name_of(cls: type) -> str:
             f"other processes cannot import {cls.__qualname__}; define it at a module's top level"
         )
     module = "__main__" if cls.__module__ == _MAIN_IN_PROC else cls.__module__
-    return f"{module}:{cls.__qualname__}"
+    return _stored_names.get(cls) or f"{module}:{cls.__qualname__}"
 
 
 def find_class(name: str, may_import: bool = False) -> type:
+    if name in _stored_classes:
+        return _stored_classes[name]
     module, _, path = name.partition(":")
     if module == "__main__":
         _import_main()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import torch
 
-    from teson.models import Settings
+    from teson.common.settings import Settings
 
 
 def causal_lm(settings: Settings) -> torch.nn.Module:
@@ -32,3 +32,10 @@ def causal_lm(settings: Settings) -> torch.nn.Module:
         part.use_cache = False
     module: torch.nn.Module = model
     return module
+
+
+def add_lora(module: torch.nn.Module, settings: Settings) -> object:
+    """Calls lora.adapt. peft is optional and slow to import, so it is imported only now."""
+    from .lora import adapt
+
+    return adapt(module, settings)

@@ -10,8 +10,8 @@ from unittest import mock
 
 import torch
 
-from teson.models import Settings
-from teson.prepare.problems import InputError, abridged
+from teson.common.problems import InputError, abridged
+from teson.common.settings import Settings
 
 from .libraries import need
 

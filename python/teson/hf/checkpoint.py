@@ -11,7 +11,7 @@ import sys
 
 import torch
 
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
 from teson.program import LIBRARY
 
 _CHUNK_ELEMENTS = 1 << 22

@@ -6,8 +6,8 @@ import json
 import pathlib
 from typing import Any
 
-from teson.models import Settings
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
+from teson.common.settings import Settings
 
 from .libraries import need
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
 
 from . import inherited, pretrained
 from .libraries import need

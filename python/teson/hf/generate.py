@@ -8,7 +8,7 @@ from typing import Any, Callable
 
 import torch
 
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
 
 from . import checks
 from .libraries import need

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from teson.prepare.hub import PROCESSOR, TOKENIZER
+from teson.common.hub import PROCESSOR, TOKENIZER
 
 from . import pretrained
 

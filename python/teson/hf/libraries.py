@@ -3,7 +3,7 @@
 import importlib
 from typing import Any
 
-from teson.prepare.problems import InputError, how_to_install
+from teson.common.problems import InputError, how_to_install
 
 
 def need(package: str) -> Any:

@@ -9,9 +9,9 @@ from typing import Any, Callable
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
-from teson.models import TRANSFORMERS_MODULE, Settings
-from teson.models.mapped_file import weight_files
-from teson.prepare.problems import InputError, abridged
+from teson.common.mapped_file import weight_files
+from teson.common.problems import InputError, abridged
+from teson.common.settings import TRANSFORMERS_MODULE, Settings
 
 from . import pretrained
 from .checkpoint import Checkpoint

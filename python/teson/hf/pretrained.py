@@ -8,9 +8,9 @@ import sys
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from teson.models import Settings, train_version
-from teson.models.mapped_file import weight_files
-from teson.prepare.problems import InputError, abridged
+from teson.common.mapped_file import weight_files
+from teson.common.problems import InputError, abridged
+from teson.common.settings import Settings, train_version
 
 from . import amend, checks
 from .libraries import need
@@ -38,7 +38,7 @@ def base_folder(settings: Settings, *, weights: bool) -> pathlib.Path:
     name, revision = settings["train.init_from"], settings["train.init_revision"]
     if not revision or all(file.exists() for file in files):
         return folder
-    from teson.prepare.hub import download
+    from teson.common.hub import download
 
     try:
         if weights:

@@ -9,12 +9,13 @@ from typing import Any, Callable
 
 import torch
 
-from teson.models import TRANSFORMERS_MODULE, Settings
+from teson.common.mapped_file import weight_files
+from teson.common.problems import InputError
+from teson.common.settings import TRANSFORMERS_MODULE, Settings
 from teson.models.deferred import InitialValues, build_deferred
-from teson.models.mapped_file import weight_files
 from teson.models.task import build_module
-from teson.prepare.problems import InputError
 
+from . import add_lora
 from .checkpoint import Checkpoint
 
 
@@ -103,11 +104,10 @@ class TrainedModel:
             self.base = pretrained.base_folder(settings, weights=True)
             module = _load_folder(self.base, settings["train.init_from"], settings)
         else:
-            module = _users_code(lambda: build_module({**settings, "lora.rank": 0}), settings)
+            base = {**settings, "lora.rank": 0}
+            module = _users_code(lambda: build_module(base, add_lora), settings)
         if settings["lora.rank"]:
-            from .lora import adapt
-
-            self.adapted = adapt(module, settings)
+            self.adapted = add_lora(module, settings)
         return module
 
     def _attach_checkpoint(self, module: torch.nn.Module) -> None:

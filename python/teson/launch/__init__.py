@@ -1,5 +1,10 @@
 """Scripts that keep their own training loop: `teson launch` and `teson.join` (docs/launch.md)."""
 
+NEVER_JOINED = (
+    "has neither called teson.join() nor trained with a transformers.Trainer, so each worker "
+    "would do all the work alone; docs/launch.md shows how a loop joins"
+)
+
 
 class Refusal(RuntimeError):
     """The script does something that would give a wrong result on several workers."""

@@ -4,19 +4,35 @@ from __future__ import annotations
 
 import functools
 
-from . import process
 from .job import Job
-from .quorum import Quorum
-from .rounds import Workers
+from .runtime import process
+from .step.quorum import Quorum
+from .step.rounds import Workers
+from .step.runner import StepRunner
 
 
 @functools.cache
-def job() -> Job:
+def runner() -> StepRunner:
+    """Returns the runner of this worker, or of this process alone under plain `python`."""
     if process.current is None:
-        return Job(Workers())
+        return StepRunner(Workers())
     quorum = Quorum(process.current)
-    return Job(quorum, quorum.sharding)
+    return StepRunner(quorum, quorum.sharding)
 
 
-def has_job() -> bool:
-    return job.cache_info().currsize > 0
+_job_of = functools.lru_cache(maxsize=1)(Job)
+
+
+def job() -> Job:
+    """Returns the public API over `runner()`."""
+    return _job_of(runner())
+
+
+def has_runner() -> bool:
+    """Whether the script has used the job, or made a Trainer."""
+    return runner.cache_info().currsize > 0
+
+
+def has_joined() -> bool:
+    """Whether the script has reached its first loop or round."""
+    return has_runner() and runner().script.has_joined

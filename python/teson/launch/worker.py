@@ -11,9 +11,11 @@ import runpy
 import signal
 import sys
 import threading
-from typing import Any, NoReturn
+from typing import Any, Callable, NoReturn
 
-from . import Refusal, libraries, process
+from . import NEVER_JOINED, Refusal, compat
+from .integrations.imports import adapt_libraries
+from .runtime import process
 
 # With any of these, accelerate would start a process group of its own.
 _LAUNCHER_VARIABLES = (
@@ -64,21 +66,19 @@ def _end_job() -> None:
     assert process.current is not None
     process.current.output.end_lines()
     current: Any = sys.modules.get(f"{__package__}.current")
-    if not current or not current.has_job() or not current.job()._progress.has_joined:
-        raise Refusal(f"the script has ended, but {libraries.NEVER_JOINED}")
-    current.job()._end()
+    if not current or not current.has_joined():
+        raise Refusal(f"the script has ended, but {NEVER_JOINED}")
+    current.runner().end()
 
 
 def _follow_exit(worker: process.Process) -> None:
     """Some scripts end with os._exit(0), to get past a library's threads."""
-    exit_at_once = os._exit
 
-    def _exit(status: int) -> NoReturn:
+    @compat.PYTHON.wrap("os:_exit")
+    def end_and_exit(exit_at_once: Callable[[int], NoReturn], status: int) -> NoReturn:
         if status == 0 and os.getpid() == worker.pid:
             _end_job()
         exit_at_once(status)
-
-    os._exit = _exit
 
 
 def main() -> None:
@@ -91,8 +91,9 @@ def main() -> None:
     for name in _LAUNCHER_VARIABLES:
         os.environ.pop(name, None)
     try:
+        compat.PYTHON.check()
         _show_one_gpu(worker)
-        libraries.adapt(worker.settings["train.seed"], worker.settings["cluster.shards"] > 1)
+        adapt_libraries(worker.settings["train.seed"], worker.settings["cluster.shards"] > 1)
         _follow_exit(worker)
         _run(worker.settings["script.command"])
         if os.getpid() == worker.pid:  # and not a child that the script has forked

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from teson.prepare.problems import InputError, words_of
+from teson.common.problems import InputError, words_of
+from teson.common.settings import Settings
 
-from . import Settings
 from .batches import Batches
 from .mutation import digest_of
 from .prefetch import Prefetcher

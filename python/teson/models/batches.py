@@ -9,10 +9,10 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
+from teson.common.settings import TRANSFORMERS_MODULE, Settings
 from teson.replay import leave_findings
 
-from . import TRANSFORMERS_MODULE, Settings
 from .calling import Forward
 from .permutation import Permutation
 from .user_code import import_all, load

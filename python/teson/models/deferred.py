@@ -25,7 +25,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .mapped_file import FileRange, mapped_range, mapped_starts
+from teson.common.mapped_file import FileRange, mapped_range, mapped_starts
 
 EAGER_BYTES = 128 << 20
 DEFERRED_BYTES_MIN = 256 << 10

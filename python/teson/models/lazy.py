@@ -5,7 +5,8 @@ from __future__ import annotations
 import torch
 from torch.nn.parameter import is_lazy
 
-from . import Settings
+from teson.common.settings import Settings
+
 from .batches import open_batches
 from .task import Task
 from .user_code import evaluating

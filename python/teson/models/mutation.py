@@ -12,10 +12,9 @@ from unittest import mock
 import torch
 from torch.utils._pytree import tree_leaves
 
-from teson.prepare.problems import InputError
-
-from . import Settings, train_version
-from .mapped_file import bytes_of
+from teson.common.mapped_file import bytes_of
+from teson.common.problems import InputError
+from teson.common.settings import Settings, train_version
 
 _SAMPLED_BYTES = 1024
 _DATA: Any = torch.Tensor.data

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from teson.prepare.problems import abridged
+from teson.common.problems import abridged
+from teson.common.settings import Settings
 
-from . import Settings
 from .batches import Batches, open_batches
 from .mutation import digest_of
 from .permutation import mix

@@ -9,9 +9,10 @@ from typing import Any, Callable
 
 import torch
 
+from teson.common.settings import TRANSFORMERS_MODULE, Settings, train_version
 from teson.loss import IGNORE_INDEX, count_targets, sum_and_count
 
-from . import TRANSFORMERS_MODULE, Settings, calling, train_version
+from . import calling
 from .batches import without_unread_text
 from .mutation import refuses_changes
 from .user_code import enter_train_mode, import_all, load, seed_all
@@ -21,8 +22,11 @@ def has_corpus(settings: Settings) -> bool:
     return not settings["data.function"] and not settings["data.dataset"]
 
 
-def build_module(settings: Settings) -> torch.nn.Module:
-    """Calls model.module with the run's seed, and returns the result in train mode."""
+def build_module(
+    settings: Settings, add_lora: Callable[[torch.nn.Module, Settings], object]
+) -> torch.nn.Module:
+    """Calls model.module with the run's seed, and returns the result in train mode. `add_lora` is
+    called if the job has a lora.rank."""
     seed_all(settings["train.seed"] % 2**32)
     # In jobs from before train.route, what the import draws shifts the initial weights.
     if settings["train.route"] is not None or settings["data.dataset"]:
@@ -32,9 +36,7 @@ def build_module(settings: Settings) -> torch.nn.Module:
     if not isinstance(module, torch.nn.Module):
         raise TypeError(f"{name}() must return a torch.nn.Module, found {type(module).__name__}")
     if settings["lora.rank"]:
-        from teson.hf.lora import adapt
-
-        adapt(module, settings)
+        add_lora(module, settings)
     enter_train_mode(module)
     return module
 

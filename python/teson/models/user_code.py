@@ -15,9 +15,8 @@ from typing import Any
 
 import torch
 
-from teson.prepare.problems import InputError, words_of
-
-from . import Settings
+from teson.common.problems import InputError, words_of
+from teson.common.settings import Settings
 
 _NAMES = ("model.module", "model.loss", "data.function", "data.dataset", "data.validation_dataset")
 

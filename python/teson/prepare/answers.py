@@ -13,8 +13,9 @@ from __future__ import annotations
 import os.path
 import re
 
+from teson.common.problems import InputError
+
 from .messages import Conversation, JsonText, Message
-from .problems import InputError
 from .template import GENERATION, Template
 
 Span = tuple[int, int]

@@ -9,7 +9,7 @@ import pathlib
 import re
 import shutil
 
-from .problems import InputError
+from teson.common.problems import InputError
 
 
 def _download(url: str, folder: pathlib.Path) -> pathlib.Path | None:

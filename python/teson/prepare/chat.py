@@ -8,13 +8,14 @@ import json
 import pathlib
 from typing import Any
 
+from teson.common.problems import InputError, Notes
+
 from . import dropped, probes
 from .answers import Layout
 from .forms import Completion
 from .marked_text import SpecialTokens, any_of
 from .masks import Masks
 from .messages import Conversation, Message, parse_embedded
-from .problems import InputError, Notes
 from .template import GENERATION, Template
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os.path
 import re
 
+from teson.common.problems import InputError
+
 from .answers import Anchored, Span
 from .messages import Conversation, JsonText, Message
-from .problems import InputError
 from .template import EDGE, GENERATION, RefusalError, Template
 
 

@@ -8,10 +8,11 @@ import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from teson.common.problems import InputError, Notes
+
 from . import files
 from .forms import Completion, Forms
 from .messages import is_message
-from .problems import InputError, Notes
 
 if TYPE_CHECKING:
     from .chat import ChatFormat

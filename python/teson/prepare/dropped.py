@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from teson.common.problems import InputError, Notes, brief
+
 from .answers import Layout
 from .messages import Conversation, Message
-from .problems import InputError, Notes, brief
 from .template import RefusalError, Template
 
 _REMEDY = 'name a template that has it (data.chat_template = "builtin", or a file)'

@@ -21,10 +21,9 @@ import zipfile
 from collections.abc import Iterable
 from typing import Any, Callable, TextIO
 
-from teson.models import MODEL_FILE, TRANSFORMERS_MODULE, WEIGHTS_FILE, Settings
-
-from .cache import cache_folder
-from .replacing import replacing
+from teson.common.cache import cache_folder
+from teson.common.replacing import replacing
+from teson.common.settings import MODEL_FILE, TRANSFORMERS_MODULE, WEIGHTS_FILE, Settings
 
 Request = dict[str, Any]
 Answer = dict[str, Any]
@@ -107,7 +106,7 @@ class Start:
 
     def import_ahead(self, settings: Settings) -> None:
         """For a "model" request that will follow, and that reports what is missing."""
-        names = ["teson.models.prepare", "torch.export._trace"]
+        names = ["teson.models.export.prepare", "torch.export._trace"]
         if not _has_users_code(settings):  # which may configure the libraries first
             names += ["teson.hf.pretrained", "transformers.modeling_utils"]
             names += ["teson.hf.lora"] if settings["lora.rank"] else []

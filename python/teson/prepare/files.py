@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import IO, Any
 
-from .problems import InputError, brief
+from teson.common.problems import InputError, brief
 
 # Each record comes with the number of its line or row, counted from 1.
 Records = Iterator[tuple[int, Any]]

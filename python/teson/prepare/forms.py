@@ -7,8 +7,9 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Union
 
+from teson.common.problems import InputError, Notes, brief
+
 from .messages import REASONING_FIELDS, Conversation, conversation_of, is_message, parse_embedded
-from .problems import InputError, Notes, brief
 
 # teson/data/source_format.cpp knows these names too, to tell data sets from other files.
 MESSAGE_FIELDS = ("messages", "conversations", "conversation")

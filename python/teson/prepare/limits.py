@@ -9,7 +9,7 @@ import signal
 from collections.abc import Iterator
 from typing import NoReturn
 
-from .problems import InputError
+from teson.common.problems import InputError
 
 # Each limit is a constant plus an allowance for the size of the input.
 SECONDS, SECONDS_PER_CHARACTER, SECONDS_PER_MESSAGE_PAIR = 2.0, 1e-5, 3e-5

@@ -6,8 +6,9 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
+from teson.common.problems import InputError, Notes, brief
+
 from .files import check_value
-from .problems import InputError, Notes, brief
 
 Message = dict[str, Any]
 

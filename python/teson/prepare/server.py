@@ -10,8 +10,9 @@ import struct
 import sys
 from typing import IO, Any, Callable
 
+from teson.common.problems import InputError, StorageError, how_to_install
+
 from .documents import DocumentReader
-from .problems import InputError, StorageError, how_to_install
 
 _HEADER = struct.Struct("<cI")
 # Imports and tracing make millions of objects that stay, which the default would scan many times.
@@ -66,7 +67,7 @@ class Server:
         if command in ("model", "trial", "import"):
             return self._about_model(request)
         if command == "download":
-            from .hub import download
+            from teson.common.hub import download
 
             folder = download(argument.decode(), request["revision"], weights=request["weights"])
             self._emit(os.fsencode(folder))
@@ -107,10 +108,10 @@ class Server:
     def _examine_model(self, request: dict[str, Any]) -> dict[str, Any]:
         self._emit_at_once(b"")  # tells the parent that the cache had no answer
         if request["command"] == "trial":
-            from teson.models.trial import try_packing
+            from teson.models.export.trial import try_packing
 
             return try_packing(request)
-        from teson.models.prepare import prepare
+        from teson.models.export.prepare import prepare
 
         return prepare(request)
 

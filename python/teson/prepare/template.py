@@ -12,9 +12,10 @@ from jinja2.ext import Extension
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from teson.common.problems import InputError, abridged
+
 from . import limits
 from .messages import JsonText, Message
-from .problems import InputError, abridged
 
 # Stands at both ends of a {% generation %} block. No valid text has a lone surrogate.
 GENERATION = "\ud800"

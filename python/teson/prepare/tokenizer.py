@@ -11,8 +11,9 @@ from typing import Any
 
 import tokenizers
 
+from teson.common.problems import InputError, abridged
+
 from .marked_text import LOSS, SPECIAL
-from .problems import InputError, abridged
 
 _MASKED = 1 << 31  # data::masked_bit
 

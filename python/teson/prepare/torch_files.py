@@ -17,9 +17,8 @@ from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from teson.models.mapped_file import write_safetensors
-
-from .problems import InputError, abridged
+from teson.common.mapped_file import write_safetensors
+from teson.common.problems import InputError, abridged
 
 Place = tuple[Any, ...]  # the keys that lead to a tensor
 Stored = tuple[dict[Place, tuple[torch.dtype, torch.Size]], Callable[[Place], torch.Tensor]]

@@ -9,8 +9,8 @@ import re
 import sys
 from collections.abc import Callable
 
-from teson.prepare.problems import InputError
-from teson.prepare.replacing import replacing
+from teson.common.problems import InputError
+from teson.common.replacing import replacing
 
 from . import objects
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 
-from teson.prepare.problems import InputError
+from teson.common.problems import InputError
 
 from . import objects
 

@@ -11,8 +11,8 @@ import threading
 import time
 from typing import Any
 
-from teson.prepare.problems import InputError, StorageError
-from teson.prepare.replacing import replacing
+from teson.common.problems import InputError, StorageError
+from teson.common.replacing import replacing
 
 from . import objects
 from .lease import RENEW_SECONDS, Lease

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import obstore
 from obstore import exceptions
 
-from teson.prepare.problems import StorageError
+from teson.common.problems import StorageError
 
 _T = TypeVar("_T")
 _RANGE_BYTES = 4 << 20

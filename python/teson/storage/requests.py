@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from teson.prepare.cache import cache_folder
+from teson.common.cache import cache_folder
 
 from . import objects
 from .downloads import download

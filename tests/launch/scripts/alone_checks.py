@@ -17,15 +17,15 @@ import torch
 
 import teson
 from teson.launch import Refusal, current
-from teson.launch.files import write_whole
-from teson.launch.trainer_changes import Recording, apply_changes
-from teson.launch.values import Packed, from_bytes
+from teson.launch.integrations.files import write_atomically
+from teson.launch.integrations.transformers.changes import AttributeRecorder, apply_changes
+from teson.launch.state.values import ValueWriter, from_bytes
 
 CPU = torch.device("cpu")
 
 
 def run_loop(*options):
-    current.job.cache_clear()
+    current.runner.cache_clear()
     sys.argv[1:] = ["out.json", *options]
     variables = runpy.run_path(str(pathlib.Path(__file__).with_name("loop.py")))
     return json.loads(pathlib.Path("out.json").read_text()), variables["model"].state_dict()
@@ -65,7 +65,7 @@ def mistakes_are_named():
     ]:
         message = refusal_of(run_loop, option)
         assert all(part in message for part in parts), message
-    current.job.cache_clear()
+    current.runner.cache_clear()
     job = teson.join()
     assert "into a dict" in refusal_of(lambda: job.keep(step=0))
     assert "outside any" in refusal_of(job.accumulate, print, [1])
@@ -76,7 +76,7 @@ def mistakes_are_named():
 
 
 def gradients_and_statistics_are_those_of_a_plain_loop():
-    current.job.cache_clear()
+    current.runner.cache_clear()
     job, layers = teson.join(), torch.nn
     model = layers.ModuleList(
         [layers.Embedding(9, 3, sparse=True), layers.BatchNorm1d(3, momentum=None)]
@@ -101,7 +101,7 @@ def gradients_and_statistics_are_those_of_a_plain_loop():
 
 
 def every_epoch_has_its_own_shuffle_whatever_the_body_draws():
-    current.job.cache_clear()
+    current.runner.cache_clear()
     job, loader = teson.join(), torch.utils.data.DataLoader(range(20), batch_size=20, shuffle=True)
     orders = set()
     for _ in job.steps(range(4)):
@@ -116,7 +116,7 @@ def every_epoch_has_its_own_shuffle_whatever_the_body_draws():
 
 
 def what_an_item_does_to_a_module_is_undone_or_refused():
-    current.job.cache_clear()
+    current.runner.cache_clear()
     job, model = teson.join(), torch.nn.Linear(1, 1)
     model.register_buffer("table", torch.zeros(1), persistent=False)
     model.length = 1
@@ -135,7 +135,7 @@ def what_an_item_does_to_a_module_is_undone_or_refused():
 def a_trainer_may_collect_but_not_read_what_it_collects():
     def changes_of(change):
         owner = types.SimpleNamespace(sums={"a": 1.0}, seen=[1], by=collections.defaultdict(list))
-        recording = Recording(owner, {})
+        recording = AttributeRecorder(owner, {})
         change(owner)
         for changes in [recording.finish(has_siblings=True)] * 2:
             apply_changes(owner, changes)
@@ -159,7 +159,7 @@ def saving_replaces_only_the_files_of_a_model():
     kept = ["model.fp16.safetensors", "model_best.safetensors"]
     for name in ("model-00001-of-00002.safetensors", "model.safetensors.index.json", *kept):
         (folder / name).touch()
-    write_whole(folder, lambda to: pathlib.Path(to, "model.safetensors").touch())
+    write_atomically(folder, lambda to: pathlib.Path(to, "model.safetensors").touch())
     assert sorted(os.listdir(folder)) == sorted(["model.safetensors", *kept])
 
 
@@ -169,7 +169,7 @@ def values_come_back_as_they_were_and_damage_is_an_error():
         "tensors": (torch.arange(6).view(2, 3).T, torch.tensor(1.5).bfloat16(), torch.empty(0, 2)),
         "others": [numpy.arange(3.0), collections.deque([1], 4), collections.Counter("aab")],
     }
-    data = Packed(value, "it").to_bytes()
+    data = ValueWriter(value, "it").to_bytes()
     assert repr(from_bytes(data, CPU)) == repr(value)
     choice = random.Random(54)
     for _ in range(3000):

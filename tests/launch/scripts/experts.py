@@ -16,8 +16,8 @@ import sys
 import torch
 
 import teson
-from teson.launch.shard_group import ShardGroup
-from teson.models.dispatcher import Dispatcher
+from teson.launch.tensor.shard_group import ShardGroup
+from teson.moe.dispatcher import Dispatcher
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "end_to_end"))
 import expert_models
@@ -32,8 +32,8 @@ def watch(cls, name, note):
 
 
 def note_gather(group, part, _):
-    is_sliced = len(group.blocks[part.number].owners) > 1
-    traffic["gathers"] += is_sliced and (group.read_in_item is not None or "training" in traffic)
+    is_sliced = len(group.storages[part.number].owners) > 1
+    traffic["gathers"] += is_sliced and (group.in_wave is not None or "training" in traffic)
 
 
 def note_answer(dispatcher, request, peer, *_):

@@ -14,7 +14,7 @@ import tiny_models
 from reference import torch
 
 import teson
-from teson.launch import sharding
+from teson.launch.step import sharding
 
 # Tiny parameters, too, are sharded as they are built.
 sharding.EARLY_BYTES_MIN = 0

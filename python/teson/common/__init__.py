@@ -1,0 +1,1 @@
+"""Errors, files and native libraries that several packages need. None of it is public."""

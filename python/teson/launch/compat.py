@@ -1,0 +1,164 @@
+"""Every private name of another library on which `teson launch` relies, and every patch.
+
+An override whose original has been renamed would silently stop running, so each group of names is
+checked when it is first needed. tests/layering_test.py finds any name that is not declared here.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import sys
+from typing import Any, Callable, NamedTuple
+
+from . import Refusal
+
+
+class Dependency(NamedTuple):
+    """Names in one package, and the `versions` that are known to have them all.
+
+    `names` has them by owner, which is "module" or "module:Class". A name is an attribute, a
+    "method(parameter)", or an attribute of instances: "self.name". Patched ones end with "=".
+    """
+
+    package: str
+    versions: str
+    names: dict[str, str]
+
+    def check(self) -> None:
+        """Raises Refusal if a name is missing."""
+        for owner, names in self.names.items():
+            for name in names.split():
+                self._find(owner, name.rstrip("="))
+
+    def replace(self, path: str, value: Any) -> None:
+        """Patches "module:name" or "module:Class.name". Raises Refusal if that is missing."""
+        setattr(*self._target(path), value)
+
+    def wrap(self, path: str) -> Callable[[Callable[..., Any]], None]:
+        """Patches like `replace` with the decorated function, which gets the original first."""
+        found = inspect.getattr_static(*self._target(path))
+        original = found.__func__ if isinstance(found, classmethod) else found
+
+        def install(wrapper: Callable[..., Any]) -> None:
+            @functools.wraps(original)
+            def patched(*arguments: Any, **keywords: Any) -> Any:
+                return wrapper(original, *arguments, **keywords)
+
+            self.replace(path, patched if found is original else classmethod(patched))
+
+        return install
+
+    def _target(self, path: str) -> tuple[Any, str]:
+        owner, _, name = path.rpartition("." if "." in path.partition(":")[2] else ":")
+        assert f"{name}=" in self.names[owner].split(), f"declare the patch of {path}"
+        return self._find(owner, name), name
+
+    def _find(self, owner: str, name: str) -> Any:
+        module, _, path = owner.partition(":")
+        try:
+            parts = filter(None, path.split("."))
+            found = functools.reduce(getattr, parts, importlib.import_module(module))
+            if _has(found, name):
+                return found
+        except (ImportError, AttributeError):
+            pass
+        version = getattr(sys.modules.get(self.package), "__version__", "as installed")
+        raise Refusal(
+            f"`teson launch` cannot work with {self.package} {version}, whose "
+            f"{owner.replace(':', '.')} has no {name}; use {self.package} {self.versions}"
+        )
+
+
+def _has(owner: Any, name: str) -> bool:
+    if name.startswith("self."):  # Some method of the class must use it.
+        members = (each for cls in owner.__mro__ for each in vars(cls).values())
+        codes = (inspect.unwrap(each).__code__ for each in members if inspect.isfunction(each))
+        return any(name[5:] in (*code.co_names, *code.co_consts) for code in codes)
+    name, _, parameter = name.rstrip(")").partition("(")
+    found = getattr(owner, name)
+    return not parameter or parameter in inspect.signature(found).parameters
+
+
+PYTHON = Dependency(
+    "Python",
+    "3.9 to 3.13",
+    {"sys": "_getframe", "os": "_exit=", "atexit": "_run_exitfuncs", "threading": "_shutdown"},
+)
+TORCH = Dependency(
+    "torch",
+    "2.13",
+    {
+        "torch": "_foreach_norm",
+        "torch:Tensor": "_version",
+        "torch:ops.aten": "_conj _neg_view _to_copy",
+        "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
+        "_disabled_torch_function_impl DispatchKey",
+        "torch.distributed": "init_process_group=",
+        "torch.nn:Module": "self._parameters self._buffers self._non_persistent_buffers_set",
+        "torch.nn.modules.batchnorm": "_NormBase",
+        "torch.nn.utils": "get_total_norm=",
+        "torch.nn.utils.clip_grad": "_get_total_norm=",
+        "torch.nn.utils.parametrize": "_maybe_set=",
+    },
+)
+TORCH_SHARDED = Dependency(
+    "torch",
+    "2.13",
+    {
+        "torch": "compile=",
+        "torch:Tensor": "_make_wrapper_subclass _backward_hooks _post_accumulate_grad_hooks",
+        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr",
+        "torch._C:_dynamo.eval_frame": "get_eval_frame_callback",
+        "torch._ops:OpOverload": "self._schema self._op_dk",
+        "torch.nn.parameter:_ParameterMeta": "self._is_param",
+        "torch.optim.optimizer": "_foreach_supported_types=",
+        "torch.utils._foreach_utils": "_foreach_supported_types=",
+        "torch.utils._pytree": "tree_leaves tree_map_only",
+    },
+)
+DYNAMO = Dependency(
+    "torch",
+    "2.7 to 2.13",
+    {"torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit="},
+)
+PRETRAINED = Dependency(
+    "transformers",
+    "5.25 to 5.27",
+    {
+        "transformers.modeling_utils": "caching_allocator_warmup=",
+        "transformers.modeling_utils:PreTrainedModel": "from_pretrained= save_pretrained=",
+        "transformers.processing_utils:ProcessorMixin": "save_pretrained=",
+        "transformers.tokenization_utils_base:PreTrainedTokenizerBase": "save_pretrained=",
+    },
+)
+TRAINER = PRETRAINED._replace(
+    names={
+        "transformers.trainer": "CallbackHandler= DEFAULT_PROGRESS_CALLBACK=",
+        "transformers.trainer:Trainer": "__new__= _init_training_state(max_steps) "
+        "_run_epoch(train_dataloader) _finalize_training(trial) _load_rng_state(checkpoint) "
+        "_save_checkpoint(trial) _get_output_dir(trial) _save(output_dir) _push_from_checkpoint "
+        "_save_optimizer_and_scheduler(output_dir) get_batch_samples(epoch_iterator) "
+        "get_resumed_dataloader(num_batches) training_step prediction_step evaluation_loop",
+        "transformers.integrations.integration_utils:WandbCallback": "self._wandb",
+        "transformers.integrations.integration_utils:MLflowCallback": "self._ml_flow",
+    }
+)
+ACCELERATE = Dependency(
+    "accelerate", "1.16", {"accelerate.state:GradientState": "_set_sync_gradients"}
+)
+PEFT = Dependency("peft", "0.22", {"peft.peft_model:PeftModel": "save_pretrained="})
+SAFETENSORS = Dependency(
+    "safetensors", "0.8", {"safetensors.torch": "save_file= _is_complete= _TYPES"}
+)
+_ROLLOUTS = "_generate_single_turn _calculate_rewards _prepare_inputs self._step self._metrics"
+TRL = Dependency(
+    "trl",
+    "1.20",
+    {
+        "trl.trainer.sft_trainer:SFTTrainer": "self._metrics self._total_train_tokens",
+        "trl.trainer.grpo_trainer:GRPOTrainer": f"{_ROLLOUTS} self._current_train_step_time",
+        "trl.trainer.rloo_trainer:RLOOTrainer": _ROLLOUTS,
+    },
+)

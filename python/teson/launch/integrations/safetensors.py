@@ -1,0 +1,33 @@
+"""Lets safetensors save sharded tensors. Its `save_file` would need all of them at once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from teson.common.mapped_file import write_safetensors
+from teson.launch.compat import SAFETENSORS
+from teson.launch.state.values import dense
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+
+def adapt() -> None:
+    """Makes `save_file` gather and write one tensor at a time."""
+    SAFETENSORS.check()
+    from safetensors.torch import _TYPES
+
+    names = {dtype: name for name, dtype in _TYPES.items()}
+
+    @SAFETENSORS.wrap("safetensors.torch:save_file")
+    def save_file(save: Any, tensors: dict[str, Any], filename: Any, metadata: Any = None) -> None:
+        if not any(isinstance(each, ShardedTensor) for each in tensors.values()):
+            save(tensors, filename, metadata)
+            return
+        order = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
+        table = {name: (names[tensors[name].dtype], tensors[name]) for name in order}
+        with open(filename, "wb") as file:
+            write_safetensors(file, table, lambda name: dense(tensors[name]).cpu(), metadata)
+
+    @SAFETENSORS.wrap("safetensors.torch:_is_complete")
+    def covers_its_memory(is_complete: Any, tensor: Any) -> Any:
+        is_sharded = isinstance(tensor, ShardedTensor)
+        return tensor.nbytes == tensor.backing.size if is_sharded else is_complete(tensor)

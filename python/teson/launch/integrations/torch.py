@@ -1,0 +1,103 @@
+"""What `teson launch` changes in torch.
+
+This runs as torch's import ends, which any of our modules may have begun. So it imports them late.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+from typing import Any
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from teson.launch import NEVER_JOINED, Refusal
+from teson.launch.compat import DYNAMO, TORCH, TORCH_SHARDED
+
+
+def adapt(seed: int, is_sharded: bool) -> None:
+    """Seeds torch, makes it deterministic, and refuses training that bypasses the job."""
+    TORCH.check()
+    torch.manual_seed(seed)
+    # The public function also imports the compiler, which takes seconds.
+    os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"
+    torch._C._set_deterministic_algorithms(True)
+    torch._C._set_deterministic_fill_uninitialized_memory(False)
+    register_optimizer_step_pre_hook(_check_optimizer)
+    TORCH.replace("torch.distributed:init_process_group", _refuse_process_group)
+    # A parametrization sets a weight to itself, and peft registers one in each pass of experts.
+    TORCH.wrap("torch.nn.utils.parametrize:_maybe_set")(
+        lambda assign, weight, value: weight is value or assign(weight, value)
+    )
+    clip_by_expert()
+    if is_sharded:
+        _adapt_to_shards()
+
+
+def adapt_dynamo() -> None:
+    """Keeps the kernels for a shape independent of the shapes that a worker has seen before."""
+    DYNAMO.replace("torch._dynamo.config:automatic_dynamic_shapes", False)
+    DYNAMO.replace("torch._dynamo.config:fail_on_recompile_limit_hit", True)
+
+
+@functools.cache
+def clip_by_expert() -> None:
+    """Makes gradient clipping take the norm of fused experts one expert at a time. That of the
+    whole tensor would have to gather it, or else depend on how it is sliced."""
+    for path in ("torch.nn.utils.clip_grad:_get_total_norm", "torch.nn.utils:get_total_norm"):
+        TORCH.wrap(path)(_total_norm)
+
+
+def _total_norm(
+    total_norm: Any, tensors: Any, norm_type: float = 2.0, *others: Any, **keywords: Any
+) -> Any:
+    from teson.launch.step.expert_routing import expert_weights, norms_by_expert
+
+    if gradients := {weight.grad for weight in expert_weights()}:
+        tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
+        norms = norms_by_expert([each for each in tensors if each in gradients], float(norm_type))
+        tensors = [each for each in tensors if each not in gradients] + norms
+    return total_norm(tensors, norm_type, *others, **keywords)
+
+
+def _refuse_process_group(*_: Any, **__: Any) -> None:
+    raise Refusal(
+        "the script calls torch.distributed.init_process_group(), but `teson launch` takes a "
+        "script for one process; leave that out, and DDP with it"
+    )
+
+
+def _check_optimizer(optimizer: Any, *_: Any) -> None:
+    from teson.launch import current
+
+    if not current.has_runner():
+        raise Refusal(f"the script steps an optimizer, but {NEVER_JOINED}")
+    current.runner().check_optimizer(optimizer)
+
+
+def _adapt_to_shards() -> None:
+    TORCH_SHARDED.check()
+    from torch.optim.optimizer import _foreach_supported_types as of_optimizers
+    from torch.utils._foreach_utils import _foreach_supported_types as of_clipping
+
+    from teson.launch.tensor.sharded_compile import compiling_unsharded
+    from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+    pid = os.getpid()
+
+    def registered(_module: Any, _name: str, parameter: Any) -> None:
+        from teson.launch import current
+
+        if os.getpid() == pid and threading.current_thread() is threading.main_thread():
+            sharding = current.runner().sharding
+            assert sharding is not None
+            sharding.shard_on_creation(parameter)
+
+    torch.nn.modules.module.register_module_parameter_registration_hook(registered)
+    torch.autograd.set_multithreading_enabled(False)  # Only the main thread can fetch.
+    TORCH_SHARDED.replace("torch:compile", compiling_unsharded(torch.compile))
+    # So that optimizers and clipping choose the kernels that they do for ordinary tensors.
+    of_optimizers.append(ShardedTensor)
+    of_clipping.append(ShardedTensor)

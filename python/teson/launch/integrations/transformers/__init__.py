@@ -1,0 +1,1 @@
+"""Runs transformers' Trainer, and its subclasses, on several workers."""

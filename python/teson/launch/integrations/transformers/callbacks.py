@@ -1,0 +1,154 @@
+"""Decides where a Trainer's callbacks run.
+
+Events that report run on the leader, and all workers then get what they have changed. Any other may
+change the model, and so runs everywhere, with `is_world_process_zero` true on the leader alone.
+"""
+
+# transformers has few type annotations.
+# mypy: allow-untyped-calls
+from __future__ import annotations
+
+import copy
+import os
+from functools import partial
+from typing import Any, Callable
+
+from transformers.trainer_callback import (
+    CallbackHandler,
+    DefaultFlowCallback,
+    PrinterCallback,
+    TrainerCallback,
+)
+
+from teson.launch import current
+from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
+from teson.launch.state.values import as_data, digest, restore
+
+from .trackers import Trackers, is_tracker
+
+_REPORTING = ("on_log", "on_save", "on_evaluate", "on_predict")
+# These are too early or too frequent for a round.
+_UNSYNCHRONIZED = ("on_init_end", "on_substep_end", "on_prediction_step")
+
+
+def _handles(callback: Any, event: str) -> bool:
+    return getattr(getattr(callback, event, None), "__func__", None) is not getattr(
+        TrainerCallback, event, 0
+    )
+
+
+class LineProgressCallback(PrinterCallback):
+    """Takes the place of the progress bar, since the run has a progress line of its own."""
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **details: Any) -> None:
+        # Unlike the bar, its base class would remove "total_flos" from everybody's logs.
+        super().on_log(args, state, control, dict(logs), **details)
+
+
+class JobCallbackHandler(CallbackHandler):
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self.trackers = Trackers()
+        # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
+        self.epoch_start: dict[str, Any] = {}
+        self.entering: dict[str, Any] | None = None
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **details: Any) -> Any:
+        vars(state).update(self.entering or {})
+        self.epoch_start = {"epoch": state.epoch, "global_step": state.global_step}
+        self.entering = None
+        return super().on_epoch_begin(args, state, control, **details)
+
+    def call_event(self, event: str, args: Any, state: Any, control: Any, **details: Any) -> Any:
+        runner = current.runner()
+        callbacks = [each for each in self.callbacks if _handles(each, event)]
+        call = partial(self._call, callbacks, event, args, state, control, details)
+        if all(type(each) is DefaultFlowCallback for each in callbacks):
+            return call()
+        if runner.is_local:
+            # If a callback has called the trainer on all workers, the leader reports for them.
+            is_silent = runner.defers_to_leader and event in _REPORTING
+            return control if is_silent else call()
+        if event in _REPORTING:
+            self._report(call, state, control, details)
+            return control
+        with runner.locally(event, replicated=True):
+            control = call()
+        if event not in _UNSYNCHRONIZED:
+            # A callback may have stopped the training by its clock.
+            flags, self.trackers.runs = runner.once(lambda: (vars(control), self.trackers.runs))
+            vars(control).update(flags)
+        return control
+
+    def _call(
+        self, callbacks: list[Any], event: str, args: Any, state: Any, control: Any, details: Any
+    ) -> Any:
+        leads = current.runner().workers.leads
+        state.is_world_process_zero = state.is_local_process_zero = leads
+
+        def tell(listeners: list[Any], name: str, **keywords: Any) -> Any:
+            handler = copy.copy(self)
+            handler.callbacks = listeners
+            return CallbackHandler.call_event(handler, name, args, state, control, **keywords)
+
+        control = tell([each for each in callbacks if not is_tracker(each)], event, **details)
+        trackers = [each for each in callbacks if is_tracker(each)]
+        if not trackers or not leads or os.environ.get("TESON_NO_TRACKERS"):
+            return control
+        for tracker in trackers:
+            self.trackers.begin(tracker, partial(tell, [tracker], "on_train_begin"))
+        if event == "on_log":
+            log = partial(tell, trackers, event, **details)
+            self.trackers.log_once(state.global_step, details["logs"], log)
+        elif event != "on_train_begin":
+            tell(trackers, event, **details)
+        return control
+
+    def _report(self, call: Callable[[], Any], state: Any, control: Any, details: Any) -> None:
+        groups = getattr(self.optimizer, "param_groups", [])
+        first_line, has_run_here = max(len(state.log_history) - 1, 0), False
+
+        def report() -> dict[str, Any]:
+            nonlocal has_run_here
+            has_run_here = True
+            before = [{name: _stamp(v) for name, v in each.items()} for each in self.own_state()]
+            flags = vars(call())
+            changed = [
+                {name: value for name, value in now.items() if _stamp(value) != old.get(name)}
+                for now, old in zip(self.own_state(), before)
+            ]
+            return {
+                "control": flags,
+                "lines": as_data(state.log_history[first_line:]),
+                "details": as_data(details),
+                "callbacks": changed,
+                "runs": self.trackers.runs,
+                "rates": [group.get("lr") for group in groups],
+            }
+
+        result = current.runner().once(report)
+        vars(control).update(result["control"])
+        if has_run_here:
+            return
+        state.log_history[first_line:], self.trackers.runs = result["lines"], result["runs"]
+        for name, value in details.items():
+            restore(value, result["details"][name])
+        self.load_own_state(result["callbacks"])
+        for group, rate in zip(groups, result["rates"]):
+            group["lr"] = rate
+
+    def own_callbacks(self) -> list[Any]:
+        return [each for each in self.callbacks if not is_tracker(each)]
+
+    def own_state(self) -> list[Attributes]:
+        return [attributes_of(each) for each in self.own_callbacks()]
+
+    def load_own_state(self, states: list[Attributes]) -> None:
+        for callback, attributes in zip(self.own_callbacks(), states):
+            load_attributes(callback, attributes)
+
+
+def _stamp(value: Any) -> object:
+    """Tells whether a value has changed, without reading its tensors."""
+    tensors: list[Any] = []
+    return digest(value, tensors), [(id(each), each._version) for each in tensors]

@@ -1,0 +1,81 @@
+"""Runs transformers' tracker callbacks on the leader, and in the same run under a new leader."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import pathlib
+from typing import Any, Callable
+
+from teson.launch.runtime import process
+from teson.launch.state.values import digest
+
+_TIMINGS = ("_runtime", "_per_second", "_time")
+_numbers = itertools.count()
+
+# By callback: the variable that makes it resume a run, and where it has the run's identity.
+_RUNS: dict[str, tuple[str, Callable[[Any], str]]] = {
+    "WandbCallback": ("WANDB_RUN_ID", lambda tracker: tracker._wandb.run.id),
+    "MLflowCallback": ("MLFLOW_RUN_ID", lambda tracker: tracker._ml_flow.active_run().info.run_id),
+    "TensorBoardCallback": ("TENSORBOARD_LOGGING_DIR", lambda tracker: tracker.logging_dir),
+}
+
+
+def is_tracker(callback: Any) -> bool:
+    return any(
+        cls.__module__.startswith("transformers.integrations") for cls in type(callback).__mro__
+    )
+
+
+class Trackers:
+    """The experiment trackers of one trainer, and the identities of their runs."""
+
+    def __init__(self) -> None:
+        assert process.current is not None
+        self._folder = pathlib.Path(process.current.settings["run_dir"], "trackers")
+        self._number = next(_numbers)
+        self.runs: dict[str, str] = {}  # identities, by callback
+        self._begun: list[Any] = []
+        self._lines: set[str] | None = None
+
+    def begin(self, tracker: Any, on_train_begin: Callable[[], object]) -> None:
+        """Does nothing if this process has begun the tracker before."""
+        if any(tracker is each for each in self._begun):
+            return
+        self._begun.append(tracker)
+        name = next((cls.__name__ for cls in type(tracker).__mro__ if cls.__name__ in _RUNS), None)
+        if name is None:
+            on_train_begin()
+            return
+        variable, identity_of = _RUNS[name]
+        # The file outlives a loss of all workers before the first checkpoint.
+        note = self._folder / f"{self._number}-{name}"
+        identity = self.runs.get(name) or (note.read_text() if note.exists() else None)
+        environment = dict(os.environ)
+        if identity:
+            os.environ.update({variable: identity, "WANDB_RESUME": "allow"})
+            if hasattr(tracker, "logging_dir"):
+                tracker.logging_dir = identity
+        on_train_begin()
+        for each in (variable, "WANDB_RESUME"):
+            os.environ.pop(each, None)
+            os.environ.update({each: environment[each]} if each in environment else {})
+        with contextlib.suppress(AttributeError):  # It is switched off, and has no run.
+            self.runs[name] = str(identity_of(tracker))
+            self._folder.mkdir(exist_ok=True)
+            note.with_suffix(".partial").write_text(self.runs[name])
+            note.with_suffix(".partial").replace(note)
+
+    def log_once(self, step: int, logs: dict[str, Any], log: Callable[[], object]) -> None:
+        """Steps that are repeated after a rollback have the same lines, but for their timings."""
+        line = str(digest([step, {k: v for k, v in logs.items() if not k.endswith(_TIMINGS)}]))
+        file = self._folder / f"{self._number}-lines"
+        if self._lines is None:
+            self._lines = set(file.read_text().split()) if file.exists() else set()
+        if line in self._lines:
+            return
+        log()
+        self._folder.mkdir(exist_ok=True)
+        with file.open("a") as lines:
+            print(line, file=lines)

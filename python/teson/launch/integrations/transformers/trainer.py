@@ -1,0 +1,212 @@
+"""Divides a Trainer's microbatches and evaluation batches among the workers."""
+
+from __future__ import annotations
+
+import collections
+from typing import TYPE_CHECKING, Any, Callable
+
+from teson.launch import Refusal, current
+from teson.launch.integrations import files
+from teson.launch.runtime import randomness
+from teson.launch.step.rounds import RoundKind
+
+from .changes import AttributeRecorder, apply_changes, plain
+from .data import EvaluationWindows, SeededStream, seed_batches
+from .state import TrainerRun
+
+_Base: Any = Any if TYPE_CHECKING else object
+
+_JOINING = "the job's state"  # in the place of a checkpoint to resume from
+
+
+def _on_leader(name: str) -> Callable[..., Any]:
+    def method(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        call = getattr(super(DistributedStepMixin, self), name)
+        return files.on_leader(lambda: call(*arguments, **keywords))
+
+    return method
+
+
+class DistributedStepMixin(_Base):  # type: ignore[misc]
+    """Makes the microbatches of gradient accumulation the items of a step. Mixins for other
+    libraries' trainers override the members that begin with `_teson_`."""
+
+    preprocess_logits_for_metrics: Any
+    _teson_counters: tuple[str, ...] = ()  # attributes that items add to, and read only to log them
+
+    save_model = _on_leader("save_model")
+    save_metrics = _on_leader("save_metrics")
+    save_state = _on_leader("save_state")
+    create_model_card = _on_leader("create_model_card")
+    push_to_hub = _on_leader("push_to_hub")
+
+    def __getattribute__(self, name: str) -> Any:
+        variables = object.__getattribute__(self, "__dict__")
+        if name == "_teson":
+            return variables.get(name) or variables.setdefault(name, TrainerRun(self))
+        if "_teson" in variables and variables["_teson"].recording:
+            variables["_teson"].recording.reads[name] += 1
+        return super().__getattribute__(name)
+
+    def hyperparameter_search(self, *_: Any, **__: Any) -> None:
+        raise Refusal("`teson launch` does not support hyperparameter_search(); launch each trial")
+
+    def _init_training_state(self, *arguments: Any, **keywords: Any) -> Any:
+        start, saved = super()._init_training_state(*arguments, **keywords), self._teson.saved
+        return (saved["epoch"], saved["batches"]) if saved else start
+
+    def _run_epoch(self, **arguments: Any) -> None:
+        run, epoch = self._teson, arguments["epoch"]
+        run.keep_optimizer()
+        loader = seed_batches(arguments["train_dataloader"], epoch, is_joining=bool(run.saved))
+        if run.saved:
+            randomness.set_state(run.saved["epoch_random"])
+            arguments["resume_from_checkpoint"], self.args.ignore_data_skip = _JOINING, False
+        is_first = epoch == arguments["epochs_trained"]
+        run.epoch, run.epoch_random = epoch, randomness.get_state()
+        run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
+        super()._run_epoch(**{**arguments, "train_dataloader": loader})
+
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        if not isinstance(dataloader, SeededStream):
+            return super().get_resumed_dataloader(dataloader, num_batches)
+        dataloader.skipped = num_batches
+        return dataloader
+
+    def _load_rng_state(self, checkpoint: Any) -> None:
+        if checkpoint is not _JOINING:
+            super()._load_rng_state(checkpoint)
+
+    def get_batch_samples(self, *arguments: Any, **keywords: Any) -> Any:
+        batches, count = super().get_batch_samples(*arguments, **keywords)
+        if batches:
+            self._teson.begin_step(batches)
+        return batches, count
+
+    def training_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
+        """A step's first call computes all its microbatches. The others hand out their losses."""
+        runner, run, step = current.runner(), self._teson, super().training_step
+        if runner.is_local:
+            return step(model, inputs, *others, **keywords)
+        if not run.microbatches and not run.losses:
+            raise Refusal(
+                f"`teson launch` cannot follow the training loop of {type(self).__name__}"
+            )
+        if not run.losses:
+            model.train()
+            if callable(getattr(self.optimizer, "train", None)):
+                self.optimizer.train()
+            batches, run.microbatches = self._teson_prepare_step(run.microbatches), []
+            gradient_state = self.accelerator.gradient_state
+            syncs = gradient_state.sync_gradients
+
+            def compute(number: int) -> Any:
+                gradient_state._set_sync_gradients(number + 1 == len(batches))
+                return step(model, batches[number], *others, **keywords)
+
+            run.losses = collections.deque(
+                self._teson_divide(RoundKind.accumulate, compute, batches)
+            )
+            gradient_state._set_sync_gradients(syncs)
+        return run.losses.popleft()
+
+    def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
+        """Runs on all workers before a step, and returns the microbatches to train on."""
+        return batches
+
+    def _teson_scratch(self, number: int, count: int) -> dict[str, Any]:
+        """Returns attributes to set while microbatch `number` of `count` runs."""
+        return {}
+
+    def _teson_apply(self, changes: list[Any]) -> None:
+        """Makes one item's changes to the trainer's attributes on this worker."""
+        apply_changes(self, changes)
+
+    def _teson_divide(
+        self, kind: RoundKind, function: Callable[[int], Any], items: list[Any]
+    ) -> list[Any]:
+        """Runs a round whose items may change the trainer. `function` takes an item's index."""
+        runner, run = current.runner(), self._teson
+        if runner.is_local:
+            return [function(number) for number in range(len(items))]
+
+        def recorded(number: int) -> dict[str, Any]:
+            scratch = (
+                self._teson_scratch(number, len(items)) if kind == RoundKind.accumulate else {}
+            )
+            run.recording, run.logs = AttributeRecorder(self, scratch), []
+            value = function(number)
+            recording, run.recording = run.recording, None
+            return {
+                "loss": value,
+                "changes": recording.finish(len(items) > 1, self._teson_counters),
+                "logs": plain(run.logs),
+            }
+
+        if kind == RoundKind.accumulate:
+            left = self.state.max_steps - self.state.global_step - 1
+            results = runner.step(recorded, items, overlap=True, steps_left=left)
+        else:
+            results = runner.divide(kind, recorded, items)
+        for result in results:
+            self._teson_apply(result["changes"])
+            for logs in result["logs"]:
+                self.log(logs)
+        return [result["loss"] for result in results]
+
+    def evaluation_loop(self, dataloader: Any, *others: Any, **keywords: Any) -> Any:
+        run = self._teson
+        seed_batches(dataloader, self.state.global_step, is_joining=False)
+        if self.args.batch_eval_metrics:  # Its logits are too large to collect.
+            return super().evaluation_loop(dataloader, *others, **keywords)
+        outer = run.windows, run.preprocess
+        run.windows, run.preprocess = (
+            EvaluationWindows(dataloader),
+            self.preprocess_logits_for_metrics,
+        )
+        self.preprocess_logits_for_metrics = None  # It shrinks the logits before they travel.
+        try:
+            return super().evaluation_loop(run.windows, *others, **keywords)
+        finally:
+            self.preprocess_logits_for_metrics = run.preprocess
+            run.windows, run.preprocess = outer
+
+    def prediction_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
+        run, step = self._teson, super().prediction_step
+        windows = run.windows
+        if windows is None or run.recording or not windows.window:
+            return step(model, inputs, *others, **keywords)
+
+        def predict(number: int) -> Any:
+            batch, is_last = windows.window[number]
+            windows.set_last(is_last)
+            loss, logits, labels = step(model, batch, *others, **keywords)
+            if logits is not None and run.preprocess:
+                logits = run.preprocess(logits, labels)
+            return loss, logits, labels
+
+        if not windows.results:
+            windows.results = self._teson_divide(
+                RoundKind.map, predict, [batch for batch, _ in windows.window]
+            )
+            windows.set_last(windows.window[0][1])
+        return windows.results.pop(0)
+
+    def log(self, logs: dict[str, Any], *others: Any, **keywords: Any) -> None:
+        runner, run = current.runner(), self._teson
+        if run.recording:
+            run.logs.append(logs)
+            return
+        super().log(logs, *others, **keywords)
+        if isinstance(logs.get("eval_loss"), float) and not runner.script.position.target:
+            runner.workers.report_validation_loss(logs["eval_loss"])
+
+    def _save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
+        save = super()._save_checkpoint
+        self.store_flos()
+
+        def save_and_tell() -> Any:
+            save(*arguments, **keywords)
+            return self.state.best_model_checkpoint
+
+        self.state.best_model_checkpoint = files.on_leader(save_and_tell)

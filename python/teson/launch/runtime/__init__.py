@@ -1,0 +1,1 @@
+"""The worker process: its native library, output, random number generators and heap."""

@@ -1,0 +1,31 @@
+"""Finds the line of the script, or of a library, that has called the job."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import sys
+from types import FrameType
+
+
+def is_internal(frame: FrameType) -> bool:
+    """Whether the frame runs code of this package, at any depth."""
+    return f"{frame.f_globals.get('__package__')}.".startswith("teson.launch.")
+
+
+def caller() -> FrameType:
+    """Returns the innermost frame outside this package."""
+    frame = sys._getframe()
+    while frame.f_back and is_internal(frame):
+        frame = frame.f_back
+    return frame
+
+
+def location(frame: FrameType) -> str:
+    """Returns the frame's file and line for messages, as in "train.py:12"."""
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+def source_line(frame: FrameType) -> str:
+    """Returns the code that the frame is running, without a comment."""
+    return linecache.getline(frame.f_code.co_filename, frame.f_lineno).partition("#")[0].strip()

@@ -1,0 +1,104 @@
+"""The C interface of python/script.cpp. It does not import torch, which is slow."""
+
+from __future__ import annotations
+
+import ctypes
+from ctypes import (
+    CFUNCTYPE,
+    POINTER,
+    c_bool,
+    c_char_p,
+    c_double,
+    c_int,
+    c_int64,
+    c_size_t,
+    c_uint64,
+)
+from ctypes import c_void_p as c_pointer
+
+
+class Item(ctypes.Structure):
+    """train::Item."""
+
+    _fields_ = [
+        ("index", c_size_t),
+        ("ranks", c_int),
+        ("gradient", c_pointer),
+        ("is_first", c_bool),
+        ("listener", c_pointer),
+        ("is_audit", c_bool),
+    ]
+
+
+class StepMetrics(ctypes.Structure):
+    """train::StepFigures."""
+
+    _fields_ = [
+        ("loss", c_double),
+        ("learning_rate", c_double),
+        ("gradient_norm", c_double),
+        ("tokens", c_int64),
+        ("gradient_digest", c_uint64),
+        ("router_aux_loss", c_double),
+        ("expert_load_max", c_double),
+        ("expert_load_min", c_double),
+    ]
+
+
+class Round(ctypes.Structure):
+    _fields_ = [
+        ("kind", ctypes.c_uint8),
+        ("claims", c_char_p),
+        ("items", POINTER(c_uint64)),
+        ("item_count", c_size_t),
+        ("elements", c_size_t),
+        ("steps_planned", c_int64),
+        ("is_last", c_bool),
+    ]
+
+
+class WorkerStatus(ctypes.Structure):
+    _fields_ = [("step", c_int64), ("incarnation", c_uint64), ("leads", c_bool)]
+
+
+CALLBACKS = {
+    "compute": CFUNCTYPE(None, POINTER(Item)),
+    "take_gradient": CFUNCTYPE(None, c_pointer, POINTER(StepMetrics)),
+    "digests": CFUNCTYPE(None, c_bool),
+    "save": CFUNCTYPE(None),
+    "lend": CFUNCTYPE(None),
+    "weights_sha256": CFUNCTYPE(None),
+    "flip_bit": CFUNCTYPE(None, c_uint64),
+    "clean_up": CFUNCTYPE(None),
+}
+
+
+class Script(ctypes.Structure):
+    _fields_ = list(CALLBACKS.items())
+
+
+def declare(library: ctypes.CDLL) -> None:
+    for name, (result, *arguments) in {
+        "attach": (c_char_p, POINTER(c_int), POINTER(c_int), POINTER(c_bool)),
+        "open_device": (c_char_p,),
+        "meet": (c_char_p, c_char_p),
+        "transfer": (None, c_pointer, c_size_t),
+        "wait_for_transfers": (None,),
+        "join": (c_size_t, POINTER(Script), c_char_p, c_int64),
+        "part_size": (c_uint64, c_size_t),
+        "read": (None, c_size_t, c_uint64, c_pointer, c_size_t),
+        "round": (None, POINTER(Round)),
+        "value": (c_pointer, c_size_t, POINTER(c_size_t)),
+        "boundary": (None,),
+        "end": (None, c_char_p),
+        "fail": (None, c_char_p, c_bool),
+        "standing": (None, POINTER(WorkerStatus)),
+        "answer": (None, c_char_p, c_size_t),
+        "allocate": (c_pointer, c_size_t),
+        "lend": (None, c_pointer, c_size_t),
+        "final": (None, c_pointer, c_size_t, c_size_t),
+        "print": (None, POINTER(c_uint64), c_bool, c_char_p),
+        "validation_loss": (None, c_double),
+    }.items():
+        function = getattr(library, f"teson_script_{name}")
+        function.restype, function.argtypes = result, arguments

@@ -1,0 +1,84 @@
+"""This process as a worker of `teson launch`, as far as that needs no torch."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import gc
+import io
+import json
+import os
+import traceback
+from types import FrameType
+from typing import Any, NoReturn
+
+from teson.common.library import open_library
+from teson.common.problems import words_of
+from teson.launch import Refusal
+from teson.replay import replayed_step
+
+from . import native
+from .call_site import is_internal
+from .output import Output
+
+# At the default, garbage collection takes a seventh of the time to import torch and transformers.
+_STARTUP_GC_THRESHOLD = 200_000
+
+
+class Process:
+    """The connection to the controller. Its constructor waits for the run's settings."""
+
+    def __init__(self, with_libtorch: bool) -> None:
+        self.library, refusal = open_library(with_libtorch)
+        native.declare(self.library)
+        replica, shard, others_train = ctypes.c_int(), ctypes.c_int(), ctypes.c_bool()
+        settings = self.library.teson_script_attach(replica, shard, others_train)
+        self.shard = shard.value
+        self.settings: dict[str, Any] = json.loads(settings)
+        self.replayed_step = replayed_step(self.settings)
+        self.is_first_try = not others_train.value  # nobody has got further in this session
+        is_first = replica.value == self.shard == 0
+        self.output = Output(self.library, speaks=self.is_first_try and is_first)
+        self.pid = os.getpid()
+        self._gc_thresholds = gc.get_threshold()
+        gc.set_threshold(_STARTUP_GC_THRESHOLD)
+        if refusal:
+            self.fail(Refusal(str(refusal).partition(", or set train.route")[0]))
+
+    def end_startup(self) -> None:
+        if gc.get_threshold()[0] == _STARTUP_GC_THRESHOLD:  # or else the script has set its own
+            gc.set_threshold(*self._gc_thresholds)
+
+    def fail(self, error: BaseException) -> NoReturn:
+        """Ends the process. Unless a restart might help, that also ends the run."""
+        if isinstance(error, Refusal):
+            message = str(error)
+        elif isinstance(error, SystemExit):
+            message = f"the script has exited with {error.code!r}"
+        else:
+            trace = error.__traceback__
+            while trace and trace.tb_next and _is_ours(trace.tb_frame):
+                trace = trace.tb_next
+            traceback.print_exception(type(error), error, trace)
+            message = words_of(error)
+        may_pass = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
+        is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
+        self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
+        raise AssertionError
+
+
+def run_exit_handlers() -> None:
+    """Does what the interpreter would at its exit: trackers and open files have buffered data."""
+    atexit._run_exitfuncs()
+    for each in gc.get_objects():
+        if issubclass(type(each), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
+            with contextlib.suppress(OSError, ValueError):  # It is closed, or a broken pipe.
+                each.flush()
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return is_internal(frame) or frame.f_globals.get("__name__") == "runpy"
+
+
+current: Process | None = None

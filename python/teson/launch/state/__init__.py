@@ -1,0 +1,1 @@
+"""The state of a script: how it is found, compared, serialized and restored."""

@@ -1,0 +1,69 @@
+"""The state that trainers and callbacks hold in their attributes, for want of a `state_dict`."""
+
+from __future__ import annotations
+
+import sys
+import sysconfig
+import types
+from typing import Any
+
+import torch
+
+from teson.launch import Refusal
+
+from .registry import GENERATORS, load_state, state_of
+from .values import is_data, restore
+
+NOT_STATE = ("train_dataset", "eval_dataset", "data_collator", "_teson")
+_LIBRARIES = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_DEPTH_MAX = 3
+# The job keeps these under names of their own, or they are made from the script's arguments.
+_KEPT_OTHERWISE = (
+    torch.nn.Module,
+    torch.optim.Optimizer,
+    torch.optim.lr_scheduler.LRScheduler,
+    torch.utils.data.Dataset,
+    torch.utils.data.DataLoader,
+)
+
+Attributes = dict[str, tuple[str, Any]]  # "data", "state" or "helper", and what was saved
+
+
+def _is_helper(value: Any) -> bool:
+    """An object of one of the script's own classes."""
+    if hasattr(value, "callback_handler") or hasattr(value, "to_dict"):  # a trainer, or settings
+        return False
+    module = type(value).__module__
+    file = (
+        None if module.startswith("teson.") else getattr(sys.modules.get(module), "__file__", None)
+    )
+    is_own = file is not None and not file.startswith(_LIBRARIES) and "-packages" not in file
+    return hasattr(value, "__dict__") and (is_own or isinstance(value, types.SimpleNamespace))
+
+
+def attributes_of(owner: Any, depth: int = 1) -> Attributes:
+    found: Attributes = {}
+    for name, value in getattr(owner, "__dict__", {}).items():
+        if name in NOT_STATE or isinstance(value, _KEPT_OTHERWISE):
+            continue
+        if is_data(value):
+            found[name] = "data", value
+        elif isinstance(value, GENERATORS) or hasattr(type(value), "load_state_dict"):
+            found[name] = "state", state_of(value)
+        elif depth < _DEPTH_MAX and _is_helper(value):
+            found[name] = "helper", attributes_of(value, depth + 1)
+    return found
+
+
+def load_attributes(owner: Any, attributes: Attributes) -> None:
+    for name, (kind, saved) in attributes.items():
+        present = vars(owner).get(name)
+        if kind == "data":
+            vars(owner)[name] = restore(present, saved)
+        elif present is None:
+            raise Refusal(
+                f"{type(owner).__name__}.{name} was made during the training, so a new worker "
+                "has nothing to load its state into; make it before the first step"
+            )
+        else:
+            load_state(present, saved) if kind == "state" else load_attributes(present, saved)

@@ -1,0 +1,137 @@
+"""An item runs on one worker only, so what it does to the kept modules is undone there. Where that
+is well defined, the changes travel with its value, and are then made on all workers."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from teson.launch import Refusal
+
+from .registry import StateRegistry, persistent_buffers
+
+Changes = dict[str, Any]
+_NUMBERS = (int, float)
+
+
+def _are_same(variables: dict[str, Any], before: dict[str, Any]) -> bool:
+    same_keys = len(variables) == len(before)
+    return same_keys and all(map(operator.is_, variables.values(), before.values()))
+
+
+def _undo_attributes(variables: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
+    """Returns the numbers and tensors that have changed. A cache, such as RoPE's table for the
+    longest sequence so far, would make results depend on a worker's earlier items."""
+    changed = {}
+    for key, value in list(variables.items()):
+        old = before.get(key)
+        is_number = type(value) in _NUMBERS and (type(old) not in _NUMBERS or value != old)
+        if is_number or (isinstance(value, torch.Tensor) and value is not old):
+            changed[key] = variables.pop(key)
+            variables.update({key: old} if key in before else {})
+    return changed
+
+
+def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
+    """Removing a parametrization registers its weight anew, as the last."""
+    if list(parameters) != order and parameters.keys() == set(order):
+        parameters.update({name: parameters.pop(name) for name in order})
+
+
+class ItemIsolation:
+    """Isolates the items of one round. Only that of a `once` may change parameters and settings."""
+
+    def __init__(self, registry: StateRegistry, call: str, may_write: bool) -> None:
+        self._call, self._may_write = call, may_write
+        self._modules, self._latches = registry.modules(), registry.latches
+        self._norms: list[Any] = [
+            module
+            for module in self._modules
+            if isinstance(module, torch.nn.modules.batchnorm._NormBase)
+            and module.track_running_stats
+        ]
+        statistics = {buffer for norm in self._norms for buffer in norm.buffers()}
+        self._names = {t: name for t, name in registry.tensors().items() if t not in statistics}
+
+    def _refuse(self, name: str) -> None:
+        raise Refusal(
+            f"an item of {self._call} has changed {name} on one worker only; return what the "
+            "change needs, and make it after the call"
+        )
+
+    @contextmanager
+    def item(self) -> Iterator[Changes]:
+        """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
+        modules = [(dict(vars(module)), dict(module._buffers)) for module in self._modules]
+        tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
+        orders = [list(module._parameters) for module in self._modules]
+        norms = [{key: each.clone() for key, each in persistent_buffers(n)} for n in self._norms]
+        changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
+        yield changes
+        for module, order in zip(self._modules, orders):
+            _restore_order(module._parameters, order)
+        for index, (module, (variables, buffers)) in enumerate(zip(self._modules, modules)):
+            vars(module)["training"] = variables["training"]
+            if _are_same(vars(module), variables) and _are_same(module._buffers, buffers):
+                continue
+            for key, value in vars(module).items():
+                if isinstance(value, bool) and value is not variables.get(key):
+                    self._latches.setdefault(module, set()).add(key)
+            replaced = _undo_attributes(module._buffers, buffers)
+            changed = _undo_attributes(vars(module), variables)
+            is_cache = replaced or any(type(value) not in _NUMBERS for value in changed.values())
+            lasting = (replaced.keys() & buffers.keys()) - module._non_persistent_buffers_set
+            if changed and not is_cache and self._may_write:
+                changes["numbers"][index] = changed
+            elif names := lasting or (not is_cache and changed.keys() & variables.keys()):
+                self._refuse(f"{type(module).__name__}.{min(names)}")
+        for index, (norm, old) in enumerate(zip(self._norms, norms)):
+            if not all(torch.equal(getattr(norm, key), each) for key, each in old.items()):
+                changes["statistics"][index] = {key: getattr(norm, key).clone() for key in old}
+                for key, each in old.items():
+                    getattr(norm, key).copy_(each)
+        for index, (tensor, (version, is_trained)) in enumerate(zip(self._names, tensors)):
+            if tensor._version != version:
+                changes["tensors"][index] = tensor.detach()
+            if tensor.requires_grad != is_trained:
+                changes["trainable"][index] = tensor.requires_grad
+            if tensor._version != version and not self._may_write:
+                self._refuse(self._names[tensor])
+            if not self._may_write and index in changes["trainable"]:
+                tensor.requires_grad_(not changes["trainable"].pop(index))
+
+    @torch.no_grad()
+    def merge(self, by_item: list[Changes]) -> None:
+        """Makes the changes of all items, as one process would have."""
+        tensors = list(self._names)
+        for changes in by_item:
+            for index, numbers in changes["numbers"].items():
+                vars(self._modules[index]).update(numbers)
+            for index, value in changes["tensors"].items():
+                tensors[index].copy_(value)
+            for index, is_trained in changes["trainable"].items():
+                tensors[index].requires_grad_(is_trained)
+        for index, norm in enumerate(self._norms):
+            news = [each["statistics"][index] for each in by_item if index in each["statistics"]]
+            old = {key: each.clone() for key, each in persistent_buffers(norm)} if news else {}
+            for new in news:
+                _add_statistics(norm, old, new)
+
+
+def _add_statistics(norm: Any, old: dict[str, torch.Tensor], new: dict[str, torch.Tensor]) -> None:
+    """An item has turned `old` into `new`. Earlier items have changed `norm` since."""
+    before, tracked = int(old["num_batches_tracked"]), int(norm.num_batches_tracked)
+    passes = int(new["num_batches_tracked"]) - before
+    for key in ("running_mean", "running_var"):
+        buffer = getattr(norm, key)
+        if norm.momentum is None:
+            added = new[key] * (before + passes) - old[key] * before
+            buffer.copy_((buffer * tracked + added) / (tracked + passes))
+        else:
+            decay = (1 - norm.momentum) ** max(passes, 1)
+            buffer.copy_(new[key] + decay * (buffer - old[key]))
+    norm.num_batches_tracked += passes

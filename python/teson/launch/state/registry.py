@@ -1,0 +1,280 @@
+"""The objects that a script keeps: what is compared between workers, saved and loaded."""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import random
+import weakref
+from collections.abc import Container, Iterator
+from typing import Any, Callable
+
+import numpy
+import torch
+
+from teson.launch import Refusal
+from teson.launch.tensor.sharded_tensor import owner_of
+
+from .values import TensorSlot, ValueReader, ValueWriter, checksums, dense, digest, restore
+
+_EXTRA = "_extra_state"
+_DIGEST_PARTS = 8  # ShardedState::digest_parts
+GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
+
+
+class UncomparedState:
+    """State that may differ between workers, since it has timings. The leader's is saved."""
+
+
+def state_of(kept: Any) -> Any:
+    if isinstance(kept, (torch.Generator, numpy.random.RandomState)):
+        return kept.get_state()
+    if isinstance(kept, numpy.random.Generator):
+        return kept.bit_generator.state
+    if isinstance(kept, random.Random):
+        return kept.getstate()
+    return kept if isinstance(kept, (dict, list)) else kept.state_dict()
+
+
+def load_state(kept: Any, state: Any) -> None:
+    if isinstance(kept, (torch.Generator, numpy.random.RandomState)):
+        kept.set_state(state)
+    elif isinstance(kept, numpy.random.Generator):
+        kept.bit_generator.state = state
+    elif isinstance(kept, random.Random):
+        kept.setstate(state)
+    elif isinstance(kept, (dict, list)):
+        restore(kept, state)
+    else:
+        kept.load_state_dict(state)
+    if isinstance(kept, torch.optim.Optimizer) and "state" in state:
+        # load_state_dict has rounded fp32 state to the dtype of a bf16 parameter.
+        parameters = _parameters_of(kept)
+        kept.state.update({parameters[i]: s for i, s in state["state"].items() if i in parameters})
+
+
+def _parameters_of(optimizer: torch.optim.Optimizer) -> dict[Any, torch.Tensor]:
+    return dict(enumerate(each for group in optimizer.param_groups for each in group["params"]))
+
+
+def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
+    if not isinstance(kept, torch.optim.Optimizer) or "state" not in saved:
+        return source.load(saved)
+    owners = {index: owner_of(each) for index, each in _parameters_of(kept).items()}
+    state = {index: source.load(each, owners.get(index)) for index, each in saved["state"].items()}
+    return source.load({**saved, "state": None}) | {"state": state}
+
+
+def persistent_buffers(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    for name, buffer in module._buffers.items():
+        if buffer is not None and name not in module._non_persistent_buffers_set:
+            yield name, buffer
+
+
+def tensors_of(kept: torch.nn.Module | torch.Tensor) -> dict[str, torch.Tensor]:
+    if isinstance(kept, torch.Tensor):
+        return {"": kept}
+    tensors: dict[str, torch.Tensor] = dict(kept.named_parameters())
+    for path, module in kept.named_modules():
+        tensors |= {f"{path}.{name}".lstrip("."): each for name, each in persistent_buffers(module)}
+    return tensors
+
+
+def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, Any]:
+    """Its mode, numbers such as a dropout rate that a schedule sets, and its extra state."""
+    numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
+    settings = {key: each for key, each in numbers if key not in latches}
+    if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
+        settings[_EXTRA] = module.get_extra_state()
+    return settings
+
+
+def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
+    if _EXTRA in settings:
+        module.set_extra_state(settings.pop(_EXTRA))
+    for key, value in settings.items():
+        # A private flag that a new module lacks is a latch that was set outside the items.
+        if key in vars(module) or not (key.startswith("_") and isinstance(value, bool)):
+            vars(module)[key] = value
+
+
+class StateRegistry:
+    """The kept objects by name. Frozen parameters that never changed are compared, not saved."""
+
+    def __init__(self, shard: Callable[[Any], object] = lambda _: None) -> None:
+        """`shard` gets each new module and trainable tensor."""
+        self._shard = shard
+        self.objects: dict[str, Any] = {}
+        # Flags by which a module notes what it has set up in this process, such as its hooks.
+        self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
+        self.latches = weakref.WeakKeyDictionary()
+        self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
+        self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
+
+    def add(self, name: str, kept: Any, is_initial: bool) -> None:
+        """`is_initial`: no step has been taken, so a replacement will have the same values."""
+        parts: list[tuple[Any, Any]] = []
+        if isinstance(kept, (dict, list, tuple)):
+            parts += kept.items() if isinstance(kept, dict) else enumerate(kept)
+        if parts and all(hasattr(part, "state_dict") for _, part in parts):
+            for key, part in parts:
+                self.add(f"{name}[{key!r}]", part, is_initial)
+            return
+        has_methods = hasattr(kept, "state_dict") and hasattr(kept, "load_state_dict")
+        if not has_methods and not isinstance(kept, (dict, list, torch.Tensor, *GENERATORS)):
+            raise Refusal(
+                f"job.keep({name}=...) cannot restore a {type(kept).__name__} in place; put it "
+                "into a dict, or give it state_dict() and load_state_dict()"
+            )
+        if self.objects.get(name) is kept:
+            return
+        self.objects[name], self._constants[name] = kept, {}
+        if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
+            self._shard(kept)
+        if is_initial and isinstance(kept, torch.nn.Module):
+            frozen = {key: p for key, p in kept.named_parameters() if not p.requires_grad}
+            self._constants[name] = dict(zip(frozen, checksums(frozen.values())))
+
+    def of_type(self, kind: Any) -> dict[str, Any]:
+        return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
+
+    def modules(self) -> list[torch.nn.Module]:
+        roots = self.of_type(torch.nn.Module).values()
+        return list(dict.fromkeys(module for root in roots for module in root.modules()))
+
+    def _weights(self) -> dict[str, dict[str, torch.Tensor]]:
+        kept = self.of_type((torch.nn.Module, torch.Tensor))
+        return {name: tensors_of(each) for name, each in kept.items()}
+
+    def tensors(self) -> dict[torch.Tensor, str]:
+        """Parameters and buffers with their names, each once."""
+        found: dict[torch.Tensor, str] = {}
+        for name, tensors in self._weights().items():
+            for key, tensor in tensors.items():
+                found.setdefault(tensor, f"{name}.{key}".rstrip("."))
+        return found
+
+    def trainable(self) -> dict[torch.Tensor, str]:
+        """Returns the tensors that require a gradient, with their names."""
+        return {tensor: name for tensor, name in self.tensors().items() if tensor.requires_grad}
+
+    def fingerprint(self) -> tuple[dict[str, int], dict[str, list[torch.Tensor]]]:
+        """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
+        digests: dict[str, int] = {}
+        tensors: dict[str, list[torch.Tensor]] = {}
+        weights = self._weights()
+        for name, kept in self.objects.items():
+            if not isinstance(kept, UncomparedState):
+                state = weights[name] if name in weights else state_of(kept)
+                digests[name] = digest(state, tensors.setdefault(name, []))
+        return digests, tensors
+
+    def check(self) -> None:
+        """Raises Refusal if some state is not data, or an optimizer trains what is not kept."""
+        weights, tensors = self._weights(), self.tensors()
+        for name, kept in self.objects.items():
+            if name not in weights:
+                ValueWriter(state_of(kept), f"the state of {name}")
+        for name, optimizer in self.of_type(torch.optim.Optimizer).items():
+            if any(each not in tensors for each in _parameters_of(optimizer).values()):
+                raise Refusal(
+                    f"{name} has a parameter that is in no kept module; pass its module, or "
+                    "the tensor, to job.keep()"
+                )
+
+    def _changed_weights(self) -> dict[str, dict[str, torch.Tensor]]:
+        weights = self._weights()
+        for name, tensors in weights.items():
+            known = {key: value for key, value in self._constants[name].items() if key in tensors}
+            sums = checksums(tensors[key] for key in known)
+            self._constants[name] = {k: s for k, s in zip(known, sums) if s == known[k]}
+            weights[name] = {k: t for k, t in tensors.items() if k not in self._constants[name]}
+        return weights
+
+    def weights_sha256(self) -> str:
+        sha = hashlib.sha256()
+        for tensors in self._changed_weights().values():
+            for tensor in tensors.values():
+                elements = dense(tensor).cpu()
+                sha.update((ctypes.c_char * elements.nbytes).from_address(elements.data_ptr()))
+        return sha.hexdigest()
+
+    def save(self) -> dict[str, Any]:
+        changed, states = self._changed_weights(), {}
+        for name, kept in self.objects.items():
+            if name not in changed:
+                states[name] = state_of(kept)
+                continue
+            tensors = tensors_of(kept)
+            modules = kept.named_modules() if isinstance(kept, torch.nn.Module) else ()
+            states[name] = {
+                "tensors": changed[name],
+                "constants": self._constants[name],
+                "gradients": {key: t.grad for key, t in tensors.items() if t.requires_grad},
+                "settings": {path: _settings_of(m, self.latches.get(m, ())) for path, m in modules},
+            }
+        return states
+
+    def load(self, states: dict[str, Any], source: ValueReader) -> None:
+        if different := states.keys() ^ self.objects.keys():
+            raise Refusal(
+                f"the script keeps other objects than when it was saved: {', '.join(different)}. "
+                "Call job.keep() before the loop, or begin again with --start-anew"
+            )
+        weights = self._weights()
+        for name, tensors in weights.items():
+            self._load_weights(name, tensors, states[name], source)
+        for name, kept in self.objects.items():
+            if name not in weights:
+                load_state(kept, _read_state(kept, states[name], source))
+
+    @torch.no_grad()
+    def _load_weights(
+        self, name: str, tensors: dict[str, torch.Tensor], state: Any, source: ValueReader
+    ) -> None:
+        slots: dict[str, TensorSlot] = state["tensors"]
+        constants = self._constants[name] = state["constants"]
+        different = tensors.keys() ^ {*slots, *constants}
+        for key in tensors.keys() - different:
+            tensor = tensors[key]
+            if key in constants and checksums([tensor]) != [constants[key]]:
+                different.add(key)
+            if key in slots and (slots[key].shape, slots[key].dtype) != (
+                tensor.shape,
+                tensor.dtype,
+            ):
+                different.add(key)
+        if different:
+            raise Refusal(
+                f"{name}.{min(different)} is not what the run was saved with: it has another "
+                "shape or dtype, or is frozen and has other values. Build the same model, or "
+                "begin again with --start-anew"
+            )
+        for key, tensor in tensors.items():
+            if key in slots:
+                tensor.copy_(source.load(slots[key], owner_of(tensor)))
+            tensor.requires_grad_(key in state["gradients"])
+            tensor.grad = source.load(state["gradients"].get(key), owner_of(tensor))
+        for path, settings in source.load(state["settings"]).items():
+            _load_settings(self.objects[name].get_submodule(path), settings)
+
+    def retire(self, name: str, as_name: str) -> None:
+        """A finished training's module is still saved, for as long as the script holds on to it."""
+        self._retired[as_name] = weakref.ref(self.objects.pop(name)), self._constants.pop(name)
+
+    def retired(self) -> dict[str, StateRegistry]:
+        """Returns a registry for each retired module that the script still holds."""
+        found = {}
+        for name, (reference, constants) in self._retired.items():
+            kept = reference()
+            if kept is not None and all(kept is not each for each in self.objects.values()):
+                found[name] = StateRegistry()
+                found[name].latches = self.latches
+                found[name].objects[name], found[name]._constants[name] = kept, constants
+        return found
+
+
+def tensor_digests(tensors: dict[str, list[torch.Tensor]], step: int | None) -> dict[str, int]:
+    """Returns a digest of each object's tensors: with a `step`, of the eighth that is due in it."""
+    part = slice(None) if step is None else slice(step % _DIGEST_PARTS, None, _DIGEST_PARTS)
+    return {f"the tensors of {name}": digest(checksums(t[part])) for name, t in tensors.items()}

@@ -1,0 +1,293 @@
+"""Values and state as bytes: data, never code (docs/formats/checkpoint.md).
+
+A serialized value is the length of its skeleton, the skeleton in the format of actors' messages,
+and the elements of its tensors. So large tensors go straight from and to their own memory. A
+sharded state has such a part for each worker, which ends with the tensors that it owns.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import dataclasses
+import functools
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Callable
+
+import numpy
+import torch
+
+from teson.actor import codec, names
+from teson.launch import Refusal
+from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
+from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
+from teson.program import LIBRARY
+
+Read = Callable[[int, int, int, int], None]  # part, offset, address, size
+_LENGTH_BYTES = 8
+_SCALARS = (type(None), bool, int, float, str, bytes)
+
+
+@names.stored_as("teson.launch.values:Slot")
+@dataclasses.dataclass(frozen=True)
+class TensorSlot:
+    """A tensor in a skeleton."""
+
+    offset: int | tuple[int, ...]  # one for each owner
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    on_device: bool
+    owner: Owner | None = None  # If it has one, `offset` counts from the end of that one's part.
+
+
+def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
+    """Copies containers. Mappings of other classes, such as a model's output, become dicts."""
+    cls = type(value)
+    if cls in _SCALARS:
+        return value
+    if isinstance(value, Mapping):
+        entries = {key: map_leaves(function, item) for key, item in value.items()}
+        return cls(entries) if cls in (collections.OrderedDict, collections.Counter) else entries
+    is_named = isinstance(value, tuple) and hasattr(cls, "_fields")
+    if cls not in (list, tuple, collections.deque) and not is_named:
+        return function(value)
+    items = [map_leaves(function, item) for item in value]
+    if cls is collections.deque:
+        return cls(items, value.maxlen)
+    return cls(*items) if is_named else cls(items)
+
+
+def is_data(value: Any) -> bool:
+    """Whether a value can be saved as a copy. A parameter cannot, since it belongs to a model."""
+    others: list[Any] = []
+    map_leaves(others.append, value)
+    kinds = (torch.Tensor, numpy.ndarray, numpy.generic, set)
+    return all(
+        isinstance(each, kinds) and not isinstance(each, torch.nn.Parameter) for each in others
+    )
+
+
+def as_data(value: Any) -> Any:
+    """Puts None in the place of all that is not data, such as a tracker's image."""
+    return map_leaves(lambda leaf: leaf if is_data(leaf) else None, value)
+
+
+def restore(target: Any, saved: Any) -> Any:
+    """Returns `saved`, in the containers of `target` if it has the same kinds."""
+    if isinstance(target, dict) and isinstance(saved, dict):
+        for key in target.keys() - saved.keys():
+            del target[key]
+        for key, item in saved.items():
+            has_key = key in target or isinstance(target, collections.defaultdict)
+            target[key] = restore(target[key], item) if has_key else item
+    elif isinstance(target, (list, collections.deque)) and type(saved) is type(target):
+        target.clear()
+        target.extend(saved)
+    else:
+        return saved
+    return target
+
+
+def dense(tensor: torch.Tensor) -> torch.Tensor:
+    return full_tensor(tensor.detach()).to_dense().resolve_conj().resolve_neg().contiguous()
+
+
+class ValueWriter:
+    """Serializes a value, whose tensors must not change meanwhile. Errors call it `subject`."""
+
+    def __init__(self, value: Any, subject: str, keeps_shards: bool = False) -> None:
+        self._tensors: list[torch.Tensor] = []
+        self._owned: list[torch.Tensor] = []
+        self._ends: dict[int, int] | None = collections.Counter() if keeps_shards else None
+        self.size = 0
+        try:
+            skeleton = codec.to_bytes(*codec.encode(map_leaves(self._take, value)))
+        except (TypeError, RecursionError) as error:
+            reason = str(error).partition("the result")[2].partition("): ")[0]
+            raise Refusal(
+                f"{subject}{reason}{')' * ('(' in reason)} is not data, and so can be neither sent "
+                "nor saved; use numbers, strings, tensors, arrays, and containers or dataclasses"
+            ) from None
+        self._head = len(skeleton).to_bytes(_LENGTH_BYTES, "little") + skeleton
+        self.size += len(self._head) + sum(each.nbytes for each in self._owned)
+
+    def _take(self, leaf: Any) -> Any:
+        if not isinstance(leaf, torch.Tensor):
+            return leaf
+        slot = TensorSlot(self.size, leaf.dtype, tuple(leaf.shape), leaf.device.type != "cpu")
+        if isinstance(leaf, ShardedTensor) and leaf.is_local and self._ends is not None:
+            owners, local = leaf.backing.owners, leaf.local()
+            self._owned += [] if local is None else [local]
+            for owner in owners:
+                self._ends[owner] -= leaf.nbytes // len(owners)
+            offsets = tuple(self._ends[owner] for owner in owners)
+            offset = offsets if len(owners) > 1 else offsets[0]
+            return dataclasses.replace(slot, offset=offset, owner=leaf.backing.owner)
+        self._tensors.append(leaf)
+        self.size += leaf.numel() * leaf.element_size()
+        return slot
+
+    def sharded_sizes(self) -> list[int]:
+        """Of the sharded tensors of each owner that has any."""
+        return [-end for _, end in sorted((self._ends or {}).items())]
+
+    def pieces(self) -> Iterator[torch.Tensor]:
+        """Its bytes in host memory, without a copy where they are there already."""
+        yield torch.frombuffer(bytearray(self._head), dtype=torch.uint8)
+        for tensor in (*self._tensors, *reversed(self._owned)):
+            yield dense(tensor).cpu()
+
+    def write(self, address: int) -> None:
+        for piece in self.pieces():
+            ctypes.memmove(address, piece.data_ptr(), piece.nbytes)
+            address += piece.nbytes
+
+    def to_bytes(self) -> bytes:
+        buffer = ctypes.create_string_buffer(self.size)
+        self.write(ctypes.addressof(buffer))
+        return buffer.raw
+
+
+class ValueReader:
+    """Reads the skeleton at once and tensors on demand. Raises ValueError for damaged bytes."""
+
+    def __init__(
+        self, read: Read, sizes: list[int], device: torch.device, group: ShardGroup | None = None
+    ) -> None:
+        self._read, self._sizes, self._device, self._group = read, sizes, device, group
+        # It was saved on another number of shards, or with another degree of expert parallelism.
+        self.has_other_owners = len(sizes) != (group.size if group else 1)
+        self._part = group.rank if group and not self.has_other_owners else 0
+        length = int.from_bytes(self._bytes(0, _LENGTH_BYTES), "little")
+        self.skeleton = codec.decode(memoryview(self._bytes(_LENGTH_BYTES, length)))
+        self._start = _LENGTH_BYTES + length
+
+    def _check(self, part: int, offset: int, size: int) -> None:
+        if min(offset, size) < 0 or offset + size > self._sizes[part]:
+            raise ValueError(f"{size} bytes at {offset} lie outside a value of {self._sizes[part]}")
+
+    def _bytes(self, offset: int, size: int) -> bytes:
+        self._check(self._part, offset, size)
+        buffer = ctypes.create_string_buffer(size)
+        self._read(self._part, offset, ctypes.addressof(buffer), size)
+        return buffer.raw
+
+    def load(self, value: Any, owner: Owner | None = None) -> Any:
+        """Returns a part of the skeleton with its tensors. With `has_other_owners`, they go to
+        `owner`."""
+        return map_leaves(
+            lambda leaf: self._tensor(leaf, owner) if isinstance(leaf, TensorSlot) else leaf, value
+        )
+
+    def _tensor(self, slot: TensorSlot, wanted: Owner | None) -> torch.Tensor:
+        try:
+            like = torch.empty(slot.shape, dtype=slot.dtype, device="meta")
+            slices = self._slices(slot, like.nbytes)
+        except (TypeError, RuntimeError, ZeroDivisionError) as error:
+            raise ValueError(f"no tensor: {slot}") from error
+        device, owner = self._device if slot.on_device else torch.device("cpu"), slot.owner
+        if self.has_other_owners and wanted is not None and (slot.shape or owner is not None):
+            owner = wanted
+        if self._group is None or owner is None:
+            return self._values(slices, like, 0).to(device)
+        owners = tuple(each % self._group.size for each in ranks_of(owner))
+        count, rows = len(owners), (slot.shape or (1,))[0]
+        if len(set(owners)) < count or rows % count or like.nbytes % (8 * count):
+            owners = owners[:1]
+        values = None
+        if self._group.rank in owners:
+            own = like if len(owners) == 1 else like.chunk(count)[0]
+            values = self._values(slices, own, owners.index(self._group.rank) * own.nbytes).to(
+                device
+            )
+        owner = owners if len(owners) > 1 else owners[0]
+        return ShardedTensor.of(self._group, owner, like, device, values)
+
+    def _slices(self, slot: TensorSlot, size: int) -> list[tuple[int, int, int]]:
+        """The part, offset and size of each."""
+        offsets = ranks_of(slot.offset)
+        if slot.owner is None:
+            return [(self._part, self._start + offsets[0], size)]
+        parts = [range(len(self._sizes)).index(owner) for owner in ranks_of(slot.owner)]
+        if len(parts) != len(offsets) or size % len(parts):
+            raise ValueError(f"no tensor: {slot}")
+        return [(p, self._sizes[p] + at, size // len(parts)) for p, at in zip(parts, offsets)]
+
+    def _values(
+        self, slices: list[tuple[int, int, int]], like: torch.Tensor, first: int
+    ) -> torch.Tensor:
+        """Reads from byte `first` of the whole tensor on."""
+        reads = []
+        for index, (part, offset, size) in enumerate(slices):
+            begin, end = max(first, index * size), min(first + like.nbytes, (index + 1) * size)
+            if begin < end:
+                self._check(part, offset, size)
+                reads.append((part, offset + begin - index * size, begin - first, end - begin))
+        tensor = torch.empty(like.shape, dtype=like.dtype, device="cpu")
+        for part, offset, place, size in reads:
+            self._read(part, offset, tensor.data_ptr() + place, size)
+        return tensor
+
+
+def from_bytes(data: bytes, device: torch.device) -> Any:
+    start = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
+
+    def read(_: int, offset: int, address: int, size: int) -> None:
+        ctypes.memmove(address, start + offset, size)
+
+    unpacked = ValueReader(read, [len(data)], device)
+    return unpacked.load(unpacked.skeleton)
+
+
+@functools.cache
+def _hash_function() -> Any:
+    function = ctypes.CDLL(str(LIBRARY)).teson_hash
+    function.argtypes, function.restype = [ctypes.c_void_p, ctypes.c_size_t], ctypes.c_uint64
+    return function
+
+
+def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
+    """Hashes a value, and only the class of what is not data. Tensors go to `tensors`, if given."""
+
+    def describe(leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor) and tensors is not None:
+            tensors.append(leaf)
+            return leaf.shape
+        if isinstance(leaf, torch.Tensor):
+            elements = dense(leaf).cpu()
+            return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
+        if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
+            return leaf.shape, _hash_function()(leaf.tobytes(), leaf.nbytes)
+        if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):
+            return (
+                type(leaf).__name__ if isinstance(leaf, type) else map_leaves(describe, vars(leaf))
+            )
+        return leaf if isinstance(leaf, (numpy.generic, range, slice)) else type(leaf).__name__
+
+    text = repr(map_leaves(describe, value)).encode(errors="replace")
+    return int(_hash_function()(text, len(text)))
+
+
+def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Sums of each tensor's bits, taken on its device. Any flipped bit changes them."""
+    sums: list[Any] = []
+    owned: dict[int, ShardedTensor] = {}
+    for index, tensor in enumerate(tensors):
+        local: torch.Tensor | None = tensor
+        if isinstance(tensor, ShardedTensor) and tensor.is_local:
+            owned[index], local = tensor, tensor.local()
+        sums.append(0 if local is None else _checksum(local))
+    sums = [int(each) for each in sums]
+    if owned:
+        by_rank = next(iter(owned.values())).backing.group.barrier(sums)
+        for index, tensor in owned.items():
+            total = sum(by_rank[owner][index] for owner in tensor.backing.owners)
+            sums[index] = ctypes.c_int64(total).value  # It wraps, as the sum of the whole does.
+    return sums
+
+
+def _checksum(tensor: torch.Tensor) -> torch.Tensor:
+    data = dense(tensor).view(-1)
+    data = (data.clone() if data.storage_offset() else data).view(torch.uint8)
+    words = len(data) // 8 * 8
+    return data[:words].view(torch.int64).sum() + data[words:].sum()

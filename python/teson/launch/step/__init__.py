@@ -1,0 +1,1 @@
+"""Training steps and other rounds, and the script's position among them."""

@@ -1,0 +1,152 @@
+"""Moves gradients from autograd to a lane's flat fp32 buffer, and their sum back to `.grad`."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+
+from teson.launch import Refusal
+from teson.launch.tensor.shard_group import Owner
+from teson.launch.tensor.sharded_tensor import owner_of
+
+from .expert_routing import expert_weights
+from .rounds import Item
+
+_ALIGNMENT = 16  # train::flat_alignment
+
+
+def exact_norm(gradient: torch.Tensor) -> float:
+    return float(torch.linalg.vector_norm(gradient.detach(), dtype=torch.float64))
+
+
+class FlatGradients:
+    """The layout of one step's gradients in a flat buffer. The all-reduce overlaps a backward pass
+    only once an item has shown that the script leaves each gradient as autograd has first made
+    it."""
+
+    def __init__(self, names: dict[torch.Tensor, str], may_overlap: bool | None) -> None:
+        """`may_overlap` is None while that is not known."""
+        self.may_overlap = may_overlap
+        self._parameters, self._names = list(names), list(names.values())
+        for parameter, name in names.items():
+            if parameter.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+                raise Refusal(
+                    f"{name} is {parameter.dtype}, but gradients are summed in float32; "
+                    "convert it to float32, bfloat16 or float16"
+                )
+        self._shapes = [self._shape_here(each) for each in self._parameters]
+        counts = (each.numel() for each in self._shapes)
+        self._offsets = list(itertools.accumulate((n + -n % _ALIGNMENT for n in counts), initial=0))
+        self.elements = max(self._offsets[-1], _ALIGNMENT)
+
+    def layout(self) -> list[tuple[int, Owner | None]]:
+        return [(each.numel(), owner_of(each)) for each in self._parameters]
+
+    def _shape_here(self, parameter: torch.Tensor) -> torch.Size:
+        return parameter.shape
+
+    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+        return self._view(total, index)
+
+    def _of_all_shards(self, squares: list[float]) -> list[float]:
+        return squares
+
+    def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
+        before = [parameter.grad for parameter in self._parameters]
+        for parameter, gradient in zip(self._parameters, gradients):
+            parameter.grad = gradient
+        return before
+
+    def _view(self, flat: torch.Tensor, index: int) -> torch.Tensor:
+        shape, offset = self._shapes[index], self._offsets[index]
+        return flat[offset : offset + shape.numel()].view(shape)
+
+    @torch.no_grad()
+    def _store(self, item: Item, flat: torch.Tensor, index: int) -> None:
+        gradient, view = self._parameters[index].grad, self._view(flat, index)
+        if gradient is not None:
+            gradient = gradient.to_dense().to(flat.device)
+            view.copy_(gradient) if item.is_first else view.add_(gradient)
+        unwritten = self._offsets[index] + (0 if gradient is None else view.numel())
+        if item.is_first and unwritten < self._offsets[index + 1]:
+            flat[unwritten : self._offsets[index + 1]].zero_()
+
+    @contextmanager
+    def collecting(self, item: Item) -> Iterator[list[int]]:
+        """Surrounds an item, and leaves `.grad` as it was, since an audit follows its step's sum.
+        Afterwards, the list has the parameters that got no gradient."""
+        flat, listener = item.gradient, item.listener if self.may_overlap else None
+        assert flat is not None
+        seen: dict[int, tuple[torch.Tensor, int]] = {}
+        unused: list[int] = []
+        earlier = self._exchange([None] * len(self._parameters))
+
+        def accumulated(index: int, parameter: torch.Tensor) -> None:
+            if index not in seen and parameter.grad is not None:
+                seen[index] = parameter.grad, parameter.grad._version
+                if listener:
+                    self._store(item, flat, index)
+                    listener.on_final(self._offsets[index], self._offsets[index + 1])
+
+        with ExitStack() as stack:
+            # On one thread autograd's order is fixed, also on a device.
+            stack.enter_context(torch.autograd.set_multithreading_enabled(False))
+            for index, parameter in enumerate(self._parameters):
+                if listener or self.may_overlap is None:
+                    register: Any = parameter.register_post_accumulate_grad_hook
+                    stack.enter_context(register(partial(accumulated, index)))
+            yield unused
+        self.may_overlap = self.may_overlap is not False
+        for index, parameter in enumerate(self._parameters):
+            gradient = parameter.grad
+            if index in seen and (
+                gradient is not seen[index][0] or gradient._version != seen[index][1]
+            ):
+                self.may_overlap = False
+                if listener:
+                    raise Refusal(
+                        f"the gradient of {self._names[index]} has changed after its all-reduce "
+                        "had begun, as by a second backward(); pass overlap=False to "
+                        "job.accumulate(), or set TESON_NO_OVERLAP=1"
+                    )
+            if not listener or index not in seen:
+                self._store(item, flat, index)
+            if gradient is None:
+                unused.append(index)
+        self._exchange(earlier)
+
+    @torch.no_grad()
+    def take(self, total: torch.Tensor, unused: set[int]) -> None:
+        """Adds the sum of all items to `.grad`."""
+        for index, parameter in enumerate(self._parameters):
+            if index in unused:
+                continue
+            if parameter.grad is None:
+                parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index))
+            else:
+                parameter.grad.add_(self._summed(total, index).to(parameter.device))
+
+    def norms(self, total: torch.Tensor) -> dict[str, float]:
+        """Returns the norm of each parameter's gradient. All shards call it."""
+        count = len(self._names)
+        own = [exact_norm(self._view(total, index)) ** 2 for index in range(count)]
+        squares = self._of_all_shards(own)
+        return {name: math.sqrt(sum(squares[i::count])) for i, name in enumerate(self._names)}
+
+    def squares(self, total: torch.Tensor) -> list[float]:
+        """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and
+        without zeros, and so do not depend on the shards."""
+        sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
+        parameters, experts = list(torch.split(total[: self._offsets[-1]], sizes)), expert_weights()
+        for index in reversed(range(len(parameters))):
+            if self._parameters[index] in experts and sizes[index]:
+                parameters[index : index + 1] = self._view(total, index).flatten(1)
+        pieces = (piece for each in parameters for piece in torch.split(each, 1 << 20))
+        norms = torch.stack([torch.linalg.vector_norm(piece) for piece in pieces]).tolist()
+        return sorted(filter(None, self._of_all_shards([each * each for each in norms])), key=repr)

@@ -1,0 +1,210 @@
+"""Runs a job's rounds together with the other workers of `teson launch`."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import random
+import threading
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Callable
+
+import torch
+
+from teson.common.devices import open_device, tensor_at
+from teson.launch import Refusal
+from teson.launch.runtime import native
+from teson.launch.runtime.heap import map_large_blocks
+from teson.launch.runtime.process import Process, run_exit_handlers
+from teson.launch.state.values import ValueReader, ValueWriter, digest
+from teson.launch.tensor.shard_group import ShardGroup
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+from .rounds import Item, Round, Script, Workers
+from .sharding import ParameterSharding
+
+
+def _claims(claims: dict[str, Any]) -> bytes:
+    lines = (f"{name}\t{value}".replace("\n", " ") + "\n" for name, value in claims.items())
+    return "".join(lines).encode(errors="replace")
+
+
+class Quorum(Workers):
+    """The workers of `teson launch`. An error in an item ends this one, as no other would see
+    it."""
+
+    def __init__(self, process: Process) -> None:
+        self._process, self._library = process, process.library
+        self.device = open_device(self._library.teson_script_open_device().decode())
+        self.replicas = process.settings["cluster.replicas"]
+        self.shards = process.settings["cluster.shards"]
+        self.lanes = process.settings["script.lanes"]
+        self.lanes_max = process.settings["batch.lanes"]
+        self.expert_parallel = process.settings["cluster.expert_parallel"]
+        self.router_bias_rate = process.settings["train.router_bias_rate"]
+        self.replayed_step = process.replayed_step
+        self.sharding: ParameterSharding | None = None
+        if self.shards > 1:
+            group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
+            self.sharding = ParameterSharding(
+                group, process.settings["cluster.prefetch_mb"], self.expert_parallel or 1
+            )
+            map_large_blocks()
+        self.step = self._rounds = 0
+        self.leads = False
+        self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
+
+    def join(self, script: Script) -> ValueReader | None:
+        self._barrier()
+        self._process.end_startup()
+        self._script = script
+        callbacks = (kind(self._guarded(name)) for name, kind in native.CALLBACKS.items())
+        self._callbacks = native.Script(*callbacks)
+        arithmetic = f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}"
+        if self.device.type == "cuda":
+            arithmetic += f", {torch.cuda.get_device_name(self.device)}"
+        arithmetic += f", {torch.get_num_threads()} threads"
+        parameters = sum(each.numel() for each in script.trainable())
+        parts = self._library.teson_script_join(self._callbacks, arithmetic.encode(), parameters)
+        self._update()
+        self._process.output.is_replaying = parts > 0
+        sizes = [self._library.teson_script_part_size(part) for part in range(parts)]
+        group = self.sharding.group if self.sharding else None
+        return (
+            ValueReader(self._library.teson_script_read, sizes, self.device, group)
+            if parts
+            else None
+        )
+
+    def boundary(self, rounds: int) -> None:
+        self._barrier()
+        self._rounds, self._process.output.is_replaying = rounds, False
+        self._library.teson_script_boundary()
+        self._lent = []
+        self._update()
+
+    def run(self, round_: Round) -> list[bytes]:
+        self._barrier()
+        self._round, count, left = round_, len(round_.items), round_.steps_left
+        items = (ctypes.c_uint64 * count)(*map(digest, round_.items))
+        planned = 0 if left is None else self.step + 1 + left
+        self._library.teson_script_round(
+            native.Round(
+                round_.kind,
+                _claims(round_.claims),
+                items,
+                count,
+                round_.elements,
+                planned,
+                left == 0,
+            )
+        )
+        self._barrier()
+        values = self._values()
+        del self._round
+        self._rounds += 1
+        self._update()
+        if self.step == self.replayed_step:  # It stops here, before the script saves its results.
+            self.boundary(self._rounds)
+        return values
+
+    def end(self) -> None:
+        """Waits until all workers have ended the script, and exits the process."""
+        self._barrier()
+        self._library.teson_script_end(_claims({"call": "the end of the script"}))
+
+    def report_validation_loss(self, loss: float) -> None:
+        self._library.teson_script_validation_loss(loss)
+
+    def _barrier(self) -> None:
+        self._check_caller()
+        if self.sharding:
+            self.sharding.barrier()
+
+    def _check_caller(self) -> None:
+        if (
+            os.getpid() != self._process.pid
+            or threading.current_thread() != threading.main_thread()
+        ):
+            raise Refusal(
+                "only the script's main thread may call the job, or read sharded parameters"
+            )
+
+    def _update(self) -> None:
+        status = native.WorkerStatus()
+        self._library.teson_script_standing(status)
+        self.step, self.leads = status.step, status.leads
+        self._process.output.move_on(status.incarnation, self._rounds, self.leads)
+
+    def _values(self) -> list[bytes]:
+        values, size = [], ctypes.c_size_t()
+        for index in range(len(self._round.items)):
+            address = self._library.teson_script_value(index, size)
+            values.append((ctypes.c_char * size.value).from_address(address).raw)
+        return values
+
+    def _guarded(self, name: str) -> Callable[..., None]:
+        def call(*arguments: Any) -> None:
+            try:
+                if (answer := getattr(self, f"_on_{name}")(*arguments)) is not None:
+                    self._library.teson_script_answer(answer, len(answer))
+            except BaseException as error:
+                with self._process.output.item(is_audit=False):
+                    self._process.fail(error)
+
+        return call
+
+    def _flat(self, address: int) -> torch.Tensor:
+        return tensor_at(address, self._round.elements, torch.float32, self.device)
+
+    def _on_compute(self, pointer: Any) -> bytes:
+        given = pointer.contents
+        self._update()
+        listener: Any = None
+        if given.listener:
+            on_final = partial(self._library.teson_script_final, given.listener)
+            listener = SimpleNamespace(on_final=on_final)
+        gradient = self._flat(given.gradient) if given.gradient else None
+        with self._process.output.item(given.is_audit):
+            return self._round.compute(
+                Item(given.index, gradient, given.is_first, listener, given.ranks)
+            )
+
+    def _on_take_gradient(self, address: int, metrics: Any) -> None:
+        assert self._round.take_gradient is not None
+        self._process.is_first_try = False
+        metrics[0] = native.StepMetrics(
+            *self._round.take_gradient(self._flat(address), self._values())
+        )
+
+    def _on_digests(self, all_tensors: bool) -> bytes:
+        return _claims(self._script.digests(all_tensors))
+
+    def _packed(self) -> ValueWriter:
+        packed = ValueWriter(self._script.save(), "the kept state", keeps_shards=True)
+        if self.sharding:
+            self.sharding.group.expect_equal(packed.sharded_sizes())
+        return packed
+
+    def _on_save(self) -> None:
+        packed = self._packed()
+        packed.write(self._library.teson_script_allocate(packed.size))
+
+    def _on_lend(self) -> None:
+        self._lent = list(self._packed().pieces())
+        for piece in self._lent:
+            self._library.teson_script_lend(piece.data_ptr(), piece.nbytes)
+
+    def _on_weights_sha256(self) -> bytes:
+        self._update()  # A new leader may have last lines to show.
+        return self._script.weights_sha256().encode()
+
+    def _on_clean_up(self) -> None:
+        run_exit_handlers()
+
+    def _on_flip_bit(self, key: int) -> None:
+        choice = random.Random(key)
+        own = (p.local() if isinstance(p, ShardedTensor) else p for p in self._script.trainable())
+        data = choice.choice([p for p in own if p is not None]).data.view(-1).view(torch.uint8)
+        data[choice.randrange(len(data))] ^= 1 << choice.randrange(8)

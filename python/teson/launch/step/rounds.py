@@ -1,0 +1,121 @@
+"""What a Job needs of the workers that run its rounds, and the job of one process."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
+
+import torch
+
+if TYPE_CHECKING:
+    from teson.launch.state.values import ValueReader
+
+LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
+
+
+class RoundKind(enum.IntEnum):
+    """The call that a round serves (train::Round::Kind). Names seed items; values are stored."""
+
+    map = 0
+    once = 1
+    accumulate = 2
+
+
+class GradientListener(Protocol):
+    def on_final(self, begin: int, end: int) -> None: ...
+
+
+class Item(NamedTuple):
+    """One item for this worker to compute, and the buffer for its gradient (train::Item)."""
+
+    number: int
+    gradient: torch.Tensor | None = None
+    is_first: bool = False
+    listener: GradientListener | None = None
+    ranks: int = 1
+
+
+class StepMetrics(NamedTuple):
+    """What metrics.jsonl records of a step (train::StepFigures)."""
+
+    loss: float
+    learning_rate: float
+    gradient_norm: float
+    tokens: int
+    gradient_digest: int
+    router_aux_loss: float = math.nan
+    expert_load_max: float = math.nan
+    expert_load_min: float = math.nan
+
+
+@dataclasses.dataclass
+class Round:
+    """One call of the job: its items, and the `claims` that all workers must agree on."""
+
+    kind: RoundKind
+    claims: dict[str, object]
+    items: Sequence[Any]
+    compute: Callable[[Item], bytes]
+    take_gradient: Callable[[torch.Tensor, list[bytes]], StepMetrics] | None = None
+    elements: int = 0
+    steps_left: int | None = None  # after this one
+
+
+class Script(Protocol):
+    """What the native side asks about the script's state between items (train::Script)."""
+
+    def digests(self, all_tensors: bool) -> dict[str, int]: ...
+    def save(self) -> Any: ...
+    def weights_sha256(self) -> str: ...
+    def trainable(self) -> dict[torch.Tensor, str]: ...
+
+
+class Workers:
+    """The workers that run the rounds. This base class is the one process of plain `python`."""
+
+    replayed_step: int | None = None  # that `teson replay` explains
+
+    def __init__(self) -> None:
+        self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
+        self.replicas = self.shards = self.lanes = 1
+        self.lanes_max = LANES_DEFAULT
+        self.expert_parallel: int | None = None
+        self.router_bias_rate = 0.0
+        self.step = 0
+        self.leads = True
+
+    def join(self, script: Script) -> ValueReader | None:
+        return None
+
+    def boundary(self, rounds: int) -> None:
+        """`rounds`: how many the run has had so far."""
+
+    def end(self) -> None:
+        pass
+
+    def report_validation_loss(self, loss: float) -> None:
+        pass
+
+    def run(self, round_: Round) -> list[bytes]:
+        count = len(round_.items)
+        if round_.take_gradient is None:
+            return [round_.compute(Item(number)) for number in range(count)]
+        lanes = min(count, LANES_DEFAULT)
+        values: list[bytes] = []
+
+        # Along the lane tree, so that the bits are those of `teson launch`.
+        def total(first: int, end: int) -> torch.Tensor:
+            if end - first > 1:
+                middle = first + (1 << (end - first - 1).bit_length() - 1)
+                return total(first, middle).add_(total(middle, end))
+            gradient = torch.empty(round_.elements, dtype=torch.float32, device=self.device)
+            numbers = range(first * count // lanes, end * count // lanes)
+            values.extend(round_.compute(Item(n, gradient, n == numbers[0])) for n in numbers)
+            return gradient
+
+        round_.take_gradient(total(0, lanes), values)
+        self.step += 1
+        return values

@@ -1,0 +1,173 @@
+"""The internal interface on which `Job` and the integrations are built."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, Callable, TypeVar
+
+import torch
+
+from teson.launch import Refusal
+from teson.launch.runtime import randomness
+from teson.launch.runtime.call_site import caller, location, source_line
+from teson.launch.state.isolation import ItemIsolation
+from teson.launch.state.registry import StateRegistry
+from teson.launch.state.unkept import UnkeptState, parts_of
+from teson.launch.state.values import ValueWriter, digest, from_bytes
+
+from .expert_routing import layers_for
+from .position import took_another_path
+from .rounds import Item, Round, RoundKind, Workers
+from .script_state import ScriptState
+from .sharding import ParameterSharding
+from .training_step import TrainingStep
+
+T = TypeVar("T")
+
+
+class StepRunner:
+    """Runs a script's loops and rounds. A *round* divides a list of *items* among the workers, and
+    gives all of them all results. The functions that compute items take an item's index."""
+
+    def __init__(self, workers: Workers, sharding: ParameterSharding | None = None) -> None:
+        self.workers, self.sharding = workers, sharding
+        self.registry = StateRegistry(self.shard)
+        self.script = ScriptState(workers, self.registry)
+        self._unkept = UnkeptState(self.registry)
+        self._is_local = self._is_replicated = self._is_checked = False
+        self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
+
+    @property
+    def is_local(self) -> bool:
+        """Whether an item or a callback is running, in which a round just calls its function."""
+        return self._is_local
+
+    @property
+    def defers_to_leader(self) -> bool:
+        """Whether the leader is running this same callback, and does its writing and reporting."""
+        return self._is_replicated and not self.workers.leads
+
+    def shard(self, module: torch.nn.Module | torch.Tensor) -> None:
+        """Gives each of its parameters an owner, if the run has shards."""
+        degree = self.workers.expert_parallel
+        layers = layers_for(module, degree, self.workers.shards) if degree else []
+        if self.sharding and not self.sharding.group.in_wave:
+            if isinstance(module, torch.Tensor):
+                self.sharding.place({"a tensor": module})
+            else:
+                self.sharding.place(dict(module.named_parameters()), layers)
+
+    def keep(self, objects: dict[str, Any]) -> None:
+        """Registers state by name."""
+        for name, kept in objects.items():
+            self.registry.add(name, kept, is_initial=self.workers.step == 0)
+        self._is_checked = False
+
+    def loop(
+        self, iterable: Iterable[T], place: str, variables: Callable[[], dict[str, Any]]
+    ) -> Iterator[T]:
+        """Iterates, and lets the job be saved, stopped and joined before each iteration. `place`
+        names the loop in messages, and `variables` are searched for state that is not kept."""
+        return self.script.loop(
+            iterable, place, lambda: self._unkept.look(variables, self.workers.step)
+        )
+
+    def step(
+        self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None
+    ) -> list[T]:
+        """Runs a round that adds the items' gradients to `.grad`, and returns their values."""
+
+        def run_item(index: int) -> T:
+            with self.locally(index):
+                return function(index)
+
+        claims = _claims(RoundKind.accumulate)
+        parts = self.registry, self.workers, self.sharding
+        step = TrainingStep(claims["call"], run_item, items, overlap and self._may_overlap, *parts)
+        if not self._is_checked:
+            self.registry.check()
+            self._is_checked = True
+        claims["the trainable parameters"] = digest(step.gradients.layout())
+        work = step.compute, step.take_gradient, step.gradients.elements
+        results = self.script.run(Round(RoundKind.accumulate, claims, items, *work, steps_left))
+        if overlap:
+            self._may_overlap = step.gradients.may_overlap
+        return step.finish(results)
+
+    def divide(self, kind: RoundKind, function: Callable[[int], T], items: list[Any]) -> list[T]:
+        """Runs a round without gradients, and returns the items' values."""
+        if self._is_local or not items:
+            return [function(index) for index in range(len(items))]
+        claims = _claims(kind)
+        isolation = ItemIsolation(self.registry, claims["call"], may_write=kind == RoundKind.once)
+        frame = self.script.position.frames[-1]
+        key = kind.name, frame.index, sum(each == kind for each, _ in frame.rounds)
+
+        def run_item(item: Item) -> bytes:
+            with self.locally(key, item.number), isolation.item() as changes:
+                value = function(item.number)
+            return ValueWriter((value, changes), f"the value of {claims['call']}").to_bytes()
+
+        compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
+        serialized = self.script.run(Round(kind, claims, items, compute))
+        results = [from_bytes(each, self.workers.device) for each in serialized]
+        isolation.merge([changes for _, changes in results])
+        return [value for value, _ in results]
+
+    def once(self, function: Callable[[], T]) -> T:
+        """Calls `function` on the leader, and returns its value on all workers."""
+        return self.divide(RoundKind.once, lambda _: function(), [None])[0]
+
+    @contextmanager
+    def locally(self, *key: object, replicated: bool = False) -> Iterator[None]:
+        """Surrounds an item, or a callback that is `replicated` on all workers. Its random numbers
+        depend only on the script's seed, the step and `key`."""
+        before = self._is_local, self._is_replicated
+        self._is_local, self._is_replicated = True, before[1] if before[0] else replicated
+        sharding = self.sharding if replicated and not before[0] else None
+        try:
+            with randomness.seeded(torch.initial_seed(), self.workers.step, *key):
+                with sharding.diverging() if sharding else nullcontext():
+                    yield
+        finally:
+            self._is_local, self._is_replicated = before
+
+    def check_microbatches(self, count: int, found: str) -> None:
+        """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
+        replicas, shards = self.workers.replicas, self.workers.shards
+        problem = f"{replicas * shards} workers need as many microbatches in a step, but {found}"
+        if count <= (replicas - 1) * shards:
+            raise Refusal(problem)
+        if count < replicas * shards:
+            print(f"warning: {problem}. Some only hold their shard", file=sys.stderr)
+
+    def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises Refusal if this optimizer's step would bypass the job, or be lost in a restart."""
+        if self._is_local:
+            return
+        if self.workers.step == 0:
+            raise Refusal(
+                "the script steps an optimizer outside the loop of transformers.Trainer, and has "
+                "not called job.accumulate(), so each worker would do all the work alone"
+            )
+        if len(self.script.position.frames) > 1 and id(optimizer) not in parts_of(self.registry):
+            raise Refusal(
+                f"the script steps a {type(optimizer).__name__} whose state a restart would lose; "
+                "pass it to job.keep() before the loop"
+            )
+
+    def end(self) -> None:
+        """Tells the other workers that the script has ended."""
+        if self.script.position.target:
+            raise took_another_path("it has ended before the saved step")
+        self.workers.end()
+
+
+def _claims(kind: RoundKind) -> dict[str, Any]:
+    """Returns what the workers compare to know that they have reached the same call."""
+    frame = caller()
+    return {"call": f"job.{kind.name}() at {location(frame)}", "the code": source_line(frame)}

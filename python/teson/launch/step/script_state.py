@@ -1,0 +1,137 @@
+"""A script's state and position, as the other workers and the checkpoints see them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Callable, TypeVar
+
+import torch
+
+from teson.launch.runtime import randomness
+from teson.launch.state.registry import StateRegistry, tensor_digests
+from teson.launch.state.values import ValueReader, digest
+
+from .position import LoopFrame, LoopPosition, took_another_path
+from .rounds import Round, RoundKind, Workers
+
+T = TypeVar("T")
+_FORMAT = 1
+
+
+class ScriptState:
+    """Saves and restores the script. It joins the workers at its first round or loop, from when on
+    they wait for this one. If they are ahead, it fast-forwards the script to their position."""
+
+    def __init__(self, workers: Workers, registry: StateRegistry) -> None:
+        self._workers, self._registry = workers, registry
+        self.position = LoopPosition(registry)
+        self.has_joined = False
+        self._rounds = 0
+        self._saved: ValueReader | None = None
+        self._value: Any = None  # of the innermost loop, at its top
+        self._tensors: dict[str, list[torch.Tensor]] | None = None  # in a step
+        # As the last loop has left them. Afterwards a script may merge, convert or free its model.
+        self._last_digests: dict[str, int] = {}
+        self._last_sha256 = ""
+
+    def join(self) -> None:
+        if self.has_joined:
+            return
+        self.has_joined = True
+        if saved := self._workers.join(self):
+            if saved.skeleton["format"] != _FORMAT:
+                raise ValueError("a later release of Tesón has saved this state; use that release")
+            self._saved = saved
+            saved.has_other_owners |= saved.skeleton.get("expert_parallel", 1) != self._degree()
+            self.position.target = [
+                LoopFrame(**each) for each in saved.load(saved.skeleton["frames"])
+            ]
+
+    def _degree(self) -> int:
+        return self._workers.expert_parallel or 1
+
+    def peek(self, name: str) -> Any:
+        """The state that a kept object is about to get, or None."""
+        self.join()
+        return self._saved and self._saved.load(self._saved.skeleton["kept"].get(name))
+
+    def retire(self, name: str, as_name: str) -> None:
+        """Calls StateRegistry.retire, and loads the module if this worker skipped its training."""
+        self._registry.retire(name, as_name)
+        retired = self._registry.retired()
+        if self._saved and as_name in retired and as_name in self._saved.skeleton["retired"]:
+            retired[as_name].load(self._saved.skeleton["retired"][as_name], self._saved)
+
+    def run(self, round_: Round) -> list[bytes]:
+        self.join()
+        if self._saved:
+            values = self.position.replay(round_.kind, str(round_.claims["call"]))
+        else:
+            if round_.kind == RoundKind.accumulate:
+                digests, self._tensors = self._registry.fingerprint()
+                round_.claims |= {f"the state of {name}": each for name, each in digests.items()}
+            values = self._workers.run(round_)
+            self._rounds, self._tensors = self._rounds + 1, None
+        self.position.frames[-1].rounds.append((int(round_.kind), values))
+        return values
+
+    def loop(
+        self, iterable: Iterable[T], place: str, look: Callable[[], None] | None
+    ) -> Iterator[T]:
+        """`look` is called at each top. Without it, the loop only encloses others."""
+        self.join()
+        is_outermost, first_step = len(self.position.frames) == 1, self._workers.step
+        was_replaying = self._saved is not None
+
+        def at_top(value: T) -> None:
+            target = self.position.target
+            if target and len(target) == len(self.position.frames):
+                self._load(value, place)
+            if look and not self._saved:
+                look()
+                self._value = value
+                self._workers.boundary(self._rounds)
+
+        try:
+            yield from self.position.loop(iterable, at_top)
+        except GeneratorExit:  # The script has left the loop with `break`.
+            pass
+        if is_outermost and not self._saved and (was_replaying or self._workers.step > first_step):
+            self._last_digests = tensor_digests(self._registry.fingerprint()[1], None)
+            self._last_sha256 = self._registry.weights_sha256()
+
+    def _load(self, value: Any, place: str) -> None:
+        assert self._saved is not None and self.position.target is not None
+        state = self._saved.skeleton
+        if digest(value) != state["value"]:
+            raise took_another_path(f"the loop at {place} yields other data")
+        self._registry.load(state["kept"], self._saved)
+        randomness.set_state(self._saved.load(state["random"]))
+        self.position.frames[:], self._rounds = self.position.target, state["rounds"]
+        self._saved = self.position.target = None
+
+    def save(self) -> Any:
+        return {
+            "format": _FORMAT,
+            "frames": [vars(frame) for frame in self.position.frames],
+            "rounds": self._rounds,
+            "expert_parallel": self._degree(),
+            "value": digest(self._value),
+            "random": randomness.get_state(),
+            "kept": self._registry.save(),
+            "retired": {name: each.save() for name, each in self._registry.retired().items()},
+        }
+
+    def digests(self, all_tensors: bool) -> dict[str, int]:
+        if len(self.position.frames) == 1:
+            return self._last_digests
+        tensors = self._tensors or self._registry.fingerprint()[1]
+        return tensor_digests(tensors, None if all_tensors else self._workers.step)
+
+    def weights_sha256(self) -> str:
+        return (
+            self._registry.weights_sha256() if len(self.position.frames) > 1 else self._last_sha256
+        )
+
+    def trainable(self) -> dict[torch.Tensor, str]:
+        return self._registry.trainable()

@@ -1,0 +1,243 @@
+"""Reduce-scatters the gradients of a wave to their owners, along the lane tree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+
+from teson.common.devices import tensor_at
+from teson.common.transfers import Transfers, buffer_for, tree_sum, zeros
+from teson.launch import Refusal
+from teson.launch.runtime.heap import HeapTrimmer
+from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
+from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
+from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
+
+from .gradients import FlatGradients
+from .rounds import Item
+
+_SENT = (
+    "an item reads or changes a .grad after its reduce-scatter has begun, as by a second "
+    "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
+    "with which each worker holds an item's whole gradient"
+)
+
+
+class _SentGradient(torch.Tensor):
+    """A `.grad` that has left the worker."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @classmethod
+    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
+        raise Refusal(_SENT)
+
+
+class ShardedGradients(FlatGradients):
+    """The flat buffer has this worker's parameters only. A gradient stays with the worker that has
+    computed it until each of the others has its own, or has finished its item without one."""
+
+    def __init__(
+        self,
+        names: dict[torch.Tensor, str],
+        overlaps: bool,
+        group: ShardGroup,
+        dispatcher: ShardedDispatcher,
+    ) -> None:
+        self._group, self._dispatcher = group, dispatcher
+        super().__init__(names, overlaps)
+
+    def _shape_here(self, parameter: Any) -> torch.Size:
+        return torch.Size([0]) if (local := parameter.local()) is None else local.shape
+
+    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+        parameter = self._parameters[index]
+        like = torch.empty(parameter.shape, dtype=torch.float32, device="meta")
+        data = None
+        if (own := self._view(total, index)).numel():
+            data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
+        return ShardedTensor.over(
+            ShardedStorage(self._group, self._storage(index).owner, like, total.device, data), like
+        )
+
+    def _storage(self, index: int) -> ShardedStorage:
+        parameter = self._parameters[index]
+        assert isinstance(parameter, ShardedTensor)
+        return parameter.backing
+
+    def _owner(self, index: int) -> int:
+        (owner,) = self._storage(index).owners
+        return owner
+
+    def _of_all_shards(self, squares: list[float]) -> list[float]:
+        return [each for some in self._group.barrier(squares) for each in some]
+
+    def begin_wave(self, item: Item, window: int) -> None:
+        """Starts a reduce-scatter into `item.gradient`. Workers without an item call it too."""
+        assert item.gradient is not None
+        self._item, self._flat, self._window = item, item.gradient, window
+        self._own: dict[int, torch.Tensor] = {}  # that have not been sent
+        self._news: list[tuple[int, bool]] = []  # and whether it is Remote
+        self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
+        self._left = set(range(len(self._parameters)))
+        # The sums of pieces that are still to go to their owners: all know which, and one has it.
+        self._relayed: dict[int, torch.Tensor] = {}
+        self._flat[self._offsets[-1] :].zero_()
+        self._trimmer = HeapTrimmer(self._flat.nbytes)
+
+    @contextmanager
+    def collecting(self, item: Item) -> Iterator[list[int]]:
+        unused: list[int] = []
+        earlier = self._exchange([None] * len(self._parameters))
+        with ExitStack() as stack:
+            for index, parameter in enumerate(self._parameters if self.may_overlap else ()):
+                register: Any = parameter.register_post_accumulate_grad_hook
+                stack.enter_context(register(partial(self._accumulated, index)))
+            yield unused
+        for index, parameter in enumerate(self._parameters):
+            if parameter.grad is None:
+                self._expect_unsent(index)
+                unused.append(index)
+            elif not isinstance(parameter.grad, _SentGradient):
+                self._add(index, parameter.grad)
+        self._exchange(earlier)
+
+    def _expect_unsent(self, index: int) -> None:
+        if index in self._own or index not in self._left:
+            raise Refusal(_SENT)
+
+    def _add(self, index: int, gradient: torch.Tensor) -> None:
+        self._expect_unsent(index)
+        self._news.append((index, isinstance(gradient, RemoteGradient)))
+        if not isinstance(gradient, RemoteGradient):
+            gradient = full_tensor(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
+        self._own[index] = gradient
+
+    def _accumulated(self, index: int, parameter: torch.Tensor) -> None:
+        if parameter.grad is None:
+            return
+        self._add(index, parameter.grad)
+        parameter.grad = torch.Tensor._make_wrapper_subclass(
+            _SentGradient,
+            parameter.shape,
+            parameter.stride(),
+            dtype=parameter.dtype,
+            device=parameter.device,
+        )
+        # Usually they go along when the next weights are asked for.
+        if sum(self._own[each].numel() for each, _ in self._news) > 2 * self._window:
+            self._group.request(())
+
+    def offer(self) -> list[tuple[int, bool]]:
+        """Returns the gradients that have become ready here since the last negotiation."""
+        news, self._news = self._news, []
+        return news
+
+    def is_complete(self) -> bool:
+        return not self._left and not self._relayed
+
+    @torch.no_grad()
+    def plan(self, offers: list[Any], are_done: list[bool], transfers: Transfers) -> None:
+        """Adds the transfers of each gradient that all workers have offered or gone without."""
+        relayed, self._relayed = self._relayed, {}
+        for index, piece in relayed.items():
+            self._collect_pieces(index, piece, transfers)
+        for rank, indices in enumerate(offers):
+            for index, is_remote in indices:
+                self._holders.setdefault(index, {})[rank] = is_remote
+        busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
+        for index in list(self._holders) if busy else sorted(self._left):
+            if busy <= self._holders.get(index, {}).keys():
+                self._left.remove(index)
+                scatter = (
+                    self._scatter if len(self._storage(index).owners) == 1 else self._add_slices
+                )
+                scatter(index, self._holders.pop(index, {}), transfers)
+
+    def _pieces(self, index: int) -> dict[int, slice]:
+        parameter = self._parameters[index]
+        return self._group.pieces(parameter.numel(), parameter.element_size(), self._owner(index))
+
+    def _scatter(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+        rank, device, dtype = self._group.rank, self._flat.device, self._parameters[index].dtype
+        pieces, own = self._pieces(index), self._own.pop(index, None)
+        for summer, piece in pieces.items():
+            if own is not None and summer != rank:
+                transfers.send(own[piece], summer)
+        if rank not in pieces:
+            return
+        piece = pieces[rank]
+        count, terms = piece.stop - piece.start, []
+        for lane in range(self._item.ranks):
+            if lane not in holders:
+                terms.append(zeros(count, device))
+            elif lane == rank and own is not None:
+                terms.append(own[piece])
+            else:
+                terms.append(buffer_for(count * dtype.itemsize, device).view(dtype))
+                transfers.receive(terms[-1], lane)
+        if rank == self._owner(index):
+            out = self._flat[self._offsets[index] :][piece]
+        else:
+            out = torch.empty(count, dtype=torch.float32, device=device)
+        transfers.afterwards.append(partial(tree_sum, terms, out))
+        if len(pieces) > 1:
+            self._relayed[index] = out
+        else:
+            transfers.afterwards.append(partial(self._finish, index))
+
+    def _add_slices(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+        """Each worker of a group adds up its slice of the group's gradients of experts."""
+        rank, parameter, group = self._group.rank, self._parameters[index], self._dispatcher.group
+        count, computed = (
+            parameter.numel() // len(group),
+            self._dispatcher.gradients.pop(parameter, {}),
+        )
+        own = self._own.pop(index, None)
+        # If this item has gathered the experts, it has their whole gradient.
+        pieces = () if own is None or holders[rank] else torch.split(own, count)
+        for peer, piece in zip(group, pieces):
+            if peer == rank:
+                computed[rank] = piece
+            else:
+                transfers.send(piece, peer)
+        for lane in group:
+            if lane != rank and holders.get(lane) is False:
+                computed[lane] = transfers.receive_like(count, parameter, lane)
+        nothing = zeros(count, self._flat.device)
+        lanes = range(group.start, max(min(group.stop, self._item.ranks), group.start + 1))
+        terms = [computed.get(lane, nothing) if lane in holders else nothing for lane in lanes]
+        is_final = len(group) == self._group.size
+        out = self._view(self._flat, index).view(-1) if is_final else self._flat.new_empty(count)
+        transfers.afterwards.append(partial(tree_sum, terms, out))
+        if is_final:
+            transfers.afterwards.append(partial(self._finish, index))
+        else:
+            self._relayed[index] = out
+
+    def _collect_pieces(self, index: int, own: torch.Tensor, transfers: Transfers) -> None:
+        if len(self._storage(index).owners) > 1:
+            out, lanes = self._view(self._flat, index).view(-1), self._item.ranks
+            self._dispatcher.reduce(self._parameters[index], own, lanes, out, transfers)
+            transfers.afterwards.append(partial(self._finish, index))
+            return
+        owner = self._owner(index)
+        if owner != self._group.rank:
+            transfers.send(own, owner)
+            return
+        for summer, piece in self._pieces(index).items():
+            if summer != owner:
+                transfers.receive(self._flat[self._offsets[index] :][piece], summer)
+        transfers.afterwards.append(partial(self._finish, index))
+
+    def _finish(self, index: int) -> None:
+        begin, end = self._offsets[index : index + 2]
+        self._flat[begin + self._shapes[index].numel() : end].zero_()
+        if self._flat.is_cpu:
+            self._trimmer.add((end - begin) * self._flat.itemsize)
+        if self._item.listener and begin < end:
+            self._item.listener.on_final(begin, end)

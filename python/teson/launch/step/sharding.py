@@ -1,0 +1,188 @@
+"""Shards a script's parameters: each gets one owner among the workers of its replica."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Callable
+
+import torch
+
+from teson.launch import Refusal
+from teson.launch.tensor.prefetch import WeightPrefetcher
+from teson.launch.tensor.shard_group import (
+    Owner,
+    ShardedStorage,
+    ShardGroup,
+    StorageRef,
+    Wave,
+    ranks_of,
+)
+from teson.launch.tensor.sharded_experts import ShardedDispatcher
+from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers
+from teson.moe import experts
+
+from .rounds import Item, RoundKind
+from .sharded_gradients import ShardedGradients
+
+# Smaller parameters stay whole until their module is kept, since it may never be.
+EARLY_BYTES_MIN = 256 << 10
+_MOVED_ELEMENTS_MAX = 8 << 20
+_IMBALANCE_MAX = 1.25
+
+
+class ParameterSharding:
+    """Assigns parameters to their owners, and runs waves of items on them."""
+
+    def __init__(self, group: ShardGroup, window_mb: float | None, degree: int) -> None:
+        """`degree`: of expert parallelism."""
+        self.group, self.dispatcher = group, ShardedDispatcher(group, degree)
+        self._model_elements = 0  # of the largest module that has been placed
+        self._prefetcher = WeightPrefetcher(group, window_mb)
+        self._built = [0] * group.size  # bytes, by owner
+
+    def shard_on_creation(self, parameter: torch.Tensor) -> None:
+        """Gives a large parameter a provisional owner while its module is built or loaded."""
+        if not self.group.in_lockstep or not _can_shard(parameter):
+            return
+        if parameter.nbytes >= EARLY_BYTES_MIN:
+            owner = self._built.index(min(self._built))
+            self._built[owner] += parameter.nbytes * self._convert(parameter, owner)
+
+    def place(self, parameters: dict[str, torch.Tensor], layers: Sequence[Any] = ()) -> None:
+        """Gives them their owners, which depend only on their sizes and order, and so are
+        the same in all replicas. `layers`: the fused experts among them."""
+        shared: dict[object, ShardedTensor] = {}
+        for name, parameter in parameters.items():
+            if _can_shard(parameter):
+                memory = parameter.data_ptr(), parameter.shape, parameter.stride()
+                if self._convert(parameter, 0):
+                    parameter.data = shared.setdefault(memory, parameter).data  # type: ignore[arg-type]
+            if (
+                parameter.requires_grad
+                and parameter.numel()
+                and not isinstance(parameter, ShardedTensor)
+            ):
+                raise Refusal(
+                    f"{name} cannot be sharded. It must be an ordinary dense parameter with "
+                    "values and no views yet: call job.shard() right after building it"
+                )
+        names = {p.backing: name for name, p in parameters.items() if isinstance(p, ShardedTensor)}
+        total = sum(storage.elements for storage in names)
+        sliced = {storage for storage in names if len(storage.owners) > 1}
+        for layer in layers if self.dispatcher.degree > 1 else ():
+            self.dispatcher.add(layer)
+            sliced |= {each.backing for each in experts.weights_of(layer) if each.is_contiguous()}
+        if all(storage.placed_among >= total for storage in names):  # a part of a larger module
+            return
+        loads = [0] * self.group.size
+        owners: dict[ShardedStorage, Owner] = {}
+        for storage in sorted(
+            names, key=lambda storage: (storage not in sliced, -storage.elements)
+        ):
+            # Slice i stays among the workers that compute it, which are `slices` apart.
+            slices = self.dispatcher.degree if storage in sliced else 1
+            ranks = [
+                min(range(i, len(loads), slices), key=loads.__getitem__) for i in range(slices)
+            ]
+            owners[storage], storage.placed_among = tuple(ranks) if slices > 1 else ranks[0], total
+            for rank in ranks:
+                loads[rank] += storage.elements // slices
+        self._move(
+            {storage: owners[storage] for storage in names if owners[storage] != storage.owner}
+        )
+        self._model_elements = max(self._model_elements, total)
+        if len(names) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * total:
+            largest = max(names, key=lambda storage: storage.elements)
+            print(
+                f"warning: whole parameters cannot be balanced over {len(loads)} shards: one holds "
+                f"{max(loads) * len(loads) / total:.1f} times its share. {names[largest]} "
+                f"alone is {largest.elements / total:.0%} of the model",
+                file=sys.stderr,
+            )
+
+    def check_sources(self, kept: dict[torch.Tensor, str]) -> None:
+        """An ordinary tensor that shared a parameter's memory would no longer follow it. Workers
+        other than the owner can tell if there is one, since they have let go of that memory."""
+        for parameter, name in kept.items():
+            if not isinstance(parameter, ShardedTensor):
+                continue
+            source, parameter.backing.source = parameter.backing.source, None
+            if source is None or parameter.backing.data is not None or source.expired():  # type: ignore[no-untyped-call]
+                continue
+            gc.collect()
+            if not source.expired():  # type: ignore[no-untyped-call]
+                raise Refusal(
+                    f"{name} shares its memory with an ordinary tensor, which a sharded parameter "
+                    "cannot. Give it a clone(), delete that tensor, or take it after job.shard()"
+                )
+
+    def _convert(self, parameter: torch.Tensor, owner: int) -> bool:
+        """Shards a parameter in place, since the script may hold it. Returns whether it could."""
+        gradient = parameter.grad
+        sharded = ShardedTensor.in_place_of(self.group, owner, parameter)
+        vars(sharded).update(vars(parameter), _is_param=isinstance(parameter, torch.nn.Parameter))
+        sharded.requires_grad_(parameter.requires_grad)
+        try:
+            torch.utils.swap_tensors(parameter, sharded)  # type: ignore[no-untyped-call]
+        except RuntimeError:
+            return False
+        parameter.grad = gradient
+        for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+            if hooks := getattr(parameter, name):
+                setattr(parameter, name, hooks)  # That attaches them to the new tensor.
+        return True
+
+    def _move(self, owners: dict[ShardedStorage, Owner]) -> None:
+        while owners:
+            batch, elements = {}, 0
+            while owners and elements < _MOVED_ELEMENTS_MAX:
+                storage, owner = owners.popitem()
+                batch[storage] = owner
+                elements += storage.elements
+            own = [
+                StorageRef(storage.number)
+                for storage, to in batch.items()
+                if self.group.rank in ranks_of(to)
+            ]
+            arrived = self.group.fetch(own)
+            for storage, owner in batch.items():
+                storage.owner, storage.data = owner, arrived.get(StorageRef(storage.number))
+                if len(storage.owners) > 1 and storage.data is not None:
+                    storage.data = storage.own_slice(storage.data).clone()
+
+    def compute_wave(
+        self,
+        kind: RoundKind,
+        compute: Callable[[Item], bytes],
+        item: Item,
+        gradients: ShardedGradients | None = None,
+    ) -> bytes:
+        """Computes this worker's item, if it has one, and serves the others until all are done.
+        `item.gradient` then has this worker's shard of the wave's summed `gradients`."""
+        self._prefetcher.begin_item(kind, self._model_elements)
+        if gradients:
+            gradients.begin_wave(item, self._prefetcher.window)
+        with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
+            with self.group.running(Wave(self._prefetcher.read, self.dispatcher.serve, gradients)):
+                return compute(item) if self.group.rank < item.ranks else b""
+
+    @contextmanager
+    def diverging(self) -> Iterator[None]:
+        """Surrounds code that all workers run, but which may branch on who leads."""
+        with self.group.diverging():
+            yield
+        self.barrier()
+
+    def barrier(self) -> None:
+        """Frees gathered weights and waits for the replica, before and after a call of the job."""
+        self._prefetcher.forget()
+        forget_pointers()
+        self.group.barrier()
+
+
+def _can_shard(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return is_plain and not tensor.is_meta and not tensor.is_quantized and tensor.numel() > 0

@@ -1,0 +1,132 @@
+"""One training step, in the order in which its gradient is made.
+
+1. The native step loop assigns the items to the workers, and calls `compute` for each of ours.
+2. The script's backward pass leaves gradients, which go to the flat buffer of the item's lane.
+   Under --shards they are reduce-scattered to their owners on the way.
+3. The native side all-reduces the lanes across replicas, and the workers vote on the sum.
+4. It calls `take_gradient`, which adds the sum to `.grad`. The script's optimizer does the rest.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Callable
+
+import torch
+
+from teson.launch import Refusal
+from teson.launch.state.isolation import ItemIsolation
+from teson.launch.state.registry import StateRegistry
+from teson.launch.state.values import ValueWriter, digest, from_bytes
+from teson.launch.tensor.sharded_tensor import owner_of
+from teson.moe import routing
+
+from . import findings
+from .expert_routing import ExpertRouting
+from .gradients import FlatGradients
+from .rounds import Item, RoundKind, StepMetrics, Workers
+from .sharded_gradients import ShardedGradients
+from .sharding import ParameterSharding
+
+
+class TrainingStep:
+    """The script's side of one call of `job.accumulate`."""
+
+    def __init__(
+        self,
+        call: str,
+        function: Callable[[int], Any],
+        items: list[Any],
+        may_overlap: bool | None,
+        registry: StateRegistry,
+        workers: Workers,
+        sharding: ParameterSharding | None,
+    ) -> None:
+        """`call` names the step in messages. `function` takes the index of one of the `items`."""
+        self._call, self._function, self._items = call, function, items
+        self._registry, self._workers, self._sharding = registry, workers, sharding
+        self._isolation = ItemIsolation(registry, call, may_write=False)
+        self._is_explained = workers.replayed_step == workers.step + 1
+        self.gradients = self._make_gradients(not self._is_explained and may_overlap)
+        self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
+        self._values: list[Any] = []
+
+    def _make_gradients(self, may_overlap: bool | None) -> FlatGradients:
+        trainable, sharding = self._registry.trainable(), self._sharding
+        if not any(parameter.numel() for parameter in trainable):
+            raise Refusal(
+                f"{self._call} has no parameter to train; call job.keep(model=model) first"
+            )
+        if sharding is None:
+            return FlatGradients(trainable, may_overlap)
+        if len(self._items) > self._workers.lanes_max:
+            raise Refusal(
+                f"with --shards each item needs a lane, but {self._call} has {len(self._items)}; "
+                f"start a run with a higher batch.lanes than {self._workers.lanes_max}"
+            )
+        # A module may have got new parameters since it was kept.
+        trainable = {each: name for each, name in trainable.items() if each.numel()}
+        if any(owner_of(each) is None for each in trainable):
+            sharding.place({name: each for each, name in trainable.items()})
+        sharding.check_sources(self._registry.tensors())
+        overlaps = may_overlap is not False
+        return ShardedGradients(trainable, overlaps, sharding.group, sharding.dispatcher)
+
+    def compute(self, item: Item) -> bytes:
+        """Leaves the item's gradient in `item.gradient`, and returns its serialized result."""
+        if self._sharding is None:
+            return self._run(item)
+        assert isinstance(self.gradients, ShardedGradients)
+        return self._sharding.compute_wave(RoundKind.accumulate, self._run, item, self.gradients)
+
+    def _run(self, item: Item) -> bytes:
+        routed = routing.Routing(self._experts.layers)
+        with self._isolation.item() as changes:
+            with self.gradients.collecting(item) as unused, routed.counting():
+                value = self._function(item.number)
+                if self._is_explained:
+                    trainable = self._registry.trainable()
+                    findings.of_item(item.number, len(self._items), _loss([value]), trainable)
+        result = value, changes, unused, routed.totals() if self._experts.layers else None
+        return ValueWriter(result, f"the value of {self._call}").to_bytes()
+
+    def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
+        """Takes the summed gradient and the results of all items, wherever they were computed."""
+        decoded = (from_bytes(result, self._workers.device) for result in results)
+        self._values, changes, unused, routed = map(list, zip(*decoded))
+        self.gradients.take(total, set.intersection(*map(set, unused)))
+        self._isolation.merge(changes)
+        if self._is_explained:
+            findings.of_parameters(self.gradients.norms(total))
+        squares = self.gradients.squares(total)
+        optimizers = list(self._registry.of_type(torch.optim.Optimizer).values())
+        rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
+        return StepMetrics(
+            _loss(self._values),
+            math.nan if rate is None else float(rate),
+            math.sqrt(math.fsum(squares)),
+            _tokens(self._items),
+            digest(repr(squares)),
+            *self._experts.take(routed),
+        )
+
+    def finish(self, results: list[bytes]) -> list[Any]:
+        """Returns the items' values, once the step is committed and audited."""
+        self._experts.balance()  # only now, since an audit repeats items after their sum
+        # A worker on its way to a saved position gets only the results.
+        return self._values or [from_bytes(each, self._workers.device)[0] for each in results]
+
+
+def _loss(values: list[Any]) -> float:
+    losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
+    try:
+        return sum(float(each) for each in losses)
+    except (TypeError, ValueError, RuntimeError):
+        return math.nan
+
+
+def _tokens(items: list[Any]) -> int:
+    batches = (item for item in items if isinstance(item, Mapping))
+    ids = (batch.get(key) for batch in batches for key in ("input_ids", "completion_ids"))
+    return sum(each.numel() for each in ids if isinstance(each, torch.Tensor))

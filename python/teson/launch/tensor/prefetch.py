@@ -1,0 +1,80 @@
+"""Gathers the weights that an item reads, a little ahead of it."""
+
+from __future__ import annotations
+
+from typing import Optional
+
+import torch
+
+from .shard_group import ShardGroup, StorageRef
+
+_Read = Optional[
+    tuple[StorageRef, bool, bool]
+]  # and whether in a backward pass, and with gradients
+_ELEMENTS_MIN = 8 << 20
+_FORECASTS_MAX = 1 << 18
+
+
+class WeightPrefetcher:
+    """Predicts each read from the two before it. A wrong prediction only costs time.
+
+    It holds the window that is being read and the one that is arriving. Windows include this
+    worker's own parameters, so that workers on the same path negotiate at the same places.
+    """
+
+    def __init__(self, group: ShardGroup, window_mb: float | None) -> None:
+        self._group, self._window_mb = group, window_mb
+        self._forecasts: dict[object, dict[tuple[_Read, _Read], _Read]] = {}
+        self._next: dict[tuple[_Read, _Read], _Read] = {}
+        self._last: tuple[_Read, _Read] = None, None
+        self._held: dict[StorageRef, torch.Tensor] = {}
+        self._arriving: set[StorageRef] = set()
+        self.window = 0  # in elements
+
+    def begin_item(self, kind: object, model_elements: int) -> None:
+        self._next, self._last = self._forecasts.setdefault(kind, {}), (None, None)
+        if len(self._next) > _FORECASTS_MAX:
+            self._next.clear()
+        if self._window_mb is not None:
+            self.window = max(int(self._window_mb * (1 << 18)), 1)
+        else:
+            self.window = max(_ELEMENTS_MIN, model_elements // 64)
+
+    def forget(self) -> None:
+        """Drops the gathered weights, since they may be about to change."""
+        self._held, self._arriving = {}, set()
+
+    def read(self, part: StorageRef) -> torch.Tensor:
+        read = part, torch._C._current_graph_task_id() != -1, torch.is_grad_enabled()
+        if read != self._last[1]:
+            self._next[self._last] = read
+            self._last = self._last[1], read
+        if part not in self._held:
+            self._advance()
+        if part in self._arriving:
+            self._advance()
+        return self._held[part]
+
+    def _advance(self) -> None:
+        """Keeps what is expected soon, and asks for the next window."""
+        kept: dict[StorageRef, torch.Tensor] = {}
+        missing: dict[StorageRef, None] = {}
+        state, seen, room = self._last, set(), self.window
+        while state[1] is not None and state not in seen:
+            seen.add(state)
+            part = state[1][0]
+            if part in self._held:
+                kept[part] = self._held[part]
+            elif part not in missing:
+                storage = self._group.storages.get(part.number)
+                # The owner may have freed one that is only expected.
+                if room <= 0 or storage is None or (storage.is_replaced and state != self._last):
+                    break
+                missing[part] = None
+                room -= storage.elements
+            state = state[1], self._next.get(state)
+        self._held, self._arriving = kept, set(missing)
+        if missing:
+            kept |= self._group.request(list(missing))
+        else:
+            self._group.finish()

@@ -1,0 +1,289 @@
+"""How the workers of a replica get each other's tensors.
+
+They follow no schedule, since their items may take different paths through the model. A worker
+that needs something starts a *negotiation*: all say what they want, and the transfers that follow
+from that run while they compute on. A worker that has finished keeps negotiating until all have.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Callable, NamedTuple, Protocol, Union
+
+import torch
+from torch.multiprocessing.reductions import StorageWeakRef
+
+from teson.common.transfers import Transfers, buffer_for
+from teson.launch import Refusal
+
+_PIECE_BYTES_MIN = 64 << 10
+SHARDS_DIVERGED = (
+    "the workers of a replica have not made or changed the same tensors. With --shards, code that "
+    "changes or copies weights must run on all workers alike; read them on one in job.once()"
+)
+
+
+# Fused experts have several, each of which has an equal slice of the bytes, in this order.
+Owner = Union[int, tuple[int, ...]]
+
+
+def ranks_of(owner: Owner) -> tuple[int, ...]:
+    return owner if isinstance(owner, tuple) else (owner,)
+
+
+class ShardedStorage:
+    """The bytes of a tensor and of its views. Only an owner has `data`."""
+
+    def __init__(
+        self, group: ShardGroup, owner: Owner, like: torch.Tensor, device: torch.device, data: Any
+    ) -> None:
+        self.group, self.owner, self.device, self.data = group, owner, device, data
+        self.size, self.elements = like.nbytes, like.numel()
+        self.placed_among = 0  # elements of the module in which it has been balanced
+        self.is_replaced = False  # Its parameter has another by now.
+        self.source: StorageWeakRef | None = None  # the ordinary memory that it has come from
+        self.version = 0  # All workers count its writes.
+        self.number = group.add(self)
+
+    @property
+    def owners(self) -> tuple[int, ...]:
+        return ranks_of(self.owner)
+
+    def own_slice(self, values: torch.Tensor) -> torch.Tensor:
+        """An owner's part of the whole bytes, or of a tensor that is laid out like them."""
+        if len(self.owners) == 1:
+            return values
+        return values.chunk(len(self.owners))[self.owners.index(self.group.rank)]
+
+
+class StorageRef(NamedTuple):
+    """Names a ShardedStorage, which its owner may cast to another dtype before sending it."""
+
+    number: int
+    cast: tuple[torch.dtype, ...] = ()
+    slice: int = 0  # in transfers, which have one owner
+
+
+class Reduction(Protocol):
+    """A reduce-scatter that advances with each negotiation of a wave."""
+
+    def offer(self) -> Any: ...
+    def plan(self, offers: list[Any], are_done: list[bool], transfers: Transfers) -> None: ...
+    def is_complete(self) -> bool: ...
+
+
+class Wave(NamedTuple):
+    """The items that a replica's workers compute at the same time, one each at most."""
+
+    read: Callable[[StorageRef], torch.Tensor]  # gathers a weight for this worker's item
+    serve_experts: Callable[[list[Any]], None]  # answers the other workers' requests
+    reduction: Reduction | None  # if the items compute gradients
+
+
+class ShardGroup:
+    """The workers of one replica, as one of them sees them."""
+
+    def __init__(self, native: ctypes.CDLL, rank: int, size: int, check: Callable[[], None]):
+        """`check` raises if the calling thread or process cannot communicate."""
+        self.rank, self.size = rank, size
+        self.storages: weakref.WeakValueDictionary[int, ShardedStorage]
+        self.storages = weakref.WeakValueDictionary()
+        self._wave: Wave | None = None
+        self._may_diverge = False
+        self._native, self._check = native, check
+        self._made = 0
+        self._running: Transfers | None = None
+
+    @property
+    def in_wave(self) -> bool:
+        """Whether an item is running, whose operators no other worker calls."""
+        return self._wave is not None
+
+    @property
+    def in_lockstep(self) -> bool:
+        """Whether all workers are known to call the same operators in the same order."""
+        return self._wave is None and not self._may_diverge
+
+    @contextmanager
+    def running(self, wave: Wave) -> Iterator[None]:
+        """Surrounds this worker's item, and then serves the others until the wave is complete."""
+        self._wave = wave
+        yield
+        self.barrier()
+        self._wave = None
+
+    @contextmanager
+    def diverging(self) -> Iterator[None]:
+        """Surrounds code that all workers run, but which may branch on the worker."""
+        self._may_diverge = True
+        try:
+            yield
+        finally:
+            self._may_diverge = False
+
+    def reader(self, parts: Sequence[StorageRef]) -> Callable[[StorageRef], torch.Tensor]:
+        """Returns a function that gives the bytes of any of `parts`, prefetched in a wave."""
+        return self._wave.read if self._wave else self.fetch(parts).__getitem__
+
+    def add(self, storage: ShardedStorage) -> int:
+        self._made += 1
+        self.storages[self._made] = storage
+        return self._made
+
+    def pieces(self, count: int, itemsize: int, owner: int) -> dict[int, slice]:
+        """Returns the slice of a tensor that each rank relays. Large tensors pass through all
+        ranks, or the owner's link would carry a copy for each."""
+        if self.size == 2 or count * itemsize < self.size * _PIECE_BYTES_MIN:
+            return {owner: slice(0, count)}
+        cuts = [count * rank // self.size // 64 * 64 for rank in range(self.size)] + [count]
+        return {rank: slice(*cuts[rank : rank + 2]) for rank in range(self.size)}
+
+    def request(self, parts: Sequence[StorageRef]) -> dict[StorageRef, torch.Tensor]:
+        """Starts to gather `parts`, and returns buffers that are filled after `finish`."""
+        return self._negotiate(parts, is_done=False, value=None)[0]
+
+    def fetch(self, parts: Sequence[StorageRef]) -> dict[StorageRef, torch.Tensor]:
+        found = self.request(parts)
+        self.finish()
+        return found
+
+    def barrier(self, value: Any = None) -> list[Any]:
+        """Serves the others until all have come here. Returns everybody's `value`, as JSON."""
+        reduction = self._wave.reduction if self._wave else None
+        while True:
+            notes = self._negotiate((), is_done=True, value=value)[1]
+            if self._wave and (requests := _requests_in(notes)):
+                self._wave.serve_experts(requests)
+            if all(note["done"] for note in notes):
+                if any(note["made"] != self._made for note in notes):
+                    raise Refusal(SHARDS_DIVERGED)
+                if reduction is None or reduction.is_complete():
+                    break
+        self.finish()
+        return [note["value"] for note in notes]
+
+    def wait_for_experts(self, request: Any) -> list[Any]:
+        """Serves the others until each has a request too, or is done. Returns these, or None."""
+        while True:
+            notes = self._negotiate((), is_done=False, value=request)[1]
+            if requests := _requests_in(notes):
+                return requests
+
+    def expect_equal(self, value: Any) -> None:
+        if any(each != value for each in self.barrier(value)):
+            raise Refusal(SHARDS_DIVERGED)
+
+    def start(self, transfers: Transfers) -> None:
+        """Starts transfers, after the previous ones have finished. All workers call it."""
+        self.finish()
+        self._native.teson_script_transfer(*transfers.calls())
+        self._running = transfers
+
+    def finish(self) -> None:
+        """Waits for the transfers that were started last."""
+        transfers, self._running = self._running, None
+        if transfers is not None:
+            self._native.teson_script_wait_for_transfers()
+            transfers.complete()
+
+    def _negotiate(
+        self, parts: Sequence[StorageRef], is_done: bool, value: Any
+    ) -> tuple[dict[StorageRef, torch.Tensor], list[Any]]:
+        self._check()
+        reduction = self._wave.reduction if self._wave else None
+        self.finish()
+        found: dict[StorageRef, torch.Tensor] = {}
+        slices: dict[StorageRef, torch.Tensor] = {}
+        for part in dict.fromkeys(parts):
+            found[part] = self._make_room(part, slices)
+        wanted = (part for part in slices if self._owner(part) != self.rank)
+        own = {
+            "wants": [self._name(part) for part in wanted],
+            "done": is_done,
+            "made": self._made,
+            "value": value,
+            "offer": reduction and reduction.offer(),
+        }
+        notes = json.loads(self._native.teson_script_meet(json.dumps(own).encode()))
+        readers: dict[str, list[int]] = {}
+        for rank, note in enumerate(notes):
+            for name in note["wants"]:
+                readers.setdefault(name, []).append(rank)
+        transfers = Transfers()
+        for name, ranks in readers.items():
+            self._broadcast(name, ranks, slices, transfers)
+        if reduction:
+            offers, are_done = zip(*((note["offer"], note["done"]) for note in notes))
+            reduction.plan(list(offers), list(are_done), transfers)
+        self.start(transfers)
+        return found, notes
+
+    def _owner(self, part: StorageRef) -> int:
+        return self.storages[part.number].owners[part.slice]
+
+    def _name(self, part: StorageRef) -> str:
+        storage = self.storages[part.number]
+        dtypes = (str(dtype).removeprefix("torch.") for dtype in part.cast)
+        words = self._owner(part), storage.number, part.slice, storage.version, storage.size
+        return " ".join(map(str, (*words, *dtypes)))
+
+    def _make_room(self, part: StorageRef, slices: dict[StorageRef, torch.Tensor]) -> torch.Tensor:
+        """Returns where the whole part will be, and adds its slices."""
+        storage = self.storages[part.number]
+        if storage.owner == self.rank:
+            return slices.setdefault(part, self._own_bytes(part))
+        source, target = part.cast or (torch.uint8, torch.uint8)
+        data = buffer_for(storage.size // source.itemsize * target.itemsize, storage.device)
+        if self.rank in storage.owners:
+            storage.own_slice(data).copy_(self._own_bytes(part))
+        for index, each in enumerate(data.chunk(len(storage.owners))):
+            slices[part._replace(slice=index)] = each
+        return data
+
+    def _own_bytes(self, part: StorageRef) -> torch.Tensor:
+        source, target = part.cast or (torch.uint8, torch.uint8)
+        data: torch.Tensor = (
+            self.storages[part.number].data.view(source).to(target).view(torch.uint8)
+        )
+        return data
+
+    def _broadcast(
+        self,
+        name: str,
+        readers: list[int],
+        found: dict[StorageRef, torch.Tensor],
+        transfers: Transfers,
+    ) -> None:
+        words = name.split()
+        owner, cast = int(words[0]), tuple(getattr(torch, word) for word in words[5:])
+        part = StorageRef(int(words[1]), cast, int(words[2]))
+        if self.rank == owner and (part.number not in self.storages or self._name(part) != name):
+            raise Refusal(SHARDS_DIVERGED)
+        if self.rank != owner and self.rank not in readers:
+            return
+        data = found[part] if part in found else self._own_bytes(part)
+        pieces = {owner: slice(0, len(data))}
+        if len(readers) == self.size - 1:
+            pieces = self.pieces(len(data), 1, owner)
+        # First each relay gets its piece, and then it passes that on.
+        for relay, piece in pieces.items():
+            if self.rank == owner != relay:
+                transfers.send(data[piece], relay)
+            elif self.rank == relay != owner:
+                transfers.receive(data[piece], owner)
+            if self.rank == relay:
+                for reader in (reader for reader in readers if reader != relay):
+                    transfers.send(data[piece], reader, stage=1)
+            elif self.rank != owner:
+                transfers.receive(data[piece], relay, stage=1)
+
+
+def _requests_in(notes: list[Any]) -> list[Any]:
+    """Those for experts, by rank, if there is one and all workers are ready to exchange tokens."""
+    requests = [None if note["done"] else note["value"] for note in notes]
+    is_ready = all(request or note["done"] for request, note in zip(requests, notes))
+    return requests if is_ready and any(requests) else []

@@ -1,0 +1,462 @@
+"""A tensor that one worker of a replica has, and all can use.
+
+It keeps its shape, dtype and place in autograd everywhere. What an operator does depends on where
+it is called:
+
+- In an item, it runs on gathered copies. Views and casts to a narrower dtype stay lazy, so autograd
+  saves no weights, and weights travel in the compute dtype.
+- Elsewhere all workers call it. If the tensors that it writes, or else those that it reads, have
+  one owner, it runs there alone, and its result is sharded too. That shards any optimizer.
+- Fused experts may be sliced among several owners. An element-wise operator then runs on each.
+- In all other cases every worker fetches the tensors, and runs it.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import types
+from typing import Any, Callable
+
+import torch
+from torch.multiprocessing.reductions import StorageWeakRef
+
+from teson.launch import Refusal
+
+from .shard_group import Owner, ShardedStorage, ShardGroup, StorageRef, ranks_of
+from .sliced import runs_by_slice
+
+_aten = torch.ops.aten
+_COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+_OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
+WRITTEN_IN_ITEM = (
+    "an item or job.once() changes a sharded parameter on one worker only; return what the change "
+    "needs, and make it after the call"
+)
+# What raw pointers point to, until the next call of the job begins or ends.
+_lent: dict[tuple[StorageRef, int], torch.Tensor] = {}
+# Operators on meta tensors are slower than on small real ones.
+_results: dict[Any, torch.Tensor | None] = {}
+_RESULTS_MAX = 1 << 14
+
+
+class _Cast:
+    def __init__(self, source: torch.dtype, target: torch.dtype) -> None:
+        self.dtypes = source, target
+        self.copy: torch.Tensor | None = None  # once it has been written to
+
+
+class ShardedTensor(torch.Tensor):
+    backing: ShardedStorage
+    _cast: _Cast | None
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def over(
+        storage: ShardedStorage, like: torch.Tensor, cast: _Cast | None = None
+    ) -> ShardedTensor:
+        """Returns a view of `storage` with the dtype, shape, strides and offset of `like`."""
+        tensor: ShardedTensor = torch.Tensor._make_wrapper_subclass(
+            ShardedTensor,
+            like.shape,
+            like.stride(),
+            like.storage_offset(),
+            dtype=like.dtype,
+            device=storage.device,
+        )
+        torch._C._set_throw_on_mutable_data_ptr(tensor)
+        tensor.backing, tensor._cast = storage, cast
+        return tensor
+
+    @staticmethod
+    def of(
+        group: ShardGroup, owner: Owner, like: torch.Tensor, device: torch.device, values: Any
+    ) -> ShardedTensor:
+        """Only an owner needs `values`: its slice, if there are several. It takes over their
+        memory if that is laid out alike."""
+        like, data, owners = torch.empty_like(_meta(like)), None, ranks_of(owner)
+        own = like if len(owners) == 1 else like.chunk(len(owners))[0]
+        if group.rank in owners:
+            assert (values.shape, values.dtype) == (own.shape, own.dtype)
+            memory = values.untyped_storage()
+            fits = values.stride() == own.stride() and memory.nbytes() == own.nbytes
+            if not fits or not memory.resizable():  # A mapped file would stay in memory.
+                values = torch.empty_like(own, device=device).copy_(values)
+            data = values.detach().as_strided((own.numel(),), (1,)).view(torch.uint8)
+        return ShardedTensor.over(ShardedStorage(group, owner, like, device, data), like)
+
+    @staticmethod
+    def in_place_of(group: ShardGroup, owner: int, tensor: torch.Tensor) -> ShardedTensor:
+        """For an ordinary tensor that all workers have. Its storage remembers that memory."""
+        values = tensor.detach()
+        sharded = ShardedTensor.of(group, owner, values, values.device, values)
+        if (memory := values.untyped_storage()).resizable():  # and not a mapped file
+            sharded.backing.source = StorageWeakRef(memory)  # type: ignore[no-untyped-call]
+        return sharded
+
+    @property
+    def part(self) -> StorageRef:
+        return StorageRef(self.backing.number, self._cast.dtypes if self._cast else ())
+
+    @property
+    def is_sliced(self) -> bool:
+        """Whether it has several owners, each of which has some of its rows."""
+        slices = len(self.backing.owners)
+        is_whole = self.nbytes == self.backing.size and self.is_contiguous() and self.ndim > 0
+        return slices > 1 and is_whole and len(self) % slices == 0
+
+    @property
+    def is_local(self) -> bool:
+        """Whether `local` can be called. Not every view of a sliced tensor is sliced."""
+        return len(self.backing.owners) == 1 or self.is_sliced
+
+    def within(self, data: torch.Tensor) -> torch.Tensor:
+        """This tensor, given the bytes of its part."""
+        if rest := len(data) % self.itemsize:  # It views the storage as a wider dtype.
+            data = data[:-rest]
+        return data.view(self.dtype).as_strided(self.shape, self.stride(), self.storage_offset())
+
+    def local(self) -> torch.Tensor | None:
+        """Returns this worker's part as an ordinary tensor, or None if it is no owner."""
+        data: torch.Tensor | None = self.backing.data
+        if data is None or len(self.backing.owners) == 1:
+            return None if data is None else self.within(data)
+        assert self.is_sliced
+        return data.view(self.dtype).view(-1, *self.shape[1:])
+
+    def _become(self, other: torch.Tensor) -> None:
+        if not isinstance(other, ShardedTensor):
+            other = ShardedTensor.in_place_of(self.backing.group, self.backing.owners[0], other)
+        if other.backing is not self.backing and self.backing.group.in_wave:
+            raise Refusal(WRITTEN_IN_ITEM)
+        other.backing.placed_among = max(other.backing.placed_among, self.backing.placed_among)
+        self.backing.is_replaced, other.backing.is_replaced = True, False
+        torch.Tensor.data.__set__(self, other)  # type: ignore[attr-defined]
+        self.backing, self._cast = other.backing, other._cast
+
+    data = property(torch.Tensor.data.__get__, _become)  # type: ignore[attr-defined]
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        if torch._C._dynamo.eval_frame.get_eval_frame_callback():
+            raise Refusal(
+                "a compiled function uses a sharded tensor that is not among its arguments; pass "
+                "it or its module, or compile modules"
+            )
+        return _rule_for(func)(func, args, kwargs or {})
+
+    # These reach memory without an operator.
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+        return repr(full_tensor(self))
+
+    def __format__(self, specification: str) -> str:
+        return format(full_tensor(self), specification)
+
+    def tolist(self) -> Any:
+        return full_tensor(self).tolist()
+
+    def numpy(self, *, force: bool = False) -> Any:
+        array = full_tensor(self).clone().numpy(force=force)
+        array.flags.writeable = False  # It is a copy.
+        return array
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._as_this(full_tensor(self)).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
+        storage = self.backing
+        if storage.group.in_wave or not self.is_local:
+            return self._as_this(full_tensor(self).clone())
+        values = None if (local := self.local()) is None else local.clone()
+        copy = ShardedTensor.of(storage.group, storage.owner, self, self.device, values)
+        copy.backing.placed_among = storage.placed_among
+        return self._as_this(copy)
+
+    def _as_this(self, values: torch.Tensor) -> torch.Tensor:
+        if isinstance(self, torch.nn.Parameter):
+            return torch.nn.Parameter(values, self.requires_grad)
+        return values.requires_grad_(self.requires_grad)
+
+    def data_ptr(self) -> int:
+        key = self.part, self.backing.version
+        if key not in _lent:
+            _lent[key] = _bytes_of([self])[0]
+        return self.within(_lent[key]).data_ptr()
+
+    def untyped_storage(self) -> Any:
+        """Only what tells tied weights from others."""
+        storage = self.backing
+        return types.SimpleNamespace(data_ptr=lambda: -storage.number, nbytes=lambda: storage.size)
+
+
+def full_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns an ordinary tensor for reading, and gathers the values if they are sharded."""
+    return tensor.within(_bytes_of([tensor])[0]) if isinstance(tensor, ShardedTensor) else tensor
+
+
+def owner_of(tensor: torch.Tensor) -> Owner | None:
+    return tensor.backing.owner if isinstance(tensor, ShardedTensor) else None
+
+
+def forget_pointers() -> None:
+    _lent.clear()
+
+
+def _bytes_of(tensors: list[ShardedTensor]) -> list[torch.Tensor]:
+    if not tensors:
+        return []
+    group = tensors[0].backing.group
+    read = group.reader([each.part for each in tensors])
+    copies = (each._cast.copy if each._cast else None for each in tensors)
+    return [read(each.part) if copy is None else copy for each, copy in zip(tensors, copies)]
+
+
+def _meta(tensor: torch.Tensor) -> torch.Tensor:
+    memory = torch.empty(1 << 48, dtype=tensor.dtype, device="meta")
+    return memory.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
+
+def _map(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return function(value)
+    if isinstance(value, dict):
+        return {key: _map(function, each) for key, each in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_map(function, each) for each in value]
+    return value
+
+
+def _tensors_in(value: Any) -> list[torch.Tensor]:
+    found: list[torch.Tensor] = []
+    _map(found.append, value)
+    return found
+
+
+def _sharded(tensors: list[torch.Tensor]) -> list[ShardedTensor]:
+    return [each for each in tensors if isinstance(each, ShardedTensor)]
+
+
+@functools.cache
+def _written_arguments(func: Any) -> list[tuple[int, str]]:
+    arguments = enumerate(func._schema.arguments)
+    return [(i, each.name) for i, each in arguments if each.alias_info and each.alias_info.is_write]
+
+
+def _written(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
+    places = _written_arguments(func)
+    return _tensors_in([args[i] if i < len(args) else kwargs.get(name) for i, name in places])
+
+
+@functools.cache
+def _rule_for(func: Any) -> Callable[[Any, Any, Any], Any]:
+    if func.is_view and func.has_kernel_for_dispatch_key(_COMPOSITE):
+        # Inference mode does not take `reshape` or `to` apart, which may copy.
+        return lambda func, args, kwargs: func._op_dk(_COMPOSITE, *args, **kwargs)
+    if func in (_aten._conj.default, _aten._neg_view.default):  # Their bits are not geometry.
+        return lambda func, args, _: func(full_tensor(args[0]))
+    if func.is_view:
+        return _view
+    if torch.Tag.inplace_view in func.tags:
+        return _view_in_place
+    return _for_each if _OVER_LISTS.match(func.__name__) else _compute
+
+
+def _view(func: Any, args: Any, kwargs: Any) -> Any:
+    base = args[0]
+    with torch.inference_mode(base.is_inference()):
+        views = func(_meta(base), *args[1:], **kwargs)
+        return _map(lambda view: ShardedTensor.over(base.backing, view, base._cast), views)
+
+
+def _view_in_place(func: Any, args: Any, kwargs: Any) -> Any:
+    target = args[0]
+    if isinstance(target, ShardedTensor) and func is _aten.set_.source_Tensor:
+        target._become(args[1])
+    elif isinstance(target, ShardedTensor) and not func.__name__.startswith(("set_", "resize")):
+        target._become(_view(func, args, kwargs))
+    else:
+        raise Refusal(f"{func} cannot take a sharded parameter; assign to its .data instead")
+    return target
+
+
+def _for_each(func: Any, args: Any, kwargs: Any) -> Any:
+    count = len(args[0])
+    results: list[torch.Tensor] = []
+    for index in range(count):
+        one = [[x[index]] if isinstance(x, (list, tuple)) and len(x) == count else x for x in args]
+        is_sharded = _sharded(_tensors_in((one, kwargs)))
+        results += _tensors_in(_compute(func, one, kwargs) if is_sharded else func(*one, **kwargs))
+    return results if func._schema.returns else None
+
+
+def _compute(func: Any, args: Any, kwargs: Any) -> Any:
+    tensors, written = _tensors_in((args, kwargs)), _written(func, args, kwargs)
+    sharded, targets = _sharded(tensors), _sharded(written)
+    group = sharded[0].backing.group
+    if group.in_wave:
+        return _compute_in_item(func, args, kwargs, sharded, targets)
+    owners = {each.backing.owners[0] for each in targets or sharded}
+    is_random = torch.Tag.nondeterministic_seeded in func.tags
+    if any(len(each.backing.owners) > 1 for each in sharded):
+        result = _compute_sliced(func, args, kwargs, tensors, written)
+    elif is_random and len(tensors) == len(targets) == 1:
+        # It overwrites its tensor. The others draw too, so that their generators stay alike.
+        local = targets[0].local()
+        if local is None:
+            view = targets[0]
+            local = torch.empty_strided(
+                view.shape, view.stride(), dtype=view.dtype, device=view.device
+            )
+        func(local, *args[1:], **kwargs)
+        result = args[0]
+    elif len(owners) > 1 or is_random or len(targets) < len(written):
+        result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
+    elif written and len(func._schema.returns) <= 1:
+        _run_on(owners.pop(), func, args, kwargs, sharded)
+        result = written[0] if func._schema.returns else None
+    elif (
+        not written
+        and group.in_lockstep
+        and all(isinstance(each, ShardedTensor) or each.ndim == 0 for each in tensors)
+        and (like := _result_like(func, args, kwargs)) is not None
+    ):
+        owner = owners.pop()
+        values = _run_on(owner, func, args, kwargs, sharded)
+        result = _result_on(owner, like, kwargs, sharded[0], values)
+    else:
+        result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
+    for target in targets:
+        target.backing.version += 1
+    return result
+
+
+def _compute_sliced(
+    func: Any, args: Any, kwargs: Any, tensors: list[torch.Tensor], written: list[torch.Tensor]
+) -> Any:
+    sharded = _sharded(tensors)
+    first = next(each for each in sharded if len(each.backing.owners) > 1)
+    storage, scalars = first.backing, [each for each in sharded if each.ndim == 0]
+
+    def is_alike(tensor: torch.Tensor) -> bool:
+        if isinstance(tensor, ShardedTensor):
+            return tensor.is_sliced and (tensor.shape, tensor.backing.owner) == (
+                first.shape,
+                storage.owner,
+            )
+        return tensor.shape == first.shape and tensor.is_contiguous()
+
+    like = None if written or not storage.group.in_lockstep else _result_like(func, args, kwargs)
+    if not (
+        all(each.ndim == 0 or is_alike(each) for each in (first, *tensors))
+        and all(isinstance(each, ShardedTensor) and each.is_sliced for each in written)
+        and (written or (like is not None and like.is_contiguous()))
+        and first.ndim > 0
+        and runs_by_slice(func, first, len(storage.owners))
+    ):
+        data = _bytes_of(sharded)
+        result = _run(func, args, kwargs, sharded, data)
+        for each, changed in zip(sharded, data):
+            is_copy = len(each.backing.owners) > 1 and each.backing.data is not None
+            if is_copy and any(each is target for target in written):
+                each.backing.data.copy_(each.backing.own_slice(changed))
+        return result
+    plain = dict(zip(map(id, scalars), map(ShardedTensor.within, scalars, _bytes_of(scalars))))
+
+    def own(tensor: torch.Tensor) -> Any:
+        if tensor.ndim == 0:
+            return plain.get(id(tensor), tensor)
+        return tensor.local() if isinstance(tensor, ShardedTensor) else storage.own_slice(tensor)
+
+    values = None
+    if storage.data is not None:
+        own_args, own_kwargs = _map(own, (args, kwargs))
+        values = func(*own_args, **own_kwargs)
+    if like is None:
+        return written[0] if func._schema.returns else None
+    return _result_on(storage.owner, like, kwargs, first, values)
+
+
+def _result_on(
+    owner: Owner, like: torch.Tensor, options: Any, operand: ShardedTensor, values: Any
+) -> ShardedTensor:
+    device = torch.empty(0, device=options.get("device") or operand.device).device
+    values = values[0] if isinstance(values, list) else values
+    return ShardedTensor.of(operand.backing.group, owner, like, device, values)
+
+
+def _compute_in_item(
+    func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], targets: list[ShardedTensor]
+) -> Any:
+    if func is _aten._to_copy.default and (cast := _lazy_cast(args[0], kwargs)) is not None:
+        return cast
+    data = _bytes_of(sharded)
+    before = {id(each): bytes_ for each, bytes_ in zip(sharded, data)} if targets else {}
+    after = {id(each): before[id(each)].clone() for each in targets}
+    data = [after.get(id(each), bytes_) for each, bytes_ in zip(sharded, data)]
+    result = _run(func, args, kwargs, sharded, data)
+    for target in targets:
+        if target._cast is not None:
+            target._cast.copy = after[id(target)]
+        elif not torch.equal(before[id(target)], after[id(target)]):  # Gemma 3n clamps a weight.
+            raise Refusal(WRITTEN_IN_ITEM)
+    return result
+
+
+def _run(
+    func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], data: list[torch.Tensor]
+) -> Any:
+    plain = {id(each): each.within(bytes_) for each, bytes_ in zip(sharded, data)}
+    args, kwargs = _map(lambda each: plain.get(id(each), each), (args, kwargs))
+    result = func(*args, **kwargs)
+    return next((each for each in sharded if plain[id(each)] is result), result)
+
+
+def _run_on(owner: int, func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor]) -> Any:
+    group = sharded[0].backing.group
+    is_here = owner == group.rank
+    if all(each.backing.owner == owner for each in sharded):
+        data = [each.backing.data for each in sharded]
+    else:
+        found = group.fetch([each.part for each in sharded] if is_here else ())
+        data = [found.get(each.part) for each in sharded]
+    return _run(func, args, kwargs, sharded, data) if is_here else None
+
+
+def _lazy_cast(tensor: ShardedTensor, options: dict[str, Any]) -> ShardedTensor | None:
+    dtype = options.get("dtype") or tensor.dtype
+    like = torch.empty_like(_meta(tensor), dtype=dtype)
+    is_lazy = (
+        tensor._cast is None
+        and dtype.is_floating_point
+        and dtype.itemsize < tensor.dtype.itemsize
+        and (tensor.nbytes, tensor.stride()) == (tensor.backing.size, like.stride())
+        and options.get("device") in (None, tensor.device)
+        and options.get("memory_format") in (None, torch.preserve_format)
+    )
+    return ShardedTensor.over(tensor.backing, like, _Cast(tensor.dtype, dtype)) if is_lazy else None
+
+
+def _result_like(func: Any, args: Any, kwargs: Any) -> torch.Tensor | None:
+    """A meta tensor, unless the result is something else, or its shape depends on values."""
+    key = func, _signature((args, tuple(kwargs.items())))
+    if key not in _results:
+        if len(_results) > _RESULTS_MAX:
+            _results.clear()
+        args, kwargs = _map(_meta, (args, kwargs))
+        try:
+            result = func(*args, **(kwargs | ({"device": "meta"} if "device" in kwargs else {})))
+        except (RuntimeError, NotImplementedError, TypeError):
+            result = None
+        if isinstance(result, list) and _OVER_LISTS.match(func.__name__):
+            (result,) = result
+        is_dense = isinstance(result, torch.Tensor) and result.layout == torch.strided
+        _results[key] = result if is_dense else None
+    return _results[key]
+
+
+def _signature(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return value.shape, value.stride(), value.dtype
+    if isinstance(value, (list, tuple)):
+        return tuple(map(_signature, value))
+    return float if type(value) is float else (type(value), value)

@@ -1,0 +1,1 @@
+"""The hooks route: a module runs eagerly, and module hooks shard it (docs/hooks.md)."""

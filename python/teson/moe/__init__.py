@@ -1,0 +1,1 @@
+"""Mixtures of experts, for `teson train` and `teson launch` alike (docs/experts.md)."""

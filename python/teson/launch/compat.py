@@ -39,14 +39,14 @@ class Dependency(NamedTuple):
     def wrap(self, path: str) -> Callable[[Callable[..., Any]], None]:
         """Patches like `replace` with the decorated function, which gets the original first."""
         found = inspect.getattr_static(*self._target(path))
-        original = found.__func__ if isinstance(found, classmethod) else found
+        original = found.__func__ if isinstance(found, (classmethod, staticmethod)) else found
 
         def install(wrapper: Callable[..., Any]) -> None:
             @functools.wraps(original)
             def patched(*arguments: Any, **keywords: Any) -> Any:
                 return wrapper(original, *arguments, **keywords)
 
-            self.replace(path, patched if found is original else classmethod(patched))
+            self.replace(path, patched if found is original else type(found)(patched))
 
         return install
 
@@ -84,23 +84,35 @@ def _has(owner: Any, name: str) -> bool:
 PYTHON = Dependency(
     "Python",
     "3.9 to 3.13",
-    {"sys": "_getframe", "os": "_exit=", "atexit": "_run_exitfuncs", "threading": "_shutdown"},
+    {
+        "sys": "_getframe",
+        "builtins": "open=",
+        "io": "open=",
+        "tempfile": "gettempdir=",
+        "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate=",
+        "atexit": "_run_exitfuncs",
+        "threading": "_shutdown",
+    },
 )
 TORCH = Dependency(
     "torch",
     "2.13",
     {
-        "torch": "_foreach_norm",
+        "torch": "_foreach_norm save=",
         "torch:Tensor": "_version",
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
         "_disabled_torch_function_impl DispatchKey",
         "torch.distributed": "init_process_group=",
-        "torch.nn:Module": "self._parameters self._buffers self._non_persistent_buffers_set",
+        "torch.nn:Module": "self._parameters self._buffers self._non_persistent_buffers_set "
+        "self._forward_pre_hooks",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
         "torch.nn.utils.clip_grad": "_get_total_norm=",
         "torch.nn.utils.parametrize": "_maybe_set=",
+        "torch.nn.utils.parametrizations": "_SpectralNorm",
+        "torch.utils.data:DataLoader": "__init__= __iter__= self._iterator",
+        "torch.utils.data.dataloader:_DatasetKind": "create_fetcher=",
     },
 )
 TORCH_SHARDED = Dependency(
@@ -112,11 +124,15 @@ TORCH_SHARDED = Dependency(
         "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr",
         "torch._C:_dynamo.eval_frame": "get_eval_frame_callback",
         "torch._ops:OpOverload": "self._schema self._op_dk",
+        "torch.nn:RNNBase": "self._flat_weights self._flat_weight_refs",
         "torch.nn.parameter:_ParameterMeta": "self._is_param",
         "torch.optim.optimizer": "_foreach_supported_types=",
         "torch.utils._foreach_utils": "_foreach_supported_types=",
         "torch.utils._pytree": "tree_leaves tree_map_only",
     },
+)
+TORCHDATA = Dependency(
+    "torchdata", "0.11", {"torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__="}
 )
 DYNAMO = Dependency(
     "torch",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
@@ -10,7 +11,8 @@ import torch
 from . import Refusal
 from .runtime.call_site import caller, location
 from .state.unkept import variables_of
-from .step.loop_source import check_loop
+from .step.loop_scope import LoopScope
+from .step.loop_source import LoopSource, read_loop
 from .step.rounds import RoundKind
 from .step.runner import StepRunner
 
@@ -27,7 +29,7 @@ class Job:
 
     def __init__(self, runner: StepRunner) -> None:
         self._runner = runner
-        self._checked_loops: set[object] = set()
+        self._loops: dict[object, LoopSource] = {}
 
     @property
     def device(self) -> torch.device:
@@ -75,10 +77,15 @@ class Job:
         if self._runner.is_local:
             return iter(iterable)
         frame = caller()
-        if (frame.f_code, frame.f_lineno) not in self._checked_loops:
-            self._checked_loops.add((frame.f_code, frame.f_lineno))
-            check_loop(frame, location(frame))
-        return self._runner.loop(iterable, location(frame), lambda: variables_of(frame))
+        key, place = (frame.f_code, frame.f_lineno), location(frame)
+        if key not in self._loops:
+            self._loops[key] = read_loop(frame, place)
+            _warn_of_carried(self._loops[key], variables_of(frame), place)
+        # Under plain `python` nothing restarts, so the script's variables are left alone.
+        scope = LoopScope(
+            place, frame if self._runner.workers.may_restart else None, self._loops[key]
+        )
+        return self._runner.loop(iterable, scope, lambda: variables_of(frame))
 
     def accumulate(
         self, function: Callable[[T], R], items: Iterable[T], *, overlap: bool = True
@@ -140,3 +147,15 @@ class Job:
             Refusal: The value is not data, or `function` changes a sharded parameter.
         """
         return self._runner.once(function)
+
+
+def _warn_of_carried(loop: LoopSource, variables: dict[str, Any], place: str) -> None:
+    # A loader's iterator is restored, also if the loop replaces it when it is exhausted.
+    classes = {name: variables.get(name).__class__.__name__ for name in loop.carried}
+    if names := sorted(name for name in classes if not classes[name].endswith("DataLoaderIter")):
+        print(
+            f"teson: the loop at {place} carries {', '.join(names)} from one iteration to the "
+            "next, which a restart would lose. That is fine for a clock. If the results depend "
+            "on it, use a dict and pass it to job.keep()",
+            file=sys.stderr,
+        )

@@ -15,7 +15,7 @@ from typing import Any, Callable, NoReturn
 
 from . import NEVER_JOINED, Refusal, compat
 from .integrations.imports import adapt_libraries
-from .runtime import process
+from .runtime import process, read_only
 
 # With any of these, accelerate would start a process group of its own.
 _LAUNCHER_VARIABLES = (
@@ -95,6 +95,8 @@ def main() -> None:
         _show_one_gpu(worker)
         adapt_libraries(worker.settings["train.seed"], worker.settings["cluster.shards"] > 1)
         _follow_exit(worker)
+        if worker.replayed_step:
+            read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
         _run(worker.settings["script.command"])
         if os.getpid() == worker.pid:  # and not a child that the script has forked
             _finish()

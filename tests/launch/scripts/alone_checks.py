@@ -60,7 +60,7 @@ def mistakes_are_named():
     for option, *parts in [
         ("unkept_ema", "`ema` changes", "job.keep()"),
         ("unkept_optimizer", "`optimizers[0]` changes"),
-        ("spectral_norm", "job.accumulate() at loop.py:", "has changed model.4.parametrizations"),
+        ("counts_calls", "job.accumulate() at loop.py:", "has changed model.4.calls"),
         ("no_data", "the value of job.accumulate() at loop.py:", "(object) is not data"),
     ]:
         message = refusal_of(run_loop, option)
@@ -98,6 +98,29 @@ def gradients_and_statistics_are_those_of_a_plain_loop():
     for found, expected in zip(model[:3].parameters(), twin.parameters()):
         torch.testing.assert_close(found.grad, expected.grad.to_dense(), rtol=1e-4, atol=1e-4)
     assert model[3].weight.grad is None
+
+
+def sparse_adam_and_spectral_norm_are_those_of_a_plain_loop():
+    def trained(job, accumulate):
+        torch.manual_seed(0)
+        table = torch.nn.Embedding(9, 3, sparse=True)
+        layer = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(3, 3))
+        model = torch.nn.Sequential(table, layer)
+        optimizers = (
+            torch.optim.SparseAdam([table.weight], 0.1),
+            torch.optim.SGD(layer.parameters(), 0.1),
+        )
+        job.keep(model=model, optimizers=optimizers)
+        for ids in job.steps(list(torch.randint(9, (6, 4)))):
+            # The first row is looked up, but has a gradient of zero.
+            accumulate(lambda ids: model(ids)[1:].square().sum().backward(), [ids])
+            for optimizer in optimizers:
+                optimizer.step(), optimizer.zero_grad()
+        return model.state_dict()
+
+    current.runner.cache_clear()
+    expected = trained(types.SimpleNamespace(keep=dict, steps=iter), lambda f, items: f(*items))
+    torch.testing.assert_close(trained(teson.join(), teson.join().accumulate), expected)
 
 
 def every_epoch_has_its_own_shuffle_whatever_the_body_draws():
@@ -187,6 +210,7 @@ the_loop_is_that_of_plain_pytorch()
 generators_that_the_script_neither_seeds_nor_uses_change_nothing()
 mistakes_are_named()
 gradients_and_statistics_are_those_of_a_plain_loop()
+sparse_adam_and_spectral_norm_are_those_of_a_plain_loop()
 every_epoch_has_its_own_shuffle_whatever_the_body_draws()
 what_an_item_does_to_a_module_is_undone_or_refused()
 a_trainer_may_collect_but_not_read_what_it_collects()

@@ -41,11 +41,14 @@ model = nn.Sequential(
     nn.Identity() if "no_norm" in options else nn.BatchNorm1d(32),
     nn.GELU(),
     nn.Dropout(0.1 * ("dropout" in options)),
-    nn.utils.parametrizations.spectral_norm(middle) if "spectral_norm" in options else middle,
+    middle,
     nn.GELU(),
     nn.Linear(32, 5),
 ).to(job.device, dtype)
 middle.bias.requires_grad = False
+if "counts_calls" in options:
+    middle.register_buffer("calls", torch.zeros(()))
+    middle.register_forward_hook(lambda m, _, y: y + m.calls.add_(1) if m.training else y)
 if "flat_buffer" in options:
     middle.weight.data = (flat := torch.zeros(2048))[:1024].view(32, 32)
 ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))

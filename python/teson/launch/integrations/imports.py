@@ -28,8 +28,10 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         "transformers.tokenization_utils_base": adapter("transformers.pretrained.adapt_tokenizers"),
         "transformers.processing_utils": adapter("transformers.pretrained.adapt_processors"),
         "peft.peft_model": adapter("peft.adapt"),
+        "safetensors.torch": adapter("safetensors.adapt", is_sharded),
+        "torchdata.stateful_dataloader": adapter("torchdata.adapt"),
     }
-    AfterImport(hooks | ({"safetensors.torch": adapter("safetensors.adapt")} if is_sharded else {}))
+    AfterImport(hooks)
 
 
 class AfterImport(importlib.abc.MetaPathFinder):

@@ -1,4 +1,4 @@
-"""Lets safetensors save sharded tensors. Its `save_file` would need all of them at once."""
+"""What `teson launch` changes in safetensors."""
 
 from __future__ import annotations
 
@@ -6,11 +6,23 @@ from typing import Any
 
 from teson.common.mapped_file import write_safetensors
 from teson.launch.compat import SAFETENSORS
+from teson.launch.runtime.read_only import diverted
 from teson.launch.state.values import dense
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 
-def adapt() -> None:
+def adapt(is_sharded: bool) -> None:
+    """Lets `save_file` take sharded tensors, and keeps a replay from overwriting files."""
+    if is_sharded:
+        _adapt_to_shards()
+    SAFETENSORS.wrap("safetensors.torch:save_file")(
+        lambda save, tensors, filename, *rest, **options: save(
+            tensors, diverted(filename), *rest, **options
+        )
+    )
+
+
+def _adapt_to_shards() -> None:
     """Makes `save_file` gather and write one tensor at a time."""
     SAFETENSORS.check()
     from safetensors.torch import _TYPES

@@ -11,10 +11,12 @@ import threading
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from teson.launch import NEVER_JOINED, Refusal
-from teson.launch.compat import DYNAMO, TORCH, TORCH_SHARDED
+from teson.launch.compat import DYNAMO, TORCH, TORCH_SHARDED, Dependency
+from teson.launch.runtime import process
+from teson.launch.runtime.read_only import diverted
 
 
 def adapt(seed: int, is_sharded: bool) -> None:
@@ -25,12 +27,17 @@ def adapt(seed: int, is_sharded: bool) -> None:
     os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"
     torch._C._set_deterministic_algorithms(True)
     torch._C._set_deterministic_fill_uninitialized_memory(False)
-    register_optimizer_step_pre_hook(_check_optimizer)
+    register_optimizer_step_post_hook(_check_optimizer)  # A closure may call the job.
     TORCH.replace("torch.distributed:init_process_group", _refuse_process_group)
     # A parametrization sets a weight to itself, and peft registers one in each pass of experts.
     TORCH.wrap("torch.nn.utils.parametrize:_maybe_set")(
         lambda assign, weight, value: weight is value or assign(weight, value)
     )
+    journal_loaders(TORCH, "torch.utils.data:DataLoader", torch.utils.data.DataLoader)
+    if process.current and process.current.replayed_step:
+        TORCH.wrap("torch:save")(
+            lambda save, obj, f, *rest, **options: save(obj, diverted(f), *rest, **options)
+        )
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
@@ -40,6 +47,39 @@ def adapt_dynamo() -> None:
     """Keeps the kernels for a shape independent of the shapes that a worker has seen before."""
     DYNAMO.replace("torch._dynamo.config:automatic_dynamic_shapes", False)
     DYNAMO.replace("torch._dynamo.config:fail_on_recompile_limit_hit", True)
+
+
+def journal_loaders(library: Dependency, path: str, cls: Any) -> None:
+    """Journals the loaders of the class at `path`, as far as all workers make and read them."""
+    pid, iterate = os.getpid(), cls.__iter__
+
+    def is_shared() -> bool:
+        from teson.launch import current
+
+        is_main = os.getpid() == pid and threading.current_thread() is threading.main_thread()
+        return is_main and not (current.has_runner() and current.runner().is_local)
+
+    @library.wrap(f"{path}.__init__")
+    def initialize(original: Any, loader: Any, /, *arguments: Any, **keywords: Any) -> None:
+        from teson.launch import current
+        from teson.launch.data.loaders import LoaderJournal
+
+        original(loader, *arguments, **keywords)
+        if is_shared():
+            place = current.runner().script.position.place() if current.has_runner() else (0,)
+            LoaderJournal(loader, iterate, place)
+
+    @library.wrap(f"{path}.__iter__")
+    def begin_pass(original: Any, loader: Any) -> Any:
+        from teson.launch import current
+        from teson.launch.data.loaders import journal_of
+
+        journal = journal_of(loader)
+        if journal is None or not is_shared():
+            return journal.start() if journal else original(loader)
+        if not current.has_runner():
+            return journal.begin_pass((0,), None)
+        return current.runner().script.surroundings.sources.begin_pass(journal)
 
 
 @functools.cache

@@ -5,7 +5,17 @@ from __future__ import annotations
 import linecache
 import os
 import sys
+import sysconfig
 from types import FrameType
+
+from teson.program import LIBRARY
+
+_LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{LIBRARY.parent}/", "<")
+
+
+def is_user_file(file: object) -> bool:
+    """Whether a source file is the script's own, and no installed library's."""
+    return isinstance(file, str) and not file.startswith(_LIBRARIES) and "-packages" not in file
 
 
 def is_internal(frame: FrameType) -> bool:

@@ -12,7 +12,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TextIO
 
 _ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\0")
@@ -53,6 +53,15 @@ class Output:
         finally:
             self._in_item = False
 
+    @contextmanager
+    def aside(self) -> Iterator[None]:
+        """Surrounds lines that only this worker prints, and that are shown in any case."""
+        before, self.is_replaying, self._in_item = (self.is_replaying, self._in_item), False, True
+        try:
+            yield
+        finally:
+            self.is_replaying, self._in_item = before
+
     def take(self, is_error: bool, line: str) -> None:
         if self.is_replaying or self._in_item is None or os.getpid() != self._process:
             return
@@ -76,13 +85,18 @@ class _Tee:
         self._open_line = ""
 
     def write(self, text: str) -> int:
-        written = self._stream.write(text)
+        with suppress(OSError):  # A full disk costs lines of the log, and not the worker.
+            self._stream.write(text)
         *lines, rest = (self._open_line + text).split("\n")
         # Of a progress bar, only the last state is shown.
         self._open_line = rest[rest.rstrip("\r").rfind("\r") + 1 :][:_LINE_MAX]
         for line in lines:
             self._output.take(self._is_error, line.rstrip("\r").rpartition("\r")[2][:_LINE_MAX])
-        return written
+        return len(text)
+
+    def flush(self) -> None:
+        with suppress(OSError):
+            self._stream.flush()
 
     def end_line(self) -> None:
         if self._open_line:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-import sysconfig
-import types
+from argparse import Namespace
 from typing import Any
 
 import torch
@@ -13,9 +11,9 @@ from teson.launch import Refusal
 
 from .registry import GENERATORS, load_state, state_of
 from .values import is_data, restore
+from .variables import is_user_object
 
 NOT_STATE = ("train_dataset", "eval_dataset", "data_collator", "_teson")
-_LIBRARIES = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 _DEPTH_MAX = 3
 # The job keeps these under names of their own, or they are made from the script's arguments.
 _KEPT_OTHERWISE = (
@@ -33,12 +31,7 @@ def _is_helper(value: Any) -> bool:
     """An object of one of the script's own classes."""
     if hasattr(value, "callback_handler") or hasattr(value, "to_dict"):  # a trainer, or settings
         return False
-    module = type(value).__module__
-    file = (
-        None if module.startswith("teson.") else getattr(sys.modules.get(module), "__file__", None)
-    )
-    is_own = file is not None and not file.startswith(_LIBRARIES) and "-packages" not in file
-    return hasattr(value, "__dict__") and (is_own or isinstance(value, types.SimpleNamespace))
+    return hasattr(value, "__dict__") and is_user_object(value) and type(value) is not Namespace
 
 
 def attributes_of(owner: Any, depth: int = 1) -> Attributes:

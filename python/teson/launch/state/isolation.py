@@ -4,15 +4,18 @@ is well defined, the changes travel with its value, and are then made on all wor
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.nn.utils.spectral_norm import SpectralNorm
 
 from teson.launch import Refusal
 
 from .registry import StateRegistry, persistent_buffers
+from .values import stamp
 
 Changes = dict[str, Any]
 _NUMBERS = (int, float)
@@ -42,10 +45,23 @@ def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
         parameters.update({name: parameters.pop(name) for name in order})
 
 
+def power_iteration_vectors(modules: Iterable[Any]) -> Iterator[tuple[torch.nn.Module, str]]:
+    """Yields the buffers that both forms of spectral norm update in a forward pass."""
+    for module in modules:
+        if isinstance(module, _SpectralNorm):
+            yield from ((module, name) for name in module._buffers)
+        for hook in module._forward_pre_hooks.values():
+            if isinstance(hook, SpectralNorm):
+                yield from ((module, f"{hook.name}_{side}") for side in "uv")
+
+
 class ItemIsolation:
     """Isolates the items of one round. Only that of a `once` may change parameters and settings."""
 
-    def __init__(self, registry: StateRegistry, call: str, may_write: bool) -> None:
+    def __init__(
+        self, registry: StateRegistry, call: str, may_write: bool, compares: bool = False
+    ) -> None:
+        """`compares`: whether to find writes to buffers through `.data`, by reading them."""
         self._call, self._may_write = call, may_write
         self._modules, self._latches = registry.modules(), registry.latches
         self._norms: list[Any] = [
@@ -56,6 +72,10 @@ class ItemIsolation:
         ]
         statistics = {buffer for norm in self._norms for buffer in norm.buffers()}
         self._names = {t: name for t, name in registry.tensors().items() if t not in statistics}
+        self._vectors = {getattr(*each) for each in power_iteration_vectors(self._modules)}
+        self._compared = [
+            t for t in self._names if compares and not isinstance(t, torch.nn.Parameter)
+        ]
 
     def _refuse(self, name: str) -> None:
         raise Refusal(
@@ -71,6 +91,8 @@ class ItemIsolation:
         orders = [list(module._parameters) for module in self._modules]
         norms = [{key: each.clone() for key, each in persistent_buffers(n)} for n in self._norms]
         changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
+        vectors = {vector: vector.clone() for vector in self._vectors}
+        stamps = list(map(stamp, self._compared))
         yield changes
         for module, order in zip(self._modules, orders):
             _restore_order(module._parameters, order)
@@ -95,6 +117,11 @@ class ItemIsolation:
                 for key, each in old.items():
                     getattr(norm, key).copy_(each)
         for index, (tensor, (version, is_trained)) in enumerate(zip(self._names, tensors)):
+            if tensor._version != version and tensor in vectors:
+                # They follow from the weights, so all items make the same update, as under DDP.
+                changes["tensors"][index] = tensor.clone()
+                tensor.copy_(vectors[tensor])
+                continue
             if tensor._version != version:
                 changes["tensors"][index] = tensor.detach()
             if tensor.requires_grad != is_trained:
@@ -103,6 +130,9 @@ class ItemIsolation:
                 self._refuse(self._names[tensor])
             if not self._may_write and index in changes["trainable"]:
                 tensor.requires_grad_(not changes["trainable"].pop(index))
+        for tensor, before in zip(self._compared, stamps):
+            if stamp(tensor) != before:
+                self._refuse(self._names[tensor])
 
     @torch.no_grad()
     def merge(self, by_item: list[Changes]) -> None:

@@ -15,15 +15,21 @@ import torch
 from teson.launch import Refusal
 from teson.launch.tensor.sharded_tensor import owner_of
 
-from .values import TensorSlot, ValueReader, ValueWriter, checksums, dense, digest, restore
+from .originals import OriginalAttributes, OriginalTensors
+from .values import TensorSlot, ValueReader, ValueWriter, checksums, dense, digest, restore, sampled
 
 _EXTRA = "_extra_state"
+_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
 _DIGEST_PARTS = 8  # ShardedState::digest_parts
 GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 
 
 class UncomparedState:
     """State that may differ between workers, since it has timings. The leader's is saved."""
+
+    def owners(self) -> list[Any]:
+        """Returns the objects whose attributes it saves."""
+        return []
 
 
 def state_of(kept: Any) -> Any:
@@ -45,6 +51,12 @@ def load_state(kept: Any, state: Any) -> None:
         kept.setstate(state)
     elif isinstance(kept, (dict, list)):
         restore(kept, state)
+    elif isinstance(kept, torch.optim.Optimizer):
+        groups = kept.param_groups  # The script may hold on to them, and loading makes new ones.
+        kept.load_state_dict(state)
+        for group, loaded in zip(groups, kept.param_groups):
+            group.update(loaded)
+        kept.param_groups[:] = groups
     else:
         kept.load_state_dict(state)
     if isinstance(kept, torch.optim.Optimizer) and "state" in state:
@@ -89,6 +101,14 @@ def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, 
     return settings
 
 
+def _attributes_of(module: torch.nn.Module) -> dict[str, Any]:
+    """Returns what neither its `state_dict` nor its settings have, such as a temperature."""
+    buffers = module._buffers.items()
+    found = {key: each for key, each in buffers if key in module._non_persistent_buffers_set}
+    others = (item for item in vars(module).items() if type(item[1]) not in (bool, int, float))
+    return found | {key: each for key, each in others if key not in _OF_EVERY_MODULE}
+
+
 def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
     if _EXTRA in settings:
         module.set_extra_state(settings.pop(_EXTRA))
@@ -101,14 +121,17 @@ def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
 class StateRegistry:
     """The kept objects by name. Frozen parameters that never changed are compared, not saved."""
 
-    def __init__(self, shard: Callable[[Any], object] = lambda _: None) -> None:
-        """`shard` gets each new module and trainable tensor."""
-        self._shard = shard
+    def __init__(self, prepare: Callable[[Any], object] = lambda _: None) -> None:
+        """`prepare` gets each new object."""
+        self._prepare = prepare
         self.objects: dict[str, Any] = {}
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
         self.latches = weakref.WeakKeyDictionary()
         self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
+        self._originals: dict[str, OriginalTensors] = {}
+        self._attributes: weakref.WeakKeyDictionary[torch.nn.Module, OriginalAttributes]
+        self._attributes = weakref.WeakKeyDictionary()
         self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
 
     def add(self, name: str, kept: Any, is_initial: bool) -> None:
@@ -129,11 +152,20 @@ class StateRegistry:
         if self.objects.get(name) is kept:
             return
         self.objects[name], self._constants[name] = kept, {}
-        if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
-            self._shard(kept)
+        self._prepare(kept)
+        self._originals[name] = OriginalTensors()
+        self.note_originals()
+        for module in kept.modules() if isinstance(kept, torch.nn.Module) else ():
+            if module not in self._attributes:
+                self._attributes[module] = OriginalAttributes(_attributes_of(module))
         if is_initial and isinstance(kept, torch.nn.Module):
             frozen = {key: p for key, p in kept.named_parameters() if not p.requires_grad}
             self._constants[name] = dict(zip(frozen, checksums(frozen.values())))
+
+    def note_originals(self) -> None:
+        """Remembers the tensors in kept containers, so that a restart can fill them in place."""
+        for name, kept in self.of_type((dict, list, UncomparedState)).items():
+            self._originals[name].note(state_of(kept))
 
     def of_type(self, kind: Any) -> dict[str, Any]:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
@@ -158,14 +190,14 @@ class StateRegistry:
         """Returns the tensors that require a gradient, with their names."""
         return {tensor: name for tensor, name in self.tensors().items() if tensor.requires_grad}
 
-    def fingerprint(self) -> tuple[dict[str, int], dict[str, list[torch.Tensor]]]:
+    def fingerprint(self, step: int = 0) -> tuple[dict[str, int], dict[str, list[torch.Tensor]]]:
         """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
         digests: dict[str, int] = {}
         tensors: dict[str, list[torch.Tensor]] = {}
         weights = self._weights()
         for name, kept in self.objects.items():
             if not isinstance(kept, UncomparedState):
-                state = weights[name] if name in weights else state_of(kept)
+                state = weights[name] if name in weights else sampled(state_of(kept), step)
                 digests[name] = digest(state, tensors.setdefault(name, []))
         return digests, tensors
 
@@ -176,11 +208,13 @@ class StateRegistry:
             if name not in weights:
                 ValueWriter(state_of(kept), f"the state of {name}")
         for name, optimizer in self.of_type(torch.optim.Optimizer).items():
-            if any(each not in tensors for each in _parameters_of(optimizer).values()):
-                raise Refusal(
-                    f"{name} has a parameter that is in no kept module; pass its module, or "
-                    "the tensor, to job.keep()"
-                )
+            for index, each in _parameters_of(optimizer).items():
+                if each not in tensors:
+                    raise Refusal(
+                        f"{name} has a parameter that is in no kept module: number {index}, of "
+                        f"shape {list(each.shape)}. Pass its module or the tensor to job.keep(), "
+                        "or make it an attribute of the Trainer"
+                    )
 
     def _changed_weights(self) -> dict[str, dict[str, torch.Tensor]]:
         weights = self._weights()
@@ -215,7 +249,25 @@ class StateRegistry:
             }
         return states
 
-    def load(self, states: dict[str, Any], source: ValueReader) -> None:
+    def save_structure(self, states: dict[str, Any]) -> dict[str, Any]:
+        """Returns, by object, what `load` needs besides the `states` of `save` to rebuild it."""
+        structure: dict[str, Any] = {}
+        names = self.tensors()
+        for name, kept in self.objects.items():
+            if isinstance(kept, torch.optim.Optimizer):
+                structure[name] = [list(map(names.get, g["params"])) for g in kept.param_groups]
+            elif isinstance(kept, torch.nn.Module):
+                known = ((path, m) for path, m in kept.named_modules() if m in self._attributes)
+                changes = (
+                    (path, self._attributes[m].changes(_attributes_of(m))) for path, m in known
+                )
+                structure[name] = {path: each for path, each in changes if each}
+            elif not isinstance(kept, torch.Tensor):
+                structure[name] = self._originals[name].locate(states[name])
+        return structure
+
+    def load(self, states: dict[str, Any], structure: dict[str, Any], source: ValueReader) -> None:
+        """Restores all objects in place. Raises Refusal if they are not those that were saved."""
         if different := states.keys() ^ self.objects.keys():
             raise Refusal(
                 f"the script keeps other objects than when it was saved: {', '.join(different)}. "
@@ -225,8 +277,30 @@ class StateRegistry:
         for name, tensors in weights.items():
             self._load_weights(name, tensors, states[name], source)
         for name, kept in self.objects.items():
-            if name not in weights:
+            details = source.load(structure.get(name, {}))
+            if isinstance(kept, torch.nn.Module):
+                self._load_attributes(kept, details)
+            elif isinstance(kept, torch.optim.Optimizer):
+                self._regroup(kept, details)
                 load_state(kept, _read_state(kept, states[name], source))
+            elif name not in weights:
+                load_state(kept, self._originals[name].fill(source.load(states[name]), details))
+
+    def _load_attributes(self, root: torch.nn.Module, changes: dict[str, Any]) -> None:
+        for path, module in root.named_modules():
+            if path in changes and module in self._attributes:
+                values = self._attributes[module].restored(_attributes_of(module), changes[path])
+                for key, value in values.items():
+                    (module._buffers if key in module._buffers else vars(module))[key] = value
+
+    def _regroup(self, optimizer: torch.optim.Optimizer, groups: list[list[str]]) -> None:
+        """Repeats changes of the parameter groups that the script made in skipped iterations."""
+        tensors = {name: tensor for tensor, name in self.tensors().items()}
+        if groups and all(name in tensors for group in groups for name in group):
+            present = optimizer.param_groups
+            present[len(groups) :] = [{} for _ in groups[len(present) :]]
+            for group, names in zip(present, groups):
+                group["params"] = [tensors[name] for name in names]
 
     @torch.no_grad()
     def _load_weights(

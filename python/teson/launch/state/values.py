@@ -11,6 +11,7 @@ import collections
 import ctypes
 import dataclasses
 import functools
+import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Callable
 
@@ -25,6 +26,7 @@ from teson.program import LIBRARY
 
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 _LENGTH_BYTES = 8
+_LONG, _SAMPLE, _STAMPED_ELEMENTS = 1024, 32, 1 << 14
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
 
@@ -81,11 +83,52 @@ def restore(target: Any, saved: Any) -> Any:
             has_key = key in target or isinstance(target, collections.defaultdict)
             target[key] = restore(target[key], item) if has_key else item
     elif isinstance(target, (list, collections.deque)) and type(saved) is type(target):
+        if len(target) == len(saved) == len(set(map(id, target))):
+            saved = list(map(restore, target, saved))
         target.clear()
         target.extend(saved)
     else:
         return saved
     return target
+
+
+def sampled(value: Any, turn: int = 0) -> Any:
+    """Cuts each long list and dict to its length, its end, and a part that moves with `turn`."""
+    if type(value) is dict and len(value) > _LONG:
+        return len(value), list(itertools.islice(reversed(value.items()), _SAMPLE))
+    if type(value) is list and len(value) > _LONG:
+        stride = len(value) // _SAMPLE
+        return len(value), value[-_SAMPLE:], value[turn % stride :: stride]
+    if type(value) is collections.deque and len(value) > _LONG:
+        return len(value), list(itertools.islice(reversed(value), _SAMPLE))
+    if isinstance(value, dict):
+        return {key: sampled(item, turn) for key, item in value.items()}
+    return [sampled(item, turn) for item in value] if type(value) is list else value
+
+
+def stamp(value: Any) -> int:
+    """A quick digest that tells whether a value has changed. It samples what is large, and asks
+    no other worker."""
+
+    def reduce(leaf: Any) -> Any:
+        if isinstance(leaf, ShardedTensor):
+            return leaf.backing.version
+        if type(leaf) is set:
+            return len(leaf)
+        if type(leaf) is numpy.ndarray:
+            return leaf.flat[:: leaf.size // _STAMPED_ELEMENTS | 1]
+        if type(leaf) in (torch.Tensor, torch.nn.Parameter) and leaf.layout == torch.strided:
+            if leaf.is_meta or leaf.is_nested or leaf.is_quantized:
+                return None
+            is_flat = leaf.is_contiguous() or leaf.numel() <= _STAMPED_ELEMENTS
+            stride = leaf.numel() // _STAMPED_ELEMENTS | 1
+            return leaf.detach().flatten()[::stride] if is_flat else leaf.shape
+        return leaf if isinstance(leaf, numpy.generic) else None
+
+    try:
+        return digest(map_leaves(reduce, sampled(value)))
+    except RecursionError:  # It contains itself.
+        return 0
 
 
 def dense(tensor: torch.Tensor) -> torch.Tensor:

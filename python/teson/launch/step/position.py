@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
 from teson.launch import Refusal
+from teson.launch.data.sources import skipping
 from teson.launch.runtime import randomness
 from teson.launch.state.registry import GENERATORS, StateRegistry, load_state, state_of
 from teson.launch.state.values import digest
 
+from .loop_scope import LoopScope
 from .rounds import RoundKind
+from .surroundings import Surroundings
 
 T = TypeVar("T")
 _FIXED = (range, list, tuple)
@@ -27,6 +31,20 @@ class LoopFrame:
     entry: Any = None  # the random state with which the loop began
     loops: int = 0  # that have begun in it
     rounds: list[tuple[int, list[bytes]]] = dataclasses.field(default_factory=list)
+    sources: Any = None  # where the loaders and iterators were when the loop began
+    top: Any = None  # the random state with which this iteration began
+    exits: dict[int, Any] = dataclasses.field(default_factory=dict)  # of the loops within it
+    counts: dict[int, int] = dataclasses.field(default_factory=dict)  # of its rounds, by kind
+    logged_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self.counts = dict(collections.Counter(kind for kind, _ in self.rounds))
+
+    def log(self, kind: RoundKind, values: list[bytes]) -> None:
+        """Records a round for workers that will pass it on their way."""
+        self.rounds.append((int(kind), values))
+        self.counts[int(kind)] = self.counts.get(kind, 0) + 1
+        self.logged_bytes += sum(map(len, values))
 
 
 class _RandomStream:
@@ -54,8 +72,8 @@ class LoopPosition:
     """A worker with a `target` replays the script: it skips iterations, and takes the values of
     the rounds on its way from the target's frames."""
 
-    def __init__(self, registry: StateRegistry) -> None:
-        self._registry = registry
+    def __init__(self, registry: StateRegistry, surroundings: Surroundings) -> None:
+        self._registry, self._surroundings = registry, surroundings
         self.frames = [LoopFrame()]
         self.target: list[LoopFrame] | None = None
 
@@ -65,6 +83,11 @@ class LoopPosition:
         if done >= len(logged) or logged[done][0] != kind:
             raise took_another_path(f"it did not reach {call} then")
         return logged[done][1]
+
+    def place(self) -> tuple[int, ...]:
+        """Returns numbers that name the present stretch of the script alike on all workers."""
+        enclosing = (number for frame in self.frames[1:] for number in (frame.loop, frame.index))
+        return *enclosing, self.frames[-1].loops
 
     def iterations_left(self) -> int | None:
         """Of the innermost loop, in all iterations of the outer ones, if all have a length."""
@@ -76,11 +99,13 @@ class LoopPosition:
             per_iteration *= frame.length
         return left
 
-    def loop(self, iterable: Iterable[T], at_top: Callable[[T], None]) -> Iterator[T]:
+    def loop(
+        self, iterable: Iterable[T], scope: LoopScope, at_top: Callable[[T], None]
+    ) -> Iterator[T]:
         """An iterable that draws random numbers, as a shuffling loader does, takes the global
         stream for itself until the loop ends, and the body gets another. So its values do not
         depend on the iterations that a new worker skips."""
-        depth = len(self.frames)
+        depth, sources = len(self.frames), self._surroundings.sources
         self.frames[-1].loops += 1
         number, first = self.frames[-1].loops, 0
         generators = self._registry.of_type(GENERATORS)
@@ -88,22 +113,32 @@ class LoopPosition:
         if self.target:
             goal = self.target[depth]
             if number < goal.loop:
+                if saved := self.target[depth - 1].exits.get(number):
+                    self._surroundings.load_exit(scope, saved)
                 return
-            first, entry = goal.index, goal.entry
+            first, entry, found_at_entry = goal.index, goal.entry, goal.sources
+            if found_at_entry:
+                sources.restore(scope.variables(), found_at_entry)
             for name in generators.keys() & entry[1].keys():
                 load_state(generators[name], entry[1][name])
+        else:
+            found_at_entry = sources.save(scope.variables())
         length = _length(iterable)
         values, stream = _skipping(iterable, first), _RandomStream(entry[0])
         try:
             while (
                 found := next(values, None) if isinstance(iterable, _FIXED) else stream.next(values)
             ):
-                self.frames[depth:] = [LoopFrame(number, found[0], length, entry)]
+                if self.target and self.target[depth].top:
+                    sources.set_random_state(self.target[depth].top)
+                frame = LoopFrame(number, found[0], length, entry, sources=found_at_entry)
+                self.frames[depth:], frame.top = [frame], sources.random_state()
                 at_top(found[1])
                 yield found[1]
         finally:
             del self.frames[depth:]
             stream.hand_back()
+            self.frames[-1].exits[number] = self._surroundings.save_exit(scope)
         if self.target:
             raise took_another_path("a loop has ended before the saved iteration")
 
@@ -126,4 +161,4 @@ def _skipping(iterable: Iterable[T], first: int) -> Iterator[tuple[int, T]]:
     if isinstance(iterable, _FIXED):
         yield from enumerate(iterable[first:] if first else iterable, first)
     else:
-        yield from (pair for pair in enumerate(iterable) if pair[0] >= first)
+        yield from skipping(iterable, first)

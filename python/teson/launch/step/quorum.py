@@ -34,6 +34,8 @@ class Quorum(Workers):
     """The workers of `teson launch`. An error in an item ends this one, as no other would see
     it."""
 
+    may_restart = True
+
     def __init__(self, process: Process) -> None:
         self._process, self._library = process, process.library
         self.device = open_device(self._library.teson_script_open_device().decode())
@@ -113,6 +115,11 @@ class Quorum(Workers):
         """Waits until all workers have ended the script, and exits the process."""
         self._barrier()
         self._library.teson_script_end(_claims({"call": "the end of the script"}))
+
+    def warn(self, text: str) -> None:
+        if self._process.shard == 0:
+            with self._process.output.aside():
+                super().warn(text)
 
     def report_validation_loss(self, loss: float) -> None:
         self._library.teson_script_validation_loss(loss)

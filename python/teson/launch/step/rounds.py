@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import math
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
@@ -76,6 +77,7 @@ class Script(Protocol):
 class Workers:
     """The workers that run the rounds. This base class is the one process of plain `python`."""
 
+    may_restart = False
     replayed_step: int | None = None  # that `teson replay` explains
 
     def __init__(self) -> None:
@@ -92,6 +94,10 @@ class Workers:
 
     def boundary(self, rounds: int) -> None:
         """`rounds`: how many the run has had so far."""
+
+    def warn(self, text: str) -> None:
+        """Shows a warning that the other workers may not have."""
+        print(f"teson: {text}", file=sys.stderr)
 
     def end(self) -> None:
         pass

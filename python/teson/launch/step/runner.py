@@ -12,7 +12,8 @@ from typing import Any, Callable, TypeVar
 import torch
 
 from teson.launch import Refusal
-from teson.launch.runtime import randomness
+from teson.launch.data.loaders import journal_of
+from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.isolation import ItemIsolation
 from teson.launch.state.registry import StateRegistry
@@ -20,6 +21,7 @@ from teson.launch.state.unkept import UnkeptState, parts_of
 from teson.launch.state.values import ValueWriter, digest, from_bytes
 
 from .expert_routing import layers_for
+from .loop_scope import LoopScope
 from .position import took_another_path
 from .rounds import Item, Round, RoundKind, Workers
 from .script_state import ScriptState
@@ -35,7 +37,7 @@ class StepRunner:
 
     def __init__(self, workers: Workers, sharding: ParameterSharding | None = None) -> None:
         self.workers, self.sharding = workers, sharding
-        self.registry = StateRegistry(self.shard)
+        self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
         self._unkept = UnkeptState(self.registry)
         self._is_local = self._is_replicated = self._is_checked = False
@@ -59,21 +61,33 @@ class StepRunner:
             if isinstance(module, torch.Tensor):
                 self.sharding.place({"a tensor": module})
             else:
-                self.sharding.place(dict(module.named_parameters()), layers)
+                self.sharding.place_module(module, layers)
+
+    def _prepare(self, kept: Any) -> None:
+        if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
+            self.shard(kept)
+        elif isinstance(kept, torch.amp.GradScaler):
+            # It starts in its first `scale`, which a worker without an item never calls.
+            kept.scale(torch.zeros((), device=self.workers.device))
 
     def keep(self, objects: dict[str, Any]) -> None:
         """Registers state by name."""
         for name, kept in objects.items():
-            self.registry.add(name, kept, is_initial=self.workers.step == 0)
+            if type(kept).__module__.startswith("torchdata.stateful_dataloader.stateful"):
+                self.script.kept_loaders[name] = kept  # Its journal saves it.
+                if journal := journal_of(kept):
+                    journal.is_kept = True
+            elif hasattr(kept, "state_dict") or not isinstance(kept, torch.utils.data.DataLoader):
+                self.registry.add(name, kept, is_initial=self.workers.step == 0)
         self._is_checked = False
 
     def loop(
-        self, iterable: Iterable[T], place: str, variables: Callable[[], dict[str, Any]]
+        self, iterable: Iterable[T], scope: LoopScope, variables: Callable[[], dict[str, Any]]
     ) -> Iterator[T]:
-        """Iterates, and lets the job be saved, stopped and joined before each iteration. `place`
-        names the loop in messages, and `variables` are searched for state that is not kept."""
+        """Iterates, and lets the job be saved, stopped and joined before each iteration. Modules
+        and optimizers among the `variables` are refused if they change but are not kept."""
         return self.script.loop(
-            iterable, place, lambda: self._unkept.look(variables, self.workers.step)
+            iterable, scope, lambda: self._unkept.look(variables, self.workers.step)
         )
 
     def step(
@@ -105,7 +119,7 @@ class StepRunner:
         claims = _claims(kind)
         isolation = ItemIsolation(self.registry, claims["call"], may_write=kind == RoundKind.once)
         frame = self.script.position.frames[-1]
-        key = kind.name, frame.index, sum(each == kind for each, _ in frame.rounds)
+        key = kind.name, frame.index, frame.counts.get(kind, 0)
 
         def run_item(item: Item) -> bytes:
             with self.locally(key, item.number), isolation.item() as changes:
@@ -120,6 +134,8 @@ class StepRunner:
 
     def once(self, function: Callable[[], T]) -> T:
         """Calls `function` on the leader, and returns its value on all workers."""
+        if self.workers.replayed_step:
+            function = partial(read_only.call, function)
         return self.divide(RoundKind.once, lambda _: function(), [None])[0]
 
     @contextmanager

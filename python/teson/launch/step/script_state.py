@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
@@ -11,11 +12,14 @@ from teson.launch.runtime import randomness
 from teson.launch.state.registry import StateRegistry, tensor_digests
 from teson.launch.state.values import ValueReader, digest
 
+from .loop_scope import LoopScope
 from .position import LoopFrame, LoopPosition, took_another_path
 from .rounds import Round, RoundKind, Workers
+from .surroundings import Surroundings
 
 T = TypeVar("T")
-_FORMAT = 1
+_FORMAT = 2
+_LOGGED_BYTES_WARNING = 32 << 20
 
 
 class ScriptState:
@@ -24,7 +28,12 @@ class ScriptState:
 
     def __init__(self, workers: Workers, registry: StateRegistry) -> None:
         self._workers, self._registry = workers, registry
-        self.position = LoopPosition(registry)
+        self.surroundings = Surroundings(
+            workers, registry, lambda: (self._rounds, self.position.place())
+        )
+        self.position: LoopPosition = LoopPosition(registry, self.surroundings)
+        self._found: Any = None  # the saved surroundings, which format 1 lacks
+        self.kept_loaders: dict[str, Any] = {}
         self.has_joined = False
         self._rounds = 0
         self._saved: ValueReader | None = None
@@ -39,13 +48,20 @@ class ScriptState:
             return
         self.has_joined = True
         if saved := self._workers.join(self):
-            if saved.skeleton["format"] != _FORMAT:
+            if saved.skeleton["format"] > _FORMAT:
                 raise ValueError("a later release of Tesón has saved this state; use that release")
             self._saved = saved
             saved.has_other_owners |= saved.skeleton.get("expert_parallel", 1) != self._degree()
             self.position.target = [
                 LoopFrame(**each) for each in saved.load(saved.skeleton["frames"])
             ]
+            self._found = saved.load(saved.skeleton.get("surroundings"))
+            self.surroundings.sources.seek(self._found and self._found["sources"])
+
+    def was_saved_without(self, name: str) -> bool:
+        """Whether this worker is to load a state of format 1 that has no object of this name."""
+        self.join()
+        return bool(self._saved and not self._found and name not in self._saved.skeleton["kept"])
 
     def _degree(self) -> int:
         return self._workers.expert_parallel or 1
@@ -60,7 +76,7 @@ class ScriptState:
         self._registry.retire(name, as_name)
         retired = self._registry.retired()
         if self._saved and as_name in retired and as_name in self._saved.skeleton["retired"]:
-            retired[as_name].load(self._saved.skeleton["retired"][as_name], self._saved)
+            retired[as_name].load(self._saved.skeleton["retired"][as_name], {}, self._saved)
 
     def run(self, round_: Round) -> list[bytes]:
         self.join()
@@ -68,15 +84,24 @@ class ScriptState:
             values = self.position.replay(round_.kind, str(round_.claims["call"]))
         else:
             if round_.kind == RoundKind.accumulate:
-                digests, self._tensors = self._registry.fingerprint()
+                digests, self._tensors = self._registry.fingerprint(self._workers.step)
                 round_.claims |= {f"the state of {name}": each for name, each in digests.items()}
             values = self._workers.run(round_)
             self._rounds, self._tensors = self._rounds + 1, None
-        self.position.frames[-1].rounds.append((int(round_.kind), values))
+        frame = self.position.frames[-1]
+        before = frame.logged_bytes
+        frame.log(round_.kind, values)
+        if before < _LOGGED_BYTES_WARNING <= frame.logged_bytes and len(self.position.frames) == 1:
+            print(
+                f"teson: the values of calls outside job.steps(), such as {round_.claims['call']}, "
+                f"add {frame.logged_bytes >> 20} MiB to every later checkpoint. Return less, or "
+                "wrap the loop over epochs in job.steps() too",
+                file=sys.stderr,
+            )
         return values
 
     def loop(
-        self, iterable: Iterable[T], place: str, look: Callable[[], None] | None
+        self, iterable: Iterable[T], scope: LoopScope, look: Callable[[], None] | None
     ) -> Iterator[T]:
         """`look` is called at each top. Without it, the loop only encloses others."""
         self.join()
@@ -86,31 +111,44 @@ class ScriptState:
         def at_top(value: T) -> None:
             target = self.position.target
             if target and len(target) == len(self.position.frames):
-                self._load(value, place)
+                self._load(value, scope)
             if look and not self._saved:
                 look()
+                self.surroundings.watch()
                 self._value = value
                 self._workers.boundary(self._rounds)
 
+        if is_outermost:
+            self._registry.note_originals()
         try:
-            yield from self.position.loop(iterable, at_top)
+            with self.surroundings.entering(scope, iterable) as values:
+                yield from self.position.loop(values, scope, at_top)
         except GeneratorExit:  # The script has left the loop with `break`.
             pass
         if is_outermost and not self._saved and (was_replaying or self._workers.step > first_step):
             self._last_digests = tensor_digests(self._registry.fingerprint()[1], None)
             self._last_sha256 = self._registry.weights_sha256()
 
-    def _load(self, value: Any, place: str) -> None:
+    def _load(self, value: Any, scope: LoopScope) -> None:
         assert self._saved is not None and self.position.target is not None
         state = self._saved.skeleton
         if digest(value) != state["value"]:
-            raise took_another_path(f"the loop at {place} yields other data")
-        self._registry.load(state["kept"], self._saved)
+            raise took_another_path(f"the loop at {scope.place} yields other data")
+        sources, found, self._found = self.surroundings.sources, self._found, None
+        failed = sources.restore(scope.variables(), found["sources"]) if found else []
+        sources.seek(None)
+        kept = dict(state["kept"])
+        for name in kept.keys() & self.kept_loaders.keys():  # Format 1 has them among the objects.
+            self.kept_loaders[name].load_state_dict(self._saved.load(kept.pop(name)))
+        self._registry.load(kept, state.get("structure", {}), self._saved)
+        if found:
+            self.surroundings.check(found, failed)
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:], self._rounds = self.position.target, state["rounds"]
         self._saved = self.position.target = None
 
     def save(self) -> Any:
+        kept = self._registry.save()
         return {
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
@@ -118,7 +156,9 @@ class ScriptState:
             "expert_parallel": self._degree(),
             "value": digest(self._value),
             "random": randomness.get_state(),
-            "kept": self._registry.save(),
+            "kept": kept,
+            "structure": self._registry.save_structure(kept),
+            "surroundings": self.surroundings.save(),
             "retired": {name: each.save() for name, each in self._registry.retired().items()},
         }
 

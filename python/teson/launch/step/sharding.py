@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Callable
@@ -11,6 +12,7 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import Refusal
+from teson.launch.state.isolation import power_iteration_vectors
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.shard_group import (
     Owner,
@@ -21,7 +23,7 @@ from teson.launch.tensor.shard_group import (
     ranks_of,
 )
 from teson.launch.tensor.sharded_experts import ShardedDispatcher
-from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers
+from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers, full_tensor
 from teson.moe import experts
 
 from .rounds import Item, RoundKind
@@ -50,6 +52,18 @@ class ParameterSharding:
         if parameter.nbytes >= EARLY_BYTES_MIN:
             owner = self._built.index(min(self._built))
             self._built[owner] += parameter.nbytes * self._convert(parameter, owner)
+
+    def place_module(self, root: torch.nn.Module, layers: Sequence[Any]) -> None:
+        """Calls `place` on a module's parameters."""
+        recurrent = [each for each in root.modules() if isinstance(each, torch.nn.RNNBase)]
+        for module in recurrent:
+            module._flat_weight_refs = []  # A tensor with weak references cannot be swapped.
+        self.place(dict(root.named_parameters()), layers)
+        for module in recurrent:
+            weights = module._flat_weights
+            module._flat_weight_refs = [None if w is None else weakref.ref(w) for w in weights]
+        for owner, name in power_iteration_vectors(root.modules()):  # Items write to them.
+            setattr(owner, name, full_tensor(getattr(owner, name)).clone())
 
     def place(self, parameters: dict[str, torch.Tensor], layers: Sequence[Any] = ()) -> None:
         """Gives them their owners, which depend only on their sizes and order, and so are

@@ -28,6 +28,7 @@ from .gradients import FlatGradients
 from .rounds import Item, RoundKind, StepMetrics, Workers
 from .sharded_gradients import ShardedGradients
 from .sharding import ParameterSharding
+from .sparse_gradients import SparseGradients
 
 
 class TrainingStep:
@@ -46,7 +47,9 @@ class TrainingStep:
         """`call` names the step in messages. `function` takes the index of one of the `items`."""
         self._call, self._function, self._items = call, function, items
         self._registry, self._workers, self._sharding = registry, workers, sharding
-        self._isolation = ItemIsolation(registry, call, may_write=False)
+        compares = workers.replicas * workers.shards > 1 and workers.step & (workers.step - 1) == 0
+        self._isolation = ItemIsolation(registry, call, may_write=False, compares=compares)
+        self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
         self._is_explained = workers.replayed_step == workers.step + 1
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
         self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
@@ -85,17 +88,19 @@ class TrainingStep:
         with self._isolation.item() as changes:
             with self.gradients.collecting(item) as unused, routed.counting():
                 value = self._function(item.number)
+                rows = self._sparse.indices()
                 if self._is_explained:
                     trainable = self._registry.trainable()
                     findings.of_item(item.number, len(self._items), _loss([value]), trainable)
-        result = value, changes, unused, routed.totals() if self._experts.layers else None
+        result = value, changes, unused, routed.totals() if self._experts.layers else None, rows
         return ValueWriter(result, f"the value of {self._call}").to_bytes()
 
     def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
         """Takes the summed gradient and the results of all items, wherever they were computed."""
         decoded = (from_bytes(result, self._workers.device) for result in results)
-        self._values, changes, unused, routed = map(list, zip(*decoded))
-        self.gradients.take(total, set.intersection(*map(set, unused)))
+        self._values, changes, unused, routed, rows = map(list, zip(*decoded))
+        with self._sparse.taking(rows):
+            self.gradients.take(total, set.intersection(*map(set, unused)))
         self._isolation.merge(changes)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))

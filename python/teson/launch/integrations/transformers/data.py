@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import count
+from contextlib import nullcontext
+from itertools import count, islice
 from typing import Any, Callable
 
 import torch
 
+from teson.launch.data.pipeline import Pipeline, are_equal
 from teson.launch.runtime import randomness
 
 
@@ -31,32 +33,81 @@ class SeededDataset(_Wrapper):
         super().__init__(dataset)
         self._collate, self._seed = collate, torch.initial_seed()
         self.shared_epoch = torch.zeros((), dtype=torch.int64).share_memory_()  # type: ignore[no-untyped-call]
+        self.has_state = self.shared_epoch.clone().share_memory_()  # A batch has changed some.
+        self._pipeline: Pipeline | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_pipeline": None}
+
+    def _teson_parts(self) -> tuple[Any, Any]:
+        return self._wrapped, self._collate
+
+    @property
+    def _teson_is_seekable(self) -> bool:
+        """Whether each batch follows from its indices, so that the loader needs no journal."""
+        return not self.has_state
 
     def __getitem__(self, index: int) -> Any:
         return self._wrapped[index]
 
     def __getitems__(self, indices: list[int]) -> Any:
+        if self._pipeline is None:
+            self._pipeline = Pipeline()
+            self._pipeline.search(self)
+        before = self._pipeline.state()
         with randomness.seeded(self._seed, int(self.shared_epoch), indices):
             read = getattr(self._wrapped, "__getitems__", None)
-            return self._collate(read(indices) if read else [self._wrapped[i] for i in indices])
+            batch = self._collate(read(indices) if read else [self._wrapped[i] for i in indices])
+        if not are_equal(before, self._pipeline.state()):
+            self.has_state.fill_(1)
+        return batch
 
 
-class SeededStream(_Wrapper):
-    """The loader of an IterableDataset. To skip batches, it must read them."""
+class RereadLoader(_Wrapper):
+    """A loader that must read the batches that it skips: that of an IterableDataset, whose
+    batches get seeds from the `epoch` here, or one whose collator has state."""
 
-    def __init__(self, loader: Any, epoch: int) -> None:
+    def __init__(self, loader: Any, epoch: int | None) -> None:
         super().__init__(loader)
         self._epoch, self.skipped = epoch, 0
 
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._wrapped)
         for index in count():
-            with randomness.seeded(torch.initial_seed(), self._epoch, index):
+            key = torch.initial_seed(), self._epoch, index
+            with nullcontext() if self._epoch is None else randomness.seeded(*key):
                 batch = next(batches, self)
             if batch is self:
                 return
             if index >= self.skipped:
                 yield batch
+
+
+class Lookahead:
+    """Reads a step's batches before the trainer asks for them, and counts those that it takes."""
+
+    def __init__(self, source: Iterator[Any]) -> None:
+        self.source, self.taken = source, 0
+        self._ahead: list[Any] = []
+
+    def peek(self, batches: int) -> list[Any]:
+        """Returns up to so many of the next batches."""
+        self._ahead += islice(self.source, max(batches - len(self._ahead), 0))
+        return self._ahead[:batches]
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        batch = self._ahead.pop(0) if self._ahead else next(self.source)
+        self.taken += 1
+        return batch
+
+
+def seeded_dataset(loader: Any) -> SeededDataset | None:
+    """Returns what `seed_batches` has put into a loader of a map-style data set."""
+    dataset = getattr(loader, "dataset", None)
+    return dataset if isinstance(dataset, SeededDataset) else None
 
 
 def _collated(batch: Any) -> Any:
@@ -72,7 +123,7 @@ def seed_batches(loader: Any, epoch: int, is_joining: bool) -> Any:
     if getattr(base, "batch_sampler", None) is None or isinstance(
         base.dataset, torch.utils.data.IterableDataset
     ):
-        return SeededStream(loader, epoch)
+        return RereadLoader(loader, epoch)
     if not isinstance(base.dataset, SeededDataset):
         # A DataLoader refuses to have its data set assigned.
         vars(base).update(

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from teson.launch import Refusal, current
 from teson.launch.integrations import files
+from teson.launch.step.loop_scope import LoopScope
+
+from .checkpoints import check_best_model, starting_point
 
 _Base: Any = Any if TYPE_CHECKING else object
 _UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size", "use_vllm")
@@ -53,9 +56,9 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
             "per_device_train_batch_size for accumulation",
         )
         run.keep_modules()
-        for _ in runner.script.loop([None], "Trainer.train()", None):
+        for _ in runner.script.loop([None], LoopScope("Trainer.train()", None), None):
             run.begin()
-            resume = None if run.saved else resume_from_checkpoint
+            resume = None if run.saved else starting_point(self.args, resume_from_checkpoint)
             output = super().train(resume, *others, **keywords)
             run.steps.close()
         run.end()
@@ -73,6 +76,7 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
                 if not folder.samefile(best):
                     shutil.rmtree(folder, ignore_errors=True)
 
+        check_best_model(self, is_final=True)
         if best and limit == 1:
             current.runner().once(prune)
         self.args.save_total_limit = None

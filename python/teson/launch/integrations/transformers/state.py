@@ -11,14 +11,27 @@ import torch
 
 from teson.launch import current
 from teson.launch.runtime import randomness
-from teson.launch.state.attributes import attributes_of, load_attributes
-from teson.launch.state.registry import UncomparedState
+from teson.launch.runtime.call_site import caller
+from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
+from teson.launch.state.originals import OriginalAttributes
+from teson.launch.state.registry import UncomparedState, tensors_of
 from teson.launch.state.values import as_data
+from teson.launch.state.variables import Variable, walk
+from teson.launch.step.loop_scope import LoopScope
 
 from .changes import AttributeRecorder
-from .data import EvaluationWindows
+from .checkpoints import check_best_model
+from .data import (
+    EvaluationWindows,
+    Lookahead,
+    RereadLoader,
+    SeededDataset,
+    seed_batches,
+    seeded_dataset,
+)
 
 _NAME = "trainer"
+_VARIABLES_MAX = 2000
 _trainings = itertools.count(1)
 
 
@@ -32,6 +45,10 @@ class TrainerRun(UncomparedState):
         self.steps: Any = None
         self.epoch = self.batches = 0  # before the running step
         self.epoch_random: randomness.State = ()
+        self._epoch_sources: Any = None  # where the loaders were when the epoch began
+        self._dataset: SeededDataset | None = None
+        self._settings: list[tuple[dict[str, Any], OriginalAttributes]] = []
+        self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
         self.losses: collections.deque[Any] = collections.deque()
         # Of an item, an evaluation and a checkpoint, while there is one.
@@ -55,7 +72,18 @@ class TrainerRun(UncomparedState):
         for name, value in variables.items():
             if isinstance(value, (torch.nn.Module, torch.nn.Parameter)):
                 names.setdefault(value, name)
+        # Such as losses by task. Most only wrap the model, and so need no name.
+        known = {tensor for each in names for tensor in tensors_of(each).values()}
+        roots = (Variable(*pair) for pair in variables.items() if pair[0] not in NOT_STATE)
+        for path, value, *_ in walk(roots, _VARIABLES_MAX, lambda _: False, enters_code=False):
+            if isinstance(value, (torch.nn.Module, torch.nn.Parameter)):
+                is_new = not known.issuperset(tensors_of(value).values())
+                if is_new and not current.runner().script.was_saved_without(path):
+                    names.setdefault(value, path)
         return {name: value for value, name in names.items()}
+
+    def owners(self) -> list[Any]:
+        return [self._trainer, *self._trainer.callback_handler.callbacks]
 
     def keep_modules(self) -> None:
         self._keep(**self._modules())
@@ -65,10 +93,12 @@ class TrainerRun(UncomparedState):
         if _NAME in self._names:
             return
         self.keep_modules()  # model_init and callbacks may have made some by now
+        settings = trainer.args, getattr(trainer.model, "config", None)
+        attributes = (getattr(each, "__dict__", {}) for each in settings)
+        self._settings = [(each, OriginalAttributes(each)) for each in attributes]
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         self._keep(optimizer=optimizer, scheduler=trainer.lr_scheduler, **{_NAME: self})
         if (scaler := trainer.accelerator.scaler) is not None:
-            scaler.scale(torch.zeros((), device=trainer.args.device))  # It starts lazily.
             self._keep(scaler=scaler)
 
     def begin(self) -> None:
@@ -80,12 +110,27 @@ class TrainerRun(UncomparedState):
             while True:
                 yield self.microbatches
 
-        self.steps = runner.loop(batches(), "Trainer.train()", self._modules)
+        self.steps = runner.loop(batches(), LoopScope("Trainer.train()", caller()), self._modules)
+
+    def begin_epoch(self, loader: Any, epoch: int) -> Any:
+        """Returns the loader to use. On a new worker, it is as the others' was at this point."""
+        sources = current.runner().script.surroundings.sources
+        loader = seed_batches(loader, epoch, is_joining=bool(self.saved))
+        self._dataset = seeded_dataset(loader)
+        if self.saved:
+            if self._dataset is not None and self.saved.get("data_has_state"):
+                self._dataset.has_state.fill_(1)
+                loader = RereadLoader(loader, None)
+            if self.saved.get("sources"):
+                sources.restore([], self.saved["sources"])
+            randomness.set_state(self.saved["epoch_random"])
+        self.epoch, self.epoch_random = epoch, randomness.get_state()
+        self._epoch_sources = self.saved.get("sources") if self.saved else sources.save([])
+        return loader
 
     def begin_step(self, microbatches: list[Any]) -> None:
         self.microbatches, self.losses = microbatches, collections.deque()
         next(self.steps)
-        self.batches += len(microbatches)
 
     def end(self) -> None:
         runner, number = current.runner(), next(_trainings)
@@ -94,7 +139,7 @@ class TrainerRun(UncomparedState):
                 runner.script.retire(name, f"{name} of training {number}")
             else:
                 del runner.registry.objects[name]
-        self._names = []
+        self._names, self.lookahead = [], None
 
     def history(self) -> dict[str, Any]:
         return dict(as_data(vars(self._trainer.state)))
@@ -105,6 +150,9 @@ class TrainerRun(UncomparedState):
             "epoch": self.epoch,
             "batches": self.batches,
             "epoch_random": self.epoch_random,
+            "sources": self._epoch_sources,
+            "data_has_state": self._dataset is not None and bool(self._dataset.has_state),
+            "settings": [original.changes(each) for each, original in self._settings],
             "attributes": attributes_of(self._trainer),
             "epoch_start": handler.epoch_start,
             "state": self.history(),
@@ -117,6 +165,9 @@ class TrainerRun(UncomparedState):
         trainer, self.saved = self._trainer, None
         load_attributes(trainer, state["attributes"])
         vars(trainer.state).update(state["state"])
+        check_best_model(trainer, is_final=False)
+        for (settings, original), changes in zip(self._settings, state.get("settings", ())):
+            settings.update(original.restored(settings, changes))
         vars(trainer.control).update(state["control"])
         trainer.callback_handler.load_own_state(state["callbacks"])
         trainer.callback_handler.trackers.runs = state["runs"]

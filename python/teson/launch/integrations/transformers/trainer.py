@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from teson.launch import Refusal, current
 from teson.launch.integrations import files
-from teson.launch.runtime import randomness
 from teson.launch.step.rounds import RoundKind
 
 from .changes import AttributeRecorder, apply_changes, plain
-from .data import EvaluationWindows, SeededStream, seed_batches
+from .data import EvaluationWindows, Lookahead, RereadLoader, seed_batches, seeded_dataset
 from .state import TrainerRun
 
 _Base: Any = Any if TYPE_CHECKING else object
@@ -58,17 +57,15 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
     def _run_epoch(self, **arguments: Any) -> None:
         run, epoch = self._teson, arguments["epoch"]
         run.keep_optimizer()
-        loader = seed_batches(arguments["train_dataloader"], epoch, is_joining=bool(run.saved))
+        loader = run.begin_epoch(arguments["train_dataloader"], epoch)
         if run.saved:
-            randomness.set_state(run.saved["epoch_random"])
             arguments["resume_from_checkpoint"], self.args.ignore_data_skip = _JOINING, False
         is_first = epoch == arguments["epochs_trained"]
-        run.epoch, run.epoch_random = epoch, randomness.get_state()
         run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        if not isinstance(dataloader, SeededStream):
+        if not isinstance(dataloader, RereadLoader):
             return super().get_resumed_dataloader(dataloader, num_batches)
         dataloader.skipped = num_batches
         return dataloader
@@ -77,10 +74,22 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         if checkpoint is not _JOINING:
             super()._load_rng_state(checkpoint)
 
-    def get_batch_samples(self, *arguments: Any, **keywords: Any) -> Any:
-        batches, count = super().get_batch_samples(*arguments, **keywords)
-        if batches:
-            self._teson.begin_step(batches)
+    def get_batch_samples(
+        self, epoch_iterator: Any, num_batches: int, *others: Any, **keywords: Any
+    ) -> Any:
+        """Begins the step before a subclass sees its batches, since it may use the model then."""
+        run = self._teson
+        if run.lookahead is None or run.lookahead.source is not epoch_iterator:
+            run.lookahead = Lookahead(epoch_iterator)
+        is_format_1 = run.saved and "sources" not in run.saved  # It has the subclass's batches.
+        raw, taken = [] if is_format_1 else run.lookahead.peek(num_batches), run.lookahead.taken
+        if raw:
+            run.begin_step(raw)
+        batches, count = super().get_batch_samples(run.lookahead, num_batches, *others, **keywords)
+        if batches and not raw:
+            run.begin_step(batches)
+        run.microbatches = batches
+        run.batches += run.lookahead.taken - taken
         return batches, count
 
     def training_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
@@ -157,6 +166,9 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
     def evaluation_loop(self, dataloader: Any, *others: Any, **keywords: Any) -> Any:
         run = self._teson
         seed_batches(dataloader, self.state.global_step, is_joining=False)
+        if (dataset := seeded_dataset(dataloader)) is not None and dataset.has_state:
+            # Persistent workers would remember evaluations that a restarted worker's have not seen.
+            getattr(dataloader, "base_dataloader", dataloader)._iterator = None
         if self.args.batch_eval_metrics:  # Its logits are too large to collect.
             return super().evaluation_loop(dataloader, *others, **keywords)
         outer = run.windows, run.preprocess

@@ -1,0 +1,54 @@
+"""Restores what a loader's persistent workers carry from one epoch to the next."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from teson.launch.compat import TORCH
+from teson.launch.runtime import randomness
+from teson.launch.state.values import ValueWriter, from_bytes
+
+from .pipeline import Pipeline
+
+
+class WorkerProbe:
+    """A `worker_init_fn` with which each worker reports its state as it begins a later pass.
+
+    With `states` from `collect`, the workers take these over as they begin their second pass."""
+
+    def __init__(self, loader: Any, states: list[bytes] | None) -> None:
+        self._initialize, self._count = loader.worker_init_fn, loader.num_workers
+        self._queue = (loader.multiprocessing_context or torch.multiprocessing).SimpleQueue()
+        self._states = states
+
+    def collect(self) -> list[bytes]:
+        """Waits for the reports. If a worker dies, torch's handler of SIGCHLD ends the wait."""
+        return [state for _, state in sorted(self._queue.get() for _ in range(self._count))]
+
+    def __call__(self, worker: int) -> None:
+        pipeline, is_first = Pipeline(), True
+
+        @TORCH.wrap("torch.utils.data.dataloader:_DatasetKind.create_fetcher")
+        def begin_pass(create: Any, kind: int, dataset: Any, batches: bool, *others: Any) -> Any:
+            nonlocal is_first
+            info = torch.utils.data.get_worker_info()
+            if info and dataset is info.dataset:  # and not that of a loader within it
+                pipeline.search(dataset, collate_fn=others[0])
+                if not is_first:
+                    self._exchange(worker, pipeline)
+                is_first = False
+            return create(kind, dataset, batches, *others)
+
+        if self._initialize:
+            self._initialize(worker)
+
+    def _exchange(self, worker: int, pipeline: Pipeline) -> None:
+        if self._states and len(self._states) == self._count:
+            random_state, state = from_bytes(self._states[worker], torch.device("cpu"))
+            randomness.set_state(random_state)
+            pipeline.rewind(state)
+        self._states = None
+        report = ValueWriter((randomness.get_state(), pipeline.state()), "a loader's state")
+        self._queue.put((worker, report.to_bytes()))

@@ -1,0 +1,118 @@
+"""The state inside a loader's sampler, collator and data set, which have no `state_dict`."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Any
+
+import numpy
+import torch
+from torch.utils.data import IterableDataset
+
+from teson.launch.state.registry import GENERATORS, load_state, state_of
+from teson.launch.state.variables import Variable, is_user_object, walk
+
+_VARIABLES_MAX = 400
+_PARTS = re.compile("Sampler|Collat")
+_NUMBERS = (int, float)
+_NEW: dict[type, Any] = {each: each for each in GENERATORS}
+_NEW[numpy.random.Generator] = numpy.random.default_rng
+
+State = dict[str, tuple[Any, Any]]  # by path: a kind or an index into GENERATORS, and a value
+
+
+def are_equal(left: Any, right: Any) -> bool:
+    """Compares states of random number generators, which may contain tensors and arrays."""
+    if type(left) is not type(right):
+        return False
+    if isinstance(left, (torch.Tensor, numpy.ndarray)):
+        return left.shape == right.shape and bool((left == right).all())
+    if isinstance(left, dict):
+        return left.keys() == right.keys() and all(are_equal(left[k], right[k]) for k in left)
+    if isinstance(left, tuple) and len(left) == len(right) < 8:
+        return all(map(are_equal, left, right))
+    return bool(left == right)
+
+
+class Pipeline:
+    """Its random number generators, counters, and a sampler's order of indices.
+
+    Counters and orders count as state only once they have changed. Those of a map-style data set
+    never do, since they usually describe a cache that a new worker lacks."""
+
+    def __init__(self) -> None:
+        self._variables: dict[str, Variable] = {}
+        self._initial: dict[str, Any] = {}
+        self._changed: set[str] = set()
+
+    def search(self, dataset: Any, **parts: Any) -> None:
+        """Finds the variables in a loader's parts anew."""
+        if hasattr(type(dataset), "_teson_parts"):  # It is a wrapper of ours that also collates.
+            dataset, parts["collate_fn"] = dataset._teson_parts()
+
+        def has_counters(value: Any) -> bool:
+            # Libraries wrap these in each other, and give them no common base class.
+            is_part = _PARTS.search(type(value).__name__) or id(value) in map(id, parts.values())
+            return has_generators(value) and bool(is_part or is_user_object(value))
+
+        def has_generators(value: Any) -> bool:
+            is_trainer = "callback_handler" in vars(value)
+            return not is_trainer and not isinstance(value, (torch.nn.Module, *GENERATORS))
+
+        roots = [Variable(name, part) for name, part in (*parts.items(), ("dataset", dataset))]
+        excluded = () if isinstance(dataset, IterableDataset) else [id(dataset)]
+        counters = {v.path: v for v in walk(roots, _VARIABLES_MAX, has_counters, excluded)}
+        others = walk(roots, _VARIABLES_MAX, has_generators)
+        self._variables = counters | {v.path: v for v in others if type(v.value) in GENERATORS}
+        for path in self._variables.keys() - self._initial.keys():
+            self._initial[path] = _saved(self._variables[path], with_orders=True)
+
+    def state(self, with_orders: bool = False) -> State:
+        """Returns a copy of the state. Orders are too long to be copied for each batch."""
+        state = {}
+        for path, variable in self._variables.items():
+            if (saved := _saved(variable, with_orders)) is None:
+                continue
+            is_generator = type(saved[0]) is int
+            if is_generator or path in self._changed or not are_equal(saved, self._initial[path]):
+                self._changed.add(path)
+                state[path] = saved
+        return state
+
+    def load(self, state: State) -> None:
+        """Restores what `state` has returned, in this process or in another."""
+        self._changed |= state.keys()
+        for path in state.keys() & self._variables.keys():
+            (kind, saved), variable = state[path], self._variables[path]
+            value = variable.read()
+            if kind == "order":
+                is_tensor, is_list = isinstance(value, torch.Tensor), type(value) is list
+                order = torch.tensor(saved) if is_tensor else saved.tolist() if is_list else saved
+                variable.assign(order.copy() if order is saved else order)
+            elif isinstance(kind, str):
+                variable.assign(os.getpid() if kind == "pid" else saved)
+            else:
+                if type(value) is not GENERATORS[kind]:  # It is made on first use.
+                    variable.assign(value := _NEW[GENERATORS[kind]]())
+                load_state(value, saved)
+
+    def rewind(self, state: State) -> None:
+        """Loads an earlier state with orders. What that lacks had not changed yet."""
+        self.load({p: s for p, s in self._initial.items() if s and p in self._changed} | state)
+
+
+def _saved(variable: Variable, with_orders: bool) -> tuple[Any, Any] | None:
+    value = variable.read()
+    if type(value) in GENERATORS:
+        return GENERATORS.index(type(value)), state_of(value)
+    if type(value) in _NUMBERS:
+        # transformers' collators note which process has made their generator.
+        is_pid = "pid" in str(variable.key) and value == os.getpid()
+        return ("pid", None) if is_pid else ("number", value)
+    if with_orders and "sampler" in variable.path:
+        is_list = type(value) is list and len(value) > 1 and set(map(type, value)) == {int}
+        is_array = type(value) in (torch.Tensor, numpy.ndarray) and "int" in str(value.dtype)
+        if is_list or (is_array and getattr(value, "is_cpu", True)):
+            return "order", numpy.asarray(value).copy()
+    return None

@@ -1,0 +1,118 @@
+"""Records the calls of an iterator, so that a restarted worker can repeat them."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from typing import Any, Callable, Protocol, TypeVar
+
+from teson.launch.runtime import randomness
+
+from .pipeline import are_equal
+
+T = TypeVar("T")
+_FIRST_ENTRIES, _ENTRIES_MAX = 8, 64
+
+
+class Stateful(Protocol):
+    def state(self) -> dict[str, Any]: ...
+    def load(self, state: dict[str, Any]) -> None: ...
+
+
+def _set_generators(states: dict[int, Any]) -> None:
+    present = enumerate(randomness.get_state())
+    randomness.set_state(tuple(states.get(index, each) for index, each in present))
+
+
+class Tape:
+    """A call depends on the global random number generators, and on the `shared` state. Where
+    other code has changed them since the previous call, the tape has what the call has found.
+
+    If that happens all the time, only the first and the latest entries stay. They are enough for a
+    shuffle and for augmentations; the values that a restart ends with are checked in any case."""
+
+    def __init__(self, shared: Stateful) -> None:
+        self.calls = 0
+        self.recorded_calls = 0  # that this worker repeats from another's tape
+        self.is_repeatable = True
+        self._shared = shared
+        self._entries: dict[int, tuple[dict[int, Any], dict[str, Any]]] = {}
+        self._left: dict[int, Any] = {}  # the generators that the previous call has drawn from
+        self._left_shared: dict[str, Any] = {}
+        self._last_entry: tuple[dict[int, Any], dict[str, Any]] = {}, {}
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Makes the next call."""
+        self.is_repeatable &= threading.current_thread() is threading.main_thread()
+        if not self.is_repeatable:
+            return function()
+        self.calls += 1
+        outer, is_repeated = randomness.get_state(), self.calls <= self.recorded_calls
+        if is_repeated:
+            _set_generators(self._left)
+            self.prepare(self.calls)
+        before, shared = randomness.get_state() if is_repeated else outer, self._shared.state()
+        try:
+            return function()
+        finally:
+            after = randomness.get_state()
+            drawn = {i: old for i, old in enumerate(before) if not are_equal(old, after[i])}
+            if is_repeated:
+                _set_generators({i: each for i, each in enumerate(outer) if i not in drawn})
+            else:
+                self._record(drawn, shared)
+            self._left, self._left_shared = {i: after[i] for i in drawn}, self._shared.state()
+
+    def _record(self, drawn: dict[int, Any], shared: dict[str, Any]) -> None:
+        self._last_entry = drawn, shared
+        if not are_equal(
+            self._last_entry, ({i: self._left.get(i) for i in drawn}, self._left_shared)
+        ):
+            self._entries[self.calls] = self._last_entry
+        while len(self._entries) > _ENTRIES_MAX:
+            del self._entries[sorted(self._entries)[_FIRST_ENTRIES]]
+
+    def prepare(self, call: int) -> None:
+        """Restores what the call of that number, counted from 1, has found."""
+        if call in self._entries:
+            drawn, shared = self._entries[call]
+            _set_generators(drawn)
+            self._shared.load(shared)
+
+    def save(self) -> dict[str, Any]:
+        """Returns the tape as data. It always has an entry for the last call."""
+        return {"calls": self.calls, "entries": {self.calls: self._last_entry} | self._entries}
+
+    def follow(self, saved: dict[str, Any]) -> None:
+        """Makes the coming calls repeat those of a saved tape."""
+        self._entries |= saved["entries"]
+        self.recorded_calls = max(self.recorded_calls, saved["calls"])
+
+
+class TapedIterator:
+    """Takes the place of an iterator of the script's, and passes for it."""
+
+    def __init__(self, source: Iterator[Any], tape: Tape) -> None:
+        self.source, self.tape = source, tape
+
+    def fetch(self) -> Any:
+        """Returns the source's next value."""
+        return next(self.source)
+
+    def advance(self, calls: int) -> None:
+        """Discards values until the tape has so many calls."""
+        for _ in range(calls - self.tape.calls):
+            with contextlib.suppress(StopIteration):
+                next(self)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return self.tape.call(self.fetch)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "source"), name)
+
+    __class__ = property(lambda self: type(self.source))  # for isinstance

@@ -1,0 +1,102 @@
+"""Keeps `teson replay` from changing the outputs of the run that it repeats.
+
+The function of a `job.once` must still run, since the training may depend on its value. Its writes
+go to a scratch folder instead. So do the script's own writes to files that exist.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+from typing import Any, Callable
+
+from teson.launch.compat import PYTHON
+
+from .call_site import caller, is_user_file
+
+_WRITING = os.O_WRONLY | os.O_RDWR
+_scratch = ""
+_depth = 0  # of calls
+
+
+class _StartsProgram(BaseException):
+    """Ends a function before another program writes on its behalf."""
+
+
+def install(scratch: str) -> None:
+    """Diverts writes from now on. Temporary files lie in `scratch` too, and work as usual."""
+    global _scratch
+    _scratch = os.path.realpath(scratch)
+    os.makedirs(_scratch, exist_ok=True)
+    PYTHON.wrap("builtins:open")(_open)
+    PYTHON.wrap("io:open")(_open)
+    PYTHON.wrap("os:open")(_open_descriptor)
+    PYTHON.wrap("tempfile:gettempdir")(lambda original: _scratch if _depth else original())
+    for name in ("rename", "replace", "remove", "unlink", "rmdir", "link", "symlink", "truncate"):
+        PYTHON.wrap(f"os:{name}")(_change)
+    sys.addaudithook(_audit)
+
+
+def call(function: Callable[[], Any]) -> Any:
+    """Returns the value of `function`, or None if it would start another program."""
+    global _depth
+    _depth += 1
+    try:
+        with contextlib.suppress(_StartsProgram):
+            return function()
+    finally:
+        _depth -= 1
+
+
+def diverted(path: Any) -> Any:
+    """Returns where to write what is meant for `path`."""
+    return _copy_of(path) if _is_protected(path) else path
+
+
+def _is_protected(path: Any) -> bool:
+    if not _scratch or not isinstance(path, (str, bytes, os.PathLike)):
+        return False
+    if os.path.realpath(os.fsdecode(path)).startswith((_scratch, "/dev/null", "/proc/")):
+        return False
+    frame = caller()
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("pathlib", "shutil")):
+        frame = frame.f_back
+    return _depth > 0 or (is_user_file(frame.f_code.co_filename) and os.path.exists(path))
+
+
+def _copy_of(path: Any) -> str:
+    """The file keeps its name, since some formats record it."""
+    copy = _scratch + os.path.realpath(os.fsdecode(path))
+    os.makedirs(os.path.dirname(copy), exist_ok=True)
+    return copy
+
+
+def _open(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: Any) -> Any:
+    if _is_protected(file) and (set(mode) & set("wax+") or not os.path.exists(file)):
+        source, file = file, _copy_of(file)
+        if "+" in mode and os.path.isfile(source) and not os.path.exists(file):
+            shutil.copyfile(source, file)
+    return original(file, mode, *others, **keywords)
+
+
+def _open_descriptor(original: Any, path: Any, flags: int, *others: Any, **keywords: Any) -> Any:
+    if flags & _WRITING and _is_protected(path):
+        path, flags = _copy_of(path), flags | os.O_CREAT
+    return original(path, flags, *others, **keywords)
+
+
+def _change(original: Any, *arguments: Any, **keywords: Any) -> None:
+    if folder := keywords.get("dir_fd"):
+        arguments = (
+            os.path.join(f"/proc/self/fd/{folder}", os.fsdecode(arguments[0])),
+            *arguments[1:],
+        )
+    if not any(map(_is_protected, (*arguments, *keywords.values()))):
+        original(*arguments, **keywords)
+
+
+def _audit(event: str, _: Any) -> None:
+    if _depth and event in ("subprocess.Popen", "os.system"):
+        raise _StartsProgram

@@ -1,0 +1,102 @@
+"""What kept objects held before the training, which is also what a restarted worker has."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+import numpy
+import torch
+
+from teson.launch import Refusal
+
+from .values import ValueWriter, is_data, restore, stamp
+
+_Path = tuple[Any, ...]
+
+
+class OriginalTensors:
+    """The tensors and arrays in a kept container, which the script may also know by other names.
+
+    One that is still there at a checkpoint is filled in place. One that has been replaced must not
+    be, since it may be a constant or a view of the weights."""
+
+    def __init__(self) -> None:
+        self._tensors: dict[_Path, weakref.ref[Any]] = {}
+
+    def note(self, state: Any) -> None:
+        """Remembers the first tensor that each place of `state` has had."""
+        for path, tensor in _tensors_in(state):
+            self._tensors.setdefault(path, weakref.ref(tensor))
+
+    def locate(self, state: Any) -> dict[_Path, _Path]:
+        """Returns, for each place that holds an original tensor, where that was at first."""
+        first = {id(reference()): path for path, reference in self._tensors.items()}
+        return {path: first[id(each)] for path, each in _tensors_in(state) if id(each) in first}
+
+    @torch.no_grad()
+    def fill(self, saved: Any, places: dict[_Path, _Path], path: _Path = ()) -> Any:
+        """Returns `saved` with this worker's originals at the `places` that `locate` has given."""
+        if places.get(path) in self._tensors:
+            return _filled(self._tensors[places[path]](), saved)
+        if places and type(saved) in (list, tuple):
+            return type(saved)(self.fill(x, places, (*path, i)) for i, x in enumerate(saved))
+        if places and isinstance(saved, dict):
+            for key, item in saved.items():
+                saved[key] = self.fill(item, places, (*path, key))
+        return saved
+
+
+class OriginalAttributes:
+    """The data in an object's attributes, of which only what the script has changed is saved."""
+
+    def __init__(self, attributes: dict[str, Any]) -> None:
+        self._stamps = {name: stamp(value) for name, value in attributes.items()}
+        self._tensors = OriginalTensors()
+        self._tensors.note({name: value for name, value in attributes.items() if _is_plain(value)})
+
+    def changes(self, attributes: dict[str, Any]) -> Any:
+        """Returns what `restored` takes, or None if nothing has changed."""
+        changed = {
+            name: value
+            for name, value in attributes.items()
+            if stamp(value) != self._stamps.get(name) and _is_plain(value)
+        }
+        return (changed, self._tensors.locate(changed)) if changed else None
+
+    def restored(self, attributes: dict[str, Any], changes: Any) -> dict[str, Any]:
+        """Returns the attributes to assign."""
+        saved = self._tensors.fill(*changes) if changes else {}
+        return {name: restore(attributes.get(name), value) for name, value in saved.items()}
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether it is data that can be saved, and no activation."""
+    try:
+        ValueWriter(value, "an attribute")
+    except Refusal:
+        return False
+    tensors = (each for _, each in _tensors_in(value))
+    return is_data(value) and not any(getattr(each, "requires_grad", False) for each in tensors)
+
+
+def _filled(original: Any, saved: Any) -> Any:
+    if original is None or (original.shape, original.dtype) != (saved.shape, saved.dtype):
+        return saved
+    if isinstance(original, numpy.ndarray):
+        if original.flags.writeable:
+            original[...] = saved
+    elif original.layout != torch.strided or original.is_inference():
+        return saved
+    elif 0 not in original.stride():  # An expanded tensor cannot be written.
+        original.copy_(saved)
+    return original
+
+
+def _tensors_in(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
+    if isinstance(value, (torch.Tensor, numpy.ndarray)):
+        yield path, value
+    elif isinstance(value, dict) or type(value) in (list, tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _tensors_in(item, (*path, key))

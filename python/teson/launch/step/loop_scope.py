@@ -1,0 +1,53 @@
+"""The variables around one running loop of the script."""
+
+from __future__ import annotations
+
+import contextlib
+from types import FrameType
+from typing import Any
+
+import torch
+
+from teson.launch import Refusal
+from teson.launch.state.lost_state import Stamps
+from teson.launch.state.values import ValueWriter, from_bytes, is_data, map_leaves, restore
+from teson.launch.state.variables import Variable, frame_variables
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+from .loop_source import LoopSource
+
+_RESULT_BYTES_MAX = 256 << 10
+
+
+class LoopScope:
+    """`place` names the loop in messages. Without a `frame`, it has no variables."""
+
+    def __init__(self, place: str, frame: FrameType | None, source: LoopSource | None = None):
+        self.place, self._frame, self.source = place, frame, source or LoopSource()
+        self.stamps: Stamps | None = None  # of the unsaved variables, when it last looked
+
+    def variables(self) -> list[Variable]:
+        """Returns them with their present values."""
+        return frame_variables(self._frame) if self._frame else []
+
+    def save_results(self, kept: list[Any]) -> dict[str, bytes]:
+        """Returns the small values that the finished loop leaves to the code after it. A flag is
+        none of them, since it may stand for something that only this process has set up."""
+        results = {}
+        for name, value, *_ in self.variables() if self.source.results else ():
+            if name not in self.source.results or type(value) is bool or id(value) in map(id, kept):
+                continue
+            with contextlib.suppress(Refusal):
+                writer, leaves = ValueWriter(value, name), list[Any]()
+                map_leaves(leaves.append, value)
+                is_local = is_data(value) and ShardedTensor not in map(type, leaves)
+                if is_local and writer.size <= _RESULT_BYTES_MAX:
+                    results[name] = writer.to_bytes()
+        return results
+
+    def load_results(self, results: dict[str, bytes], device: torch.device) -> None:
+        """Gives them to a worker that skips the loop."""
+        present = {each.path: each for each in self.variables()} if results else {}
+        for name, data in results.items():
+            variable = present.get(name) or Variable(name, None, self._frame, name)
+            variable.assign(restore(variable.value, from_bytes(data, device)))

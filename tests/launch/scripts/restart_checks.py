@@ -1,0 +1,105 @@
+"""What a restart restores, and what it costs. The arguments name the checks to run."""
+
+import pathlib
+import shutil
+import sys
+import tempfile
+
+from restarts import restarted, result_of, session
+
+TRAINER = pathlib.Path(__file__).absolute().with_name("stateful_trainer.py")
+LOOP = """
+import torch, teson
+job = teson.join()
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Linear(2, 1))
+optimizer = torch.optim.Adam(model[1].parameters())
+job.keep(model=model, optimizer=optimizer)
+def step(batch):
+    job.accumulate(lambda x: model(x[:, None].float()).square().mean().backward(), [batch])
+    optimizer.step(), model.zero_grad()
+{}
+print("RESULT", [each.tolist() for each in model.parameters()])
+"""
+
+
+def after_restarts(code, stops):
+    (script := pathlib.Path("script.py").absolute()).write_text(LOOP.format(code))
+    alone, found = restarted([script], [], is_launched=False), restarted([script], stops)
+    assert result_of(alone) and found.count("STOPPED") == len(stops), alone + found
+    return found, result_of(alone) == result_of(found)
+
+
+def loops():
+    text, is_same = after_restarts(
+        "for n in job.steps(range(9)):\n"
+        " if n == 2: optimizer.add_param_group(dict(params=model[0].parameters(), lr=0.1))\n"
+        " step(torch.ones(2))",
+        [5],
+    )
+    assert is_same and "teson:" not in text, text
+    text, is_same = after_restarts(
+        "for epoch in job.steps(range(3)):\n"
+        " target = model[1].weight.detach()[0] * 99\n"
+        " for n in job.steps(range(3)): step(target)",
+        [5],
+    )
+    assert not is_same and "step 5 has not restored `target`" in text, text
+    text, is_same = after_restarts(
+        "for epoch in range(3):\n"
+        " for n in job.steps(range(2)): step(torch.ones(2))\n"
+        " job.map(torch.zeros, [3 << 20])",
+        [],
+    )
+    assert "add 36 MiB to every later checkpoint" in text, text
+
+
+def streams():
+    """An epoch has 40 samples, and a restart reads again only the batch at which it stopped."""
+    import datasets  # noqa: F401
+
+    head = "import datasets\nfrom torchdata.stateful_dataloader import StatefulDataLoader\n"
+    head += "def read(rows):\n print('READ')\n return torch.tensor([row['x'] for row in rows])\n"
+    head += "rows = datasets.Dataset.from_dict(dict(x=range(40)))\n"
+    loop = "\nfor _ in job.steps(range(2)):\n for n, x in job.steps(enumerate(loader)): step(x)"
+    stream = "torch.utils.data.DataLoader(rows.to_iterable_dataset(2){}, 2, collate_fn=read)"
+    for loader, seeks in (
+        ("StatefulDataLoader(rows, 2, True, collate_fn=read)", True),
+        (stream.format(""), True),
+        (stream.format(".shuffle(1, buffer_size=5)"), False),
+    ):
+        text, is_same = after_restarts(f"{head}loader = {loader}{loop}", [13, 32])
+        assert is_same and (text.count("READ") == 42 or not seeks), (loader, text)
+
+
+def trainers():
+    import transformers.trainer  # noqa: F401
+
+    for kinds, stops in (
+        ("settings on_policy", [3, 10]),
+        ("seeded", [6, 9, 10]),
+        ("seeded stream", [7, 12]),
+        ("seeded workers", [7]),
+        ("seeded workers persistent", [7, 12]),
+        ("resumes", [-7]),
+    ):
+        expected, found = (restarted([TRAINER, *kinds.split()], each) for each in ([], stops))
+        assert result_of(expected) == result_of(found) != [], (
+            kinds,
+            expected[-900:],
+            found[-2000:],
+        )
+        assert found.count("STOPPED") == len(stops) and "teson:" not in found, (kinds, found)
+    text = restarted([TRAINER, "global"], [3])
+    assert "`calls['count']` changed by step 1" in text, text
+
+    folder = pathlib.Path(tempfile.mkdtemp(dir="."))
+    session(folder, [TRAINER, "best"], 6)
+    shutil.move(folder / "out", "out")
+    assert "'out/checkpoint-4', is gone" in (text := session(folder, [TRAINER, "best"])), text
+    pathlib.Path("out/checkpoint-4/optimizer.pt").unlink()
+    assert "has no optimizer state" in (text := session(".", [TRAINER, "resumes"])), text
+
+
+for name in sys.argv[1:]:
+    globals()[name]()

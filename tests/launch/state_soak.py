@@ -1,0 +1,115 @@
+"""A restart restores a script's state, or names what it cannot restore."""
+
+import json
+import os
+import random
+import re
+import runpy
+import subprocess
+
+from harness import TESON, main
+from launching import ENVIRONMENT, SCRIPTS, assert_close, launch, plain, sha_of
+
+FIRST_SEED = int(os.environ.get("SEED", random.randrange(10**6)))
+LOOP = """
+import os, pathlib, shutil, subprocess, sys, torch, teson
+job = teson.join()
+model = torch.nn.Linear(1, 1)
+model.register_buffer("centre", torch.zeros(1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+job.keep(model=model, optimizer=optimizer)
+def train(x):
+    model(x).square().backward()
+{}
+for n in job.steps(range(1, 7)):
+    job.accumulate(train, torch.rand(2, 1))
+    optimizer.step(), optimizer.zero_grad()
+    {}
+"""
+SAVING = """
+log = open("out/log", "a", buffering=1)
+def save():
+    torch.save(n, "out/best.new")
+    os.replace("out/best.new", "out/best.pt")
+    shutil.rmtree(f"out/{n % 2}", ignore_errors=True)
+    os.makedirs(f"out/{n % 2}", exist_ok=True)
+    pathlib.Path(f"out/{n % 2}/step").write_text(str(n))
+    print(n, file=log)
+    return n
+def copy():
+    subprocess.run(["sh", "-c", f"echo {n} >out/copy"])
+"""
+
+
+def three_hundred_generated_scripts_restart(case):
+    for first in range(FIRST_SEED, FIRST_SEED + 300, 50):
+        print(first, plain(case, [SCRIPTS / "generated.py", first, 50]), flush=True)
+
+
+def generated_scripts_survive_a_kill_and_resume_on_shards(case):
+    generator = runpy.run_path(SCRIPTS / "generated.py")
+    for seed in range(FIRST_SEED, FIRST_SEED + int(os.environ.get("SCRIPTS", "13"))):
+        text, unkept, (kill, stop) = generator["generate"](seed)
+        if unkept:
+            continue
+        (case.folder / f"{seed}.py").write_text(text)
+        faults = {"inject": [f"kill:replica=0,step={kill}"], "sets": ["cluster.min_replicas=2"]}
+        first = launch(
+            case, str(seed), [f"{seed}.py"], replicas=2, options=[f"--steps={stop}"], **faults
+        )
+        said = first.text() + launch(case, str(seed), [f"{seed}.py"], options=["--shards=2"]).text()
+        is_same = re.search("RESULT .*", plain(case, [f"{seed}.py"]))[0] in said
+        assert generator["verdict"](said, is_same, None) == "same", (seed, said)
+
+
+def loops_streams_and_trainers_restart(case):
+    plain(case, [SCRIPTS / "restart_checks.py", "loops", "streams", "trainers"])
+
+
+def every_module_of_module_db_has_the_losses_of_plain_pytorch(case):
+    command = [SCRIPTS / "module_db.py", "losses.json"]
+    plain(case, [*command, "plain"])
+    expected = json.loads((case.folder / "losses.json").read_text())
+    for shards in (1, 2):
+        (case.folder / "losses.json").unlink()
+        launch(case, str(shards), command, options=[f"--shards={shards}", "--steps=1"])
+        launch(case, str(shards), command, options=[f"--shards={shards}"])
+        assert_close(json.loads((case.folder / "losses.json").read_text()), expected)
+
+
+def a_write_through_data_is_named(case):
+    (case.folder / "a.py").write_text(LOOP.format("    model.centre.data.add_(x)", ""))
+    run = launch(case, "run", ["a.py"], replicas=2, status=2)
+    assert "has changed model.centre on one worker" in run.text(), run.text()
+
+
+def a_log_on_a_full_disk_costs_no_worker(case):
+    full = 'os.dup2(os.open("/dev/full", os.O_WRONLY), 1)'
+    (case.folder / "a.py").write_text(LOOP.format(full, "print('line', n, flush=True)"))
+    run = launch(case, "run", ["a.py"])
+    assert sha_of(run) and not run.summary()["failures"] and "line 6" in run.text(), run.text()
+
+
+def a_replay_changes_no_output(case):
+    def outputs():
+        return {path: path.read_bytes() for path in case.folder.glob("out/**/*") if path.is_file()}
+
+    (case.folder / "out").mkdir()
+    use = "optimizer.param_groups[0]['lr'] = 0.1 / job.once(save); job.once(copy)"
+    (case.folder / "a.py").write_text(LOOP.format(SAVING, use))
+    run = launch(case, "run", ["a.py"])
+    before = outputs()
+    command = [TESON, "replay", run.folder, "--step=4", "--json"]
+    found = subprocess.check_output(command, cwd=case.folder, env=os.environ | ENVIRONMENT)
+    assert json.loads(found)["same_bits"] and outputs() == before and len(before) == 5
+
+
+main(
+    a_write_through_data_is_named,
+    a_log_on_a_full_disk_costs_no_worker,
+    a_replay_changes_no_output,
+    loops_streams_and_trainers_restart,
+    generated_scripts_survive_a_kill_and_resume_on_shards,
+    every_module_of_module_db_has_the_losses_of_plain_pytorch,
+    three_hundred_generated_scripts_restart,
+)

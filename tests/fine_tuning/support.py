@@ -1,6 +1,6 @@
 """Runs `teson prepare`, and reads back what a model would be trained on."""
 
-import importlib
+import importlib.util
 import json
 import os
 import pathlib
@@ -27,6 +27,8 @@ def need(name):
     try:
         return importlib.import_module(name)
     except ImportError:
+        if importlib.util.find_spec(name.partition(".")[0]):
+            raise  # it is installed, but broken
         print(f"skipped: this Python has no {name}")
         sys.exit(77)
 

@@ -89,9 +89,9 @@ bench-finetune: programs ## fine-tunes a chat model beside TRL, from the command
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_finetune
 
-soak: build ## runs the long tests: many injected failures
+soak: build ## runs the long tests and lists their times; PART=3/24 runs the third of 24 parts
 	@tools/setup --test-tools
-	@ctest --test-dir $(BUILD) -L soak --output-on-failure --no-tests=error
+	@tools/test $(BUILD) --part=$(or $(PART),1/1) -L soak --output-on-failure --no-tests=error
 
 fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 each
 	@tools/fuzz $(or $(SECONDS),60)

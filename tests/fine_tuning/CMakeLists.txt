@@ -13,5 +13,5 @@ if(TARGET teson-worker)
         ENVIRONMENT "TESON=$<TARGET_FILE:teson>;PYTHONDONTWRITEBYTECODE=1")
   endforeach()
   set_tests_properties(fine_tuning.hub PROPERTIES RUN_SERIAL ON)  # it starts a cluster
-  teson_python_tests(PATTERNS *_soak.py PYTHON ${python})
+  teson_python_tests(PATTERNS *_soak.py PYTHON ${python} SLICED none_differs_and_few_are_refused)
 endif()

@@ -13,9 +13,10 @@ import textwrap
 import architectures
 import tiny_models
 from reference import transformers
-from support import SOURCE, main
+from support import SOURCE, harness, main, says
 from warm_python import warm_python
 
+PAGE = SOURCE / "docs/architectures.md"
 HEADER = """# Architectures
 
 These are the causal language models and image-text models of `transformers` {version}, by
@@ -27,7 +28,7 @@ Of the {tried} that `transformers` runs as a decoder on text alone, **{right} gi
 {refused} are refused. Route and packing are decided for each job, so another configuration of the
 same architecture may get others.
 
-`TESON_WRITE_DOCS=1 ctest --test-dir build/release -R architectures_soak` writes this page.
+`TESON_WRITE_DOCS=1 build/venv/bin/pytest tests/fine_tuning/architectures_soak.py` writes this page.
 
 ## Trained
 
@@ -79,10 +80,29 @@ def rwkv_is_validated_without_rescaling(case):
     )
 
 
+def a_hybrid_with_a_tower_and_a_model_without_a_causal_class_train_on_text(case):
+    with warm_python(case.folder) as python:
+        for kind, packed in (("qwen3_5", False), ("mistral3", True)):
+            found = architectures.outcome(architectures.case_in(case, kind), kind, python)
+            assert (found["result"], found["packed"]) == ("right", packed), found
+        found = architectures.outcome(architectures.case_in(case, "cpmant"), "cpmant", python)
+        assert found["result"] == "refused", found
+        says(found["cause"], "CpmAntForCausalLM", "padding")
+
+
+def documented_results():
+    _, *tables = PAGE.read_text().split("\n## ")
+    return {
+        kind: result
+        for result, table in zip(("right", *OTHERS), tables)
+        for kind in re.findall(r"^\| (\S+) \|", table, re.M)[1:]
+    }
+
+
 def none_differs_and_few_are_refused(case):
     found, wrong = {}, {}
     with warm_python(case.folder) as python:
-        for kind in tiny_models.KINDS:
+        for kind in harness.slice_of(tiny_models.KINDS):
             own = architectures.case_in(case, kind)
             try:
                 found[kind] = architectures.outcome(own, kind, python)
@@ -91,12 +111,24 @@ def none_differs_and_few_are_refused(case):
                 wrong[kind] = str(error)
             print(kind, found.get(kind) or wrong[kind], flush=True)
     assert not wrong, wrong
-    counts = collections.Counter(outcome["result"] for outcome in found.values())
+    if os.environ.get("TESON_WRITE_DOCS"):
+        assert len(found) == len(tiny_models.KINDS), "a slice cannot write the page; use pytest"
+        PAGE.write_text(page(found))
+    # Each slice is compared with the page, so the page's totals hold for all slices together.
+    documented = documented_results()
+    changed = {kind: x for kind, x in found.items() if x["result"] != documented.get(kind)}
+    # Further packages, such as Pillow, let more architectures be built.
+    assert all(
+        (documented.get(k), x["result"]) == ("not built", "right") for k, x in changed.items()
+    ), changed
+    counts = collections.Counter(documented.values())
     assert counts["right"] >= 0.95 * (counts["right"] + counts["refused"]), counts
     assert counts["not built"] <= 8, counts
-    if os.environ.get("TESON_WRITE_DOCS"):
-        (SOURCE / "docs/architectures.md").write_text(page(found))
 
 
 if __name__ == "__main__":
-    main(rwkv_is_validated_without_rescaling, none_differs_and_few_are_refused)
+    main(
+        a_hybrid_with_a_tower_and_a_model_without_a_causal_class_train_on_text,
+        rwkv_is_validated_without_rescaling,
+        none_differs_and_few_are_refused,
+    )

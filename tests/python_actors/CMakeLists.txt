@@ -1,4 +1,4 @@
-# teson.actor in real processes. Each file is one test, and names as arguments run a part of it.
+# teson.actor in real processes. Each *_test.py is one test, and names as arguments run a part of it.
 if(NOT TARGET teson_python_actors)
   return()
 endif()
@@ -7,10 +7,10 @@ if(NOT EXISTS ${python})
   set(python ${Python3_EXECUTABLE})
 endif()
 set(path ${CMAKE_BINARY_DIR}/python:${PROJECT_SOURCE_DIR}/tests/end_to_end)
-foreach(file codec_test failures_test program_test examples_soak scale_soak)
+foreach(file codec_test failures_test program_test)
   string(REGEX REPLACE "_test$" "" name python_actors.${file})
   add_test(NAME ${name} COMMAND ${python} ${CMAKE_CURRENT_SOURCE_DIR}/${file}.py)
   set_tests_properties(${name} PROPERTIES LABELS end_to_end TIMEOUT ${teson_hang_seconds} SKIP_RETURN_CODE 77
       ENVIRONMENT "TESON=$<TARGET_FILE:teson>;PYTHONPATH=${path};PYTHONDONTWRITEBYTECODE=1")
 endforeach()
-set_tests_properties(python_actors.examples_soak python_actors.scale_soak PROPERTIES LABELS soak TIMEOUT 3600 RUN_SERIAL ON)
+teson_python_tests(PATTERNS *_soak.py PYTHON ${python} ENVIRONMENT PYTHONPATH=${path})

@@ -15,8 +15,9 @@ import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tools"))
+sys.path[:0] = [str(ROOT / "tools"), str(ROOT / "tests/end_to_end")]
 from compile_commands import compile_commands  # noqa: E402
+from harness import slice_of  # noqa: E402
 
 PROGRAM = "teson_simulated_jobs"
 SEEDS_MAX = 2000
@@ -155,7 +156,7 @@ def main():
     seeds_file = build / "planted_seeds.json"
     seeds = json.loads(seeds_file.read_text()) if seeds_file.exists() else {}
     missed = 0
-    for name, texts in bugs.items():
+    for name, texts in slice_of(bugs.items()):
         with tempfile.TemporaryDirectory() as folder:
             link_with(build, texts, pathlib.Path(folder))
             began = time.monotonic()

@@ -6,9 +6,9 @@ from python_test import needs
 from stored_runs_test import resume, unpack
 
 
-def a_loop_resumes_on_two_replicas(case):
+def a_loop_resumes_on_two_shards(case):
     unpack(case)
-    resume(case, "loop-single", "replicated")
+    resume(case, "loop-single", "sharded")
 
 
 def sharded_trainers_resume(case):
@@ -35,7 +35,7 @@ def a_run_resumes_from_its_bucket_alone(case):
 
 
 main(
-    a_loop_resumes_on_two_replicas,
+    a_loop_resumes_on_two_shards,
     sharded_trainers_resume,
     a_run_with_expert_parallelism_resumes,
     a_run_resumes_from_its_bucket_alone,

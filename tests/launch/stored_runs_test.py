@@ -27,12 +27,14 @@ def resume(case, name, layout, **arguments):
     run = released_scripts.launch(case, f"runs/{name}", script, layout, **arguments)
     assert resumed_from(run) == [released_scripts.STORED_STEPS], run.text()
     expected = case.folder / "expected" / script
-    assert_same_steps(run.folder, expected)
 
     classes = {event["cause"] for event in run.lines("events.jsonl") if event["kind"] == "hardware"}
     is_same_cpu = (case.folder / "expected/cpu.txt").read_text() == released_scripts.cpu_type()
     tolerance = 0 if is_same_cpu and classes <= {STORED_HARDWARE} else 1e-4
     print(f"    {name}: tolerance {tolerance}")
+    # The hash of a GRPO microbatch covers log-probabilities, which another CPU rounds differently.
+    if script != "grpo" or not tolerance:
+        assert_same_steps(run.folder, expected)
     logged = (json.loads((each / "logged.json").read_text()) for each in (case.folder, expected))
     assert_close(*logged, tolerance)
     records = (read_lines(each / "metrics.jsonl") for each in (run.folder, expected))

@@ -70,7 +70,7 @@ BUGS = {
     "a host that miscomputes is used again": [
         ("teson/cluster/control/audits.cpp", "if (has_others) cordon_.add(", "if (false) cordon_.add(")],
     "the checkpoint of the last clean audit is removed": [
-        ("teson/checkpoint/checkpoint.cpp", " || i == audited) continue;", ") continue;")],
+        ("teson/checkpoint/checkpoint.cpp", " || i == audited ||", " ||")],
     # Restarts.
     "nobody says that the workers of a dead controller are dead": [
         ("teson/cluster/control/lighthouse_link.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],

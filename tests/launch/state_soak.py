@@ -9,6 +9,7 @@ import subprocess
 
 from harness import TESON, main
 from launching import ENVIRONMENT, SCRIPTS, assert_close, launch, plain, sha_of
+from python_test import PACKAGE
 
 FIRST_SEED = int(os.environ.get("SEED", random.randrange(10**6)))
 LOOP = """
@@ -66,6 +67,18 @@ def loops_streams_and_trainers_restart(case):
     plain(case, [SCRIPTS / "restart_checks.py", "loops", "streams", "trainers"])
 
 
+def a_trainer_without_a_declared_method_is_refused(case):
+    plain(case, [SCRIPTS / "restart_checks.py", "missing_names"])
+
+
+def trainers_of_the_oldest_transformers_restart(case):
+    pins = "transformers==5.3.0 datasets==4.6.1 huggingface_hub==1.7.1 tokenizers==0.22.2"
+    others = "peft==0.18.1 accelerate==1.13.0 httpx httpcore"
+    plain(case, f"-m pip install --no-deps --no-compile --target=old {pins} {others}".split())
+    env = {"PYTHONPATH": f"{case.folder}/old:{PACKAGE}"}
+    plain(case, [SCRIPTS / "restart_checks.py", "trainers"], env=env)
+
+
 def every_module_of_module_db_has_the_losses_of_plain_pytorch(case):
     command = [SCRIPTS / "module_db.py", "losses.json"]
     plain(case, [*command, "plain"])
@@ -109,6 +122,8 @@ main(
     a_log_on_a_full_disk_costs_no_worker,
     a_replay_changes_no_output,
     loops_streams_and_trainers_restart,
+    a_trainer_without_a_declared_method_is_refused,
+    trainers_of_the_oldest_transformers_restart,
     generated_scripts_survive_a_kill_and_resume_on_shards,
     every_module_of_module_db_has_the_losses_of_plain_pytorch,
     three_hundred_generated_scripts_restart,

@@ -141,7 +141,7 @@ DYNAMO = Dependency(
 )
 PRETRAINED = Dependency(
     "transformers",
-    "5.25 to 5.27",
+    "5.3 to 5.27",
     {
         "transformers.modeling_utils": "caching_allocator_warmup=",
         "transformers.modeling_utils:PreTrainedModel": "from_pretrained= save_pretrained=",
@@ -151,12 +151,12 @@ PRETRAINED = Dependency(
 )
 TRAINER = PRETRAINED._replace(
     names={
-        "transformers.trainer": "CallbackHandler= DEFAULT_PROGRESS_CALLBACK=",
+        "transformers.trainer": "CallbackHandler= DEFAULT_PROGRESS_CALLBACK= skip_first_batches=",
         "transformers.trainer:Trainer": "__new__= _init_training_state(max_steps) "
         "_run_epoch(train_dataloader) _finalize_training(trial) _load_rng_state(checkpoint) "
         "_save_checkpoint(trial) _get_output_dir(trial) _save(output_dir) _push_from_checkpoint "
         "_save_optimizer_and_scheduler(output_dir) get_batch_samples(epoch_iterator) "
-        "get_resumed_dataloader(num_batches) training_step prediction_step evaluation_loop",
+        "training_step prediction_step evaluation_loop",
         "transformers.integrations.integration_utils:WandbCallback": "self._wandb",
         "transformers.integrations.integration_utils:MLflowCallback": "self._ml_flow",
     }

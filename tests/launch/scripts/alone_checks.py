@@ -11,12 +11,13 @@ import random
 import runpy
 import sys
 import types
+from unittest import mock
 
 import numpy
 import torch
 
 import teson
-from teson.launch import Refusal, current
+from teson.launch import Refusal, compat, current
 from teson.launch.integrations.files import write_atomically
 from teson.launch.integrations.transformers.changes import AttributeRecorder, apply_changes
 from teson.launch.state.values import ValueWriter, from_bytes
@@ -176,6 +177,14 @@ def a_trainer_may_collect_but_not_read_what_it_collects():
     assert "`seen`" in refusal_of(changes_of, lambda o: o.seen.append(o.seen[-1]))
 
 
+def a_library_that_lacks_a_declared_name_is_refused():
+    parametrize = torch.nn.utils.parametrize
+    with mock.patch.dict(vars(parametrize)):
+        del parametrize._maybe_set
+        message = refusal_of(compat.TORCH.check)
+    assert f"torch {torch.__version__}" in message and "no _maybe_set; use torch 2." in message
+
+
 def saving_replaces_only_the_files_of_a_model():
     folder = pathlib.Path("saved")
     folder.mkdir()
@@ -214,5 +223,6 @@ sparse_adam_and_spectral_norm_are_those_of_a_plain_loop()
 every_epoch_has_its_own_shuffle_whatever_the_body_draws()
 what_an_item_does_to_a_module_is_undone_or_refused()
 a_trainer_may_collect_but_not_read_what_it_collects()
+a_library_that_lacks_a_declared_name_is_refused()
 saving_replaces_only_the_files_of_a_model()
 values_come_back_as_they_were_and_damage_is_an_error()

@@ -7,6 +7,8 @@ import tempfile
 
 from restarts import restarted, result_of, session
 
+from teson.launch import compat
+
 TRAINER = pathlib.Path(__file__).absolute().with_name("stateful_trainer.py")
 LOOP = """
 import torch, teson
@@ -99,6 +101,19 @@ def trainers():
     assert "'out/checkpoint-4', is gone" in (text := session(folder, [TRAINER, "best"])), text
     pathlib.Path("out/checkpoint-4/optimizer.pt").unlink()
     assert "has no optimizer state" in (text := session(".", [TRAINER, "resumes"])), text
+
+
+def missing_names():
+    for each in vars(compat).values():
+        if isinstance(each, compat.Dependency):
+            each.check()
+    for owner, name, *parts in (
+        ("transformers.Trainer", "_save", "has no _save(output_dir)", "use transformers 5.3 to"),
+        ("trl.GRPOTrainer", "_generate_single_turn", "has no _generate_single_turn", "use trl 1."),
+    ):
+        pathlib.Path("a.py").write_text(f"import transformers, trl\ndel {owner}.{name}\n{owner}()")
+        text = session(".", ["a.py"])
+        assert all(part in text for part in parts), text
 
 
 for name in sys.argv[1:]:

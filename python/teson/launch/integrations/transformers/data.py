@@ -83,6 +83,14 @@ class RereadLoader(_Wrapper):
                 yield batch
 
 
+def skip_batches(skip: Callable[[Any, int], Any], dataloader: Any, num_batches: int = 0) -> Any:
+    """Wraps a function that returns a loader without its first batches."""
+    if not isinstance(dataloader, RereadLoader):
+        return skip(dataloader, num_batches)
+    dataloader.skipped = num_batches
+    return dataloader
+
+
 class Lookahead:
     """Reads a step's batches before the trainer asks for them, and counts those that it takes."""
 

@@ -13,6 +13,7 @@ from teson.launch import compat
 from teson.launch.integrations import trl
 
 from .callbacks import JobCallbackHandler, LineProgressCallback
+from .data import skip_batches
 from .lifecycle import LifecycleMixin
 from .trainer import DistributedStepMixin
 
@@ -29,6 +30,8 @@ def adapt() -> None:
             return cls
         compat.TRAINER.check()
         compat.ACCELERATE.check()
+        if not hasattr(Trainer, "get_resumed_dataloader"):  # before 5.25
+            compat.TRAINER.wrap("transformers.trainer:skip_first_batches")(skip_batches)
         bases = (
             *trl.mixins_for(cls),
             DistributedStepMixin,

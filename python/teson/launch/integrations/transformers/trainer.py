@@ -10,7 +10,7 @@ from teson.launch.integrations import files
 from teson.launch.step.rounds import RoundKind
 
 from .changes import AttributeRecorder, apply_changes, plain
-from .data import EvaluationWindows, Lookahead, RereadLoader, seed_batches, seeded_dataset
+from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
 from .state import TrainerRun
 
 _Base: Any = Any if TYPE_CHECKING else object
@@ -65,10 +65,7 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        if not isinstance(dataloader, RereadLoader):
-            return super().get_resumed_dataloader(dataloader, num_batches)
-        dataloader.skipped = num_batches
-        return dataloader
+        return skip_batches(super().get_resumed_dataloader, dataloader, num_batches)
 
     def _load_rng_state(self, checkpoint: Any) -> None:
         if checkpoint is not _JOINING:

@@ -11,9 +11,11 @@ from teson.launch import compat
 
 TRAINER = pathlib.Path(__file__).absolute().with_name("stateful_trainer.py")
 LOOP = """
-import torch, teson
+import itertools, random, time, torch, teson
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 job = teson.join()
-torch.manual_seed(0)
+torch.manual_seed(0), random.seed(0)
+rows = torch.randn(64)
 model = torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Linear(2, 1))
 optimizer = torch.optim.Adam(model[1].parameters())
 job.keep(model=model, optimizer=optimizer)
@@ -33,6 +35,13 @@ def after_restarts(code, stops):
 
 
 def loops():
+    for case in TRAINER.with_name("restart_cases.txt").read_text().split("## ")[1:]:
+        title, code = case.split("\n", 1)
+        text, is_same = after_restarts(code, [5])
+        if lost := title.partition("Lost: ")[2]:
+            assert f"has not restored `{lost}`" in text, (title, text)
+        else:
+            assert is_same and "teson:" not in text, (title, text)
     text, is_same = after_restarts(
         "for n in job.steps(range(9)):\n"
         " if n == 2: optimizer.add_param_group(dict(params=model[0].parameters(), lr=0.1))\n"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import collections
 import itertools
 import weakref
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any, Callable
 
 from teson.launch.runtime import randomness
@@ -54,10 +54,10 @@ class LoaderPass(TapedIterator):
             batch = next(self._seeking, self)
             return next(self.source) if batch is self else batch
         cursor = None if self._stateful is None else self._stateful.state_dict()
-        self.notes["cursor"], self._seeking = None, iter(())
+        self._seeking = iter(())
+        self.notes.update(cursor=None, is_midway=False)  # in case it ends here
         batch = next(self.source)
-        if cursor and is_data(cursor):
-            self.notes["cursor"] = cursor, digest(batch)
+        self.notes.update(cursor=cursor and (cursor, digest(batch)), is_midway=True)
         return batch
 
     def skip_unread(self) -> None:
@@ -122,6 +122,9 @@ class LoaderJournal:
         is_stream = type(loader.dataset).__module__ == "datasets.iterable_dataset"
         return loader.dataset if is_stream and not loader.num_workers else None
 
+    def _is_seekable(self) -> bool:
+        return getattr(self.loader().dataset, "_teson_is_seekable", False)
+
     def _has_persistent_workers(self) -> bool:
         return self.loader().persistent_workers and not hasattr(self.loader(), "load_state_dict")
 
@@ -170,7 +173,10 @@ class LoaderJournal:
         is_open = self._count in passes
         open_ = sorted(number for number, (tape, _) in passes.items() if tape.is_repeatable)
         passes |= {self._count: self._latest} if self._latest else {}
+        for _, notes in passes.values():
+            notes["cursor"] = notes["cursor"] if is_data(notes["cursor"]) else None
         return {
+            "settings": self.pipeline.settings(),
             "count": self._count,
             "open": open_,
             "passes": {
@@ -184,7 +190,7 @@ class LoaderJournal:
     def restore(self, saved: Saved, goal: Saved) -> None:
         """Moves on to where the loader was `saved`, on the way to the `goal`."""
         count = saved["count"]
-        if self._count > count or getattr(self.loader().dataset, "_teson_is_seekable", False):
+        if self._count > count or self._is_seekable():
             return
         self.search()
         if count > self._count:
@@ -199,6 +205,16 @@ class LoaderJournal:
             if count in saved["passes"]:  # Only that pass can tell how it has left the workers.
                 self.resume(count, saved, goal, None)
         self.pipeline.load(saved["pipeline"])
+
+    def differences(self, saved: Saved, named: Container[int]) -> list[str]:
+        """Returns what `restore` has left different, except for the `named` passes."""
+        if self._count != saved["count"] or self.is_kept or self._is_seekable():
+            return []
+        self.search()
+        settings = self.pipeline.settings()
+        found = [f"DataLoader.{k}" for k, v in saved["settings"].items() if settings.get(k) != v]
+        lost = (n for n in saved["open"] if n not in self._passes and n not in named)
+        return found + ["iter(DataLoader)"] * any(saved["passes"][n].get("is_midway") for n in lost)
 
     def _match(self, saved: Saved) -> dict[int, LoaderPass]:
         """Pairs the saved open passes with those that the script holds here. Having skipped some,

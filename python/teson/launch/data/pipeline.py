@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pathlib
 import re
 from typing import Any
 
@@ -11,9 +12,10 @@ import torch
 from torch.utils.data import IterableDataset
 
 from teson.launch.state.registry import GENERATORS, load_state, state_of
+from teson.launch.state.values import stamp
 from teson.launch.state.variables import Variable, is_user_object, walk
 
-_VARIABLES_MAX = 400
+_VARIABLES_MAX, _FILES_MAX = 400, 1 << 16
 _PARTS = re.compile("Sampler|Collat")
 _NUMBERS = (int, float)
 _NEW: dict[type, Any] = {each: each for each in GENERATORS}
@@ -36,7 +38,7 @@ def are_equal(left: Any, right: Any) -> bool:
 
 
 class Pipeline:
-    """Its random number generators, counters, and a sampler's order of indices.
+    """Its random number generators, counters, and orders of indices or of files.
 
     Counters and orders count as state only once they have changed. Those of a map-style data set
     never do, since they usually describe a cache that a new worker lacks."""
@@ -45,6 +47,8 @@ class Pipeline:
         self._variables: dict[str, Variable] = {}
         self._initial: dict[str, Any] = {}
         self._changed: set[str] = set()
+        self._others: list[Variable] = []
+        self._stamps: dict[str, int] = {}  # of all variables, when they were first found
 
     def search(self, dataset: Any, **parts: Any) -> None:
         """Finds the variables in a loader's parts anew."""
@@ -63,16 +67,36 @@ class Pipeline:
         roots = [Variable(name, part) for name, part in (*parts.items(), ("dataset", dataset))]
         excluded = () if isinstance(dataset, IterableDataset) else [id(dataset)]
         counters = {v.path: v for v in walk(roots, _VARIABLES_MAX, has_counters, excluded)}
-        others = walk(roots, _VARIABLES_MAX, has_generators)
+        others = list(walk(roots, _VARIABLES_MAX, has_generators))
+        own = walk(
+            roots,
+            _VARIABLES_MAX,
+            lambda x: has_generators(x) and is_user_object(x),
+            enters_code=False,
+        )
+        self._others = [each for each in own if type(each.value) in (bool, str, *_NUMBERS)]
+        self._stamps = self._stamps or {"": 0} | {v.path: stamp(v.value) for v in self._others}
         self._variables = counters | {v.path: v for v in others if type(v.value) in GENERATORS}
         for path in self._variables.keys() - self._initial.keys():
-            self._initial[path] = _saved(self._variables[path], with_orders=True)
+            self._initial[path] = saved = _saved(self._variables[path], with_orders=True)
+            if saved and saved[0] == "order":
+                self._stamps[path] = stamp(self._variables[path].value)
+
+    def settings(self) -> dict[str, int]:
+        """Returns stamps of the changed flags and numbers, since `state` has only some of them."""
+        stamps = ((v.path, stamp(v.read())) for v in self._others if "pid" not in str(v.key))
+        return {path: each for path, each in stamps if each != self._stamps.get(path)}
 
     def state(self, with_orders: bool = False) -> State:
         """Returns a copy of the state. Orders are too long to be copied for each batch."""
         state = {}
         for path, variable in self._variables.items():
-            if (saved := _saved(variable, with_orders)) is None:
+            copies = with_orders and (
+                path in self._changed
+                or path not in self._stamps
+                or stamp(variable.read()) != self._stamps[path]
+            )
+            if (saved := _saved(variable, copies)) is None:
                 continue
             is_generator = type(saved[0]) is int
             if is_generator or path in self._changed or not are_equal(saved, self._initial[path]):
@@ -86,9 +110,17 @@ class Pipeline:
         for path in state.keys() & self._variables.keys():
             (kind, saved), variable = state[path], self._variables[path]
             value = variable.read()
+            if kind == "order" and are_equal(state[path], _saved(variable, with_orders=True)):
+                continue  # A running pass may hold it.
             if kind == "order":
                 is_tensor, is_list = isinstance(value, torch.Tensor), type(value) is list
-                order = torch.tensor(saved) if is_tensor else saved.tolist() if is_list else saved
+                order = (
+                    torch.tensor(saved)
+                    if is_tensor
+                    else list(numpy.asarray(saved, object))
+                    if is_list
+                    else saved
+                )
                 variable.assign(order.copy() if order is saved else order)
             elif isinstance(kind, str):
                 variable.assign(os.getpid() if kind == "pid" else saved)
@@ -110,6 +142,9 @@ def _saved(variable: Variable, with_orders: bool) -> tuple[Any, Any] | None:
         # transformers' collators note which process has made their generator.
         is_pid = "pid" in str(variable.key) and value == os.getpid()
         return ("pid", None) if is_pid else ("number", value)
+    if with_orders and type(value) is list and 1 < len(value) <= _FILES_MAX:
+        if set(map(type, value)) <= {str, pathlib.PosixPath}:
+            return "order", value.copy()
     if with_orders and "sampler" in variable.path:
         is_list = type(value) is list and len(value) > 1 and set(map(type, value)) == {int}
         is_array = type(value) in (torch.Tensor, numpy.ndarray) and "int" in str(value.dtype)

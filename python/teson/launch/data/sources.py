@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import itertools
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, Callable
 
 import torch
@@ -13,12 +14,13 @@ from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import is_internal
 from teson.launch.state.registry import GENERATORS, StateRegistry, load_state, state_of
 from teson.launch.state.values import stamp
-from teson.launch.state.variables import Variable, is_user_object, walk
+from teson.launch.state.variables import Variable, is_user_object, uses_of, walk
 
 from .loaders import LoaderJournal, LoaderPass, journals
 from .tape import Tape, TapedIterator
 
-_VARIABLES_MAX = 4000
+_VARIABLES_MAX, _USES_MAX = 4000, 400
+_OBSERVED_CALLS_MAX = 64  # between two calls of the job
 # Returns the number of rounds so far, and the script's place in its loops.
 Progress = Callable[[], tuple[int, tuple[int, ...]]]
 
@@ -40,15 +42,27 @@ class _Generators:
 class _FoundIterator(TapedIterator):
     """A generator or another iterator in one of the script's variables."""
 
+    _running = 0  # calls of such iterators, one within the other
+
     def __init__(self, source: Iterator[Any], tape: Tape, progress: Progress) -> None:
         super().__init__(source, tape)
-        self.last_stamp, self._progress = 0, progress
+        self.depth = 0  # Others with a lower one call it.
+        self._progress, self._since = progress, (progress(), 0)
+        self.last_stamp: Callable[[], int] = lambda: 0
 
-    def fetch(self) -> Any:
-        before = self._progress()
-        value = next(self.source)
+    def __next__(self) -> Any:
+        if (before := self._progress()) != self._since[0]:
+            self._since = before, self.tape.calls
+        is_observed = self.tape.calls - self._since[1] < _OBSERVED_CALLS_MAX
+        self.depth = max(self.depth, self._running)
+        _FoundIterator._running += 1
+        try:
+            value = self.tape.call(self.fetch) if is_observed else self.tape.skim(self.fetch)
+        finally:
+            _FoundIterator._running -= 1
         self.tape.is_repeatable &= self._progress() == before  # It has not called the job.
-        self.last_stamp = stamp(value)
+        # The script may change a batch in place, but hardly one of thousands of tokens.
+        self.last_stamp = partial(int, stamp(value)) if is_observed else partial(stamp, value)
         return value
 
 
@@ -58,6 +72,7 @@ class DataSources:
     def __init__(self, registry: StateRegistry, progress: Progress) -> None:
         self._registry, self._progress = registry, progress
         self._generators = _Generators()
+        self._temporaries: frozenset[str] = frozenset()  # names that the latest loop assigns
         self._goal: dict[str, Any] = {}  # the journals at the position that this worker seeks
 
     def seek(self, saved: dict[str, Any] | None) -> None:
@@ -68,10 +83,13 @@ class DataSources:
         """Implements `iter(loader)`."""
         return journal.begin_pass(self._progress()[1], self._goal.get(journal.key))
 
-    def adopt(self, roots: list[Variable], iterable: Iterable[Any]) -> Iterable[Any]:
+    def adopt(
+        self, roots: list[Variable], temporaries: frozenset[str], iterable: Iterable[Any]
+    ) -> Iterable[Any]:
         """Starts to record the iterators in these variables, as a loop begins. Returns what the
         loop is to iterate over."""
         taped: dict[int, Any] = {}
+        self._temporaries = temporaries
         for variable in self._search(roots):
             if variable.owner is not None and self._is_untaped_iterator(value := variable.value):
                 new = _FoundIterator(value, Tape(self._generators), self._progress)
@@ -87,6 +105,9 @@ class DataSources:
         excluded = (id(each) for each in kept + parts if type(each) not in GENERATORS)
         found = list(walk(roots, _VARIABLES_MAX, opens, excluded))
         self._generators.found = {v.path: v.value for v in found if type(v.value) in GENERATORS}
+        for index, module in enumerate(self._registry.modules()):
+            own = (pair for pair in vars(module).items() if type(pair[1]) in GENERATORS)
+            self._generators.found |= {f"module {index}.{name}": each for name, each in own}
         return found
 
     def _is_untaped_iterator(self, value: Any) -> bool:
@@ -97,11 +118,30 @@ class DataSources:
             return True
         if (frame := value.gi_frame) is None or value.gi_running or is_internal(frame):
             return False
-        # One that uses a kept loader or container finds its place by itself.
-        used = (*frame.f_locals.values(), *map(frame.f_globals.get, value.gi_code.co_names))
-        kept = [x for x in self._registry.objects.values() if isinstance(x, Iterable)]
-        kept += [each.loader() for each in _journals() if each.is_kept]
-        return not {id(x) for x in kept if not isinstance(x, torch.nn.Module)} & set(map(id, used))
+        return not self._needs_loaded_state(value)
+
+    def _needs_loaded_state(self, source: Any) -> bool:
+        """Whether it uses more of the kept state than counters and weights, or a variable that the
+        loop assigns. Its calls cannot be repeated then, since a new worker has neither yet."""
+
+        def is_harmless(kept: Any) -> bool:
+            is_counters = (
+                type(kept) is dict and kept and set(map(type, kept.values())) <= {int, float}
+            )
+            return bool(is_counters) or isinstance(kept, (torch.nn.Module, *GENERATORS))
+
+        ids, names = uses_of(source, _USES_MAX)
+        kept = *self._registry.objects.values(), *self._registry.loaders.values()
+        return bool(names & self._temporaries) or any(
+            id(x) in ids and not is_harmless(x) for x in kept
+        )
+
+    def _finds_its_place(self, loader: Any) -> bool:
+        is_stream = isinstance(loader.dataset, torch.utils.data.IterableDataset)
+        is_kept = id(loader) in map(id, self._registry.objects.values())
+        return is_kept or (
+            is_stream and not loader.num_workers and self._needs_loaded_state(loader.dataset)
+        )
 
     def covered(self) -> list[Any]:
         """Returns the objects whose changes a restart does not lose, or that are only caches."""
@@ -119,11 +159,13 @@ class DataSources:
 
     def save(self, roots: list[Variable]) -> dict[str, Any]:
         """Returns where all loaders are, and all sources in these variables."""
-        iterators, passes = {}, {}
+        iterators, passes, lost = {}, {}, []
         for path, value, *_ in self._search(roots):
-            if type(value) is _FoundIterator and value.tape.is_repeatable:
-                iterators[path] = value.tape.save(), value.last_stamp
-            elif type(value) is LoaderPass and value.tape.is_repeatable:
+            if issubclass(type(value), TapedIterator) and not value.tape.is_repeatable:
+                lost.append(path)
+            elif type(value) is _FoundIterator:
+                iterators[path] = value.depth, value.tape.save(), value.last_stamp()
+            elif type(value) is LoaderPass:
                 passes[path] = value.journal.key, value.number
         # A new worker never makes the loaders of earlier iterations.
         place = self._progress()[1]
@@ -132,32 +174,49 @@ class DataSources:
             "loaders": {each.key: each.save() for each in reached},
             "iterators": iterators,
             "passes": passes,
+            "lost": lost,
             "generators": self._generators.state(),
         }
 
     def restore(self, roots: list[Variable], saved: dict[str, Any]) -> list[str]:
         """Advances everything to where it was `saved`. Returns the variables where that failed."""
-        failed, found = [], self._search(roots)
+        found = self._search(roots)
         with randomness.seeded():
-            for path, value, *_ in found:
-                if path in saved["iterators"] and type(value) is _FoundIterator:
-                    tape, expected = saved["iterators"][path]
-                    value.tape.follow(tape)
-                    value.advance(tape["calls"])
-                    failed += [path] * (value.last_stamp != expected)
-            for variable in (each for each in found if each.path in saved["passes"]):
-                key, number = saved["passes"][variable.path]
-                if key not in journals or key not in saved["loaders"]:
-                    failed.append(variable.path)
-                elif getattr(variable.value, "journal", None) is not journals[key]:
-                    state = saved["loaders"][key]
-                    goal = self._goal.get(key, state)
-                    variable.assign(journals[key].resume(number, state, goal, None))
-            for journal in _journals():
-                if state := saved["loaders"].get(journal.key):
-                    journal.restore(state, self._goal.get(journal.key, state))
+            failed = _repeat_iterators(found, saved["iterators"]) + self._restore_loaders(
+                found, saved
+            )
         self._generators.load(saved["generators"])
-        return failed
+        return failed + [each.path for each in found if each.path in saved["lost"]]
+
+    def _restore_loaders(self, found: list[Variable], saved: dict[str, Any]) -> list[str]:
+        failed, states = [], saved["loaders"]
+        for journal in (each for each in _journals() if each.key in states):
+            state, loader = states[journal.key], journal.loader()
+            named = {path: n for path, (key, n) in saved["passes"].items() if key == journal.key}
+            variables = [each for each in found if each.path in named]
+            if variables and self._finds_its_place(loader):
+                kept = set(map(id, self._registry.objects.values()))
+                failed += [] if kept & {id(loader), id(loader.dataset)} else list(named)
+                continue
+            goal = self._goal.get(journal.key, state)
+            for variable in variables:
+                if getattr(variable.value, "journal", None) is not journal:
+                    variable.assign(journal.resume(named[variable.path], state, goal, None))
+            journal.restore(state, goal)
+            failed += journal.differences(state, named.values())
+        known = states.keys() & journals.keys()
+        passes = ((v.path, saved["passes"][v.path][0]) for v in found if v.path in saved["passes"])
+        return failed + [path for path, key in passes if key not in known]
+
+
+def _repeat_iterators(found: list[Variable], saved: dict[str, Any]) -> list[str]:
+    """Returns those that end with another value. One that calls another advances that too."""
+    taped = {v.path: v.value for v in found if v.path in saved and type(v.value) is _FoundIterator}
+    for path, iterator in taped.items():
+        iterator.tape.follow(saved[path][1])
+    for path in sorted(taped, key=lambda path: saved[path][0]):
+        taped[path].advance(saved[path][1]["calls"])
+    return [path for path, each in taped.items() if each.last_stamp() != saved[path][2]]
 
 
 def _journals() -> list[LoaderJournal]:

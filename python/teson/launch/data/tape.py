@@ -40,7 +40,8 @@ class Tape:
         self._entries: dict[int, tuple[dict[int, Any], dict[str, Any]]] = {}
         self._left: dict[int, Any] = {}  # the generators that the previous call has drawn from
         self._left_shared: dict[str, Any] = {}
-        self._last_entry: tuple[dict[int, Any], dict[str, Any]] = {}, {}
+        self._latest: dict[int, Any] = {}  # entries for the last call, needed or not
+        self._has_skimmed = False
 
     def call(self, function: Callable[[], T]) -> T:
         """Makes the next call."""
@@ -48,6 +49,7 @@ class Tape:
         if not self.is_repeatable:
             return function()
         self.calls += 1
+        self._end_skimming()
         outer, is_repeated = randomness.get_state(), self.calls <= self.recorded_calls
         if is_repeated:
             _set_generators(self._left)
@@ -64,12 +66,32 @@ class Tape:
                 self._record(drawn, shared)
             self._left, self._left_shared = {i: after[i] for i in drawn}, self._shared.state()
 
+    def skim(self, function: Callable[[], T]) -> T:
+        """Makes a call that follows the previous one closely, at a fraction of the cost."""
+        self.calls += 1
+        if self.calls <= self.recorded_calls:
+            self.prepare(self.calls)
+        elif not self._has_skimmed:
+            self._latest, self._has_skimmed = {self.calls: self._everything()}, True
+        return function()
+
+    def pause(self) -> None:
+        """Says that other code will run before the next repeated call."""
+        self._left = self._everything()[0]
+
+    def _everything(self) -> tuple[dict[int, Any], dict[str, Any]]:
+        return dict(enumerate(randomness.get_state())), self._shared.state()
+
+    def _end_skimming(self) -> None:
+        if self._has_skimmed:
+            self._has_skimmed, self._left, now = False, {}, self._everything()
+            self._entries |= {n: old for n, old in self._latest.items() if not are_equal(old, now)}
+
     def _record(self, drawn: dict[int, Any], shared: dict[str, Any]) -> None:
-        self._last_entry = drawn, shared
-        if not are_equal(
-            self._last_entry, ({i: self._left.get(i) for i in drawn}, self._left_shared)
-        ):
-            self._entries[self.calls] = self._last_entry
+        self._latest = {self.calls: (drawn, shared)}
+        left = {index: self._left.get(index) for index in drawn}, self._left_shared
+        if not are_equal((drawn, shared), left):
+            self._entries |= self._latest
         while len(self._entries) > _ENTRIES_MAX:
             del self._entries[sorted(self._entries)[_FIRST_ENTRIES]]
 
@@ -82,7 +104,7 @@ class Tape:
 
     def save(self) -> dict[str, Any]:
         """Returns the tape as data. It always has an entry for the last call."""
-        return {"calls": self.calls, "entries": {self.calls: self._last_entry} | self._entries}
+        return {"calls": self.calls, "entries": self._latest | self._entries}
 
     def follow(self, saved: dict[str, Any]) -> None:
         """Makes the coming calls repeat those of a saved tape."""
@@ -102,9 +124,11 @@ class TapedIterator:
 
     def advance(self, calls: int) -> None:
         """Discards values until the tape has so many calls."""
-        for _ in range(calls - self.tape.calls):
+        for remaining in reversed(range(calls - self.tape.calls)):
             with contextlib.suppress(StopIteration):
                 next(self)
+            if not remaining:
+                self.tape.pause()
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -114,5 +138,8 @@ class TapedIterator:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "source"), name)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.source.__reduce_ex__(protocol)
 
     __class__ = property(lambda self: type(self.source))  # for isinstance

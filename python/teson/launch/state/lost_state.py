@@ -45,7 +45,10 @@ class LostState:
             if issubclass(cls, torch.nn.Module):
                 value = [t for t in tensors_of(value).values() if _memory_of(t) not in memory]
             elif issubclass(cls, (dict, list, tuple, collections.deque)):  # The walk has the rest.
-                value = len(value), [x for x in itertools.islice(value, 1024) if _is_number(x)]
+                value = (
+                    len(value),
+                    [x for x in list(itertools.islice(value, 1024)) if _is_number(x)],
+                )
             elif hasattr(cls, "load_state_dict") and not hasattr(cls, "__iter__"):
                 value = [
                     each for each in getattr(value, "__dict__", {}).values() if _is_number(each)
@@ -111,6 +114,7 @@ def _is_number(value: Any) -> bool:
 
 def _is_clock(value: Any) -> bool:
     """Whether it is a time within this process's life, as scripts take to measure their speed."""
+    value = value / 1e9 if type(value) is int and 1e10 < value < 1e19 else value  # nanoseconds
     return type(value) is float and any(start - 60 <= value <= now() for now, start in _CLOCKS)
 
 

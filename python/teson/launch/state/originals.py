@@ -13,6 +13,7 @@ from teson.launch import Refusal
 
 from .values import ValueWriter, is_data, restore, stamp
 
+_DEPTH_MAX = 12  # A container may contain itself.
 _Path = tuple[Any, ...]
 
 
@@ -54,7 +55,7 @@ class OriginalAttributes:
     def __init__(self, attributes: dict[str, Any]) -> None:
         self._stamps = {name: stamp(value) for name, value in attributes.items()}
         self._tensors = OriginalTensors()
-        self._tensors.note({name: value for name, value in attributes.items() if _is_plain(value)})
+        self._tensors.note(attributes)
 
     def changes(self, attributes: dict[str, Any]) -> Any:
         """Returns what `restored` takes, or None if nothing has changed."""
@@ -97,6 +98,7 @@ def _filled(original: Any, saved: Any) -> Any:
 def _tensors_in(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
     if isinstance(value, (torch.Tensor, numpy.ndarray)):
         yield path, value
-    elif isinstance(value, dict) or type(value) in (list, tuple):
+    elif len(path) < _DEPTH_MAX and (isinstance(value, dict) or type(value) in (list, tuple)):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _tensors_in(item, (*path, key))
+            if type(item) not in (int, float, str):
+                yield from _tensors_in(item, (*path, key))

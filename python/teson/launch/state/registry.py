@@ -125,6 +125,7 @@ class StateRegistry:
         """`prepare` gets each new object."""
         self._prepare = prepare
         self.objects: dict[str, Any] = {}
+        self.loaders: dict[str, Any] = {}  # of torchdata, which their journals save
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
         self.latches = weakref.WeakKeyDictionary()
@@ -143,6 +144,13 @@ class StateRegistry:
             for key, part in parts:
                 self.add(f"{name}[{key!r}]", part, is_initial)
             return
+        if isinstance(kept, torch.utils.data.DataLoader):
+            if not hasattr(kept, "state_dict"):
+                return
+            if kept.state_dict.__module__.startswith("torchdata."):
+                self.loaders[name] = kept
+                self._prepare(kept)
+                return
         has_methods = hasattr(kept, "state_dict") and hasattr(kept, "load_state_dict")
         if not has_methods and not isinstance(kept, (dict, list, torch.Tensor, *GENERATORS)):
             raise Refusal(
@@ -268,7 +276,9 @@ class StateRegistry:
 
     def load(self, states: dict[str, Any], structure: dict[str, Any], source: ValueReader) -> None:
         """Restores all objects in place. Raises Refusal if they are not those that were saved."""
-        if different := states.keys() ^ self.objects.keys():
+        for name in states.keys() & self.loaders.keys():  # in format 1
+            self.loaders[name].load_state_dict(source.load(states[name]))
+        if different := (states.keys() - self.loaders.keys()) ^ self.objects.keys():
             raise Refusal(
                 f"the script keeps other objects than when it was saved: {', '.join(different)}. "
                 "Call job.keep() before the loop, or begin again with --start-anew"

@@ -6,6 +6,7 @@ import argparse
 import collections
 import contextlib
 import ctypes
+import dis
 import functools
 import itertools
 import sys
@@ -24,14 +25,18 @@ class Variable(NamedTuple):
 
     path: str  # as the user would write it
     value: Any  # when it was found
-    owner: Any = None  # None if it cannot be assigned
+    owner: Any = None  # For an element of a tuple, that tuple's Variable; None: it is fixed.
     key: Any = None
 
     def read(self) -> Any:
         """Returns what the place holds now, or None."""
-        with contextlib.suppress(LookupError, ValueError):
+        with contextlib.suppress(LookupError, TypeError, ValueError):
             if isinstance(self.owner, types.CellType):
                 return self.owner.cell_contents
+            if isinstance(self.owner, types.FrameType):
+                return self.owner.f_locals[self.key]
+            if isinstance(self.owner, Variable):
+                return self.owner.read()[self.key]
             return self.value if self.owner is None else self.owner[self.key]
 
     def assign(self, value: Any) -> None:
@@ -42,6 +47,9 @@ class Variable(NamedTuple):
             self.owner.f_locals[self.key] = value
             if sys.version_info < (3, 13):  # whose f_locals is a copy
                 ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.owner), 0)
+        elif isinstance(self.owner, Variable):
+            items = self.owner.read()
+            self.owner.assign((*items[: self.key], value, *items[self.key + 1 :]))
         elif self.owner is not None:
             self.owner[self.key] = value
 
@@ -91,23 +99,42 @@ def walk(
             yield variable
             if id(value) not in entered:
                 entered.add(id(value))
-                pending += _members(path, value, opens)
+                pending += _members(variable, opens)
                 if enters_code:
                     pending += (
                         v for v in _referents(path, value) if (v.key, id(v.value)) not in known
                     )
 
 
-def _members(path: str, value: Any, opens: Callable[[Any], bool]) -> Iterator[Variable]:
+def uses_of(value: Any, limit: int) -> tuple[set[int], set[str]]:
+    """Returns the ids of what a generator or an object of the script's may use when it runs, and
+    the names in its code."""
+    roots = [Variable("", value)]
+    for each in [v.value for v in walk(roots, limit)]:
+        if type(each) is types.GeneratorType and each.gi_frame:
+            roots += (Variable("", each.gi_frame.f_globals.get(n)) for n in each.gi_code.co_names)
+        elif is_user_object(each):
+            roots += (Variable("", getattr(type(each), n, None)) for n in ("__iter__", "__next__"))
+    found = [v.value for v in walk(roots, limit)]
+    codes = [x.gi_code for x in found if type(x) is types.GeneratorType]
+    codes += [x.__code__ for x in found if type(x) is types.FunctionType]
+    reads = (op for code in codes if is_user_file(code.co_filename) for op in dis.Bytecode(code))
+    names = {op.argval for op in reads if op.opname == "LOAD_GLOBAL"}
+    return set(map(id, found)), names.union(*(code.co_freevars for code in codes))
+
+
+def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Variable]:
+    path, value = variable[:2]
     # isinstance would ask a lazy proxy for its class, and so wake it.
     if issubclass(type(value), dict):
         for key, item in list(itertools.islice(dict.items(value), 4 * _ELEMENTS_MAX)):
             if type(key) in _ATOMS:
                 yield Variable(f"{path}[{key!r}]", item, value, key)
     elif type(value) in (list, tuple):
+        owner = value if type(value) is list else None if variable.owner is None else variable
         for key, item in enumerate(value[:_ELEMENTS_MAX]):
             if len(value) == 1 or type(item) not in _ATOMS:
-                yield Variable(f"{path}[{key}]", item, value if type(value) is list else None, key)
+                yield Variable(f"{path}[{key}]", item, owner, key)
     elif type(value).__dictoffset__ and not issubclass(type(value), (type, types.ModuleType)):
         yield from _named(path, vars(value), vars(value)) if opens(value) else ()
 

@@ -10,6 +10,7 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.state.lost_state import Stamps
+from teson.launch.state.originals import OriginalTensors
 from teson.launch.state.values import ValueWriter, from_bytes, is_data, map_leaves, restore
 from teson.launch.state.variables import Variable, frame_variables
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -25,6 +26,12 @@ class LoopScope:
     def __init__(self, place: str, frame: FrameType | None, source: LoopSource | None = None):
         self.place, self._frame, self.source = place, frame, source or LoopSource()
         self.stamps: Stamps | None = None  # of the unsaved variables, when it last looked
+        self._originals = OriginalTensors()
+        self._originals.note({name: each.value for name, each in self._results().items()})
+
+    def _results(self) -> dict[str, Variable]:
+        found = self.variables() if self.source.results else ()
+        return {each.path: each for each in found if each.path in self.source.results}
 
     def variables(self) -> list[Variable]:
         """Returns them with their present values."""
@@ -34,11 +41,12 @@ class LoopScope:
         """Returns the small values that the finished loop leaves to the code after it. A flag is
         none of them, since it may stand for something that only this process has set up."""
         results = {}
-        for name, value, *_ in self.variables() if self.source.results else ():
-            if name not in self.source.results or type(value) is bool or id(value) in map(id, kept):
+        for name, value, *_ in self._results().values():
+            if type(value) is bool or id(value) in map(id, kept):
                 continue
             with contextlib.suppress(Refusal):
-                writer, leaves = ValueWriter(value, name), list[Any]()
+                places = self._originals.locate({name: value})
+                writer, leaves = ValueWriter(({name: value}, places), name), list[Any]()
                 map_leaves(leaves.append, value)
                 is_local = is_data(value) and ShardedTensor not in map(type, leaves)
                 if is_local and writer.size <= _RESULT_BYTES_MAX:
@@ -47,7 +55,8 @@ class LoopScope:
 
     def load_results(self, results: dict[str, bytes], device: torch.device) -> None:
         """Gives them to a worker that skips the loop."""
-        present = {each.path: each for each in self.variables()} if results else {}
+        present = self._results()
         for name, data in results.items():
             variable = present.get(name) or Variable(name, None, self._frame, name)
-            variable.assign(restore(variable.value, from_bytes(data, device)))
+            value = self._originals.fill(*from_bytes(data, device))[name]
+            variable.assign(restore(variable.value, value))

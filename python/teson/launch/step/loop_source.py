@@ -15,11 +15,12 @@ _MUTATING = ("append", "extend", "add", "update", "setdefault")
 
 
 class LoopSource(NamedTuple):
-    """The variables that a loop's body changes, by their role."""
+    """The variables around a loop, by what its body does with them."""
 
     carried: frozenset[str] = frozenset()  # It reads them first, so they are surely state.
     temporaries: frozenset[str] = frozenset()  # It always assigns them first.
     results: frozenset[str] = frozenset()  # The code after the loop reads them.
+    unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them at all.
 
 
 def read_loop(frame: FrameType, place: str) -> LoopSource:
@@ -58,11 +59,14 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
         is_store = isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store)
         if is_store or getattr(node, "attr", None) in _MUTATING:
             changed.add(ast.unparse(node).replace("[", ".").partition(".")[0])
-    later = (node for node in ast.walk(scope) if isinstance(node, ast.Name))
+    names = {node for node in ast.walk(scope) if isinstance(node, ast.Name)}
+    after = {node for node in names if node.lineno > (loop.end_lineno or 0)}
+    later, earlier = {node.id for node in after}, {node.id for node in names - after}
     return LoopSource(
         frozenset(name for name in stored if not first_is_store[name]),
         frozenset(stored - set(_read_first(body, set(), functions))),
-        frozenset(changed & {node.id for node in later if node.lineno > (loop.end_lineno or 0)}),
+        frozenset(changed & later),
+        frozenset(later.difference(earlier, *functions.values())),
     )
 
 

@@ -18,6 +18,7 @@ from .rounds import RoundKind
 from .surroundings import Surroundings
 
 T = TypeVar("T")
+_RANDOM_STATES_MAX = 32
 _FIXED = (range, list, tuple)
 
 
@@ -45,6 +46,13 @@ class LoopFrame:
         self.rounds.append((int(kind), values))
         self.counts[int(kind)] = self.counts.get(kind, 0) + 1
         self.logged_bytes += sum(map(len, values))
+
+    def log_exit(self, loop: int, random_state: Any, results: dict[str, bytes]) -> None:
+        """Records what an inner loop has left. Only the latest ones keep their random state."""
+        self.exits[loop] = random_state, results
+        self.logged_bytes += sum(map(len, results.values()))
+        if earlier := self.exits.get(loop - _RANDOM_STATES_MAX):
+            self.exits[loop - _RANDOM_STATES_MAX] = None, earlier[1]
 
 
 class _RandomStream:
@@ -138,7 +146,7 @@ class LoopPosition:
         finally:
             del self.frames[depth:]
             stream.hand_back()
-            self.frames[-1].exits[number] = self._surroundings.save_exit(scope)
+            self.frames[-1].log_exit(number, *self._surroundings.save_exit(scope))
         if self.target:
             raise took_another_path("a loop has ended before the saved iteration")
 

@@ -66,6 +66,8 @@ class StepRunner:
     def _prepare(self, kept: Any) -> None:
         if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
             self.shard(kept)
+        elif journal := journal_of(kept):
+            journal.is_kept = kept in self.registry.loaders.values()
         elif isinstance(kept, torch.amp.GradScaler):
             # It starts in its first `scale`, which a worker without an item never calls.
             kept.scale(torch.zeros((), device=self.workers.device))
@@ -73,12 +75,7 @@ class StepRunner:
     def keep(self, objects: dict[str, Any]) -> None:
         """Registers state by name."""
         for name, kept in objects.items():
-            if type(kept).__module__.startswith("torchdata.stateful_dataloader.stateful"):
-                self.script.kept_loaders[name] = kept  # Its journal saves it.
-                if journal := journal_of(kept):
-                    journal.is_kept = True
-            elif hasattr(kept, "state_dict") or not isinstance(kept, torch.utils.data.DataLoader):
-                self.registry.add(name, kept, is_initial=self.workers.step == 0)
+            self.registry.add(name, kept, is_initial=self.workers.step == 0)
         self._is_checked = False
 
     def loop(

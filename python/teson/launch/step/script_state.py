@@ -33,7 +33,7 @@ class ScriptState:
         )
         self.position: LoopPosition = LoopPosition(registry, self.surroundings)
         self._found: Any = None  # the saved surroundings, which format 1 lacks
-        self.kept_loaders: dict[str, Any] = {}
+        self._has_warned_of_log = False
         self.has_joined = False
         self._rounds = 0
         self._saved: ValueReader | None = None
@@ -88,12 +88,12 @@ class ScriptState:
                 round_.claims |= {f"the state of {name}": each for name, each in digests.items()}
             values = self._workers.run(round_)
             self._rounds, self._tensors = self._rounds + 1, None
-        frame = self.position.frames[-1]
-        before = frame.logged_bytes
-        frame.log(round_.kind, values)
-        if before < _LOGGED_BYTES_WARNING <= frame.logged_bytes and len(self.position.frames) == 1:
+        self.position.frames[-1].log(round_.kind, values)
+        frame = self.position.frames[0]
+        if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
+            self._has_warned_of_log = True
             print(
-                f"teson: the values of calls outside job.steps(), such as {round_.claims['call']}, "
+                "teson: the values of calls outside job.steps(), and the results of earlier loops, "
                 f"add {frame.logged_bytes >> 20} MiB to every later checkpoint. Return less, or "
                 "wrap the loop over epochs in job.steps() too",
                 file=sys.stderr,
@@ -137,10 +137,7 @@ class ScriptState:
         sources, found, self._found = self.surroundings.sources, self._found, None
         failed = sources.restore(scope.variables(), found["sources"]) if found else []
         sources.seek(None)
-        kept = dict(state["kept"])
-        for name in kept.keys() & self.kept_loaders.keys():  # Format 1 has them among the objects.
-            self.kept_loaders[name].load_state_dict(self._saved.load(kept.pop(name)))
-        self._registry.load(kept, state.get("structure", {}), self._saved)
+        self._registry.load(state["kept"], state.get("structure", {}), self._saved)
         if found:
             self.surroundings.check(found, failed)
         randomness.set_state(self._saved.load(state["random"]))

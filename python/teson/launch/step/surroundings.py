@@ -33,7 +33,7 @@ class Surroundings:
         """Surrounds a loop, and yields what it is to iterate over."""
         self._scopes.append(scope)
         try:
-            iterable = self.sources.adopt(scope.variables(), iterable)
+            iterable = self.sources.adopt(scope.variables(), scope.source.temporaries, iterable)
             self._initial = self._initial or self._lost.stamps(scope.variables(), ())
             yield iterable
         finally:
@@ -46,7 +46,8 @@ class Surroundings:
 
     def load_exit(self, scope: LoopScope, saved: Any) -> None:
         """Restores a result of `save_exit`."""
-        self.sources.set_random_state(saved[0])
+        if saved[0]:
+            self.sources.set_random_state(saved[0])
         scope.load_results(saved[1], self._workers.device)
 
     def watch(self) -> None:
@@ -76,6 +77,7 @@ class Surroundings:
         later = {name for scope in self._scopes for name in scope.source.temporaries}
         for path, now in self._look().items():
             is_pending = path in later and now == self._initial.get(path)
-            if saved["unsaved"].get(path, now) != now and not is_pending:
+            is_unused = is_pending or path in self._scopes[-1].source.unrelated
+            if saved["unsaved"].get(path, now) != now and not is_unused:
                 failed.append(path)
         self._lost.report_lost(failed, self._workers.step)

@@ -16,6 +16,7 @@
 #include "teson/quorum/protocol.h"
 #include "teson/quorum/record.h"
 #include "teson/quorum/rules.h"
+#include "teson/quorum/script_watch.h"
 
 namespace teson::quorum {
 
@@ -213,6 +214,7 @@ class LighthouseState {
   int mismatch_rounds_ = 0;
   std::int64_t trouble_step_ = -1;  ///< base step of those rounds
   Patience patience_;
+  ScriptWatch script_watch_{rules_.bounds};
   Instant ticked_at_{};
   std::vector<Output> outputs_;
 };

@@ -134,10 +134,16 @@ void LighthouseState::watch_progress() {
   };
   std::vector<std::uint64_t> suspects;
   std::vector<std::uint64_t> waiting;
+  std::vector<ScriptWatch::Watched> members;
   for (const auto& [instance, peer] : peers_) {
     if (!peer.member) continue;
     if (peer.link == 0) return;
     (peer.beat.phase == Phase::waiting_for_peers ? waiting : suspects).push_back(instance);
+    members.push_back({peer.hello.id, peer.beat, peer.level, peer.progress_at, peer.heard_at});
+  }
+  if (const auto late = script_watch_.look(members, patience_, now_)) {
+    if (late->kind == EventKind::expelled) return expel(late->id.instance, Cause::hang, late->text);
+    push(*late);
   }
   if (suspects.empty()) {
     // Nobody computes and nobody moves: a message was lost between them. A new epoch builds new
@@ -159,17 +165,7 @@ void LighthouseState::watch_progress() {
       });
   Peer& peer = peers_.at(worst);
   if (peer.beat.phase == Phase::idle && waiting.empty()) return;  // nobody has anything to do
-  if (is_in_script(peer.beat.phase)) {
-    // Between rounds, a script may pause for any time if it does so everywhere. So what counts is
-    // how long all others have waited for this one. A learner waits for the next step anyway.
-    std::erase_if(waiting, [&](std::uint64_t i) { return !peers_.at(i).level; });
-    const Duration patience = patience_.short_wait(Phase::script);
-    const auto is_held_up = [&](std::uint64_t i) {
-      return now_ - peers_.at(i).progress_at > patience;
-    };
-    if (waiting.empty() && peer.beat.phase == Phase::script) return;
-    if (!std::ranges::all_of(waiting, is_held_up)) return;
-  }
+  if (ScriptWatch::may_pause(peer.beat.phase, members, patience_, now_)) return;
   judge_stall(peer, suspects);
 }
 

@@ -16,9 +16,13 @@ Duration time_of_other_threads();
 /// comes takes none.
 class StartReports {
  public:
+  /// Which child processes count. A script has some that never end, such as a loader's workers.
+  enum class Children : bool { any, busy };
+
   /// `work`: as time_of_other_threads. `tell`: called at the beginning, too, in any case. Both
   /// on the loop's thread; the loop outlives this.
-  StartReports(net::Loop& loop, std::function<Duration()> work, std::function<void()> tell);
+  StartReports(net::Loop& loop, std::function<Duration()> work, std::function<void()> tell,
+               Children children = Children::any);
   /// Nothing is said afterwards.
   ~StartReports();
   StartReports(const StartReports&) = delete;
@@ -26,11 +30,14 @@ class StartReports {
 
  private:
   void look();
+  bool children_work();
 
   net::Loop& loop_;
   const std::function<Duration()> work_;
   const std::function<void()> tell_;
+  const Children children_;
   // Loop's thread.
+  Duration children_before_{};
   Duration before_;  ///< what `work` said at the last look
   net::Timer timer_;
 };

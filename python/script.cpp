@@ -22,6 +22,7 @@ struct TesonScript {
   void (*compute)(const teson::train::Item* item);
   void (*take_gradient)(const float* sum, teson::train::StepFigures* figures);
   void (*digests)(bool whole);
+  void (*fingerprint)();
   void (*save)();
   void (*lend)();
   void (*weights_sha256)();
@@ -41,7 +42,7 @@ struct TesonRound {
 struct TesonStanding {
   std::int64_t step;
   std::uint64_t incarnation;
-  bool leads;
+  bool leads, follows, rehearses;
 };
 
 namespace teson::python {
@@ -62,6 +63,10 @@ struct PythonScript final : train::Script {
     calls->digests(whole);
     return answer();
   }
+  Result<train::Claims> fingerprint() override {
+    calls->fingerprint();
+    return answer();
+  }
   Result<void> save(const Allocate& into) override {
     allocate = into;
     calls->save();
@@ -76,11 +81,13 @@ struct PythonScript final : train::Script {
     return answer();
   }
 
+  [[noreturn]] void exit(const Error& error) { rank.exit({error.kind, error.message + note}); }
+
   // An injected fault, or a lack of memory, is thrown.
   template <typename Call>
   auto or_exit(const Call& call) {
     auto result = train::attempt(call);
-    if (!result) rank.exit(result.error());
+    if (!result) exit(result.error());
     if constexpr (!std::is_same_v<decltype(result), Result<void>>) return std::move(*result);
   }
 
@@ -92,6 +99,7 @@ struct PythonScript final : train::Script {
   Allocate allocate;
   Pieces lent;
   train::Values values;
+  std::string note;
 };
 
 // It is never destroyed: the process ends in ScriptRank::exit.
@@ -194,12 +202,18 @@ TESON_EXPORT void teson_script_end(const char* claims) {
 
 /// `is_mistake`: another try would not help.
 TESON_EXPORT void teson_script_fail(const char* message, bool is_mistake) {
-  script().rank.exit({is_mistake ? teson::ErrorKind::invalid : teson::ErrorKind::failed, message});
+  script().exit({is_mistake ? teson::ErrorKind::invalid : teson::ErrorKind::failed, message});
+}
+
+/// It is appended to the message of any later error.
+TESON_EXPORT void teson_script_note(const char* text) {
+  script().note = text;
 }
 
 TESON_EXPORT void teson_script_standing(TesonStanding* standing) {
   teson::worker::ScriptRank& rank = script().rank;
-  *standing = {rank.step(), rank.rounds().incarnation(), rank.rounds().leads()};
+  *standing = {rank.step(), rank.rounds().incarnation(), rank.rounds().leads(),
+               rank.rounds().is_following(), rank.rounds().stopped().has_value()};
 }
 
 TESON_EXPORT void teson_script_answer(const char* bytes, std::size_t size) {

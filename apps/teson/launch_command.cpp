@@ -134,7 +134,7 @@ void add_launch(CLI::App& app, int& status) {
     command->get_option(list)->allow_extra_args(false);
   command
       ->add_flag("--check", arguments->check,
-                 "Run the first steps (--steps, default 4) twice, once with a restart, and compare "
+                 "Run the first steps (--steps, default 8) twice, once with a restart, and compare "
                  "the results")
       ->excludes("--nodes", "--hosts", "--on", "--dry-run", "--rewind", "--time");
   command->callback([=, &status] { status = launch(*arguments, command->remaining()); });

@@ -19,7 +19,9 @@
 namespace teson::cluster {
 namespace {
 
-constexpr std::int64_t default_steps = 4;
+constexpr std::int64_t default_steps = 8;
+// One each for the kill, for the witness, and for the replacement's own work.
+constexpr std::int64_t rejoin_steps = 3;
 
 Result<void> run_up_to(job::Config config, const SessionOptions& options, std::int64_t step) {
   config.train.steps = step;
@@ -68,10 +70,20 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   const auto faults = std::exchange(options.faults, {});
   TESON_TRY_VOID(run_up_to(config, options, steps / 2));
   options.faults = faults;
-  TESON_TRY_VOID(run_up_to(config, options, limit));
+  const bool rejoins = config.cluster.replicas > 1 && steps / 2 + rejoin_steps <= steps;
+  if (rejoins) {
+    config.cluster.min_replicas = config.cluster.replicas;  // The others wait for the replacement.
+    options.faults.push_back(fmt::format("kill:replica=1,step={}", steps / 2 + 1));
+  }
+  if (const auto resumed = run_up_to(config, options, limit); !resumed) {
+    if (resumed.error().kind == ErrorKind::aborted) return resumed;
+    return fail(ErrorKind::invalid, "check failed: " + resumed.error().message);
+  }
   TESON_TRY(const std::string difference, first_difference({plain.run.dir}, {config.run.dir}));
   if (difference.empty()) {
-    fmt::print("\ncheck passed: the restart after step {} has changed no bit\n", steps / 2);
+    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\n", steps / 2,
+               rejoins ? ", nor has a live rejoin"
+                       : ". A live rejoin was not tried: it takes --replicas 2 and five steps");
     return {};
   }
   return fail(ErrorKind::invalid,
@@ -92,6 +104,7 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
   if (::mkdtemp(folder.data()) == nullptr)
     return fail_errno(fmt::format("make '{}'", folder), errno);
   ::setenv("TESON_NO_TRACKERS", "1", 1);
+  ::setenv("TESON_CHECK", "1", 1);
   options.start_anew = false;
   const auto compared = compare_runs(config, options, folder);
   if (!compared && compared.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;

@@ -4,6 +4,7 @@
 
 #include "teson/base/hash.h"
 #include "teson/base/log.h"
+#include "teson/base/thread.h"
 #include "teson/base/world.h"
 #include "teson/net/address.h"
 
@@ -50,10 +51,11 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
                   });
   of_group_.emplace(links.group());
   const auto work = [this] { return work_() + of_group_->heard(); };
-  activity_.emplace(loop, work, [this] {
+  const auto tell = [this] {
     replica_->note_activity();
     of_group_->tell_first_rank();
-  });
+  };
+  activity_.emplace(loop, work, tell, StartReports::Children::busy);
   process_.tell_starting(true);
   process_.control->begin(links);
   TESON_TRY(auto others, rounds_->begin());
@@ -69,8 +71,15 @@ void ScriptRank::report_validation_loss(double loss) const {
 }
 
 void ScriptRank::exit(const Error& error) {
+  // However a rehearsal ends, the stop before it stands.
+  const bool has_stopped = rounds_ && rounds_->stopped();
+  if (has_stopped) {
+    (void)process_.observer().cast<&job::RunObserver::finished>(*rounds_->stopped());
+    while (!process_.control->stopping())
+      sleep_for(std::chrono::milliseconds(10));
+  }
   process_.control->end();
-  if (process_.control->stopping() && train::is_interruption(error.kind)) {
+  if (has_stopped || (process_.control->stopping() && train::is_interruption(error.kind))) {
     process_.writer.reset();
     if (const auto clean_up = std::exchange(clean_up_, {})) clean_up();
     process_.proc->wait();

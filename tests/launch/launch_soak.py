@@ -133,7 +133,9 @@ def the_check_finds_state_that_is_not_kept(case):
     good = launch(case, "good", loop("dropout"), replicas=2, options=["--check"])
     assert "check passed" in good.text() and not list(case.folder.glob("good.*")), good.text()
     bad = launch(case, "bad", loop("unkept_count"), options=["--check", "--steps=99"], status=2)
-    assert "check failed" in bad.text() and "learning rate of step 10" in bad.text(), bad.text()
+    assert "check failed" in bad.text() and "in the state of optimizers[0]" in bad.text(), (
+        bad.text()
+    )
 
 
 def signals_and_commands_work_as_for_any_run(case):

@@ -1,6 +1,7 @@
 #include "teson/cluster/control/audits.h"
 
 #include <algorithm>
+#include <map>
 #include <system_error>
 #include <utility>
 
@@ -35,6 +36,16 @@ std::string clean_step_text(const job::RunPaths& paths, std::int64_t step) {
       step);
 }
 
+// Whether the job has several hosts, but all replicas that train share theirs.
+bool lacks_second_host(Groups& groups) {
+  std::set<std::vector<std::string>> placed, training;
+  for (const Group& group : groups) {
+    if (!group.life.is_vacant()) placed.insert(groups.hosts(group));
+    if (group.life.entered_epoch() != 0) training.insert(groups.hosts(group));
+  }
+  return placed.size() > 1 && training.size() == 1;
+}
+
 }  // namespace
 
 Audits::Audits(const RunContext& run, Groups& groups, Cordon& cordon, Stops& stops)
@@ -56,6 +67,15 @@ bool Audits::is_news(std::uint64_t incarnation) const {
 void Audits::on_states_differ(const job::StateReport& report) {
   if (!is_news(report.incarnation)) return;
   incarnation_given_up_ = report.incarnation;
+  begin_rollback(std::max(resumed_step_, report.clean_step));
+  if (!differing_steps_.insert(report.step).second) {
+    return stops_.end_at_once(
+        {.reason = fmt::format(
+             "the replicas' states have differed in step {} again after a rollback, so the likely "
+             "cause is the model, not the hardware. Look for a forward pass that changes a buffer "
+             "or a parameter (also through .data), or for a nondeterministic update",
+             report.step)});
+  }
   run_.journal.warning(fmt::format(
       "{} in weights or optimizer state (found in step {}): the memory of a machine may be faulty. "
       "All go back to a state from before",
@@ -63,7 +83,6 @@ void Audits::on_states_differ(const job::StateReport& report) {
           ? "the replicas differ from each other"
           : fmt::format("replica {} differs from the others", fmt::join(report.replicas, ", ")),
       report.step));
-  begin_rollback(std::max(resumed_step_, report.clean_step));
   dismiss_all({report.replicas.begin(), report.replicas.end()},
               "its state differs from the others'", /*is_planned=*/false);
 }
@@ -80,15 +99,44 @@ std::vector<AuditEvidence> Audits::evidence_of(const job::AuditReport& report) {
   return evidence;
 }
 
+std::vector<int> Audits::changed_by_restart(const job::AuditReport& report) {
+  if (!job::is_script(run_.config) || tied_step_) return {};
+  std::multimap<std::int64_t, job::AuditReport::Computed> by_age;
+  for (const auto& result : report.mismatch) {
+    const Group* const group = groups_.find(result.instance);
+    if (group == nullptr || result.digest != result.repeated) return {};
+    by_age.emplace(group->is_replacement ? group->life.entered_epoch() : -1, result);
+  }
+  const auto& [first_epoch, oldest] = *by_age.begin();
+  std::vector<int> replicas;
+  for (const auto& [epoch, result] : by_age) {
+    if ((epoch == first_epoch) != (result.digest == oldest.digest)) return {};
+    if (epoch != first_epoch) replicas.push_back(result.replica);
+  }
+  return replicas;
+}
+
 void Audits::on_audit(const job::AuditReport& report) {
   if (!is_news(report.incarnation)) return;
   if (report.mismatch.empty()) {
-    audited_step_ = report.step;
+    if (tied_step_ || !lacks_second_host(groups_)) audited_step_ = report.step;
     if (report.step >= tied_step_) tied_step_.reset();
     repeats_unaudited_ &= tied_step_.has_value();
     return run_.journal.audited(report, "clean");
   }
   incarnation_given_up_ = report.incarnation;
+  if (const auto replicas = changed_by_restart(report); !replicas.empty()) {
+    const std::string text = fmt::format(
+        "only replacements (replica {}) computed a different gradient", fmt::join(replicas, ", "));
+    begin_rollback(/*clean_step=*/report.clean_step);
+    run_.journal.audited(report, text);
+    return stops_.end_at_once(
+        {.reason = fmt::format(
+             "in the audit after step {}, {}. The likely cause is state that the script does not "
+             "keep, or an edit, so no host is excluded. Fix that; the same command then resumes "
+             "from a checkpoint no later than step {}",
+             report.step, text, report.clean_step)});
+  }
   const AuditVerdict verdict = judge_audit(evidence_of(report), suspects_);
   finding_ = fmt::format("in the audit after step {}, {}", report.step, verdict.text);
   if (verdict.kind == AuditVerdict::Kind::nondeterministic) {
@@ -192,10 +240,15 @@ void Audits::fail_run(const std::string& reason) {
 
 void Audits::warn_of_unaudited_end() {
   const job::RunEnd& end = stops_.outcome();
+  // The second replica may never have arrived.
+  const job::ClusterSection& cluster = run_.config.cluster;
+  if (!audited_step_ && cluster.replicas > 1 && cluster.audit_cost > 0 && cluster.fault_tolerance)
+    audited_step_ = saved_before_;
   if (end.kind == job::EndKind::failed || end.step <= audited_step_.value_or(end.step)) return;
   run_.journal.warning(
-      fmt::format("steps {} to {} were not audited, which takes two replicas{}", *audited_step_ + 1,
-                  end.step, job::is_script(run_.config) ? " and loops of known length" : ""));
+      fmt::format("steps {} to {} were not audited, which takes two replicas{}{}",
+                  *audited_step_ + 1, end.step, run_.hosts.count > 1 ? " on different hosts" : "",
+                  job::is_script(run_.config) ? " and loops of known length" : ""));
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {

@@ -37,6 +37,7 @@ class Audits {
   bool is_in_open_tie(const std::string& host) const {
     return tied_step_ && suspects_.contains(host);
   }
+  bool has_open_tie() const { return tied_step_.has_value(); }
   /// Ends the run if a spare is waited for in vain.
   void look_for_spare();
   void warn_of_unaudited_end();
@@ -53,6 +54,9 @@ class Audits {
   /// All replicas report a finding, and the first report counts.
   bool is_news(std::uint64_t incarnation) const;
   std::vector<AuditEvidence> evidence_of(const job::AuditReport& report);
+  /// The replacements in a script's failed audit, if all of them differ from the oldest replicas,
+  /// while those agree and everybody can repeat its own result. Otherwise none.
+  std::vector<int> changed_by_restart(const job::AuditReport& report);
   /// Counts a failed audit, and returns whether the run may go on.
   bool may_roll_back(const AuditVerdict& verdict);
   void blame_hosts(const AuditVerdict& verdict);
@@ -74,10 +78,11 @@ class Audits {
   std::optional<std::int64_t> audited_step_;  ///< of the last clean audit of this session
   actor::RestartBudget failures_{
       {.restarts_max = 2 * rollbacks_max + 1, .window = std::chrono::hours(24)}};
-  std::string finding_;                    ///< of the last failed audit
-  std::set<std::string> suspects_;         ///< its hosts, if it was undecided
-  std::set<std::string> faulty_;           ///< hosts; they are cordoned unless no other was left
-  std::optional<std::int64_t> tied_step_;  ///< until an audit of it or a later one is clean
+  std::string finding_;                     ///< of the last failed audit
+  std::set<std::string> suspects_;          ///< its hosts, if it was undecided
+  std::set<std::string> faulty_;            ///< hosts; they are cordoned unless no other was left
+  std::optional<std::int64_t> tied_step_;   ///< until an audit of it or a later one is clean
+  std::set<std::int64_t> differing_steps_;  ///< in which the replicas' states have differed
   bool repeats_unaudited_ = false;
   std::optional<Instant> spare_deadline_;
 };

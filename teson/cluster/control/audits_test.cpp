@@ -31,6 +31,28 @@ struct AuditedParts : TestParts {
   std::uint64_t incarnation = 0;
 };
 
+TEST(AuditsTest, states_that_differ_in_the_same_step_again_end_the_run) {
+  TestParts parts;
+  parts.audits.on_states_differ({.incarnation = 1, .step = 5});
+  parts.audits.on_states_differ({.incarnation = 2, .step = 70});
+  ASSERT_FALSE(parts.stops.has_ended());
+  parts.audits.on_states_differ({.incarnation = 3, .step = 70});
+  ASSERT_TRUE(parts.stops.has_ended());
+  EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("not the hardware"));
+}
+
+TEST(AuditsTest, a_difference_that_follows_a_restart_of_a_script_excludes_no_host) {
+  for (const bool is_replacement : {true, false}) {
+    AuditedParts parts({.replicas = 3, .is_script = true});
+    parts.restart(1, "b");
+    parts.enter(1);
+    is_replacement ? parts.audit({1, 2, 1}) : parts.audit({1, 1, 2});
+    EXPECT_TRUE(parts.audits.rolls_back());
+    EXPECT_EQ(parts.stops.has_ended(), is_replacement);
+    EXPECT_EQ(parts.workers.cordoned, is_replacement ? TestParts::Names() : TestParts::Names{"c"});
+  }
+}
+
 TEST(AuditsTest, a_host_that_miscomputes_is_cordoned_and_all_roll_back) {
   AuditedParts parts({.replicas = 3});
   for (const char* name : {"inc-000001-step-000000000004", "inc-000001-step-000000000008"})

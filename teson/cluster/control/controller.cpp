@@ -54,7 +54,10 @@ class Controller::Observer final : public job::RunObserver {
     post([=](Controller& self) { self.on_checkpoint(report); });
   }
   void saving(std::int64_t step) override {
-    post([=](Controller& self) { self.run_.journal.saving(step); });
+    post([=](Controller& self) {
+      self.run_.journal.saving(step);
+      self.parts_.stalls.on_saving();
+    });
   }
   void states_differ(const job::StateReport& report) override {
     post([=](Controller& self) { self.parts_.audits.on_states_differ(report); });
@@ -97,7 +100,7 @@ class Controller::Observer final : public job::RunObserver {
         return;
       if (told.kind == job::EndKind::failed && self.run_.journal.last_step_skipped())
         told.reason += way_back(self.run_.config);
-      self.parts_.stops.end(std::move(told));
+      self.parts_.stops.on_finished(std::move(told));
     });
   }
   void failed(std::int32_t replica, const Error& error) override {
@@ -286,9 +289,17 @@ void Controller::tick_mirror() {
 }
 
 void Controller::restart_due() {
+  const auto survivors = std::ranges::count_if(parts_.groups, &Group::is_training);
+  if (parts_.stops.is_stopping() && !parts_.stops.has_ended() && job::is_script(run_.config) &&
+      survivors > 0 && survivors < run_.config.cluster.min_replicas) {
+    // Nobody is restarted any more, and the survivors must still get to their last checkpoint.
+    lighthouse_.require_replicas(1);
+    (void)lighthouse_.restart_if_due(teson::now());
+    return;
+  }
   if (parts_.stops.is_failing() || parts_.stops.has_ended() || parts_.audits.waits_for_spare())
     return;
-  lighthouse_.require_replicas(parts_.audits.replicas_needed());
+  if (!parts_.stops.is_stopping()) lighthouse_.require_replicas(parts_.audits.replicas_needed());
   const Instant now = teson::now();
   if (!lighthouse_.restart_at() && !parts_.restarter.any_is_due(now)) return;
   // Until the last worker is dead a doubtful checkpoint may still appear.
@@ -319,6 +330,8 @@ void Controller::finish() {
     queue_.run_until(now() + last_tick_interval);
     record(step_order_.release(now()));
   }
+  while (parts_.stops.waits_for_witness())
+    queue_.run_until(now() + last_tick_interval);
   if (profile_) finish_profile();
   if (workers_.exist()) workers_.mesh().stop();
   if (workers_.hosts()) {
@@ -359,6 +372,7 @@ void Controller::on_signal(int signal) {
     run_.journal.checkpoint_wanted();
     return workers_.checkpoint_now();
   }
+  if (signal == SIGINT) parts_.stops.forgo_witness();
   if (run_.is_ending) return evaluation_.reset();  // nothing else is waited for
   parts_.stops.on_signal(signal);
 }
@@ -448,7 +462,7 @@ void Controller::on_actor_failure(const actor::ActorFailure& failure) {
 }
 
 void Controller::on_worker_exit(const actor::ProcExit& exit) {
-  if (parts_.stops.has_ended()) return;
+  if (parts_.stops.has_ended()) return parts_.stops.forgo_witness();
   Group& group = parts_.groups[static_cast<int>(exit.rank) / parts_.groups.shards()];
   if (group.respawn) return group.respawn->exits.push_back(exit);
   if (const auto old = group.predecessor; old && exit.incarnation == old->incarnation) {

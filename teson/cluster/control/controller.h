@@ -95,9 +95,9 @@ class Controller {
   CheckpointTimer checkpoint_timer_{run_.config};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
   std::optional<ProfileCollector> profile_;
-  LighthouseLink lighthouse_{
-      run_,          folder_,      queue_,
-      parts_.groups, parts_.stops, std::bind_front(&Migration::on_quorum_event, &parts_.migration)};
+  LighthouseLink lighthouse_{run_,         folder_,
+                             queue_,       parts_.groups,
+                             parts_.stops, std::bind_front(&Parts::on_quorum_event, &parts_)};
 };
 
 }  // namespace teson::cluster

@@ -39,6 +39,8 @@ struct Group {
   bool is_added = false;                       ///< by Resizer, and it has not entered yet
   std::vector<std::uint64_t> leaves_state_to;  ///< as it was last told, if it is to leave
   bool has_left = false;
+  bool is_replacement = false;  ///< it was started while others trained
+  bool was_refused = false;     ///< by the lighthouse, as for another kind of device
 
   bool is_training() const { return life.phase() == ReplicaLifecycle::Phase::training; }
   bool is_leaving() const { return !leaves_state_to.empty(); }
@@ -63,6 +65,8 @@ class Groups {
   bool tell(Group& group, const ReplicaLifecycle::Event& event);
   /// Ends starts that hang, and processes that outlive their expulsion.
   void tick();
+  /// Whether any process was there to get it.
+  bool signal(const Group& group, int signal);
   void kill_all();
   void respawn(Group& group, reliability::Action action);
   void vacate(Group& group);
@@ -86,9 +90,6 @@ class Groups {
   Blame blame() const;
 
  private:
-  /// Whether any process was there to get it.
-  bool signal(const Group& group, int signal);
-
   const RunContext& run_;
   const bool has_trained_before_ = job::has_begun(run_.paths);
   std::deque<Group> groups_;

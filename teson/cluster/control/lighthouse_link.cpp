@@ -110,7 +110,7 @@ void LighthouseLink::schedule_restart() {
 }
 
 void LighthouseLink::require_replicas(int count) {
-  count = std::max(count, run_.config.cluster.min_replicas);
+  if (!stops_.is_stopping()) count = std::max(count, run_.config.cluster.min_replicas);
   if (std::exchange(replicas_min_, count) != count) schedule_restart();
 }
 
@@ -184,8 +184,9 @@ void LighthouseLink::on_event(const quorum::Event& event) {
       if (group == nullptr || stops_.is_stopping() || event.text == quorum::planned_leave) return;
       return journal.died(event.id.replica, event.text, at);
     case quorum::EventKind::refused:
-      if (group != nullptr) journal.refused(event.text);
-      return;
+      if (group == nullptr) return;
+      group->was_refused = true;
+      return journal.refused(event.text);
     case quorum::EventKind::waiting_proof: {
       // Of processes that are not its living children the controller has the proof, and has given
       // it: so it is at every resume.

@@ -34,6 +34,7 @@ class LighthouseLink {
 
   void schedule_restart();
   /// Raises cluster.min_replicas to this number until the next call. A change takes a restart.
+  /// A script that is stopping may also lower it.
   void require_replicas(int count);
   std::optional<Instant> restart_at() const {
     return stops_.is_failing() ? std::nullopt : restart_at_;

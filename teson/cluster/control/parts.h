@@ -2,6 +2,7 @@
 
 #include "teson/cluster/control/migration.h"
 #include "teson/cluster/control/restarter.h"
+#include "teson/cluster/control/stalls.h"
 
 namespace teson::cluster {
 
@@ -17,6 +18,12 @@ struct Parts {
   HostSupply supply{context, groups, cordon, stops, resizer};
   Restarter restarter{context, groups, cordon, stops, audits, resizer, supply};
   Migration migration{context, groups, cordon, stops, audits, supply};
+  Stalls stalls{context, groups, stops};
+
+  /// Returns whether a part has dealt with the event.
+  bool on_quorum_event(const quorum::Event& event) {
+    return migration.on_quorum_event(event) || stalls.on_quorum_event(event);
+  }
 };
 
 }  // namespace teson::cluster

@@ -95,6 +95,7 @@ struct PartsOptions {
   HealthMode health = HealthMode::act;
   bool has_scheduler = false;
   bool has_started = true;  ///< all replicas train, and step 1 is committed
+  bool is_script = false;
 };
 
 /// What a session gives the parts.
@@ -105,6 +106,7 @@ struct TestSession {
     job::Config made;
     made.run.dir = folder.path().string();
     made.batch.lanes = 8;
+    if (options.is_script) made.script.command = {"train.py"};
     made.cluster.replicas = options.replicas;
     std::filesystem::create_directories(paths.checkpoints());
     return made;

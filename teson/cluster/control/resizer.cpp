@@ -226,14 +226,27 @@ bool Resizer::cancel_drains(const std::string& why) {
 }
 
 bool Resizer::forgo(Group& group, const std::string& why) {
-  if (!group.is_added) return false;
-  if (cancel_drains(why)) {
+  // The survivors of a script may have state that no checkpoint has, so they must not be stopped.
+  const bool has_survivors = job::is_script(run_.config) && group.life.entered_epoch() == 0 &&
+                             (run_.first_commit || group.is_replacement) && groups_.any_trains();
+  const bool is_added = group.is_added;
+  if (!is_added && !has_survivors) return false;
+  if (is_added && cancel_drains(why)) {
     groups_.vacate(group);
     return true;
   }
   if (std::min(scaling_.replicas(), groups_.in_use()) <= configured_.min_replicas) return false;
   groups_.vacate(group);
   scaling_.forgo_one();
+  if (!is_added) {
+    run_.journal.warning(fmt::format(
+        "a replacement cannot join, so the others save a checkpoint and go on without it: {}. Once "
+        "that is fixed, run `teson scale {} --replicas {}`",
+        why, run_.paths.dir.string(), scaling_.replicas() + 1));
+    run_.journal.resized(scaling_.replicas());
+    run_.workers.checkpoint_now();
+    return true;
+  }
   run_.journal.warning("an added replica cannot start, so the job goes on without it: " + why);
   run_.journal.resized(scaling_.replicas());
   // Otherwise the job may be at fault, and not its size.

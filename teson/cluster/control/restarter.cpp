@@ -30,12 +30,19 @@ std::string cause_of_end(const ReplicaLifecycle& life) {
 GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
   const ReplicaLifecycle& life = group.life;
   const actor::ProcExit& exit = *life.exit();
+  // Its host has brought it as far as the quorum, so the script is at fault.
+  const bool is_refusal =
+      job::is_script(run_.config) && life.is_hopeless() && life.start_time() && !group.was_refused;
+  // Those that it has differed from may be gone by now, or may be the faulty side of a tie.
+  const bool may_try_again =
+      is_refusal && life.entered_epoch() == 0 &&
+      (audits_.has_open_tie() || (group.is_replacement && !groups_.any_trains()));
   return {.replica = group.replica,
           .exit = exit,
           .cause = cause_of_end(life),
           .trained = life.entered_epoch() != 0,
           .hung = !life.hang().empty(),
-          .is_hopeless = life.is_hopeless() && !stops_.is_failing(),
+          .is_hopeless = life.is_hopeless() && !stops_.is_failing() && !may_try_again,
           .host_is_sick = cordon_.has(exit.host, Cordon::Reason::unhealthy),
           .others = groups_.others_that_train(),
           .has_spare = supply_.has_spare(group, exit.host),
@@ -44,7 +51,7 @@ GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
           .is_intended = is_injected || group.injected || life.was_planned(),
           .is_planned = life.was_planned(),
           .is_added = group.is_added && groups_.any_trains(),
-          .blame = groups_.blame(),
+          .blame = is_refusal ? Blame::job : groups_.blame(),
           .spans_hosts = run_.config.cluster.replicas < run_.hosts.count,
           .can_renew = run_.renewal() != Scheduler::Renewal::none,
           .log = run_.paths.worker_log(static_cast<int>(exit.rank))};
@@ -116,7 +123,8 @@ void Restarter::on_respawned(Group& group, const Group::Respawn& respawn) {
     // All go back to an earlier state, and nobody may read a later one.
     groups_.kill_all();
   } else {
-    run_.workers.start(replica, group.instance, groups_.any_trains(&group));
+    group.is_replacement = groups_.any_trains(&group);
+    run_.workers.start(replica, group.instance, group.is_replacement);
   }
   if (stops_.is_stopping()) run_.workers.stop_at_boundary();
 }

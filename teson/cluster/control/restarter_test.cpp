@@ -38,6 +38,18 @@ TEST(RestarterTest, workers_that_were_being_spawned_when_a_rollback_began_never_
   EXPECT_EQ(parts.workers.signals[1], SIGKILL);
 }
 
+TEST(RestarterTest, a_script_goes_on_without_a_replacement_that_refuses_and_keeps_its_host) {
+  TestParts parts({.is_script = true});
+  parts.restart(1, "b");
+  parts.calls();
+  parts.groups.tell(parts.groups[1], ReplicaLifecycle::Progress{.has_joined = true});
+  EXPECT_FALSE(parts.fails_to_start(1));
+  EXPECT_FALSE(parts.resizer.steer());
+  EXPECT_EQ(parts.calls(), TestParts::Calls{"checkpoint"});
+  EXPECT_FALSE(parts.stops.has_ended());
+  EXPECT_THAT(parts.workers.avoided, testing::IsEmpty());
+}
+
 TEST(RestarterTest, nobody_is_restarted_during_a_stop) {
   TestParts parts;
   parts.stops.on_signal(SIGINT);

@@ -28,6 +28,7 @@ class StopBudget {
   /// How long a stop may take. The default of cluster.grace_seconds is extended to needed() and to
   /// the scheduler's notice; any other value is a fixed limit.
   Duration grace() const;
+  double longest_step_seconds() const { return longest_step_seconds_; }
 
  private:
   const job::Config& config_;

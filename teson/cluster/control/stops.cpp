@@ -16,6 +16,8 @@ namespace {
 
 // A job that reaches its time limit is not requeued, so it must exit before.
 constexpr Duration requeue_time = std::chrono::seconds(10);
+// A worker that is in the middle of a step may need this long to be ended.
+constexpr Duration worker_exit_time = std::chrono::seconds(5);
 
 job::RunEnd stopped(std::string reason) {
   return {.kind = job::EndKind::stopped, .reason = std::move(reason)};
@@ -32,6 +34,13 @@ void Stops::end(job::RunEnd end) {
   end_->kind = job::EndKind::failed;
   end_->reason = failure_->reason;
   end_->users_mistake = failure_->users_mistake;
+}
+
+void Stops::on_finished(job::RunEnd end) {
+  forgo_witness();
+  if (!end_ && end.kind == job::EndKind::stopped && job::is_script(run_.config))
+    witness_deadline_ = kill_deadline_ ? *kill_deadline_ - worker_exit_time : grace_end();
+  this->end(std::move(end));
 }
 
 void Stops::end_at_once(job::RunEnd end) {

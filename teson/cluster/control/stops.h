@@ -15,6 +15,11 @@ class Stops {
 
   /// The first outcome counts. A stop after give_up becomes that failure.
   void end(job::RunEnd end);
+  /// A worker has reported the outcome. A script reports a stop once it has saved, and again once
+  /// it has rehearsed the next step for a witness, which may take the rest of the grace period.
+  void on_finished(job::RunEnd end);
+  bool waits_for_witness() const { return now() < witness_deadline_; }
+  void forgo_witness() { witness_deadline_ = {}; }
   /// Also kills all workers.
   void end_at_once(job::RunEnd end);
   /// The others save what they have at the next step boundary, if they come to one in the grace
@@ -67,6 +72,7 @@ class Stops {
   Duration grace_{};                          ///< of the stop that is under way
   std::optional<Instant> kill_deadline_;      ///< of a stop whose seconds somebody counts
   std::optional<Instant> boundary_deadline_;  ///< for those that are left to come to a boundary
+  Instant witness_deadline_{};
   std::optional<Instant> time_limit_;
   bool time_is_over_ = false;
   std::optional<Instant> allocation_end_;  ///< by the scheduler's time limit

@@ -101,6 +101,19 @@ std::string_view call_of(const Round& round) {
   return split_claim(take_line(claims)).second;
 }
 
+Result<void> expect_witness(std::string_view own, std::string_view leaders, std::int64_t step) {
+  while (!own.empty() || !leaders.empty()) {
+    const std::string_view line = take_line(own), other = take_line(leaders);
+    if (line == other) continue;
+    return fail(
+        ErrorKind::invalid,
+        fmt::format("it has repeated step {}, and differs from the leader in {}. The "
+                    "script probably has state that a restart loses: pass that to job.keep()",
+                    step, split_claim(line.empty() ? other : line).first));
+  }
+  return {};
+}
+
 Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
                               std::int64_t step) {
   TESON_TRY_VOID(expect_agreement_within(holders.group(), round, step));
@@ -115,8 +128,13 @@ Result<void> expect_agreement(Holders& holders, const Round& round, const Claims
             holders.group().texts_from_leaders(holders.ranks(), all_claims(round) + digests));
   const auto leader = static_cast<std::size_t>(holders.leader());
   if (own == headers[leader]) return fail(ErrorKind::aborted, "another worker has diverged");
-  return fail(
-      divergence(all_claims(round) + digests, texts[leader], step, same_claims && step > 0));
+  Error error =
+      divergence(all_claims(round) + digests, texts[leader], step, same_claims && step > 0);
+  // With other tensors it may already have added wrong gradients.
+  if (own.tensors == headers[leader].tensors &&
+      holders.joined_at(holders.ranks().rank()) > holders.joined_at(holders.leader()))
+    error.kind = ErrorKind::failed;
+  return fail(std::move(error));
 }
 
 }  // namespace teson::train

@@ -19,9 +19,12 @@ std::string_view call_of(const Round& round);
 /// `all_claims` are those of the round.
 Result<void> expect_claims(const Round& round, const Claims& leaders, std::int64_t step);
 
+/// For a worker that follows: `invalid`, with the name of the first claim that differs.
+Result<void> expect_witness(std::string_view own, std::string_view leaders, std::int64_t step);
+
 /// A collective of the holders: compares the running round and, if given, the `digests` of their
 /// tensors. A worker that differs from the leader gets `invalid`, with the line or the name, and
-/// the others `aborted`.
+/// the others `aborted`. A replacement whose round differs gets `failed`, so that the run goes on.
 ///
 /// Tensors may also differ through faulty memory, which the vote finds and a rollback undoes. That
 /// is assumed only if two workers differ although they have run side by side from the same state.

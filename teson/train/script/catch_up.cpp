@@ -16,6 +16,7 @@ namespace {
 struct LoggedRound {
   Claims claims;
   Values values;
+  Claims gradient{};  // of a witness
 };
 
 checkpoint::Source source_of(const FeedRecord& snapshot) {
@@ -44,6 +45,7 @@ void CatchUp::disconnect() {
 void CatchUp::close() {
   disconnect();  // After the script's end, the last epoch's link is still there.
   feed_.close();
+  due_ = Due::nothing;
 }
 
 // Returns whether a learner needs a snapshot. A follower that cannot go on ends.
@@ -73,20 +75,32 @@ Result<bool> CatchUp::connect() {
   return !std::ranges::all_of(followers, [](const auto& each) { return each.next.has_value(); });
 }
 
-void CatchUp::log(const Values& values, const float* sum) {
-  if (!feed_.is_open()) return;
+Result<void> CatchUp::log(const Values& values) {
+  if (!feed_.is_open()) return {};
   const Round& round = replica_.round();
-  FeedRecord record{.head = {.counters = counters()},
-                    .text = net::encode(LoggedRound{all_claims(round), values})};
-  if (sum != nullptr) {
+  FeedRecord record{.head = {.counters = counters()}};
+  LoggedRound logged{all_claims(round), values};
+  if (round.kind == Round::Kind::step) {
     record.allocate(round.elements * sizeof(float));
-    replica_.arrays().read(sum, {record.memory.get(), round.elements});
+    replica_.arrays().read(step_.sum(), {record.memory.get(), round.elements});
+    if (due_ == Due::gradient) {
+      TESON_TRY(logged.gradient, step_.sample_gradient());
+      due_ = Due::state;
+    }
   }
+  record.text = net::encode(logged);
   feed_.add(std::move(record), progress());
+  return {};
 }
 
-void CatchUp::log_boundary() {
-  if (feed_.is_open()) feed_.add({.head = {.kind = FeedRecord::Kind::boundary}}, progress());
+Result<void> CatchUp::log_boundary() {
+  if (!feed_.is_open()) return {};
+  FeedRecord record{.head = {.kind = FeedRecord::Kind::boundary}};
+  if (std::exchange(due_, Due::nothing) == Due::state) {
+    TESON_TRY(record.text, replica_.fingerprint());
+  }
+  feed_.add(std::move(record), progress());
+  return {};
 }
 
 Result<bool> CatchUp::serve(const RoundLog& rounds) {
@@ -99,6 +113,7 @@ Result<bool> CatchUp::serve(const RoundLog& rounds) {
                                    .rounds = rounds.passed()}};
       TESON_TRY_VOID(replica_.save([&](auto bytes) { return snapshot.allocate(bytes).data(); }));
       feed_.add(std::move(snapshot), progress());
+      due_ = Due::gradient;
     }
   }
   TESON_TRY(const bool is_due, holders_.leads() ? should_admit() : false);
@@ -110,6 +125,7 @@ Result<bool> CatchUp::serve(const RoundLog& rounds) {
 }
 
 Result<bool> CatchUp::should_admit() {
+  if (due_ != Due::nothing) return false;
   TESON_TRY(const auto lags, replica_.group().all_gather(feed_.lag(replica_.state().step)));
   const bool are_too_few = holders_.ranks().size() < replica_.config().cluster.min_replicas;
   if (are_too_few || std::ranges::all_of(lags, &Feed::Lag::is_level)) return true;
@@ -138,7 +154,7 @@ Result<void> CatchUp::connect_follower() {
 bool CatchUp::can_go_on() {
   using enum FeedRecord::Kind;
   while (!received_.empty() && received_.front().head.kind == boundary)
-    received_.pop_front();
+    leaders_state_ = take().text;
   if (received_.empty() || received_.front().head.kind != round) return !received_.empty();
   return std::any_of(std::next(received_.begin()), received_.end(), [](const FeedRecord& later) {
     return later.head.kind != round || later.head.data_bytes > 0;
@@ -162,6 +178,11 @@ FeedRecord CatchUp::take() {
   FeedRecord record = std::move(received_.front());
   received_.pop_front();
   return record;
+}
+
+Result<void> CatchUp::expect_same(const Result<Claims>& own, const Claims& leaders) const {
+  TESON_TRY_VOID(own);
+  return replica_.group().agree(expect_witness(*own, leaders, replica_.state().step));
 }
 
 Result<SavedState> CatchUp::learn(RoundLog& rounds) {
@@ -189,6 +210,8 @@ Result<Values> CatchUp::replay() {
   if (copy) arrays.write({record.memory.get(), round.elements}, copy.get());
   TESON_TRY_VOID(replica_.take_gradient(copy ? copy.get() : record.memory.get(), logged.values));
   counters() = record.head.counters;
+  if (!logged.gradient.empty())
+    TESON_TRY_VOID(expect_same(step_.sample_gradient(), logged.gradient));
   return std::move(logged.values);
 }
 
@@ -198,6 +221,8 @@ Result<bool> CatchUp::try_to_enter() {
   FeedReceipt receipt{.next = place_->next, .step = replica_.state().step};
   TESON_TRY_VOID(group.agree(send_receipt(*link_, leader_, receipt)));
   TESON_TRY_VOID(receive());
+  if (!leaders_state_.empty())
+    TESON_TRY_VOID(expect_same(replica_.fingerprint(), std::exchange(leaders_state_, {})));
   if (received_.front().head.kind != FeedRecord::Kind::admission) return false;
   received_.clear();
   receipt.is_last = 1;

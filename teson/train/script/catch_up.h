@@ -9,6 +9,7 @@
 #include "teson/train/script/feed.h"
 #include "teson/train/script/holders.h"
 #include "teson/train/script/round_log.h"
+#include "teson/train/script/script_step.h"
 
 namespace teson::train {
 
@@ -20,19 +21,26 @@ namespace teson::train {
 /// log is full, the holders wait for it. Only the leader keeps a log, so a follower that outlives
 /// it has to start again.
 ///
+/// The step after a snapshot is a *witness*: the leader also logs a digest of one wave's gradient,
+/// and of its state after the update. A follower that cannot reproduce both is never admitted.
+///
 /// Calls that return a Result are collectives of a replica. The arguments outlive it.
 class CatchUp {
  public:
   CatchUp(ScriptReplica& replica, Membership& membership, const TrainerOptions& options,
-          Holders& holders)
-      : replica_(replica), membership_(membership), options_(options), holders_(holders) {}
+          Holders& holders, ScriptStep& step)
+      : replica_(replica),
+        membership_(membership),
+        options_(options),
+        holders_(holders),
+        step_(step) {}
 
   /// The epoch is over. The log stays.
   void disconnect();
 
-  /// A holder has passed a round. `sum` is a step's gradient.
-  void log(const Values& values, const float* sum);
-  void log_boundary();
+  /// A holder has passed a round.
+  Result<void> log(const Values& values);
+  Result<void> log_boundary();
   /// A collective of the holders at that boundary and all later ones of the epoch. Returns whether
   /// they have admitted the learners.
   Result<bool> serve(const RoundLog& rounds);
@@ -51,6 +59,7 @@ class CatchUp {
   Result<bool> connect();
   Result<void> connect_follower();
   bool can_go_on();
+  Result<void> expect_same(const Result<Claims>& own, const Claims& leaders) const;
   Result<void> receive();
   FeedRecord take();
   Result<bool> should_admit();
@@ -61,7 +70,11 @@ class CatchUp {
   Membership& membership_;
   const TrainerOptions& options_;
   Holders& holders_;
+  ScriptStep& step_;
   Feed feed_;
+  /// What the leader has yet to log of a witness.
+  enum class Due : std::uint8_t { nothing, gradient, state } due_ = Due::nothing;
+  Claims leaders_state_;  ///< at this follower's boundary, if it is to be checked there
 
   struct Place {
     std::uint64_t leader;  ///< its instance

@@ -23,7 +23,7 @@ struct FeedRecord {
   enum class Kind : std::uint64_t {
     snapshot,   ///< `data` is what Script::save has written
     round,      ///< `text` has its claims and values, and `data` a step's gradient
-    boundary,   ///< the leader has reached one
+    boundary,   ///< the leader has reached one; after a witness, `text` has its fingerprint
     admission,  ///< the holders wait for the follower at this boundary
   };
   struct Head {

@@ -27,8 +27,8 @@ Rounds::Rounds(ScriptReplica& replica, Membership& membership, TrainerOptions op
       membership_(membership),
       options_(std::move(options)),
       holders_(replica, membership, std::move(connect_holders)),
-      catch_up_(replica, membership, options_, holders_),
       step_(replica, membership, options_, holders_),
+      catch_up_(replica, membership, options_, holders_, step_),
       checkpointer_(replica, membership, options_) {
   if (!options_.inject) options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
   if (!replica.group().leads()) options_.events = {};  // the first rank tells for all
@@ -51,7 +51,7 @@ auto Rounds::in_any_epoch(const Attempt& attempt) -> decltype(attempt()) {
   while (true) {
     TESON_TRY_VOID(holders_.wait_for_epoch());
     auto result = attempt();
-    if (result) {
+    if (result || stopped_) {
       replica_.set_in_script(true);
       return result;
     }
@@ -93,7 +93,7 @@ Result<Values> Rounds::run(const Round& round) {
   ItemValues known;
   return in_any_epoch([&]() -> Result<Values> {
     TESON_TRY(auto values, map(known));
-    catch_up_.log(values, nullptr);
+    if (!stopped_) TESON_TRY_VOID(catch_up_.log(values));
     return values;
   });
 }
@@ -169,7 +169,8 @@ Result<Values> Rounds::step() {
     committed_in_ = holders_.epoch().epoch;
   }
   TESON_TRY(auto values, step_.apply(outcome));
-  catch_up_.log(values, step_.sum());
+  if (stopped_) return values;
+  TESON_TRY_VOID(catch_up_.log(values));
   log_.reset(0);
   // What an earlier step has asked for is still due if no boundary has come since.
   outcome.stop |= (outcome_ && outcome_->stop) || outcome.step >= replica_.config().train.steps;
@@ -195,12 +196,13 @@ Result<void> Rounds::follow_at_boundary() {
 }
 
 Result<void> Rounds::boundary() {
+  if (stopped_) return replica_.state().step > stopped_->step ? Failure(end({})) : Result<void>();
   if (catch_up_.is_following()) return in_any_epoch([this] { return follow_at_boundary(); });
   if ((outcome_ && outcome_->stop) || replica_.state().step >= replica_.config().train.steps)
-    return Failure(finish({.kind = Round::Kind::stop, .claims = "call\ta stop\n"}));
+    return finish({.kind = Round::Kind::stop, .claims = "call\ta stop\n"});
   if (!outcome_) return {};
   replica_.set_in_script(false);
-  catch_up_.log_boundary();
+  TESON_TRY_VOID(catch_up_.log_boundary());
   if (const auto done = at_boundary(); !done) TESON_TRY_VOID(leave(done.error()));
   replica_.set_in_script(true);
   return {};
@@ -228,29 +230,55 @@ Result<void> Rounds::at_boundary() {
 }
 
 Error Rounds::end(Claims claims) {
-  return finish({.kind = Round::Kind::end, .claims = std::move(claims)});
+  const Round round{.kind = Round::Kind::end, .claims = std::move(claims)};
+  if (!stopped_) return finish(round).error();
+  (void)expect_agreement(holders_, round, "", stopped_->step);  // All wait for the leader's record.
+  return {ErrorKind::aborted, "the rehearsal is over"};
 }
 
-// The leader of each later epoch does what the one before it may have left undone.
-Error Rounds::finish(const Round& round) {
+// The leader of each later epoch does what the one before it may have left undone. It succeeds only
+// to begin a rehearsal.
+Result<void> Rounds::finish(const Round& round) {
   replica_.begin_round(round);
   // The leader is still in a loop, so this fails with the place at which they differ.
-  if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); }).error();
+  if (catch_up_.is_following()) return Failure(in_any_epoch([this] { return replay(); }).error());
   while (true) {
-    const auto reported = in_any_epoch([&] { return report_end(round); });
-    if (!reported) return reported.error();
+    TESON_TRY_VOID(in_any_epoch([&] { return agree_on_end(round); }));
+    if (stopped_) return {};
     replica_.set_in_script(false);
     holders_.finish_epoch();
   }
 }
 
-Result<void> Rounds::report_end(const Round& round) {
+Result<void> Rounds::agree_on_end(const Round& round) {
   TESON_TRY_VOID(enter_epoch());
   TESON_TRY(const Claims digests, replica_.digests(/*whole=*/true));
   TESON_TRY_VOID(expect_agreement(holders_, round, digests, replica_.state().step));
   TESON_TRY_VOID(step_.compare_last_states());
-  if (!holders_.leads()) return {};
   const bool stops = round.kind == Round::Kind::stop;
+  TESON_TRY(const auto end, holders_.leads() ? report_end(stops) : job::RunEnd());
+  return stops ? begin_rehearsal(end) : Result<void>();
+}
+
+Result<void> Rounds::begin_rehearsal(const job::RunEnd& leaders) {
+  const bool has_saved =
+      leaders.kind == job::EndKind::stopped && outcome_ && options_.checkpoints != nullptr;
+  membership_.set_phase(quorum::Phase::idle);
+  TESON_TRY(const auto ends, replica_.group().texts_from_leaders(
+                                 holders_.ranks(), has_saved ? net::encode(leaders) : ""));
+  const std::string& end = ends.at(static_cast<std::size_t>(holders_.leader()));
+  if (end.empty()) {
+    // The second report tells the controller not to wait for a witness.
+    if (holders_.leads() && options_.events.finished) options_.events.finished(leaders);
+    return {};
+  }
+  TESON_TRY(stopped_, net::decode<job::RunEnd>(end));
+  options_.events = {};
+  options_.inject = [](std::int64_t, job::FaultPhase) { return false; };
+  return {};
+}
+
+Result<job::RunEnd> Rounds::report_end(bool stops) {
   job::RunEnd end{.kind = stops ? job::EndKind::stopped : job::EndKind::completed,
                   .step = replica_.state().step,
                   .replica = options_.replica};
@@ -259,7 +287,7 @@ Result<void> Rounds::report_end(const Round& round) {
   const auto written =
       stops && outcome_ ? checkpointer_.write_final(holders_.epoch()) : checkpointer_.wait();
   // Another rank of the group has died: it is started again as a whole.
-  if (!written && written.error().kind == ErrorKind::disconnected) return written;
+  if (!written && written.error().kind == ErrorKind::disconnected) return Failure(written.error());
   if (!written) {
     end.kind = job::EndKind::failed;
     end.reason = fmt::format("the checkpoint of the last step, {}, was not written: {}", end.step,
@@ -267,7 +295,7 @@ Result<void> Rounds::report_end(const Round& round) {
   }
   TESON_TRY(end.weights_sha256, replica_.weights_sha256());
   if (options_.events.finished) options_.events.finished(end);
-  return {};
+  return end;
 }
 
 }  // namespace teson::train

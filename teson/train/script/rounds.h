@@ -33,11 +33,16 @@ class Rounds {
   /// The script is at the top of a loop, where it can be saved and entered. At the first one after
   /// a step, the job writes checkpoints, admits learners, lets replicas leave, and stops.
   Result<void> boundary();
-  /// The script has ended. This returns only once the controller ends the process.
+  /// The script has ended. This returns only once the controller ends the process, unless it ends
+  /// a rehearsal.
   Error end(Claims claims);
 
   /// As of the latest round, or of the running one.
   bool leads() const { return holders_.leads() && replica_.group().leads(); }
+  bool is_following() const { return catch_up_.is_following(); }
+  /// Set once a stop has been saved and reported. The script then *rehearses* the next step, to
+  /// record what a resumed run must reproduce. That step does not count, and any failure ends it.
+  const std::optional<job::RunEnd>& stopped() const { return stopped_; }
   bool has_taken_last_step() const { return has_taken_last_step_; }
   std::uint64_t incarnation() { return holders_.epoch().incarnation; }
 
@@ -53,17 +58,20 @@ class Rounds {
   Result<ItemValues> compute_items(const ItemValues& done, ItemValues& known);
   Result<Values> step();
   Result<void> at_boundary();
-  Error finish(const Round& round);
-  Result<void> report_end(const Round& round);
+  Result<void> finish(const Round& round);
+  Result<void> agree_on_end(const Round& round);
+  Result<job::RunEnd> report_end(bool stops);
+  Result<void> begin_rehearsal(const job::RunEnd& leaders);
 
   ScriptReplica& replica_;
   Membership& membership_;
   TrainerOptions options_;
   Holders holders_;
   RoundLog log_;
-  CatchUp catch_up_;
   ScriptStep step_;
+  CatchUp catch_up_;
   Checkpointer checkpointer_;
+  std::optional<job::RunEnd> stopped_;
   bool has_taken_last_step_ = false;
   bool is_new_epoch_ = false;                 ///< no round has been computed in it yet
   std::optional<quorum::Outcome> outcome_;    ///< of a step that no boundary has followed yet

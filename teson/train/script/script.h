@@ -74,6 +74,8 @@ class Script {
   virtual Result<StepFigures> take_gradient(const float* sum, const Values& values) = 0;
   /// A digest of each object's tensors: all of them, or a part as for Participant::digest.
   virtual Result<Claims> digests(bool whole) = 0;
+  /// At a boundary: a digest of all that each object holds.
+  virtual Result<Claims> fingerprint() { return digests(/*whole=*/true); }
   /// At a boundary: writes its state and its position into what one call of `allocate` returns.
   using Allocate = std::function<std::byte*(std::size_t bytes)>;
   virtual Result<void> save(const Allocate& allocate) = 0;

@@ -17,6 +17,8 @@ namespace {
 constexpr const char* script_section = "script";
 /// The size of each rank's part of that section.
 constexpr const char* parts_section = "script_parts";
+/// An hour by default, which leaves time for compilation.
+constexpr int microbatch_heartbeats_max = 36'000;
 
 }  // namespace
 
@@ -48,13 +50,13 @@ Result<SavedState> ScriptReplica::load(checkpoint::Reader checkpoint) {
 }
 
 void ScriptReplica::set_in_script(bool is_in_script) const {
-  is_in_script_ = is_in_script;
+  active_until_ = is_in_script ? Instant::max() : Instant();
   membership_->set_phase(is_in_script ? quorum::Phase::script : quorum::Phase::waiting_for_peers);
   membership_->add_progress();
 }
 
 void ScriptReplica::note_activity() const {
-  if (is_in_script_) membership_->add_progress();
+  if (now() < active_until_.load()) membership_->add_progress();
 }
 
 template <typename Call>
@@ -82,6 +84,8 @@ std::size_t ScriptReplica::first_item(int lane) const {
 Result<std::string> ScriptReplica::compute(const Item& item) const {
   return in_script([&] {
     membership_->set_phase(quorum::Phase::item);
+    const std::chrono::milliseconds heartbeat(config_.cluster.heartbeat_ms);
+    if (item.gradient != nullptr) active_until_ = now() + microbatch_heartbeats_max * heartbeat;
     return script_.compute(item);
   });
 }
@@ -117,6 +121,10 @@ Result<Claims> ScriptReplica::digests(bool whole) const {
     TESON_TRY(known, in_script([&] { return script_.digests(whole); }));
   }
   return *known;
+}
+
+Result<Claims> ScriptReplica::fingerprint() const {
+  return in_script([&] { return script_.fingerprint(); });
 }
 
 Result<void> ScriptReplica::save(const Script::Allocate& allocate) const {

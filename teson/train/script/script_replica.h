@@ -8,6 +8,7 @@
 #include <span>
 #include <string>
 
+#include "teson/base/clock.h"
 #include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
 #include "teson/train/script/item_values.h"
@@ -28,7 +29,8 @@ class ScriptReplica final : public Participant {
   /// Precedes all calls below. The membership outlives this.
   void join(Membership& membership) { membership_ = &membership; }
 
-  /// Between the rounds, and within calls of the script, any activity counts as progress.
+  /// Between the rounds, and within calls of the script, any activity counts as progress. In a
+  /// microbatch it does so only for a limited time, since a process spins while its GPU hangs.
   void set_in_script(bool is_in_script) const;
   /// Threads: any.
   void note_activity() const;
@@ -50,6 +52,7 @@ class ScriptReplica final : public Participant {
   Result<StepFigures> take_gradient(const float* sum, const Values& values) const;
   /// Script::digests, computed once in a round.
   Result<Claims> digests(bool whole) const;
+  Result<Claims> fingerprint() const;
   Result<void> save(const Script::Allocate& allocate) const;
   Result<std::string> weights_sha256() const;
 
@@ -75,7 +78,7 @@ class ScriptReplica final : public Participant {
   mutable TrainingState state_;  ///< without arrays
   const Round* round_ = nullptr;
   mutable std::optional<Claims> part_digests_, whole_digests_;
-  mutable std::atomic<bool> is_in_script_ = false;
+  mutable std::atomic<Instant> active_until_{};
 };
 
 }  // namespace teson::train

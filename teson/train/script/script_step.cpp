@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include <fmt/format.h>
+
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/quorum/deal.h"
@@ -170,6 +172,15 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
 
 Result<void> ScriptStep::audit_if_due(bool is_last) {
   return auditor_.audit_if_due(holders_.ranks(), holders_.epoch(), is_last);
+}
+
+Result<Claims> ScriptStep::sample_gradient() {
+  if (replica_.config().cluster.audit_cost <= 0) return {};
+  gradients_.reshape(replica_.buffer().elements(), replica_.waves());
+  const auto digest = replica_.recompute(0, gradients_.begin_lane(),
+                                         options_.miscomputes(replica_.state().step), {});
+  gradients_.drop_lane();
+  return digest.map([](std::uint64_t own) { return fmt::format("the gradient\t{}\n", own); });
 }
 
 Result<void> ScriptStep::compare_last_states() {

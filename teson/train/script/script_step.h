@@ -36,6 +36,9 @@ class ScriptStep {
   const float* sum() const { return reducer_->sum(); }
   bool has_diverged() const { return has_diverged_; }  ///< the step that was applied last
   Result<void> audit_if_due(bool is_last);
+  /// A collective of the replica only, after a step: computes one of its waves as an audit does,
+  /// and claims this rank's gradient. Without audits, gradients need not be repeatable.
+  Result<Claims> sample_gradient();
 
   bool has_unaudited_steps() const { return auditor_.has_unaudited_steps(holders_.epoch()); }
   Result<void> compare_last_states();

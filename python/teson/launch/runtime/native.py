@@ -58,13 +58,20 @@ class Round(ctypes.Structure):
 
 
 class WorkerStatus(ctypes.Structure):
-    _fields_ = [("step", c_int64), ("incarnation", c_uint64), ("leads", c_bool)]
+    _fields_ = [
+        ("step", c_int64),
+        ("incarnation", c_uint64),
+        ("leads", c_bool),
+        ("follows", c_bool),
+        ("rehearses", c_bool),
+    ]
 
 
 CALLBACKS = {
     "compute": CFUNCTYPE(None, POINTER(Item)),
     "take_gradient": CFUNCTYPE(None, c_pointer, POINTER(StepMetrics)),
     "digests": CFUNCTYPE(None, c_bool),
+    "fingerprint": CFUNCTYPE(None),
     "save": CFUNCTYPE(None),
     "lend": CFUNCTYPE(None),
     "weights_sha256": CFUNCTYPE(None),
@@ -92,6 +99,7 @@ def declare(library: ctypes.CDLL) -> None:
         "boundary": (None,),
         "end": (None, c_char_p),
         "fail": (None, c_char_p, c_bool),
+        "note": (None, c_char_p),
         "standing": (None, POINTER(WorkerStatus)),
         "answer": (None, c_char_p, c_size_t),
         "allocate": (c_pointer, c_size_t),

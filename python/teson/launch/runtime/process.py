@@ -24,6 +24,10 @@ from .output import Output
 
 # At the default, garbage collection takes a seventh of the time to import torch and transformers.
 _STARTUP_GC_THRESHOLD = 200_000
+# `teson launch --check` ends the first of several epochs after so many iterations.
+CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
+# No faulty host causes these.
+_PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
 
 
 class Process:
@@ -38,6 +42,7 @@ class Process:
         self.settings: dict[str, Any] = json.loads(settings)
         self.replayed_step = replayed_step(self.settings)
         self.is_first_try = not others_train.value  # nobody has got further in this session
+        self.is_following = False  # it repeats what the leader has got through
         is_first = replica.value == self.shard == 0
         self.output = Output(self.library, speaks=self.is_first_try and is_first)
         self.pid = os.getpid()
@@ -64,6 +69,7 @@ class Process:
             message = words_of(error)
         may_pass = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
         is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
+        is_mistake |= self.is_following and isinstance(error, _PROGRAM_ERRORS)
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
         raise AssertionError
 

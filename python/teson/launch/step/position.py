@@ -10,6 +10,7 @@ from typing import Any, Callable, TypeVar
 from teson.launch import Refusal
 from teson.launch.data.sources import skipping
 from teson.launch.runtime import randomness
+from teson.launch.runtime.process import CHECKED_EPOCH_STEPS
 from teson.launch.state.registry import GENERATORS, StateRegistry, load_state, state_of
 from teson.launch.state.values import digest
 
@@ -143,6 +144,9 @@ class LoopPosition:
                 self.frames[depth:], frame.top = [frame], sources.random_state()
                 at_top(found[1])
                 yield found[1]
+                if found[0] + 1 == CHECKED_EPOCH_STEPS and depth == 2:
+                    if self.frames[1].index == 0 and self.frames[1].length != 1:
+                        break
         finally:
             del self.frames[depth:]
             stream.hand_back()

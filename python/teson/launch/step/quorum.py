@@ -17,12 +17,14 @@ from teson.launch import Refusal
 from teson.launch.runtime import native
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.process import Process, run_exit_handlers
+from teson.launch.runtime.sources import describe_edits, source_digests
 from teson.launch.state.values import ValueReader, ValueWriter, digest
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from .rounds import Item, Round, Script, Workers
 from .sharding import ParameterSharding
+from .witness import Witness
 
 
 def _claims(claims: dict[str, Any]) -> bytes:
@@ -54,7 +56,7 @@ class Quorum(Workers):
             )
             map_large_blocks()
         self.step = self._rounds = 0
-        self.leads = False
+        self.leads = self._rehearses = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
 
     def join(self, script: Script) -> ValueReader | None:
@@ -67,29 +69,70 @@ class Quorum(Workers):
         if self.device.type == "cuda":
             arithmetic += f", {torch.cuda.get_device_name(self.device)}"
         arithmetic += f", {torch.get_num_threads()} threads"
+        self._witness = Witness(self._process, arithmetic, script.fingerprint)
+        self._sources = source_digests(self._process.settings["script.command"])
         parameters = sum(each.numel() for each in script.trainable())
         parts = self._library.teson_script_join(self._callbacks, arithmetic.encode(), parameters)
         self._update()
-        self._process.output.is_replaying = parts > 0
+        if not parts:
+            return None
         sizes = [self._library.teson_script_part_size(part) for part in range(parts)]
         group = self.sharding.group if self.sharding else None
-        return (
-            ValueReader(self._library.teson_script_read, sizes, self.device, group)
-            if parts
-            else None
-        )
+        saved = ValueReader(self._library.teson_script_read, sizes, self.device, group)
+        if edits := describe_edits(self._sources, saved.skeleton.get("sources", {})):
+            self._library.teson_script_note(f" (note: {edits})".encode(errors="replace"))
+            self._witness.warnings.append(edits)
+        if self._process.is_following:  # The native side checks it against the leader.
+            self._flush_warnings(speaks=True)
+        elif self.replayed_step is None:
+            self._witness.check(self.step, lambda own: group.barrier(own)[0] if group else own)
+        self._process.output.is_replaying = True
+        return saved
 
     def boundary(self, rounds: int) -> None:
         self._barrier()
+        self._witness.at_boundary()
+        if self._rehearses:
+            self._end_rehearsal_if_over()
+            return
         self._rounds, self._process.output.is_replaying = rounds, False
+        if self.leads:
+            self._flush_warnings(speaks=True)
         self._library.teson_script_boundary()
         self._lent = []
         self._update()
+        if self._rehearses:
+            self._witness.record(self.step, writes=self.leads)
+            self._process.output.is_replaying = True
+
+    def leave_loop(self) -> None:
+        self._witness.close()
+        self._end_rehearsal_if_over()
+
+    def _end_rehearsal_if_over(self) -> None:
+        if self._rehearses and not self._witness.is_active:
+            self.end()
+
+    def _flush_warnings(self, speaks: bool) -> None:
+        for text in self._witness.warnings if speaks else ():
+            self.warn(text)
+        self._witness.warnings.clear()
 
     def run(self, round_: Round) -> list[bytes]:
         self._barrier()
+        digests = [digest(each) for each in round_.items]
+        self._witness.before(round_, digests, self._rehearses)
+        self._end_rehearsal_if_over()
+        skipped = self._witness.skipped_value(round_) if self._rehearses else None
+        values = [skipped] if skipped else self._run(round_, digests)
+        self._witness.after(round_, values, self.step)
+        self._end_rehearsal_if_over()
+        self._flush_warnings(self.leads)
+        return values
+
+    def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
         self._round, count, left = round_, len(round_.items), round_.steps_left
-        items = (ctypes.c_uint64 * count)(*map(digest, round_.items))
+        items = (ctypes.c_uint64 * count)(*digests)
         planned = 0 if left is None else self.step + 1 + left
         self._library.teson_script_round(
             native.Round(
@@ -142,6 +185,7 @@ class Quorum(Workers):
         status = native.WorkerStatus()
         self._library.teson_script_standing(status)
         self.step, self.leads = status.step, status.leads
+        self._process.is_following, self._rehearses = status.follows, status.rehearses
         self._process.output.move_on(status.incarnation, self._rounds, self.leads)
 
     def _values(self) -> list[bytes]:
@@ -184,12 +228,18 @@ class Quorum(Workers):
         metrics[0] = native.StepMetrics(
             *self._round.take_gradient(self._flat(address), self._values())
         )
+        self._witness.on_gradient(metrics[0].gradient_digest)
 
     def _on_digests(self, all_tensors: bool) -> bytes:
         return _claims(self._script.digests(all_tensors))
 
+    def _on_fingerprint(self) -> bytes:
+        return _claims(self._script.fingerprint())
+
     def _packed(self) -> ValueWriter:
-        packed = ValueWriter(self._script.save(), "the kept state", keeps_shards=True)
+        self._witness.record(self.step, writes=self._process.shard == 0)
+        state = self._script.save() | {"sources": self._sources}
+        packed = ValueWriter(state, "the kept state", keeps_shards=True)
         if self.sharding:
             self.sharding.group.expect_equal(packed.sharded_sizes())
         return packed
@@ -208,6 +258,8 @@ class Quorum(Workers):
         return self._script.weights_sha256().encode()
 
     def _on_clean_up(self) -> None:
+        if self._rehearses:
+            self._process.output.is_replaying = False
         run_exit_handlers()
 
     def _on_flip_bit(self, key: int) -> None:

@@ -69,6 +69,7 @@ class Script(Protocol):
     """What the native side asks about the script's state between items (train::Script)."""
 
     def digests(self, all_tensors: bool) -> dict[str, int]: ...
+    def fingerprint(self) -> dict[str, int]: ...
     def save(self) -> Any: ...
     def weights_sha256(self) -> str: ...
     def trainable(self) -> dict[torch.Tensor, str]: ...
@@ -94,6 +95,9 @@ class Workers:
 
     def boundary(self, rounds: int) -> None:
         """`rounds`: how many the run has had so far."""
+
+    def leave_loop(self) -> None:
+        """The script has left an outermost loop."""
 
     def warn(self, text: str) -> None:
         """Shows a warning that the other workers may not have."""

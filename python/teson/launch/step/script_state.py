@@ -125,6 +125,8 @@ class ScriptState:
                 yield from self.position.loop(values, scope, at_top)
         except GeneratorExit:  # The script has left the loop with `break`.
             pass
+        if is_outermost and not self._saved:
+            self._workers.leave_loop()
         if is_outermost and not self._saved and (was_replaying or self._workers.step > first_step):
             self._last_digests = tensor_digests(self._registry.fingerprint()[1], None)
             self._last_sha256 = self._registry.weights_sha256()
@@ -164,6 +166,12 @@ class ScriptState:
             return self._last_digests
         tensors = self._tensors or self._registry.fingerprint()[1]
         return tensor_digests(tensors, None if all_tensors else self._workers.step)
+
+    def fingerprint(self) -> dict[str, int]:
+        """Returns digests of all kept state, by what a message calls each part."""
+        digests, tensors = self._registry.fingerprint()
+        states = {f"the state of {name}": each for name, each in digests.items()}
+        return states | tensor_digests(tensors, None)
 
     def weights_sha256(self) -> str:
         return (

@@ -11,6 +11,7 @@ from teson.launch import Refusal, current
 from teson.launch.integrations import files
 from teson.launch.step.loop_scope import LoopScope
 
+from .check import prepare_check
 from .checkpoints import check_best_model, starting_point
 
 _Base: Any = Any if TYPE_CHECKING else object
@@ -29,6 +30,7 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
                 raise Refusal(f"`teson launch` does not support the Trainer's {name}; turn it off")
         if not getattr(self.args, "dataloader_in_order", True):
             raise Refusal("all workers must read the same batches; set dataloader_in_order=True")
+        prepare_check(self)
         # Several trainers may share their arguments.
         factor, self.args._teson_lanes = (
             workers.lanes // getattr(self.args, "_teson_lanes", 1),

@@ -1,0 +1,30 @@
+"""Brings a Trainer's rare events into the few steps of `teson launch --check`."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from teson.launch.runtime import process
+
+_EVENT_STEPS = (2, 7)  # before the restart, and after the rejoin
+
+
+def prepare_check(trainer: Any) -> None:
+    """In a check, also moves `output_dir` into the check's folder, where no real run looks."""
+    from transformers import TrainerCallback
+
+    if not process.CHECKED_EPOCH_STEPS or not process.current:
+        return
+
+    class CheckCallback(TrainerCallback):  # type: ignore[misc, unused-ignore]
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if state.global_step in _EVENT_STEPS:
+                control.should_evaluate |= args.eval_strategy != "no"
+                control.should_save |= args.save_strategy != "no"
+            if state.global_step == process.CHECKED_EPOCH_STEPS:
+                control.should_epoch_stop |= state.epoch < 1 < state.num_train_epochs
+
+    trainer.args.output_dir = os.path.join(process.current.settings["run_dir"], "output")
+    trainer.args.push_to_hub = False
+    trainer.add_callback(CheckCallback)

@@ -1,0 +1,163 @@
+"""Checks that a resumed script computes what the process that saved it went on to compute."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import pathlib
+from collections.abc import Sequence
+from typing import Any, Callable
+
+import torch
+
+from teson.common.replacing import replacing
+from teson.launch import Refusal
+from teson.launch.runtime.process import Process
+from teson.launch.state.values import digest, from_bytes
+
+from .rounds import Round, RoundKind
+
+_FORMAT = 1  # It changes whenever a digest does.
+_FILES_MAX = 100
+_NONE_BYTES_MAX = 4096  # A longer value is not None.
+_CALL, _VALUES, _UPDATE = "the calls of the job", "the values", "update"
+
+Observation = dict[str, Any]
+
+
+class Witness:
+    """A *witness* lists digests of what follows a save: each round's items and values, the next
+    step's gradient, and the kept state after its update. This records one, or compares with one.
+    All shards of a replica make the same calls."""
+
+    def __init__(
+        self, process: Process, arithmetic: str, fingerprint: Callable[[], dict[str, int]]
+    ) -> None:
+        self._process, self._arithmetic, self._fingerprint = process, arithmetic, fingerprint
+        self._folder = pathlib.Path(process.settings["run_dir"], "witness")
+        self._step = 0  # of the save
+        self._seen: list[Observation] | None = None  # since then, while it is active
+        self._expected: list[Observation] | None = None
+        self._writes = self._has_stepped = False
+        self._doubt = ""  # why a difference need not be the script's fault
+        self._latest: dict[object, tuple[int, bytes]] = {}  # step and value, by call of `once`
+        self.warnings: list[str] = []  # for the leader to print
+
+    @property
+    def is_active(self) -> bool:
+        return self._seen is not None
+
+    @property
+    def _path(self) -> pathlib.Path:
+        return self._folder / f"step-{self._step}.json"
+
+    def record(self, step: int, writes: bool) -> None:
+        """Starts a witness for the state that is being saved after `step`."""
+        self._step, self._writes, self._has_stepped = step, writes, False
+        self._seen, self._expected = [], None
+        if writes:
+            with contextlib.suppress(OSError):
+                by_age = sorted(self._folder.glob("*"), key=lambda path: path.stat().st_mtime)
+                for path in (self._path, *by_age[:-_FILES_MAX]):
+                    path.unlink(missing_ok=True)
+
+    def check(self, step: int, from_first_shard: Callable[[Any], Any]) -> None:
+        """Starts to compare with the witness of the checkpoint of `step`, if it has one."""
+        self._step = step
+        arithmetic, expected = json.loads(from_first_shard(json.dumps(self._read())))
+        if not any("the gradient" in each for each in expected):
+            self.warnings.append(
+                f"the checkpoint of step {step} has no witness, so this resume is not checked"
+            )
+            return
+        self._seen, self._expected = [], expected
+        if arithmetic != self._arithmetic:
+            self._doubt = f"that ran on {arithmetic}"
+        elif not self._process.settings["cluster.audit_cost"]:
+            self._doubt = "cluster.audit_cost is 0"
+
+    def _read(self) -> tuple[str, list[Observation]]:
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+            found = json.loads(self._path.read_bytes())
+            if found["format"] == _FORMAT:
+                return found["arithmetic"], [dict(each) for each in found["observations"]]
+        return "", []
+
+    def skipped_value(self, round_: Round) -> bytes | None:
+        """A rehearsal must not run a `once`. It skips one that has just returned None, as logging
+        does, with the value that this returns."""
+        step, value = self._latest.get(round_.claims["call"], (-2, b""))
+        is_recent = step >= self._step - (not self._has_stepped)
+        return value if is_recent and from_bytes(value, torch.device("cpu"))[0] is None else None
+
+    def before(self, round_: Round, items: Sequence[int], rehearses: bool) -> None:
+        if self._seen is None:
+            return
+        if self._expected is not None:
+            ends = self._expected[len(self._seen)].get(_CALL) == _UPDATE
+        else:
+            ends = self._has_stepped or (rehearses and round_.kind == RoundKind.once)
+            ends = ends and not self.skipped_value(round_)
+        if ends:
+            self.at_boundary()
+            self.close()
+        else:
+            self._observe({_CALL: round_.kind.name, "the items": digest(list(items))})
+
+    def on_gradient(self, gradient_digest: int) -> None:
+        self._has_stepped = True
+        self._observe({"the gradient": gradient_digest})
+        self._write()  # in case the process does not get through the update
+
+    def after(self, round_: Round, values: list[bytes], step: int) -> None:
+        self._latest.pop(round_.claims["call"], None)
+        if round_.kind == RoundKind.once and len(values[0]) <= _NONE_BYTES_MAX:
+            self._latest[round_.claims["call"]] = step, values[0]
+        if self.is_active:
+            self._observe({_VALUES: digest(values)})
+        if round_.steps_left == 0:
+            self.close()
+
+    def at_boundary(self) -> None:
+        if self.is_active and self._has_stepped:
+            self._observe({_CALL: _UPDATE, **self._fingerprint()})
+            self._write()
+            self.close()
+
+    def close(self) -> None:
+        self._seen = None
+
+    def _write(self) -> None:
+        if self._writes and self._seen:
+            witness = dict(format=_FORMAT, arithmetic=self._arithmetic, observations=self._seen)
+            with contextlib.suppress(OSError), replacing(self._path, is_shared=True) as file:
+                file.write(json.dumps(witness).encode())
+
+    def _observe(self, found: Observation) -> None:
+        if self._seen is None:
+            return
+        self._seen.append(found)
+        if self._expected is None:
+            return
+        expected = self._expected[len(self._seen) - 1]
+        if len(self._seen) == len(self._expected):
+            self.close()
+        different = [name for name, value in expected.items() if found.get(name) != value]
+        if different == [_VALUES]:
+            self._doubt = self._doubt or "an item has returned another value, as a clock does"
+        elif different:
+            self.close()
+            self._report(_CALL if _CALL in different else ", ".join(different))
+
+    def _report(self, what: str) -> None:
+        text = f"step {self._step + 1} differs in {what} from the run that saved the checkpoint"
+        if self._doubt:
+            self.warnings.append(f"{text}. Training goes on, since {self._doubt}")
+            return
+        self._process.fail(
+            Refusal(
+                f"{text}. The script probably has state that a restart loses: pass that to "
+                f"job.keep(). To go on regardless, as after a deliberate change, delete "
+                f"'{self._path}' and run the same command"
+            )
+        )

@@ -57,6 +57,10 @@ list(APPEND seeds 258)
 list(APPEND seeds 26122760003906)
 # During a tie, one replica is late twice, and the other would finish alone.
 list(APPEND seeds 26122760004027)
+# Only replicas on the host that miscomputes take part in the last audit.
+list(APPEND seeds 26122794003197)
+# A replacement computes another gradient; a worker spins.
+list(APPEND seeds 135 146)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

@@ -74,6 +74,7 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
   if (!is_large_ && !miscomputing_) slow_.draw_step(seed);
   // wait_for_verdict neither starts another session nor is made for long times.
   if (is_scripted) script_.emplace(random_, config_, hosts_, miscomputing_.has_value());
+  if (script_ && !miscomputing_ && !is_resized_ && !slow_.step) script_->draw_flaw(seed, config_);
 }
 
 void JobScenario::run() {
@@ -86,7 +87,8 @@ void JobScenario::run() {
                                           {lighthouse, [this] { run_lighthouse(); }}});
   Thread resizer;
   if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
-  if (!is_only_resized_) is_large_ ? count_traffic() : disturb();
+  const bool spins = script_ && script_->spins();
+  if (!is_only_resized_ && !spins) is_large_ ? count_traffic() : disturb();
   heal();
   may_fail_ |= slow_.may_end_run(hanging_.size());
   const Instant limit = now() + finish_max + slow_.long_waits(hanging_.size()) +
@@ -110,7 +112,7 @@ void JobScenario::run() {
   if (const auto text = slow_.check(config_);
       text && strikes_ + resizes_ == 0 && broken_hosts_.empty())
     fault(*text);
-  if (slow_.step || (script_ && script_->pause_seems_a_hang())) {
+  if (slow_.step || spins || (script_ && script_->pause_seems_a_hang())) {
     expected_.all_work = false;
     expected_.failures.reset();
   }
@@ -230,7 +232,7 @@ void JobScenario::run_script_worker() {
     compute(1);
   };
   script_->run(rank, {self, work, [this](std::uint64_t steps) { return miscomputes(steps); },
-                      [this] { passed_.notify_all(); }});
+                      [this] { passed_.notify_all(); }, work_[self]});
 }
 
 void JobScenario::run_agent() {

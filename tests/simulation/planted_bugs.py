@@ -95,7 +95,7 @@ SCRIPT_BUGS = {
     "a follower gets the snapshot that is meant for another": [
         ("teson/train/script/feed.cpp", "!std::exchange(reader.needs_snapshot, false)", "false")],
     "the log leaves out rounds without a gradient": [
-        ("teson/train/script/rounds.cpp", "catch_up_.log(values, nullptr);", "")],
+        ("teson/train/script/rounds.cpp", "if (!stopped_) TESON_TRY_VOID(catch_up_.log(values));", "")],
     "the log is lost with its epoch": [
         ("teson/train/script/feed.cpp", "  readers_.clear();", "  readers_.clear(); is_open_ = false;")],
     "a follower goes on with another leader's log": [
@@ -110,6 +110,14 @@ SCRIPT_BUGS = {
          "gradients_.drop_lane(); own_values_.clear();")],
     "only the last item of a lane is in the gradient": [
         ("teson/train/script/script_replica.cpp", "first = values.empty();", "first = true;")],
+    "a replacement need not reproduce the witness's gradient": [
+        ("teson/train/script/catch_up.cpp", "if (!logged.gradient.empty())", "if (false)")],
+    "a replacement need not reproduce the witness's update": [
+        ("teson/train/script/catch_up.cpp", "if (!leaders_state_.empty())", "if (false)")],
+    "a replacement that refuses ends the run": [
+        ("teson/cluster/control/resizer.cpp", "!is_added && !has_survivors", "!is_added")],
+    "a worker that spins is waited for": [
+        ("teson/quorum/script_watch.cpp", "if (!is_overdue ||", "if (true ||")],
 }
 
 

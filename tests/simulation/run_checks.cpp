@@ -37,7 +37,7 @@ class Checks {
     const auto gives_weights = [&](std::uint64_t process) {
       return script_weights_sha256(calls, process) == end_.weights_sha256;
     };
-    if (std::ranges::none_of(script.first_leaders(), gives_weights))
+    if (std::ranges::none_of(script.first_leaders(), gives_weights) && !has_told_of_doubt())
       fault("the weights are not those of the script in one process");
     std::erase_if(calls, [](const auto& call) { return call.kind != ScriptCall::Kind::step; });
     check_end(std::ssize(calls));
@@ -48,6 +48,15 @@ class Checks {
 
  private:
   void fault(std::string text) { faults_.push_back(std::move(text)); }
+
+  // A host that miscomputes cannot be found while no other takes part, but the run must say so.
+  bool has_told_of_doubt() const {
+    const auto events = job::read_event_records(paths_.events());
+    const auto tells = [](const job::EventRecord& event) {
+      return event.cause.find("were not audited, which takes") != std::string::npos;
+    };
+    return !expected_.audits_pass && events && std::ranges::any_of(*events, tells);
+  }
 
   void check_end(std::int64_t steps) {
     if (end_.step != steps) fault(fmt::format("it ended after step {} of {}", end_.step, steps));

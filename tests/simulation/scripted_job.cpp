@@ -21,6 +21,11 @@ constexpr Duration script_pause = std::chrono::seconds(70);
 constexpr Duration lateness_max = std::chrono::milliseconds(200);
 constexpr std::uint64_t entry_items_max = 24;
 
+[[noreturn]] void spin(Duration& cpu_time) {
+  for (constexpr std::chrono::seconds slice(1);; cpu_time += slice)
+    sleep_for(slice);
+}
+
 }  // namespace
 
 ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, bool is_brief)
@@ -48,6 +53,17 @@ ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, 
   config = *parsed;
 }
 
+void ScriptedJob::draw_flaw(std::uint64_t seed, job::Config& config) {
+  CounterRandom random({seed, 13});
+  if (random.below(4) == 0) {
+    lost_ = static_cast<LostState>(1 + random.below(3));
+    config.cluster.audit_cost = job::ClusterSection().audit_cost;
+  } else if (random.below(16) == 0 && config.cluster.replicas > 1 && !has_late_workers_ &&
+             config.train.steps == job::steps_unknown) {
+    items_until_spin_ = random.below(static_cast<std::uint64_t>(steps_));
+  }
+}
+
 Duration ScriptedJob::first_step_delay() const {
   return has_late_workers_ ? quorum::Bounds().forming_grace() : Duration();
 }
@@ -61,11 +77,14 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
   ScriptHost host;
   host.process = static_cast<std::uint64_t>(worker.process);
   host.work = [&](const ScriptCall& call, const train::Item& item) {
+    if (spins() && (*items_until_spin_)-- == 0) spin(worker.cpu_time);
     worker.work(item.index);
     if (&call == &calls_.front()) first_leaders_.insert(host.process);
-    if (call.kind == ScriptCall::Kind::step && !item.is_audit) ++step_items_;
+    if (call.kind == ScriptCall::Kind::step && !item.is_audit && !rank.rounds().stopped())
+      ++step_items_;
   };
   host.miscomputes = worker.miscomputes;
+  host.lost = lost_;
   host.pause = [this] { pause(); };
   host.reached = [&](ScriptHost::Moment moment) {
     Visits& visits = visits_.at(static_cast<std::size_t>(moment));

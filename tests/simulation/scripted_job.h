@@ -24,6 +24,11 @@ class ScriptedJob {
   /// pause, and its first sessions may have a limit of steps. `random` outlives this.
   ScriptedJob(CounterRandom& random, job::Config& config, int hosts, bool is_brief);
 
+  /// In some seeds, replacements lack state. In others, one worker spins for ever while nothing
+  /// else goes wrong.
+  void draw_flaw(std::uint64_t seed, job::Config& config);
+  bool spins() const { return items_until_spin_.has_value(); }
+
   /// Comes first in a worker. Some are so late that the others begin without them.
   void delay_start() const;
   Duration first_step_delay() const;
@@ -32,6 +37,7 @@ class ScriptedJob {
     std::function<void(std::size_t item)> work;  ///< takes the time of an item
     std::function<bool(std::uint64_t steps)> miscomputes;
     std::function<void()> on_moment;
+    Duration& cpu_time;
   };
   [[noreturn]] void run(worker::ScriptRank& rank, const Worker& worker);
 
@@ -59,6 +65,8 @@ class ScriptedJob {
   std::int64_t steps_;
   ScriptCalls calls_;
   bool has_late_workers_ = false;
+  LostState lost_ = LostState::none;
+  std::optional<std::int64_t> items_until_spin_;
   std::optional<Instant> pause_end_;
   bool has_latecomer_ = false;  ///< to the pause
   int paused_throughout_ = 0;

@@ -123,6 +123,8 @@ class SmallScript final : public train::Script {
       TESON_TRY(const auto all, group().concatenate(own));
       std::ranges::copy(all, std::as_writable_bytes(std::span(&state_, 1)).begin());
       host_.reached(Moment::entry);
+      if (rank_.order().others_train && rank_.rounds().is_following()) lost_ = host_.lost;
+      if (lost_ == LostState::refusal) return fail(ErrorKind::invalid, "the loop has other data");
     }
     for (; state_.call < calls_.size(); ++state_.call) {
       if (call().kind == Kind::pause) {
@@ -156,6 +158,7 @@ class SmallScript final : public train::Script {
       stir(state_.weights, value.result);
       state_.timings = mix({state_.timings, value.timing});
     }
+    if (lost_ == LostState::update && round.kind == step) ++state_.weights.back();
     host_.reached(Moment::after_round);
     return {};
   }
@@ -169,6 +172,7 @@ class SmallScript final : public train::Script {
     }
     if (begin == 0 && host_.miscomputes(static_cast<std::uint64_t>(rank_.step())))
       item.gradient[0] += 1;
+    if (lost_ == LostState::gradient) item.gradient[begin] += 1;
     if (item.listener != nullptr) item.listener->on_final(begin, end);
   }
 
@@ -183,6 +187,7 @@ class SmallScript final : public train::Script {
   } state_;
   std::vector<std::uint64_t> wave_;  ///< the items that the replica is computing
   std::vector<float> gradient_;
+  LostState lost_ = LostState::none;
 };
 
 }  // namespace

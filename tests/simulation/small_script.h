@@ -24,6 +24,9 @@ using ScriptCalls = std::vector<ScriptCall>;
 /// Steps have from one item to three times `lanes`. There is no pause.
 ScriptCalls draw_script(CounterRandom& random, std::int64_t steps, int lanes);
 
+/// What goes wrong in a replacement, because the script does not save all its state.
+enum class LostState : std::uint8_t { none, gradient, update, refusal };
+
 /// What a script's process has from its surroundings.
 struct ScriptHost {
   std::uint64_t process = 0;  ///< a number that no other has
@@ -31,6 +34,7 @@ struct ScriptHost {
   std::function<void(const ScriptCall& call, const train::Item& item)> work;
   /// Whether an item gets its gradient wrong, which follows so many steps.
   std::function<bool(std::uint64_t steps)> miscomputes;
+  LostState lost = LostState::none;
   std::function<void()> pause;
   /// Is told where the script is, so that a fault can strike there.
   enum class Moment : std::uint8_t { after_round, gradient, boundary, save, entry };

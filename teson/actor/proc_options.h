@@ -55,6 +55,7 @@ struct ProcOptions {
   /// For HostMesh::spread_procs: so many neighbouring ranks stay on one host even if their row
   /// does not. It divides the ranks of a row.
   std::size_t ranks_together = 1;
+  std::string heartbeat_advice{};  ///< appended to the cause of a process that is ended as silent
 };
 
 /// The end of one process of a mesh.

@@ -51,6 +51,7 @@ struct SystemOptions {
   std::size_t relay_bytes_min = std::size_t{64} << 10;
   /// What starts the processes of this_host. Null: the operating system.
   std::shared_ptr<detail::Launcher> launcher;
+  std::string host_heartbeat_advice{};  ///< ProcOptions::heartbeat_advice, for host agents
 };
 
 inline constexpr int unhandled_exit_code = 114;

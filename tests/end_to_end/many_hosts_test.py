@@ -40,6 +40,7 @@ def hosts_may_be_cut_off_and_lost(case):
         cut, lost = cluster.working()[:2]
         cluster.cut(cut)
         run.wait_text(" is back")
+        run.wait_text("its machine cannot be reached (raise cluster.heartbeat_ms to wait longer)")
         wait_step_of(run, 3)
         # Now none stands by, so the other two must go on alone.
         cluster.kill(lost)

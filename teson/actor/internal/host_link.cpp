@@ -84,7 +84,9 @@ HostLink::HostLink(Runtime& runtime, std::uint64_t number, LinkHello hello)
       number_(number),
       id_(runtime.next_proc++),
       hello_(std::move(hello)),
-      options_{.name = "hosts", .heartbeat = runtime.options.host_heartbeat} {}
+      options_{.name = "hosts",
+               .heartbeat = runtime.options.host_heartbeat,
+               .heartbeat_advice = runtime.options.host_heartbeat_advice} {}
 
 std::optional<Error> HostLink::gone() const {
   std::lock_guard lock(mutex_);

@@ -223,8 +223,8 @@ void RemoteProc::beat() {
   if (silent_beats_ >= silent_beats_max) {
     return end_because(
         fmt::format("it has given no sign of life for {:.1f} s: it was stopped, its I/O thread is "
-                    "blocked, or its machine cannot be reached",
-                    silent_beats_max * to_seconds(options_.heartbeat)));
+                    "blocked, or its machine cannot be reached{}",
+                    silent_beats_max * to_seconds(options_.heartbeat), options_.heartbeat_advice));
   }
   (void)send(Kind::ping, {});
   pinged_ = progress_.sent;

@@ -159,12 +159,11 @@ Result<void> Controller::start() {
   actor::SystemOptions options;
   options.on_actor_failure = queue_.relay(&Controller::on_actor_failure, this);
   options.on_host_lost = queue_.relay([this](const std::string& why) {
-    if (run_.is_ending) return;
-    const bool was_silent = why.find("no sign of life") != std::string::npos;
-    run_.journal.warning(was_silent ? fmt::format("{} ({})", why, quorum::timeout_advice) : why);
+    if (!run_.is_ending) run_.journal.warning(why);
   });
   options.launcher = options_.launcher;
   options.host_heartbeat = run_.timeouts().ping();
+  options.host_heartbeat_advice = fmt::format(" ({})", quorum::timeout_advice);
   workers_.open_system(std::move(options));
   parts_.resizer.restore_size(options_.check_size);
   serve_admin();

@@ -24,6 +24,10 @@ thread_local std::stop_token bucket_stop;
 
 class BucketDisk final : public SystemDisk {
  public:
+  // Each file is one request, so that no multipart upload can be left behind.
+  Traits traits() const override {
+    return {.has_folders = false, .verifies_writes = true, .file_bytes_max = 64U << 20};
+  }
   Result<std::uint64_t> free_bytes(const fs::path& /*folder*/) override {
     return std::numeric_limits<std::int64_t>::max();
   }
@@ -41,6 +45,10 @@ class BucketDisk final : public SystemDisk {
     return tell("move", from, {{"to", to.string()}});
   }
   Result<void> remove(const fs::path& path) override { return tell("remove", path, {}); }
+  Result<void> touch(const fs::path& path) override { return tell("write", path, {{"text", ""}}); }
+  Result<bool> discard(const fs::path& path) override {
+    return remove(path).map([] { return true; });
+  }
 
  private:
   static Result<void> tell(const char* action, const fs::path& url, nlohmann::json request) {

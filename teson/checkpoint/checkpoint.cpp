@@ -11,7 +11,6 @@
 #include "teson/base/hash.h"
 #include "teson/base/pages.h"
 #include "teson/base/random.h"
-#include "teson/base/url.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/files.h"
 #include "teson/checkpoint/manifest.h"
@@ -27,8 +26,6 @@ namespace {
 constexpr std::uint64_t free_bytes_spare = 1U << 20;
 /// How often a folder that others change is listed again.
 constexpr int list_attempts_max = 5;
-/// Each is one request, so that no multipart upload can be left behind.
-constexpr std::uint64_t object_bytes_max = 64U << 20;
 
 /// Everybody's value, by rank. Returns well on all of the team or on none.
 template <typename T>
@@ -131,7 +128,7 @@ Result<std::uint64_t> write_file_of(Disk& disk, const fs::path& path, const Shar
   return write_shard(disk, path, header, copy, stop);
 }
 
-/// Writes the files that hold this rank's parts, and reads them back. A bucket checks its uploads.
+/// Writes the files that hold this rank's parts, and reads them back.
 Result<Written> write_parts(Disk& disk, const fs::path& folder, const Manifest& manifest,
                             std::span<const Section> sections,
                             const std::vector<std::vector<Part>>& parts, int rank,
@@ -151,11 +148,11 @@ Result<Written> write_parts(Disk& disk, const fs::path& folder, const Manifest& 
       const ShardHeader header = expected_header(manifest, section, index);
       TESON_TRY(const std::uint64_t checksum,
                 write_file_of(disk, path, header, sections[number], shard.offset - begin, stop));
-      if (!is_url(path)) unverified.emplace_back(path, header, checksum);
+      unverified.emplace_back(path, header, checksum);
       written[number].push_back(checksum);
     }
   }
-  if (is_url(folder)) TESON_TRY_VOID(disk.sync_folder(folder));
+  if (disk.traits().verifies_writes) return disk.sync_folder(folder).map([&] { return written; });
   // Only now, since training may be waiting for the state that it has lent.
   for (const auto& [path, header, checksum] : unverified) {
     TESON_TRY(const ShardReader file, ShardReader::open(path, header, checksum));
@@ -200,8 +197,8 @@ bool is_gone(const fs::path& path) {
   return is_present(path) == false;
 }
 
-bool is_removed(const fs::path& checkpoint) {
-  return is_gone(is_url(checkpoint) ? checkpoint / manifest_file_name : checkpoint);
+bool is_removed(const Disk& disk, const fs::path& checkpoint) {
+  return is_gone(disk.traits().has_folders ? checkpoint : checkpoint / manifest_file_name);
 }
 
 /// Opens a published one and compares what it says with what its folder is called.
@@ -305,29 +302,6 @@ bool may_be_best(const std::vector<Candidate>& candidates, std::size_t at, std::
   return std::cmp_less(std::ranges::count_if(candidates, is_better), count);
 }
 
-/// A run that resumes from this one must not roll back further, since older ones are about to go.
-Result<void> mark_audited(Disk& disk, const Candidate& candidate) {
-  if (candidate.audited_step == candidate.step()) return {};
-  const fs::path mark = candidate.entry.path / audited_file_name;
-  if (is_url(mark)) return write_text(mark, "");
-  // Another writer may have been quicker, here or in removing the checkpoint.
-  const auto made = disk.create(mark);
-  if (made) return disk.sync_folder(candidate.entry.path);
-  if (is_gone(mark) && !is_gone(candidate.entry.path)) return fail(made.error());
-  return {};
-}
-
-/// False if another writer was quicker.
-Result<bool> discard(Disk& disk, const fs::path& path) {
-  if (is_url(path)) return disk.remove(path).map([] { return true; });
-  const fs::path aside = removing_name(path);
-  const auto renamed = disk.rename(path, aside);
-  if (!renamed && is_gone(path)) return false;
-  TESON_TRY_VOID(renamed);
-  TESON_TRY_VOID(remove_tree(disk, aside));
-  return true;
-}
-
 Failure all_damaged(const fs::path& root, const std::vector<Skipped>& skipped) {
   const auto& newest = skipped.front();
   return fail(
@@ -360,7 +334,7 @@ void StateCopy::add(Section section) {
 
 Store::Store(fs::path root, Disk& disk, Options options)
     : root_(std::move(root)), disk_(disk_of(root_, disk)), options_(options) {
-  if (is_url(root_)) options_.shard_bytes = std::min(options_.shard_bytes, object_bytes_max);
+  options_.shard_bytes = std::min(options_.shard_bytes, disk_.traits().file_bytes_max);
   TESON_CHECK(options_.shard_bytes > 0 && options_.block_bytes > 0 &&
                   options_.block_bytes <= block_bytes_max,
               options_.shard_bytes, options_.block_bytes);
@@ -389,13 +363,13 @@ Result<fs::path> Store::write(const Meta& meta, std::span<const Section> section
   if (published) return root_ / folder_name(id);
   // A removal that fails too leaves a folder that no reader looks at; clean_stale takes it later.
   // In a bucket, another writer may have published the same folder.
-  if (!is_url(folder)) (void)remove_tree(disk_, folder);
+  if (disk_.traits().has_folders) (void)remove_tree(disk_, folder);
   return fail(published.error());
 }
 
 Result<void> Store::commit(const fs::path& folder, const Manifest& manifest,
                            const WriteTeam& team) const {
-  if (!is_url(folder)) {
+  if (disk_.traits().has_folders) {
     TESON_TRY_VOID(write_manifest(disk_, folder, manifest));
     return publish(folder, manifest.meta);
   }
@@ -405,7 +379,7 @@ Result<void> Store::commit(const fs::path& folder, const Manifest& manifest,
 }
 
 Result<PartialFolder> Store::begin(Id id, const Manifest& manifest) const {
-  if (!is_url(root_)) TESON_TRY_VOID(make_folders(root_));
+  if (disk_.traits().has_folders) TESON_TRY_VOID(make_folders(root_));
   // A writer of an earlier history, or another run in the same folder: its checkpoint would count
   // as old, and go, the moment it is written.
   TESON_TRY(const auto entries, list());
@@ -416,12 +390,12 @@ Result<PartialFolder> Store::begin(Id id, const Manifest& manifest) const {
                             entries.front().path.string(), id.incarnation));
   }
   TESON_TRY_VOID(check_room(disk_, root_, manifest));
-  if (!is_url(root_)) return make_partial(disk_, root_, id);
+  if (disk_.traits().has_folders) return make_partial(disk_, root_, id);
   const fs::path folder = root_ / folder_name(id);
   TESON_TRY(const bool is_there, is_written(folder, manifest.meta, Verify::sizes));
   if (is_there) return PartialFolder();
   // The marks of a damaged one of this name must not count for the new one.
-  if (!is_removed(folder) || !is_gone(folder / damaged_manifest_name))
+  if (!is_removed(disk_, folder) || !is_gone(folder / damaged_manifest_name))
     TESON_TRY_VOID(disk_.remove(folder));
   return PartialFolder{folder, {}};
 }
@@ -446,8 +420,9 @@ Result<std::vector<Entry>> Store::list() const {
   TESON_TRY(const auto names, list_folder(root_));
   for (const auto& [name, bytes] : names) {
     const auto id = parse_folder_name(name);
+    if (!id) continue;
     TESON_TRY(const bool is_published,
-              id&& is_url(root_) ? is_present(root_ / name / manifest_file_name) : id.has_value());
+              disk_.traits().has_folders ? true : is_present(root_ / name / manifest_file_name));
     if (is_published) entries.push_back({*id, root_ / name});
   }
   std::sort(entries.begin(), entries.end(), [](const auto& a, const auto& b) {
@@ -467,7 +442,7 @@ Result<Newest> Store::newest_complete(const std::stop_token& stop, Verify what) 
         newest.checkpoint = std::move(*reader);
         return newest;
       }
-      changed = is_removed(entry.path);
+      changed = is_removed(disk_, entry.path);
       if (changed) break;
       if (!is_damage(reader.error())) return fail(reader.error());
       newest.skipped.push_back({entry.path, reader.error().message});
@@ -493,7 +468,7 @@ Result<std::vector<Entry>> Store::best() const {
 }
 
 Result<fs::path> Store::set_aside(const fs::path& path) const {
-  if (is_url(path)) {
+  if (!disk_.traits().has_folders) {
     TESON_TRY_VOID(disk_.rename(path / manifest_file_name, path / damaged_manifest_name));
     return path;
   }
@@ -513,13 +488,15 @@ Result<std::vector<fs::path>> Store::remove_old(std::size_t keep, Verify newest)
   TESON_TRY(const auto candidates, candidates_in(*this, newest));
   const std::size_t before_trouble = before_skips(candidates, keep - 1);
   const std::size_t audited = newest_audited(candidates);
-  if (audited < candidates.size()) TESON_TRY_VOID(mark_audited(disk_, candidates[audited]));
+  // A run that resumes from that one must not roll back further, since older ones are about to go.
+  if (audited < candidates.size() && candidates[audited].audited_step != candidates[audited].step())
+    TESON_TRY_VOID(disk_.touch(candidates[audited].entry.path / audited_file_name));
   std::vector<fs::path> removed;
   for (std::size_t i = keep; i < candidates.size(); ++i) {
     if (i == before_trouble || i == audited || i == before_spike(candidates)) continue;
     if (may_be_best(candidates, i, options_.keep_best)) continue;
     const fs::path& path = candidates[i].entry.path;
-    TESON_TRY(const bool discarded, discard(disk_, path));
+    TESON_TRY(const bool discarded, disk_.discard(path));
     if (discarded) removed.push_back(path);
   }
   if (!removed.empty()) TESON_TRY_VOID(disk_.sync_folder(root_));
@@ -549,7 +526,7 @@ Result<std::vector<fs::path>> Store::make_room(std::uint64_t bytes) const {
     }
     const Candidate doomed = candidates[oldest];
     candidates.erase(candidates.begin() + static_cast<std::ptrdiff_t>(oldest));
-    TESON_TRY_VOID(discard(disk_, doomed.entry.path).map([](bool) {}));
+    TESON_TRY_VOID(disk_.discard(doomed.entry.path).map([](bool) {}));
     removed.push_back(doomed.entry.path);
     free += doomed.bytes;
   }
@@ -590,11 +567,11 @@ Result<std::vector<fs::path>> Store::clean_stale() const {
 }
 
 Result<void> Store::remove_abandoned_uploads(Id before) const {
-  if (!is_url(root_)) return {};
+  if (disk_.traits().has_folders) return {};
   TESON_TRY(const auto names, list_folder(root_));
   for (const auto& [name, bytes] : names) {
     const auto id = parse_folder_name(name);
-    if (id && *id < before && is_removed(root_ / name) &&
+    if (id && *id < before && is_removed(disk_, root_ / name) &&
         is_gone(root_ / name / damaged_manifest_name))
       TESON_TRY_VOID(disk_.remove(root_ / name));
   }
@@ -602,7 +579,7 @@ Result<void> Store::remove_abandoned_uploads(Id before) const {
 }
 
 Result<void> Store::probe() const {
-  if (is_url(root_)) return {};
+  if (!disk_.traits().has_folders) return {};
   // Under the names that clean_stale knows.
   const auto folder = make_partial(disk_, root_, {});
   if (!folder) return fail(folder.error().in("checkpoint.dir cannot be written"));

@@ -10,9 +10,26 @@
 #include <sys/statvfs.h>
 
 #include "teson/base/file.h"
+#include "teson/checkpoint/files.h"
+#include "teson/checkpoint/names.h"
 
 namespace teson::checkpoint {
 namespace fs = std::filesystem;
+
+Result<void> Disk::touch(const fs::path& path) {
+  const auto made = create(path);
+  if (made) return sync_folder(path.parent_path());
+  if (is_present(path) == true || is_present(path.parent_path()) == false) return {};
+  return fail(made.error());
+}
+
+Result<bool> Disk::discard(const fs::path& path) {
+  const fs::path aside = removing_name(path);
+  const auto renamed = rename(path, aside);
+  if (!renamed && is_present(path) == false) return false;
+  TESON_TRY_VOID(renamed);
+  return remove_tree(*this, aside).map([] { return true; });
+}
 
 Result<std::uint64_t> SystemDisk::free_bytes(const fs::path& folder) {
   struct statvfs info{};

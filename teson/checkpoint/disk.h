@@ -15,7 +15,14 @@ namespace teson::checkpoint {
 /// damage the files. Threads: any.
 class Disk {
  public:
+  struct Traits {
+    bool has_folders = true;       ///< if not, its manifest publishes a checkpoint, not a rename
+    bool verifies_writes = false;  ///< by the end of sync_folder, so that files are not read back
+    std::uint64_t file_bytes_max = UINT64_MAX;
+  };
+
   virtual ~Disk() = default;
+  virtual Traits traits() const { return {}; }
   /// Bytes an unprivileged process can still write in the file system of `folder`.
   virtual Result<std::uint64_t> free_bytes(const std::filesystem::path& folder) = 0;
   /// A folder that must not exist yet; its parent must.
@@ -31,6 +38,11 @@ class Disk {
                               const std::filesystem::path& to) = 0;
   /// A file, or an empty folder. One that is already gone is no error.
   virtual Result<void> remove(const std::filesystem::path& path) = 0;
+
+  /// Makes an empty file. It is no error if another writer has made it, or has removed its folder.
+  virtual Result<void> touch(const std::filesystem::path& path);
+  /// Removes a checkpoint, which readers see whole or not at all. False if another was quicker.
+  virtual Result<bool> discard(const std::filesystem::path& path);
 };
 
 /// The machine's own.

@@ -10,7 +10,6 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/file.h"
-#include "teson/base/url.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/checkpoint/fork.h"
@@ -137,8 +136,8 @@ class Rewinder {
     const std::uint64_t incarnation = entries.front().id.incarnation + incarnation_stride;
     TESON_TRY_VOID(
         checkpoint::fork_checkpoint(disk_, target.path, root_, incarnation, job::to_toml(config_)));
-    if (!is_url(root_)) TESON_TRY_VOID(make_folders(root_ / archive_));
     checkpoint::Disk& storage = checkpoint::disk_of(root_, disk_);
+    if (storage.traits().has_folders) TESON_TRY_VOID(make_folders(root_ / archive_));
     for (const checkpoint::Entry& entry : entries) {
       if (entry.id.step >= target.id.step)
         TESON_TRY_VOID(storage.rename(entry.path, root_ / archive_ / entry.path.filename()));

@@ -63,7 +63,7 @@ Error exec_program(const std::vector<std::string>& command) {
     argv.push_back(const_cast<char*>(argument.c_str()));
   argv.push_back(nullptr);
   std::fflush(nullptr);
-  ::execv(argv.front(), argv.data());
+  ::execvp(argv.front(), argv.data());
   return fail_errno(fmt::format("start '{}'", command.front()), errno).value();
 }
 

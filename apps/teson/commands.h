@@ -66,7 +66,7 @@ Result<void> write_page(const std::filesystem::path& path, const std::string& pa
 /// Says on the command line which run cluster::ask_admin is to ask.
 void add_admin_run(CLI::App& command, std::string& run);
 
-/// Replaces this process by a program, which is named by its path. Returns only on failure.
+/// Replaces this process by a program, which is found as in a shell. Returns only on failure.
 Error exec_program(const std::vector<std::string>& command);
 /// The same for `teson-worker arguments…`.
 Error exec_worker(const std::vector<std::string>& arguments);

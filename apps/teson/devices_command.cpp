@@ -159,10 +159,7 @@ Result<void> check_devices() {
 }
 
 Error exec_bench(const std::vector<std::string>& overrides) {
-  std::vector<std::string> command{
-      "/usr/bin/env", data::choose_python(""), "-c",
-      "import sys; sys.path[0] = sys.argv.pop(1); import teson.bench; teson.bench.main()",
-      data::python_package_parent()};
+  auto command = data::python_command("teson.bench");
   command.insert(command.end(), overrides.begin(), overrides.end());
   return exec_program(command);
 }

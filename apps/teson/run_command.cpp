@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <cerrno>
 #include <cstdlib>
 #include <filesystem>
 #include <memory>
@@ -9,7 +8,6 @@
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
-#include <unistd.h>
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
@@ -72,13 +70,9 @@ Result<void> exec_script(RunArguments arguments) {
     path = fmt::format("{}:{}", others, path);
   ::setenv("PYTHONPATH", path.c_str(), 1);
   ::setenv("PYTHONUNBUFFERED", "1", 0);
-  std::string python = data::choose_python("");
-  std::vector<char*> words{python.data()};
-  for (std::string& word : arguments.command)
-    words.push_back(word.data());
-  words.push_back(nullptr);
-  ::execvp(python.c_str(), words.data());
-  return fail_errno(fmt::format("start '{}' (TESON_PYTHON names another Python)", python), errno);
+  arguments.command.insert(arguments.command.begin(), data::choose_python(""));
+  const Error error = exec_program(arguments.command);
+  return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
 }
 
 int run(const RunArguments& arguments) {

@@ -46,4 +46,11 @@ std::string choose_python(const std::string& named) {
   return fs::exists(python, code) ? python.string() : "python3";
 }
 
+std::vector<std::string> python_command(const std::string& module, const std::string& named) {
+  // The working folder leaves the module path, so that a user's csv.py cannot shadow Python's.
+  const std::string path = "import sys; sys.path = [sys.argv.pop(1), *filter(None, sys.path)]; ";
+  return {choose_python(named), "-c", path + "from " + module + " import main; main()",
+          python_package_parent()};
+}
+
 }  // namespace teson::data

@@ -3,6 +3,7 @@
 #include <filesystem>
 #include <optional>
 #include <string>
+#include <vector>
 
 namespace teson::data {
 
@@ -16,5 +17,8 @@ std::filesystem::path python_package_parent();
 
 /// Returns `named`, unless that is empty or "python3"; then the installation's own interpreter.
 std::string choose_python(const std::string& named);
+
+/// The command that calls `main` of one of the package's modules in choose_python(named).
+std::vector<std::string> python_command(const std::string& module, const std::string& named = "");
 
 }  // namespace teson::data

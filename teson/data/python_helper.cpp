@@ -1,5 +1,6 @@
 #include "teson/data/python_helper.h"
 
+#include <algorithm>
 #include <array>
 #include <cerrno>
 #include <csignal>
@@ -26,11 +27,6 @@ constexpr std::size_t read_bytes = 64 << 10;
 constexpr int stop_check_ms = 50;
 constexpr int not_started = 127;
 
-// The working folder leaves the module path, so that a user's csv.py cannot shadow Python's.
-constexpr const char* program =
-    "import sys; sys.path = [sys.argv[1]] + [p for p in sys.path if p]; "
-    "from teson.prepare.server import main; main()";
-
 }  // namespace
 
 PythonHelper::PythonHelper(std::string python, std::stop_token stop)
@@ -41,14 +37,15 @@ PythonHelper::~PythonHelper() {
 }
 
 Result<void> PythonHelper::start() {
-  python_ = choose_python(python_);
+  auto command = python_command("teson.prepare.server", python_);
+  python_ = command.front();
   std::array<int, 2> ends{};
   if (::socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends.data()) != 0)
     return fail_errno("make a socket for Python", errno);
   socket_.reset(ends[0]);
   const Fd theirs(ends[1]);
-  const std::string package = python_package_parent().string();
-  const std::array<const char*, 5> words = {python_.c_str(), "-c", program, package.c_str()};
+  std::vector<char*> words(command.size() + 1);
+  std::ranges::transform(command, words.begin(), [](std::string& word) { return word.data(); });
   const pid_t parent = ::getpid();
   // A worker is too large to fork, and posix_spawn cannot tie the child's life to this thread.
   // NOLINTBEGIN(*.vfork,*.Vfork,bugprone-unsafe-functions)
@@ -59,7 +56,7 @@ Result<void> PythonHelper::start() {
       std::signal(signal, SIG_IGN);  // the parent decides what they mean
     ::dup2(theirs.get(), STDIN_FILENO);
     ::dup2(STDERR_FILENO, STDOUT_FILENO);
-    if (::getppid() == parent) ::execvp(words[0], const_cast<char* const*>(words.data()));
+    if (::getppid() == parent) ::execvp(words[0], words.data());
     ::_exit(not_started);
   }
   // NOLINTEND(*.vfork,*.Vfork,bugprone-unsafe-functions)

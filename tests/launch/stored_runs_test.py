@@ -29,6 +29,7 @@ def resume(case, name, layout, **arguments):
     expected = case.folder / "expected" / script
 
     classes = {event["cause"] for event in run.lines("events.jsonl") if event["kind"] == "hardware"}
+    assert classes, "the session has not recorded its hardware class"
     is_same_cpu = (case.folder / "expected/cpu.txt").read_text() == released_scripts.cpu_type()
     tolerance = 0 if is_same_cpu and classes <= {STORED_HARDWARE} else 1e-4
     print(f"    {name}: tolerance {tolerance}")

@@ -75,9 +75,9 @@ void RunJournal::started(const std::string& how) {
 }
 
 void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
+  if (!execution_class_) execution_class_ = device;
   if (parameters == 0 || std::exchange(model_told_, true)) return;
   utilization_ = plan::Utilization(config_, parameters, device);
-  execution_class_ = device;
   console_.message(
       fmt::format("model:  {} parameters", console::format_count(static_cast<double>(parameters))));
 }
@@ -202,8 +202,10 @@ void RunJournal::committed(const job::StepReport& report) {
                     "periodic checkpoints pause, so that --rewind finds a good one",
                     step.step));
   }
-  if (std::string cause = std::exchange(execution_class_, {}); !cause.empty())
-    write({.kind = EventKind::hardware, .step = step.step, .cause = std::move(cause)});
+  if (execution_class_ && !execution_class_->empty())
+    write({.kind = EventKind::hardware,
+           .step = step.step,
+           .cause = std::exchange(*execution_class_, {})});
   records_.write(step, report.ledger, goes_back);
   summary_.committed(step, at, goes_back);
   if (job::is_script(config_)) summary_.planned(report.steps_planned);

@@ -131,7 +131,7 @@ class RunJournal {
 
   plan::Utilization utilization_;
   bool model_told_ = false;
-  std::string execution_class_;  ///< until the session's first step has recorded it
+  std::optional<std::string> execution_class_;  ///< emptied when the first step records it
   std::uint64_t incarnation_ = 0;
   std::int64_t evaluated_ = 0;  ///< the step of the newest evaluation
   /// When and in which epoch the first attempt at the current step began.

@@ -145,7 +145,7 @@ class SmallScript final : public train::Script {
     const train::Round round{.kind = call().kind == Kind::step   ? step
                                      : call().kind == Kind::once ? once
                                                                  : map,
-                             .claims = fmt::format("call\tline {}\n", state_.call),
+                             .claims = fmt::format("call\tline {0}\nthe code\t{0}\n", state_.call),
                              .items = call().items,
                              .elements = own_elements(),
                              .steps_planned = steps,

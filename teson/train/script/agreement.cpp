@@ -25,11 +25,6 @@ std::pair<std::string_view, std::string_view> split_claim(std::string_view line)
   return {line.substr(0, tab), line.substr(std::min(tab + 1, line.size()))};
 }
 
-// An edit of the script moves its lines under a replacement, so their numbers are not compared.
-std::string_view without_line_number(std::string_view call) {
-  return call.substr(0, call.rfind(':'));
-}
-
 std::string difference(std::string_view own, std::string_view leaders) {
   const auto call = split_claim(take_line(own)).second;
   const auto other_call = split_claim(take_line(leaders)).second;
@@ -38,11 +33,11 @@ std::string difference(std::string_view own, std::string_view leaders) {
     line = take_line(own);
     other = take_line(leaders);
   }
-  if (without_line_number(call) != without_line_number(other_call) ||
-      (call != other_call && split_claim(line).first == "the code"))
-    return fmt::format("this worker is at {}, and the leader at {}", call, other_call);
-  return fmt::format("at {}, this worker differs from the leader in {}", call,
-                     split_claim(line.empty() ? other : line).first);
+  const auto name = split_claim(line.empty() ? other : line).first;
+  if (call == other_call)
+    return fmt::format("at {}, this worker differs from the leader in {}", call, name);
+  return fmt::format("this worker is at {}, and the leader at {}. They differ in {}", call,
+                     other_call, name);
 }
 
 bool is_memory_fault(const Holders& holders, const std::vector<RoundHeader>& headers,
@@ -58,8 +53,8 @@ bool is_memory_fault(const Holders& holders, const std::vector<RoundHeader>& hea
 }
 
 std::uint64_t digest_of_claims(std::string_view claims) {
-  const std::uint64_t call = hash64(without_line_number(take_line(claims)));
-  return hash64(claims, call);
+  take_line(claims);
+  return hash64(claims);
 }
 
 Error divergence(const Claims& own, const Claims& leaders, std::int64_t step, bool may_be_memory) {
@@ -83,7 +78,8 @@ Result<void> expect_agreement_within(const Group& group, const Round& round, std
 }  // namespace
 
 Claims all_claims(const Round& round) {
-  return fmt::format("{}the number of items\t{}\nthe items\t{}\n", round.claims, round.items.size(),
+  return fmt::format("{}the kind of call\t{}\nthe number of items\t{}\nthe items\t{}\n",
+                     round.claims, static_cast<int>(round.kind), round.items.size(),
                      hash64(std::as_bytes(std::span(round.items))));
 }
 

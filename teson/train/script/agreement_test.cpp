@@ -70,8 +70,15 @@ TEST_F(AgreementTest, a_worker_at_another_call_is_told_both_places) {
 TEST_F(AgreementTest, a_call_that_has_only_moved_in_its_file_is_the_same) {
   other_.round.claims = "call\ttrain.py:9\nthe code\tf()\n";
   EXPECT_EQ(claims_digest(other_.round), claims_digest(leader_.round));
-  other_.round.claims = "call\tother.py:7\nthe code\tf()\n";
-  EXPECT_NE(claims_digest(other_.round), claims_digest(leader_.round));
+  other_.round.claims += "the file\tother.py\n";
+  leader_.round.claims += "the file\ttrain.py\n";
+  EXPECT_THAT(refusal(), testing::HasSubstr("They differ in the file."));
+}
+
+TEST_F(AgreementTest, a_stop_is_not_the_end) {
+  leader_.round = {.kind = Round::Kind::stop, .claims = "call\ta stop\n"};
+  other_.round = {.kind = Round::Kind::end, .claims = "call\tthe end\n"};
+  EXPECT_THAT(refusal(), testing::HasSubstr("is at the end, and the leader at a stop."));
 }
 
 TEST_F(AgreementTest, other_items_are_named) {

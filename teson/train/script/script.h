@@ -15,7 +15,8 @@
 namespace teson::train {
 
 /// What workers must agree on: lines of a name, a tab and a value, in the same order everywhere.
-/// Those of a round begin with "call", whose value is a place in the script.
+/// Those of a round begin with "call", a place in the script. That is only for messages, since an
+/// edit of the script moves its lines under a replacement.
 using Claims = std::string;
 /// What the items of a round have returned, in their order. Only the script can read them.
 using Values = std::vector<std::string>;

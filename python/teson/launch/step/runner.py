@@ -183,4 +183,5 @@ class StepRunner:
 def _claims(kind: RoundKind) -> dict[str, Any]:
     """Returns what the workers compare to know that they have reached the same call."""
     frame = caller()
-    return {"call": f"job.{kind.name}() at {location(frame)}", "the code": source_line(frame)}
+    call, file = f"job.{kind.name}() at {location(frame)}", frame.f_code.co_filename.split("/")[-1]
+    return {"call": call, "the file": file, "the code": source_line(frame)}

@@ -309,7 +309,7 @@ job::StepReport Trainer::report_of(const StepOutcome& update) const {
   record.learning_rate = update.learning_rate;
   record.gradient_norm = update.gradient_norm;
   record.gradient_digest = hash64(std::as_bytes(std::span(square_sums_)));
-  record_routing(update.routing, replica_.shard().experts(), record);
+  record_routing<float>(update.routing, replica_.shard().experts(), record);
   record.seconds = seconds;
   record.replicas = static_cast<int>(epoch().members.size());
   record.epoch = static_cast<std::uint64_t>(epoch().epoch);

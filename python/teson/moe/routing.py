@@ -5,7 +5,6 @@ from __future__ import annotations
 import fnmatch
 import functools
 import importlib
-import math
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -86,18 +85,6 @@ def _watch_loss(file_name: str) -> None:
         setattr(file, _AUXILIARY_LOSS, watched)
 
 
-def _counts_by_layer(totals: torch.Tensor, layers: list[Any]) -> dict[Any, torch.Tensor]:
-    return dict(zip(layers, torch.split(totals[2:], [layer.num_experts for layer in layers])))
-
-
-def figures(totals: torch.Tensor, layers: list[Any]) -> tuple[float, float, float]:
-    """The mean auxiliary loss, and the highest and lowest load, as in train::record_routing."""
-    loads = [n / n.mean() for n in _counts_by_layer(totals.double(), layers).values() if n.any()]
-    most = max((float(each.max()) for each in loads), default=math.nan)
-    least = min((float(each.min()) for each in loads), default=math.nan)
-    return float(totals[0] / totals[1]), most, least
-
-
 def excess(counts: torch.Tensor, bias: torch.Tensor) -> torch.Tensor:
     """Positive where an expert has more than an even share of the tokens."""
     return (counts * len(counts) - counts.sum()).view(bias.shape).to(bias.device)
@@ -136,7 +123,7 @@ def no_bias() -> InputError:
 
 
 def counts_to_balance(totals: torch.Tensor, layers: list[Any]) -> dict[Any, torch.Tensor]:
-    counts = _counts_by_layer(totals, layers)
+    counts = dict(zip(layers, torch.split(totals[2:], [layer.num_experts for layer in layers])))
     if not any(each.any() for each in counts.values()):
         raise InputError(
             "train.router_bias_rate is set, but no tokens were counted, as under torch.compile or "

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -56,7 +55,9 @@ struct StepFigures {
   double loss = 0, learning_rate = 0, gradient_norm = 0;
   std::int64_t tokens = 0;
   std::uint64_t gradient_digest = 0;
-  double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
+  const double* routing = nullptr;  ///< as Totals::routing; valid until the next call of the script
+  const std::size_t* experts = nullptr;  ///< their number in each layer
+  std::size_t layers = 0;
 };
 
 /// What Script::save has written, by rank of the replica. A learner gets only its own part.

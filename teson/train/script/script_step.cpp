@@ -8,6 +8,7 @@
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/quorum/deal.h"
+#include "teson/train/state/routing.h"
 
 namespace teson::train {
 
@@ -148,7 +149,7 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
   state.chain = quorum::chain_next(state.chain, outcome);
   state.tokens += figures.tokens;
   const quorum::EpochRecord& epoch = holders_.epoch();
-  const job::StepRecord record{
+  job::StepRecord record{
       .step = state.step,
       .loss = figures.loss,
       .tokens = state.tokens,
@@ -158,10 +159,9 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
       .seconds = seconds,
       .replicas = static_cast<int>(epoch.members.size()),
       .epoch = static_cast<std::uint64_t>(epoch.epoch),
-      .gradient_digest = figures.gradient_digest,
-      .router_aux_loss = figures.router_aux_loss,
-      .expert_load_max = figures.expert_load_max,
-      .expert_load_min = figures.expert_load_min};
+      .gradient_digest = figures.gradient_digest};
+  const std::span experts(figures.experts, figures.layers);
+  record_routing(std::span(figures.routing, routing_elements(experts)), experts, record);
   has_diverged_ = record.has_diverged();
   if (options_.events.committed) {
     options_.events.committed({options_.replica, committed, epoch.incarnation, record, ledger_,

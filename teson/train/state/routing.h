@@ -11,7 +11,8 @@ namespace teson::train {
 std::size_t routing_elements(std::span<const std::size_t> experts);
 
 /// Fills in the router's figures from a step's Totals::routing. Layers without tokens do not count.
-void record_routing(std::span<const float> routing, std::span<const std::size_t> experts,
+template <typename Number>
+void record_routing(std::span<const Number> routing, std::span<const std::size_t> experts,
                     job::StepRecord& record);
 
 }  // namespace teson::train

@@ -13,7 +13,7 @@ TEST(Routing, loads_are_relative_to_an_even_share_of_their_own_layer) {
   const std::array<float, 10> routing{9, 3, 10, 2, 2, 2, 0, 0, 100, 700};
   ASSERT_EQ(routing_elements(experts), routing.size());
   job::StepRecord record;
-  record_routing(routing, experts, record);
+  record_routing<float>(routing, experts, record);
   EXPECT_EQ(record.router_aux_loss, 3);
   EXPECT_EQ(record.expert_load_max, 2.5);
   EXPECT_EQ(record.expert_load_min, 0.25);
@@ -21,7 +21,7 @@ TEST(Routing, loads_are_relative_to_an_even_share_of_their_own_layer) {
 
 TEST(Routing, a_step_without_tokens_or_auxiliary_loss_has_no_figures) {
   job::StepRecord record;
-  record_routing(std::array<float, 4>{}, std::array<std::size_t, 1>{2}, record);
+  record_routing<float>(std::array<float, 4>{}, std::array<std::size_t, 1>{2}, record);
   EXPECT_TRUE(std::isnan(record.router_aux_loss) && std::isnan(record.expert_load_max));
 }
 

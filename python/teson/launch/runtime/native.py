@@ -39,9 +39,9 @@ class StepMetrics(ctypes.Structure):
         ("gradient_norm", c_double),
         ("tokens", c_int64),
         ("gradient_digest", c_uint64),
-        ("router_aux_loss", c_double),
-        ("expert_load_max", c_double),
-        ("expert_load_min", c_double),
+        ("routing", c_pointer),
+        ("experts", c_pointer),
+        ("layers", c_size_t),
     ]
 
 

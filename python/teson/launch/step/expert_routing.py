@@ -44,12 +44,13 @@ class ExpertRouting:
             )
         _layers.update(self.layers)
 
-    def take(self, by_item: list[Any]) -> tuple[float, ...]:
-        """Takes the items' Routing.totals, and returns the router's figures."""
+    def take(self, by_item: list[Any]) -> tuple[int, ...]:
+        """Sums the items' Routing.totals, and returns the last three fields of StepMetrics."""
         if not self.layers:
             return ()
-        self._totals = torch.stack(by_item).double().sum(0)
-        return routing.figures(self._totals, self.layers)
+        self._totals = torch.stack(by_item).double().sum(0).cpu()
+        self._sizes = torch.tensor([layer.num_experts for layer in self.layers], device="cpu")
+        return self._totals.data_ptr(), self._sizes.data_ptr(), len(self.layers)
 
     @torch.no_grad()
     def balance(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import math
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
@@ -47,9 +46,9 @@ class StepMetrics(NamedTuple):
     gradient_norm: float
     tokens: int
     gradient_digest: int
-    router_aux_loss: float = math.nan
-    expert_load_max: float = math.nan
-    expert_load_min: float = math.nan
+    routing_address: int = 0
+    experts_address: int = 0
+    layers: int = 0
 
 
 @dataclasses.dataclass

@@ -106,8 +106,8 @@ SCRIPT_BUGS = {
     "a worker from a checkpoint of the running step is no learner": [
         ("teson/train/script/script_replica.cpp", "state_.chain = mix({state_.chain});", "")],
     "the values of an interrupted step are forgotten": [
-        ("teson/train/script/script_step.cpp", "gradients_.drop_lane();",
-         "gradients_.drop_lane(); own_values_.clear();")],
+        ("teson/train/script/script_step.cpp", "ScriptStep::begin_epoch() {",
+         "ScriptStep::begin_epoch() { own_values_.clear();")],
     "only the last item of a lane is in the gradient": [
         ("teson/train/script/script_replica.cpp", "first = values.empty();", "first = true;")],
     "a replacement need not reproduce the witness's gradient": [

@@ -1,0 +1,40 @@
+"""Calls a function as soon as a module has been imported."""
+
+from __future__ import annotations
+
+import importlib.abc
+import importlib.util
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Callable
+
+
+class AfterImport(importlib.abc.MetaPathFinder):
+    """Calls each hook with the module of its name, as soon as that has been imported."""
+
+    def __init__(self, hooks: dict[str, Callable[[Any], None]]) -> None:
+        self._hooks = {name: hook for name, hook in hooks.items() if name not in sys.modules}
+        self._finding: set[str] = set()
+        sys.meta_path.insert(0, self)
+        for name in hooks.keys() - self._hooks.keys():
+            hooks[name](sys.modules[name])
+
+    def find_spec(self, name: str, *_: Any, **__: Any) -> ModuleSpec | None:
+        if name not in self._hooks or name in self._finding:
+            return None
+        self._finding.add(name)
+        try:
+            spec: Any = importlib.util.find_spec(name)
+        finally:
+            self._finding.remove(name)
+        if spec is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_adapt(module: ModuleType) -> None:
+            execute(module)
+            self._hooks.pop(name, lambda _: None)(module)
+
+        spec.loader.exec_module = execute_and_adapt
+        return spec  # type: ignore[no-any-return]

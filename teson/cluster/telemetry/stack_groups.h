@@ -1,0 +1,17 @@
+#pragma once
+
+#include <map>
+#include <set>
+#include <string>
+#include <string_view>
+
+namespace teson::cluster {
+
+/// "rank 3", or "ranks 0-2, 4".
+std::string name_ranks(const std::set<int>& ranks, std::string_view noun = "rank");
+
+/// Prints each distinct stack once, indented below the ranks that have it, with the rarest first.
+/// Stacks are compared as text, so they must not contain addresses or thread ids.
+std::string group_stacks(const std::map<int, std::string>& stacks, std::string_view noun = "rank");
+
+}  // namespace teson::cluster

@@ -20,6 +20,7 @@ using cluster::ExitStatus;
 /// Each adds one subcommand; running it sets `status` to an ExitStatus.
 void add_init(CLI::App& app, int& status);
 void add_launch(CLI::App& app, int& status);
+void add_torchrun(CLI::App& app, int& status);
 void add_train(CLI::App& app, int& status);
 void add_run(CLI::App& app, int& status);
 void add_lighthouse(CLI::App& app, int& status);
@@ -59,6 +60,14 @@ void add_overrides(CLI::App& command, std::vector<std::string>& overrides);
 
 /// The option --data of the subcommands that read a model.
 void add_prepared_folder(CLI::App& command, std::string& folder);
+
+/// If these arguments of the program are for `teson torchrun`, rewrites them for CLI11: torchrun
+/// takes underscores and abbreviations, and leaves all after the script's name to the script.
+Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::string>& words);
+
+/// Runs a host agent for the `teson torchrun` at this address, and returns its job's exit status.
+/// The secret is TESON_JOB_SECRET, or else that of the run's folder.
+int serve_torchrun_job(const std::string& address, const std::filesystem::path& run_dir);
 
 /// Writes a page for the browser, and says where it is.
 Result<void> write_page(const std::filesystem::path& path, const std::string& page);

@@ -27,6 +27,7 @@
 #include "teson/cluster/launchers/agents.h"
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/cluster/local_gpus.h"
+#include "teson/cluster/torchrun/links.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
@@ -38,11 +39,15 @@ namespace {
 constexpr std::chrono::seconds look_interval{1};
 // What --give-up ends with: like no other failure.
 constexpr int nobody_came = 3;
+// A node of `teson torchrun` waits for its controller as long as for torchrun's rendezvous.
+constexpr int job_join_s = 600;
+constexpr int job_lost_s = 60;
 
 struct HostArguments {
   std::string join;
   std::string listen;
   int give_up_s = 0;
+  std::filesystem::path job_dir;  // if it serves one job of `teson torchrun`, and ends with it
 };
 
 struct Owner {
@@ -86,14 +91,24 @@ Result<Owner> find_owner(const std::string& join) {
   return Owner{std::move(address), std::move(secret)};
 }
 
+Result<Owner> find_owner(const HostArguments& arguments) {
+  TESON_TRY(Owner owner, find_owner(arguments.join));
+  if (arguments.job_dir.empty() || !owner.secret.empty()) return owner;
+  const auto secret = job::read_secret(job::RunPaths{arguments.job_dir}.secret());
+  if (secret) return Owner{owner.address, *secret};
+  return fail(ErrorKind::failed,
+              secret.error().message + "; nodes that share no run folder need TESON_JOB_SECRET");
+}
+
 void say(const std::string& line) {
   fmt::print("teson host: {}\n", line);
   std::fflush(stdout);
 }
 
-/// `leaves`: this agent is to end; it outlives what is returned.
+/// `leaves`: this agent is to end. It and `job_status` outlive what is returned.
 Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, bool listens,
-                                                 const std::atomic<bool>& leaves) {
+                                                 const std::atomic<bool>& leaves,
+                                                 std::atomic<int>& job_status) {
   actor::HostAgentOptions options;
   TESON_TRY(options.address, net::Address::parse(owner.address));
   options.listen = listens;
@@ -101,7 +116,10 @@ Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, bool listen
   // Several nodes of SLURM's, or pods, may be one machine.
   for (const char* variable : {"SLURMD_NODENAME", cluster::pod_variable})
     if (const char* name = std::getenv(variable)) options.name = name;
-  options.serve = [&leaves](actor::Proc& proc) {
+  options.serve = [&leaves, &job_status](actor::Proc& proc) {
+    proc.serve<cluster::torchrun::JobEnd>([&](const actor::ProcContext&) {
+      return std::make_unique<cluster::torchrun::JobEnd>(job_status);
+    });
     proc.serve<cluster::HostFiles>(
         [](const actor::ProcContext&) { return std::make_unique<cluster::OwnFiles>(); });
     proc.serve<cluster::MachineHealth>([&](const actor::ProcContext&) {
@@ -150,6 +168,8 @@ int run(const HostArguments& arguments) {
 
   cluster::publish_pod_gpus();
   std::atomic<bool> leaves = false;
+  std::atomic<int> job_status = -1;
+  int give_up_s = arguments.give_up_s;
   std::unique_ptr<actor::HostServer> server;
   cluster::LostPods lost_pods;
   Owner served;
@@ -157,10 +177,10 @@ int run(const HostArguments& arguments) {
   Instant owner_seen = now();
   const timespec interval{.tv_sec = look_interval.count(), .tv_nsec = 0};
   while (!leaves || server->is_busy()) {
-    const auto owner = given ? Result<Owner>(*given) : find_owner(arguments.join);
+    const auto owner = given ? Result<Owner>(*given) : find_owner(arguments);
     if (owner && *owner != served) {
       server.reset();
-      auto started = serve(*owner, listens, leaves);
+      auto started = serve(*owner, listens, leaves, job_status);
       if (!started) return report(started.error().in(listens ? "--listen" : "--join"));
       server = std::move(*started);
       served = *owner;
@@ -171,9 +191,13 @@ int run(const HostArguments& arguments) {
     if (is_started_by_run && input_has_ended()) return ExitStatus::done;
     const bool has_owner = server && server->has_owner();
     if (has_owner) owner_seen = now();
-    if (arguments.give_up_s > 0 && now() > owner_seen + std::chrono::seconds(arguments.give_up_s)) {
-      report({ErrorKind::timed_out,
-              fmt::format("nobody to serve for {} s (--give-up)", arguments.give_up_s)});
+    if (!arguments.job_dir.empty()) {
+      if (job_status >= 0 && !has_owner) return job_status;
+      if (has_owner) give_up_s = job_lost_s;
+    }
+    if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
+      report(
+          {ErrorKind::timed_out, fmt::format("nobody to serve for {} s (--give-up)", give_up_s)});
       return nobody_came;
     }
     lost_pods.look(has_owner);
@@ -188,6 +212,10 @@ int run(const HostArguments& arguments) {
 }
 
 }  // namespace
+
+int serve_torchrun_job(const std::string& address, const std::filesystem::path& run_dir) {
+  return run(HostArguments{.join = address, .give_up_s = job_join_s, .job_dir = run_dir});
+}
 
 void add_host(CLI::App& app, int& status) {
   auto* command = app.add_subcommand(

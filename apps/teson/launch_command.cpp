@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <cctype>
 #include <filesystem>
 #include <memory>
 #include <optional>
@@ -12,7 +11,6 @@
 
 #include "apps/teson/number_range.h"
 #include "apps/teson/session_arguments.h"
-#include "teson/base/hash.h"
 #include "teson/cluster/check_script.h"
 #include "teson/job/config_keys.h"
 
@@ -25,17 +23,6 @@ struct LaunchArguments : SessionArguments {
   bool is_module = false;
   bool check = false;
 };
-
-// "train" for train.py, and "sft" for trl.scripts.sft.
-std::string default_name(const std::string& script, bool is_module) {
-  std::string name = is_module ? script.substr(script.rfind('.') + 1)
-                               : std::filesystem::path(script).stem().string();
-  const std::string whole = name;
-  std::erase_if(name, [](unsigned char c) { return std::isalnum(c) == 0 && c != '_' && c != '-'; });
-  name = name.substr(std::min(name.find_first_not_of("_-"), name.size()), 48);
-  if (name == whole && !name.empty()) return name;
-  return fmt::format("{}-{:08x}", name.empty() ? "run" : name, hash64(whole) >> 32);
-}
 
 Result<void> check_command(const std::vector<std::string>& command, bool is_module) {
   if (command.empty())

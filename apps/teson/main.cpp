@@ -59,6 +59,7 @@ int run(int argc, char** argv) {
 
   int status = apps::ExitStatus::done;
   apps::add_launch(app, status);
+  apps::add_torchrun(app, status);
   apps::add_init(app, status);
   apps::add_train(app, status);
   apps::add_run(app, status);
@@ -85,7 +86,10 @@ int run(int argc, char** argv) {
   apps::add_worker(app, status);
   if (is_unknown_command(app, argc, argv)) return apps::ExitStatus::user_error;
   try {
-    app.parse(argc, argv);
+    std::vector<std::string> words(argv + 1, argv + argc);
+    if (const auto read = apps::normalize_torchrun_words(app, words); !read)
+      return apps::report(read.error());
+    app.parse(std::vector(words.rbegin(), words.rend()));
   } catch (const CLI::ParseError& error) {
     std::ostringstream mistake;
     if (app.exit(error, std::cout, mistake) == 0) return apps::ExitStatus::done;

@@ -1,6 +1,7 @@
 #include "apps/teson/session_arguments.h"
 
 #include <algorithm>
+#include <cctype>
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
@@ -8,6 +9,7 @@
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
 #include "teson/base/enum_value.h"
+#include "teson/base/hash.h"
 #include "teson/base/parse_number.h"
 #include "teson/job/duration.h"
 
@@ -145,6 +147,16 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
           "bitflip, miscompute. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
+}
+
+std::string default_name(const std::string& script, bool is_module) {
+  std::string name = is_module ? script.substr(script.rfind('.') + 1)
+                               : std::filesystem::path(script).stem().string();
+  const std::string whole = name;
+  std::erase_if(name, [](unsigned char c) { return std::isalnum(c) == 0 && c != '_' && c != '-'; });
+  name = name.substr(std::min(name.find_first_not_of("_-"), name.size()), 48);
+  if (name == whole && !name.empty()) return name;
+  return fmt::format("{}-{:08x}", name.empty() ? "run" : name, hash64(whole) >> 32);
 }
 
 void settle(SessionArguments& arguments) {

@@ -24,6 +24,9 @@ struct SessionArguments {
 
 void add_session_options(CLI::App& command, SessionArguments& arguments);
 
+/// Of a script's run: "train" for train.py, and "sft" for trl.scripts.sft.
+std::string default_name(const std::string& script, bool is_module);
+
 /// After parsing: completes `overrides` and `session`.
 void settle(SessionArguments& arguments);
 

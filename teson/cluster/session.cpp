@@ -83,7 +83,8 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     return ExitStatus::done;
   }
 
-  journal->started(!folder.existed() ? "new" : has_checkpoint(config) ? "resumed" : "repeated");
+  const bool resumes = config.script.torchrun ? resolved->is_resumed : has_checkpoint(config);
+  journal->started(!folder.existed() ? "new" : resumes ? "resumed" : "repeated");
   for (const auto& warning : preflight_warnings(config))
     journal->warning(warning);
   job::RunEnd end;

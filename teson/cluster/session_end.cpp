@@ -5,6 +5,7 @@
 #include <string>
 
 #include <fmt/format.h>
+#include <unistd.h>
 
 #include "teson/base/file.h"
 #include "teson/cluster/installed_torch.h"
@@ -96,6 +97,8 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
                                   RunJournal& journal, const job::RunEnd& end, bool time_is_over) {
   job::Summary summary;
   const auto written = journal.finish(end, summary);
+  // As under torchrun, standard output has only what the ranks print.
+  if (config.script.torchrun) ::dup2(STDERR_FILENO, STDOUT_FILENO);
   // After a script's own usage or traceback, an empty summary would only hide it.
   if (!job::is_script(config) || end.kind != job::EndKind::failed || summary.steps > 0)
     fmt::print("{}", job::format_summary(summary));

@@ -57,6 +57,10 @@ Result<fs::path> model_python(const job::Config& config) {
 }
 
 Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled) {
+  if (config.script.torchrun) {
+    TESON_TRY(const fs::path python, model_python(config));
+    return WorkerProgram{program_folder() / "teson", {"keeper", python.string()}, {}};
+  }
   // The kernels' threads are a setting of the job, not of the shell it was started from. OpenMP
   // would bind every worker of a host to the same first core.
   std::map<std::string, std::string> environment{

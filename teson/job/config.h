@@ -213,6 +213,9 @@ struct CheckpointSection {
 struct ScriptSection {
   std::vector<std::string> command;  ///< Python's arguments; empty: the job is no script
   int lanes = 1;                     ///< the number of torchrun processes whose batch it takes
+  /// It is distributed by itself (docs/torchrun.md): one replica, whose shards are its nodes.
+  bool torchrun = false;
+  std::vector<std::string> options{};  ///< of `teson torchrun`, each as "name=value"
 };
 
 struct Config {

@@ -534,6 +534,10 @@ std::vector<ConfigKey> script_keys() {
           "Python's arguments: a script or -m MODULE, and then its own.", "no script"),
       key("script.lanes", identity, whole(1, 1 << 16), FIELD(script.lanes),
           "--lanes: a Trainer takes the global batch of this many torchrun processes."),
+      key("script.torchrun", identity, any, FIELD(script.torchrun),
+          "Set by `teson torchrun`, whose nodes are cluster.shards: docs/torchrun.md."),
+      key("script.options", free, length(0, 64), FIELD(script.options),
+          "The options of `teson torchrun`, each as name=value.", "their defaults"),
   };
 }
 

@@ -368,9 +368,11 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
   if (is_script(config)) {
     std::ranges::move(check_script_keys(config), std::back_inserter(problems));
     check_interval(config, problems);
+    if (config.script.torchrun) return problems;
     check_cluster(config, problems);
     return problems.empty() ? check_experts(config) : problems;
   }
+  if (config.script.torchrun) problems.push_back({{"script.torchrun"}, "needs script.command"});
   if (config.script.lanes != 1)
     problems.push_back({{"script.lanes"}, "is for `teson launch`; use batch.lanes"});
   check_corpus(config, problems);

@@ -92,8 +92,8 @@ Result<void> require(const Config& config, Feature feature) {
   if (is_script(config)) {
     return fail(
         ErrorKind::invalid,
-        fmt::format("a run of `teson launch` does not support {}, since its script owns the model",
-                    row.name));
+        fmt::format("a run of `teson {}` does not support {}, since its script owns the model",
+                    config.script.torchrun ? "torchrun" : "launch", row.name));
   }
   const Support support = row.kinds.at(column_of(config));
   if (support == Support::graph || support == Support::not_eager) {

@@ -8,9 +8,33 @@
 #include <fmt/format.h>
 
 namespace teson::job {
+namespace {
+
+std::vector<ConfigProblem> check_torchrun_keys(const Config& config) {
+  constexpr std::array applying = {
+      "model.python",         "batch.lanes",           "train.device",       "cluster.shards",
+      "cluster.heartbeat_ms", "cluster.grace_seconds", "checkpoint.interval"};
+  Config defaults;
+  if (config.data.vocabulary != 0) resolve(defaults);
+  defaults.train.steps = steps_unknown;
+  defaults.cluster.replicas = 1;
+  std::vector<ConfigProblem> out;
+  for (const ConfigKey& key : config_keys()) {
+    if (key.table() == "run" || key.table() == "script" ||
+        std::ranges::count(applying, key.name) > 0 || key.read(config) == key.read(defaults))
+      continue;
+    out.push_back({{key.name},
+                   "`teson torchrun` does not support this key; leave it out (docs/torchrun.md "
+                   "lists those that apply)"});
+  }
+  return out;
+}
+
+}  // namespace
 
 std::vector<ConfigProblem> check_script_keys(const Config& config) {
-  std::vector<ConfigProblem> out;
+  auto out = config.script.torchrun ? check_torchrun_keys(config) : std::vector<ConfigProblem>();
+  if (!out.empty()) return out;
   constexpr std::array applying = {"model.python",
                                    "batch.lanes",
                                    "train.steps",

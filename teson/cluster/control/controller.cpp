@@ -183,8 +183,16 @@ Result<void> Controller::start() {
     order.profile = profile_.emplace(run_.config, run_.paths, *options_.profile, system).order();
   if (job::has_validation(run_.config)) evaluation_.emplace(run_, workers_);
   if (options_.mirror != nullptr) options_.mirror->recorded(run_.journal.committed_before());
-  if (run_.config.cluster.fault_tolerance)
+  if (run_.config.script.torchrun) {
+    TESON_TRY(torchrun_, torchrun::Supervisor::open(
+                             parts_, workers_, queue_,
+                             {.loaded = std::bind_front(&StepOrder::loaded, &step_order_),
+                              .entered = std::bind_front(&Controller::on_entered, this),
+                              .committed = std::bind_front(&Controller::on_committed, this),
+                              .saved = std::bind_front(&Controller::on_checkpoint, this)}));
+  } else if (run_.config.cluster.fault_tolerance) {
     TESON_TRY_VOID(lighthouse_.start(system, workers_.hosts()));
+  }
   order.lighthouse = lighthouse_.address();
   return {};
 }
@@ -245,6 +253,7 @@ Result<void> Controller::start_workers() {
 
 Instant Controller::next_deadline() {
   Instant deadline = now() + tick_interval;
+  if (torchrun_) deadline = std::min(deadline, torchrun_->deadline());
   if (parts_.audits.waits_for_spare()) return deadline;  // restarts are due, but held back
   for (const Group& group : parts_.groups)
     deadline = std::min(deadline, group.life.deadline());
@@ -267,6 +276,7 @@ void Controller::tick() {
   parts_.supply.tick();
   restart_due();
   parts_.migration.tick();
+  if (torchrun_) torchrun_->tick();
   if (!parts_.stops.is_stopping()) injector_.inject_due();
   parts_.stops.look_at_limits();
   if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
@@ -338,6 +348,7 @@ void Controller::finish() {
     queue_.run_until(now());  // what is to be said of them
   }
   record(step_order_.release(Instant::max()));
+  if (torchrun_) torchrun_->finish();
   if (workers_.exist()) (void)parts_.audits.finish_rollback();  // or else the next session does
   parts_.audits.warn_of_unaudited_end();
   parts_.stops.refuse_futile_requeue(parts_.audits.saved_before());
@@ -373,6 +384,7 @@ void Controller::on_signal(int signal) {
   }
   if (signal == SIGINT) parts_.stops.forgo_witness();
   if (run_.is_ending) return evaluation_.reset();  // nothing else is waited for
+  if (torchrun_) torchrun_->on_signal(signal);
   parts_.stops.on_signal(signal);
 }
 
@@ -417,7 +429,7 @@ void Controller::on_checkpoint(const job::CheckpointReport& report) {
   checkpoint_timer_.ended(report.step, report.written, now());
   if (report.written) {
     parts_.stops.on_checkpoint_written(report.step);
-    if (workers_.hosts()) workers_.hosts()->copies().keep_twice(report.text);
+    if (workers_.hosts() && !torchrun_) workers_.hosts()->copies().keep_twice(report.text);
     if (evaluation_) evaluation_->add(report.step, report.text);
   }
   parts_.migration.on_checkpoint(report.written);

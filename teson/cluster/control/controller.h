@@ -15,6 +15,7 @@
 #include "teson/cluster/resolve/choose_buckets.h"
 #include "teson/cluster/run_mirror.h"
 #include "teson/cluster/telemetry/profile_collector.h"
+#include "teson/cluster/torchrun/supervisor.h"
 
 namespace teson::cluster {
 
@@ -95,6 +96,7 @@ class Controller {
   CheckpointTimer checkpoint_timer_{run_.config};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
   std::optional<ProfileCollector> profile_;
+  std::unique_ptr<torchrun::Supervisor> torchrun_;  ///< only for `teson torchrun`
   LighthouseLink lighthouse_{run_,         folder_,
                              queue_,       parts_.groups,
                              parts_.stops, std::bind_front(&Parts::on_quorum_event, &parts_)};

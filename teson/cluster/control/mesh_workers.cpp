@@ -27,10 +27,11 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
   const bool is_profiled = order_.profile.has_value();
   TESON_TRY(WorkerProgram worker, wanted_.container ? contained_worker_program(config_, is_profiled)
                                                     : worker_program(config_, is_profiled));
-  if (config_.train.device == job::DeviceKind::cuda)
+  const bool is_tuned = !config_.script.torchrun;  // such a script keeps torchrun's environment
+  if (is_tuned && config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(
         nccl_environment(hosts_ ? &hosts_->address() : nullptr, wanted_.interface));
-  if (std::getenv("GLIBC_TUNABLES") == nullptr)
+  if (is_tuned && std::getenv("GLIBC_TUNABLES") == nullptr)
     worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
   actor::ProcOptions options;
   options.name = "workers";

@@ -100,6 +100,10 @@ Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
     return fail(ErrorKind::invalid, "the job is stopping");
   if (request.what == drain && !run_.workers.exist() && run_.hosts.count > 0)
     return fail(ErrorKind::invalid, "the job is still waiting for its hosts; try again later");
+  if (request.what == scale && run_.config.script.torchrun)
+    return fail(
+        ErrorKind::invalid,
+        "a job of `teson torchrun` has a fixed size; stop it, and resume with other --nnodes");
   // Only its steps tell how many lanes a script has.
   const auto waves = (run_.lanes + groups_.shards() - 1) / groups_.shards();
   if (request.what == scale && job::is_script(run_.config) && waves > 0 &&
@@ -164,7 +168,7 @@ std::vector<Scaling::Slot> Resizer::slots() const {
 
 bool Resizer::steer() {
   if (!run_.workers.exist() || stops_.is_stopping() || stops_.has_ended() || audits_.rolls_back() ||
-      !check_scalable(run_.config))
+      !check_scalable(run_.config) || run_.config.script.torchrun)
     return false;
   if (groups_.blame() == Blame::undecided) return false;  // FirstStart judges the first replicas
   if (!scaling_.drained().empty()) {

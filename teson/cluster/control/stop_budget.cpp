@@ -19,6 +19,8 @@ constexpr Duration exit_time = std::chrono::seconds(10);
 constexpr double gpu_flops = 150e12;
 constexpr double core_flops = 20e9;
 constexpr double unknown_model_seconds = 120;
+// The size of such a script's checkpoint is not known until it has written one.
+constexpr Duration torchrun_grace_min = std::chrono::minutes(10);
 
 Duration from_seconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
@@ -66,11 +68,14 @@ Duration StopBudget::grace() const {
   if (has_fixed_grace(config_)) return configured;
   // A script may be in an evaluation, which counts as a part of its next step.
   const Duration pause = from_seconds(job::is_script(config_) ? longest_step_seconds_ : 0);
-  return std::max({configured, needed() + pause, notice_ - exit_time});
+  const Duration least = config_.script.torchrun ? torchrun_grace_min : configured;
+  return std::max({least, needed() + pause, notice_ - exit_time});
 }
 
 Duration expected_grace(const job::Config& config) {
   const double configured = config.cluster.grace_seconds;
+  if (config.script.torchrun && !has_fixed_grace(config))
+    return from_seconds(unknown_model_seconds);
   // The job may get GPUs in ways that are not seen here, and a step on CPUs can take hours.
   if (has_fixed_grace(config) || config.train.device == job::DeviceKind::automatic)
     return from_seconds(configured);

@@ -83,8 +83,10 @@ Instant Stops::grace_end() {
 }
 
 void Stops::stop_in_time(const std::string& why) {
-  if (!is_stopping_)
-    run_.journal.warning(why + ": ending at the next step boundary, with a checkpoint");
+  const char* const how = run_.config.script.torchrun
+                              ? ": stopping the script"
+                              : ": ending at the next step boundary, with a checkpoint";
+  if (!is_stopping_) run_.journal.warning(why + how);
   if (!kill_deadline_) kill_deadline_ = grace_end();
   stop_at_boundary();
   end_if_nobody_lives();  // all wait for machines
@@ -105,6 +107,7 @@ void Stops::on_signal(int signal) {
   if (std::exchange(time_is_over_, false)) is_stopping_ = false;
   if (is_stopping_ && signal == SIGINT)
     return end_at_once(stopped("interrupted twice; the newest checkpoint is older"));
+  if (run_.config.script.torchrun && run_.workers.exist()) return stop_in_time(signal_name(signal));
   // There is nothing to save, and perhaps nobody who comes to a boundary.
   if (!run_.first_commit) return end_at_once(stopped("before the first step of this session"));
   if (signal != SIGINT) return stop_in_time(signal_name(signal));
@@ -127,6 +130,7 @@ void Stops::look_up_allocation_end() {
 
 void Stops::on_checkpoint_written(std::int64_t step) {
   budget_.checkpoint_written(step, now());
+  script_has_saved_ = run_.config.script.torchrun;
   // After a slow last checkpoint, the workers still need time to exit.
   if (boundary_deadline_ && step >= run_.step) boundary_deadline_ = grace_end();
   warn_of_short_notice();
@@ -178,7 +182,7 @@ Instant Stops::deadline() const {
 void Stops::refuse_futile_requeue(std::int64_t saved_before) {
   if (end_->kind != job::EndKind::stopped || time_is_over_ || !run_.first_commit) return;
   if (run_.renewal() != Scheduler::Renewal::requeue) return;
-  if (newest_checkpoint_step(run_.config) > saved_before) return;
+  if (script_has_saved_ || newest_checkpoint_step(run_.config) > saved_before) return;
   if (!stops_for_allocation_end_ && !run_.scheduler->is_at_time_limit()) return;
   end_->kind = job::EndKind::failed;
   end_->reason = fmt::format(

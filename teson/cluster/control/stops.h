@@ -78,6 +78,7 @@ class Stops {
   std::optional<Instant> allocation_end_;  ///< by the scheduler's time limit
   bool stops_for_allocation_end_ = false;
   bool has_warned_of_notice_ = false;
+  bool script_has_saved_ = false;  ///< a checkpoint of its own, under `teson torchrun`
   std::string requeue_reason_;
   std::optional<job::RunEnd> failure_;  ///< the run is being stopped for it
   std::optional<job::RunEnd> end_;

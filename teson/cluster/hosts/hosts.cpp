@@ -140,6 +140,10 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
     SlurmRequest request = slurm_request(wanted, run);
     request.excluded = excluded;
     commands.push_back(slurm_agents_alone(agent, paths, request, wanted.container));
+  } else if (wanted.has_local_agent) {
+    commands.push_back({.where = "this host",
+                        .words = {"sh", "-c", "exec " + agent},
+                        .log_file = paths.logs() / "hosts.log"});
   }
   for (const std::string& name : wanted.names) {
     std::vector<std::string> words = ssh();

@@ -52,6 +52,7 @@ struct HostsWanted {
   std::string interface;  ///< of the network that carries the run's traffic; empty: by the route
   std::vector<std::string> slurm_options;  ///< the site's own, for sbatch or salloc
   Container container;
+  bool has_local_agent = false;  ///< this machine is one of those that join at `listen`
 
   /// Whether the agents are started in the SLURM job that this process belongs to.
   bool uses_allocation() const;

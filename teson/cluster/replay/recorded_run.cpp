@@ -17,6 +17,10 @@ Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
         fmt::format("'{}' holds no run; name a run's directory, such as runs/NAME", dir.string()));
   }
   TESON_TRY(run.config, job::load_config(run.paths.config()));
+  if (run.config.script.torchrun)
+    return fail(ErrorKind::invalid,
+                "a run of `teson torchrun` cannot be replayed or compared, since its script owns "
+                "the checkpoints and the arithmetic");
   run.config.run.dir = std::filesystem::absolute(dir).string();
   TESON_TRY(run.steps, job::read_step_records(run.paths.metrics()));
   TESON_TRY(run.events, job::read_event_records(run.paths.events()));

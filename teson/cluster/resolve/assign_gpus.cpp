@@ -12,6 +12,7 @@ Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request) {
         "none, or --set train.device=cuda");
   }
   config.train.device = job::DeviceKind::cuda;
+  if (config.script.torchrun) return config;  // its one worker on a node starts all ranks there
   auto& cluster = config.cluster;
   const int nodes = request.nodes;
   const int gpus = nodes * request.gpus_per_node;

@@ -54,6 +54,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
 }  // namespace
 
 Result<void> choose_device(Draft& draft) {
+  if (draft.config.script.torchrun) return {};  // the script chooses
   job::TrainSection& train = draft.config.train;
   HostsWanted& hosts = draft.hosts;
   const bool was_open = train.device == job::DeviceKind::automatic;

@@ -27,7 +27,8 @@ Result<void> use_gpus(Draft& draft) {
   if (gpus == 0 || (!is_asked && is_open && !job::supports(config, job::Feature::default_gpus)))
     return {};
   job::Config wanted = config;
-  if (draft.before && is_open && draft.before->train.device != job::DeviceKind::cuda)
+  if (draft.before && is_open && !config.script.torchrun &&
+      draft.before->train.device != job::DeviceKind::cuda)
     wanted.train.device = job::DeviceKind::cpu;
   const int nodes = std::max(hosts.count, 1);
   const bool has_more = config.cluster.workers() > nodes * gpus;
@@ -64,7 +65,8 @@ Result<void> choose_hosts(Draft& draft) {
   hosts.start_anew |= draft.options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
-  if (hosts.count == 0 && slurm_nodes() > (hosts.container ? 0 : 1)) hosts.count = slurm_nodes();
+  if (hosts.count == 0 && slurm_nodes() > (hosts.container ? 0 : 1))
+    hosts.count = config.script.torchrun ? config.cluster.shards : slurm_nodes();
   if (hosts.count == 0 &&
       (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
     return fail(ErrorKind::invalid,

@@ -46,7 +46,8 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
 Result<void> keep_choices(job::Config& config, const std::optional<job::Config>& before) {
   auto& train = config.train;
   const int pod_gpus = parse_number<int>(variable(pod_gpus_variable)).value_or(0);
-  train.device = presumed_device(config, before, pod_gpus > 0);
+  train.device =
+      presumed_device(config, config.script.torchrun ? std::nullopt : before, pod_gpus > 0);
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
   if (before && before->train.device == job::DeviceKind::cuda && !train.fused_kernels &&
       !job::is_script(config))

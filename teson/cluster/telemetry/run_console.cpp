@@ -78,7 +78,7 @@ double RunConsole::tokens_left() const {
 
 void RunConsole::draw_progress(const plan::Utilization& utilization, int replicas_alive,
                                int failures, const std::set<int>& coming_back) {
-  if (!summary_.has_steps()) return;
+  if (!summary_.has_steps() || config_.script.torchrun) return;  // such a script draws its own
   const double rate = summary_.recent_tokens_per_s();
   console::Progress progress{.step = summary_.figures().steps,
                              .steps = summary_.figures().steps_planned,

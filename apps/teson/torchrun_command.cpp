@@ -1,0 +1,230 @@
+#include <algorithm>
+#include <array>
+#include <cctype>
+#include <filesystem>
+#include <map>
+#include <memory>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include <CLI/CLI.hpp>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include "apps/teson/session_arguments.h"
+#include "teson/base/hash.h"
+#include "teson/cluster/torchrun/keeper.h"
+#include "teson/cluster/torchrun/options.h"
+#include "teson/cluster/torchrun/rendezvous.h"
+#include "teson/job/config_keys.h"
+#include "teson/job/summary.h"
+
+namespace teson::apps {
+namespace {
+
+namespace torchrun = cluster::torchrun;
+
+// CLI11 would interpret some of the script's words, such as "--" and "[a,b]", so each gets this in
+// front.
+constexpr char script_mark = ':';
+
+constexpr auto not_built = "leave it out";
+constexpr auto script_decides = "the script owns its steps and checkpoints";
+constexpr auto size_is_fixed = "give a fixed --nnodes; further nodes become spares";
+constexpr std::array<std::pair<std::string_view, const char*>, 15> refused_options{{
+    {"replicas", "for torchft, run `teson lighthouse --bind`, and a launcher for each group"},
+    {"min-nodes", size_is_fixed},
+    {"nodes", "give --nnodes"},
+    {"steps", script_decides},
+    {"rewind", script_decides},
+    {"inject", "--check tries a restart"},
+    {"encrypt", "the script's own traffic would not be encrypted"},
+    {"from-here", "the nodes must share the script's checkpoints; submit from a host that does"},
+    {"numa-binding", "wrap the script in numactl, with --no-python"},
+    {"virtual-local-rank", not_built},
+    {"signals-to-handle", not_built},
+    {"logs-specs", not_built},
+    {"event-log-handler", not_built},
+    {"duplicate-stdout-filters", not_built},
+    {"duplicate-stderr-filters", not_built},
+}};
+
+struct TorchrunArguments : SessionArguments {
+  std::map<std::string, std::string> values;
+  std::vector<std::string> command;
+};
+
+Failure unsupported(std::string_view what, std::string_view remedy) {
+  return fail(ErrorKind::invalid,
+              fmt::format("`teson torchrun` does not support {}; {}", what, remedy));
+}
+
+// As argparse: an exact name, or the unique one that begins so.
+Result<std::string> full_name(const CLI::App& command, std::string name) {
+  std::ranges::replace(name, '_', '-');
+  for (const auto& [refused, remedy] : refused_options)
+    if (name == refused) return unsupported("--" + name, remedy);
+  if (command.get_option_no_throw("--" + name) != nullptr) return name;
+  std::vector<std::string> found;
+  for (const torchrun::Option& option : torchrun::options())
+    if (std::string_view(option.name).starts_with(name)) found.emplace_back(option.name);
+  if (found.size() == 1) return found.front();
+  return fail(ErrorKind::invalid,
+              found.empty()
+                  ? fmt::format("`teson torchrun` has no option --{}; the script's own options "
+                                "follow its name, and --help lists ours",
+                                name)
+                  : fmt::format("--{} is ambiguous: --{}", name, fmt::join(found, ", --")));
+}
+
+std::string pet_variable(std::string_view option) {
+  std::string name = "PET_";
+  for (const unsigned char letter : option)
+    name += letter == '-' ? '_' : static_cast<char>(std::toupper(letter));
+  return cluster::variable(name.c_str());
+}
+
+Result<std::vector<std::string>> given_options(std::map<std::string, std::string>& values) {
+  for (const auto& [refused, remedy] : refused_options)
+    if (!pet_variable(refused).empty())
+      return unsupported(fmt::format("--{}, which a PET_ variable sets", refused), remedy);
+  std::vector<std::string> given;
+  for (const torchrun::Option& option : torchrun::options()) {
+    std::string& value = values[option.name];
+    if (value.empty()) value = pet_variable(option.name);
+    if (value.empty()) continue;
+    TESON_TRY_VOID(option.check(value));
+    if (*option.help != '\0') given.push_back(fmt::format("{}={}", option.name, value));
+  }
+  if (values["module"] == "1" && values["no-python"] == "1")
+    return unsupported("--module with --no-python", "give one of them");
+  if (values["resume-check"] == "off" &&
+      (values["check"] == "1" || !values["resume"].empty() || !values["hang-timeout"].empty()))
+    return unsupported("--check, --resume or --hang-timeout with --resume-check=off",
+                       "they need its hooks, so give --resume-check=warn");
+  return given;
+}
+
+Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
+  std::vector<std::string>& command = arguments.command;
+  if (command.empty())
+    return fail(ErrorKind::invalid, "expected a script: teson torchrun [OPTIONS] SCRIPT [ARGS...]");
+  for (std::string& word : command)
+    word.erase(0, 1);
+  for (const std::string& set : arguments.overrides) {
+    if (set.starts_with("script.") || set.starts_with("batch.") ||
+        set.starts_with("cluster.shards"))
+      return unsupported("--set " + set, "it follows from the other options");
+  }
+  TESON_TRY(const auto given, given_options(arguments.values));
+  settle(arguments);
+  cluster::HostsWanted& hosts = arguments.session.hosts;
+  const std::string& size = arguments.values["nnodes"];
+  const int nodes = size.empty() ? std::max<int>(1, hosts.names.size()) : std::stoi(size);
+  if (!size.empty() && std::stoi(size.substr(size.find(':') + 1)) != nodes)
+    return unsupported("an elastic --nnodes MIN:MAX", size_is_fixed);
+  if (nodes > 1 || hosts.spares > 0 || !hosts.names.empty() || !hosts.listen.empty() ||
+      !hosts.slurm_options.empty() || arguments.session.pods)
+    hosts.count = nodes;
+  // Other arguments make another run, as do the tasks of a job array.
+  const std::string name = fmt::format(
+      "{}-{:08x}", default_name(command.front(), arguments.values["module"] == "1").substr(0, 32),
+      hash64(job::toml_value(command) + cluster::variable("SLURM_ARRAY_TASK_ID")) >> 32);
+  const std::string defaults = fmt::format(
+      "run.name = \"{}\"\nscript.torchrun = true\nscript.command = {}\nscript.options = "
+      "{}\nbatch.lanes = 4096\n"
+      "train.steps = {}\ncluster.replicas = 1\ncluster.shards = {}\ncheckpoint.interval = "
+      "\"off\"\n",
+      name, job::toml_value(command), job::toml_value(given), job::steps_unknown, nodes);
+  auto config = job::parse_config(defaults, "the command line", arguments.overrides);
+  if (config && !arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
+  return config;
+}
+
+Result<int> run_torchrun(TorchrunArguments& arguments) {
+  TESON_TRY(const job::Config config, torchrun_job(arguments));
+  cluster::SessionOptions& session = arguments.session;
+  cluster::HostsWanted& hosts = session.hosts;
+  std::optional<torchrun::Rendezvous> rendezvous;
+  if (hosts.names.empty() && hosts.listen.empty() && !session.pods) {
+    TESON_TRY(rendezvous, torchrun::find_rendezvous(config));
+  }
+  if (rendezvous && !rendezvous->is_controller) {
+    const job::RunPaths paths{job::run_dir(config)};
+    const auto summary = job::read_summary(paths.summary());
+    if (session.dry_run || (summary && summary->status == "completed" && !session.start_anew))
+      return ExitStatus::done;
+    return serve_torchrun_job(rendezvous->address.to_string(), paths.dir);
+  }
+  if (rendezvous) {
+    hosts.listen = rendezvous->address.to_string();
+    hosts.has_local_agent = true;
+  }
+  return cluster::run_session(config, session);
+}
+
+}  // namespace
+
+Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::string>& words) {
+  auto word = std::ranges::find_if(words, [](const auto& each) { return !each.starts_with('-'); });
+  if (word == words.end() || *word++ != "torchrun") return {};
+  const CLI::App& command = *app.get_subcommand("torchrun");
+  std::vector<std::string> normal(words.begin(), word);
+  while (word != words.end() && word->starts_with('-')) {
+    std::string text = *word++;
+    if (text == "--") break;
+    if (text.starts_with("--")) {
+      const std::size_t end = std::min(text.find('='), text.size());
+      TESON_TRY(const std::string name, full_name(command, text.substr(2, end - 2)));
+      text.replace(2, end - 2, name);
+    }
+    const CLI::Option* const option = command.get_option_no_throw(text);
+    if (option != nullptr && option->get_items_expected_min() > 0 && word != words.end())
+      text = fmt::format("{}={}", option->get_name(), *word++);
+    if (text.find('=') != text.size() - 1) normal.push_back(std::move(text));  // else it is empty
+  }
+  for (; word != words.end(); ++word)
+    normal.push_back(script_mark + *word);
+  words = std::move(normal);
+  return {};
+}
+
+void add_torchrun(CLI::App& app, int& status) {
+  auto arguments = std::make_shared<TorchrunArguments>();
+  auto* command =
+      app.add_subcommand("torchrun",
+                         "Run any distributed script as torchrun does. After a failure, replace "
+                         "the host, restart from the script's own checkpoint and check the resume");
+  command->add_option("SCRIPT", arguments->command, "The script and its arguments");
+  for (const torchrun::Option& option : torchrun::options()) {
+    const std::string_view name = option.name;
+    const bool has_letter = name == "module" || name == "redirects" || name == "tee";
+    const std::string names =
+        has_letter ? fmt::format("-{},--{}", name.front(), name) : fmt::format("--{}", name);
+    const std::string help = *option.help != '\0' ? option.help : "Has no effect";
+    std::string& value = arguments->values[option.name];
+    if (option.pattern == nullptr) {
+      command->add_flag_callback(names, [&value] { value = "1"; }, help);
+    } else {
+      command->add_option(names, value, help)->default_str(option.fallback)->take_last();
+    }
+  }
+  add_session_options(*command, *arguments);
+  for (CLI::Option* option : command->get_options())
+    if (!option->get_positional()) option->allow_extra_args(false);
+  for (const auto& [refused, remedy] : refused_options)
+    if (auto* option = command->get_option_no_throw(fmt::format("--{}", refused)))
+      command->remove_option(option);
+  command->callback([arguments, &status] {
+    const auto ended = run_torchrun(*arguments);
+    status = ended ? std::min<int>(*ended, ExitStatus::failed) : report(ended.error());
+  });
+
+  auto python = std::make_shared<std::string>();
+  auto* keeper = app.add_subcommand("keeper", "Internal: a node of `teson torchrun`")->group("");
+  keeper->add_option("python", *python)->required();
+  keeper->callback([python, &status] { status = status_of(torchrun::run_keeper(*python)); });
+}
+
+}  // namespace teson::apps

@@ -1,0 +1,107 @@
+"""What torchrun gives a rank: its command, its environment and its log files."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+from string import Template
+
+from teson.torchrun.channel import Message
+
+_RUN_PATH = "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0], run_name='__main__')"
+_COUNT = "import sys, torch.distributed.run as r; print(r.determine_local_world_size(sys.argv[1]))"
+
+
+def local_world_size(wanted: str) -> int:
+    if wanted.isdigit():
+        return int(wanted)
+    asked = subprocess.run([sys.executable, "-c", _COUNT, wanted], capture_output=True, text=True)
+    if asked.returncode != 0:
+        raise ValueError(f"--nproc-per-node {wanted}: " + asked.stderr.strip().rpartition("\n")[2])
+    return int(asked.stdout.split()[-1])
+
+
+class Contract:
+    """`job` has the fields of the controller's messages "prepare" and "start"."""
+
+    def __init__(self, job: Message, local_rank: int) -> None:
+        self._job, self._options, self._local_rank = job, job["options"], local_rank
+        self.rank: int = job["first_rank"] + local_rank
+        self._run_id = self._options["rdzv-id"]
+        is_named = self._options["rdzv-endpoint"] or self._options["master-port"]
+        is_alone = job["nodes"] == 1 and self._options["rdzv-backend"] == "static" and not is_named
+        if is_alone or self._options["standalone"] == "1":
+            self._run_id = str(uuid.uuid5(uuid.NAMESPACE_OID, str(job["session"])))
+        logs = self._options["log-dir"]
+        name = f"{self._run_id}_{job['session'] % 2**32:08x}-{job['node']}"
+        self.folder = Path(
+            job["logs"] if logs in ("", os.devnull) else logs,
+            name,
+            f"attempt_{job['attempt']}",
+            str(local_rank),
+        )
+
+    def command(self, more: list[str]) -> list[str]:
+        words = [*self._job["command"], *more]
+        words = [Template(word).safe_substitute(local_rank=self._local_rank) for word in words]
+        if self._options["run-path"] == "1":
+            return [sys.executable, "-u", "-c", _RUN_PATH, *words]
+        if self._options["no-python"] == "1":
+            return words
+        python = [os.environ.get("PYTHON_EXEC", sys.executable), "-u"]
+        return [*python, "-m", *words] if self._options["module"] == "1" else [*python, *words]
+
+    def environment(self) -> dict[str, str]:
+        job = self._job
+        defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+        if job["ranks"] > 1:
+            defaults["OMP_NUM_THREADS"] = "1"
+        if job["interface"]:
+            defaults["NCCL_SOCKET_IFNAME"] = "=" + job["interface"]
+            defaults["GLOO_SOCKET_IFNAME"] = job["interface"]
+        values = {
+            "RANK": self.rank,
+            "LOCAL_RANK": self._local_rank,
+            "GROUP_RANK": job["node"],
+            "ROLE_RANK": self.rank,
+            "WORLD_SIZE": job["world_size"],
+            "LOCAL_WORLD_SIZE": job["ranks"],
+            "GROUP_WORLD_SIZE": job["nodes"],
+            "ROLE_WORLD_SIZE": job["world_size"],
+            "ROLE_NAME": self._options["role"],
+            "MASTER_ADDR": job["address"],
+            "MASTER_PORT": job["port"],
+            "TORCHELASTIC_RUN_ID": self._run_id,
+            "TORCHELASTIC_RESTART_COUNT": job["attempt"],
+            "TORCHELASTIC_MAX_RESTARTS": self._options["max-restarts"],
+            "TORCHELASTIC_ERROR_FILE": self.folder.absolute() / "error.json",
+            "TORCHELASTIC_USE_AGENT_STORE": False,  # Rank 0 hosts the store.
+        }
+        ours = ("TESON_WORKER_RANK", "TESON_JOB_SECRET")
+        inherited = {name: value for name, value in os.environ.items() if name not in ours}
+        return defaults | inherited | {name: str(value) for name, value in values.items()}
+
+    def destinations(self, stream: int) -> tuple[Path | None, str | None]:
+        """The file for stdout (1) or stderr (2), and the prefix of its lines on the console."""
+
+        def selects(option: str) -> bool:
+            text = self._options[option]
+            if ":" in text:
+                text = dict(pair.split(":") for pair in text.split(",")).get(str(self._local_rank))
+            return bool(int(text or 0) & stream)
+
+        file, prefix = None, None
+        if selects("tee") or selects("redirects"):
+            file = self.folder / ("stdout.log" if stream == 1 else "stderr.log")
+        else:
+            prefix = ""
+        if selects("tee"):
+            template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
+            prefix = Template(template or "[${role_name}${local_rank}]:").safe_substitute(
+                role_name=self._options["role"], rank=self.rank, local_rank=self._local_rank
+            )
+        shown = self._options["local-ranks-filter"]
+        return file, prefix if not shown or str(self._local_rank) in shown.split(",") else None

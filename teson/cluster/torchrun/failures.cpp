@@ -1,0 +1,46 @@
+#include "teson/cluster/torchrun/failures.h"
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <utility>
+
+#include "teson/cluster/control/group_restarts.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+// The second try shows that it repeats, and the third is made on a spare if there is one.
+constexpr std::size_t tries_alike_max = 3;
+
+bool is_victim(const RankFailure& failure) {
+  // NCCL's watchdog aborts the process.
+  constexpr std::array signs = {
+      "DistBackendError", "DistNetworkError", "DistStoreError", "gloo/", "NCCL",
+      "by peer",          "SIGABRT"};
+  return std::ranges::any_of(
+      signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
+}
+
+}  // namespace
+
+RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects) {
+  if (const auto own = std::ranges::find_if_not(failures, is_victim); own != failures.end())
+    return *own;
+  for (const RankFailure& failure : failures)
+    if (suspects.contains(failure.rank)) return failure;
+  if (!suspects.empty()) return {*suspects.begin(), "hang", failures.front().traceback};
+  const auto aborted = std::ranges::find(failures, "SIGABRT", &RankFailure::cause);
+  return aborted != failures.end() ? *aborted : failures.front();
+}
+
+bool Streak::is_hopeless_after(const std::string& cause, std::int64_t furthest_step) {
+  if (std::exchange(step_, furthest_step) != furthest_step) kinds_.clear();
+  // An exception's message may hold addresses or sizes that change.
+  const std::string kind = cause.substr(0, cause.find(':'));
+  kinds_.insert(kind);
+  return length() >= GroupRestarts::kills_max ||
+         (kind != "SIGKILL" && kinds_.count(kind) >= tries_alike_max);
+}
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,32 @@
+#pragma once
+
+#include <cstdint>
+#include <set>
+#include <string>
+#include <vector>
+
+namespace teson::cluster::torchrun {
+
+struct RankFailure {
+  int rank = 0;
+  std::string cause;  ///< "SIGKILL", "exit code 3", "hang" or "ValueError: …"
+  std::string traceback{};
+};
+
+/// Picks the failure that explains the others, which are in the order of their arrival. A rank
+/// whose collective has failed is a victim: of another failure, or else of a suspect's hang.
+RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects);
+
+/// Counts failures between which the job has reached no new step.
+class Streak {
+ public:
+  /// Returns whether another attempt would fail in the same way.
+  bool is_hopeless_after(const std::string& cause, std::int64_t furthest_step);
+  int length() const { return static_cast<int>(kinds_.size()); }
+
+ private:
+  std::int64_t step_ = 0;
+  std::multiset<std::string> kinds_;
+};
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,44 @@
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <string>
+#include <tuple>
+
+#include "teson/actor/actor_ref.h"
+#include "teson/actor/endpoints.h"
+
+// The controller and python/teson/torchrun/ exchange JSON objects, one on each line. Each has a
+// "kind", and a "rank" if it is from one rank or for one.
+namespace teson::cluster::torchrun {
+
+/// In the controller.
+class NodeObserver {
+ public:
+  virtual ~NodeObserver() = default;
+  /// `instance` names the attempt, as in job::WorkerOrder.
+  virtual void heard(std::uint64_t instance, std::int32_t node, const std::string& lines) = 0;
+  using endpoints = actor::Endpoints<&NodeObserver::heard>;
+};
+
+/// In the keeper of each node.
+class NodeLink {
+ public:
+  virtual ~NodeLink() = default;
+  virtual void tell(const std::string& line) = 0;
+  using endpoints = actor::Endpoints<&NodeLink::tell>;
+  using arguments = std::tuple<actor::ActorRef<NodeObserver>>;
+};
+
+/// In host agents. One that stands in for a node's torchrun exits with the job's status.
+class JobEnd {
+ public:
+  explicit JobEnd(std::atomic<int>& status) : status_(status) {}
+  void ended(std::int32_t status) { status_ = status; }
+  using endpoints = actor::Endpoints<&JobEnd::ended>;
+
+ private:
+  std::atomic<int>& status_;
+};
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,84 @@
+#include "teson/cluster/torchrun/options.h"
+
+#include <algorithm>
+
+#include <fmt/format.h>
+#include <regex.h>
+
+#include "teson/base/check.h"
+
+namespace teson::cluster::torchrun {
+
+std::span<const Option> options() {
+  constexpr auto any = ".*";
+  constexpr auto number = "[0-9]{1,9}";
+  constexpr auto streams = "[0-3]|[0-9]+:[0-3](,[0-9]+:[0-3])*";
+  constexpr auto which = "0 to 3, or a list such as 0:1,1:3";
+  // clang-format off
+  static constexpr Option table[] = {
+      {"nnodes", "", "[1-9][0-9]{0,3}(:[1-9][0-9]{0,3})?", "a number of nodes",
+       "Nodes to train on; further ones are spares. Default: 1, or all of --hosts"},
+      {"nproc-per-node", "1", "[1-9][0-9]{0,3}|gpu|xpu|cpu|auto", "a number, gpu, xpu, cpu or auto",
+       "Ranks on each node"},
+      {"max-restarts", "100", number, "a number", "Restarts after failures"},
+      {"resume", "", any, "",
+       "Arguments to add once the script has saved. A pattern in braces stands for the newest "
+       "complete checkpoint: --resume='--load {out/step_*}'"},
+      {"resume-check", "stop", "stop|warn|off", "stop, warn or off",
+       "After a wrong resume: stop, or warn. off puts no hooks into the script"},
+      {"check", "", nullptr, "",
+       "Restart once, just after the first checkpoint, and train on only if nothing differs"},
+      {"hang-timeout", "0", number, "seconds",
+       "Restart after so many seconds without a step or a collective; 0 leaves that to the "
+       "script's own timeout"},
+      {"module", "", nullptr, "", "SCRIPT is a module, as with python -m"},
+      {"no-python", "", nullptr, "", "SCRIPT is a program"},
+      {"run-path", "", nullptr, "", "Run SCRIPT with runpy.run_path"},
+      {"role", "default", any, "", "ROLE_NAME, and the prefix of --tee"},
+      {"log-dir", "", any, "", "Folder for --redirects and --tee; default: the run's logs/"},
+      {"redirects", "0", streams, which, "Send stdout (1), stderr (2) or both (3) to files"},
+      {"tee", "0", streams, which, "The same, and also to the console"},
+      {"local-ranks-filter", "", "[0-9]+(,[0-9]+)*", "a list such as 0,1",
+       "Show only the output of these local ranks"},
+      {"shutdown-timeout", "30", number, "seconds", "From a forwarded signal to SIGKILL"},
+      {"standalone", "", nullptr, "", "Ignore the rendezvous options"},
+      {"rdzv-backend", "static", "static|c10d", "static or c10d (etcd is not supported)",
+       "With a launcher on each node, the controller is on --node-rank 0 (static), or on the "
+       "endpoint's host (c10d)"},
+      {"rdzv-endpoint", "", any, "", "HOST:PORT at which the nodes' launchers meet"},
+      {"rdzv-id", "none", any, "", "TORCHELASTIC_RUN_ID"},
+      {"node-rank", "", number, "a number", "See --rdzv-backend"},
+      {"master-addr", "", any, "", "The host of the endpoint; on one node, MASTER_ADDR"},
+      {"master-port", "", "[0-9]{1,5}", "a port", "Its port; on one node, MASTER_PORT"},
+      {"rdzv-conf", "", any, "", ""},
+      {"local-addr", "", any, "", ""},
+      {"monitor-interval", "", any, "", ""},
+      {"start-method", "", any, "", ""},
+  };
+  // clang-format on
+  return table;
+}
+
+Result<void> Option::check(const std::string& value) const {
+  if (pattern == nullptr) return {};
+  regex_t compiled;
+  const int error = ::regcomp(&compiled, fmt::format("^({})$", pattern).c_str(), REG_EXTENDED);
+  TESON_CHECK(error == 0);
+  const bool matches = ::regexec(&compiled, value.c_str(), 0, nullptr, 0) == 0;
+  ::regfree(&compiled);
+  if (matches) return {};
+  return fail(ErrorKind::invalid,
+              fmt::format("--{}: expected {}, found '{}'", name, expected, value));
+}
+
+std::string option(const job::Config& config, std::string_view name) {
+  const std::string prefix = fmt::format("{}=", name);
+  for (const std::string& given : config.script.options)
+    if (given.starts_with(prefix)) return given.substr(prefix.size());
+  const auto all = options();
+  const auto found = std::ranges::find(all, name, &Option::name);
+  TESON_CHECK(found != all.end());
+  return found->fallback;
+}
+
+}  // namespace teson::cluster::torchrun

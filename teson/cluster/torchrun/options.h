@@ -1,0 +1,28 @@
+#pragma once
+
+#include <span>
+#include <string>
+#include <string_view>
+
+#include "teson/base/error.h"
+#include "teson/job/config.h"
+
+namespace teson::cluster::torchrun {
+
+/// An option of `teson torchrun` that is kept in script.options.
+struct Option {
+  const char* name;
+  const char* fallback;
+  const char* pattern;   ///< a POSIX regular expression for its values; null for a flag
+  const char* expected;  ///< the same in words
+  const char* help;      ///< empty: it is accepted for torchrun's sake, and has no effect
+
+  Result<void> check(const std::string& value) const;
+};
+
+std::span<const Option> options();
+
+/// The job's value of an option, or its fallback. A flag that is set has "1".
+std::string option(const job::Config& config, std::string_view name);
+
+}  // namespace teson::cluster::torchrun

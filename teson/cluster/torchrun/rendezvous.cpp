@@ -1,0 +1,85 @@
+#include "teson/cluster/torchrun/rendezvous.h"
+
+#include <chrono>
+#include <memory>
+#include <string>
+#include <thread>
+
+#include <fmt/format.h>
+#include <netdb.h>
+#include <sys/socket.h>
+
+#include "teson/base/parse_number.h"
+#include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/torchrun/options.h"
+#include "teson/console/output.h"
+#include "teson/net/own_host.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+// Kubernetes publishes a pod's name some time after the pod has started.
+constexpr Duration name_wait_max = std::chrono::minutes(10);
+
+// Only one process can bind the endpoint, and only on its host. UDP leaves the port free for the
+// controller, and nothing is ever read from it.
+Result<Fd> claim_endpoint(const net::Address& endpoint) {
+  const addrinfo hints{.ai_socktype = SOCK_DGRAM};
+  const std::string port = std::to_string(endpoint.port());
+  const Instant limit = now() + name_wait_max;
+  addrinfo* found = nullptr;
+  for (int tries = 0; ::getaddrinfo(endpoint.host().c_str(), port.c_str(), &hints, &found) != 0;
+       ++tries) {
+    const auto problem = fmt::format("the rendezvous host '{}' has no address", endpoint.host());
+    if (now() > limit) return fail(ErrorKind::invalid, problem);
+    if (tries == 0) console::tell_message(problem + " yet; trying again", "warning");
+    std::this_thread::sleep_for(std::chrono::seconds(1));
+  }
+  const std::unique_ptr<addrinfo, void (*)(addrinfo*)> owned(found, ::freeaddrinfo);
+  Fd claim(::socket(found->ai_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  if (claim && ::bind(claim.get(), found->ai_addr, found->ai_addrlen) != 0) claim.reset();
+  return claim;
+}
+
+Result<net::Address> endpoint_of(const job::Config& config, bool is_static) {
+  std::string text = option(config, "rdzv-endpoint");
+  if (text.empty()) {
+    const std::string host = option(config, "master-addr");
+    const std::string port = option(config, "master-port");
+    text = fmt::format("{}:{}", host.empty() ? "127.0.0.1" : host, port.empty() ? "29500" : port);
+  } else if (text.ends_with(']') || text.find(':') == std::string::npos) {
+    text += is_static ? ":29500" : ":29400";
+  }
+  auto endpoint = net::Address::parse("tcp:" + text);
+  if (endpoint && endpoint->port() != 0) return endpoint;
+  return fail(
+      ErrorKind::invalid,
+      fmt::format("expected a rendezvous endpoint HOST:PORT with a fixed port, found '{}'", text));
+}
+
+}  // namespace
+
+Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config) {
+  const std::string node_rank = option(config, "node-rank");
+  const bool is_named = !node_rank.empty() || !option(config, "rdzv-endpoint").empty() ||
+                        !option(config, "master-addr").empty();
+  if (!is_named || config.cluster.shards == 1 || option(config, "standalone") == "1")
+    return std::nullopt;
+  const bool is_static = option(config, "rdzv-backend") == "static";
+  TESON_TRY(const net::Address endpoint, endpoint_of(config, is_static));
+  if (is_static && parse_number<int>(node_rank).value_or(0) != 0) return Rendezvous{endpoint};
+  TESON_TRY(Fd claim, claim_endpoint(endpoint));
+  if (!claim && (!is_static || node_rank.empty())) return Rendezvous{endpoint};
+  // The endpoint may be a service's address, and /etc/hosts may map a host's own name to loopback.
+  TESON_TRY(std::string host, net::own_host_towards(endpoint));
+  if (!endpoint.is_loopback() && (host.starts_with("127.") || host == "::1")) {
+    TESON_TRY(const net::Address outward, listen_address({}));
+    host = outward.host();
+  } else if (claim) {
+    host = endpoint.host();
+  }
+  TESON_TRY(const net::Address own, net::Address::tcp(host, endpoint.port()));
+  return Rendezvous{own, true, std::move(claim)};
+}
+
+}  // namespace teson::cluster::torchrun

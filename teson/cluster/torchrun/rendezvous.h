@@ -1,0 +1,22 @@
+#pragma once
+
+#include <optional>
+
+#include "teson/base/error.h"
+#include "teson/base/fd.h"
+#include "teson/job/config.h"
+#include "teson/net/address.h"
+
+namespace teson::cluster::torchrun {
+
+/// This launcher's part in a job that has one on each node, as under srun or Kubeflow.
+struct Rendezvous {
+  net::Address address;  ///< of the controller
+  bool is_controller = false;
+  Fd claim{};  ///< keeps other launchers on this machine from becoming the controller
+};
+
+/// Follows torchrun's rules for who hosts the rendezvous. Nothing: the options name none.
+Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config);
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,101 @@
+#include "teson/cluster/torchrun/stalls.h"
+
+#include <algorithm>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/cluster/telemetry/stack_groups.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+constexpr int suspect_polls = 4;
+constexpr int hang_polls = 40;
+// Before the first step, and without a suspect, ranks are most often loading or compiling.
+constexpr int quiet_polls = 600;
+constexpr int window_polls_min = 40;
+constexpr std::size_t window_steps_min = 10;
+constexpr double straggler_share = 0.3;
+
+std::set<int> holding_up(const std::map<int, Collectives>& answers) {
+  std::map<std::string, std::set<std::uint64_t>> counts;
+  for (const auto& [rank, answer] : answers) {
+    for (const auto& [group, count] : answer.issued)
+      counts[group].insert(count);
+  }
+  std::set<int> late;
+  for (const auto& [rank, answer] : answers) {
+    bool lags = false, leads = false;
+    for (const auto& [group, count] : answer.issued) {
+      lags |= count < *counts[group].rbegin();
+      leads |= count > *counts[group].begin();
+    }
+    if (lags && !leads) late.insert(rank);
+  }
+  return late;
+}
+
+}  // namespace
+
+void Stalls::on_exit(int rank) {
+  ranks_.erase(rank);
+  answers_.erase(rank);
+}
+
+std::optional<std::string> Stalls::judge(std::int64_t steps) {
+  const auto answers = std::exchange(answers_, {});
+  bool has_moved = std::exchange(steps_, steps) != steps;
+  for (const auto& [rank, answer] : answers)
+    has_moved |= std::exchange(ranks_[rank].total, answer.total) < answer.total;
+  std::set<int> silent;
+  for (auto& [number, rank] : ranks_) {
+    rank.silent_polls = answers.contains(number) ? 0 : rank.silent_polls + 1;
+    if (rank.silent_polls >= suspect_polls) silent.insert(number);
+  }
+  const std::set<int> late = holding_up(answers);
+  if (has_moved || ranks_.empty()) {
+    if (std::exchange(has_reported_, false)) harmless_polls_[suspects_] = idle_polls_;
+    idle_polls_ = 0;
+    suspects_.clear();
+  } else if (++idle_polls_ >= suspect_polls) {
+    suspects_ = silent.empty() ? late : silent;
+  }
+  int limit = steps == 0 || suspects_.empty() ? quiet_polls : hang_polls;
+  if (harmless_polls_.contains(suspects_)) limit = std::max(limit, 2 * harmless_polls_[suspects_]);
+  if (idle_polls_ < limit || std::exchange(has_reported_, true))
+    return steps > 0 ? find_straggler(late) : std::nullopt;
+  const std::string who = suspects_.empty() ? "no rank is behind the others"
+                          : silent.empty()  ? "the others wait for " + name_ranks(suspects_)
+                                            : "there is no answer from " + name_ranks(suspects_);
+  return fmt::format("possible hang: no step or collective for {:.0f} s, and {}",
+                     to_seconds(stalled()), who);
+}
+
+// One long evaluation makes no straggler: the rank must be late in many steps.
+std::optional<std::string> Stalls::find_straggler(const std::set<int>& late) {
+  for (const int rank : late) {
+    ++ranks_[rank].late_polls;
+    ranks_[rank].late_steps.insert(steps_);
+  }
+  window_steps_.insert(steps_);
+  if (++window_polls_ < window_polls_min || window_steps_.size() < window_steps_min)
+    return std::nullopt;
+  const double polls = std::exchange(window_polls_, 0);
+  const auto steps = static_cast<double>(std::exchange(window_steps_, {}).size());
+  std::set<int> stragglers;
+  double worst = 0;
+  for (auto& [number, rank] : ranks_) {
+    const double of_time = std::exchange(rank.late_polls, 0) / polls;
+    const double of_steps = static_cast<double>(std::exchange(rank.late_steps, {}).size()) / steps;
+    if (std::min(of_time, of_steps) < straggler_share || std::exchange(rank.is_named, true))
+      continue;
+    stragglers.insert(number);
+    worst = std::max(worst, of_time);
+  }
+  if (stragglers.empty()) return std::nullopt;
+  return fmt::format("straggler: the others wait for {} about {:.0f}% of the time",
+                     name_ranks(stragglers), 100 * worst);
+}
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,65 @@
+#include <string>
+#include <vector>
+
+#include <gtest/gtest.h>
+
+#include "teson/cluster/telemetry/stack_groups.h"
+#include "teson/cluster/torchrun/failures.h"
+#include "teson/cluster/torchrun/history.h"
+#include "teson/cluster/torchrun/stalls.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+TEST(StackGroups, the_rarest_place_comes_first) {
+  EXPECT_EQ(group_stacks({{0, "a\nb"}, {1, "a\nb"}, {2, "a\nb"}, {3, "c"}, {4, "a\nb"}}),
+            "rank 3:\n  c\nranks 0-2, 4:\n  a\n  b\n");
+}
+
+TEST(Torchrun, a_victim_that_reports_first_is_not_blamed) {
+  const RankFailure victim{0, "RuntimeError: Connection closed by peer"};
+  EXPECT_EQ(first_cause({victim, {2, "SIGKILL"}}, {1}).rank, 2);
+  EXPECT_EQ(first_cause({victim, {2, "SIGABRT"}}, {}).rank, 2);
+  EXPECT_EQ(first_cause({victim, {2, "SIGABRT"}}, {1}).rank, 1);
+}
+
+TEST(Torchrun, a_new_step_ends_a_streak_of_failures) {
+  Streak streak;
+  for (const int step : {5, 5, 6, 6})
+    EXPECT_FALSE(streak.is_hopeless_after("OutOfMemoryError: 2 GiB", step));
+  EXPECT_TRUE(streak.is_hopeless_after("OutOfMemoryError: 3 GiB", 6));
+}
+
+// Rank 1 lags behind rank 0 only because it waits for rank 2.
+TEST(Torchrun, a_pause_that_has_ended_before_is_not_reported_again) {
+  Stalls stalls;
+  std::vector<std::string> findings;
+  for (int poll = 0; poll < 20 * 600; ++poll) {
+    stalls.on_answer(0, {.issued = {{"shards", 8}}});
+    stalls.on_answer(1, {.issued = {{"shards", 7}, {"copies", 4}}});
+    stalls.on_answer(2, {.issued = {{"copies", 3}}});
+    if (const auto found = stalls.judge(1 + poll / 600)) findings.push_back(*found);
+  }
+  EXPECT_EQ(findings,
+            (std::vector<std::string>{
+                "possible hang: no step or collective for 20 s, and the others wait for rank 2",
+                "straggler: the others wait for rank 2 about 100% of the time"}));
+}
+
+TEST(Torchrun, starting_over_is_seen_after_a_first_step_that_changed_nothing) {
+  const History history{
+      .steps = {{.step = 1, .before = {1}, .after = {1}}, {.step = 2, .before = {1}, .after = {2}}},
+      .saves = {{.step = 2, .state = {2}, .paths = {"a"}, .is_complete = true}}};
+  EXPECT_EQ(history.locate({{0, {.before = {1}}}}).kind, Landing::Kind::starts_over);
+}
+
+TEST(Torchrun, a_save_of_a_step_that_a_dead_rank_never_reported_is_accepted) {
+  const History history{.steps = {{.step = 1, .before = {1, 0}, .after = {2, 2}}},
+                        .saves = {{.step = 2, .state = {30, 30}, .paths = {"a"}}}};
+  const Landing landing = history.locate({{0, {.before = {30, 30}}}, {1, {.before = {31, 31}}}});
+  EXPECT_EQ(landing.kind, Landing::Kind::unchecked);
+  EXPECT_EQ(landing.step, 2);
+}
+
+}  // namespace
+}  // namespace teson::cluster::torchrun

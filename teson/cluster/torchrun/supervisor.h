@@ -1,0 +1,46 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+
+#include "teson/base/error.h"
+#include "teson/job/reports.h"
+
+namespace teson::cluster {
+class EventQueue;
+class MeshWorkers;
+struct Parts;
+}  // namespace teson::cluster
+
+namespace teson::cluster::torchrun {
+
+/// What the controller hears from its workers in other jobs.
+struct Reports {
+  std::function<void(std::int64_t step)> loaded;
+  std::function<void(const job::EnteredReport&)> entered;
+  std::function<void(const job::StepReport&)> committed;
+  std::function<void(const job::CheckpointReport&)> saved;
+};
+
+/// The controller's part for `teson torchrun` (docs/torchrun.md). To the other parts, the job is
+/// one replica whose shards are nodes, so they place it, replace its hosts and restart it. This one
+/// leads each life of that replica, an attempt, from the start of its ranks to their end. The
+/// controller's thread.
+class Supervisor {
+ public:
+  /// The parts, the workers and the queue outlive it.
+  static Result<std::unique_ptr<Supervisor>> open(Parts& parts, MeshWorkers& workers,
+                                                  EventQueue& queue, const Reports& reports);
+  virtual ~Supervisor() = default;
+
+  virtual void tick() = 0;
+  /// When the next tick is due.
+  virtual Instant deadline() const = 0;
+  /// The ranks will get this signal when they are stopped.
+  virtual void on_signal(int signal) = 0;
+  /// Tells the launchers on the other nodes how the job has ended.
+  virtual void finish() = 0;
+};
+
+}  // namespace teson::cluster::torchrun

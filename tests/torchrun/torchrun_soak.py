@@ -1,0 +1,294 @@
+"""`teson torchrun` against the real torchrun, with libraries, mistakes, hangs and lost hosts."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+
+from harness import TESON, Run, Skip, main, wait_until
+from python_test import PYTHON
+from slurm import Slurm
+from torchrun_test import DDP, SCRIPTS, TWO, command, environment, expect, free_port, start
+
+LIBRARIES = SCRIPTS / "libraries.py"
+MATCHES = "weights and optimizer state match"
+ENDLESS = [DDP, "out", "steps=100000", "pause=0.2"]
+
+
+def torchrun(case, *words, **variables):
+    words = [PYTHON, "-m", "torch.distributed.run", *map(str, words)]
+    done = subprocess.run(
+        words,
+        cwd=case.folder,
+        env=environment(**variables),
+        capture_output=True,
+        text=True,
+        timeout=600,
+    )
+    assert done.returncode == 0, done.stderr[-4000:]
+    return done.stdout + done.stderr
+
+
+def weights(text):
+    found = sorted(re.findall(r"weights \d \w{64}", text))
+    assert len(found) == 2, text
+    return found
+
+
+def assert_same_weights(run, expected):
+    assert weights(run.text()) == weights(expected), run.text()
+    assert "differs" not in run.text(), run.text()
+
+
+def ranks_get_what_torchrun_gives_them(case):
+    echo = SCRIPTS / "echo.py"
+    arguments = ["--nnodes", "--", "[a,b]", "", "train", "-h", "é $$ ${local_rank}"]
+    for number, (words, variables) in enumerate(
+        [
+            (["--nproc_per_node=2", "--role", "a", "-t", "0:3,1:1", echo], {}),
+            (
+                ["--nproc-per", 2, "--tee=3", "--local-ranks-filter=1", "-m", "echo"],
+                {"PYTHONPATH": SCRIPTS},
+            ),
+            (["-r", 1, "--rdzv-id=x", "--no_python", PYTHON, echo], {"PET_NPROC_PER_NODE": "cpu"}),
+            (["--run-path", echo], {}),
+        ]
+    ):
+        words = ["--max-restarts", 2, "--master-port", free_port(), *words, *arguments]
+        seen = []
+        for side in ("ours", "theirs"):
+            folder = case.folder / f"{side}{number}"
+            folder.mkdir()
+            given, variables["ECHO"] = ["--log-dir", folder, *words], folder / "rank"
+            if side == "ours":
+                text = expect(start(case, *given, name=f"run{number}", **variables), 0).text()
+            else:
+                text = torchrun(case, *given, **variables)
+            found = {"console": sorted(re.findall(r".*echo \d of.*", text))}
+            found |= {str(log.parts[-3:]): log.read_text() for log in folder.rglob("std*.log")}
+            for file in folder.glob("rank*.json"):
+                found |= {f"{file.stem} {k}": v for k, v in json.loads(file.read_text()).items()}
+            seen.append(found)
+        ours, theirs = seen
+        differs = {key.split()[-1] for key in ours | theirs if ours.get(key) != theirs.get(key)}
+        known = {
+            f"TORCHELASTIC_{n}" for n in ("ERROR_FILE", "USE_AGENT_STORE", "SIGNALS_TO_HANDLE")
+        }
+        assert differs == {"ECHO", *known}, (words, differs, ours["console"], theirs["console"])
+
+
+def ddp_resumes_with_torchruns_weights(case):
+    run = start(case, *TWO, "--check", DDP, "out", "compile", FAULTS="none:0 raise:14")
+    expect(run, 0, "check passed", f"resumed from step 10 ({MATCHES}", "ValueError: a planted bug")
+    assert run.text().count("Traceback") == 1, run.text()
+    assert_same_weights(run, torchrun(case, *TWO, DDP, "plain", "compile"))
+
+
+def needs(library):
+    find = f"import importlib.util as u; exit(not u.find_spec('{library}'))"
+    if subprocess.run([PYTHON, "-c", find]).returncode != 0:
+        raise Skip(f"{library} is not installed")
+
+
+def resumes(case, library, fault, *options):
+    os.environ["HF_HOME"] = str(case.folder / "hf")
+    run = start(case, *TWO, *options, LIBRARIES, library, "out", FAULTS=fault)
+    expect(run, 0, f"resumed from step 10 ({MATCHES}", "random numbers match")
+    assert_same_weights(run, torchrun(case, *TWO, LIBRARIES, library, "plain"))
+
+
+def fsdp_passes_over_an_unfinished_asynchronous_save(case):
+    resumes(case, "fsdp", "kill:16", "--resume={out/step_*}")
+
+
+def accelerate_passes_over_a_half_written_checkpoint(case):
+    resumes(case, "accelerate", "kill:15", "--resume={out/step_*}")
+
+
+def deepspeed_resumes_without_options(case):
+    needs("deepspeed")
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    resumes(case, "deepspeed", "kill:14")
+
+
+def torchtitan_saves_on_request_and_resumes_without_options(case):
+    needs("torchtitan")
+    vocabulary = {str(number): number for number in range(97)}
+    tokenizer = {
+        "model": {"type": "WordLevel", "vocab": vocabulary, "unk_token": "0"},
+        "pre_tokenizer": {"type": "Whitespace"},
+    }
+    lines = ({"text": " ".join(str(i * j % 97) for j in range(30))} for i in range(97))
+    for name, values in {"tokenizer/tokenizer.json": [tokenizer], "c4/train.json": lines}.items():
+        (case.folder / name).parent.mkdir()
+        (case.folder / name).write_text("\n".join(map(json.dumps, values)))
+    resumes(case, "torchtitan", "none:0 kill:14", "--check")
+    assert min(int(name[5:]) for name in os.listdir(case.folder / "out/checkpoint")) < 10
+
+
+def lightning_resumes_without_options(case):
+    """Its own resume need not be exact, and then that must be said."""
+    needs("lightning")
+    script = [*TWO, LIBRARIES, "lightning"]
+    run = expect(start(case, *script, "out", FAULTS="kill:14"), 0, f"from step 10 ({MATCHES}")
+    (saved,) = case.folder.rglob("*step=10.ckpt")
+    assert weights(run.text()) == weights(torchrun(case, *script, "by_hand", saved))
+    is_exact = weights(run.text()) == weights(torchrun(case, *script, "plain"))
+    assert is_exact != ("the resume differs" in run.text()), run.text()
+
+
+def trainer_saves_when_preempted_and_resumes_without_options(case):
+    hold, script = case.folder / "hold", [*TWO, LIBRARIES, "trainer"]
+    hold.touch()
+    run = start(case, *script, "out", HOLD=hold, STEPS=60, EVERY=50)
+    run.wait_step(2, 300)
+    run.signal_all(signal.SIGTERM)
+    expect(run, 1, "stopped")
+    (saved,) = os.listdir(case.folder / "out")
+    run = start(case, *script, "out", STEPS=60, EVERY=50, FAULTS="kill:54")
+    expect(run, 0, f"from step {saved.split('-')[1]} ({MATCHES}", f"from step 50 ({MATCHES}")
+    assert_same_weights(run, torchrun(case, *script, "plain", STEPS=60, EVERY=50))
+
+
+def mistakes_of_resuming_are_named(case):
+    for mistakes, status, *texts in [
+        ("no_net", 1, "started over"),
+        ("no_optimizer", 1, "weights of step 10, but no optimizer state"),
+        ("rank_0_optimizer", 1, "optimizer state on every rank"),
+        ("rank_0_net", 1, "another rank did not"),
+        ("half", 1, "weights that it had at no earlier step"),
+        ("no_buffer", 0, "step 11 has a loss of"),
+        (
+            "no_position no_random no_schedule",
+            0,
+            "11 has the data of step 1.",
+            "11 has other random numbers",
+            "12 has another learning rate",
+        ),
+    ]:
+        name, ranks = mistakes.split()[0], TWO if "rank" in mistakes else []
+        run = start(
+            case, *ranks, DDP, f"{name}.out", *mistakes.split(), name=name, FAULTS="kill:14"
+        )
+        expect(run, status, *texts)
+    expect(
+        start(case, "--check", DDP, "out", "no_random"),
+        1,
+        "check failed: the resume changes the random numbers",
+    )
+
+
+def random_kills_raise_no_false_alarm(case):
+    kills = int(os.environ.get("KILLS", 100))
+    script = [DDP, "out", f"steps={40 * kills}", "pause=0.01"]
+    run = expect(start(case, "--nproc-per-node=3", *script, FAULTS="random:0 " * kills), 0, MATCHES)
+    assert run.summary()["failures_total"] == kills and "differs" not in run.text(), run.text()
+
+
+def hangs_are_named_and_an_evaluation_is_not_ended(case):
+    faults = "sleep:7 spin:12 stop:17 gil:22 evaluate:27"
+    run = start(case, *TWO, "--hang-timeout=35", DDP, "out", "steps=30", FAULTS=faults)
+    text = expect(run, 0, "rank 1:\n  no stack", "in strike").text()
+    assert (text.count("wait for rank 1"), text.count("no answer from rank 1")) == (3, 2), text
+    causes = [re.sub(" on .*:", "", each["cause"]) for each in run.summary()["failures"]]
+    assert causes == ["rank 1 hang"] * 4, causes
+
+
+def a_timeout_blames_the_hung_rank_and_a_straggler_is_named(case):
+    run = start(case, *TWO, DDP, "out", "steps=150", "timeout=15", FAULTS="sleep:7 slow:0")
+    expect(run, 0, "': hang", "straggler: the others wait for rank 1")
+
+
+def resumed(run, times):
+    wait_until(lambda: run.text().count(MATCHES) >= times, 300, run.text)
+
+
+def a_drained_host_is_left_after_the_next_checkpoint(case):
+    ssh = case.folder / "ssh"
+    ssh.write_text('#!/bin/sh\nSLURMD_NODENAME=$1 exec sh -c "$2"\n')
+    ssh.chmod(0o755)
+    run = start(
+        case, "--nnodes=2", "--hosts", "a,b,c", "--listen=tcp:127.0.0.1:0", *ENDLESS, TESON_SSH=ssh
+    )
+    run.wait_step(2, 300)
+    host = next(line["host"] for line in run.lines("events.jsonl") if line["kind"] == "placed")
+    assert "fixed size" in command("scale", run.folder, "--replicas", "2")
+    assert f"drained: {host}" in command("drain", run.folder, host)
+    resumed(run, 1)
+    hosts = command("ps", run.folder).split("\nhost ")
+    assert {each[0] for each in hosts if "workers rank" in each} == set("abc") - {host}, hosts
+    run.process.terminate()
+    expect(run, 1, "it leaves a drained host")
+
+
+def a_batch_file_survives_a_lost_node_and_a_requeue(case):
+    run = Run(None, case.folder / "run", case.folder / "output")
+    run.output.touch()
+    (case.folder / "job.sh").write_text(
+        f"#!/bin/sh\nexport GLOO_SOCKET_IFNAME=lo OMP_NUM_THREADS=1 TESON_PYTHON={PYTHON}\n"
+        f"srun --no-kill {TESON.absolute()} torchrun --run-dir run --nnodes 3 --rdzv_backend c10d "
+        f"--rdzv_id $SLURM_JOB_ID --rdzv_endpoint 127.0.0.1:29500 {' '.join(map(str, ENDLESS))}\n"
+    )
+    with Slurm(5, case.folder) as slurm:
+        job = slurm.run(
+            "sbatch",
+            "--parsable",
+            "--nodes=4",
+            "--no-kill",
+            "--open-mode=append",
+            f"--chdir={case.folder}",
+            "--output=output",
+            case.folder / "job.sh",
+        )
+        run.wait_step(7, 300)
+        # SLURM needs n1 for the batch file, and the controller's node has an agent of its own.
+        victims = [
+            n
+            for n in slurm.nodes[1:]
+            if slurm.processes(n, "teson", "keeper") and not slurm.processes(n, "teson", "host")
+        ]
+        slurm.kill_node(victims[0])
+        resumed(run, 1)
+        # This cluster requeues so fast that the old srun would cancel the new one's step.
+        slurm.run("scontrol", "requeuehold", job)
+        wait_until(lambda: not slurm.processes("n1", "srun"), 60, run.text)
+        slurm.run("scontrol", "release", job)
+        resumed(run, 2)
+    assert "differs" not in run.text(), run.text()
+
+
+def a_job_is_submitted_to_slurm(case):
+    with Slurm(2, case.folder) as slurm:
+        text = slurm.run(
+            "env",
+            f"--chdir={case.folder}",
+            TESON.absolute(),
+            "torchrun",
+            "--nnodes=2",
+            "--no-python",
+            "sh",
+            "-c",
+            "echo $RANK > $SLURMD_NODENAME",
+        )
+    assert sorted((case.folder / node).read_text() for node in slurm.nodes) == ["0\n", "1\n"], text
+
+
+if __name__ == "__main__":
+    main(
+        ranks_get_what_torchrun_gives_them,
+        ddp_resumes_with_torchruns_weights,
+        fsdp_passes_over_an_unfinished_asynchronous_save,
+        accelerate_passes_over_a_half_written_checkpoint,
+        deepspeed_resumes_without_options,
+        torchtitan_saves_on_request_and_resumes_without_options,
+        lightning_resumes_without_options,
+        trainer_saves_when_preempted_and_resumes_without_options,
+        mistakes_of_resuming_are_named,
+        random_kills_raise_no_false_alarm,
+        hangs_are_named_and_an_evaluation_is_not_ended,
+        a_timeout_blames_the_hung_rank_and_a_straggler_is_named,
+        a_drained_host_is_left_after_the_next_checkpoint,
+        a_batch_file_survives_a_lost_node_and_a_requeue,
+        a_job_is_submitted_to_slurm,
+    )

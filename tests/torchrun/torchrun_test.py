@@ -1,0 +1,130 @@
+# ctest: parallel
+"""`teson torchrun`. Its comparisons with the real torchrun are in torchrun_soak.py."""
+
+import os
+import pathlib
+import re
+import signal
+import socket
+import subprocess
+
+from harness import HANG_SECONDS, TESON, Run, main, wait_until
+from launching import ENVIRONMENT
+from python_test import PYTHON
+
+SCRIPTS = pathlib.Path(__file__).resolve().with_name("scripts")
+DDP = SCRIPTS / "ddp.py"
+TWO = ["--nproc-per-node", 2]
+
+
+def environment(**more):
+    fixed = {"TESON_PYTHON": PYTHON, "GLOO_SOCKET_IFNAME": "lo"}
+    return os.environ | ENVIRONMENT | {name: str(value) for name, value in (fixed | more).items()}
+
+
+def start(case, *words, name="run", **variables):
+    folder, output = case.folder / name, case.folder / f"{name}-{len(case.runs)}.txt"
+    ours = [TESON.absolute(), "torchrun", "--run-dir", folder, "--set", "cluster.heartbeat_ms=1000"]
+    with output.open("w") as out:
+        process = subprocess.Popen(
+            [str(word) for word in (*ours, *words)],
+            stdin=subprocess.DEVNULL,
+            stdout=out,
+            stderr=out,
+            cwd=case.folder,
+            env=environment(**variables),
+        )
+    case.runs.append(Run(process, folder, output))
+    return case.runs[-1]
+
+
+def expect(run, status, *texts):
+    assert run.wait(300).status == status, f"exit status {run.status}\n{run.text()[-4000:]}"
+    for text in texts:
+        assert text in run.text(), f"'{text}' was not said\n{run.text()[-4000:]}"
+    return run
+
+
+def command(*words):
+    done = subprocess.run([TESON, *words], capture_output=True, text=True, timeout=HANG_SECONDS)
+    return done.stdout + done.stderr
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+def a_script_that_starts_over_is_stopped_and_then_resumed(case):
+    script = [DDP, "out", "needs_flag", "saves_first"]
+    expect(start(case, *script, FAULTS="kill:14"), 1, "the script started over", "--resume=")
+    run = start(case, "--resume=flag", *script)
+    expect(run, 0, "resumed from step 10 (weights and optimizer state match", "match up to step 13")
+    assert (run.summary()["steps"], run.summary()["steps_lost"]) == (20, 3), run.summary()
+    assert os.listdir(case.folder / "out") == ["state.pt"]
+
+
+def a_bug_that_repeats_is_shown_once_and_ends_the_run(case):
+    (case.folder / "bug.py").write_text("raise ValueError('a planted bug')")
+    run = expect(start(case, *TWO, "bug.py"), 1, "ValueError: a planted bug; 3 attempts failed")
+    assert run.text().count("Traceback") == 1, run.text()
+    assert "] Traceback" in command("logs", run.folder)
+    expect(
+        start(case, "--max_restarts=0", "--no-python", "sh", "-c", "exit 7"),
+        1,
+        "exit code 7; --max-restarts 0 is used up",
+    )
+
+
+def signals_reach_the_ranks_and_none_outlives_the_launcher(case):
+    # As under torchrun, $$ in an argument becomes $.
+    shell = 'trap "echo got $0; exit" $0; echo ready $$$$; while :; do sleep 0.1; done'
+    for name in ("TERM", "INT", "KILL"):
+        run = start(case, "--no-python", "sh", "-c", shell, name, name=name)
+        run.wait_text("ready")
+        run.process.send_signal(signal.SIGUSR1)
+        run.wait_text("cannot be asked to save")
+        run.process.send_signal(getattr(signal, f"SIG{name}"))
+        if name != "KILL":
+            expect(run, 1, f"got {name}")
+    rank = pathlib.Path("/proc", re.search(r"ready (\d+)", run.text())[1], "cwd")
+    wait_until(lambda: not rank.exists(), 10, run.text)
+
+
+def launchers_on_each_node_share_one_job_and_its_status(case):
+    shell = 'echo "rank $RANK of $WORLD_SIZE on node $GROUP_RANK"'
+    meeting = ["--nnodes=2", *TWO, "--master-port", free_port(), "--no-python", "sh", "-c", shell]
+    nodes = [start(case, *meeting, PET_NODE_RANK=n, SLURMD_NODENAME=f"n{n}") for n in range(2)]
+    expect(nodes[0], 0, *(f"rank {rank} of 4 on node {rank // 2}" for rank in range(4)))
+    expect(nodes[1], 0)
+    meeting = ["--nnodes=2", "--master-port", free_port(), "--no-python", "false"]
+    secret = {"TESON_JOB_SECRET": os.urandom(32).hex()}
+    nodes = [start(case, *meeting, name=f"own{n}", PET_NODE_RANK=n, **secret) for n in range(2)]
+    expect(nodes[0], 1, "3 attempts failed")
+    assert "nobody to serve" not in expect(nodes[1], 1).text()
+    assert "evidence" not in [line["kind"] for line in nodes[0].lines("events.jsonl")]
+
+
+def what_is_not_supported_is_refused_by_name(case):
+    for option, text in {
+        "--nnodes=1:2": "an elastic --nnodes",
+        "--replicas=2": "does not support --replicas",
+        "--numa_binding=node": "does not support --numa-binding",
+        "--rdzv-backend=etcd": "etcd is not supported",
+        "--nproc-per-node=many": "expected a number, gpu",
+        "--master=1": "--master is ambiguous",
+        "--set=cluster.replicas=2": "does not support this key",
+        "--resume='": "--resume: No closing quotation",
+        "missing.py": "there is no script 'missing.py'",
+    }.items():
+        expect(start(case, option, DDP), 2, text)
+
+
+if __name__ == "__main__":
+    main(
+        a_script_that_starts_over_is_stopped_and_then_resumed,
+        a_bug_that_repeats_is_shown_once_and_ends_the_run,
+        signals_reach_the_ranks_and_none_outlives_the_launcher,
+        launchers_on_each_node_share_one_job_and_its_status,
+        what_is_not_supported_is_refused_by_name,
+    )

@@ -18,7 +18,7 @@ from teson.common.problems import InputError
 from . import objects
 
 RENEW_SECONDS = 5
-_EXPIRE_SECONDS = 4 * RENEW_SECONDS
+EXPIRE_SECONDS = 4 * RENEW_SECONDS
 
 
 def _process_space() -> str:
@@ -46,7 +46,7 @@ class Lease:
         while holder and holder != seen and not _is_dead(holder):
             if seen and not waits:
                 raise self._in_use(holder)
-            end, seen = time.monotonic() + _EXPIRE_SECONDS, holder
+            end, seen = time.monotonic() + EXPIRE_SECONDS, holder
             while holder == seen and time.monotonic() < end:
                 time.sleep(0.5)
                 holder, version = self._read()
@@ -76,7 +76,7 @@ class Lease:
             return json.loads(bytes(result.bytes())), version
 
         try:
-            return objects.attempt(self._url, get)
+            return objects.attempt(self._url, get, is_urgent=True)
         except FileNotFoundError:
             return {}, "create"
 
@@ -84,7 +84,7 @@ class Lease:
         own = {"token": self.token, "host": socket.gethostname(), "time": time.time()}
         own.update(space=_process_space(), pid=os.getpid())
         try:
-            objects.put(self._url, json.dumps(own).encode(), version)
+            objects.put(self._url, json.dumps(own).encode(), version, is_urgent=True)
         except (AlreadyExistsError, PreconditionError, FileNotFoundError):
             # A retried request may have met its own first try.
             holder, _ = self._read()

@@ -15,7 +15,7 @@ from teson.common.problems import InputError, StorageError
 from teson.common.replacing import replacing
 
 from . import objects
-from .lease import RENEW_SECONDS, Lease
+from .lease import EXPIRE_SECONDS, RENEW_SECONDS, Lease
 
 _CHUNK_BYTES = 2 << 20
 _UPLOAD_SECONDS = 60
@@ -115,7 +115,11 @@ class Mirror:
             covers = holds_lease and (self._uploaded >= self._asked[step] or is_overdue)
             if covers:
                 del self._asked[step]  # A rollback may come to it again.
-        return {"covers": covers, "problem": self._problem, "lost": self._lost}
+        problem = self._problem
+        if not problem and 0 < self._renewed < now - EXPIRE_SECONDS:
+            # The first cause stays, so that an outage is reported once.
+            problem = self._problem = f"'{self._url}': {objects.last_cause()}; retrying"
+        return {"covers": covers, "problem": problem, "lost": self._lost}
 
     def close(self) -> None:
         self._closing.set()

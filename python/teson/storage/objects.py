@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
 import random
 import re
@@ -10,31 +11,39 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import obstore
 from obstore import exceptions
 
 from teson.common.problems import StorageError
 
+from . import credentials
+
 _T = TypeVar("_T")
 _RANGE_BYTES = 4 << 20
 _RANGES_AT_ONCE = 8
 # A bucket that has never answered is more likely misconfigured than down.
 _FIRST_PATIENCE_SECONDS, _PATIENCE_SECONDS = 30, 900
-_CREDENTIALS = {
-    "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or the machine's role, and "
-    "AWS_REGION or AWS_ENDPOINT_URL",
-    "gs": "GOOGLE_APPLICATION_CREDENTIALS or the machine's service account",
-    "az": "AZURE_STORAGE_ACCOUNT_NAME, and AZURE_STORAGE_ACCOUNT_KEY or the machine's identity",
-}
+_URGENT_TIMEOUT_SECONDS = 4
+_UPLOADS_MAX = 3
+_TRANSIENT = re.compile(r"HTTP (408|429|50[0234])|RequestTimeout|Conflict|SlowDown|InternalError")
+# An answer to HEAD has no code.
+_EXPIRED = re.compile(r"HTTP (400$|401|40[03] \w*(Token|AccessKeyId|Signature))|^[^/]*credentials")
 _EXPECTED = (FileNotFoundError, exceptions.AlreadyExistsError, exceptions.PreconditionError)
 
 
 class _Experience:
     # A worker starts only after its controller has reached the bucket.
     has_answered = "TESON_WORKER_RANK" in os.environ
-    timeout_seconds = 30
+    timeout_seconds: ClassVar = {False: 30, True: _URGENT_TIMEOUT_SECONDS}  # by urgency
+    accepted_by: ClassVar[set[str]] = set()  # buckets
+    last_cause = ""
+
+
+def last_cause() -> str:
+    """Why requests are being retried."""
+    return _Experience.last_cause or "no answer"
 
 
 def split(url: str) -> tuple[str, str]:
@@ -45,29 +54,9 @@ def split(url: str) -> tuple[str, str]:
     return found[1], (found[2] or "").strip("/")
 
 
-def _s3_options() -> dict[str, Any]:
-    """obstore reads the environment and a machine's role, but no profiles."""
-    variables = os.environ
-    sources = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY", "AWS_CONTAINER_", "AWS_SKIP_SIGNATURE")
-    if any(name.startswith(sources) for name in variables):
-        return {}
-    file = variables.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")
-    if "AWS_PROFILE" in variables or os.path.exists(os.path.expanduser(file)):
-        try:
-            from obstore.auth.boto3 import Boto3CredentialProvider
-        except ImportError:
-            raise StorageError(
-                f"AWS profiles need boto3; install it for {sys.executable}"
-            ) from None
-        return {"credential_provider": Boto3CredentialProvider()}
-    if variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
-        raise StorageError(f"there are no credentials for S3; set {_CREDENTIALS['s3']}")
-    return {}
-
-
 @functools.cache
 def _open(bucket: str, timeout_seconds: int) -> Any:
-    options: dict[str, Any] = _s3_options() if bucket.startswith("s3:") else {}
+    options = credentials.store_options(bucket[:2])
     # Only an endpoint that the user names can be plain HTTP.
     options["client_options"] = {"allow_http": True, "timeout": f"{timeout_seconds}s"}
     return obstore.store.from_url(bucket, retry_config={"max_retries": 1}, **options)
@@ -79,35 +68,57 @@ def _diagnose(error: Exception) -> tuple[str, bool]:
     if status := re.search(r"status code: (\d{3})", text):
         code = re.search(r"<Code>(\w+)</Code>", text)
         cause = f"HTTP {status[1]} {code[1] if code else ''}".strip()
-        return cause, bool(re.search(r" (408|429|50[0234])|RequestTimeout|Conflict", cause))
+        return cause, bool(_TRANSIENT.search(cause))
+    if isinstance(error, exceptions.UnauthenticatedError):
+        return "the credentials cannot be refreshed", False
+    # S3 may report an error within an answer of 200.
+    if code := re.search(r"\b(SlowDown|InternalError|ServiceUnavailable)\b", text):
+        return code[1], True
     cause = re.sub(r"\?\S*", "", text.partition("\n")[0])[:300]
     return cause, "HTTP error" in text
 
 
-def attempt(url: str, call: Callable[[Any, str], _T]) -> _T:
-    """Repeats `call(store, key)` until the bucket gives a final answer."""
+def _awaits_renewal(bucket: str, cause: str) -> bool:
+    """Credentials that have never worked are more likely wrong than expired."""
+    have_worked = bucket in _Experience.accepted_by or "Expired" in cause
+    return have_worked and credentials.can_be_renewed(bucket[:2]) and bool(_EXPIRED.search(cause))
+
+
+def attempt(url: str, call: Callable[[Any, str], _T], *, is_urgent: bool = False) -> _T:
+    """Repeats `call(store, key)` until the bucket gives a final answer. An urgent request is small,
+    and is repeated after a short stall."""
     bucket, key = split(url)
-    began, pause = time.monotonic(), 0.25
+    began, pause, has_reopened = time.monotonic(), 0.25, False
     while True:
-        timeout = _Experience.timeout_seconds
+        timeout = _Experience.timeout_seconds[is_urgent]
         try:
             result = call(_open(bucket, timeout), key)
         except _EXPECTED as error:
             if not re.search("NoSuchBucket|ContainerNotFound", str(error)):
                 raise
             cause, may_pass = "there is no such bucket", False
-        except (exceptions.BaseError, ValueError) as error:
+        except (exceptions.BaseError, ValueError, credentials.CredentialError) as error:
             cause, may_pass = _diagnose(error)
             if "TimedOut" in str(error):  # what is only slow finishes
-                _Experience.timeout_seconds = min(2 * timeout, _PATIENCE_SECONDS)
+                _Experience.timeout_seconds[is_urgent] = min(2 * timeout, _PATIENCE_SECONDS)
         else:
-            _Experience.has_answered = True
+            _Experience.has_answered, _Experience.last_cause = True, ""
+            _Experience.accepted_by.add(bucket)
+            if is_urgent and time.monotonic() - began < _URGENT_TIMEOUT_SECONDS:
+                _Experience.timeout_seconds[True] = _URGENT_TIMEOUT_SECONDS
             return result
+        _Experience.last_cause = cause
+        # Any refusal rereads the keys, since servers differ in how they refuse old ones. So does an
+        # outage, once: the store may have been opened while their file was missing.
+        if not may_pass or pause == 2:
+            _open.cache_clear()
+        if not may_pass:
+            may_pass, has_reopened = not has_reopened or _awaits_renewal(bucket, cause), True
         patience = _PATIENCE_SECONDS if _Experience.has_answered else _FIRST_PATIENCE_SECONDS
         if not may_pass or time.monotonic() - began > patience:
             raise StorageError(
                 f"'{url}': {cause}. Check that the bucket exists and can be reached, and that this "
-                f"host may list, read, write and delete there ({_CREDENTIALS[bucket[:2]]})"
+                f"host may list, read, write and delete there ({credentials.SOURCES[bucket[:2]]})"
             )
         if pause == 1:
             print(f"teson: '{url}': {cause}; retrying for {patience} s", file=sys.stderr)
@@ -141,9 +152,24 @@ def read(url: str, offset: int, end: int, take: Callable[[Any], object]) -> None
                 take(memoryview(part))
 
 
-def put(url: str, data: Any, mode: Any = "overwrite") -> None:
+def put(url: str, data: Any, mode: Any = "overwrite", *, is_urgent: bool = False) -> None:
     """One request, so that a writer that dies leaves no multipart upload behind."""
-    attempt(url, lambda store, key: store.put(key, data, mode=mode, use_multipart=False))
+    options = {"mode": mode, "use_multipart": False}
+    attempt(url, lambda store, key: store.put(key, data, **options), is_urgent=is_urgent)
+
+
+def put_verified(url: str, data: memoryview) -> None:
+    """S3 checks the digest in a request's signature. Any other upload is read back."""
+    is_unsigned = {"AWS_UNSIGNED_PAYLOAD", "AWS_SKIP_SIGNATURE"} & os.environ.keys()
+    for _ in range(_UPLOADS_MAX):
+        put(url, data)
+        if url.startswith("s3:") and not is_unsigned:
+            return
+        stored = hashlib.sha256()
+        read(url, 0, len(data), stored.update)
+        if stored.digest() == hashlib.sha256(data).digest():
+            return
+    raise StorageError(f"'{url}' arrived damaged {_UPLOADS_MAX} times; check this host's network")
 
 
 def delete(url: str) -> None:

@@ -83,7 +83,7 @@ class Storage:
             self._uploads.popleft().result()
         with open(file, "rb") as opened:
             data = mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ)
-        self._uploads.append(self._uploader.submit(objects.put, url, memoryview(data)))
+        self._uploads.append(self._uploader.submit(objects.put_verified, url, memoryview(data)))
 
     def flush(self, _url: str) -> None:
         while self._uploads:

@@ -285,6 +285,11 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
     json["steps"] = run.steps.back().step;
     json["tokens"] = run.steps.back().tokens;
   }
+  if (!run.summary) {
+    const SavedStep saved = newest_checkpoint(run.events);
+    json["live"] = {
+        {"written", wall_ns() / 1'000'000'000}, {"step", saved.step}, {"saved", saved.seconds}};
+  }
   json["counts_samples"] = run.config.batch.sequence_length == 1;
   for (const job::StepMetric& metric : job::step_metrics) {
     json[metric.name] =

@@ -17,6 +17,7 @@
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/size_event.h"
+#include "teson/report/timeline.h"
 
 namespace teson::report {
 namespace {
@@ -122,6 +123,7 @@ Result<std::string> prometheus_text(const fs::path& run) {
       ++kinds[kind_label(event.cause)];
     }
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);
+    if (event.kind == job::EventKind::decision && event.cause == "readmit") sick.erase(event.host);
   }
 
   std::error_code code;
@@ -139,6 +141,11 @@ Result<std::string> prometheus_text(const fs::path& run) {
     text.gauge("loss", "Its loss, in nats a token.", step->loss);
     text.gauge("tokens_per_second", "Its speed.", step->tokens_per_s);
   }
+  const SavedStep saved = newest_checkpoint(events);
+  text.gauge("checkpoint_step", "Step of the newest complete checkpoint.",
+             static_cast<double>(saved.step));
+  text.gauge("checkpoint_time_seconds", "When it was saved, in seconds since 1970.",
+             static_cast<double>(saved.seconds));
   text.describe("failures_total", "counter", "Failures of replicas, by cause.");
   for (const auto& [cause, count] : failures)
     text.add("failures_total", count, "cause", cause);

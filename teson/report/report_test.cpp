@@ -318,6 +318,15 @@ TEST(Prometheus, reads_the_newest_step_and_counts_failures_by_cause) {
   EXPECT_THAT(*text, HasSubstr("\nteson_sick_machine" + labels + ",host=\"node\\\"7\"} 1\n"));
 }
 
+TEST(Timeline, the_newest_checkpoint_is_not_one_that_a_rollback_has_left) {
+  const SavedStep saved =
+      newest_checkpoint({{.kind = EventKind::checkpoint, .wall_ns = 5'000'000'000, .step = 10},
+                         {.kind = EventKind::checkpoint, .wall_ns = 6'000'000'000, .step = 20},
+                         {.kind = EventKind::resumed, .wall_ns = 7'000'000'000, .step = 10}});
+  EXPECT_EQ(saved.step, 10);
+  EXPECT_EQ(saved.seconds, 5);
+}
+
 TEST(Page, a_folder_that_is_no_runs_is_refused) {
   const TestFolder folder;
   EXPECT_THAT(page_of({folder.path()}).error().message, HasSubstr("not the folder of a run"));

@@ -189,6 +189,22 @@ std::vector<int> fewest_replicas(const Timeline& timeline, std::size_t parts) {
   return fewest;
 }
 
+SavedStep newest_checkpoint(const std::vector<job::EventRecord>& events) {
+  using enum job::EventKind;
+  std::map<std::int64_t, std::int64_t> saved{{0, 0}};
+  for (const auto& event : events) {
+    const std::int64_t step = std::max<std::int64_t>(event.step.value_or(0), 0);
+    const std::int64_t seconds = event.wall_ns / 1'000'000'000;
+    const bool saves =
+        event.kind == checkpoint || (event.kind == started && event.cause != "resumed");
+    if (!saves && event.kind != resumed && event.kind != rewound) continue;
+    saved.erase(saved.upper_bound(step), saved.end());
+    // A controller may have died before it recorded the checkpoint that the next one resumes from.
+    if (saves || !saved.contains(step)) saved[step] = seconds;
+  }
+  return {saved.rbegin()->first, saved.rbegin()->second};
+}
+
 reliability::FailureHistory failure_history(const Timeline& timeline, int replicas) {
   reliability::FailureHistory history;
   history.hosts = replicas;

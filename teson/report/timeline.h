@@ -51,6 +51,14 @@ struct Timeline {
 
 Timeline make_timeline(std::vector<job::EventRecord> events);
 
+/// The newest checkpoint that the run has not gone back behind. Without one it is step 0, at the
+/// time when the run began from nothing.
+struct SavedStep {
+  std::int64_t step = 0;
+  std::int64_t seconds = 0;  ///< since 1970
+};
+SavedStep newest_checkpoint(const std::vector<job::EventRecord>& events);
+
 /// Each of the run's `replicas` stands for a host. Failures that were put in on purpose count, too.
 reliability::FailureHistory failure_history(const Timeline& timeline, int replicas);
 

@@ -266,6 +266,19 @@ function configuration() {
       ...data.differences.map(row => make('tr', {}, make('td', {textContent: row.key}), ...row.values.map(value => make('td', {textContent: value})))))));
 }
 
+// A living run rewrites this file, so the page reloads itself whenever its reader has left it alone for a while.
+function liveLine({written, step, saved}) {
+  let timer;
+  const postpone = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => location.reload(), 30000);
+  };
+  for (const name of ['load', 'pointermove', 'scroll', 'keydown']) addEventListener(name, postpone);
+  const ago = time => `${duration(Math.max(1, Math.round(Date.now() / 1000 - time)))} ago`;
+  const checkpoint = step ? `newest checkpoint: step ${step}, saved ${ago(saved)}` : 'no checkpoint recorded';
+  return make('p', {id: 'live', textContent: `Updated ${ago(written)} · ${checkpoint}`});
+}
+
 document.title = `${runs.map(run => run.name).join(', ')} – Tesón`;
 const ratio = curve => {
   const low = Math.min(...(curve.low || curve.mean).filter(value => value > 0)), high = Math.max(...(curve.high || curve.mean));
@@ -286,7 +299,8 @@ function metricChart(name, title) {
 document.querySelector('main').append(...[
   make('header', {}, make('h1', {textContent: several ? `${runs.length} runs` : runs[0].name}),
     make('p', {textContent: several ? 'Drag over a curve to look closer; a double click shows all again.'
-      : `${runs[0].status} · ${runs[0].folder} · drag over a curve to look closer, a double click shows all again`})),
+      : `${runs[0].status} · ${runs[0].folder} · drag over a curve to look closer, a double click shows all again`}),
+    !several && runs[0].live ? liveLine(runs[0].live) : null),
   figures(),
   chart('Loss', [named('training', 'loss'), ['validation', run => run.validation]], {height: 320, spikes: 'loss'}),
   spikeTable(),

@@ -125,6 +125,10 @@ bool System::avoid_host(const std::string& name) {
   return runtime_->hosts.avoid(name);
 }
 
+void System::readmit_host(const std::string& name) {
+  runtime_->hosts.readmit(name);
+}
+
 void System::cordon_host(const std::string& name, bool is_cordoned) {
   runtime_->hosts.cordon(name, is_cordoned);
 }

@@ -120,6 +120,8 @@ class System final : public Hosting {
   /// From now on HostMesh::spread_procs and its replacements take this machine only if no other has
   /// room. Whether that is new.
   bool avoid_host(const std::string& name);
+  /// Undoes avoid_host.
+  void readmit_host(const std::string& name);
   /// A HostMesh starts no process on a cordoned machine. Those that run there are left alone.
   void cordon_host(const std::string& name, bool is_cordoned = true);
   /// The names of the hosts that wait_hosts would give now, cordoned ones too.

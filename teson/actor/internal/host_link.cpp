@@ -264,6 +264,11 @@ bool Hosts::avoid(const std::string& name) {
   return ++avoided_[name] == 1;
 }
 
+void Hosts::readmit(const std::string& name) {
+  std::lock_guard lock(mutex_);
+  avoided_.erase(name);
+}
+
 int Hosts::times_avoided(const HostLink& link) const {
   std::lock_guard lock(mutex_);
   return avoided_.contains(link.name()) ? avoided_.at(link.name()) : 0;

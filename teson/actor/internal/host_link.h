@@ -102,6 +102,7 @@ class Hosts {
   void use(HostLink& link);
   /// Hosts that were avoided less often are taken before it. Whether it is the first time.
   bool avoid(const std::string& name);
+  void readmit(const std::string& name);
   int times_avoided(const HostLink& link) const;
   /// Implements System::cordon_host.
   void cordon(const std::string& name, bool is_cordoned);

@@ -22,6 +22,8 @@ inline void add_pod_options(CLI::App& command, CLI::Option* on, cluster::PodsWan
   add_list("--node-selector", pods.node_selectors, "LABEL=VALUE that nodes must have. Repeatable");
   add_list("--volume", pods.volumes,
            "CLAIM:/MOUNT or /HOST/PATH:/MOUNT to mount in every pod. Repeatable");
+  add_list("--secret", pods.secrets,
+           "Kubernetes Secret whose keys become variables in every pod. Repeatable");
   add_list("--group", pods.groups,
            "Supplemental group ID, such as that of `render` for AMD GPUs. Repeatable")
       ->check(number_from(0, 2'147'483'647));

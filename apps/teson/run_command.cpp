@@ -13,6 +13,7 @@
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
 #include "teson/base/file.h"
+#include "teson/base/hash.h"
 #include "teson/base/json.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/kubernetes.h"
@@ -40,12 +41,14 @@ Result<void> submit_script(RunArguments arguments) {
   arguments.pods.encrypt = arguments.hosts.encrypt;
   arguments.pods.words.assign(arguments.command.begin() + 1, arguments.command.end());
   TESON_TRY(const auto source, read_file(script, script_bytes_max));
+  arguments.pods.digest =
+      fmt::format("{:016x}", hash64(source + cluster::shell_command(arguments.pods.words)));
   TESON_TRY(const auto objects, cluster::kubernetes_script_objects(name, source, arguments.pods));
   if (arguments.print) {
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return {};
   }
-  TESON_TRY(const bool is_submitted, cluster::has_kubernetes_job(name));
+  TESON_TRY(const bool is_submitted, cluster::has_kubernetes_job(name, arguments.pods.digest));
   if (!is_submitted) TESON_TRY_VOID(cluster::submit_kubernetes_job(name, objects));
   console::tell(
       fmt::format("teson: Kubernetes Job '{0}'. Ctrl-C detaches, the same command "

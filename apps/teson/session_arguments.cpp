@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cctype>
+#include <cstdlib>
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
@@ -113,6 +114,29 @@ void add_kubernetes(CLI::App& command, SessionArguments& arguments) {
       ->needs(on);
 }
 
+// It never repeats a malformed text, which may be a secret.
+std::string check_variable(const std::string& text) {
+  const std::string name = text.substr(0, text.find('='));
+  if (name.empty() ||
+      !std::ranges::all_of(name, [](unsigned char c) { return std::isalnum(c) != 0 || c == '_'; }))
+    return "expected NAME or NAME=VALUE, with letters, digits and _ in the name";
+  if (name == text && std::getenv(name.c_str()) == nullptr)
+    return fmt::format("{0} is not set here; export it, or give {0}=VALUE", name);
+  return "";
+}
+
+void add_monitoring(CLI::App& command, cluster::MonitorOptions& monitor) {
+  command
+      .add_option("--on-event", monitor.on_event,
+                  "Shell command that gets failures, faulty hosts, stalls, failed checkpoints, "
+                  "loss spikes and the end as JSON on its standard input")
+      ->type_name("COMMAND");
+  command
+      .add_option("--prometheus", monitor.prometheus,
+                  "Keep the run's Prometheus metrics in this file")
+      ->type_name("FILE");
+}
+
 }  // namespace
 
 void add_session_options(CLI::App& command, SessionArguments& arguments) {
@@ -136,6 +160,14 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
       });
   add_machines(command, arguments);
   add_kubernetes(command, arguments);
+  add_monitoring(command, arguments.session.monitor);
+  command
+      .add_option("--env", arguments.session.hosts.variables,
+                  "Set a variable for the controller and all workers. NAME alone passes on its "
+                  "value here, which keeps secrets off the command line. Repeatable")
+      ->type_name("NAME[=VALUE]")
+      ->check(check_variable)
+      ->allow_extra_args(false);
   command.add_flag("--start-anew", arguments.session.start_anew,
                    "Restart from step 0, moving the earlier run to previous-N/");
   add_rewind(command, arguments.session);
@@ -164,7 +196,12 @@ void settle(SessionArguments& arguments) {
     arguments.overrides.push_back(fmt::format("train.steps={}", *arguments.steps));
   if (!arguments.time.empty()) arguments.session.time = job::parse_duration(arguments.time);
   arguments.session.hosts.health = enum_value<cluster::HealthMode>(arguments.health).value();
-  if (!arguments.on.empty()) arguments.session.pods = arguments.pods;
+  if (arguments.on.empty()) {
+    for (const auto& [name, value] : cluster::named_variables(arguments.session.hosts.variables))
+      ::setenv(name.c_str(), value.c_str(), 1);
+  } else {
+    arguments.session.pods = arguments.pods;
+  }
   arguments.session.keeps_replicas = std::ranges::any_of(
       arguments.overrides, [](const auto& text) { return text.starts_with("cluster.replicas"); });
 }

@@ -1,4 +1,4 @@
-teson_folder(cluster PARTS control hosts launchers replay resolve telemetry torchrun
+teson_folder(cluster PARTS control hosts launchers monitor replay resolve telemetry torchrun
     DEPENDS teson_reliability teson_data teson_checkpoint teson_weights teson_report teson_console teson_job teson_plan teson_quorum teson_actor
     PRIVATE nlohmann_json::nlohmann_json)
 teson_unity_group(control control/*.cpp admin_client.cpp)

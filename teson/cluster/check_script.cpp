@@ -106,6 +106,7 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
   ::setenv("TESON_NO_TRACKERS", "1", 1);
   ::setenv("TESON_CHECK", "1", 1);
   options.start_anew = false;
+  options.monitor = {};
   const auto compared = compare_runs(config, options, folder);
   if (!compared && compared.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
   TESON_TRY_VOID(compared);

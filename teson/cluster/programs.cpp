@@ -30,6 +30,15 @@ std::string variable(const char* name) {
   return value == nullptr ? "" : value;
 }
 
+std::map<std::string, std::string> named_variables(const std::vector<std::string>& given) {
+  std::map<std::string, std::string> values;
+  for (const std::string& text : given) {
+    const std::string name = text.substr(0, text.find('='));
+    values[name] = name == text ? variable(name.c_str()) : text.substr(name.size() + 1);
+  }
+  return values;
+}
+
 std::filesystem::path program_folder() {
   std::error_code code;
   const auto self = std::filesystem::read_symlink("/proc/self/exe", code);
@@ -138,7 +147,8 @@ std::optional<std::string> read_to_end(const Fd& fd, Instant deadline) {
   return text;
 }
 
-// One that hangs in the kernel cannot be killed, and is not waited for.
+}  // namespace
+
 void kill_child(pid_t pid, const std::string& name) {
   constexpr Duration end_max = std::chrono::seconds(1);
   const auto pidfd = open_pidfd(pid);
@@ -146,8 +156,6 @@ void kill_child(pid_t pid, const std::string& name) {
   pollfd ended{.fd = pidfd ? pidfd->get() : -1, .events = POLLIN, .revents = 0};
   if (poll_until({&ended, 1}, now() + end_max) > 0) (void)wait_child(pid, name);
 }
-
-}  // namespace
 
 Result<std::string> output_of(const std::vector<std::string>& words, const std::string& input,
                               Instant deadline) {

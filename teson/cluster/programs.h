@@ -1,6 +1,7 @@
 #pragma once
 
 #include <filesystem>
+#include <map>
 #include <string>
 #include <vector>
 
@@ -20,6 +21,9 @@ inline constexpr const char* secret_variable = "TESON_JOB_SECRET";
 
 /// The value of an environment variable; empty if it is not set.
 std::string variable(const char* name);
+
+/// The values of variables that are given as NAME=VALUE, or as the NAME of one of this process.
+std::map<std::string, std::string> named_variables(const std::vector<std::string>& given);
 
 /// The folder of the running program, where teson and teson-worker lie side by side.
 std::filesystem::path program_folder();
@@ -48,6 +52,8 @@ Result<pid_t> start_child(const std::vector<std::string>& words, const ChildFile
 Result<void> wait_child(pid_t pid, const std::string& name);
 /// Both: with this process's input and output.
 Result<void> run_child(const std::vector<std::string>& words);
+/// One that hangs in the kernel cannot be killed, and is not waited for.
+void kill_child(pid_t pid, const std::string& name);
 /// What a program prints, given a short input. `failed`, with that and what it said to standard
 /// error, unless it ends with status 0; `timed_out` if it has not ended by the deadline: then it is
 /// killed.

@@ -18,6 +18,7 @@
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/resolve/resolve.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/script_files.h"
 #include "teson/cluster/session_end.h"
 #include "teson/cluster/signals.h"
 #include "teson/cluster/submit.h"
@@ -58,19 +59,24 @@ Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
 enum class Sequel : std::uint8_t { none, requeue, unfused };
 
 Result<ExitStatus> train(const job::Config& given, const SessionOptions& options,
-                         SignalTarget& target, std::optional<Instant> time_limit, Sequel& sequel) {
+                         SignalTarget& target, std::optional<Instant> time_limit, Sequel& sequel,
+                         std::optional<RunMonitor>& monitor) {
   const std::stop_token stop = target.preparation.get_token();
   if (options.dry_run) return print_dry_run(given, options, stop);
   if (is_for_slurm(options.hosts)) {
     TESON_TRY(const auto status, train_by_slurm(given, options, stop));
     if (status) return *status;
   }
+  monitor.emplace(given, options.monitor);  // only now, since a SLURM job has its own
   TESON_TRY(const auto resolved, resolve_job(given, {Purpose::train, options, stop}));
   const job::Config& config = resolved->config;
   const HostsWanted& hosts = resolved->hosts;
   job::RunFolder& folder = *resolved->folder;
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));
+  journal->attach(*monitor);
+  std::error_code code;  // The script may have changed since an earlier session sent it.
+  std::filesystem::remove_all(folder.paths().dir / script_copy_folder, code);
   // No worker will read a finished run's checkpoint, so only this can find damage in it.
   if (!finished_before(config, folder)) {
     TESON_TRY_VOID(check_checkpoints(config, *journal, stop));
@@ -125,7 +131,9 @@ Result<ExitStatus> train_through_requeues(job::Config config, SessionOptions opt
   const auto time_limit = options.time ? std::optional(now() + *options.time) : std::nullopt;
   for (int requeues = 0;; ++requeues) {
     Sequel sequel = Sequel::none;
-    auto ended = train(config, options, target, time_limit, sequel);
+    std::optional<RunMonitor> monitor;
+    auto ended = train(config, options, target, time_limit, sequel, monitor);
+    if (monitor) monitor->close(ended.map([](ExitStatus) {}));
     const bool repeats =
         sequel == Sequel::unfused || (sequel == Sequel::requeue && options.hosts.from_here);
     if (!repeats || ended != ExitStatus::interrupted || target.preparation.stop_requested() ||

@@ -8,6 +8,7 @@
 #include "teson/base/error.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
+#include "teson/cluster/monitor/run_monitor.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/rewind.h"
 #include "teson/cluster/telemetry/profile_collector.h"
@@ -27,6 +28,7 @@ struct SessionOptions {
   std::optional<Duration> time;
   std::optional<Rewind> rewind;
   std::optional<ProfileWanted> profile;
+  MonitorOptions monitor;
 };
 
 /// One session of a run on this machine or others, as `teson train` is one: prepares the corpus,

@@ -1,5 +1,6 @@
 #include "teson/cluster/submit.h"
 
+#include <algorithm>
 #include <chrono>
 #include <filesystem>
 #include <string>
@@ -9,6 +10,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/enum_name.h"
+#include "teson/base/hash.h"
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/stop_budget.h"
 #include "teson/cluster/launchers/kubernetes.h"
@@ -18,6 +20,7 @@
 #include "teson/cluster/session_end.h"
 #include "teson/cluster/unseen_data.h"
 #include "teson/console/output.h"
+#include "teson/job/config_keys.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/summary.h"
 
@@ -44,6 +47,12 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
   if (options.hosts.encrypt) words.emplace_back("--encrypt");
   words.insert(words.end(), {"--health", std::string(enum_name(options.hosts.health))});
   if (options.time) words.insert(words.end(), {"--time", fmt::format("{}ms", *options.time / 1ms)});
+  const auto& [on_event, prometheus] = options.monitor;
+  if (!on_event.empty()) words.push_back("--on-event=" + on_event);
+  if (!prometheus.empty()) words.push_back("--prometheus=" + prometheus);
+  // The values travel in sbatch's environment, or in the run's Secret.
+  for (const auto& [name, value] : named_variables(options.hosts.variables))
+    words.push_back("--env=" + name);
   if (options.profile) {
     const auto steps = options.profile->steps;
     words.push_back(steps ? fmt::format("--profile-steps={}-{}", steps->first, steps->last)
@@ -78,12 +87,41 @@ Result<void> prepare_ahead(const job::Config& config, const Pretrained& pretrain
   return {};
 }
 
+// What the pods are to run, as opposed to where.
+PodsWanted with_workload(const job::Config& given, const SessionOptions& options) {
+  PodsWanted pods = *options.pods;
+  const auto code = script_files(given);
+  if (!code) console::tell_message(code.error().message);
+  pods.code = code.value_or(ScriptFiles());
+  std::uint64_t digest = hash64(given.run.dir, hash64(given.checkpoint.dir));
+  // Defaults are left out, so that a release with further keys can attach.
+  for (const job::ConfigKey& key : job::config_keys()) {
+    if (key.scope == job::KeyScope::identity && key.read(given) != key.read({}))
+      digest = hash64(key.name + job::toml_value(key.read(given)), digest);
+  }
+  for (const auto& [path, text] : pods.code)
+    digest = hash64(path + text, digest);
+  for (const auto& [name, value] : named_variables(options.hosts.variables)) {
+    const bool may_be_secret = std::ranges::count(options.hosts.variables, name) > 0;
+    if (!may_be_secret) digest = hash64(name + value, digest);
+    pods.variables[name] = value;
+    if (!may_be_secret || !options.dry_run) continue;
+    pods.variables[name].reset();
+    console::tell_message(fmt::format(
+        "the value of {0} is not printed; add env.{0} to the Secret, or use --secret", name));
+  }
+  pods.digest = fmt::format("{:016x}", digest);
+  return pods;
+}
+
 Result<KubernetesObjects> checked_objects(const job::Config& given, const SessionOptions& options,
-                                          const std::stop_token& stop) {
+                                          PodsWanted pods, const std::stop_token& stop) {
   using enum job::DeviceKind;
   TESON_TRY(const auto resolved, resolve_job(given, {Purpose::dry_run, options, stop}));
   const job::Config& config = resolved->config;
-  PodsWanted pods = *options.pods;
+  if (job::is_script(config) && pods.claim.empty())
+    console::tell_message(
+        "without --claim, what the script saves in its working directory is lost with the pods");
   pods.gpus_per_node = options.hosts.gpus_per_node;
   if (gpus_of(pods) == 0 && config.train.device == cuda) {
     console::tell(
@@ -183,17 +221,18 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& given, const SessionOp
                 "--start-anew: each new life of the run's first pod would start anew; name another "
                 "folder instead (--run-dir)");
   }
+  const PodsWanted pods = with_workload(given, options);
   if (options.dry_run) {
-    TESON_TRY(const auto objects, checked_objects(given, options, stop));
+    TESON_TRY(const auto objects, checked_objects(given, options, pods, stop));
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return ExitStatus::done;
   }
   const std::string name = kubernetes_name(given.run.name);
-  TESON_TRY(const bool is_submitted, has_kubernetes_job(name));
+  TESON_TRY(const bool is_submitted, has_kubernetes_job(name, pods.digest));
   if (is_submitted && options.rewind)
     console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
   if (!is_submitted) {
-    TESON_TRY(const auto objects, checked_objects(given, options, stop));
+    TESON_TRY(const auto objects, checked_objects(given, options, pods, stop));
     TESON_TRY_VOID(submit_kubernetes_job(name, objects));
   }
   console::tell(

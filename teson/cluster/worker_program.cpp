@@ -36,8 +36,9 @@ Result<fs::path> find_program(const std::string& name, const char* key) {
 // Each host has its own credentials: none is sent.
 std::map<std::string, std::string> storage_environment() {
   std::map<std::string, std::string> environment;
-  for (const char* name : {"AWS_ENDPOINT_URL", "AWS_REGION", "AWS_PROFILE",
-                           "AWS_EC2_METADATA_DISABLED", "AZURE_STORAGE_ACCOUNT_NAME"})
+  for (const char* name : {"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT", "AWS_REGION",
+                           "AWS_DEFAULT_REGION", "AWS_PROFILE", "AWS_EC2_METADATA_DISABLED",
+                           "AZURE_STORAGE_ACCOUNT_NAME"})
     if (!variable(name).empty()) environment[name] = variable(name);
   return environment;
 }
@@ -118,7 +119,8 @@ std::map<std::string, std::string> nccl_environment(const net::Address* controll
   std::map<std::string, std::string> environment;
   for (char** entry = environ; *entry != nullptr; ++entry) {
     const std::string name(*entry, std::strcspn(*entry, "="));
-    if (name.starts_with("NCCL_") || name.starts_with("RCCL_") || name == "TESON_HOST_STAGING")
+    if (name.starts_with("NCCL_") || name.starts_with("RCCL_") || name.starts_with("FI_") ||
+        name == "TESON_HOST_STAGING")
       environment[name] = variable(name.c_str());
   }
   environment["NCCL_COMM_BLOCKING"] = "0";  // a blocking call could not be aborted

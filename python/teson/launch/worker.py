@@ -13,6 +13,8 @@ import sys
 import threading
 from typing import Any, Callable, NoReturn
 
+from teson.common.script_copy import current_script
+
 from . import NEVER_JOINED, Refusal, compat
 from .integrations.imports import adapt_libraries
 from .runtime import process, read_only
@@ -97,7 +99,8 @@ def main() -> None:
         _follow_exit(worker)
         if worker.replayed_step:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
-        _run(worker.settings["script.command"])
+        script, *arguments = worker.settings["script.command"]
+        _run([current_script(script, worker.settings["run_dir"]), *arguments])
         if os.getpid() == worker.pid:  # and not a child that the script has forked
             _finish()
     except BaseException as error:

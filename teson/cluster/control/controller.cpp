@@ -173,6 +173,7 @@ Result<void> Controller::start() {
         parts_.cordon.remembered().names(),
         {.say = queue_.relay([this](const std::string& line) { run_.journal.warning(line); }),
          .sick = queue_.relay(&Cordon::on_unhealthy, &parts_.cordon),
+         .recovered = queue_.relay(&Cordon::on_recovered, &parts_.cordon),
          .rejected = queue_.relay(&HostSupply::on_rejected, &parts_.supply),
          .cancelled = queue_.relay(&Stops::on_allocation_cancelled, &parts_.stops)}));
   }
@@ -294,7 +295,9 @@ void Controller::tick() {
 void Controller::tick_mirror() {
   const auto warning = options_.mirror->tick();
   if (!warning) return parts_.stops.end_at_once({.reason = warning.error().message});
-  if (!warning->empty()) run_.journal.warning(*warning);
+  if (warning->empty()) return;
+  run_.journal.warning(*warning);
+  run_.journal.alert({"checkpoint_failed", *warning});
 }
 
 void Controller::restart_due() {

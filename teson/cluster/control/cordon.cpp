@@ -39,8 +39,17 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
   add(host, Reason::unhealthy);
 }
 
+void Cordon::on_recovered(const std::string& host) {
+  if (has(host, Reason::miscomputes) || hosts_[Reason::unhealthy].erase(host) == 0) return;
+  hosts_[Reason::ordered_out].erase(host);
+  run_.workers.readmit_host(host);
+  if (bad_hosts_.entries().contains(host)) (void)bad_hosts_.acquit({host});
+  run_.journal.readmitted(host);
+}
+
 void Cordon::remember(const std::string& host, const std::string& why) {
   if (!run_.acts_on_health()) return;
+  if (!bad_hosts_.entries().contains(host)) run_.journal.alert({"host_faulty", why, {host}});
   if (const auto added = bad_hosts_.add(host, run_.furthest_step(), why); !added)
     run_.journal.warning("later sessions will not know of this bad host: " + added.error().message);
 }

@@ -37,7 +37,9 @@ class Cordon {
 
   /// Records the evidence and adds the host, unless health is ignored.
   void on_unhealthy(const std::string& host, const std::string& evidence, bool is_order = false);
-  /// For later sessions.
+  /// It passes the health check again, which does not clear a host that miscomputes.
+  void on_recovered(const std::string& host);
+  /// For later sessions, and for whoever repairs hosts.
   void remember(const std::string& host, const std::string& why);
   /// Adds the hosts that earlier sessions remembered.
   void recall();

@@ -10,6 +10,7 @@
 
 #include "teson/base/host_name.h"
 #include "teson/base/url.h"
+#include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/worker_program.h"
 
@@ -81,8 +82,9 @@ Result<void> Evaluation::start() {
   }
   const bool has_ended = measured_.tries > 0 || (procs_ && procs_->exit_of(0));
   if (procs_) return has_ended ? procs_->replace(0) : Result<void>();
-  TESON_TRY(const WorkerProgram worker, run_.hosts.container ? contained_worker_program(run_.config)
-                                                             : worker_program(run_.config));
+  TESON_TRY(WorkerProgram worker, run_.hosts.container ? contained_worker_program(run_.config)
+                                                       : worker_program(run_.config));
+  worker.environment.merge(named_variables(run_.hosts.variables));
   actor::ProcOptions options;
   options.name = "evaluation";
   options.heartbeat = run_.timeouts().ping();

@@ -3,6 +3,7 @@
 #include <cstdlib>
 #include <utility>
 
+#include "teson/cluster/programs.h"
 #include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
 
@@ -31,6 +32,7 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
   if (is_tuned && config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(
         nccl_environment(hosts_ ? &hosts_->address() : nullptr, wanted_.interface));
+  worker.environment.merge(named_variables(wanted_.variables));
   if (is_tuned && std::getenv("GLIBC_TUNABLES") == nullptr)
     worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
   actor::ProcOptions options;

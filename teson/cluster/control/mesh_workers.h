@@ -44,6 +44,7 @@ class MeshWorkers final : public Workers {
   }
   std::vector<std::string> host_names() const override { return system_->host_names(); }
   void avoid_host(const std::string& host) override { system_->avoid_host(host); }
+  void readmit_host(const std::string& host) override { system_->readmit_host(host); }
   void cordon_host(const std::string& host, bool on) override { system_->cordon_host(host, on); }
   void set_right() override {
     if (hosts_) hosts_->copies().set_right();

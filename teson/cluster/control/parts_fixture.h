@@ -29,6 +29,7 @@ struct FakeWorkers final : Workers {
   }
   std::vector<std::string> host_names() const override { return joined; }
   void avoid_host(const std::string& host) override { avoided.insert(host); }
+  void readmit_host(const std::string& host) override { avoided.erase(host); }
   void cordon_host(const std::string& host, bool is_cordoned) override {
     is_cordoned ? (void)cordoned.insert(host) : (void)cordoned.erase(host);
   }

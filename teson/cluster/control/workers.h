@@ -22,6 +22,7 @@ class Workers {
   /// These are as in actor::System and Hosts.
   virtual std::vector<std::string> host_names() const = 0;
   virtual void avoid_host(const std::string& host) = 0;
+  virtual void readmit_host(const std::string& host) = 0;
   virtual void cordon_host(const std::string& host, bool is_cordoned) = 0;
   virtual void set_right() = 0;
   virtual Duration copy_time() const = 0;

@@ -11,6 +11,7 @@
 #include "teson/base/random.h"
 #include "teson/base/url.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/script_files.h"
 #include "teson/data/tokenizer_config.h"
 #include "teson/job/model_kind.h"
 #include "teson/weights/base_model.h"
@@ -113,6 +114,7 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
     TESON_TRY_VOID(find_newest(machine));
   }
   TESON_TRY_VOID(send(machine));
+  if (job::is_script(config_)) TESON_TRY_VOID(send_script(*machine.files));
   // What earlier sessions have written is here, or lost.
   TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
   for (const FileEntry& log : logs)
@@ -223,10 +225,12 @@ Result<void> FolderCopies::send(Machine& machine) {
   const fs::path checkpoints = job::checkpoint_dir(config_);
   for (const fs::path& folder : {paths_.logs(), paths_.faults(), checkpoints})
     if (!is_url(folder)) TESON_TRY_VOID(far.make_folder(folder));
-  for (const fs::path& path : {paths_.config(), paths_.secret(), job::prepared_dir(config_)})
+  for (const fs::path& path : {paths_.config(), paths_.secret()})
     TESON_TRY_VOID(copy(own_, far, path));
   const fs::path settings = paths_.dir / data::tokenizer_config_file;
   std::error_code code;
+  if (job::has_corpus(config_) || fs::exists(job::prepared_dir(config_), code))
+    TESON_TRY_VOID(copy(own_, far, job::prepared_dir(config_)));
   TESON_TRY_VOID(fs::exists(settings, code) ? copy(own_, far, settings) : far.remove(settings));
   TESON_TRY(const auto here, checkpoints_of(own_));
   if (!here.empty()) TESON_TRY_VOID(copy(own_, far, here.front().path));
@@ -244,6 +248,19 @@ Result<void> FolderCopies::send(Machine& machine) {
     if (!is_here) TESON_TRY_VOID(far.remove(entry.path));
   }
   return {};
+}
+
+Result<void> FolderCopies::send_script(HostFiles& far) {
+  const fs::path folder = paths_.dir / script_copy_folder;
+  if (!has_read_script_) {
+    const auto files = script_files(config_);
+    if (!files) say_(files.error().message);
+    TESON_TRY_VOID(own_.make_folder(folder));
+    for (const auto& [name, text] : files.value_or(ScriptFiles()))
+      TESON_TRY_VOID(own_.write(folder / name, 0, text, 0600));
+    has_read_script_ = true;
+  }
+  return copy(own_, far, folder);
 }
 
 void FolderCopies::set_right() {

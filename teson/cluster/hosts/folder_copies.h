@@ -86,6 +86,7 @@ class FolderCopies {
   /// Newest first.
   Result<std::vector<checkpoint::Entry>> checkpoints_of(HostFiles& files) const;
   Result<void> send(Machine& machine);
+  Result<void> send_script(HostFiles& far);
   Result<void> bring(const std::filesystem::path& checkpoint);
   Result<void> give_away(const std::filesystem::path& checkpoint);
   /// Those beyond checkpoint.keep that are older than this one.
@@ -101,6 +102,7 @@ class FolderCopies {
   OwnFiles own_;
   std::list<Machine> machines_;
   std::atomic<Duration> copy_time_{};
+  bool has_read_script_ = false;  ///< once, so that all hosts get the same
   bool has_begun_ = false, has_verified_ = false;
   bool ending_ = false;
   EventQueue queue_;

@@ -2,6 +2,7 @@
 
 #include <chrono>
 #include <cstdint>
+#include <map>
 #include <mutex>
 #include <optional>
 #include <set>
@@ -30,7 +31,9 @@ struct HealthWatch::Known {
   std::vector<actor::Actor<MachineHealth>> agents;
   std::set<std::uint64_t> examined;
   std::set<std::string> notices;
-  std::optional<BandwidthCheck> bandwidth;  ///< of a GPU job
+  std::set<std::string> flagged;
+  std::map<std::string, std::string> drained;  ///< by SLURM, and why
+  std::optional<BandwidthCheck> bandwidth;     ///< of a GPU job
 };
 
 class HealthWatch::Observer final : public HealthObserver {
@@ -43,13 +46,20 @@ class HealthWatch::Observer final : public HealthObserver {
     const actor::Host& host = known_->hosts[number];
     for (const std::string& reason : reasons)
       known_->events.sick(host.name(), reason, reason == leaves_text);
+    if (!reasons.empty()) {
+      known_->flagged.insert(host.name());
+    } else if (!known_->drained.contains(host.name()) && known_->flagged.erase(host.name()) > 0) {
+      known_->events.recovered(host.name());
+    }
     if (!known_->examined.insert(number).second) return;
     if (known_->bandwidth) known_->bandwidth->add(host.name(), known_->agents[number]);
     known_->events.examined(host);
   }
   void rejected(std::uint64_t number, const std::string& reason) override {
     const std::lock_guard lock(known_->mutex);
-    if (number < known_->hosts.size()) known_->events.rejected(known_->hosts[number], reason);
+    if (number >= known_->hosts.size()) return;
+    known_->flagged.insert(known_->hosts[number].name());
+    known_->events.rejected(known_->hosts[number], reason);
   }
   void notice(const std::string& what) override {
     const std::lock_guard lock(known_->mutex);
@@ -94,13 +104,17 @@ void HealthWatch::add(const actor::Host& host) {
   const std::lock_guard lock(known_->mutex);
   const std::uint64_t number = known_->hosts.size();
   known_->hosts.push_back(host);
-  const auto& agent = known_->agents.emplace_back(host.spawn<MachineHealth>("health"));
-  // An agent that is gone joins again.
-  (void)agent.cast<&MachineHealth::watch>(observer_, number, folder_, gpus_, nccl_settings_);
+  known_->agents.emplace_back(host.spawn<MachineHealth>("health"));
+  examine(number);
+}
+
+// An agent that is gone joins again.
+void HealthWatch::examine(std::uint64_t number) {
+  (void)known_->agents[number].cast<&MachineHealth::watch>(observer_, number, folder_, gpus_,
+                                                           nccl_settings_);
 }
 
 void HealthWatch::ask_slurm() {
-  std::set<std::pair<std::string, std::string>> told;
   while (!ending_) {
     std::set<std::string> names;
     {
@@ -108,10 +122,17 @@ void HealthWatch::ask_slurm() {
       for (const actor::Host& host : known_->hosts)
         if (!host.is_gone()) names.insert(host.name());
     }
-    for (const DrainedNode& node : slurm_drained_nodes(names)) {
-      if (!told.emplace(node.name, node.reason).second) continue;
+    if (const auto nodes = slurm_drained_nodes(names)) {
       const std::lock_guard lock(known_->mutex);
-      known_->events.sick(node.name, "SLURM drains it: " + node.reason, true);
+      auto before = std::exchange(known_->drained, {});
+      for (const auto& [name, reason] : *nodes) {
+        known_->drained[name] = reason;
+        known_->flagged.insert(name);
+        if (before[name] != reason) known_->events.sick(name, "SLURM drains it: " + reason, true);
+        before.erase(name);
+      }
+      for (const std::uint64_t number : known_->examined)
+        if (before.contains(known_->hosts[number].name())) examine(number);
     }
     queue_.run_until(now() + slurm_interval);
   }

@@ -28,6 +28,9 @@ class HealthWatch {
     /// It has failed the admission check; `examined` does not follow.
     std::function<void(const actor::Host& host, const std::string& reason)> rejected;
     std::function<void(const std::string& line)> say;
+    /// A host that was sick or rejected has passed a new check: of a new agent, or after SLURM has
+    /// ended its drain.
+    std::function<void(const std::string& host)> recovered;
   };
 
   /// `folder`: whose disk must have room, on each machine. `asks_slurm`: they are nodes of SLURM's.
@@ -46,6 +49,7 @@ class HealthWatch {
   struct Known;
   class Observer;
   void ask_slurm();
+  void examine(std::uint64_t number);
 
   const std::string folder_;
   const int gpus_;

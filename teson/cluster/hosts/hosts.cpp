@@ -229,7 +229,7 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
         system, folder.paths().dir.string(), gpus, wanted.from_here || slurm_nodes() > 0,
         gpus > 0 && wanted.count > 1 ? nccl_settings(address, wanted.interface)
                                      : std::vector<std::string>(),
-        HealthWatch::Events{examined, events.sick, rejected, events.say});
+        HealthWatch::Events{examined, events.sick, rejected, events.say, events.recovered});
   }
   const auto joined = [roster, examined, is_watched = hosts->watch_ != nullptr,
                        watch = std::weak_ptr(hosts->watch_)](const actor::Host& host) {

@@ -52,7 +52,8 @@ struct HostsWanted {
   std::string interface;  ///< of the network that carries the run's traffic; empty: by the route
   std::vector<std::string> slurm_options;  ///< the site's own, for sbatch or salloc
   Container container;
-  bool has_local_agent = false;  ///< this machine is one of those that join at `listen`
+  bool has_local_agent = false;        ///< this machine is one of those that join at `listen`
+  std::vector<std::string> variables;  ///< for the workers, as after --env
 
   /// Whether the agents are started in the SLURM job that this process belongs to.
   bool uses_allocation() const;
@@ -83,6 +84,7 @@ class Hosts {
   struct Events {
     std::function<void(const std::string& line)> say;  ///< for people
     HealthWatch::Sick sick;
+    std::function<void(const std::string& host)> recovered;
     /// The host has failed the admission check, and is not used.
     std::function<void(const std::string& host, const std::string& reason)> rejected;
     std::function<void()> cancelled;  ///< somebody has ended the job that the machines were of

@@ -32,15 +32,24 @@ std::filesystem::path nearest_folder(std::filesystem::path folder) {
 }  // namespace
 
 OwnHealth::~OwnHealth() {
+  stop();
+}
+
+void OwnHealth::stop() {
+  if (!thread_.joinable()) return;
   queue_.post([this] { ending_ = true; });
-  if (thread_.joinable()) thread_.join();
+  thread_.join();
+  ending_ = false;
 }
 
 void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
                       const std::string& folder, std::int32_t gpus,
                       const std::vector<std::string>& nccl_settings) {
+  // A second call starts over, but leaves the GPUs to the workers that they may have by now.
+  const bool admits = gpus > 0 && !thread_.joinable();
+  stop();
   thread_ = Thread("teson-health", [=, this, run = proc_.actor(observer)] {
-    if (const auto admitted = gpus > 0 ? admit_gpus(gpus) : Result<void>(); !admitted) {
+    if (const auto admitted = admits ? admit_gpus(gpus) : Result<void>(); !admitted) {
       const Error& error = admitted.error();
       if (error.kind != ErrorKind::unimplemented)
         return (void)run.cast<&HealthObserver::rejected>(number, error.message);

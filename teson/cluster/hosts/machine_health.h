@@ -67,6 +67,8 @@ class OwnHealth final : public MachineHealth {
              const std::vector<std::string>& nccl_settings) override;
 
  private:
+  void stop();
+
   actor::Proc& proc_;
   const std::atomic<bool>& leaves_;
   Look look_;

@@ -181,9 +181,18 @@ std::unique_ptr<Scheduler> kubernetes_scheduler(std::string job) {
   return std::make_unique<KubernetesScheduler>(std::move(job));
 }
 
-Result<bool> has_kubernetes_job(const std::string& name) {
+Result<bool> has_kubernetes_job(const std::string& name, const std::string& digest) {
   TESON_TRY(const std::string state, state_of(name));
-  return !has_ended(state);
+  if (has_ended(state)) return false;
+  TESON_TRY(
+      const std::string found,
+      kubectl({"get", "job", name, "--output=jsonpath={.metadata.annotations.teson/digest}"}));
+  if (found.empty() || found == digest) return true;  // Older releases wrote none.
+  return fail(ErrorKind::invalid,
+              fmt::format("the Job '{0}' is running with other code, arguments or settings. Give "
+                          "this run a name of its own (--set run.name=NAME; under `teson run`, "
+                          "rename the script), or end that one (kubectl delete job {0})",
+                          name));
 }
 
 Result<void> submit_kubernetes_job(const std::string& name, const KubernetesObjects& objects) {

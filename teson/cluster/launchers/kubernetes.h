@@ -17,8 +17,8 @@ namespace teson::cluster {
 // A run as a Kubernetes Job, seen from a machine whose kubectl reaches the cluster. The Job starts
 // again what is lost, the controller too, which resumes.
 
-/// Whether the Job of this name waits or runs.
-Result<bool> has_kubernetes_job(const std::string& name);
+/// Whether the Job of this name waits or runs. `invalid` if it has another PodsWanted::digest.
+Result<bool> has_kubernetes_job(const std::string& name, const std::string& digest);
 /// Makes the objects. What an earlier Job of the name has left goes; its volume stays.
 Result<void> submit_kubernetes_job(const std::string& name, const KubernetesObjects& objects);
 /// Shows what the first pod prints from now on, until the Job has ended: `failed` unless it is

@@ -29,6 +29,7 @@ kind: Secret
 metadata:
   name: "{name}"
   labels: {labels}
+data: {data}
 stringData:
   secret: "{secret}"
   {file}: {contents}
@@ -90,6 +91,8 @@ kind: Job
 metadata:
   name: "{name}"
   labels: {labels}
+  annotations:
+    teson/digest: "{digest}"
 spec:
   completionMode: Indexed
   completions: {pods}
@@ -184,10 +187,7 @@ constexpr const char* container_text = R"yaml(      - name: {container}
           value: "{gpus}"
         - name: {notice_variable}
           value: "{grace}"
-        envFrom:
-        - secretRef:
-            name: teson-huggingface
-            optional: true
+{variables}        envFrom: {variable_sources}
         resources: {resources}
         securityContext:
           allowPrivilegeEscalation: false
@@ -248,6 +248,9 @@ std::string containers_of(const Workload& workload, const PodsWanted& wanted,
                                  scheme, workload.name, port, wanted.nodes);
   for (const std::string& word : wanted.words)
     main += " " + shell_word(word);
+  std::string variables;
+  for (const std::string& each : pod.variables)
+    variables += fmt::format("        - {}\n", each);
   const auto container = [&](const char* name, const char* script, const std::string& resources) {
     const std::string lines =
         fmt::format(fmt::runtime(script), fmt::arg("agent", agent), fmt::arg("main", main));
@@ -257,6 +260,7 @@ std::string containers_of(const Workload& workload, const PodsWanted& wanted,
         fmt::arg("pod_variable", pod_variable), fmt::arg("pods_job_variable", pods_job_variable),
         fmt::arg("pod_gpus_variable", pod_gpus_variable), fmt::arg("gpus", gpus_of(wanted)),
         fmt::arg("notice_variable", notice_variable), fmt::arg("grace", grace_of(wanted)),
+        fmt::arg("variables", variables), fmt::arg("variable_sources", pod.variable_sources),
         fmt::arg("resources", resources), fmt::arg("mounts", pod.mounts));
   };
   if (workload.needs_gpus)
@@ -285,12 +289,12 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
       fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: \"{}\"}}", name);
   const auto labels = fmt::arg("labels", labels_text);
   KubernetesObjects objects;
-  objects.common =
-      fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
-                  fmt::arg("file", workload.file), fmt::arg("contents", workload.contents));
+  objects.common = fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
+                               fmt::arg("data", pod.secret_data), fmt::arg("file", workload.file),
+                               fmt::arg("contents", workload.contents));
   objects.rights = fmt::format(fmt::runtime(rights_text), named, labels);
   objects.job =
-      fmt::format(fmt::runtime(job_text), named, labels,
+      fmt::format(fmt::runtime(job_text), named, labels, fmt::arg("digest", wanted.digest),
                   fmt::arg("pods", wanted.nodes + wanted.spares),
                   fmt::arg("grace", grace_of(wanted)), fmt::arg("tolerations", pod.tolerations),
                   fmt::arg("node_selector", pod.node_selector), fmt::arg("groups", pod.groups),

@@ -1,10 +1,13 @@
 #pragma once
 
+#include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
+#include "teson/cluster/script_files.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
@@ -34,7 +37,12 @@ struct PodsWanted {
   std::vector<int> groups;                  ///< supplemental ones, which own the GPUs' device files
   Duration grace{};                         ///< that a stop with a checkpoint is expected to take
   bool encrypt = false;
-  std::vector<std::string> words;  ///< further options for `teson train` in the first pod
+  std::vector<std::string> words;    ///< further options for `teson train` in the first pod
+  std::vector<std::string> secrets;  ///< whose keys become variables
+  /// These go into the run's Secret. The user adds those without a value.
+  std::map<std::string, std::optional<std::string>> variables;
+  ScriptFiles code;
+  std::string digest;  ///< tells the Job from that of another run of the same name
 };
 
 /// The GPUs of each pod, by gpus_per_node or else by its limits.

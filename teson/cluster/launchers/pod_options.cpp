@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
+#include <openssl/evp.h>
 
 #include "teson/base/json.h"
 #include "teson/base/parse_number.h"
@@ -89,11 +90,39 @@ struct Volumes {
   }
 };
 
+std::string base64(const std::string& bytes) {
+  std::string text((bytes.size() + 2) / 3 * 4, '\0');
+  EVP_EncodeBlock(reinterpret_cast<unsigned char*>(text.data()),
+                  reinterpret_cast<const unsigned char*>(bytes.data()),
+                  static_cast<int>(bytes.size()));
+  return text;
+}
+
+void add_variables(const PodsWanted& wanted, const std::string& name, Json& data,
+                   PodOptions& options) {
+  for (const auto& [variable, value] : wanted.variables) {
+    const std::string key = "env." + variable;
+    if (value) data[key] = base64(*value);
+    const Json source = {{"secretKeyRef", {{"name", name}, {"key", key}}}};
+    options.variables.push_back(dump_json({{"name", variable}, {"valueFrom", source}}));
+  }
+  Json sources =
+      Json::array({{{"secretRef", {{"name", "teson-huggingface"}, {"optional", true}}}}});
+  for (const std::string& secret : wanted.secrets)
+    sources.push_back({{"secretRef", {{"name", secret}}}});
+  options.variable_sources = dump_json(sources);
+}
+
 Result<Volumes> volumes_of(const PodsWanted& wanted, const std::string& name,
-                           const std::string& file) {
+                           const std::string& file, Json& data) {
+  Json items = Json::array({{{"key", file}, {"path", file}}});
+  for (const auto& [path, text] : wanted.code) {
+    const std::string key = fmt::format("code.{}", items.size());
+    data[key] = base64(text);
+    items.push_back({{"key", key}, {"path", fmt::format("{}/{}", script_copy_folder, path)}});
+  }
   Volumes volumes;
-  volumes.add("config", "/teson", "secret",
-              {{"secretName", name}, {"items", Json::array({{{"key", file}, {"path", file}}})}});
+  volumes.add("config", "/teson", "secret", {{"secretName", name}, {"items", items}});
   if (wanted.claim.empty()) {
     volumes.add("data", "/data", "emptyDir", Json::object());
   } else {
@@ -115,9 +144,8 @@ Result<Volumes> volumes_of(const PodsWanted& wanted, const std::string& name,
       volumes.add(volume, path, "persistentVolumeClaim", {{"claimName", source}});
     }
   }
-  // NCCL needs more shared memory than the 64 MB that a container gets.
-  if (gpus_of(wanted) > 0 && !volumes.has("/dev/shm"))
-    volumes.add("shm", "/dev/shm", "emptyDir", {{"medium", "Memory"}});
+  // NCCL and DataLoader workers need more shared memory than the 64 MB that a container gets.
+  if (!volumes.has("/dev/shm")) volumes.add("shm", "/dev/shm", "emptyDir", {{"medium", "Memory"}});
   return volumes;
 }
 
@@ -158,13 +186,16 @@ Result<PodOptions> pod_options(const PodsWanted& wanted, const std::string& name
     tolerations.push_back(std::move(toleration));
   }
   TESON_TRY(const Json selector, pairs_of(wanted.node_selectors, "--node-selector", "LABEL=VALUE"));
-  TESON_TRY(const Volumes volumes, volumes_of(wanted, name, file));
+  Json data = Json::object();
+  TESON_TRY(const Volumes volumes, volumes_of(wanted, name, file, data));
   PodOptions options{.tolerations = dump_json(tolerations),
                      .node_selector = dump_json(selector),
                      .groups = dump_json(groups),
                      .volumes = dump_json(volumes.sources),
                      .mounts = dump_json(volumes.mounts)};
   split_resources(limits, options);
+  add_variables(wanted, name, data, options);
+  options.secret_data = dump_json(data);
   return options;
 }
 

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <string>
+#include <vector>
 
 #include "teson/base/error.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
@@ -19,6 +20,9 @@ struct PodOptions {
   std::string groups;
   std::string volumes;
   std::string mounts;
+  std::string variable_sources;
+  std::vector<std::string> variables;
+  std::string secret_data;  ///< what these and the volumes refer to in the run's Secret
 };
 
 /// `file`: the entry of the Secret `name` that the pod finds in /teson. `invalid` names the option.

@@ -330,12 +330,10 @@ std::vector<DrainedNode> parse_drained_nodes(std::string_view text) {
   return drained;
 }
 
-std::vector<DrainedNode> slurm_drained_nodes(const std::set<std::string>& names) {
+Result<std::vector<DrainedNode>> slurm_drained_nodes(const std::set<std::string>& names) {
   if (names.empty()) return {};
-  return parse_drained_nodes(output_of({"scontrol", "show", "node", "--oneliner",
-                                        fmt::format("{}", fmt::join(names, ","))},
-                                       "", now() + answer_max)
-                                 .value_or(""));
+  const std::string list = fmt::format("{}", fmt::join(names, ","));
+  return ask_slurm({"scontrol", "show", "node", "--oneliner", list}).map(parse_drained_nodes);
 }
 
 bool can_submit_to_slurm() {

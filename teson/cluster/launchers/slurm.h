@@ -43,8 +43,8 @@ struct DrainedNode {
   std::string reason;  ///< in their words
   bool operator==(const DrainedNode&) const = default;
 };
-/// Those of these nodes. None if SLURM does not answer in 10 s.
-std::vector<DrainedNode> slurm_drained_nodes(const std::set<std::string>& names);
+/// Those of these nodes. An error if SLURM does not answer in 10 s.
+Result<std::vector<DrainedNode>> slurm_drained_nodes(const std::set<std::string>& names);
 /// The same from what `scontrol show node --oneliner` prints.
 std::vector<DrainedNode> parse_drained_nodes(std::string_view text);
 

@@ -12,7 +12,8 @@ namespace {
 
 constexpr double seconds_to_go_by = 2;
 
-// Empty unless the kind alone decides how the event is shown.
+}  // namespace
+
 std::string message_of(const job::EventRecord& event) {
   using enum job::EventKind;
   const job::EventKind kind = event.kind;
@@ -30,8 +31,6 @@ std::string message_of(const job::EventRecord& event) {
   if (kind == warning) return fmt::format("teson: {}", cause);
   return "";
 }
-
-}  // namespace
 
 RunConsole::RunConsole(const job::Config& config, const RunSummary& summary)
     : config_(config),

@@ -14,6 +14,9 @@
 
 namespace teson::cluster {
 
+/// Empty unless the kind alone decides how the event is shown.
+std::string message_of(const job::EventRecord& event);
+
 /// Shows a run on standard error: a line for each event that users need to know of, and the
 /// progress line. The arguments outlive it. One thread.
 class RunConsole {

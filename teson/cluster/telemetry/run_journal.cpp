@@ -68,6 +68,11 @@ void RunJournal::write(job::EventRecord event, std::optional<Instant> at) {
   event.wall_ns = wall_ns() - (now - event.at).count();
   records_.write(event);
   console_.show(event);
+  if (monitor_ != nullptr) monitor_->alerts().add(event);
+}
+
+void RunJournal::alert(Alert alert) {
+  if (monitor_ != nullptr) monitor_->alerts().add(std::move(alert));
 }
 
 void RunJournal::started(const std::string& how) {
@@ -209,6 +214,7 @@ void RunJournal::committed(const job::StepReport& report) {
   records_.write(step, report.ledger, goes_back);
   summary_.committed(step, at, goes_back);
   if (job::is_script(config_)) summary_.planned(report.steps_planned);
+  if (monitor_ != nullptr) monitor_->alerts().add(step);
   console_.show(step);
   draw_progress();
 }
@@ -285,6 +291,11 @@ void RunJournal::drained(const std::string& host, bool is_drained) {
       fmt::format("host '{}' {}", host, is_drained ? "is draining" : "may be used again"));
 }
 
+void RunJournal::readmitted(const std::string& host) {
+  write({.kind = EventKind::decision, .host = host, .cause = "readmit"});
+  console_.message(fmt::format("host '{}' is healthy again", host));
+}
+
 void RunJournal::added(int replica, const std::string& host) {
   spawned_once_.insert(replica);
   write({.kind = EventKind::action, .host = host, .replica = replica, .cause = "add"});
@@ -333,6 +344,10 @@ void RunJournal::tick() {
   const Instant now = teson::now();
   for (const auto& [replica, due] : std::map(unannounced_))
     if (due <= now) announce(replica);
+  if (monitor_ != nullptr) {
+    for (const std::string& text : monitor_->tick())
+      warning(text);
+  }
   console_.tick();
   draw_progress();
 }
@@ -370,6 +385,7 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
            .rejoin_ms = row.rejoin_ms});
   }
   write({.kind = EventKind::finished, .step = summary.steps, .cause = summary.status});
+  if (monitor_ != nullptr) monitor_->finished(summary.status, summary.reason);
   TESON_TRY_VOID(job::write_summary(summary, paths_.summary()));
   TESON_TRY_VOID(ledger_warning);
   return records_.finish();

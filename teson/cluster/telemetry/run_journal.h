@@ -12,6 +12,7 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
+#include "teson/cluster/monitor/run_monitor.h"
 #include "teson/cluster/telemetry/run_console.h"
 #include "teson/cluster/telemetry/run_records.h"
 #include "teson/cluster/telemetry/run_summary.h"
@@ -36,6 +37,11 @@ class RunJournal {
   static Result<std::unique_ptr<RunJournal>> open(const job::RunPaths& paths,
                                                   const job::Config& config,
                                                   const job::FaultPlan& faults);
+
+  /// It hears of all records from now on, and outlives the journal.
+  void attach(RunMonitor& monitor) { monitor_ = &monitor; }
+  /// For what the monitor cannot tell from the records.
+  void alert(Alert alert);
 
   /// "new", "resumed" (from a checkpoint) or "repeated" (from nothing, in the folder of before).
   void started(const std::string& how);
@@ -85,6 +91,7 @@ class RunJournal {
   /// The job is to have so many replicas from now on.
   void resized(int replicas);
   void drained(const std::string& host, bool is_drained);
+  void readmitted(const std::string& host);
   /// A replica that replaces no failed one was started, or has got the state.
   void added(int replica, const std::string& host);
   void joined(int replica);
@@ -128,6 +135,7 @@ class RunJournal {
   RunSummary summary_;
   RunConsole console_;
   RunRecords records_;
+  RunMonitor* monitor_ = nullptr;
 
   plan::Utilization utilization_;
   bool model_told_ = false;

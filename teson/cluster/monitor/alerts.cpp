@@ -1,0 +1,68 @@
+#include "teson/cluster/monitor/alerts.h"
+
+#include <algorithm>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "teson/cluster/telemetry/run_console.h"
+
+namespace teson::cluster {
+
+void Alerts::add(Alert alert) {
+  auto& pending = kinds_[alert.event].pending;
+  if (pending) {
+    ++pending->count;
+    pending->hosts.merge(alert.hosts);
+  } else {
+    pending = std::move(alert);
+  }
+}
+
+void Alerts::add(const job::EventRecord& event) {
+  using enum job::EventKind;
+  if (event.kind == started) {
+    progress_at_ = now();
+    stall_ = stall_min_;
+  }
+  if (event.kind == finished) stall_.reset();
+  if (event.kind == resumed) {
+    step_ = event.step.value_or(0);
+    spikes_ = {};
+  }
+  if (event.kind == failure) add(Alert{"failure", message_of(event)});
+  if (event.kind == warning && event.step)
+    add(Alert{"checkpoint_failed", fmt::format("step {}: {}", *event.step, event.cause)});
+  if (event.kind == evidence && !event.replica)
+    add(Alert{"host_unhealthy", event.cause, {event.host}});
+}
+
+void Alerts::add(const job::StepRecord& step) {
+  constexpr double stall_steps = 5;
+  const std::chrono::duration<double> steps(stall_steps * step.seconds);
+  step_ = step.step;
+  progress_at_ = now();
+  stall_ = std::max(stall_min_, std::chrono::duration_cast<Duration>(steps));
+  if (const auto spike = spikes_.add(step)) {
+    add(Alert{"loss_spike",
+              fmt::format("step {}: loss {:.4g} (usually {:.4g}), gradient norm {:.4g} ({:.4g})",
+                          step.step, spike->loss.found, spike->loss.usual,
+                          spike->gradient_norm.found, spike->gradient_norm.usual)});
+  }
+}
+
+std::vector<Alert> Alerts::take_due(bool is_last) {
+  if (const Duration idle = now() - progress_at_; stall_ && idle >= *stall_) {
+    stall_ = 2 * idle;
+    add(Alert{"no_progress", fmt::format("no step for {:.0f} s", to_seconds(idle))});
+  }
+  std::vector<Alert> due;
+  for (auto& [name, kind] : kinds_) {
+    if (!kind.pending || (now() < kind.due && !is_last)) continue;
+    due.push_back(std::exchange(kind.pending, std::nullopt).value());
+    kind.due = now() + interval;
+  }
+  return due;
+}
+
+}  // namespace teson::cluster

@@ -104,6 +104,9 @@ class Container:
             environment |= {"TESON_DEVICE_PLUGIN": str(pathlib.Path(shutil.which("teson")).with_name("libteson_test_device.so")),
                             "TESON_TEST_DEVICE_COUNT": "0" if (kubelet.folder / "dead").exists() else gpus,
                             "TESON_TEST_DEVICE_ALLOW_SYNC": "1", "TESON_HOST_STAGING": "1"}
+        for source in spec.get("envFrom", []):
+            if not source["secretRef"].get("optional"):
+                environment |= {key: value.decode() for key, value in kubelet.secret(pod, source["secretRef"]["name"]).items()}
         for variable in spec.get("env", []):
             environment[variable["name"]] = self.value(kubelet, pod, variable, environment)
         with self.log.open("ab") as log:
@@ -145,6 +148,7 @@ class Container:
         if "secret" in volume:
             values = kubelet.secret(pod, volume["secret"]["secretName"])
             for item in volume["secret"]["items"]:
+                (folder / item["path"]).parent.mkdir(parents=True, exist_ok=True)
                 (folder / item["path"]).write_bytes(values[item["key"]])
         for part in volume.get("projected", {}).get("sources", []):
             if "serviceAccountToken" in part:

@@ -27,6 +27,7 @@ addEventListener('load', () => {
     figures: Object.fromEntries([...document.querySelectorAll('.figures div')].map(each => [each.lastChild.textContent, each.firstChild.textContent])),
     rows: [...document.querySelectorAll('tr')].map(row => [...row.children].map(cell => cell.textContent)),
     commands: [...document.querySelectorAll('#spikes code')].map(code => code.textContent),
+    live: document.getElementById('live')?.textContent,
     loaded: performance.getEntriesByType('resource').map(entry => entry.name),
   };
   document.body.append(Object.assign(document.createElement('pre'), {id: 'probe', textContent: encodeURIComponent(JSON.stringify(out))}));
@@ -41,12 +42,12 @@ class Quiet(http.server.SimpleHTTPRequestHandler):
         self.asked.append(self.path)
 
 
-def look_at(case, run):
+def look_at(case, run, page=None):
     browser = shutil.which("chromium") or shutil.which("google-chrome")
     if not browser:
         raise Skip("no chromium")
     subprocess.run([TESON, "report", run.folder, "-o", case.folder / "page.html"], check=True)
-    page = (case.folder / "page.html").read_text()
+    page = page or (case.folder / "page.html").read_text()
     (case.folder / "page.html").write_text(page.replace("</body>", PROBE))
 
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Quiet, directory=case.folder))

@@ -19,6 +19,7 @@ from harness import SOURCE, Skip, wait_until
 BUCKET = "models"
 URL = f"s3://{BUCKET}/run"
 SECRET, READER = "the-secret-key", "reader"
+WRITERS = ("writer", "second", "third")
 # It gets the method and the path, and may wait. A status that it returns is the answer.
 Rule = Callable[[str, str], "int | None"]
 
@@ -39,8 +40,10 @@ class _Gate(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(length := int(self.headers.get("Content-Length", 0)))
         if len(body) < length:
             return
-        if status := store.rule(self.command, self.path):
-            data = b"<Error><Code>SlowDown</Code></Error>"
+        is_expired = any(f"={key}/" in self.headers["Authorization"] for key in store.expired)
+        if status := 400 if is_expired else store.rule(self.command, self.path):
+            code = b"ExpiredToken" if is_expired else b"SlowDown"
+            data = b"<Error><Code>%s</Code></Error>" % code
             headers = [("Content-Length", str(len(data)))]
         else:
             answer, data = _request(store.s3_port, self.command, self.path, body, self.headers)
@@ -65,6 +68,7 @@ class Store:
     def __init__(self, s3_port: int, filer_port: int, folder: pathlib.Path) -> None:
         self.s3_port, self._filer_port = s3_port, filer_port
         self.rule: Rule = lambda *_: None
+        self.expired: tuple[str, ...] = ()  # keys
         self.traffic: list[tuple[str, str, int]] = []
         self.gate = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Gate)
         self.gate.store, self.gate.handle_error = self, lambda *_: None  # clients get killed
@@ -129,9 +133,10 @@ def serve(folder: pathlib.Path) -> Iterator[Store]:
     if not (weed := shutil.which("weed", path=places)):
         raise Skip("there is no S3 server; tools/setup --s3 installs SeaweedFS")
     (data := folder / "s3").mkdir()
+    rights = {name: ["Read", "List", "Write"] for name in WRITERS} | {READER: ["Read", "List"]}
     identities = [
         {"name": name, "credentials": [{"accessKey": name, "secretKey": SECRET}], "actions": may}
-        for name, may in (("writer", ["Read", "List", "Write"]), (READER, ["Read", "List"]))
+        for name, may in rights.items()
     ]
     (data / "keys.json").write_text(json.dumps({"identities": identities}))
     parts = ("s3", "filer", "master", "volume")

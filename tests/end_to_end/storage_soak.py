@@ -369,19 +369,20 @@ def every_checkpoint_is_validated_across_sessions_and_hosts(case):
     assert kept >= wanted and len(kept - wanted) <= 1, (kept, losses)
 
 
-main(
-    each_rank_reads_only_its_part,
-    every_checkpoint_is_validated_across_sessions_and_hosts,
-    killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing,
-    training_goes_on_while_the_bucket_fails_or_stalls,
-    two_runs_do_not_share_a_prefix,
-    a_run_that_has_lost_its_lease_publishes_nothing,
-    a_finished_run_finds_damage_in_its_last_checkpoint,
-    damage_rewinds_and_the_best_checkpoint,
-    a_failed_audit_sets_checkpoints_in_the_bucket_aside,
-    the_bucket_is_tried_and_released_before_the_queue,
-    a_killed_uploader_is_replaced,
-    a_sharded_script_resumes_from_the_last_whole_checkpoint,
-    corpora_and_models_come_from_the_bucket,
-    a_lora_run_is_resumed_and_exported_without_any_local_file,
-)
+if __name__ == "__main__":
+    main(
+        each_rank_reads_only_its_part,
+        every_checkpoint_is_validated_across_sessions_and_hosts,
+        killed_at_each_stage_of_an_upload_on_hosts_that_share_nothing,
+        training_goes_on_while_the_bucket_fails_or_stalls,
+        two_runs_do_not_share_a_prefix,
+        a_run_that_has_lost_its_lease_publishes_nothing,
+        a_finished_run_finds_damage_in_its_last_checkpoint,
+        damage_rewinds_and_the_best_checkpoint,
+        a_failed_audit_sets_checkpoints_in_the_bucket_aside,
+        the_bucket_is_tried_and_released_before_the_queue,
+        a_killed_uploader_is_replaced,
+        a_sharded_script_resumes_from_the_last_whole_checkpoint,
+        corpora_and_models_come_from_the_bucket,
+        a_lora_run_is_resumed_and_exported_without_any_local_file,
+    )

@@ -1,0 +1,208 @@
+"""Keys that expire, nodes that are repaired, code that must travel, and the live report."""
+
+import http.server
+import json
+import os
+import re
+import signal
+import subprocess
+import threading
+
+import launching
+import s3
+from chain import events
+from harness import ENDLESS, SOURCE, Skip, main, wait_until
+from kubernetes import Kubernetes
+from python_test import PYTHON
+from report_soak import look_at
+from slurm import Slurm
+from storage_soak import two_hosts
+from unattended_test import RECORD, alerts, check_cloud
+
+EXAMPLES = SOURCE / "examples/on_event"
+ALONE = [*ENDLESS, "cluster.replicas=1"]
+SCRIPT = """import os, time, torch, teson
+from parts.width import WIDTH
+assert os.environ["TOKEN"][::-1] == "hsifdrows" and os.environ["PLAIN"] == "$(POD) 'é'"
+job = teson.join()
+model = torch.nn.Linear(WIDTH, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job.keep(model=model, optimizer=optimizer)
+for step in job.steps(range(100000)):
+    job.accumulate(lambda _: model(torch.ones(WIDTH)).backward(), [0, 1])
+    optimizer.step()
+    optimizer.zero_grad()
+    time.sleep(0.2)
+"""
+VARIABLES = ["--env", "PLAIN=$(POD) 'é'"]
+
+
+def needs(module):
+    if subprocess.run([PYTHON, "-c", f"import {module}"], check=False).returncode != 0:
+        raise Skip(f"it needs {module}")
+
+
+def write_script(folder, width):
+    (folder / "parts").mkdir(parents=True)
+    (folder / "parts/width.py").write_text(f"WIDTH = {width}\n")
+    (folder / "train.py").write_text(SCRIPT)
+
+
+def assert_nowhere(secret, run):
+    paths = [run.output, *(path for path in run.folder.rglob("*") if path.is_file())]
+    assert not [path for path in paths if secret.encode() in path.read_bytes()]
+
+
+def a_lease_outlasts_stalled_requests(case):
+    check_cloud(case, "stalled_lease")
+
+
+def profiles_and_federated_credentials_are_read(case):
+    needs("boto3, google.auth")
+    check_cloud(case, "profiles")
+
+
+def keys_that_are_renewed_cost_no_checkpoint(case):
+    needs("boto3")
+    keys = case.folder / "keys"
+
+    def renew(key):
+        keys.write_text(f"[default]\naws_access_key_id={key}\naws_secret_access_key={s3.SECRET}\n")
+
+    with s3.serve(case.folder) as store:
+        env = {name: value for name, value in store.environment.items() if "ACCESS_KEY" not in name}
+        env.update(AWS_SHARED_CREDENTIALS_FILE=str(keys), AWS_CONFIG_FILE=os.devnull)
+        renew(s3.WRITERS[0])
+        sets = [*ALONE, "checkpoint.every=100000", "checkpoint.keep=9", f"checkpoint.dir={s3.URL}"]
+        run = case.start(sets=sets, env=env, arguments=RECORD)
+        for saved, key in enumerate(s3.WRITERS):
+            run.wait_step(run.step() + 2)
+            store.expired = s3.WRITERS[:saved]
+            store.traffic.clear()
+            run.process.send_signal(signal.SIGUSR1)
+            wait_until(
+                lambda: any(".lease" not in path for _, path, _ in store.traffic), 60, run.text
+            )
+            assert not alerts(case, "checkpoint_failed"), run.text()
+            if key == s3.WRITERS[-1]:  # Nobody renews this one before the alert.
+                wait_until(lambda: alerts(case, "checkpoint_failed"), 60, run.text)
+            renew(key)
+            wait_until(lambda saved=saved: len(events(run, "checkpoint")) > saved, 60, run.text)
+        run.stop_after(1)
+        assert len(store.steps()) == 4 and "no checkpoint of" not in run.text(), run.text()
+    assert "ExpiredToken" in alerts(case, "checkpoint_failed")[0]["message"]
+    assert_nowhere(s3.SECRET, run)
+
+
+def the_chat_example_posts_and_a_command_that_hangs_is_killed(case):
+    posts = []
+
+    class Chat(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            posts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["text"])
+            self.send_response_only(200)
+            self.end_headers()
+
+    server = http.server.HTTPServer(("127.0.0.1", 0), Chat)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    env = {"WEBHOOK_URL": f"http://127.0.0.1:{server.server_port}", "no_proxy": "127.0.0.1"}
+    options = ["--on-event", f"{EXAMPLES}/chat.py; sleep 600 & echo $! >>pids; wait"]
+    run = case.start(sets=ALONE, inject=["nan:replica=0,step=2"], env=env, arguments=options)
+    wait_until(lambda: posts, 60, run.text)
+    run.stop_after(5)
+    assert posts[0].startswith("tiny: loss_spike") and posts[-1].startswith("tiny: end: stopped")
+    assert "the command hangs" in run.text() and not run.summary()["failures"], run.text()
+    pids = (case.folder / "pids").read_text().split()
+    wait_until(lambda: not any(os.path.exists(f"/proc/{pid}/exe") for pid in pids), 10, run.text)
+
+
+def the_report_and_the_metrics_follow_a_living_run(case):
+    run = case.start(sets=[*ALONE, "checkpoint.every=10"], arguments=["--prometheus=metrics"])
+    wait_until((run.folder / "report.html").exists, 90, run.text)
+    saved = re.compile(r"^teson_checkpoint_step.* \d+0$", re.MULTILINE)
+    wait_until(lambda: saved.search((case.folder / "metrics").read_text()), 60, run.text)
+    page = (run.folder / "report.html").read_text()
+    run.stop_after(1)
+    seen = look_at(case, run, page)
+    found = re.fullmatch(
+        r"Updated \d+ s ago · newest checkpoint: step (\d+), saved \d+ s ago", seen["live"]
+    )
+    assert found and int(found[1]) in [each["step"] for each in events(run, "checkpoint")], seen
+
+
+def a_faulty_node_is_drained_and_used_again_after_its_repair(case):
+    def trains(node):
+        return slurm.processes(node, "python", "-m", "teson.launch.worker")
+
+    write_script(case.folder, 3)
+    with Slurm(3, case.folder) as slurm:
+        # With 15, a GPU has fallen off the bus.
+        env = slurm.wrap("nvidia-smi", f"[ -f {case.folder}/$SLURMD_NODENAME ] && exit 15; exit 2")
+        options = ["--nodes=2", "--spares=1", f"--on-event={EXAMPLES}/slurm_repair.py"]
+        options += [*VARIABLES, "--env=TOKEN=swordfish", "--set=train.device=cpu"]
+        prefix = [*slurm.prefix, "env", "-C", case.folder]
+        run = launching.start(case, "run", ["train.py"], 2, options=options, env=env, prefix=prefix)
+        run.wait_step(2, 120)
+        other, faulty = filter(trains, slurm.nodes)
+        (case.folder / faulty).touch()
+        wait_until(lambda: "SLURM drains it: teson: train" in run.text(), 150, run.text)
+        wait_until(lambda: not trains(faulty), 60, run.text)
+        (case.folder / faulty).unlink()
+        slurm.run("scontrol", "update", f"nodename={faulty}", "state=resume")
+        slurm.run("scontrol", "update", f"nodename={other}", "state=drain", "reason=its turn")
+        wait_until(lambda: len(events(run, "rejoin")) == 2, 90, run.text)
+        assert trains(faulty) and not events(run, "failure"), run.text()
+        assert not (run.folder / "bad_hosts.tsv").read_text()
+
+
+def hosts_that_share_nothing_get_the_script_and_its_variables(case):
+    write_script(case.folder / "code", 3)
+    options, env = two_hosts(case)
+    ssh, hide = case.folder / "ssh", "mount -t tmpfs none code && exec env -u TOKEN -u PLAIN sh"
+    ssh.write_text(ssh.read_text().replace("exec sh", hide))
+    options += [*VARIABLES, "--env=TOKEN", "--steps=2"]
+    run = launching.launch(
+        case, "run", ["code/train.py"], options=options, env={**env, "TOKEN": "swordfish"}
+    )
+    assert run.step() == 2, run.text()
+    assert_nowhere("swordfish", run)
+
+
+def pods_get_the_script_and_its_secrets(case):
+    write_script(case.folder / "code", 3)
+    with Kubernetes(2, case.folder) as cluster:
+        write_script(volume := cluster.folder / "claims/shared/code", "stale")
+        cluster.kubectl("create", "secret", "generic", "tracker", "--from-literal=TOKEN=swordfish")
+        options = ["--on=kubernetes", "--image=none", "--claim=shared", "--nodes=2", *VARIABLES]
+        options += ["--secret=tracker", "--env=KEY"]
+
+        def start(*words):
+            env = {**cluster.environment(), "KEY": "swordfish"}
+            return launching.start(
+                case, "run", words, 2, options=options, env=env, prefix=cluster.on_near()
+            )
+
+        printed = start("--print", "code/train.py").wait().text()
+        assert "kind: Job" in printed and not re.search("swordfish|c3dvcmRmaXNo", printed), printed
+        (run := start("code/train.py")).wait_step(2, 180)
+        assert "swordfish" not in cluster.kubectl("get", "jobs,pods", "--output=yaml")
+        second = start("code/train.py", "--other").wait()
+        assert second.status == 2 and "run.name" in second.text(), second.text()
+        start("code/train.py").wait_text("Kubernetes Job 'train'")
+        cluster.kubectl("delete", "pod", cluster.pods("train", 1)[0]["metadata"]["name"], "--now")
+        wait_until(lambda: events(run, "rejoin"), 180, cluster.logs)
+        assert "stale" in (volume / "parts/width.py").read_text()
+    assert_nowhere("swordfish", run)
+
+
+if __name__ == "__main__":
+    main(
+        a_lease_outlasts_stalled_requests,
+        profiles_and_federated_credentials_are_read,
+        keys_that_are_renewed_cost_no_checkpoint,
+        the_chat_example_posts_and_a_command_that_hangs_is_killed,
+        the_report_and_the_metrics_follow_a_living_run,
+        a_faulty_node_is_drained_and_used_again_after_its_repair,
+        hosts_that_share_nothing_get_the_script_and_its_variables,
+        pods_get_the_script_and_its_secrets,
+    )

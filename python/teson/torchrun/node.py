@@ -18,6 +18,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, Callable
 
+from teson.common.script_copy import current_script
 from teson.torchrun.channel import DESCRIPTORS, STACK_SIGNAL, Channel, Message
 from teson.torchrun.checkpoints import resume_arguments
 from teson.torchrun.contract import Contract, local_world_size
@@ -273,12 +274,11 @@ class Node:
 
     def _start(self) -> None:
         job, more = self._job, []
-        script = job["command"][0]
-        if "1" not in (
-            job["options"]["module"],
-            job["options"]["no-python"],
-        ) and not os.path.exists(script):
-            raise ValueError(f"there is no script '{script}' in '{os.getcwd()}'")
+        if "1" not in (job["options"]["module"], job["options"]["no-python"]):
+            script = current_script(job["command"][0], os.path.dirname(job["logs"]))
+            if not os.path.exists(script):
+                raise ValueError(f"there is no script '{script}' in '{os.getcwd()}'")
+            job["command"][0] = script
         try:
             more = resume_arguments(job["options"]["resume"], job["saves"])
         except LookupError as error:

@@ -1,4 +1,4 @@
-// A worker of `teson launch`: the calls that teson/launch/library.py makes with ctypes. They come
+// A worker of `teson launch`: the calls that its runtime/native.py makes with ctypes. They come
 // from the script's thread, and any error ends the process, since a script that went on would
 // differ from the other workers.
 #include <cstddef>

@@ -72,6 +72,8 @@ def mistakes_are_refused_by_line_or_name(case):
         (case.folder / f"{name}.py").write_text(text)
         run = launch(case, name, [f"{name}.py", "--flag"], status=2)
         assert part in run.text() and len(run.summary()["failures"]) == 1, run.text()
+        advice = f"`teson torchrun --nproc-per-node 1 {name}.py --flag`"
+        assert (advice in run.text()) == (name in ("alone", "ddp")), run.text()
 
 
 def a_changed_script_is_not_resumed_in_silence(case):

@@ -8,3 +8,7 @@ NEVER_JOINED = (
 
 class Refusal(RuntimeError):
     """The script does something that would give a wrong result on several workers."""
+
+
+class Unsupported(Refusal):
+    """The script needs something that only `teson torchrun` offers."""

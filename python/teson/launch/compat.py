@@ -12,7 +12,7 @@ import inspect
 import sys
 from typing import Any, Callable, NamedTuple
 
-from . import Refusal
+from . import Unsupported
 
 
 class Dependency(NamedTuple):
@@ -65,7 +65,7 @@ class Dependency(NamedTuple):
         except (ImportError, AttributeError):
             pass
         version = getattr(sys.modules.get(self.package), "__version__", "as installed")
-        raise Refusal(
+        raise Unsupported(
             f"`teson launch` cannot work with {self.package} {version}, whose "
             f"{owner.replace(':', '.')} has no {name}; use {self.package} {self.versions}"
         )

@@ -104,7 +104,8 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
     return fail(
         ErrorKind::invalid,
         fmt::format("it has repeated step {}, and differs from the leader in {}. The "
-                    "script probably has state that a restart loses: pass that to job.keep()",
+                    "script probably has state that a restart loses: pass that to job.keep(). "
+                    "If it has none, this host or the leader's may be miscomputing",
                     step, split_claim(line.empty() ? other : line).first));
   }
   return {};

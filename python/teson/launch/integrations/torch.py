@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from teson.launch import NEVER_JOINED, Refusal
+from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import DYNAMO, TORCH, TORCH_SHARDED, Dependency
 from teson.launch.runtime import process
 from teson.launch.runtime.read_only import diverted
@@ -103,7 +103,7 @@ def _total_norm(
 
 
 def _refuse_process_group(*_: Any, **__: Any) -> None:
-    raise Refusal(
+    raise Unsupported(
         "the script calls torch.distributed.init_process_group(), but `teson launch` takes a "
         "script for one process; leave that out, and DDP with it"
     )
@@ -113,7 +113,7 @@ def _check_optimizer(optimizer: Any, *_: Any) -> None:
     from teson.launch import current
 
     if not current.has_runner():
-        raise Refusal(f"the script steps an optimizer, but {NEVER_JOINED}")
+        raise Unsupported(f"the script steps an optimizer, but {NEVER_JOINED}")
     current.runner().check_optimizer(optimizer)
 
 

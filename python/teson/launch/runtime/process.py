@@ -9,13 +9,14 @@ import gc
 import io
 import json
 import os
+import shlex
 import traceback
 from types import FrameType
 from typing import Any, NoReturn
 
 from teson.common.library import open_library
 from teson.common.problems import words_of
-from teson.launch import Refusal
+from teson.launch import Refusal, Unsupported
 from teson.replay import replayed_step
 
 from . import native
@@ -57,7 +58,14 @@ class Process:
 
     def fail(self, error: BaseException) -> NoReturn:
         """Ends the process. Unless a restart might help, that also ends the run."""
-        if isinstance(error, Refusal):
+        if isinstance(error, Unsupported):
+            workers = self.settings["cluster.replicas"] * self.settings["cluster.shards"]
+            message = (
+                f"{error}. If the script works under torchrun, `teson torchrun --nproc-per-node "
+                f"{workers} {shlex.join(self.settings['script.command'])}` runs it as it is, "
+                "but repeats the steps since its last checkpoint after a failure"
+            )
+        elif isinstance(error, Refusal):
             message = str(error)
         elif isinstance(error, SystemExit):
             message = f"the script has exited with {error.code!r}"

@@ -11,7 +11,7 @@ from typing import Any, Callable, TypeVar
 
 import torch
 
-from teson.launch import Refusal
+from teson.launch import Refusal, Unsupported
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
@@ -163,7 +163,7 @@ class StepRunner:
         if self._is_local:
             return
         if self.workers.step == 0:
-            raise Refusal(
+            raise Unsupported(
                 "the script steps an optimizer outside the loop of transformers.Trainer, and has "
                 "not called job.accumulate(), so each worker would do all the work alone"
             )

@@ -7,7 +7,7 @@ import pathlib
 import shutil
 from typing import TYPE_CHECKING, Any
 
-from teson.launch import Refusal, current
+from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files
 from teson.launch.step.loop_scope import LoopScope
 
@@ -27,7 +27,9 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
         super().__init__(*arguments, **keywords)
         for name in _UNSUPPORTED:
             if getattr(self.args, name, None):
-                raise Refusal(f"`teson launch` does not support the Trainer's {name}; turn it off")
+                raise Unsupported(
+                    f"`teson launch` does not support the Trainer's {name}; turn it off"
+                )
         if not getattr(self.args, "dataloader_in_order", True):
             raise Refusal("all workers must read the same batches; set dataloader_in_order=True")
         prepare_check(self)

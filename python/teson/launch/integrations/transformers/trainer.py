@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 from typing import TYPE_CHECKING, Any, Callable
 
-from teson.launch import Refusal, current
+from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files
 from teson.launch.step.rounds import RoundKind
 
@@ -95,7 +95,7 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         if runner.is_local:
             return step(model, inputs, *others, **keywords)
         if not run.microbatches and not run.losses:
-            raise Refusal(
+            raise Unsupported(
                 f"`teson launch` cannot follow the training loop of {type(self).__name__}"
             )
         if not run.losses:

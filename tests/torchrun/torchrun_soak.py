@@ -5,10 +5,12 @@ import os
 import re
 import signal
 import subprocess
+import sys
 
 from harness import TESON, Run, Skip, main, wait_until
-from python_test import PYTHON
+from python_test import PACKAGE, PYTHON
 from slurm import Slurm
+from storage_soak import two_hosts
 from torchrun_test import DDP, SCRIPTS, TWO, command, environment, expect, free_port, start
 
 LIBRARIES = SCRIPTS / "libraries.py"
@@ -274,6 +276,42 @@ def a_job_is_submitted_to_slurm(case):
     assert sorted((case.folder / node).read_text() for node in slurm.nodes) == ["0\n", "1\n"], text
 
 
+def a_save_at_sigterm_is_resumed_and_another_run_keeps_it(case):
+    words = [*TWO, "--resume=flag", DDP, "out", "needs_flag"]
+    run = start(case, *words, "saves_at_sigterm")
+    wait_until(lambda: run.text().count("waiting") == 2, 300, run.text)
+    run.process.send_signal(signal.SIGTERM)
+    expect(run, 1)
+    expect(start(case, *words, "saves_at_sigterm"), 0, f"resumed from step 7 ({MATCHES}")
+    saved = (case.folder / "out/state.pt").read_bytes()
+    expect(start(case, *words, name="other"), 0, "began without --resume")
+    assert [path.read_bytes() for path in case.folder.glob("out/.state.pt.of-*")] == [saved]
+
+
+def a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not(case):
+    sys.path.insert(0, str(PACKAGE))
+    from teson.torchrun.checkpoints import newest_complete
+
+    def chosen(candidates, *saves):
+        records = [{"paths": [os.path.realpath(path)], "complete": done} for path, done in saves]
+        return newest_complete(candidates, records)
+
+    os.chdir(case.folder)
+    os.mkdir("latest")
+    for age, name in enumerate(("best.pt", "last.pt", "latest/.metadata", "latest/0.distcp"), 1):
+        (case.folder / name).write_text("x")
+        os.utime(name, (age, age))
+    assert chosen(["best.pt", "last.pt"], ("last.tmp", True), ("best.pt", True)) == "last.pt"
+    assert chosen(["latest"], ("latest", False), ("latest", True)) is None
+
+
+def hosts_need_not_share_the_run_folder(case):
+    options, env = two_hosts(case)
+    shell = ["--no-python", "sh", "-c", "echo rank $RANK has $TOKEN"]
+    run = start(case, "--nnodes=2", *options, "--env=TOKEN=x", *shell, **env)
+    expect(run, 0, "does not share", "rank 0 has x", "rank 1 has x")
+
+
 if __name__ == "__main__":
     main(
         ranks_get_what_torchrun_gives_them,
@@ -284,6 +322,8 @@ if __name__ == "__main__":
         torchtitan_saves_on_request_and_resumes_without_options,
         lightning_resumes_without_options,
         trainer_saves_when_preempted_and_resumes_without_options,
+        a_save_at_sigterm_is_resumed_and_another_run_keeps_it,
+        a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not,
         mistakes_of_resuming_are_named,
         random_kills_raise_no_false_alarm,
         hangs_are_named_and_an_evaluation_is_not_ended,
@@ -291,4 +331,5 @@ if __name__ == "__main__":
         a_drained_host_is_left_after_the_next_checkpoint,
         a_batch_file_survives_a_lost_node_and_a_requeue,
         a_job_is_submitted_to_slurm,
+        hosts_need_not_share_the_run_folder,
     )

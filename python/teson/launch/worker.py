@@ -99,8 +99,9 @@ def main() -> None:
         _follow_exit(worker)
         if worker.replayed_step:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
-        script, *arguments = worker.settings["script.command"]
-        _run([current_script(script, worker.settings["run_dir"]), *arguments])
+        command = worker.settings["script.command"]
+        command[0] = current_script(command[0], worker.settings["run_dir"])
+        _run(command)
         if os.getpid() == worker.pid:  # and not a child that the script has forked
             _finish()
     except BaseException as error:

@@ -18,7 +18,9 @@ _PATTERN = re.compile(r"(?<!\$)\{([^{}]+)\}")
 def _has_its_end(path: str) -> bool:
     """A Trainer, a distributed checkpoint and torch.save each write an index last."""
     last = (Path(path, name) for name in ("trainer_state.json", ".metadata"))
-    return any(file.is_file() and file.stat().st_size for file in last) or zipfile.is_zipfile(path)
+    indexes = (file.stat() for file in last if file.is_file())  # perhaps of an earlier save
+    is_indexed = any(each.st_size and each.st_mtime >= _changed(path) for each in indexes)
+    return is_indexed or zipfile.is_zipfile(path)
 
 
 def _changed(path: str) -> float:
@@ -29,13 +31,16 @@ def _changed(path: str) -> float:
 def newest_complete(candidates: list[str], saves: list[Message]) -> str | None:
     real = {each: os.path.realpath(each) for each in sorted(candidates)}
     unfinished = set()
+    has_renamed = False
     for save in saves:
+        has_renamed |= save["complete"] and not any(map(os.path.exists, save["paths"]))
         for each, place in real.items():
             inside = [path for path in save["paths"] if f"{path}/".startswith(f"{place}/")]
             if inside and not save["complete"]:
                 unfinished.add(each)
             elif inside and each not in unfinished and all(map(os.path.exists, inside)):
-                return each
+                if not has_renamed:
+                    return each
     if not any(save["complete"] for save in saves):
         return None
     # The script has renamed its complete checkpoints, or replaced them with the newest.
@@ -56,4 +61,10 @@ def resume_arguments(text: str, saves: list[Message]) -> list[str]:
     except ValueError as error:
         raise ValueError(f"--resume: {error}") from None
     has_saved = any(save["complete"] for save in saves)
+    earlier = [path for pattern in _PATTERN.findall(text) for path in glob.glob(pattern)]
+    if earlier and not saves:
+        raise LookupError(
+            f"--resume is left out, since this run has not saved '{max(earlier)}'. To go on from "
+            "it, stop now, and name it in the script's own arguments"
+        )
     return [_PATTERN.sub(choose, word) for word in words if has_saved]

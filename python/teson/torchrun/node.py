@@ -109,7 +109,7 @@ class Rank:
         self.kill_at = math.inf
         self.has_ended = False
         self._probe: int | None = None  # Its pid; the process may be a shell around it.
-        self._is_polled = self._has_raised = self._ignores_sigterm = False
+        self._is_polled = self._has_raised = self._has_written = self._ignores_sigterm = False
         self._signal: int | None = None  # with which it is being terminated
         self._staged: set[str] = set()
         self._originals: dict[str, str] = {}
@@ -133,6 +133,7 @@ class Rank:
                 if self._signal is None:
                     self._controller.send(**message | {"kind": "failed"}, rank=self.number)
             else:
+                self._has_written |= kind == "write"
                 self._controller.send(**message, rank=None if kind == "warning" else self.number)
 
     def tell(self, message: Message) -> None:
@@ -198,7 +199,10 @@ class Rank:
         for path in self._staged:
             with contextlib.suppress(OSError):
                 os.unlink(path)
-        self._controller.send("exited", rank=self.number, clean=code == 0)
+        # A handler of the signal may have saved, and then exited with any status.
+        is_orderly = is_obedient and not is_killed and not self._has_raised
+        is_clean = code == 0 or (is_orderly and (code > 0 or not self._has_written))
+        self._controller.send("exited", rank=self.number, clean=is_clean)
 
 
 def _read_ready(tables: list[dict[int, Callable[[], Any]]], seconds: float) -> None:

@@ -7,11 +7,14 @@ import functools
 import os
 import shutil
 import threading
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Callable
 
 from teson.torchrun.probe import Probe
+
+_STARTED = time.time()
 
 
 def begin(probe: Probe, path: Any) -> Callable[[], None]:
@@ -27,12 +30,24 @@ def begin(probe: Probe, path: Any) -> Callable[[], None]:
     return lambda: link.send("written", step=step)
 
 
+def _keep_foreign(probe: Probe, target: Path) -> None:
+    """--resume is left out until this run has saved, so a file from before was perhaps not read."""
+    job = probe.link.job
+    with contextlib.suppress(OSError):
+        changed = target.stat().st_mtime
+        if job["options"]["resume"] and not job["saves"] and changed < _STARTED:
+            copy = target.with_name(f".{target.name}.of-{int(changed)}")
+            os.link(target, copy)
+            text = f"this run began without --resume, so the earlier '{target}' is kept as '{copy}'"
+            probe.link.send("warning", text=text)
+
+
 def _replace(probe: Probe, target: Path, write: Callable[[Path], None]) -> None:
     """A kill leaves the old file or the new one."""
     link = probe.link
     mark = f"{link.job['session'] % 2**32:x}-{link.job['attempt']}"
     staged = target.with_name(
-        f".{mark}-{link.job['rank']}-{threading.get_native_id()}{target.suffix}"
+        f".{mark}-{link.job['rank']}-{threading.get_native_id()}{target.suffix or '.tmp'}"
     )
     if not link.accepted.is_set():  # The node puts it back unless the resume is right.
         copy = target.with_name(f".{target.name}.before-{mark}")
@@ -43,6 +58,7 @@ def _replace(probe: Probe, target: Path, write: Callable[[Path], None]) -> None:
                 with target.open("rb") as old, copy.open("xb") as new:
                     shutil.copyfileobj(old, new)
             link.send("original", path=str(target), copy=str(copy))
+    _keep_foreign(probe, target)
     link.send("staged", path=str(staged))
     try:
         if target.exists():
@@ -50,6 +66,8 @@ def _replace(probe: Probe, target: Path, write: Callable[[Path], None]) -> None:
                 staged.touch(target.stat().st_mode)
         write(staged)
         try:
+            with staged.open("rb") as file:
+                os.fsync(file.fileno())
             staged.replace(target)
         except OSError:  # Some mounts of object stores cannot rename.
             write(target)

@@ -98,7 +98,7 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
     return {};
   }
   const bool uses_bucket = is_url(config_.checkpoint.dir);
-  if (!uses_bucket && config_.cluster.workers_per_replica() > 1 &&
+  if (!uses_bucket && !config_.script.torchrun && config_.cluster.workers_per_replica() > 1 &&
       machines_wanted_ > config_.cluster.replicas) {
     return fail(
         ErrorKind::invalid,

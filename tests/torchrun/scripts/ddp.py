@@ -2,6 +2,7 @@
 
 import datetime
 import os
+import signal
 import sys
 import time
 
@@ -42,6 +43,9 @@ if os.path.exists(f"{out}/state.pt") and ("needs_flag" not in words or "flag" in
     if "no_buffer" in words:
         net.scale.fill_(1)
 dist.barrier()
+if "saves_at_sigterm" in words and rank == 0:
+    signal.signal(signal.SIGTERM, lambda *_: (save(7), sys.exit(143)))
+    torch.save({}, f"{out}/no_extension")
 if "saves_first" in words and rank == 0:
     save(first)
 for step in range(first + 1, int(words.get("steps", 20)) + 1):
@@ -53,7 +57,10 @@ for step in range(first + 1, int(words.get("steps", 20)) + 1):
     schedule.step()
     optimizer.zero_grad()
     net.scale += 0.1
-    if step % 5 == 0 and rank == 0:
+    if "saves_at_sigterm" in words and step == 7:
+        print("waiting")
+        time.sleep(600)
+    if step % 5 == 0 and rank == 0 and "saves_at_sigterm" not in words:
         save(step)
     time.sleep(float(words.get("pause", 0)))
 print_weights(net)

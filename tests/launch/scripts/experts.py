@@ -33,7 +33,7 @@ def watch(cls, name, note):
 
 def note_gather(group, part, _):
     is_sliced = len(group.storages[part.number].owners) > 1
-    traffic["gathers"] += is_sliced and (group.in_wave is not None or "training" in traffic)
+    traffic["gathers"] += is_sliced and (group.in_wave or "training" in traffic)
 
 
 def note_answer(dispatcher, request, peer, *_):

@@ -59,6 +59,8 @@ list(APPEND seeds 26122760003906)
 list(APPEND seeds 26122760004027)
 # Only replicas on the host that miscomputes take part in the last audit.
 list(APPEND seeds 26122794003197)
+# The replicas on the healthy host arrive late, differ from the leader, and are given up.
+list(APPEND seeds 26122902000584)
 # A replacement computes another gradient; a worker spins.
 list(APPEND seeds 135 146)
 foreach(seed ${seeds})

@@ -37,13 +37,13 @@ std::string clean_step_text(const job::RunPaths& paths, std::int64_t step) {
 }
 
 // Whether the job has several hosts, but all replicas that train share theirs.
-bool lacks_second_host(Groups& groups) {
+bool lacks_second_host(Groups& groups, bool has_other_hosts) {
   std::set<std::vector<std::string>> placed, training;
   for (const Group& group : groups) {
     if (!group.life.is_vacant()) placed.insert(groups.hosts(group));
     if (group.life.entered_epoch() != 0) training.insert(groups.hosts(group));
   }
-  return placed.size() > 1 && training.size() == 1;
+  return (has_other_hosts || placed.size() > 1) && training.size() == 1;
 }
 
 }  // namespace
@@ -119,7 +119,10 @@ std::vector<int> Audits::changed_by_restart(const job::AuditReport& report) {
 void Audits::on_audit(const job::AuditReport& report) {
   if (!is_news(report.incarnation)) return;
   if (report.mismatch.empty()) {
-    if (tied_step_ || !lacks_second_host(groups_)) audited_step_ = report.step;
+    // A script's replicas on the other hosts may have been given up for differing from these.
+    const bool has_other_hosts =
+        job::is_script(run_.config) && std::cmp_greater(run_.hosts.count, faulty_.size() + 1);
+    if (tied_step_ || !lacks_second_host(groups_, has_other_hosts)) audited_step_ = report.step;
     if (report.step >= tied_step_) tied_step_.reset();
     repeats_unaudited_ &= tied_step_.has_value();
     return run_.journal.audited(report, "clean");

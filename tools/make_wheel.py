@@ -108,9 +108,12 @@ def unpacked_python_package(scratch: Path, torch_version: str) -> Path:
     contents = scratch / "contents"
     shutil.unpack_archive(wheel, contents, "zip")
     wheel.unlink()
-    # With TESON_TORCH_DIR, the build's torch is not the one of this interpreter.
+    # Only the worker needs the build's torch, so pip leaves another in place unless it is asked.
     (metadata,) = contents.glob("*.dist-info/METADATA")
-    pin = f"Requires-Dist: torch=={torch_version}".encode()
+    pin = (
+        "Requires-Dist: torch\nProvides-Extra: train\n"
+        f'Requires-Dist: torch=={torch_version}; extra == "train"'
+    ).encode()
     metadata.write_bytes(re.sub(rb"Requires-Dist: torch[>=]\S+", pin, metadata.read_bytes()))
     return contents
 

@@ -5,10 +5,9 @@ beside the newest torch, or the release in TESON_TORCH_VERSION.
 """
 
 import os
-import shutil
 import tempfile
 
-from user import SOURCE, User, run
+from user import SOURCE, User, has_every_source_file, run
 
 
 def main() -> None:
@@ -23,7 +22,7 @@ def main() -> None:
         torch = list(environment.glob("lib/*/site-packages/torch-*.dist-info"))
         user.install(environment, "--no-compile", f"git+file://{home}/clone")
         assert torch[0].exists(), "torch was replaced"
-        shutil.copy(user.home / "clone/examples/launch/own_loop.py", user.home)
+        has_every_source_file(environment)
         user.run("rm", "-rf", "clone")
 
         (worker,) = environment.glob("lib/*/site-packages/teson/bin/teson-worker")
@@ -33,8 +32,7 @@ def main() -> None:
         user.init(teson)
         user.survives_a_kill(teson)
         user.trains_a_python_model(teson)
-        kill = "--inject=kill:replica=0,step=100"
-        assert "replica 0 failed" in user.run(teson, "launch", "--replicas=2", kill, "own_loop.py")
+        user.scripts_survive_a_kill(environment)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import pwd
 import re
@@ -22,6 +23,18 @@ def run(*command: str | Path, status: int = 0, **options: Any) -> str:
     )
     assert done.returncode == status, f"{command}: status {done.returncode}\n{done.stdout}"
     return done.stdout
+
+
+def loss_at(step: int, output: str) -> float:
+    (loss,) = re.findall(rf"step {step}: loss (\S+)", output)
+    return float(loss)
+
+
+def has_every_source_file(environment: Path) -> None:
+    (site,) = environment.glob("lib/*/site-packages")
+    names = run("git", "ls-files", "teson", cwd=SOURCE / "python").splitlines()
+    missing = [name for name in names if not (site / name).exists()]
+    assert names and not missing, missing
 
 
 class User:
@@ -65,9 +78,32 @@ class User:
         assert killed["weights_sha256"] == calm["weights_sha256"]
         return calm["weights_sha256"]
 
+    def copy_example(self, name: str) -> None:
+        example = SOURCE / "examples" / name
+        (self.home / example.name).write_bytes(example.read_bytes())
+
+    def scripts_survive_a_kill(self, environment: Path) -> None:
+        """Under `teson torchrun` and `teson launch`, they end as they do without Tesón."""
+        teson, python = environment / "bin/teson", environment / "bin/python"
+        self.run("rm", "-rf", "runs")
+        self.copy_example("torchrun/ddp.py")
+        ddp = ["--nproc-per-node=2", "ddp.py"]
+        torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+        plain = self.run(*torchrun, *ddp, "--checkpoint=runs/plain.pt")
+        said = self.run(teson, "torchrun", *ddp, "--kill-at=25")
+        # Only the hooks that sitecustomize.py installs can tell this.
+        assert "resumed from step 20 (weights and optimizer state match" in said, said
+        assert loss_at(60, said) == loss_at(60, plain), (said, plain)
+
+        self.copy_example("launch/own_loop.py")
+        plain = self.run(python, "own_loop.py", OMP_NUM_THREADS="1")
+        options = ["--replicas=2", "--inject=kill:replica=0,step=100", "--set=train.device=cpu"]
+        said = self.run(teson, "launch", *options, "own_loop.py")
+        assert "replica 0 failed" in said, said
+        assert math.isclose(loss_at(1000, said), loss_at(1000, plain), rel_tol=0.01), (said, plain)
+
     def trains_a_python_model(self, teson: Path) -> None:
-        example = SOURCE / "examples/python/own_model.py"
-        (self.home / example.name).write_text(example.read_text())
+        self.copy_example("python/own_model.py")
         (self.home / "own.toml").write_text(OWN_MODEL)
         self.run(teson, "train", "own.toml")
 

@@ -1,12 +1,16 @@
-"""The wheel of `make wheel` installs and trains in new environments."""
+"""The wheel of `make wheel` installs and trains in new environments.
 
+One of them has another release of torch: that of the interpreter in TESON_TEST_OTHER_PYTHON, or
+else the newest.
+"""
+
+import os
 import re
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-from user import SOURCE, TORCH_VERSION, User, run
+from user import SOURCE, TORCH_VERSION, User, has_every_source_file, run
 
 # Like ssh, it passes no environment on. The command runs on this machine.
 FAKE_SSH = '#!/bin/sh\nshift\nexec env -i PATH=/usr/bin:/bin sh -c "$*"\n'
@@ -47,6 +51,33 @@ def finds_torch_elsewhere(user: User, wheel: str, base: Path, weights: str) -> N
     user.trains_a_python_model(site / "teson/bin/teson")
 
 
+def runs_scripts_beside_another_torch(user: User, wheel: str) -> None:
+    environment = user.home / "other"
+    if python := os.environ.get("TESON_TEST_OTHER_PYTHON"):
+        user.run(python, "-m", "venv", "--system-site-packages", environment)
+    else:
+        user.install(user.new_environment("other"), "--no-compile", f"torch!={TORCH_VERSION}")
+    version = [
+        environment / "bin/python",
+        "-Wignore",
+        "-c",
+        "import torch; print(torch.__version__)",
+    ]
+    before = user.run(*version)
+    user.install(environment, "--no-compile", wheel)
+    assert user.run(*version) == before, "torch was replaced"
+    user.scripts_survive_a_kill(environment)
+    said = user.run(environment / "bin/teson", "train", "job.toml", status=2)
+    assert f"pip install torch=={TORCH_VERSION}" in said, said
+
+
+def the_build_folder_installs_too(home: Path, build: Path) -> None:
+    """It has a package list of its own, in python/pyproject.toml.in."""
+    pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-compile"]
+    run(*pip, "--target", home / "built/lib/python3/site-packages", build / "python")
+    has_every_source_file(home / "built")
+
+
 def main() -> None:
     run(SOURCE / "tools/setup", "--package-tools")
     with tempfile.TemporaryDirectory() as home:
@@ -55,16 +86,15 @@ def main() -> None:
         wheel = run(python, SOURCE / "tools/make_wheel.py", sys.argv[1], home).strip()
         environment = user.new_environment("venv")
         teson = environment / "bin/teson"
-        user.install(environment, "--no-compile", f"torch=={TORCH_VERSION}")
-
-        began = time.monotonic()
-        user.install(environment, wheel)
+        user.install(environment, "--no-compile", f"{wheel}[train]")
         user.init(teson)
-        user.train(teson, "first", "--steps", "1")
-        print(f"{time.monotonic() - began:.0f} s from `pip install` to the end of a one-step run")
 
+        has_every_source_file(environment)
         is_self_contained(site_packages(environment))
         finds_torch_elsewhere(user, wheel, environment, user.survives_a_kill(teson))
+        user.scripts_survive_a_kill(environment)
+        runs_scripts_beside_another_torch(user, wheel)
+        the_build_folder_installs_too(user.home, Path(sys.argv[1]).resolve())
 
 
 if __name__ == "__main__":

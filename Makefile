@@ -6,7 +6,7 @@ CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAK
 SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
 # Many tests mostly wait, so one more runs than there are cores. An OpenMP thread that spun would take the core that its peer needs.
 RUN_TESTS = OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
-.PHONY: help setup configure build programs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
+.PHONY: help setup configure build programs demo docs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -24,6 +24,13 @@ build: configure ## builds everything into build/release, tests and benchmarks t
 programs: configure ## builds teson, teson-worker and the Python package alone
 	@cmake --build $(BUILD) -j $(JOBS) --target teson teson-worker teson_python teson_python_torch teson_python_actors
 
+demo: ARGS = --replicas 2 --inject kill:replica=0,step=100
+demo: configure ## builds only what a script needs, and trains a small one through a kill
+	@test -e $(BUILD)/python/teson/rank.so || echo "demo: compiling takes about 20 CPU-minutes, so expect $$((20 / $(JOBS) + 2)) minutes with JOBS=$(JOBS)"
+	@cmake --build $(BUILD) -j $(JOBS) --target teson teson_python teson_python_actors
+	@$(if $(TESON_TORCH_DIR),,TESON_PYTHON="$(CURDIR)/build/venv/bin/python") $(BUILD)/bin/teson launch --start-anew --set train.device=cpu \
+		$(ARGS) examples/launch/own_loop.py
+
 train: programs ## trains a small model on English text, kills one of its own workers, goes on; ARGS="…" for teson train
 	@tools/corpus build/corpus
 	@$(BUILD)/bin/teson train configs/first_light.toml --inject kill:replica=1,step=150 $(ARGS)
@@ -39,6 +46,12 @@ test-slow: build ## runs the other tests of CI: faults, clusters, simulations, H
 lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),configure) ## lints new files; LINTERS="ruff mypy" runs only those
 	@tools/setup --lint-tools
 	@build/venv/bin/python tools/lint.py --build $(BUILD) -j $(JOBS) $(LINTERS)
+
+docs: configure ## builds the manual as a site in build/site; a broken link fails it
+	@cmake --build $(BUILD) -j $(JOBS) --target teson
+	@tools/setup --docs-tools
+	@TESON=$(BUILD)/bin/teson NO_MKDOCS_2_WARNING=1 build/docs-venv/bin/mkdocs build
+	@echo "docs: to read it, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 wheel: programs ## makes a manylinux wheel in build/dist, which installs without a compiler
 	@tools/setup --package-tools
@@ -97,4 +110,4 @@ fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 eac
 	@tools/fuzz $(or $(SECONDS),60)
 
 clean: ## removes builds; keeps the virtual environments and the corpus
-	@mkdir -p build && find build -mindepth 1 -maxdepth 1 ! -name venv ! -name peers ! -name corpus ! -name kubernetes -exec rm -rf {} +
+	@mkdir -p build && find build -mindepth 1 -maxdepth 1 ! -name '*venv' ! -name peers ! -name corpus ! -name kubernetes -exec rm -rf {} +

@@ -1,5 +1,5 @@
 # ctest: parallel
-"""Runs the commands and scripts of the README and the tutorials, as they are written there."""
+"""Runs the commands and scripts of the tutorials, as they are written there."""
 
 import json
 import math
@@ -39,10 +39,12 @@ def enter_checkout(case):
         (case.folder / "configs" / config.name).write_bytes(config.read_bytes())
 
 
-def follow(case, page):
+def follow(case, page, section=None):
     """Returns all that was printed."""
-    printed = ""
-    for language, code, command in BLOCK.findall((SOURCE / page).read_text()):
+    printed, text = "", (SOURCE / page).read_text()
+    if section:
+        text = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    for language, code, command in BLOCK.findall(text):
         if language == "toml":
             (case.folder / "my.toml").write_text(code)
         elif language == "python":
@@ -58,7 +60,9 @@ def summary(case, name):
 
 def the_readme_works_outside_a_checkout(case):
     (case.folder / "examples").symlink_to(SOURCE / "examples")
-    printed = follow(case, "README.md")
+    recipe = shell(case, f"make --dry-run -C '{SOURCE}' demo")
+    printed = shell(case, re.search(r"teson launch .*own_loop\.py", recipe, re.DOTALL)[0])
+    printed += follow(case, "docs/quickstart.md", "The built-in trainer")
     assert "TFLOP/s" in printed and printed.count("step 1000: loss 0.00") == 1, printed
     assert len(summary(case, "own_loop")["failures"]) == 1
     assert summary(case, "job")["loss_last"] < summary(case, "job")["unigram_entropy"]

@@ -50,6 +50,10 @@ def cell(cause):
     )
 
 
+def why_not_built(error):
+    return "needs Pillow" if "PIL" in error else "fails with the test's tiny configuration"
+
+
 def page(found):
     counts = collections.Counter(outcome["result"] for outcome in found.values())
     right, refused = counts["right"], counts["refused"]
@@ -62,7 +66,8 @@ def page(found):
     for result, heading in OTHERS.items():
         text += f"\n{heading}\n\n| architecture | cause |\n|---|---|\n"
         for kind, x in found.items():
-            text += f"| {kind} | {cell(x['cause'])} |\n" * (x["result"] == result)
+            cause = why_not_built(x["cause"]) if result == "not built" else cell(x["cause"])
+            text += f"| {kind} | {cause} |\n" * (x["result"] == result)
     return text
 
 

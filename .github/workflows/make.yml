@@ -1,0 +1,45 @@
+# Runs make targets on Debian 12 for the other workflows, so that any failure can be reproduced locally.
+name: make
+on:
+  workflow_call:
+    inputs:
+      arguments: { type: string, required: true, description: Targets and variables for make }
+      torch: { type: string, default: "", description: The release of torch; by default the oldest supported }
+      artifact: { type: string, default: "", description: The name under which wheels and the manual are kept }
+permissions:
+  contents: read
+jobs:
+  make:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: buildpack-deps:bookworm
+      # The tests orphan processes, and emulate hosts with network namespaces.
+      options: --init --privileged --shm-size=4g
+    env:
+      ARGUMENTS: ${{ inputs.arguments }}
+      CCACHE_DIR: /ccache
+      CCACHE_MAXSIZE: 1G
+      TESON_TORCH_INDEX: ${{ vars.TESON_TORCH_INDEX }}
+      TESON_TORCH_VERSION: ${{ inputs.torch }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The linters compare with an earlier commit.
+          persist-credentials: false
+      - uses: actions/cache@v5
+        if: github.ref_type != 'tag'
+        with:
+          path: /ccache
+          key: ccache-${{ inputs.torch }}-${{ github.sha }}
+          restore-keys: ccache-${{ inputs.torch }}-
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: echo "$ARGUMENTS" | xargs make
+      - uses: actions/upload-artifact@v6
+        if: inputs.artifact != ''
+        with:
+          name: ${{ inputs.artifact }}
+          path: |
+            build/dist
+            build/site
+          if-no-files-found: error

@@ -1,0 +1,35 @@
+# The tag vX.Y.Z becomes a GitHub release with the manual, and a wheel for each supported torch.
+name: Release
+on:
+  push:
+    tags: ["v*"]
+permissions:
+  contents: read
+jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+  wheel:
+    strategy:
+      matrix:
+        torch: [2.13.0, 2.14.1]
+    uses: ./.github/workflows/make.yml
+    with:
+      arguments: test wheel
+      torch: ${{ matrix.torch }}
+      artifact: wheel-${{ matrix.torch }}
+  publish:
+    needs: [ci, wheel]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    env:
+      GH_REPO: ${{ github.repository }}
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          merge-multiple: true
+      - name: The tag must be the version in CMakeLists.txt
+        run: ls dist/teson-"${GITHUB_REF_NAME#v}"-*.whl
+      - run: tar -czf dist/manual.tar.gz site
+      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*

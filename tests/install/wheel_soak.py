@@ -84,6 +84,8 @@ def main() -> None:
         user = User(home)
         python = SOURCE / "build/venv/bin/python"
         wheel = run(python, SOURCE / "tools/make_wheel.py", sys.argv[1], home).strip()
+        if os.confstr("CS_GNU_LIBC_VERSION") == "glibc 2.36":  # Debian 12 builds for RHEL 9.
+            assert "manylinux_2_34" in wheel, wheel
         environment = user.new_environment("venv")
         teson = environment / "bin/teson"
         user.install(environment, "--no-compile", f"{wheel}[train]")

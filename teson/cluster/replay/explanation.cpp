@@ -57,14 +57,13 @@ Json highest(const Json& findings, const char* field) {
 }
 
 Json largest_modules(const Json& parameters) {
-  std::map<std::string, double> norms;
-  for (const auto& [name, norm] : parameters.items()) {
-    double& total = norms[name.substr(0, name.rfind('.'))];
-    total = std::hypot(total, magnitude(norm));
-  }
+  // std::hypot would tie the wheel to glibc 2.35, which RHEL 9 lacks.
+  std::map<std::string, double> squares;
+  for (const auto& [name, norm] : parameters.items())
+    squares[name.substr(0, name.rfind('.'))] += magnitude(norm) * magnitude(norm);
   Json modules = Json::array();
-  for (const auto& [name, norm] : norms)
-    modules.push_back({{"module", name}, {"gradient_norm", finite_or_null(norm)}});
+  for (const auto& [name, square] : squares)
+    modules.push_back({{"module", name}, {"gradient_norm", finite_or_null(std::sqrt(square))}});
   return highest(modules, "gradient_norm");
 }
 

@@ -58,22 +58,27 @@ int run(int argc, char** argv) {
       [&] { log_start("teson", verbose ? LogLevel::info : LogLevel::warning); });
 
   int status = apps::ExitStatus::done;
-  apps::add_launch(app, status);
+  // A command inherits the group, its heading in --help.
+  app.group("Training");
   apps::add_torchrun(app, status);
-  apps::add_init(app, status);
+  apps::add_launch(app, status);
   apps::add_train(app, status);
-  apps::add_run(app, status);
+  app.group("Around teson train");
+  apps::add_init(app, status);
   apps::add_generate(app, status);
   apps::add_export(app, status);
   apps::add_graph(app, status);
   apps::add_plan(app, status);
   apps::add_prepare(app, status);
   apps::add_config(app, status);
+  app.group("Hosts and actors");
+  apps::add_run(app, status);
   apps::add_lighthouse(app, status);
   apps::add_host(app, status);
   apps::add_health(app, status);
   apps::add_devices(app, status);
   apps::add_doctor(app, status);
+  app.group("Operating a run");
   apps::add_ps(app, status);
   apps::add_scale(app, status);
   apps::add_drain(app, status);

@@ -90,7 +90,7 @@ class Job(NamedTuple):
     feature: str
 
     def is_supported(self) -> bool:
-        """See the README's table of features."""
+        """See docs/features.md."""
         if self.feature == "eager":
             return self.model in ("llama", "cpp") and self.sharding not in ("zero2", "zero3")
         if self.feature in SPLITS:

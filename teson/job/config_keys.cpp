@@ -138,7 +138,7 @@ std::vector<ConfigKey> run_and_module_keys() {
           "Loss function of a Python model.module: FILE.py:NAME, called as NAME(outputs, targets).",
           "the module returns it"),
       key("model.python", free, length(1, 1024), FIELD(model.python),
-          "Python interpreter for model.module and data preparation."),
+          "Python interpreter for scripts, model.module and data preparation."),
       key("model.averaged", identity, length(0, 256), FIELD(model.averaged),
           "Name patterns of buffers that model.module may update in forward. Updates are averaged "
           "over a step's microbatches."),
@@ -330,9 +330,8 @@ std::vector<ConfigKey> train_keys() {
           "train.steps counts"),
       key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
           "Base model for fine-tuning: a run, a checkpoint, a state dict, or the Hugging Face "
-          "directory or Hub "
-          "name of any causal language model. It sets the architecture, so omit those [model] "
-          "keys, except context, rope_theta, rope_scaling and vocabulary.",
+          "directory or Hub name of a model in docs/architectures.md. It sets the architecture, so "
+          "omit those [model] keys, except context, rope_theta, rope_scaling and vocabulary.",
           "random initialization"),
       key("train.init_revision", identity, length(0, 256), FIELD(train.init_revision),
           "Branch, tag or commit of train.init_from; Hub names only. The run pins the commit.",
@@ -516,8 +515,8 @@ std::vector<ConfigKey> checkpoint_keys() {
           "of the run, at most every 30 s.",
           "\"auto\", or \"off\" if checkpoint.every is given"),
       key("checkpoint.keep", free, whole(1, 1000), FIELD(checkpoint.keep),
-          "Checkpoints to keep: one more while steps are being skipped, fewer if disk space is "
-          "short."),
+          "Latest checkpoints to keep, or fewer if disk space is short. The last audited one stays "
+          "too, as do those before the latest loss spike and before skipped steps."),
       key("checkpoint.keep_best", free, whole(0, 1000), FIELD(checkpoint.keep_best),
           "Also keep so many checkpoints with the lowest validation loss, and validate every one. "
           "RUN/best then names the lowest."),

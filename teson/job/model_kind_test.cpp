@@ -54,25 +54,23 @@ FeatureTable read_feature_table(const char* page) {
 }
 
 // What a table would have to say, found by asking about variants of the job.
-std::string cell_for(Config config, Feature feature, bool names_engines) {
+std::string cell_for(Config config, Feature feature) {
   if (!supports(config, feature)) {
     config.train.init_from = "base";
     return supports(config, feature) ? "via transformers" : "no";
   }
-  if (!names_engines) return "yes";
   config.train.engine = EngineKind::debug;
   if (!supports(config, feature)) return "graph engine";
   config.train.engine = EngineKind::eager;
   return supports(config, feature) ? "yes" : "not eager";
 }
 
-FeatureTable supported_features(bool names_engines) {
+FeatureTable supported_features() {
   FeatureTable table;
   for (int i = 0; enum_name(static_cast<Feature>(i)) != "unknown"; ++i) {
     const auto feature = static_cast<Feature>(i);
     for (const Sets& sets : jobs_by_column()) {
-      table[std::string(to_string(feature))].push_back(
-          cell_for(job_with(sets), feature, names_engines));
+      table[std::string(to_string(feature))].push_back(cell_for(job_with(sets), feature));
     }
   }
   return table;
@@ -91,10 +89,7 @@ TEST(ModelKind, follows_from_the_module_and_the_route) {
 }
 
 TEST(ModelKind, the_manual_lists_what_each_kind_supports) {
-  EXPECT_EQ(read_feature_table("docs/features.md"), supported_features(/*names_engines=*/true));
-  const FeatureTable readme = read_feature_table("README.md");
-  EXPECT_FALSE(readme.empty());
-  EXPECT_THAT(readme, testing::IsSubsetOf(supported_features(/*names_engines=*/false)));
+  EXPECT_EQ(read_feature_table("docs/features.md"), supported_features());
 }
 
 TEST(ModelKind, a_refusal_names_the_key_the_cause_and_the_feature) {

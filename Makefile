@@ -94,7 +94,7 @@ bench-ddp: build ## trains a Hugging Face Llama on two replicas at 1 Gbit/s, bes
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_ddp
 
-bench-launch: programs ## runs a Trainer script under teson launch and torchrun: throughput, and time lost to kills
+bench-launch: programs ## runs a Trainer script under teson launch, teson torchrun and torchrun: throughput, and time lost to kills
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_launch
 
@@ -103,7 +103,7 @@ bench-finetune: programs ## fine-tunes a chat model beside TRL, from the command
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_finetune
 
 soak: build ## runs the long tests and lists their times; PART=3/24 runs the third of 24 parts
-	@tools/setup --test-tools
+	@tools/setup --soak-tools
 	@tools/test $(BUILD) --part=$(or $(PART),1/1) -L soak --output-on-failure --no-tests=error
 
 fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 each

@@ -4,6 +4,7 @@
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
 root), with the sides taking turns, and then the time that the same kills cost each side. The parts
 named fsdp shard a larger model, and `rejoin` measures the steps while a replacement catches up.
+The part `torchrun` measures `teson torchrun` instead of `teson launch`.
 """
 
 # The harness has no type annotations.
@@ -24,11 +25,12 @@ from typing import Any
 from bench_fsdp import HERE, OWN, figure, report
 
 # isort: split
+from harness import TESON
 from launching import ENVIRONMENT, PYTHON, read_lines, start
 from namespaces import Cluster
 
 SCRIPT = HERE / "peers/pytorch/trainer_script.py"
-PEER = "torchrun"
+PEER, OWN_TORCHRUN = "torchrun", "teson torchrun"
 TOKENS_PER_STEP = 2 * 2 * 256
 WARM_STEPS = 2
 REJOIN_STEPS = 20
@@ -62,7 +64,10 @@ class Bench:
         if self._base_model:
             (folder / "base").symlink_to(self._base_model)
         command = [SCRIPT, folder, *map(str, numbers)]
-        self._own(command, cluster) if side == OWN else self._torchrun(command, cluster, folder)
+        if side == OWN:
+            self._own(command, cluster)
+        else:
+            self._torchrun(side, command, cluster, folder)
         lines = map(str.split, (folder / "times").read_text().splitlines())
         self._peak_bytes = max(map(int, (folder / "peaks").read_text().split()))
         shutil.rmtree(folder)
@@ -84,11 +89,18 @@ class Bench:
             sys.exit(run.text())
         shutil.rmtree(run.folder / "checkpoints", ignore_errors=True)
 
-    def _torchrun(self, command: list[Any], cluster: Any, folder: pathlib.Path) -> None:
+    def _torchrun(self, side: str, command: list[Any], cluster: Any, folder: pathlib.Path) -> None:
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             port = free.getsockname()[1]
         torchrun = [PYTHON, "-m", "torch.distributed.run"]
+        if side == OWN_TORCHRUN:
+            torchrun = [
+                TESON,
+                "torchrun",
+                f"--run-dir={folder}/run",
+                f"--set=model.python={PYTHON}",
+            ]
         alone = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}", "--max-restarts=9"]
         commands = [[*torchrun, *alone, "--local-addr=127.0.0.1", "--nproc-per-node=2"]]
         if cluster:
@@ -114,6 +126,18 @@ class Bench:
                 speed = TOKENS_PER_STEP / step_seconds(times)
                 found[side].append({"tokens_per_s": speed, "peak_bytes": self._peak_bytes})
         return found
+
+    def restarts(self) -> dict[str, list[dict[str, float]]]:
+        """Each turn ends with a checkpoint, one more step, a kill, and the restart."""
+        found: dict[str, list[dict[str, float]]] = {OWN_TORCHRUN: [], PEER: []}
+        saved = WARM_STEPS + self.asked.steps
+        for number in range(self.asked.rounds):
+            for side in sorted(found, reverse=number % 2 == 0):
+                times = self.turn(side, [saved + 2, saved, saved + 2])
+                speed = TOKENS_PER_STEP / step_seconds(times[:saved])
+                pause = times[saved + 1][1] - times[saved][1]
+                found[side].append({"tokens_per_s": speed, "kill_to_step_s": pause})
+        return {OWN: found[OWN_TORCHRUN], PEER: found[PEER]}
 
     def sharded(self, name: str, cluster: Any = None) -> Iterator[dict[str, Any]]:
         folder = self.case.folder / "base"
@@ -153,6 +177,10 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
             yield {"name": f"launch.torchrun_lost_s.save_steps_{every}", "value": lost, "unit": "s"}
         found = {OWN: [{"lost": own}], PEER: [{"lost": min(peers.values())}]}
         yield figure("lost_s_per_kill", "s", found, "lost", PEER, "launch")
+    if "torchrun" in parts:
+        found = bench.restarts()
+        for name, unit in ((key, "tokens/s"), ("kill_to_step_s", "s")):
+            yield figure(name, unit, found, name, PEER, "torchrun")
     if "fsdp" in parts:
         yield from bench.sharded("fsdp")
     if not {"1gbit", "fsdp_1gbit", "rejoin"} & set(parts):
@@ -171,7 +199,7 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "kills", "1gbit", "fsdp", "fsdp_1gbit", "rejoin"]
+    parts = ["loopback", "kills", "torchrun", "1gbit", "fsdp", "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round and one interval")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)

@@ -14,6 +14,7 @@
 
 #include "apps/teson/session_arguments.h"
 #include "teson/base/hash.h"
+#include "teson/base/parse_number.h"
 #include "teson/cluster/torchrun/keeper.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/rendezvous.h"
@@ -31,10 +32,8 @@ constexpr char script_mark = ':';
 
 constexpr auto not_built = "leave it out";
 constexpr auto script_decides = "the script owns its steps and checkpoints";
-constexpr auto size_is_fixed = "give a fixed --nnodes; further nodes become spares";
-constexpr std::array<std::pair<std::string_view, const char*>, 15> refused_options{{
-    {"replicas", "for torchft, run `teson lighthouse --bind`, and a launcher for each group"},
-    {"min-nodes", size_is_fixed},
+constexpr std::array<std::pair<std::string_view, const char*>, 14> refused_options{{
+    {"min-nodes", "give --nnodes MIN:MAX"},
     {"nodes", "give --nnodes"},
     {"steps", script_decides},
     {"rewind", script_decides},
@@ -100,10 +99,30 @@ Result<std::vector<std::string>> given_options(std::map<std::string, std::string
   if (values["module"] == "1" && values["no-python"] == "1")
     return unsupported("--module with --no-python", "give one of them");
   if (values["resume-check"] == "off" &&
-      (values["check"] == "1" || !values["resume"].empty() || !values["hang-timeout"].empty()))
-    return unsupported("--check, --resume or --hang-timeout with --resume-check=off",
+      (values["check"] == "1" || !values["resume"].empty() || !values["hang-timeout"].empty() ||
+       !values["replicas"].empty()))
+    return unsupported("--check, --resume, --hang-timeout or --replicas with --resume-check=off",
                        "they need its hooks, so give --resume-check=warn");
+  if (values["check"] == "1" && !values["replicas"].empty())
+    return unsupported("--check with --replicas", "the state that torchft restores is not checked");
   return given;
+}
+
+// Returns the nodes of one replica.
+Result<int> choose_nodes(TorchrunArguments& arguments, int replicas) {
+  cluster::HostsWanted& hosts = arguments.session.hosts;
+  const std::string& size = arguments.values["nnodes"];
+  const int least =
+      size.empty() ? std::max<int>(1, hosts.names.size() / replicas) : std::stoi(size);
+  const int nodes = size.empty() ? least : std::stoi(size.substr(size.find(':') + 1));
+  if (least > nodes) return unsupported("--nnodes " + size, "MIN must be at most MAX");
+  if (least < nodes && !arguments.values["replicas"].empty())
+    return unsupported("--nnodes MIN:MAX with --replicas", "all groups need the same fixed size");
+  if (least < nodes) hosts.count_min = least;
+  if (nodes > 1 || hosts.spares > 0 || !hosts.names.empty() || !hosts.listen.empty() ||
+      !hosts.slurm_options.empty() || arguments.session.pods)
+    hosts.count = replicas * nodes;
+  return nodes;
 }
 
 Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
@@ -114,19 +133,13 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
     word.erase(0, 1);
   for (const std::string& set : arguments.overrides) {
     if (set.starts_with("script.") || set.starts_with("batch.") ||
-        set.starts_with("cluster.shards"))
+        set.starts_with("cluster.shards") || set.starts_with("cluster.replicas"))
       return unsupported("--set " + set, "it follows from the other options");
   }
   TESON_TRY(const auto given, given_options(arguments.values));
   settle(arguments);
-  cluster::HostsWanted& hosts = arguments.session.hosts;
-  const std::string& size = arguments.values["nnodes"];
-  const int nodes = size.empty() ? std::max<int>(1, hosts.names.size()) : std::stoi(size);
-  if (!size.empty() && std::stoi(size.substr(size.find(':') + 1)) != nodes)
-    return unsupported("an elastic --nnodes MIN:MAX", size_is_fixed);
-  if (nodes > 1 || hosts.spares > 0 || !hosts.names.empty() || !hosts.listen.empty() ||
-      !hosts.slurm_options.empty() || arguments.session.pods)
-    hosts.count = nodes;
+  const int replicas = parse_number<int>(arguments.values["replicas"]).value_or(1);
+  TESON_TRY(const int nodes, choose_nodes(arguments, replicas));
   // Other arguments make another run, as do the tasks of a job array.
   const std::string name = fmt::format(
       "{}-{:08x}", default_name(command.front(), arguments.values["module"] == "1").substr(0, 32),
@@ -134,9 +147,9 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
   const std::string defaults = fmt::format(
       "run.name = \"{}\"\nscript.torchrun = true\nscript.command = {}\nscript.options = "
       "{}\nbatch.lanes = 4096\n"
-      "train.steps = {}\ncluster.replicas = 1\ncluster.shards = {}\ncheckpoint.interval = "
+      "train.steps = {}\ncluster.replicas = {}\ncluster.shards = {}\ncheckpoint.interval = "
       "\"off\"\n",
-      name, job::toml_value(command), job::toml_value(given), job::steps_unknown, nodes);
+      name, job::toml_value(command), job::toml_value(given), job::steps_unknown, replicas, nodes);
   auto config = job::parse_config(defaults, "the command line", arguments.overrides);
   if (config && !arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
   return config;
@@ -159,6 +172,7 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
   }
   if (rendezvous) {
     hosts.listen = rendezvous->address.to_string();
+    hosts.count = config.cluster.workers();
     hosts.has_local_agent = true;
   }
   return cluster::run_session(config, session);

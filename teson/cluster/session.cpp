@@ -176,12 +176,13 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
         "pods do not get the files of TESON_TLS_*; give --encrypt, for TLS with the run's secret");
   }
   SignalTarget target;
-  const Signals signals([&target](int signal) {
+  const auto on_signal = [&target](int signal) {
     if (signal != SIGUSR1 && signal != SIGUSR2) target.preparation.request_stop();
     target.queue.post([&target, signal] {
       if (target.controller != nullptr) target.controller->on_signal(signal);
     });
-  });
+  };
+  const Signals signals(on_signal, /*takes_quit=*/config.script.torchrun);
   checkpoint::stop_bucket_requests_with(target.preparation.get_token());
   const job::RunPaths paths{job::run_dir(config)};
   const auto recorded_bytes = bytes_of(paths.metrics());

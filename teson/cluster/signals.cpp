@@ -24,8 +24,9 @@ sigset_t own_signals() {
 
 }  // namespace
 
-Signals::Signals(std::function<void(int)> taken) {
-  const sigset_t signals = own_signals();
+Signals::Signals(std::function<void(int)> taken, bool takes_quit) {
+  sigset_t signals = own_signals();
+  if (takes_quit) sigaddset(&signals, SIGQUIT);
   pthread_sigmask(SIG_BLOCK, &signals, nullptr);
   thread_ = std::thread([this, signals, taken = std::move(taken)] {
     int signal = 0;

@@ -12,7 +12,7 @@ namespace teson::cluster {
 class Signals {
  public:
   /// `taken` gets each signal's number, on the thread of this object.
-  explicit Signals(std::function<void(int)> taken);
+  explicit Signals(std::function<void(int)> taken, bool takes_quit = false);
   ~Signals();
   Signals(const Signals&) = delete;
   Signals& operator=(const Signals&) = delete;

@@ -11,14 +11,17 @@ namespace teson::job {
 namespace {
 
 std::vector<ConfigProblem> check_torchrun_keys(const Config& config) {
-  constexpr std::array applying = {
-      "model.python",         "batch.lanes",           "train.device",       "cluster.shards",
-      "cluster.heartbeat_ms", "cluster.grace_seconds", "checkpoint.interval"};
+  constexpr std::array applying = {"model.python",         "batch.lanes",
+                                   "train.device",         "cluster.shards",
+                                   "cluster.heartbeat_ms", "cluster.grace_seconds",
+                                   "checkpoint.interval",  "cluster.min_replicas"};
   Config defaults;
   if (config.data.vocabulary != 0) resolve(defaults);
   defaults.train.steps = steps_unknown;
-  defaults.cluster.replicas = 1;
+  defaults.cluster.replicas = config.cluster.replicas;
   std::vector<ConfigProblem> out;
+  if (config.cluster.min_replicas > config.cluster.replicas)
+    out.push_back({{"cluster.min_replicas"}, "must be at most --replicas"});
   for (const ConfigKey& key : config_keys()) {
     if (key.table() == "run" || key.table() == "script" ||
         std::ranges::count(applying, key.name) > 0 || key.read(config) == key.read(defaults))

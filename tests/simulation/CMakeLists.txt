@@ -1,7 +1,7 @@
 # Whole jobs in simulations, a seed each: some in every test run, half an hour of fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
 add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
-  slowness.cpp small_config.cpp small_engine.cpp small_script.cpp strikes.cpp)
+  slowness.cpp small_config.cpp small_engine.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
 foreach(call accept4 close epoll_ctl getsockopt poll readv recv send sendmsg)
@@ -15,7 +15,9 @@ add_test(NAME jobs_simulated COMMAND teson_simulated_jobs --seeds ${seeds})
 add_test(NAME jobs_simulated_twice COMMAND teson_simulated_jobs --seeds 5 --first 1000 --twice)
 math(EXPR seeds "${seeds} * 3 / 5")
 add_test(NAME jobs_simulated.scripted COMMAND teson_simulated_jobs --scripted --seeds ${seeds})
-set_tests_properties(jobs_simulated jobs_simulated_twice jobs_simulated.scripted PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
+add_test(NAME jobs_simulated.torchrun COMMAND teson_simulated_jobs --torchrun --seeds 10)
+set_tests_properties(jobs_simulated jobs_simulated_twice jobs_simulated.scripted jobs_simulated.torchrun
+  PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
 # A restarted lighthouse refuses a worker whose expulsion the controller has not heard of.
 set(seeds 256668316468373 256668316469043)
 # Every replica's first start is on a broken host, while spares stand by.
@@ -75,6 +77,7 @@ foreach(part 1 2 3)
   set_tests_properties(jobs_simulated_soak.${part} PROPERTIES LABELS soak TIMEOUT 7200)
 endforeach()
 add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --minutes 10)
-set_tests_properties(jobs_simulated_scripted_soak PROPERTIES LABELS soak TIMEOUT 7200)
+add_test(NAME jobs_simulated_torchrun_soak COMMAND teson_simulated_jobs --torchrun --minutes 3)
+set_tests_properties(jobs_simulated_scripted_soak jobs_simulated_torchrun_soak PROPERTIES LABELS soak TIMEOUT 7200)
 teson_sliced_test(jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR}
   PROPERTIES LABELS soak TIMEOUT 7200 ENVIRONMENT PYTHONDONTWRITEBYTECODE=1)

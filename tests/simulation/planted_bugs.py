@@ -120,6 +120,18 @@ SCRIPT_BUGS = {
         ("teson/quorum/script_watch.cpp", "if (!is_overdue ||", "if (true ||")],
 }
 
+TORCHRUN_BUGS = {
+    "torchrun: the first rank that reports is blamed": [
+        ("teson/cluster/torchrun/failures.cpp", "std::ranges::find_if_not(failures, is_victim)", "failures.begin()")],
+    "torchrun: a rank is blamed before a lost host is noticed": [
+        ("teson/cluster/torchrun/group_supervisor.cpp", "++attempt_.nodes_ended == parts_.groups.shards()",
+         "++attempt_.nodes_ended == parts_.groups.shards() - !attempt_.failures.empty()")],
+    "torchrun: the ranks that wait are the suspects": [
+        ("teson/cluster/torchrun/stalls.cpp", "lags && !leads", "leads && !lags")],
+    "torchrun: a checkpoint is complete with its first file": [
+        ("teson/cluster/torchrun/progress.cpp", "open.writes > 0 || !is_over", "open.writes > 0")],
+}
+
 
 def run(command, folder):
     return subprocess.run(command, shell=True, cwd=folder, capture_output=True, text=True, check=False)
@@ -156,7 +168,7 @@ def link_with(build, texts, target):
 def main():
     build = pathlib.Path(sys.argv[1]).resolve()
     parts = sys.argv[2:] or [""]
-    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS}.items()
+    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS, **TORCHRUN_BUGS}.items()
             if any(part in name for part in parts)}
     for part in parts:
         if not any(part in name for name in bugs):
@@ -168,7 +180,8 @@ def main():
         with tempfile.TemporaryDirectory() as folder:
             link_with(build, texts, pathlib.Path(folder))
             began = time.monotonic()
-            program = f"./{PROGRAM} --scripted" if name in SCRIPT_BUGS else f"./{PROGRAM}"
+            kind = "--scripted" if name in SCRIPT_BUGS else "--torchrun" if name in TORCHRUN_BUGS else ""
+            program = f"./{PROGRAM} {kind}"
             found = run(f"{program} --seeds 1 --first {seeds.get(name, 1)}", folder)
             if found.returncode == 0:
                 found = run(f"{program} --seeds {SEEDS_MAX} --until-fault", folder)

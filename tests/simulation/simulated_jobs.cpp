@@ -1,6 +1,7 @@
 // simulated_jobs, with options as of run_seeds: whole jobs in simulations, a seed each
 // (job_scenario.h). --verbose: shows what processes say. --replicas N: a job of that size without
-// faults, whose messages and bytes are printed. --scripted: jobs of `teson launch`.
+// faults, whose messages and bytes are printed. --scripted: jobs of `teson launch`. --torchrun:
+// jobs of `teson torchrun` (torchrun_job.h).
 #include <filesystem>
 #include <string>
 
@@ -13,6 +14,7 @@
 #include "teson/sim/scheduler.h"
 #include "teson/sim/testing/seeds.h"
 #include "tests/simulation/job_scenario.h"
+#include "tests/simulation/torchrun_job.h"
 
 namespace {
 
@@ -28,7 +30,8 @@ void be_silent() {
   if (nowhere >= 0) ::dup2(nowhere, STDERR_FILENO);
 }
 
-sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas, bool is_scripted) {
+template <typename Scenario>
+sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, bool is_large, auto... options) {
   const TestFolder folder(folders());
   return sim::testing::outcome_of(
       [&] {
@@ -36,8 +39,7 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas, b
         sim::Scheduler scheduler(seed);
         // What a simulation leaves that has failed stands still: it cannot be ended, but with its
         // process.
-        auto& scenario =
-            *new simulation::JobScenario(scheduler, seed, folder.path(), replicas, is_scripted);
+        auto& scenario = *new Scenario(scheduler, seed, folder.path(), options...);
         const auto stuck = scheduler.run([&] { scenario.run(); }, std::chrono::hours(1));
         const bool good = scenario.faults().empty() && !stuck;
         std::string text =
@@ -51,7 +53,7 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, int replicas, b
         if (!good || verbose) text += "\n" + scenario.story();
         return text;
       },
-      replicas > 0 ? std::chrono::seconds(7000) : sim::testing::seed_time_max);
+      is_large ? std::chrono::seconds(7000) : sim::testing::seed_time_max);
 }
 
 }  // namespace
@@ -61,7 +63,10 @@ int main(int argc, char** argv) {
   const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
   const bool is_scripted = actor::testing::has_flag(argc, argv, "--scripted");
   return sim::testing::run_seeds(argc, argv, [&](std::uint64_t seed, bool verbose) {
-    auto outcome = simulate(seed, verbose, replicas, is_scripted);
+    if (actor::testing::has_flag(argc, argv, "--torchrun"))
+      return simulate<simulation::TorchrunJob>(seed, verbose, /*is_large=*/false);
+    auto outcome =
+        simulate<simulation::JobScenario>(seed, verbose, replicas > 0, replicas, is_scripted);
     if (replicas > 0 && outcome.good && !verbose) fmt::print("{}\n", outcome.summary);
     return outcome;
   });

@@ -1,5 +1,6 @@
 """`teson torchrun` against the real torchrun, with libraries, mistakes, hangs and lost hosts."""
 
+import contextlib
 import json
 import os
 import re
@@ -14,12 +15,13 @@ from storage_soak import two_hosts
 from torchrun_test import DDP, SCRIPTS, TWO, command, environment, expect, free_port, start
 
 LIBRARIES = SCRIPTS / "libraries.py"
+BUILD = SCRIPTS.parents[2] / "build"
 MATCHES = "weights and optimizer state match"
 ENDLESS = [DDP, "out", "steps=100000", "pause=0.2"]
 
 
-def torchrun(case, *words, **variables):
-    words = [PYTHON, "-m", "torch.distributed.run", *map(str, words)]
+def torchrun(case, *words, python=PYTHON, **variables):
+    words = [python, "-m", "torch.distributed.run", *map(str, words)]
     done = subprocess.run(
         words,
         cwd=case.folder,
@@ -80,6 +82,57 @@ def ranks_get_what_torchrun_gives_them(case):
         assert differs == {"ECHO", *known}, (words, differs, ours["console"], theirs["console"])
 
 
+def the_cases_of_pytorchs_launcher_tests_hold(case):
+    """The command lines of test/distributed/launcher/test_run.py that mock no internals."""
+    (case.folder / "rank.py").write_text(
+        "import os; os.write(1, b'I am %s.\\n' % os.environb[b'RANK'])"
+    )
+    (case.folder / "init.py").write_text(
+        "import os, sys, torch.distributed as d\n"
+        "d.init_process_group('gloo', sys.argv[1], world_size=2, rank=int(os.environ['RANK']))\n"
+        "assert d.is_torchelastic_launched()\n"
+        "d.barrier(); d.destroy_process_group(); exec(open('rank.py').read())"
+    )
+    port, shell = free_port(), ["sh", "-c", "echo I am $RANK."]
+    four = ["--nnodes=1", "--nproc-per-node=4", "--monitor-interval=1", "--start-method=spawn"]
+    master = ["--master-addr=localhost", f"--master-port={port}"]
+    elastic = ["--nnodes=1:2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}"]
+    pet = {"PET_NNODES": 1, "PET_NPROC_PER_NODE": 4, "PET_RDZV_ID": 7, "PET_NO_PYTHON": 1}
+    prefix = {"TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE": "[rank${rank}]: "}
+    for name, (ranks, words, variables) in {
+        "python": (4, [*four, "--rdzv-id=7", "rank.py"], {}),
+        "caffe2_bc": (4, [*four, *master, "--node-rank=0", "rank.py"], {}),
+        "bash": (4, [*four, "--no-python", *shell], {}),
+        "bash_as_module": (0, [*four, "--no-python", "--module", *shell], {}),
+        "default_nproc": (1, ["--nnodes=1", "--no-python", *shell], {}),
+        "env_vars": (4, shell, pet | {"PET_MODULE": 0}),
+        "env_vars_as_module": (0, shell, pet | {"PET_MODULE": 1}),
+        "unknown_nproc": (0, ["--nproc-per-node=unknown", "rank.py"], {}),
+        "standalone": (4, [*four, "--standalone", "rank.py"], {}),
+        "run_path": (4, ["--run-path", *four, "rank.py"], {}),
+        "elastic": (4, [*four, *elastic, "--rdzv_conf=timeout=5", "rank.py"], {}),
+        "three_sizes": (0, ["--nnodes=2:20:30", "rank.py"], {}),
+        "init_tcp": (2, ["--run-path", *TWO, *master, "init.py", f"tcp://localhost:{port}"], {}),
+        "init_env": (2, ["--run-path", *TWO, *master, "init.py", "env://"], {}),
+        "logs": (4, [*four, "--redirect=3", "--tee=3", "--no-python", *shell], prefix),
+    }.items():
+        text = expect(start(case, *words, name=name, **variables), 0 if ranks else 2).text()
+        line = r"\[rank(\d)\]: I am \1" if name == "logs" else r"I am (\d)"
+        assert sorted(map(int, re.findall(line, text))) == list(range(ranks)), (name, text)
+
+
+def the_oldest_torch_is_checked_too(case):
+    python = BUILD / "oldest_torch/bin/python"
+    if not python.exists():
+        raise Skip("torch 2.3 is not installed (tools/setup --soak-tools)")
+    words = [f"--set=model.python={python}", *TWO, "--hang-timeout=25", DDP]
+    run = start(case, *words, "out", FAULTS="kill:9 sleep:14")
+    expect(run, 0, f"from step 10 ({MATCHES}", "random numbers match", "wait for rank 1")
+    assert_same_weights(run, torchrun(case, *TWO, DDP, "plain", python=python))
+    run = start(case, *words, "bad", "no_optimizer", name="wrong", FAULTS="kill:9")
+    expect(run, 1, "but no optimizer state")
+
+
 def ddp_resumes_with_torchruns_weights(case):
     run = start(case, *TWO, "--check", DDP, "out", "compile", FAULTS="none:0 raise:14")
     expect(run, 0, "check passed", f"resumed from step 10 ({MATCHES}", "ValueError: a planted bug")
@@ -88,16 +141,33 @@ def ddp_resumes_with_torchruns_weights(case):
 
 
 def needs(library):
-    find = f"import importlib.util as u; exit(not u.find_spec('{library}'))"
-    if subprocess.run([PYTHON, "-c", find]).returncode != 0:
-        raise Skip(f"{library} is not installed")
+    """Returns the variables with which it is found."""
+    if not (BUILD / "frameworks" / library).exists():
+        raise Skip(f"{library} is not installed (tools/setup --soak-tools)")
+    return {"PYTHONPATH": BUILD / "frameworks", "DS_ACCELERATOR": "cpu", "HF_HOME": "hf"}
 
 
-def resumes(case, library, fault, *options):
-    os.environ["HF_HOME"] = str(case.folder / "hf")
-    run = start(case, *TWO, *options, LIBRARIES, library, "out", FAULTS=fault)
+@contextlib.contextmanager
+def fork_server(case, **variables):
+    """Yields the words to put before a script, so that its ranks need not import torch."""
+    variables["PYTHONPATH"] = f"{PACKAGE}:{variables.get('PYTHONPATH', PACKAGE)}"
+    words = [PYTHON, "-u", SCRIPTS / "forks.py"]
+    with subprocess.Popen(words, cwd=case.folder, env=environment(**variables)) as server:
+        try:
+            wait_until((case.folder / "forks").exists, 60, lambda: "no fork server")
+            yield ["--no-python", PYTHON, "-S", SCRIPTS / "forks.py"]
+        finally:
+            server.kill()
+
+
+def resumes(case, library, fault, *options, **variables):
+    """After `fault`, and after two kills at random instants."""
+    variables["STEPS"], script = 35, [LIBRARIES, library]
+    faults = fault + " anytime:0" * 2
+    run = start(case, *TWO, *options, *script, "out", FAULTS=faults, **variables)
     expect(run, 0, f"resumed from step 10 ({MATCHES}", "random numbers match")
-    assert_same_weights(run, torchrun(case, *TWO, LIBRARIES, library, "plain"))
+    assert run.summary()["failures_total"] == len(faults.split()), run.text()
+    assert_same_weights(run, torchrun(case, *TWO, *script, "plain", **variables))
 
 
 def fsdp_passes_over_an_unfinished_asynchronous_save(case):
@@ -109,13 +179,10 @@ def accelerate_passes_over_a_half_written_checkpoint(case):
 
 
 def deepspeed_resumes_without_options(case):
-    needs("deepspeed")
-    os.environ["DS_ACCELERATOR"] = "cpu"
-    resumes(case, "deepspeed", "kill:14")
+    resumes(case, "deepspeed", "kill:14", **needs("deepspeed"))
 
 
-def torchtitan_saves_on_request_and_resumes_without_options(case):
-    needs("torchtitan")
+def write_titans_data(case):
     vocabulary = {str(number): number for number in range(97)}
     tokenizer = {
         "model": {"type": "WordLevel", "vocab": vocabulary, "unk_token": "0"},
@@ -125,37 +192,54 @@ def torchtitan_saves_on_request_and_resumes_without_options(case):
     for name, values in {"tokenizer/tokenizer.json": [tokenizer], "c4/train.json": lines}.items():
         (case.folder / name).parent.mkdir()
         (case.folder / name).write_text("\n".join(map(json.dumps, values)))
-    resumes(case, "torchtitan", "none:0 kill:14", "--check")
+
+
+def torchtitan_saves_on_request_and_resumes_without_options(case):
+    write_titans_data(case)
+    resumes(case, "torchtitan", "none:0 kill:14", "--check", **needs("torchtitan"))
     assert min(int(name[5:]) for name in os.listdir(case.folder / "out/checkpoint")) < 10
 
 
 def lightning_resumes_without_options(case):
     """Its own resume need not be exact, and then that must be said."""
-    needs("lightning")
+    found = needs("lightning")
     script = [*TWO, LIBRARIES, "lightning"]
-    run = expect(start(case, *script, "out", FAULTS="kill:14"), 0, f"from step 10 ({MATCHES}")
+    run = expect(
+        start(case, *script, "out", FAULTS="kill:14", **found), 0, f"from step 10 ({MATCHES}"
+    )
     (saved,) = case.folder.rglob("*step=10.ckpt")
-    assert weights(run.text()) == weights(torchrun(case, *script, "by_hand", saved))
-    is_exact = weights(run.text()) == weights(torchrun(case, *script, "plain"))
+    assert weights(run.text()) == weights(torchrun(case, *script, "by_hand", saved, **found))
+    is_exact = weights(run.text()) == weights(torchrun(case, *script, "plain", **found))
     assert is_exact != ("the resume differs" in run.text()), run.text()
 
 
-def trainer_saves_when_preempted_and_resumes_without_options(case):
+def trainer_saves_on_a_timer_and_when_preempted_and_resumes_without_options(case):
     hold, script = case.folder / "hold", [*TWO, LIBRARIES, "trainer"]
     hold.touch()
-    run = start(case, *script, "out", HOLD=hold, STEPS=60, EVERY=50)
-    run.wait_step(2, 300)
+    run = start(case, "--set=checkpoint.interval=2s", *script, "out", HOLD=hold, STEPS=60, EVERY=50)
+
+    def saves():
+        return [line["step"] for line in run.lines("events.jsonl") if line["kind"] == "checkpoint"]
+
+    wait_until(lambda: len(saves()) >= 2, 300, run.text)
     run.signal_all(signal.SIGTERM)
     expect(run, 1, "stopped")
     (saved,) = os.listdir(case.folder / "out")
+    assert saves()[1] < saves()[-1] < 50 and saved == f"checkpoint-{saves()[-1]}", run.text()
     run = start(case, *script, "out", STEPS=60, EVERY=50, FAULTS="kill:54")
     expect(run, 0, f"from step {saved.split('-')[1]} ({MATCHES}", f"from step 50 ({MATCHES}")
     assert_same_weights(run, torchrun(case, *script, "plain", STEPS=60, EVERY=50))
 
 
 def mistakes_of_resuming_are_named(case):
+    with fork_server(case) as forked:
+        name_mistakes(case, *forked, DDP)
+
+
+def name_mistakes(case, *script):
     for mistakes, status, *texts in [
         ("no_net", 1, "started over"),
+        ("needs_flag", 1, "started over", "--resume="),
         ("no_optimizer", 1, "weights of step 10, but no optimizer state"),
         ("rank_0_optimizer", 1, "optimizer state on every rank"),
         ("rank_0_net", 1, "another rank did not"),
@@ -171,11 +255,11 @@ def mistakes_of_resuming_are_named(case):
     ]:
         name, ranks = mistakes.split()[0], TWO if "rank" in mistakes else []
         run = start(
-            case, *ranks, DDP, f"{name}.out", *mistakes.split(), name=name, FAULTS="kill:14"
+            case, *ranks, *script, f"{name}.out", *mistakes.split(), name=name, FAULTS="kill:14"
         )
         expect(run, status, *texts)
     expect(
-        start(case, "--check", DDP, "out", "no_random"),
+        start(case, "--check", *script, "out", "no_random"),
         1,
         "check failed: the resume changes the random numbers",
     )
@@ -184,12 +268,21 @@ def mistakes_of_resuming_are_named(case):
 def random_kills_raise_no_false_alarm(case):
     kills = int(os.environ.get("KILLS", 100))
     script = [DDP, "out", f"steps={40 * kills}", "pause=0.01"]
-    run = expect(start(case, "--nproc-per-node=3", *script, FAULTS="random:0 " * kills), 0, MATCHES)
+    with fork_server(case) as forked:
+        run = start(case, "--nproc-per-node=3", *forked, *script, FAULTS="random:0 " * kills)
+        run.wait(1800)
+    expect(run, 0, MATCHES)
     assert run.summary()["failures_total"] == kills and "differs" not in run.text(), run.text()
 
 
-def hangs_are_named_and_an_evaluation_is_not_ended(case):
-    faults = "sleep:7 spin:12 stop:17 gil:22 evaluate:27"
+def rank_0_may_evaluate_alone_for_five_minutes(case):
+    run = start(case, *TWO, DDP, "out", FAULTS="evaluate:7")
+    expect(run.wait(900), 0, "the others wait for rank 0")
+    assert (run.summary()["steps"], run.summary()["failures_total"]) == (20, 0), run.text()
+
+
+def hangs_are_named_and_a_shorter_pause_is_not_ended(case):
+    faults = "sleep:7 spin:12 stop:17 gil:22 pause:27"
     run = start(case, *TWO, "--hang-timeout=35", DDP, "out", "steps=30", FAULTS=faults)
     text = expect(run, 0, "rank 1:\n  no stack", "in strike").text()
     assert (text.count("wait for rank 1"), text.count("no answer from rank 1")) == (3, 2), text
@@ -215,7 +308,7 @@ def a_drained_host_is_left_after_the_next_checkpoint(case):
     )
     run.wait_step(2, 300)
     host = next(line["host"] for line in run.lines("events.jsonl") if line["kind"] == "placed")
-    assert "fixed size" in command("scale", run.folder, "--replicas", "2")
+    assert "cannot be scaled" in command("scale", run.folder, "--replicas", "2")
     assert f"drained: {host}" in command("drain", run.folder, host)
     resumed(run, 1)
     hosts = command("ps", run.folder).split("\nhost ")
@@ -315,18 +408,21 @@ def hosts_need_not_share_the_run_folder(case):
 if __name__ == "__main__":
     main(
         ranks_get_what_torchrun_gives_them,
+        the_cases_of_pytorchs_launcher_tests_hold,
+        the_oldest_torch_is_checked_too,
         ddp_resumes_with_torchruns_weights,
         fsdp_passes_over_an_unfinished_asynchronous_save,
         accelerate_passes_over_a_half_written_checkpoint,
         deepspeed_resumes_without_options,
         torchtitan_saves_on_request_and_resumes_without_options,
         lightning_resumes_without_options,
-        trainer_saves_when_preempted_and_resumes_without_options,
+        trainer_saves_on_a_timer_and_when_preempted_and_resumes_without_options,
         a_save_at_sigterm_is_resumed_and_another_run_keeps_it,
         a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not,
         mistakes_of_resuming_are_named,
         random_kills_raise_no_false_alarm,
-        hangs_are_named_and_an_evaluation_is_not_ended,
+        rank_0_may_evaluate_alone_for_five_minutes,
+        hangs_are_named_and_a_shorter_pause_is_not_ended,
         a_timeout_blames_the_hung_rank_and_a_straggler_is_named,
         a_drained_host_is_left_after_the_next_checkpoint,
         a_batch_file_survives_a_lost_node_and_a_requeue,

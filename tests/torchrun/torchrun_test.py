@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 
-from harness import HANG_SECONDS, TESON, Run, main, wait_until
+from harness import HANG_SECONDS, TESON, Run, Skip, main, wait_until
 from launching import ENVIRONMENT
 from python_test import PYTHON
 
@@ -22,12 +22,12 @@ def environment(**more):
     return os.environ | ENVIRONMENT | {name: str(value) for name, value in (fixed | more).items()}
 
 
-def start(case, *words, name="run", **variables):
+def start(case, *words, name="run", prefix=(), **variables):
     folder, output = case.folder / name, case.folder / f"{name}-{len(case.runs)}.txt"
     ours = [TESON.absolute(), "torchrun", "--run-dir", folder, "--set", "cluster.heartbeat_ms=1000"]
     with output.open("w") as out:
         process = subprocess.Popen(
-            [str(word) for word in (*ours, *words)],
+            [str(word) for word in (*prefix, *ours, *words)],
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
@@ -78,8 +78,8 @@ def a_bug_that_repeats_is_shown_once_and_ends_the_run(case):
 
 def signals_reach_the_ranks_and_none_outlives_the_launcher(case):
     # As under torchrun, $$ in an argument becomes $.
-    shell = 'trap "echo got $0; exit" $0; echo ready $$$$; while :; do sleep 0.1; done'
-    for name in ("TERM", "INT", "KILL"):
+    shell = 'ulimit -c 0; trap "echo got $0; exit" $0; echo ready $$$$; while :; do sleep 0.1; done'
+    for name in ("TERM", "INT", "QUIT", "KILL"):
         run = start(case, "--no-python", "sh", "-c", shell, name, name=name)
         run.wait_text("ready")
         run.process.send_signal(signal.SIGUSR1)
@@ -105,19 +105,32 @@ def launchers_on_each_node_share_one_job_and_its_status(case):
     assert "evidence" not in [line["kind"] for line in nodes[0].lines("events.jsonl")]
 
 
+def groups_restart_alone_and_divide_a_hosts_gpus(case):
+    shell = 'echo "group $0 on $CUDA_VISIBLE_DEVICES"; test $0$TORCHELASTIC_RESTART_COUNT != 10'
+    words = ["--replicas=2", "--no-python", "sh", "-c", shell, "${replica_id}"]
+    run = start(case, *words, CUDA_VISIBLE_DEVICES="4,6")
+    if "built without it" in run.wait(300).text():
+        raise Skip("torchft's lighthouse needs gRPC")
+    started = re.findall(r"group (\d) on (\d)\n", expect(run, 0).text())
+    assert sorted(started) == [("0", "4"), ("1", "6"), ("1", "6")], run.text()
+    expect(start(case, *words, name="few", CUDA_VISIBLE_DEVICES="4"), 2, "need 2 GPUs")
+
+
 def what_is_not_supported_is_refused_by_name(case):
     for option, text in {
-        "--nnodes=1:2": "an elastic --nnodes",
-        "--replicas=2": "does not support --replicas",
+        "--nnodes=2:1": "MIN must be at most MAX",
+        "--replicas=2 --nnodes=1:2": "MIN:MAX with --replicas",
+        "--replicas=2 --check": "--check with --replicas",
+        "--replicas=2 --set=cluster.min_replicas=3": "at most --replicas",
         "--numa_binding=node": "does not support --numa-binding",
         "--rdzv-backend=etcd": "etcd is not supported",
         "--nproc-per-node=many": "expected a number, gpu",
         "--master=1": "--master is ambiguous",
-        "--set=cluster.replicas=2": "does not support this key",
+        "--set=train.seed=2": "does not support this key",
         "--resume='": "--resume: No closing quotation",
         "missing.py": "there is no script 'missing.py'",
     }.items():
-        expect(start(case, option, DDP), 2, text)
+        expect(start(case, *option.split(), DDP), 2, text)
 
 
 if __name__ == "__main__":
@@ -126,5 +139,6 @@ if __name__ == "__main__":
         a_bug_that_repeats_is_shown_once_and_ends_the_run,
         signals_reach_the_ranks_and_none_outlives_the_launcher,
         launchers_on_each_node_share_one_job_and_its_status,
+        groups_restart_alone_and_divide_a_hosts_gpus,
         what_is_not_supported_is_refused_by_name,
     )

@@ -46,7 +46,10 @@ class Contract:
 
     def command(self, more: list[str]) -> list[str]:
         words = [*self._job["command"], *more]
-        words = [Template(word).safe_substitute(local_rank=self._local_rank) for word in words]
+        macros = {"local_rank": self._local_rank}
+        if self._options["replicas"]:
+            macros["replica_id"] = self._job["replica"]
+        words = [Template(word).safe_substitute(macros) for word in words]
         if self._options["run-path"] == "1":
             return [sys.executable, "-u", "-c", _RUN_PATH, *words]
         if self._options["no-python"] == "1":
@@ -80,9 +83,23 @@ class Contract:
             "TORCHELASTIC_ERROR_FILE": self.folder.absolute() / "error.json",
             "TORCHELASTIC_USE_AGENT_STORE": False,  # Rank 0 hosts the store.
         }
+        if self._options["replicas"]:
+            values["TORCHFT_LIGHTHOUSE"] = "http://" + job["lighthouse"]
+            values["REPLICA_GROUP_ID"] = job["replica"]
+            values["NUM_REPLICA_GROUPS"] = self._options["replicas"]
+        if job["shares_host"] and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+            values["CUDA_VISIBLE_DEVICES"] = self._gpus_of_group()
         ours = ("TESON_WORKER_RANK", "TESON_JOB_SECRET")
         inherited = {name: value for name, value in os.environ.items() if name not in ours}
         return defaults | inherited | {name: str(value) for name, value in values.items()}
+
+    def _gpus_of_group(self) -> str:
+        ranks, named = self._job["ranks"], os.environ.get("CUDA_VISIBLE_DEVICES")
+        needed = ranks * int(self._options["replicas"])
+        gpus = named.split(",") if named else [str(gpu) for gpu in range(needed)]
+        if len(gpus) < needed:
+            raise ValueError(f"the groups need {needed} GPUs, but CUDA_VISIBLE_DEVICES is {named}")
+        return ",".join(gpus[self._job["replica"] * ranks :][:ranks])
 
     def destinations(self, stream: int) -> tuple[Path | None, str | None]:
         """The file for stdout (1) or stderr (2), and the prefix of its lines on the console."""

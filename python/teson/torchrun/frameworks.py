@@ -108,13 +108,50 @@ def _adapt_titan(probe: Probe, module: Any) -> None:
             probe.link.send("saved", step=probe.steps)
         return result
 
-    manager.save = save
+    def save_position(*args: Any, **keywords: Any) -> None:
+        """With torchft it saves the data loader at every step, which makes no checkpoint."""
+        probe.ignores_writes = True
+        try:
+            plain_ft_save(*args, **keywords)
+        finally:
+            probe.ignores_writes = False
+
+    plain_ft_save: Any = getattr(manager, "_ft_save", None)
+    manager.save, manager._ft_save = save, save_position
     manager._should_save = lambda *args, **keywords: (
         is_requested or plain_should_save(*args, **keywords)
     )
 
 
+def _adapt_torchft(probe: Probe, module: Any) -> None:
+    manager, job = module.Manager, probe.link.job
+    plain_init, plain_should_commit = manager.__init__, manager.should_commit
+
+    @functools.cache
+    def host_store() -> Any:
+        """It expects the store of torchrun's agent, even without init_process_group."""
+        shared = {"is_master": True, "multi_tenant": True, "wait_for_workers": False}
+        return module.TCPStore(job["address"], job["port"], **shared)
+
+    @functools.wraps(plain_init)
+    def init(*args: Any, **keywords: Any) -> None:
+        if job["rank"] == 0:
+            probe.guarded(host_store)
+        plain_init(*args, **keywords)
+
+    @functools.wraps(plain_should_commit)
+    def should_commit(self: Any, *args: Any, **keywords: Any) -> Any:
+        if commits := plain_should_commit(self, *args, **keywords):
+            probe.guarded(probe.on_torchft_commit, self.current_step())
+        return commits
+
+    manager.__init__ = init
+    if job["options"]["replicas"]:
+        manager.should_commit = should_commit
+
+
 ADAPTERS = {
+    "torchft.manager": _adapt_torchft,
     "transformers.trainer": _adapt_trainer,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,
     "pytorch_lightning.trainer.trainer": _adapt_lightning,

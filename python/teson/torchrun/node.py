@@ -134,7 +134,8 @@ class Rank:
                     self._controller.send(**message | {"kind": "failed"}, rank=self.number)
             else:
                 self._has_written |= kind == "write"
-                self._controller.send(**message, rank=None if kind == "warning" else self.number)
+                is_of_node = kind in ("warning", "refused")
+                self._controller.send(**message, rank=None if is_of_node else self.number)
 
     def tell(self, message: Message) -> None:
         if message["kind"] == "verdict" and message["accepted"]:
@@ -269,7 +270,7 @@ class Node:
         self._port.bind((self._address, 0))
         self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         address, port = self._address, self._port.getsockname()[1]
-        if self._job["nodes"] == 1 and options["standalone"] != "1":
+        if self._job["nodes"] == 1 and options["standalone"] != "1" and not options["replicas"]:
             address, port = (
                 options["master-addr"] or address,
                 int(options["master-port"] or 0) or port,

@@ -41,6 +41,7 @@ class Probe:
         self.link = link
         self.steps = 0  # in this attempt
         self.stage = 0  # calls of a framework's training loop
+        self.ignores_writes = False
         self._torch: Any = None
         self._has_failed = False
         self._optimizer: Callable[[], Any] = lambda: None
@@ -71,6 +72,9 @@ class Probe:
     def state(self) -> dict[str, int]:
         weights, moments = self._sample_state(self._optimizer())
         return {"weights": self._digest(weights), "optimizer": self._digest(moments)}
+
+    def on_torchft_commit(self, step: int) -> None:
+        self._end_step(torchft_step=step, rate=None)
 
     def _install(self) -> None:
         torch = self._torch
@@ -104,6 +108,8 @@ class Probe:
 
         def on_backward(loss: Any) -> None:
             swap(call, plain_call)
+            if self.steps == 0 and self._losses is None and not self._inputs:
+                self._began = time.monotonic()  # No forward pass was seen.
             self._losses = (self._losses or [])[-1024:]
             if isinstance(loss, torch.Tensor) and loss.numel() == 1:
                 self._losses += self._sample([loss], 1)
@@ -119,11 +125,20 @@ class Probe:
                 swap(plain_call, call)
 
         hooks = sys.modules["torch.optim.optimizer"]
+        torch.autograd.backward = backward
+        if self.link.job["options"]["replicas"]:
+            hooks.register_optimizer_step_pre_hook(lambda *_: observe(self._require_torchft))
+            return
         hooks.register_optimizer_step_pre_hook(lambda each, *_: observe(self._before_step, each))
         hooks.register_optimizer_step_post_hook(lambda each, *_: observe(after_step, each))
-        torch.autograd.backward = backward
         swap(plain_call, call)
         os.register_at_fork(after_in_child=lambda: swap(call, plain_call))  # data loaders
+
+    def _require_torchft(self) -> None:
+        if "torchft.manager" not in sys.modules and self._losses is not None:
+            text = "--replicas needs a script that uses torchft; its groups would each train alone"
+            self.link.send("refused", text=text)
+            self.link.accepted.wait(_VERDICT_SECONDS)
 
     def _sample(self, values: Iterable[Any], elements: int = _ELEMENTS) -> list[Any]:
         """Copies, one for each device and dtype. They stay there until the step ends."""
@@ -203,31 +218,29 @@ class Probe:
             self._optimizer = weakref.ref(optimizer)
             shapes = [tuple(p.shape) for p in _parameters(optimizer)]
             self._layout = self._hash(repr(shapes).encode())
-        losses, self._losses, self._missed_steps = self._losses, None, 0
-        self.steps += 1
-        self._report(optimizer, sum(map(float, losses)) if losses else math.nan)
-        if self.steps == 1:  # so that a wrong state never reaches the next save
-            self.link.accepted.wait(_VERDICT_SECONDS)
-
-    def _report(self, optimizer: Any, loss: float) -> None:
+        self._missed_steps = 0
         rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
-        state, random = self.state(), self._random_state()
-        began, self._began = self._began, time.monotonic()
-        self.link.send(
-            "step",
-            step=self.steps,
-            **state,
+        random = self._random_state()
+        self._end_step(
+            **self.state(),
             weights_before=self._digest(self._before[0]),
             optimizer_before=self._digest(self._before[1]),
             layout=self._layout,
             inputs=self._digest(self._inputs, is_ordered=True),
             rates=self._hash(struct.pack(f"{len(rates)}f", *rates)),
             random=random if self._inputs and random != self._random else 0,  # if it is used
-            loss=loss if math.isfinite(loss) else None,
             rate=rates[0] if math.isfinite(rates[0]) else None,
-            seconds=self._began - began,
         )
-        self._inputs = []
+
+    def _end_step(self, **fields: Any) -> None:
+        losses, self._losses, self._inputs = self._losses, None, []
+        self.steps += 1
+        loss = sum(map(float, losses)) if losses else math.nan
+        fields["loss"] = loss if math.isfinite(loss) else None
+        began, self._began = self._began, time.monotonic()
+        self.link.send("step", step=self.steps, seconds=self._began - began, **fields)
+        if self.steps == 1:  # so that a wrong state never reaches the next save
+            self.link.accepted.wait(_VERDICT_SECONDS)
 
 
 def _bytes(tensor: Any) -> bytes:

@@ -20,7 +20,12 @@ _STARTED = time.time()
 def begin(probe: Probe, path: Any) -> Callable[[], None]:
     """Returns once the controller has recorded the write. Call the result if that has succeeded."""
     link, step = probe.link, probe.steps
-    if step == 0 or link.is_forked or not isinstance(path, (str, os.PathLike)):
+    if (
+        step == 0
+        or link.is_forked
+        or probe.ignores_writes
+        or not isinstance(path, (str, os.PathLike))
+    ):
         return lambda: None
     path = str(path) if "://" in str(path) else os.path.realpath(path)
     is_between_steps = threading.current_thread() is threading.main_thread()

@@ -10,6 +10,7 @@
 #include "teson/base/random.h"
 #include "teson/cluster/choose_workers.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/torchrun/options.h"
 #include "teson/job/python_batches.h"
 
 namespace teson::cluster {
@@ -191,9 +192,9 @@ Result<void> Controller::start() {
                               .entered = std::bind_front(&Controller::on_entered, this),
                               .committed = std::bind_front(&Controller::on_committed, this),
                               .saved = std::bind_front(&Controller::on_checkpoint, this)}));
-  } else if (run_.config.cluster.fault_tolerance) {
-    TESON_TRY_VOID(lighthouse_.start(system, workers_.hosts()));
   }
+  if (torchrun_ ? torchrun::uses_torchft(run_.config) : run_.config.cluster.fault_tolerance)
+    TESON_TRY_VOID(lighthouse_.start(system, workers_.hosts()));
   order.lighthouse = lighthouse_.address();
   return {};
 }
@@ -232,7 +233,11 @@ Result<void> Controller::start_workers() {
     workers_.order().prefetch_mb = sizes.prefetch_mb;
   }
   const int nodes = hosts ? static_cast<int>(hosts->size()) : 0;
-  parts_.groups.resize(parts_.scaling.first_replicas(nodes));
+  if (run_.is_elastic_torchrun()) {
+    workers_.set_nodes(run_.elastic_nodes.emplace(nodes));
+    parts_.groups.resize(0);  // it was made for all nodes
+  }
+  parts_.groups.resize(run_.is_elastic_torchrun() ? 1 : parts_.scaling.first_replicas(nodes));
   parts_.supply.on_first_spawn(nodes);
   const Instant began = now();
   for (Group& group : parts_.groups)
@@ -330,6 +335,8 @@ void Controller::restart_due() {
   }
   if (const auto restarted = lighthouse_.restart_if_due(now); !restarted)
     return parts_.stops.give_up("starting the lighthouse again: " + restarted.error().message);
+  if (run_.is_elastic_torchrun())
+    workers_.set_nodes(run_.elastic_nodes.emplace(parts_.resizer.elastic_nodes()));
   parts_.restarter.respawn_due(now);
 }
 
@@ -477,7 +484,8 @@ void Controller::on_actor_failure(const actor::ActorFailure& failure) {
 
 void Controller::on_worker_exit(const actor::ProcExit& exit) {
   if (parts_.stops.has_ended()) return parts_.stops.forgo_witness();
-  Group& group = parts_.groups[static_cast<int>(exit.rank) / parts_.groups.shards()];
+  Group& group =
+      parts_.groups[static_cast<int>(exit.rank) / run_.config.cluster.workers_per_replica()];
   if (group.respawn) return group.respawn->exits.push_back(exit);
   if (const auto old = group.predecessor; old && exit.incarnation == old->incarnation) {
     if (const auto cause = parts_.migration.on_predecessor_exit(group, exit))

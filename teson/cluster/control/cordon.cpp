@@ -25,7 +25,7 @@ HostCensus Cordon::census(const std::set<std::string>& besides) {
 }
 
 std::string Cordon::unhealthy_host_of(int replica) {
-  for (int shard = 0; shard < run_.config.cluster.workers_per_replica(); ++shard) {
+  for (int shard = 0; shard < run_.shards(); ++shard) {
     std::string host = run_.workers.host(replica, shard);
     if (has(host, Reason::unhealthy)) return host;
   }

@@ -41,6 +41,7 @@ struct Group {
   bool has_left = false;
   bool is_replacement = false;  ///< it was started while others trained
   bool was_refused = false;     ///< by the lighthouse, as for another kind of device
+  bool must_move = false;       ///< a group of `teson torchrun`, which chooses the moment itself
 
   bool is_training() const { return life.phase() == ReplicaLifecycle::Phase::training; }
   bool is_leaving() const { return !leaves_state_to.empty(); }
@@ -74,7 +75,7 @@ class Groups {
   void on_listening(const job::ListeningReport& report);
 
   /// All workers of a replica, model-parallel ones included.
-  int shards() const { return run_.config.cluster.workers_per_replica(); }
+  int shards() const { return run_.shards(); }
   std::string host(const Group& group, int shard = 0) const {
     return run_.workers.host(group.replica, shard);
   }

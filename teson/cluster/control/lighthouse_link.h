@@ -13,7 +13,8 @@
 namespace teson::cluster {
 
 /// The controller's side of the lighthouse. It runs one on this host unless an address is given,
-/// proves to it who is dead, and records what it decides.
+/// proves to it who is dead, and records what it decides. Under `teson torchrun`, that
+/// lighthouse serves torchft, and is only kept alive.
 class LighthouseLink {
  public:
   /// Sees each event first, and returns whether it has dealt with it.

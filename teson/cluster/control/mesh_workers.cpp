@@ -51,11 +51,21 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
   };
   options.rows_max = slots_max;
   options.ranks_together = static_cast<std::size_t>(config_.cluster.tensor_parallel);
-  const actor::Shape shape{{"replica", static_cast<std::size_t>(replicas)}, {"shard", shards_}};
+  actor::Shape shape{{"replica", static_cast<std::size_t>(replicas)}, {"shard", shards_}};
+  if (is_elastic_) {  // only a mesh's first dimension can grow
+    shape = actor::Shape{{"shard", shards_}};
+    options.rows_max = static_cast<std::size_t>(wanted_.count);
+  }
   TESON_TRY(mesh_, hosts ? hosts->spread_procs(shape, std::move(options))
                          : actor::this_host(*system_).spawn_procs(shape, std::move(options)));
   control_ = mesh_->spawn<job::WorkerControl>("control");
   return {};
+}
+
+void MeshWorkers::set_nodes(std::size_t nodes) {
+  if (mesh_ && nodes < shards_) mesh_->vacate(nodes, shards_ - nodes);
+  shards_ = nodes;
+  is_elastic_ = true;
 }
 
 void MeshWorkers::close() {

@@ -30,6 +30,8 @@ class MeshWorkers final : public Workers {
   Result<void> open_hosts(const std::set<std::string>& excluded, Hosts::Events events);
   /// Spawns the first workers, which wait for `start`. Later there may be `slots_max` replicas.
   Result<void> spawn(std::optional<actor::HostMesh>& hosts, int replicas, std::size_t slots_max);
+  /// For an elastic `teson torchrun`, before each spawn: its replica will have so many workers.
+  void set_nodes(std::size_t nodes);
   /// Ends all workers, and waits for those that are being spawned.
   void close();
 
@@ -88,7 +90,8 @@ class MeshWorkers final : public Workers {
   const HostsWanted& wanted_;
   EventQueue& queue_;
   const OnRespawned on_respawned_;
-  const std::size_t shards_ = config_.cluster.workers_per_replica();
+  std::size_t shards_ = config_.cluster.workers_per_replica();
+  bool is_elastic_ = false;
   std::map<int, Thread> respawning_;  ///< by replica
 
   // In the order of their making.

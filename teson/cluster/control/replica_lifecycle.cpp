@@ -102,8 +102,8 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Tick& even
   return {Command::report_hang, Command::dump_stacks};
 }
 
-ReplicaLifecycle ReplicaLifecycle::successor() const {
-  ReplicaLifecycle life(shards_, heartbeat_);
+ReplicaLifecycle ReplicaLifecycle::successor(std::optional<int> shards) const {
+  ReplicaLifecycle life(shards.value_or(shards_), heartbeat_);
   life.has_failed_to_start_ = has_failed_to_start_;
   if (!has_joined_) life.hung_starts_ = hung_starts_ + (hang_.empty() ? 0 : 1);
   return life;

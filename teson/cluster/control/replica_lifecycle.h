@@ -93,8 +93,8 @@ class ReplicaLifecycle {
 
   std::vector<Command> on(const Event& event, Instant now);
 
-  /// The replica's next life.
-  ReplicaLifecycle successor() const;
+  /// The replica's next life, which may have another number of workers.
+  ReplicaLifecycle successor(std::optional<int> shards = {}) const;
   /// The state of a replica number that is not in use: ended, until a start is scheduled.
   ReplicaLifecycle vacant() const;
   bool is_vacant() const { return is_vacant_; }

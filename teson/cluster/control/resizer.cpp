@@ -70,10 +70,20 @@ int Resizer::first_nodes() {
   if (run_.hosts.count_min == 0 || joined < run_.hosts.count_min) return nodes;
   if (!enough_hosts_since_) enough_hosts_since_ = now();
   if (joined >= nodes || now() < *enough_hosts_since_ + late_hosts_wait) return nodes;
+  if (run_.is_elastic_torchrun()) return joined;
   return std::min(joined, scaling_.nodes_for(scaling_.first_replicas(joined)));
 }
 
+int Resizer::elastic_nodes() const {
+  const auto usable = std::ranges::count_if(run_.workers.host_names(), [this](const auto& host) {
+    return !scaling_.drained().contains(host) &&
+           !(run_.acts_on_health() && cordon_.has(host, Cordon::Reason::unhealthy));
+  });
+  return std::clamp(static_cast<int>(usable), run_.hosts.count_min, run_.hosts.count);
+}
+
 int Resizer::nodes_needed() const {
+  if (run_.is_elastic_torchrun()) return run_.hosts.count_min;
   const int nodes = scaling_.nodes_for(std::min(groups_.in_use(), scaling_.replicas()));
   if (run_.workers.exist() || run_.hosts.count_min == 0) return nodes;
   return std::min(nodes, run_.hosts.count_min);
@@ -91,7 +101,8 @@ Scaling::Fleet Resizer::fleet() const {
   return {.hosts = run_.workers.host_names(),
           .is_slurm_job =
               run_.hosts.from_here || (is_scheduled && run_.renewal() != Scheduler::Renewal::grow),
-          .unusable = std::move(unusable)};
+          .unusable = std::move(unusable),
+          .elastic_nodes_min = run_.is_elastic_torchrun() ? run_.hosts.count_min : 0};
 }
 
 Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
@@ -101,9 +112,9 @@ Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
   if (request.what == drain && !run_.workers.exist() && run_.hosts.count > 0)
     return fail(ErrorKind::invalid, "the job is still waiting for its hosts; try again later");
   if (request.what == scale && run_.config.script.torchrun)
-    return fail(
-        ErrorKind::invalid,
-        "a job of `teson torchrun` has a fixed size; stop it, and resume with other --nnodes");
+    return fail(ErrorKind::invalid,
+                "a job of `teson torchrun` cannot be scaled; stop it, and resume with other "
+                "--nnodes or --replicas");
   // Only its steps tell how many lanes a script has.
   const auto waves = (run_.lanes + groups_.shards() - 1) / groups_.shards();
   if (request.what == scale && job::is_script(run_.config) && waves > 0 &&
@@ -230,6 +241,7 @@ bool Resizer::cancel_drains(const std::string& why) {
 }
 
 bool Resizer::forgo(Group& group, const std::string& why) {
+  if (run_.config.script.torchrun) return false;
   // The survivors of a script may have state that no checkpoint has, so they must not be stopped.
   const bool has_survivors = job::is_script(run_.config) && group.life.entered_epoch() == 0 &&
                              (run_.first_commit || group.is_replacement) && groups_.any_trains();

@@ -26,6 +26,8 @@ class Resizer {
   /// How many hosts the first workers wait for.
   int first_nodes();
   int nodes_needed() const;
+  /// How many an elastic `teson torchrun` would take if it restarted now.
+  int elastic_nodes() const;
   const Scaling& scaling() const { return scaling_; }
 
   Result<SizeChange> preview(const SizeRequest& request) const;

@@ -109,7 +109,7 @@ void Restarter::on_respawned(Group& group, const Group::Respawn& respawn) {
     group.predecessor = {group.instance, run_.workers.incarnation(replica) - 1};
   const bool is_new = group.is_added && group.instance == 0;
   group = {.replica = replica,
-           .life = group.life.successor(),
+           .life = group.life.successor(groups_.shards()),
            .predecessor = group.predecessor,
            .instance = entropy64(),
            .is_added = group.is_added};

@@ -22,10 +22,14 @@ struct RunContext {
   Scheduler* scheduler = nullptr;  ///< null outside SLURM and Kubernetes
   Instant began = now();
   std::optional<Instant> first_commit;
-  std::int64_t step = 0;   ///< the furthest that this session has committed
-  int lanes = 0;           ///< the most that one of its steps has had
-  bool is_ending = false;  ///< the last processes are being stopped
+  std::int64_t step = 0;               ///< the furthest that this session has committed
+  int lanes = 0;                       ///< the most that one of its steps has had
+  bool is_ending = false;              ///< the last processes are being stopped
+  std::optional<int> elastic_nodes{};  ///< in use at present
 
+  /// Whether it has one replica with a worker on each of MIN to MAX nodes.
+  bool is_elastic_torchrun() const { return config.script.torchrun && hosts.count_min > 0; }
+  int shards() const { return elastic_nodes.value_or(config.cluster.workers_per_replica()); }
   Timeouts timeouts() const { return Timeouts(config); }
   std::int64_t furthest_step() const { return std::max(step, journal.committed_before()); }
   bool acts_on_health() const { return hosts.count > 0 && hosts.health == HealthMode::act; }

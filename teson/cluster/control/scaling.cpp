@@ -88,6 +88,7 @@ int Scaling::replicas_on(const Fleet& fleet) const {
   const auto hosts = std::ranges::count_if(fleet.hosts, [&](const std::string& host) {
     return !drained_.contains(host) && !fleet.unusable.contains(host);
   });
+  if (fleet.elastic_nodes_min > 0) return hosts >= fleet.elastic_nodes_min ? 1 : 0;
   return std::min(replicas_, static_cast<int>(hosts) * workers_per_host() /
                                  config_->cluster.workers_per_replica());
 }

@@ -27,6 +27,7 @@ class Scaling {
     std::vector<std::string> hosts;    ///< one name for each agent, drained ones too
     bool is_slurm_job = false;         ///< so no more are going to come by themselves
     std::set<std::string> unusable{};  ///< unhealthy hosts that have no replica and get none
+    int elastic_nodes_min = 0;         ///< if set, the only replica fits on so many hosts
   };
   struct Slot {
     enum class State : std::uint8_t {

@@ -66,7 +66,7 @@ Result<void> choose_hosts(Draft& draft) {
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
   if (hosts.count == 0 && slurm_nodes() > (hosts.container ? 0 : 1))
-    hosts.count = config.script.torchrun ? config.cluster.shards : slurm_nodes();
+    hosts.count = config.script.torchrun ? config.cluster.workers() : slurm_nodes();
   if (hosts.count == 0 &&
       (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
     return fail(ErrorKind::invalid,
@@ -102,7 +102,7 @@ Result<void> choose_hosts(Draft& draft) {
 Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check) {
   const job::Config& config = draft.config;
   const HostsWanted& hosts = draft.hosts;
-  if (hosts.count_min == 0 || hosts.count_min == hosts.count) return {};
+  if (hosts.count_min == 0 || hosts.count_min == hosts.count || config.script.torchrun) return {};
   const int replicas =
       Scaling(config, hosts.count, hosts.gpus_per_node).first_replicas(hosts.count_min);
   auto valid = check_scalable(config);

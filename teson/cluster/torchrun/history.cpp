@@ -31,8 +31,12 @@ std::deque<Fingerprint> steps_from(const std::vector<Fingerprint>& steps, std::i
   });
   for (; each != steps.end() && each->step - 1 == step && found.size() < History::steps_compared;
        ++each, ++step)
-    found.push_back(*each);
+    if (found.empty() || each->layout == found.front().layout) found.push_back(*each);
   return found;
+}
+
+std::string although(const Save& save) {
+  return fmt::format("although it saved '{}' after step {}", *save.paths.begin(), save.step);
 }
 
 }  // namespace
@@ -150,7 +154,11 @@ Landing History::locate(const std::map<int, Fingerprint>& ranks) const {
                         loaded.optimizer == 0 ? "no optimizer state"
                                               : "not that step's optimizer state on every rank")};
   }
-  const bool knows_layout = std::ranges::count(steps, first.layout, &Fingerprint::layout) > 0;
+  // An elastic job may be back at an earlier size, with a checkpoint from another one.
+  const bool knows_layout = std::ranges::count(steps, first.layout, &Fingerprint::layout) > 0 &&
+                            std::ranges::all_of(steps, [&](const Fingerprint& print) {
+                              return print.step < presumed - 1 || print.layout == first.layout;
+                            });
   for (auto save = saves.rbegin(); !whole && save != saves.rend(); ++save) {
     if (!ranks.contains(save->rank) || ranks.at(save->rank).before != save->state) continue;
     // Otherwise the other ranks' state is known too, and would have matched.
@@ -162,16 +170,20 @@ Landing History::locate(const std::map<int, Fingerprint>& ranks) const {
                         save->rank, save->step)};
   }
   if (saved == nullptr) return {unchecked, 0, "not checked: no complete checkpoint was seen"};
-  const std::string although =
-      fmt::format("although it saved '{}' after step {}", *saved->paths.begin(), saved->step);
-  if (weights) return {starts_over, 0, "the script started over, " + although};
+  if (weights) return {starts_over, 0, "the script started over, " + although(*saved)};
   if (loaded.optimizer == 0 && saved->state.optimizer != 0)
     return {starts_over, 0,
-            "the script started with other weights and no optimizer state, " + although};
+            "the script started with other weights and no optimizer state, " + although(*saved)};
   if (!knows_layout)
     return {unchecked, presumed,
             "presumably; not checked: the world size or the parameters have changed"};
   return {wrong_state, presumed, "the script loaded weights that it had at no earlier step"};
+}
+
+Landing History::locate_torchft(std::int64_t step) const {
+  if (const Save* saved = newest_complete_save(); saved != nullptr && step == 0)
+    return {Landing::Kind::starts_over, 0, "the script started over, " + although(*saved)};
+  return {Landing::Kind::unchecked, step, "by torchft's count; the state is not checked"};
 }
 
 std::map<std::string, std::string> History::compare(const Fingerprint& first,

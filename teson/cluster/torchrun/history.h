@@ -72,6 +72,8 @@ struct History {
   const Save* newest_complete_save() const;
   /// `ranks`: the first step of an attempt.
   Landing locate(const std::map<int, Fingerprint>& ranks) const;
+  /// torchft names the step itself. Its groups' states may differ, as with DiLoCo.
+  Landing locate_torchft(std::int64_t step) const;
   /// How a repeated step differs from its first run: a sentence with the remedy for each subject.
   std::map<std::string, std::string> compare(const Fingerprint& first,
                                              const Fingerprint& again) const;

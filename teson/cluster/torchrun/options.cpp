@@ -16,8 +16,10 @@ std::span<const Option> options() {
   constexpr auto which = "0 to 3, or a list such as 0:1,1:3";
   // clang-format off
   static constexpr Option table[] = {
-      {"nnodes", "", "[1-9][0-9]{0,3}(:[1-9][0-9]{0,3})?", "a number of nodes",
-       "Nodes to train on; further ones are spares. Default: 1, or all of --hosts"},
+      {"nnodes", "", "[1-9][0-9]{0,3}(:[1-9][0-9]{0,3})?", "a number of nodes, or MIN:MAX",
+       "Nodes to train on, or MIN:MAX; further ones are spares. Default: 1, or all of --hosts"},
+      {"replicas", "", "[1-9][0-9]{0,3}", "a number of groups",
+       "Run a torchft script as so many groups of --nnodes, of which only a failed one restarts"},
       {"nproc-per-node", "1", "[1-9][0-9]{0,3}|gpu|xpu|cpu|auto", "a number, gpu, xpu, cpu or auto",
        "Ranks on each node"},
       {"max-restarts", "100", number, "a number", "Restarts after failures"},

@@ -25,4 +25,8 @@ std::span<const Option> options();
 /// The job's value of an option, or its fallback. A flag that is set has "1".
 std::string option(const job::Config& config, std::string_view name);
 
+inline bool uses_torchft(const job::Config& config) {
+  return !option(config, "replicas").empty();
+}
+
 }  // namespace teson::cluster::torchrun

@@ -20,20 +20,20 @@ constexpr std::size_t incomplete_steps_max = 4096;
 
 }  // namespace
 
-Result<Progress> Progress::open(const RunContext& run, Reports reports) {
+Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
   const auto path = run.paths.dir / "fingerprints.jsonl";
   TESON_TRY(auto file, job::RecordWriter::open(path));
-  Progress progress(run, std::move(reports), std::move(file));
+  JobProgress progress{.reports = std::move(reports), .file = std::move(file)};
   std::ifstream lines(path);
   for (std::string line; std::getline(lines, line);)
-    progress.history_.read(line);
+    progress.history.read(line);
   return progress;
 }
 
 void Progress::begin_attempt(int world_size) {
-  ++attempts_;
   attempt_ = {.world_size = world_size};
-  if (history_.steps.empty()) attempt_.base = 0;
+  if (!has_peers()) job_.saved.clear();
+  if (history_.steps.empty() && !uses_torchft(run_.config)) attempt_.base = 0;
 }
 
 std::optional<Landing> Progress::on_step(JsonFields& message) {
@@ -44,57 +44,73 @@ std::optional<Landing> Progress::on_step(JsonFields& message) {
   if (std::ssize(reported[own.step]) < attempt_.world_size) return std::nullopt;
   const auto ranks = std::move(reported.extract(own.step).mapped());
   const double seconds = message.real("seconds");
+  const auto torchft_step = message.optional_whole<std::int64_t>("torchft_step");
   std::optional<Landing> landing;
-  if (attempt_.count == 0) {
-    const Instant began =
-        now() - std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-    if (awaits_landing()) {
-      landing = history_.locate(ranks);
-      if (landing->is_wrong() && option(run_.config, "resume-check") == "stop") return landing;
-      announce(*landing, began);
-      attempt_.base = landing->step;
-      attempt_.repeated = landing->repeated;
-    }
-    reports_.loaded(step());
-    run_.journal.epoch_started(attempts_, {0}, step(), began);
+  if (awaits_landing()) {
+    landing = torchft_step ? history_.locate_torchft(*torchft_step - 1) : history_.locate(ranks);
+    if (landing->is_wrong() && option(run_.config, "resume-check") == "stop") return landing;
+    attempt_.base = landing->step;
+    attempt_.repeated = landing->repeated;
   }
-  attempt_.count = own.step;
+  if (torchft_step) attempt_.base = *torchft_step - own.step;  // a group may be healed at any time
+  const bool is_first = std::exchange(attempt_.count, own.step) == 0;
   Fingerprint all = sum_of(ranks);
   all.step = step();
-  if (landing && all.layout != history_.steps.back().layout)
+  // A group that joins others holds them up until its verdict, so they are not ahead of it.
+  const bool restarts_job = is_first && (!has_peers() || all.step < history_.steps.back().step);
+  Instant began = now();
+  if (restarts_job) {
+    began -= std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
+    if (landing && !history_.steps.empty()) announce(*landing, began);
+    job_.reports.loaded(all.step - 1);
+    job_.saved.clear();
+    job_.members.clear();
+    ++job_.incarnation;
+  }
+  if (is_first) job_.stepping.insert(replica_);
+  if (is_first && !history_.steps.empty() && all.layout != history_.steps.back().layout)
     run_.journal.warning(fmt::format(
         "the parameters or the world size, now {}, have changed, and perhaps the global batch",
         attempt_.world_size));
   if (!attempt_.repeated.empty()) compare(all);
-  record(as_json(history_.steps.emplace_back(all)), /*is_durable=*/false);
-  last_step_ = now();
-  // The norm is not known, but a step that lacks both would count as diverged.
-  const double norm = std::isfinite(all.loss) ? std::nan("") : 0;
-  reports_.committed({.committed = now(),
-                      .incarnation = attempts_,
-                      .step = {.step = all.step,
-                               .loss = all.loss,
-                               .learning_rate = message.real("rate"),
-                               .gradient_norm = norm,
-                               .seconds = seconds,
-                               .replicas = 1,
-                               .epoch = attempts_},
-                      .ledger = {.step = all.step, .epoch = attempts_}});
+  if (restarts_job || all.step > history_.steps.back().step)
+    record(as_json(history_.steps.emplace_back(all)), /*is_durable=*/false);
+  commit(all, message.real("rate"), seconds, began);
   complete_saves();
   return landing;
+}
+
+void Progress::commit(const Fingerprint& all, double rate, double seconds, Instant began) {
+  const std::set<int>& members = job_.stepping;
+  if (!members.empty() && std::exchange(job_.members, members) != members)
+    run_.journal.epoch_started(++job_.epoch, {members.begin(), members.end()}, all.step - 1, began);
+  job_.last_step = now();
+  // The norm is not known, but a step that lacks both would count as diverged.
+  const double norm = std::isfinite(all.loss) ? std::nan("") : 0;
+  job_.reports.committed({.replica = replica_,
+                          .committed = now(),
+                          .incarnation = job_.incarnation,
+                          .step = {.step = all.step,
+                                   .loss = all.loss,
+                                   .learning_rate = rate,
+                                   .gradient_norm = norm,
+                                   .seconds = seconds,
+                                   .replicas = static_cast<int>(job_.members.size()),
+                                   .epoch = job_.epoch},
+                          .ledger = {.step = all.step, .epoch = job_.epoch}});
 }
 
 void Progress::announce(const Landing& landing, Instant began) {
   const auto lost = std::max<std::int64_t>(0, history_.steps.back().step - landing.step);
   std::string cost = fmt::format("{} step{}", lost, lost == 1 ? "" : "s");
-  if (last_step_) cost += fmt::format(" and {:.1f} s", to_seconds(began - *last_step_));
+  if (job_.last_step) cost += fmt::format(" and {:.1f} s", to_seconds(began - *job_.last_step));
   run_.journal.resumed(landing.step, fmt::format("{}; the restart cost {}", landing.text, cost));
   if (landing.is_wrong() || landing.step == 0) return;
   if (const Save* saved = history_.newest_complete_save();
       saved != nullptr && saved->step > landing.step)
     run_.journal.warning(fmt::format("the script passed over '{}', which it saved after step {}",
                                      *saved->paths.begin(), saved->step));
-  if (landing.repeated.empty())
+  if (landing.repeated.empty() && !uses_torchft(run_.config))
     run_.journal.warning(
         "data, learning rate and random numbers are not checked, since there is no repeated step "
         "to compare");
@@ -151,16 +167,16 @@ void Progress::complete_saves(bool has_ended) {
     Save& save = history_.saves[open.index];
     save.is_complete = true;
     record(as_json(save, open.index), /*is_durable=*/true);
-    attempt_.saved.insert(save.step);
-    reports_.saved({.step = save.step, .written = true, .text = *save.paths.begin()});
+    job_.saved.insert(save.step);
+    job_.reports.saved({.step = save.step, .written = true, .text = *save.paths.begin()});
     return true;
   });
 }
 
 void Progress::record(const nlohmann::ordered_json& line, bool is_durable) {
-  auto written = file_.write_line(dump_json(line));
-  if (written && is_durable) written = file_.sync();
-  if (!written && !std::exchange(has_failed_to_record_, true))
+  auto written = job_.file.write_line(dump_json(line));
+  if (written && is_durable) written = job_.file.sync();
+  if (!written && !std::exchange(job_.has_failed_to_record, true))
     run_.journal.warning("a later session may not recognize its checkpoint: " +
                          written.error().message);
 }

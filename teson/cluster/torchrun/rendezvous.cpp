@@ -63,8 +63,10 @@ Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config) {
   const std::string node_rank = option(config, "node-rank");
   const bool is_named = !node_rank.empty() || !option(config, "rdzv-endpoint").empty() ||
                         !option(config, "master-addr").empty();
-  if (!is_named || config.cluster.shards == 1 || option(config, "standalone") == "1")
-    return std::nullopt;
+  const bool is_alone =
+      config.cluster.shards == 1 &&
+      (config.cluster.replicas == 1 || option(config, "rdzv-endpoint").ends_with(":0"));
+  if (!is_named || is_alone || option(config, "standalone") == "1") return std::nullopt;
   const bool is_static = option(config, "rdzv-backend") == "static";
   TESON_TRY(const net::Address endpoint, endpoint_of(config, is_static));
   if (is_static && parse_number<int>(node_rank).value_or(0) != 0) return Rendezvous{endpoint};

@@ -61,5 +61,18 @@ TEST(Torchrun, a_save_of_a_step_that_a_dead_rank_never_reported_is_accepted) {
   EXPECT_EQ(landing.step, 2);
 }
 
+TEST(Torchrun, a_checkpoint_of_another_size_is_accepted_at_an_earlier_size) {
+  const History history{
+      .steps = {{.step = 1, .before = {1, 0}, .after = {2, 2}, .layout = 2},
+                {.step = 2, .before = {3, 3}, .after = {4, 4}, .layout = 1},
+                {.step = 3, .before = {4, 4}, .after = {5, 5}, .layout = 1}},
+      .saves = {{.step = 2, .state = {4, 4}, .paths = {"a"}, .is_complete = true}}};
+  for (const State first : {State{4, 4}, State{20, 20}})  // replicated, and sharded
+    EXPECT_EQ(
+        history.locate({{0, {.before = first, .layout = 1}}, {1, {.before = {9, 9}, .layout = 1}}})
+            .kind,
+        Landing::Kind::unchecked);
+}
+
 }  // namespace
 }  // namespace teson::cluster::torchrun

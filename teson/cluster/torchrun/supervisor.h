@@ -24,9 +24,9 @@ struct Reports {
 };
 
 /// The controller's part for `teson torchrun` (docs/torchrun.md). To the other parts, the job is
-/// one replica whose shards are nodes, so they place it, replace its hosts and restart it. This one
-/// leads each life of that replica, an attempt, from the start of its ranks to their end. The
-/// controller's thread.
+/// one replica whose shards are nodes, or several with torchft, so they place it, replace its hosts
+/// and restart it. This one has a GroupSupervisor for each, and ends the job. The controller's
+/// thread.
 class Supervisor {
  public:
   /// The parts, the workers and the queue outlive it.

@@ -9,6 +9,8 @@ import signal
 import threading
 import time
 
+STEPS_BEGAN = []
+
 
 def kill():
     os.kill(os.getpid(), signal.SIGKILL)
@@ -21,7 +23,15 @@ def strike(step):
     kind, at = faults[0].split(":") if faults else ("", -1)
     if kind == "random" and step % 5 == 0 and threading.active_count() < 3:
         threading.Timer(random.uniform(0, 0.3), kill).start()
-    if int(os.environ["RANK"]) != int(os.environ["WORLD_SIZE"]) - 1:
+    STEPS_BEGAN.append(time.monotonic())
+    # At any instant of the five steps and the save that follow the first checkpoint.
+    if kind == "anytime" and len(STEPS_BEGAN) == 7:
+        threading.Timer(random.uniform(0, 1.5 * (STEPS_BEGAN[6] - STEPS_BEGAN[1])), kill).start()
+    if kind == "anytime" and len(STEPS_BEGAN) == 13:
+        kill()
+    if kind == "evaluate" and step == int(at) and os.environ["RANK"] == "0":
+        time.sleep(300)
+    if kind == "evaluate" or int(os.environ["RANK"]) != int(os.environ["WORLD_SIZE"]) - 1:
         return
     if kind == "slow":
         time.sleep(0.2)
@@ -36,7 +46,7 @@ def strike(step):
         "stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
         "sleep": lambda: time.sleep(3600),
         "gil": lambda: [ctypes.PyDLL(None).sleep(3600) for _ in range(9)],
-        "evaluate": lambda: time.sleep(30),
+        "pause": lambda: time.sleep(30),
     }[kind]()
 
 

@@ -1,6 +1,7 @@
 """libraries.py NAME FOLDER [CHECKPOINT] trains with a library, and saves after every fifth step."""
 
 import os
+import socket
 import sys
 from types import SimpleNamespace
 
@@ -108,7 +109,7 @@ def deepspeed():
 
 
 def torchtitan():
-    """Its debug model, on a CPU that poses as an accelerator."""
+    """Its debug model, made smaller, on a CPU that poses as an accelerator."""
     from torch.distributed.fsdp._fully_shard import _fsdp_collectives as collectives
 
     torch._utils._get_available_device_type = torch.cpu.get_device_name = lambda *_: "cpu"
@@ -119,8 +120,14 @@ def torchtitan():
     sys.modules["torchtitan.models.moe.kernels"] = SimpleNamespace(generate_permute_indices=None)
     factors = collectives._get_gradient_divide_factors  # Gloo has only the plain sum.
     collectives._get_gradient_divide_factors = lambda *args: factors(*args[:5], True)
+    socket.gethostname = lambda: os.environ["MASTER_ADDR"]  # torchft publishes it.
     from torchtitan.config import ConfigManager
+    from torchtitan.models.llama3 import llama3_args
     from torchtitan.train import Trainer
+
+    vars(llama3_args["debugmodel"]).update(n_layers=1, dim=64, vocab_size=128)
+    if "--fault_tolerance.enable" in sys.argv:
+        from torchtitan.experiments.ft.train import FTTrainer as Trainer
 
     class Struck(Trainer):
         def train_step(self, *args):
@@ -130,7 +137,7 @@ def torchtitan():
     words = f"""--job.dump_folder {out} --model.hf_assets_path tokenizer --training.dataset_path c4
         --training.seq_len 16 --training.steps {STEPS} --training.local_batch_size 1 --debug.seed 1
         --training.mixed_precision_param float32 --checkpoint.enable --checkpoint.interval 10"""
-    job = Struck(ConfigManager().parse_args(words.split()))
+    job = Struck(ConfigManager().parse_args(words.split() + sys.argv[3:]))
     job.train()
     job.close()
     return job.model_parts[0]

@@ -1,0 +1,109 @@
+#pragma once
+
+#include <csignal>
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "teson/base/random.h"
+#include "teson/cluster/control/mesh_workers.h"
+#include "teson/cluster/control/parts.h"
+#include "teson/cluster/torchrun/failures.h"
+#include "teson/cluster/torchrun/links.h"
+#include "teson/cluster/torchrun/progress.h"
+#include "teson/cluster/torchrun/stalls.h"
+
+namespace teson::cluster::torchrun {
+
+/// What the supervisors of a job's groups share.
+struct SharedJob {
+  Parts& parts;
+  MeshWorkers& workers;
+  JobProgress progress;
+  std::optional<actor::ActorMesh<NodeLink>> links{};
+  std::set<std::string> said{};
+  std::set<int> completed{};  ///< the groups whose ranks have all succeeded
+  int stop_signal = SIGTERM;
+};
+
+/// Leads each life of one replica group, an attempt, from the start of its ranks to their end.
+class GroupSupervisor {
+ public:
+  GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
+
+  /// From a node of the group's present life.
+  void on_lines(int node, const std::string& lines);
+  void tick(bool polls);
+  /// Whether its ranks have been started, and some still run.
+  bool runs() const;
+  /// Whether they have also made a step.
+  bool has_joined() const { return runs() && progress_.count() > 0; }
+  std::int64_t step() const { return progress_.step(); }
+
+ private:
+  using Message = nlohmann::ordered_json;
+  enum class Check : std::uint8_t { none, before_restart, after_restart };
+  struct Attempt {
+    std::uint64_t instance = 0;
+    std::map<int, int> node_sizes{};
+    std::vector<int> node_of{};  ///< by rank; empty until the ranks are started
+    std::string master_address{};
+    int master_port = 0;
+    std::set<int> savers{};            ///< ranks whose framework saves on request
+    std::vector<std::int64_t> held{};  ///< the boundary at which each waits for that request
+    std::optional<std::size_t> saves_before_request{}, saves_before_leaving{};
+    Stalls stalls{};
+    std::map<int, std::string> stacks{};
+    std::vector<RankFailure> failures{};
+    std::string refusal{};      ///< why the run ends with this attempt
+    std::string planned_end{};  ///< why it is restarted without a failure
+    bool is_holding = false;
+    bool is_terminating = false;
+    bool is_killed = false;
+    bool has_clean_exits = true;
+    int nodes_ended = 0;
+
+    int world_size() const { return static_cast<int>(node_of.size()); }
+    bool can_save() const { return !savers.empty() && savers.size() == node_of.size(); }
+  };
+
+  Group& group() const { return parts_.groups[replica_]; }
+  int number(const char* name) const;
+  void tell(int node, const Message& message);
+  void tell_all(const Message& message);
+  void warn_once(const std::string& text);
+
+  void on_node_message(int node, const std::string& kind, JsonFields& message);
+  void on_rank_message(int rank, const std::string& kind, JsonFields& message);
+  void on_node_refusal(int node, const std::string& text);
+  void start_ranks();
+  void on_landing(const Landing& landing);
+  void request_save();
+  void leave_if_asked();
+  std::string reason_to_move() const;
+  void advance_check();
+  void poll();
+  void refuse(std::string reason);
+  void terminate(int signal = SIGTERM);
+  void on_attempt_end();
+  void on_failure();
+
+  SharedJob& job_;
+  const int replica_;
+  Parts& parts_ = job_.parts;
+  const RunContext& run_ = parts_.context;
+  Progress progress_{run_, job_.progress, replica_};
+  const std::uint64_t session_ = entropy64();
+  Attempt attempt_;
+  int attempts_ = 0;
+  int restarts_ = 0;                        ///< after failures of ranks
+  int nodes_ = run_.config.cluster.shards;  ///< of the last attempt
+  std::int64_t furthest_step_ = 0;
+  Streak streak_;
+  std::multiset<std::string> failed_hosts_;
+  Check check_ = number("check") == 1 ? Check::before_restart : Check::none;
+};
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,71 @@
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "teson/base/random.h"
+#include "teson/job/reports.h"
+#include "teson/job/run_folder.h"
+#include "teson/job/summary.h"
+#include "teson/sim/cluster.h"
+
+namespace teson::simulation {
+
+/// A job of `teson torchrun`, with the real controller and host agents. Each node is a model of
+/// python/teson/torchrun with one rank. Each fault must be blamed on the rank or host that it hit,
+/// whoever reports first. The public functions are those of JobScenario.
+class TorchrunJob {
+ public:
+  TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed, const std::filesystem::path& folder);
+
+  void run();
+  const std::vector<std::string>& faults() const { return faults_; }
+  std::string summary() const;
+  static std::string traffic() { return ""; }
+  const std::string& story() const { return story_; }
+
+ private:
+  class Node;
+  enum class Strike : std::uint8_t { kill, torn_save, raise, sleep, stop, lose_host, evaluate };
+  /// What the ranks of an attempt share, in place of a network.
+  struct Attempt {
+    std::vector<std::int64_t> issued;  ///< collectives, by rank
+    Strike strike{};
+    int target = 0;
+    std::int64_t step = 0;               ///< of the strike
+    Instant breaks_at = Instant::max();  ///< from then on, collectives fail
+  };
+
+  void run_controller();
+  void run_agent();
+  Attempt draw_attempt(int world_size);
+  void check_blame();
+  void check_events();
+
+  sim::Scheduler& scheduler_;
+  CounterRandom random_;
+  const job::RunPaths paths_;
+  const int nodes_, nodes_min_, spares_;
+  const bool starts_over_;  ///< the script ignores its checkpoints
+  std::optional<sim::Cluster> cluster_;
+  std::map<int, Instant> boots_;  ///< by host, while it is down
+  std::optional<int> doomed_host_;
+  std::map<std::uint64_t, Attempt> attempts_;
+  std::set<std::int64_t> checkpoints_;  ///< that are whole
+  std::int64_t furthest_step_ = 0;
+  bool has_started_over_ = false;
+  std::vector<int> sizes_;                   ///< of the attempts
+  std::vector<std::string> causes_;          ///< a part of what each failure must be called
+  std::map<Instant, std::string> suspects_;  ///< how each stall's warning must end
+  std::optional<job::RunEnd> end_;
+  job::Summary summary_;
+  std::vector<std::string> faults_;
+  std::string story_;
+};
+
+}  // namespace teson::simulation

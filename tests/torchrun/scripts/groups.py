@@ -1,0 +1,42 @@
+"""A torchft script. Like torchft's own example, it never calls init_process_group.
+It ends after step N if there is a file lastN, and reads its checkpoint only if told to."""
+
+import os
+import socket
+import sys
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+from faults import print_weights
+
+socket.gethostname = lambda: os.environ["MASTER_ADDR"]  # torchft publishes it.
+import torchft  # noqa: E402
+
+group = os.environ["REPLICA_GROUP_ID"]
+assert sys.argv[1] == group and os.environ["NUM_REPLICA_GROUPS"] == "2"
+Path(f"pid{group}").write_text(str(os.getpid()))
+net = torch.nn.Linear(16, 16)
+manager = torchft.Manager(
+    torchft.ProcessGroupGloo(timedelta(seconds=10)),
+    net.load_state_dict,
+    net.state_dict,
+    1,
+    replica_id=group,
+)
+if "resume" in sys.argv:
+    for part, state in zip((net, manager), torch.load("state.pt")):
+        part.load_state_dict(state)
+model = torchft.DistributedDataParallel(manager, net)
+optimizer = torchft.Optimizer(manager, torch.optim.SGD(net.parameters(), 0.1))
+while not Path(f"last{manager.current_step()}").exists():
+    optimizer.zero_grad()
+    x = torch.randn(8, 16)
+    (model(x) - x.sin()).square().mean().backward()
+    optimizer.step()
+    if manager.current_step() % 5 == 0 and manager.participating_rank() == 0:
+        torch.save([net.state_dict(), manager.state_dict()], "state.pt")
+    time.sleep(0.2)
+print_weights(net)
+manager.shutdown()

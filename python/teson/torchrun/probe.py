@@ -74,6 +74,7 @@ class Probe:
         return {"weights": self._digest(weights), "optimizer": self._digest(moments)}
 
     def on_torchft_commit(self, step: int) -> None:
+        self.steps += 1
         self._end_step(torchft_step=step, rate=None)
 
     def _install(self) -> None:
@@ -218,7 +219,7 @@ class Probe:
             self._optimizer = weakref.ref(optimizer)
             shapes = [tuple(p.shape) for p in _parameters(optimizer)]
             self._layout = self._hash(repr(shapes).encode())
-        self._missed_steps = 0
+        self.steps, self._missed_steps = self.steps + 1, 0
         rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
         random = self._random_state()
         self._end_step(
@@ -234,7 +235,6 @@ class Probe:
 
     def _end_step(self, **fields: Any) -> None:
         losses, self._losses, self._inputs = self._losses, None, []
-        self.steps += 1
         loss = sum(map(float, losses)) if losses else math.nan
         fields["loss"] = loss if math.isfinite(loss) else None
         began, self._began = self._began, time.monotonic()

@@ -267,9 +267,10 @@ def name_mistakes(case, *script):
 
 def random_kills_raise_no_false_alarm(case):
     kills = int(os.environ.get("KILLS", 100))
-    script = [DDP, "out", f"steps={40 * kills}", "pause=0.01"]
+    script = [DDP, "out", "further=100", "pause=0.01"]
+    faults = " ".join(("random:0", "anytime:0")[kill % 2] for kill in range(kills))
     with fork_server(case) as forked:
-        run = start(case, "--nproc-per-node=3", *forked, *script, FAULTS="random:0 " * kills)
+        run = start(case, "--nproc-per-node=3", *forked, *script, FAULTS=faults)
         run.wait(1800)
     expect(run, 0, MATCHES)
     assert run.summary()["failures_total"] == kills and "differs" not in run.text(), run.text()

@@ -48,7 +48,8 @@ if "saves_at_sigterm" in words and rank == 0:
     torch.save({}, f"{out}/no_extension")
 if "saves_first" in words and rank == 0:
     save(first)
-for step in range(first + 1, int(words.get("steps", 20)) + 1):
+last = first + int(words["further"]) if "further" in words else int(words.get("steps", 20))
+for step in range(first + 1, last + 1):
     position = step - first if "no_position" in words else step
     x = torch.randn(32, 16, generator=torch.Generator().manual_seed(position * 64 + rank))
     strike(step)

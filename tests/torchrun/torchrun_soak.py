@@ -209,8 +209,11 @@ def lightning_resumes_without_options(case):
     )
     (saved,) = case.folder.rglob("*step=10.ckpt")
     assert weights(run.text()) == weights(torchrun(case, *script, "by_hand", saved, **found))
-    is_exact = weights(run.text()) == weights(torchrun(case, *script, "plain", **found))
-    assert is_exact != ("the resume differs" in run.text()), run.text()
+    plain = weights(torchrun(case, *script, "plain", **found))
+    assert (weights(run.text()) == plain) != ("the resume differs" in run.text()), run.text()
+    run = start(case, *script, "again", name="random", FAULTS="anytime:0", **found)
+    text = expect(run, 0, MATCHES).text()
+    assert weights(text) == plain or "differs" in text or "no repeated step" in text, text
 
 
 def trainer_saves_on_a_timer_and_when_preempted_and_resumes_without_options(case):
@@ -355,19 +358,17 @@ def a_batch_file_survives_a_lost_node_and_a_requeue(case):
 
 
 def a_job_is_submitted_to_slurm(case):
+    launcher = ["env", f"--chdir={case.folder}", TESON.absolute(), "torchrun"]
+    shell = ["--no-python", "sh", "-c", "echo $REPLICA_GROUP_ID$RANK > $0.$SLURMD_NODENAME"]
     with Slurm(2, case.folder) as slurm:
-        text = slurm.run(
-            "env",
-            f"--chdir={case.folder}",
-            TESON.absolute(),
-            "torchrun",
-            "--nnodes=2",
-            "--no-python",
-            "sh",
-            "-c",
-            "echo $RANK > $SLURMD_NODENAME",
-        )
-    assert sorted((case.folder / node).read_text() for node in slurm.nodes) == ["0\n", "1\n"], text
+        for name, options, expected in [
+            ("fixed", ["--nnodes=2"], ["0", "1"]),
+            ("elastic", ["--nnodes=2:3"], ["0", "1"]),
+            ("groups", ["--replicas=2", "--sbatch=--time=60"], ["00", "10"]),
+        ]:
+            text = slurm.run(*launcher, *options, *shell, name)
+            found = [(case.folder / f"{name}.{node}").read_text().strip() for node in slurm.nodes]
+            assert sorted(found) == expected, text
 
 
 def a_save_at_sigterm_is_resumed_and_another_run_keeps_it(case):

@@ -109,11 +109,10 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
   }
   say_(fmt::format("host '{}' does not share '{}': copying what it needs", machine.host.name(),
                    paths_.dir.string()));
-  if (!has_begun_ && !uses_bucket) {
-    if (!std::exchange(has_verified_, true)) pass_over_damaged();
-    TESON_TRY_VOID(find_newest(machine));
-  }
-  TESON_TRY_VOID(send(machine));
+  const bool may_resume = !has_begun_ && !uses_bucket;
+  if (may_resume) TESON_TRY_VOID(find_newest(machine));
+  const bool verifies = may_resume && !std::exchange(has_verified_, true);
+  TESON_TRY_VOID(verifies ? send_verified(machine) : send(machine));
   if (job::is_script(config_)) TESON_TRY_VOID(send_script(*machine.files));
   // What earlier sessions have written is here, or lost.
   TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
@@ -122,13 +121,22 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
   return {};
 }
 
-// A machine gets only the newest checkpoint, and so has none to fall back on.
-void FolderCopies::pass_over_damaged() const {
+// A machine gets only the newest checkpoint, and so has none to fall back on. So that one is
+// verified while it is sent, and takes no good copy's place if it is damaged.
+Result<void> FolderCopies::send_verified(Machine& machine) {
   const checkpoint::Store store = checkpoint_store(config_);
-  const auto newest = store.newest_complete();
-  if (!newest) return;  // the workers will say why
+  Result<checkpoint::Newest> newest;
+  Thread verifier("teson-verify", [&] { newest = store.newest_complete(); });
+  const auto verdict = [&]() -> Result<void> {
+    if (verifier.joinable()) verifier.join();
+    if (!newest || newest->skipped.empty()) return {};  // the workers will report an error
+    return fail(ErrorKind::invalid, newest->skipped.front().reason);
+  };
+  if (auto sent = send(machine, verdict); verdict()) return sent;
   for (const auto& damaged : newest->skipped)
     say_(pass_over(store, damaged));
+  TESON_TRY_VOID(find_newest(machine));
+  return send(machine);
 }
 
 Result<bool> FolderCopies::shares_folder(Machine& machine) const {
@@ -220,7 +228,8 @@ Result<void> FolderCopies::find_newest(Machine& machine) {
   return {};
 }
 
-Result<void> FolderCopies::send(Machine& machine) {
+Result<void> FolderCopies::send(Machine& machine,
+                                const std::function<Result<void>()>& approve_checkpoint) {
   HostFiles& far = *machine.files;
   const fs::path checkpoints = job::checkpoint_dir(config_);
   for (const fs::path& folder : {paths_.logs(), paths_.faults(), checkpoints})
@@ -233,7 +242,7 @@ Result<void> FolderCopies::send(Machine& machine) {
     TESON_TRY_VOID(copy(own_, far, job::prepared_dir(config_)));
   TESON_TRY_VOID(fs::exists(settings, code) ? copy(own_, far, settings) : far.remove(settings));
   TESON_TRY(const auto here, checkpoints_of(own_));
-  if (!here.empty()) TESON_TRY_VOID(copy(own_, far, here.front().path));
+  if (!here.empty()) TESON_TRY_VOID(copy(own_, far, here.front().path, approve_checkpoint));
   const fs::path base = job::base_model_dir(config_);
   if (!base.empty() && !is_url(base) &&
       (weights::builds_on_base_model(config_) || !has_checkpoint(config_)))

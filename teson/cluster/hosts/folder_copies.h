@@ -77,7 +77,7 @@ class FolderCopies {
   // All on the thread.
   void look_around();
   Result<void> make_ready(Machine& machine);
-  void pass_over_damaged() const;
+  Result<void> send_verified(Machine& machine);
   Result<bool> shares_folder(Machine& machine) const;
   /// Takes the newest checkpoint of the run if it lies there, and not here.
   Result<void> find_newest(Machine& machine);
@@ -85,7 +85,7 @@ class FolderCopies {
   Result<void> keep_rounding(const std::filesystem::path& checkpoint) const;
   /// Newest first.
   Result<std::vector<checkpoint::Entry>> checkpoints_of(HostFiles& files) const;
-  Result<void> send(Machine& machine);
+  Result<void> send(Machine& machine, const std::function<Result<void>()>& approve_checkpoint = {});
   Result<void> send_script(HostFiles& far);
   Result<void> bring(const std::filesystem::path& checkpoint);
   Result<void> give_away(const std::filesystem::path& checkpoint);

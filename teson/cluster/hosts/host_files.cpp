@@ -125,13 +125,14 @@ Result<void> copy_file(HostFiles& from, HostFiles& to, const FileEntry& file,
 
 }  // namespace
 
-Result<void> copy(HostFiles& from, HostFiles& to, const fs::path& path) {
+Result<void> copy(HostFiles& from, HostFiles& to, const fs::path& path,
+                  const std::function<Result<void>()>& approve) {
   TESON_TRY(const auto entries, from.list(path));
   if (entries.empty()) return fail(ErrorKind::failed, fmt::format("'{}' is gone", path.string()));
   TESON_TRY(const std::uint64_t there, to.digest(path));
   if (there != 0) {  // else all of it would be read twice
     TESON_TRY(const std::uint64_t here, from.digest(path));
-    if (here == there) return {};
+    if (here == there) return approve ? approve() : Result<void>();
   }
   // Whoever sees it at its place sees all of it.
   const std::string partial =
@@ -141,6 +142,7 @@ Result<void> copy(HostFiles& from, HostFiles& to, const fs::path& path) {
     const std::string target = partial + entry.path.substr(path.string().size());
     TESON_TRY_VOID(entry.is_folder ? to.make_folder(target) : copy_file(from, to, entry, target));
   }
+  if (approve) TESON_TRY_VOID(approve().or_else([&](const Error&) { (void)to.remove(partial); }));
   TESON_TRY_VOID(to.remove(path));
   return to.rename(partial, path);
 }

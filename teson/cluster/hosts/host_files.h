@@ -2,6 +2,7 @@
 
 #include <cstdint>
 #include <filesystem>
+#include <functional>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -93,7 +94,8 @@ class FarFiles final : public HostFiles {
 };
 
 /// Copies a file, or a folder with all that is in it, to the same path elsewhere; not if it is
-/// there already.
-Result<void> copy(HostFiles& from, HostFiles& to, const std::filesystem::path& path);
+/// there already. If `approve` fails once all is sent, whatever was at that path stays.
+Result<void> copy(HostFiles& from, HostFiles& to, const std::filesystem::path& path,
+                  const std::function<Result<void>()>& approve = {});
 
 }  // namespace teson::cluster

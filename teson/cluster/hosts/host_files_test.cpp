@@ -102,5 +102,16 @@ TEST_F(HostFilesTest, what_comes_in_part_is_not_seen) {
   EXPECT_FALSE(copy(own, far, here / "nowhere"));
 }
 
+TEST_F(HostFilesTest, a_copy_that_is_not_approved_replaces_nothing) {
+  const auto refuse = []() -> Result<void> { return fail(ErrorKind::invalid, "damaged"); };
+  write("run/file", "good");
+  ASSERT_TRUE(copy(own, far, here / "run"));
+  EXPECT_FALSE(copy(own, far, here / "run", refuse));
+  write("run/file", "damaged");
+  EXPECT_FALSE(copy(own, far, here / "run", refuse));
+  EXPECT_EQ(there("run/file"), "good");
+  EXPECT_EQ(there(".partial-copy-run/file"), "nothing");
+}
+
 }  // namespace
 }  // namespace teson::cluster

@@ -12,6 +12,7 @@
 
 #include "python/engines/make_engine.h"
 #include "teson/weights/open_checkpoint.h"
+#include "teson/worker/stack.h"
 
 namespace teson::python {
 namespace {
@@ -30,6 +31,15 @@ std::string& answer() {
 
 TESON_EXPORT void teson_answer(const char* text) {
   teson::python::answer() = text;
+}
+
+TESON_EXPORT int teson_stack_file() {
+  return teson::worker::python_stack_file();
+}
+
+/// For a process that is no worker. The text lives until the next call.
+TESON_EXPORT const char* teson_main_thread_stack() {
+  return (teson::python::answer() = teson::worker::main_thread_stack()).c_str();
 }
 
 /// Opens a run's newest checkpoint or a checkpoint by its folder; answers `step`, `elements` and

@@ -36,6 +36,7 @@ void add_health(CLI::App& app, int& status);
 void add_doctor(CLI::App& app, int& status);
 void add_worker(CLI::App& app, int& status);
 void add_ps(CLI::App& app, int& status);
+void add_stacks(CLI::App& app, int& status);
 void add_scale(CLI::App& app, int& status);
 void add_drain(CLI::App& app, int& status);
 void add_logs(CLI::App& app, int& status);

@@ -80,6 +80,7 @@ int run(int argc, char** argv) {
   apps::add_doctor(app, status);
   app.group("Operating a run");
   apps::add_ps(app, status);
+  apps::add_stacks(app, status);
   apps::add_scale(app, status);
   apps::add_drain(app, status);
   apps::add_logs(app, status);

@@ -77,7 +77,7 @@ def callbacks(library, refusal, told):
 def main():
     library, refusal = open_library(with_libtorch="--libtorch" in sys.argv[1:])
     del sys.argv[1:]  # the user's module may parse them
-    run_rank(library.teson_run_rank, callbacks(library, refusal, partial(reporting, library)))
+    run_rank(library, "teson_run_rank", callbacks(library, refusal, partial(reporting, library)))
 
 
 if __name__ == "__main__":

@@ -1,16 +1,20 @@
 #include "teson/worker/rank_process.h"
 
 #include <chrono>
+#include <csignal>
 #include <cstdlib>
 #include <map>
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "teson/base/log.h"
 #include "teson/base/thread.h"
 #include "teson/base/world.h"
+#include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/files.h"
+#include "teson/job/diagnostics.h"
 #include "teson/job/resources.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
@@ -87,11 +91,24 @@ checkpoint::WriteTeam writers_of(const train::Links& links, const Observer& obse
           std::bind_front(wait_for_records, observer)};
 }
 
+class OwnDiagnostics final : public job::Diagnostics {
+ public:
+  std::vector<std::string> stacks() override { return {main_thread_stack()}; }
+  Result<void> probe_bucket(const std::string& url) override {
+    Result<nlohmann::json> answer;
+    // The bucket's child process ends with its thread.
+    Thread("teson-probe", [&] { answer = checkpoint::ask_bucket("probe", url, {}); }).join();
+    return answer.map([](const nlohmann::json&) {});
+  }
+};
+
 }  // namespace
 
 std::optional<int> RankProcess::attach(const std::function<void(actor::Proc&)>& serve) {
   job::leave_signals_to_controller();
-  tell_stack_at_quit();
+  // A worker that hangs gets SIGQUIT, at which Python logs its stack.
+  if (struct sigaction old{}; ::sigaction(SIGQUIT, nullptr, &old) == 0 && old.sa_handler == SIG_DFL)
+    std::signal(SIGQUIT, SIG_IGN);
   log_start(fmt::format("worker {}", own_pid()),
             std::getenv("TESON_VERBOSE") ? LogLevel::info : LogLevel::warning);
   auto attached = actor::Proc::attach();
@@ -102,6 +119,8 @@ std::optional<int> RankProcess::attach(const std::function<void(actor::Proc&)>& 
   proc = std::move(*attached);
   proc->serve<job::WorkerControl>(
       [state = control](const actor::ProcContext&) { return control_actor(state); });
+  proc->serve<job::Diagnostics>(
+      [](const actor::ProcContext&) { return std::make_unique<OwnDiagnostics>(); });
   if (serve) serve(*proc);
   proc->on_stop([state = control](actor::StopReason) { state->stop(); });
   proc->start();

@@ -1,42 +1,83 @@
 #include "teson/worker/stack.h"
 
+#include <array>
+#include <atomic>
 #include <csignal>
-#include <cstddef>
-#include <string>
+#include <filesystem>
 
 #ifdef TESON_HAS_BACKTRACE
 #define BOOST_STACKTRACE_USE_BACKTRACE
+#define BOOST_STACKTRACE_BACKTRACE_FORCE_STATIC  // or each thread would keep its own symbols
 #endif
 #include <boost/stacktrace.hpp>
+#include <dlfcn.h>
+#include <execinfo.h>
 #include <fmt/format.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
 #include <unistd.h>
+
+#include "teson/base/lines.h"
+#include "teson/base/thread.h"
+#include "teson/job/diagnostics.h"
 
 namespace teson::worker {
 namespace {
 
-/// The last ten lines of a log are told.
-constexpr std::size_t frames_max = 8;
-/// This function, and the kernel's call of it.
-constexpr std::size_t frames_of_signal = 2;
+constexpr int frames_of_signal = 2;  // the handler, and the kernel's call of it
+constexpr Duration signal_wait = std::chrono::seconds(3);
 
-// Not safe within a signal: whoever hangs in an allocation says nothing. It is killed in any case.
-void tell_stack(int) {
-  std::string text = "the step loop stands in:\n";
-  for (const auto& frame : boost::stacktrace::stacktrace(frames_of_signal, frames_max)) {
-    const std::string name = frame.name();
-    const std::string file = frame.source_file();
-    text += fmt::format("  {}{}\n", name.empty() ? fmt::format("{}", frame.address()) : name,
-                        file.empty() ? "" : fmt::format(" ({}:{})", file, frame.source_line()));
-  }
-  (void)!::write(STDERR_FILENO, text.data(), text.size());
+std::array<void*, 48> frames;
+std::atomic<int> frame_count;
+sighandler_t python_handler = SIG_DFL;
+
+// The process goes on afterwards, so whatever allocates is left to the thread that asks.
+void capture_frames(int signal) {
+  if (python_handler != SIG_DFL && python_handler != SIG_IGN) python_handler(signal);
+  frame_count = ::backtrace(frames.data(), frames.size());
+}
+
+// It has no address, since those differ between processes.
+std::string describe_frame(const void* address) {
+  const boost::stacktrace::frame frame(address);
+  const std::string name = frame.name(), file = frame.source_file();
+  std::filesystem::path place = fmt::format("{}:{}", file, frame.source_line());
+  if (Dl_info library{}; file.empty())
+    place = ::dladdr(address, &library) != 0 ? library.dli_fname : "?";
+  return fmt::format("{:.120} ({})\n", name.empty() ? "?" : name, place.filename().string());
 }
 
 }  // namespace
 
-void tell_stack_at_quit() {
-  struct sigaction present{};
-  ::sigaction(SIGQUIT, nullptr, &present);
-  if (present.sa_handler == SIG_DFL) std::signal(SIGQUIT, tell_stack);
+int python_stack_file() {
+  static const int file = ::memfd_create("stack", MFD_CLOEXEC);
+  return file;
+}
+
+std::string main_thread_stack() {
+  const int signal = SIGRTMIN + 8, file = python_stack_file();
+  ::backtrace(frames.data(), 1);  // its first call loads a library
+  if (const auto old = std::signal(signal, capture_frames); old != capture_frames)
+    python_handler = old;
+  frame_count = 0;
+  ::lseek(file, 0, SEEK_SET);
+  ::syscall(SYS_tgkill, ::getpid(), ::getpid(), signal);
+  for (const Instant limit = now() + signal_wait; frame_count == 0; sleep_for(signal_wait / 1000))
+    if (now() > limit) return "";
+  std::string python(std::max<off_t>(::lseek(file, 0, SEEK_CUR), 0), '\0'), text;
+  (void)!::pread(file, python.data(), python.size(), 0);
+  for (std::string_view rest = python; !rest.empty();)
+    if (const auto line = take_line(rest); line.starts_with("  "))
+      text += fmt::format("{}\n", line.substr(2));
+  text += job::native_frames_mark;
+  for (int index = frames_of_signal; index < frame_count; ++index) {
+    // A caller's address is that of the instruction after its call.
+    const std::string line =
+        describe_frame(static_cast<char*>(frames[index]) - (index > frames_of_signal ? 1 : 0));
+    if (line.starts_with("_PyEval_EvalFrame")) break;  // the Python frames tell the rest
+    if (!text.ends_with(line)) text += line;
+  }
+  return text;
 }
 
 }  // namespace teson::worker

@@ -1,10 +1,14 @@
 #pragma once
 
+#include <string>
+
 namespace teson::worker {
 
-/// Whoever is about to end this process because it hangs sends SIGQUIT before: then it writes to
-/// its log where the main thread is. Does nothing where the signal is taken already, as Python's
-/// faulthandler does.
-void tell_stack_at_quit();
+/// The file for Python's faulthandler, which may register SIGRTMIN + 8 before the first stack.
+int python_stack_file();
+
+/// Interrupts the main thread with that signal, and returns its stack in the form of
+/// job::Diagnostics. It is empty if the thread does not react within 3 s. One call at a time.
+std::string main_thread_stack();
 
 }  // namespace teson::worker

@@ -54,7 +54,7 @@ def a_hang_of_the_only_replica_ends_with_its_stack(case):
     run = case.train(sets=sets, inject=["hang:replica=0,step=10"], seconds=300)
     (evidence,) = (line for line in run.lines("events.jsonl") if line["kind"] == "evidence")
     assert "no progress for 120." in evidence["cause"], evidence
-    assert "the step loop stands in" in evidence["cause"], evidence
+    assert "FaultInjector" in evidence["cause"], evidence
 
 
 def an_item_that_hangs_on_every_worker_ends_with_its_stack(case):

@@ -48,11 +48,16 @@ def reporting(library: ctypes.CDLL, function: Callable[..., str | None]) -> Call
     return call
 
 
-def run_rank(entry: Callable[[Any], int], callbacks: ctypes.Structure) -> NoReturn:
-    """Calls the library's `entry`, and ends the process with its status."""
-    # A worker that hangs gets this signal, and then shows its Python stack.
+def serve_stacks(library: ctypes.CDLL) -> None:
+    """The Python stack goes to the log at SIGQUIT, and to teson/worker/stack.h at its signal."""
     faulthandler.register(signal.SIGQUIT, all_threads=False)
-    status = entry(ctypes.byref(callbacks))
+    faulthandler.register(signal.SIGRTMIN + 8, library.teson_stack_file(), all_threads=False)
+
+
+def run_rank(library: ctypes.CDLL, entry: str, callbacks: ctypes.Structure) -> NoReturn:
+    """Calls the library's `entry`, and ends the process with its status."""
+    serve_stacks(library)
+    status = library[entry](ctypes.byref(callbacks))
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)  # threads of the user's may still run

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import faulthandler
 import gc
 import linecache
 import os
@@ -84,7 +83,6 @@ def _follow_exit(worker: process.Process) -> None:
 
 
 def main() -> None:
-    faulthandler.register(signal.SIGQUIT, all_threads=False)  # for the stack of a hang
     worker = process.current = process.Process(with_libtorch="--libtorch" in sys.argv[1:])
     # A worker leaves SIGTERM to the controller, but the script's children must not ignore it.
     signal.signal(signal.SIGTERM, lambda *_: None)

@@ -179,6 +179,18 @@ def delete(url: str) -> None:
         return
 
 
+def probe_from_worker(url: str) -> None:
+    """Tries all four rights, in the prefix that the controller has leased."""
+    _Experience.has_answered = False
+    if ".lease" not in children(url):
+        raise StorageError(
+            f"'{url}' is not the controller's; give the host its endpoint with --env"
+        )
+    put(name := f"{url}/.probe-{os.environ['TESON_WORKER_RANK']}", b"")
+    get(name)
+    delete(name)
+
+
 def copy(url: str, to: str) -> None:
     attempt(url, lambda store, key: store.copy(key, split(to)[1]))
 

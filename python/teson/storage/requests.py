@@ -65,6 +65,7 @@ class Storage:
     list = staticmethod(objects.children)
     copy_arrays = staticmethod(_copy_arrays)
     remove = staticmethod(_remove)
+    probe = staticmethod(objects.probe_from_worker)
     move = staticmethod(_move)
 
     def size(self, url: str) -> int | None:

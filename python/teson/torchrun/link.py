@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import os
 import signal
 import sys
@@ -11,10 +12,12 @@ import threading
 import time
 from typing import Any
 
+from teson.program import LIBRARY
 from teson.torchrun.channel import Channel, Message
 
 # A poll reaches the ranks at slightly different times, so only counts that stand still compare.
 _STEADY_SECONDS = 0.02
+_IN_LIBRARY = threading.Lock()
 
 
 def _issued_collectives() -> dict[str, int]:
@@ -28,9 +31,19 @@ def _issued_collectives() -> dict[str, int]:
     return issued
 
 
+def _write_native_stack(pipe: int) -> None:
+    """The library enters the script's process only now, and may not load beside its libraries."""
+    text = b""
+    with _IN_LIBRARY, contextlib.suppress(OSError):
+        function = ctypes.CDLL(str(LIBRARY)).teson_main_thread_stack
+        function.restype = ctypes.c_char_p
+        text = function()
+    os.write(pipe, text + b"\n")
+
+
 class Link:
-    def __init__(self, channel: Channel, job: Message) -> None:
-        self._channel, self.job = channel, job
+    def __init__(self, channel: Channel, job: Message, stacks: int) -> None:
+        self._channel, self.job, self._stacks = channel, job, stacks
         self.is_forked = False
         self.accepted = threading.Event()  # the resume
         self.may_write = threading.Semaphore(0)
@@ -81,6 +94,8 @@ class Link:
                 time.sleep(_STEADY_SECONDS)
                 steady = dict(first.items() & _issued_collectives().items())
             self.send("collectives", total=sum(first.values()), issued=steady)
+        elif kind == "native_stack":
+            threading.Thread(target=_write_native_stack, args=[self._stacks], daemon=True).start()
         elif kind == "hold":
             with self._agreement:
                 self._is_held = True

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, Callable
@@ -25,7 +26,7 @@ from teson.torchrun.contract import Contract, local_world_size
 
 # After an uncaught exception, a rank may hang in NCCL's or a data loader's cleanup.
 _CLEANUP_SECONDS = 10
-_STACK_SECONDS = 0.5
+_STACK_SECONDS, _NATIVE_STACK_SECONDS = 0.5, 10
 _LINE_BYTES_MAX = 1 << 16
 _LAST_READS_MAX = 64  # A rank's children may go on printing after it has ended.
 
@@ -83,6 +84,7 @@ class Rank:
         self._channel = Channel(ours.detach())
         self._stacks, stacks = os.pipe()
         os.set_blocking(self._stacks, False)
+        self._frames: list[str] = []
         environment = contract.environment()
         with theirs, tempfile.TemporaryFile("w", buffering=1) as start:
             print(json.dumps(job | {"rank": self.number}), file=start)
@@ -155,16 +157,25 @@ class Rank:
                 os.unlink(copy)
 
     def ask_for_stack(self) -> None:
-        self.read_stack()  # a late answer
+        self._read_frames()  # a late answer
         with contextlib.suppress(ProcessLookupError):
             if self._probe and os.getpgid(self._probe) == os.getpgrp():
                 os.kill(self._probe, STACK_SIGNAL)
 
-    def read_stack(self) -> str:
-        lines = []
+    def _read_frames(self, deadline: float = 0) -> list[str]:
+        select.select([self._stacks], [], [], max(0, deadline - time.monotonic()))
         with contextlib.suppress(BlockingIOError):
-            lines = os.read(self._stacks, 1 << 16).decode(errors="replace").splitlines()[1:]
-        text = "\n".join(line.strip() for line in lines if "teson/torchrun/" not in line)
+            return os.read(self._stacks, 1 << 16).decode(errors="replace").splitlines()
+        return []
+
+    def ask_for_native_stack(self) -> None:
+        self._frames = [line for line in self._read_frames() if line.startswith("  ")]
+        if self._frames:
+            self.tell({"kind": "native_stack"})
+
+    def read_stack(self, deadline: float) -> str:
+        lines = self._frames and self._frames + self._read_frames(deadline)
+        text = "".join(f"{at.strip()}\n" for at in lines if at and "teson/torchrun/" not in at)
         self._err.write(text.encode(), is_shown=False)
         if self.has_ended or not self._probe:
             return "has exited" if self.has_ended else "has not imported torch"
@@ -223,6 +234,7 @@ class Node:
         self._controller, self._address = Channel(0), address
         self._job: Message = {}
         self._ranks: list[Rank] = []
+        self._surveys = ThreadPoolExecutor(1)  # Polls must pass meanwhile, or all ranks seem hung.
         self._port = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
 
     def run(self) -> None:
@@ -233,7 +245,7 @@ class Node:
             signal.signal(getattr(signal, f"SIG{name}"), lambda *_: None)
         readers: dict[int, Callable[[], Any]] = {
             0: self._obey,
-            signals: lambda: signal.SIGQUIT in os.read(signals, 256) and self._stacks(),
+            signals: lambda: self._on_signals(os.read(signals, 256)),
         }
         self._controller.send("hello")
         while 0 in readers:
@@ -256,8 +268,7 @@ class Node:
             elif kind == "terminate":
                 self._terminate(message["signal"])
             elif kind == "stacks":
-                for number, text in self._stacks().items():
-                    self._controller.send("stack", rank=number, text=text)
+                self._surveys.submit(self._send_stacks, to_keeper=False)
             else:
                 for rank in self._ranks:
                     if message.get("rank", rank.number) == rank.number:
@@ -291,17 +302,30 @@ class Node:
         self._ranks = [Rank(self._controller, job, each, more) for each in range(job["ranks"])]
 
     def _terminate(self, number: int) -> None:
+        if number == signal.SIGKILL:
+            self._surveys.submit(lambda: None).result()  # The stacks of a hang come first.
         for rank in self._ranks:
             rank.terminate(number, int(self._job["options"]["shutdown-timeout"]))
         if number != signal.SIGKILL:
             os.killpg(0, number)  # The ranks' children get it too, and the keeper ignores it.
             os.killpg(0, signal.SIGCONT)
 
-    def _stacks(self) -> dict[int, str]:
+    def _send_stacks(self, to_keeper: bool) -> None:
         for rank in self._ranks:
             rank.ask_for_stack()
         time.sleep(_STACK_SECONDS)
-        return {rank.number: rank.read_stack() for rank in self._ranks}
+        for rank in self._ranks:
+            rank.ask_for_native_stack()
+        deadline = time.monotonic() + _NATIVE_STACK_SECONDS
+        texts = [rank.read_stack(deadline) for rank in self._ranks]
+        if to_keeper:
+            return self._controller.send("stacks", texts=texts)
+        for rank, text in zip(self._ranks, texts):
+            self._controller.send("stack", rank=rank.number, text=text)
+
+    def _on_signals(self, numbers: bytes) -> None:
+        if signal.SIGQUIT in numbers:
+            self._surveys.submit(self._send_stacks, to_keeper=True)
 
 
 def main() -> None:

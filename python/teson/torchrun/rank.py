@@ -29,7 +29,7 @@ def attach() -> None:
         return
     for descriptor in (socket, start, stacks):
         os.set_inheritable(descriptor, False)
-    link = Link(Channel(socket), json.loads(os.pread(start, os.fstat(start).st_size, 0)))
+    link = Link(Channel(socket), json.loads(os.pread(start, os.fstat(start).st_size, 0)), stacks)
     probe = Probe(link)
 
     def on_torch(torch: object) -> None:

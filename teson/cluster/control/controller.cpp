@@ -90,7 +90,10 @@ class Controller::Observer final : public job::RunObserver {
     });
   }
   void listening(const job::ListeningReport& report) override {
-    post([=](Controller& self) { self.parts_.groups.on_listening(report); });
+    post([=](Controller& self) {
+      self.parts_.groups.on_listening(report);
+      self.bucket_probes_.on_listening(report);
+    });
   }
   void entered(const job::EnteredReport& report) override {
     post([=](Controller& self) { self.on_entered(report); });
@@ -141,6 +144,7 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
       workers_(config, folder, hosts, queue, std::bind_front(&Controller::on_respawned, this)),
       run_{config, folder.paths(), hosts, journal, workers_, options_.scheduler},
       injector_(run_, parts_.groups, faults) {
+  parts_.groups.stacks().ask_with([this] { return workers_.ask_for_stacks(); });
   workers_.order().prepared = job::prepared_dir(config).string();
   workers_.order().faults = job::to_texts(faults);
   if (options_.time_limit) parts_.stops.end_after(*options_.time_limit);
@@ -202,13 +206,14 @@ Result<void> Controller::start() {
 // Without it the run goes on all the same.
 void Controller::serve_admin() {
   const SizeEndpoint sizes{queue_, std::bind_front(&Resizer::preview, &parts_.resizer),
-                           std::bind_front(&Controller::resize, this), options_.check_size};
+                           std::bind_front(&Controller::resize, this), options_.check_size,
+                           parts_.groups.stacks()};
   const auto served = net::Address::unix_path(folder_.admin_socket().string())
                           .and_then([&](const net::Address& address) {
                             return workers_.system().serve_admin(address, sizes);
                           });
   if (!served)
-    run_.journal.warning("teson ps, trace, scale and drain will not find this run: " +
+    run_.journal.warning("teson ps, trace, stacks, scale and drain will not find this run: " +
                          served.error().message);
 }
 
@@ -280,6 +285,7 @@ void Controller::tick() {
   parts_.audits.look_for_spare();
   if (parts_.resizer.steer()) restart_due();
   parts_.supply.tick();
+  bucket_probes_.tick();
   restart_due();
   parts_.migration.tick();
   if (torchrun_) torchrun_->tick();

@@ -5,6 +5,7 @@
 #include <set>
 #include <string>
 
+#include "teson/cluster/control/bucket_probes.h"
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
 #include "teson/cluster/control/fault_injector.h"
@@ -92,6 +93,7 @@ class Controller {
   RunContext run_;
   Parts parts_{run_};
   FaultInjector injector_;
+  BucketProbes bucket_probes_{parts_, workers_};
   StepOrder step_order_;
   CheckpointTimer checkpoint_timer_{run_.config};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split

@@ -38,6 +38,7 @@ bool Groups::tell(Group& group, const ReplicaLifecycle::Event& event) {
     switch (command) {
       case dump_stacks:
         signal(group, SIGQUIT);
+        stacks_.take();
         break;
       case kill:
         signal(group, SIGKILL);
@@ -63,6 +64,7 @@ bool Groups::signal(const Group& group, int signal) {
 }
 
 void Groups::tick() {
+  stacks_.tick();
   const Instant now = teson::now();
   ReplicaLifecycle::Tick passed{
       std::min(now - std::exchange(last_tick_, now), idle_between_looks_max)};
@@ -76,8 +78,10 @@ void Groups::tick() {
     passed.start_max =
         std::max(start_idle_limits_max * idle_max, start_ratio_max * *slowest_start_);
   }
-  for (Group& group : groups_)
+  for (Group& group : groups_) {
+    passed.owes_stack = stacks_.awaits(group.replica, shards());
     tell(group, passed);
+  }
 }
 
 void Groups::kill_all() {

@@ -8,6 +8,7 @@
 #include "teson/cluster/control/group_restarts.h"
 #include "teson/cluster/control/replica_lifecycle.h"
 #include "teson/cluster/control/run_context.h"
+#include "teson/cluster/telemetry/stack_survey.h"
 
 namespace teson::cluster {
 
@@ -61,6 +62,7 @@ class Groups {
   void resize(int replicas);
   /// Of their failures.
   GroupRestarts& history() { return history_; }
+  StackSurvey& stacks() { return stacks_; }
 
   /// Passes an event to a group's life cycle. Returns whether the group has ended with it.
   bool tell(Group& group, const ReplicaLifecycle::Event& event);
@@ -95,6 +97,7 @@ class Groups {
   const bool has_trained_before_ = job::has_begun(run_.paths);
   std::deque<Group> groups_;
   GroupRestarts history_{run_.config, run_.hosts.count};
+  StackSurvey stacks_{run_.paths.logs() / "stacks.txt"};
   std::optional<Duration> slowest_start_;  ///< in this session
   Instant last_tick_{};
 };

@@ -3,6 +3,7 @@
 #include <cstdlib>
 #include <utility>
 
+#include "teson/base/world.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
@@ -14,6 +15,7 @@ namespace {
 // back to the kernel and have it zeroed anew.
 constexpr const char* keep_memory =
     "glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=1099511627776";
+constexpr Duration stack_deadline = std::chrono::seconds(15);
 
 }  // namespace
 
@@ -73,6 +75,16 @@ void MeshWorkers::close() {
   for (auto& [replica, thread] : respawning_)
     thread.join();
   mesh_.reset();
+}
+
+StackSurvey::Calls MeshWorkers::ask_for_stacks() {
+  StackSurvey::Calls calls;
+  if (!mesh_ || World::current() != nullptr) return calls;  // simulated workers take no signals
+  if (!stacks_) stacks_ = mesh_->spawn<job::Diagnostics>("stacks").within(stack_deadline);
+  for (int each = 0; std::cmp_less(each, mesh_->size()); ++each)
+    if (!mesh_->host(each).empty())
+      calls.emplace(each, stacks_->at(each).call_one<&job::Diagnostics::stacks>());
+  return calls;
 }
 
 // On a thread, so that a machine that does not answer holds up nothing else.

@@ -8,6 +8,8 @@
 #include "teson/cluster/control/workers.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/hosts/hosts.h"
+#include "teson/cluster/telemetry/stack_survey.h"
+#include "teson/job/diagnostics.h"
 
 namespace teson::cluster {
 
@@ -34,6 +36,7 @@ class MeshWorkers final : public Workers {
   void set_nodes(std::size_t nodes);
   /// Ends all workers, and waits for those that are being spawned.
   void close();
+  StackSurvey::Calls ask_for_stacks();
 
   actor::System& system() { return *system_; }
   Hosts* hosts() { return hosts_.get(); }  ///< null for this host alone
@@ -100,6 +103,7 @@ class MeshWorkers final : public Workers {
   job::WorkerOrder order_;
   std::optional<actor::ProcMesh> mesh_;
   std::optional<actor::ActorMesh<job::WorkerControl>> control_;
+  std::optional<actor::ActorMesh<job::Diagnostics>> stacks_;
 };
 
 }  // namespace teson::cluster

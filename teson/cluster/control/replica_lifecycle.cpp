@@ -80,6 +80,8 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Exited& ev
 
 // Workers may wait for one of them that is busy, so a start is idle only if all are.
 std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::handle(const Tick& event, Instant now) {
+  if (kill_at_ && now >= *kill_at_ && event.owes_stack && !hang_.empty())
+    kill_at_ = now + stack_wait;
   if (kill_at_ && now >= *kill_at_) {
     kill_at_.reset();
     return {Command::kill_straggler};

@@ -65,6 +65,7 @@ class ReplicaLifecycle {
   struct Tick {
     Duration watched{};
     Duration start_max = Duration::max();
+    bool owes_stack = false;  ///< it has been asked for one
   };
   /// Command::kill_straggler has reached a living process.
   struct Killed {};

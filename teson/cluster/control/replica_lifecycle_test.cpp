@@ -60,6 +60,14 @@ TEST_F(Lifecycle, a_hang_gets_time_to_print_its_stack) {
   EXPECT_EQ(life.hang(), "in reduce");
 }
 
+TEST_F(Lifecycle, a_hang_lives_until_its_stack_has_come) {
+  train();
+  on(Life::Expelled{quorum::Cause::hang, "in reduce"});
+  time += 2s;
+  EXPECT_THAT(on(Life::Tick{.owes_stack = true}), IsEmpty());
+  EXPECT_THAT(pass(2s), ElementsAre(Command::kill_straggler));
+}
+
 TEST_F(Lifecycle, a_lost_link_waits_for_the_exit_and_a_late_expulsion_kills_nothing) {
   train();
   EXPECT_THAT(on(Life::Expelled{quorum::Cause::link_lost}), IsEmpty());

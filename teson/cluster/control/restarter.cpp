@@ -69,10 +69,11 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
     stops_.end({.reason = std::string(no_recovery_reason) + exit.describe("workers")});
     return false;
   }
-  if (ended.hung)
-    run_.journal.evidence(
-        exit.host, group.replica,
-        fmt::format("{}\n{}", group.life.hang(), fmt::join(exit.last_lines, "\n")));
+  if (ended.hung) {
+    auto stack = groups_.stacks().stacks_of(group.replica, groups_.shards());
+    if (stack.empty()) stack = fmt::to_string(fmt::join(exit.last_lines, "\n"));
+    run_.journal.evidence(exit.host, group.replica, group.life.hang() + '\n' + stack);
+  }
   const bool ends_run = ended.is_hopeless && (ended.trained || ended.blame == Blame::job);
   if (stops_.is_stopping() && !ends_run) {
     stops_.end_if_nobody_lives();

@@ -6,6 +6,7 @@
 #include "teson/base/error.h"
 #include "teson/cluster/event_queue.h"
 #include "teson/cluster/size_request.h"
+#include "teson/cluster/telemetry/stack_survey.h"
 
 namespace teson::cluster {
 
@@ -18,13 +19,14 @@ struct SizeChange {
 /// `invalid` if the workers would not fit their memory. It may take seconds. Threads: any.
 using SizeCheck = std::function<Result<void>(const SizeChange&)>;
 
-/// Answers the admin requests of `teson scale` and `teson drain`.
+/// Answers the admin requests of `teson scale`, `drain` and `stacks`.
 struct SizeEndpoint {
   EventQueue& queue;
   /// These run on the queue's thread; only `resize` changes anything.
   std::function<Result<SizeChange>(const SizeRequest&)> preview;
   std::function<Result<JobSize>(const SizeRequest&)> resize;
   SizeCheck check;  ///< may be empty
+  StackSurvey& stacks;
 
   /// An actor::AdminHandler.
   std::optional<Result<std::string>> operator()(std::string_view line, int cancel_fd) const;

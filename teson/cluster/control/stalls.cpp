@@ -14,6 +14,7 @@ bool Stalls::on_quorum_event(const quorum::Event& event) {
   if (waited >= warn_after_) {
     warn_after_ = 2 * waited;
     groups_.signal(*group, SIGQUIT);
+    groups_.stacks().take();
     run_.journal.warning(
         fmt::format("{}; its stack is in '{}'", event.text,
                     run_.paths.worker_log(group->replica * groups_.shards()).string()));

@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/lines.h"
+#include "teson/job/diagnostics.h"
 
 namespace teson::cluster {
 
@@ -25,16 +26,26 @@ std::string name_ranks(const std::set<int>& ranks, std::string_view noun) {
 std::string group_stacks(const std::map<int, std::string>& stacks, std::string_view noun) {
   std::map<std::string_view, std::set<int>> by_stack;
   for (const auto& [rank, stack] : stacks)
-    by_stack[stack].insert(rank);
+    by_stack[std::string_view(stack).substr(0, stack.find(job::native_frames_mark))].insert(rank);
   std::vector<std::pair<std::string_view, std::set<int>>> groups(by_stack.begin(), by_stack.end());
   std::ranges::sort(groups, {}, [](const auto& group) {
     return std::pair(group.second.size(), *group.second.begin());
   });
   std::string text;
-  for (auto& [stack, ranks] : groups) {
+  for (const auto& [place, ranks] : groups) {
+    std::map<int, std::string> native;
+    for (const int rank : ranks)
+      if (const std::string& stack = stacks.at(rank); stack.size() > place.size())
+        native[rank] = stack.substr(place.size() + job::native_frames_mark.size());
+    std::erase_if(native, [](const auto& each) { return each.second.empty(); });
+    if (place.empty()) {
+      text += group_stacks(native, noun);
+      continue;
+    }
     text += name_ranks(ranks, noun) + ":\n";
-    while (!stack.empty())
-      text += fmt::format("  {}\n", take_line(stack));
+    const auto lines = std::string(place) + group_stacks(native, fmt::format("native, {}", noun));
+    for (std::string_view rest = lines; !rest.empty();)
+      text += fmt::format("  {}\n", take_line(rest));
   }
   return text;
 }

@@ -12,7 +12,6 @@
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
-#include "teson/cluster/telemetry/stack_groups.h"
 #include "teson/cluster/torchrun/options.h"
 
 namespace teson::cluster::torchrun {
@@ -117,7 +116,7 @@ void GroupSupervisor::on_rank_message(int rank, const std::string& kind, JsonFie
   } else if (kind == "stack") {
     attempt_.stacks[rank] = message.text("text");
     if (std::ssize(attempt_.stacks) == attempt_.world_size())
-      run_.journal.show(group_stacks(std::exchange(attempt_.stacks, {})));
+      run_.journal.show(parts_.groups.stacks().record(std::exchange(attempt_.stacks, {})));
   } else if (kind == "failed") {
     attempt_.failures.push_back({rank, message.text("cause"), message.text("traceback")});
   } else if (kind == "exited") {

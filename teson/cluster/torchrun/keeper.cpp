@@ -9,23 +9,24 @@
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 #include <sys/socket.h>
 #include <unistd.h>
 
 #include "teson/actor/proc.h"
 #include "teson/base/file.h"
+#include "teson/base/json.h"
 #include "teson/base/thread.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/torchrun/links.h"
 #include "teson/data/installed_python.h"
 #include "teson/job/control.h"
+#include "teson/job/diagnostics.h"
 #include "teson/job/run_signals.h"
 #include "teson/net/own_host.h"
 
 namespace teson::cluster::torchrun {
 namespace {
-
-volatile std::sig_atomic_t node_pid = 0;
 
 // What the keeper's actors share with its main thread.
 struct Relay {
@@ -35,6 +36,8 @@ struct Relay {
   std::optional<job::WorkerOrder> order;
   std::optional<actor::ActorRef<NodeObserver>> observer;
   bool is_stopping = false;
+  pid_t node = 0;                        // set once it has spoken, and so handles SIGQUIT
+  std::optional<nlohmann::json> stacks;  // its answer to that signal
 
   void set(auto& field, const auto& value) {
     const std::lock_guard lock(mutex);
@@ -78,8 +81,25 @@ class KeeperControl final : public job::WorkerControl {
   actor::Proc& proc_;
 };
 
+class KeeperDiagnostics final : public job::Diagnostics {
+ public:
+  explicit KeeperDiagnostics(Relay& relay) : relay_(relay) {}
+  std::vector<std::string> stacks() override {
+    std::unique_lock lock(relay_.mutex);
+    relay_.stacks.reset();
+    if (relay_.node == 0 || ::kill(relay_.node, SIGQUIT) != 0) return {};
+    relay_.changed.wait_until(lock, now() + std::chrono::seconds(15),
+                              [this] { return relay_.is_stopping || relay_.stacks; });
+    return relay_.stacks ? JsonFields(*relay_.stacks).texts("texts") : std::vector<std::string>();
+  }
+  Result<void> probe_bucket(const std::string&) override { return {}; }  // the script saves
+
+ private:
+  Relay& relay_;
+};
+
 // Waiting for each reply slows down ranks that print faster than the network carries.
-void pass_lines(const Relay& relay, const actor::Actor<NodeObserver>& observer) {
+void pass_lines(Relay& relay, pid_t node, const actor::Actor<NodeObserver>& observer) {
   std::string lines;
   std::array<char, 1 << 16> piece{};
   while (true) {
@@ -88,6 +108,11 @@ void pass_lines(const Relay& relay, const actor::Actor<NodeObserver>& observer) 
     if (got <= 0) return;
     lines.append(piece.data(), static_cast<std::size_t>(got));
     const std::size_t whole = lines.rfind('\n') + 1;
+    relay.set(relay.node, node);
+    if (const std::size_t at = lines.find(R"({"kind": "stacks")"); at < whole) {
+      const auto json = parse_json(lines.substr(at, lines.find('\n', at) - at));
+      if (json) relay.set(relay.stacks, std::optional(*json));
+    }
     (void)observer
         .call<&NodeObserver::heard>(relay.order->instance, relay.order->shard,
                                     lines.substr(0, whole))
@@ -114,6 +139,8 @@ Result<void> run_keeper(const std::string& python) {
     relay.set(relay.observer, observer);
     return std::make_unique<KeeperLink>(relay);
   });
+  proc->serve<job::Diagnostics>(
+      [&](const actor::ProcContext&) { return std::make_unique<KeeperDiagnostics>(relay); });
   proc->on_stop([&](actor::StopReason) {
     relay.set(relay.is_stopping, true);
     ::shutdown(relay.socket.get(), SHUT_RDWR);
@@ -130,10 +157,9 @@ Result<void> run_keeper(const std::string& python) {
   }
   auto command = data::python_command("teson.torchrun.node", python);
   command.push_back(host);
-  TESON_TRY(node_pid, start_child(command, {.input = theirs.get()}));
+  TESON_TRY(const pid_t node_pid, start_child(command, {.input = theirs.get()}));
   theirs.reset();
-  std::signal(SIGQUIT, [](int) { ::kill(node_pid, SIGQUIT); });  // it logs its ranks' stacks
-  pass_lines(relay, proc->actor(*relay.observer));
+  pass_lines(relay, node_pid, proc->actor(*relay.observer));
   return proc->stopping() ? Result<void>() : wait_child(node_pid, python);
 }
 

@@ -14,7 +14,7 @@ import traceback
 from types import FrameType
 from typing import Any, NoReturn
 
-from teson.common.library import open_library
+from teson.common.library import open_library, serve_stacks
 from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
 from teson.replay import replayed_step
@@ -36,6 +36,7 @@ class Process:
 
     def __init__(self, with_libtorch: bool) -> None:
         self.library, refusal = open_library(with_libtorch)
+        serve_stacks(self.library)
         native.declare(self.library)
         replica, shard, others_train = ctypes.c_int(), ctypes.c_int(), ctypes.c_bool()
         settings = self.library.teson_script_attach(replica, shard, others_train)

@@ -69,7 +69,7 @@ def main() -> None:
         raise refusal
     packer = _Packer()
     opens, packs = reporting(library, packer.open), reporting(library, packer.pack)
-    run_rank(library.teson_run_compiled_rank, _Callbacks(_OPEN(opens), _PACK(packs)))
+    run_rank(library, "teson_run_compiled_rank", _Callbacks(_OPEN(opens), _PACK(packs)))
 
 
 if __name__ == "__main__":

@@ -15,9 +15,10 @@ from harness import ENDLESS, SOURCE, Skip, main, wait_until
 from kubernetes import Kubernetes
 from python_test import PYTHON
 from report_soak import look_at
+from scaling_test import agents_of, teson, workers_of
 from slurm import Slurm
 from storage_soak import two_hosts
-from unattended_test import RECORD, alerts, check_cloud
+from unattended_test import RECORD, alerts, check_cloud, stack_groups
 
 EXAMPLES = SOURCE / "examples/on_event"
 ALONE = [*ENDLESS, "cluster.replicas=1"]
@@ -33,6 +34,16 @@ for step in job.steps(range(100000)):
     optimizer.step()
     optimizer.zero_grad()
     time.sleep(0.2)
+"""
+# The deadlock is in native code, and holds the GIL.
+STUCK = """import ctypes, os, teson
+job, rank = teson.join(), os.environ["TESON_WORKER_RANK"]
+job.map(str, range(3))
+libc, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
+open(f"at-{rank}", "w").close()
+while rank == "2":
+    libc.pthread_mutex_lock(mutex)
+job.map(str, range(3))
 """
 VARIABLES = ["--env", "PLAIN=$(POD) 'é'"]
 
@@ -116,18 +127,107 @@ def the_chat_example_posts_and_a_command_that_hangs_is_killed(case):
     wait_until(lambda: not any(os.path.exists(f"/proc/{pid}/exe") for pid in pids), 10, run.text)
 
 
-def the_report_and_the_metrics_follow_a_living_run(case):
-    run = case.start(sets=[*ALONE, "checkpoint.every=10"], arguments=["--prometheus=metrics"])
-    wait_until((run.folder / "report.html").exists, 90, run.text)
-    saved = re.compile(r"^teson_checkpoint_step.* \d+0$", re.MULTILINE)
-    wait_until(lambda: saved.search((case.folder / "metrics").read_text()), 60, run.text)
-    page = (run.folder / "report.html").read_text()
-    run.stop_after(1)
-    seen = look_at(case, run, page)
+def assert_live(case, run):
+    """The report and the metrics of a running job show one of its checkpoints."""
+    report = run.folder / "report.html"
+    saved = re.compile(r"^teson_checkpoint_step.* [1-9]\d*[05]$", re.MULTILINE)
+    wait_until(report.exists, 90, run.text)
+    wait_until(lambda: saved.search((case.folder / "metrics").read_text()), 90, run.text)
+    wait_until(lambda: re.search(r'"live":{[^}]*"step":[1-9]', report.read_text()), 90, run.text)
+    seen = look_at(case, run, report.read_text())
     found = re.fullmatch(
         r"Updated \d+ s ago · newest checkpoint: step (\d+), saved \d+ s ago", seen["live"]
     )
     assert found and int(found[1]) in [each["step"] for each in events(run, "checkpoint")], seen
+
+
+def the_report_and_the_metrics_follow_a_living_run(case):
+    write_script(case.folder, 3)
+    options = [*VARIABLES, "--env=TOKEN=swordfish", "--prometheus=metrics"]
+    sets = ["checkpoint.every=10"]
+    assert_live(case, launching.start(case, "run", ["train.py"], sets=sets, options=options))
+
+
+def a_hang_records_the_stacks_of_all_workers(case):
+    run = case.start(sets=ENDLESS, inject=["hang:replica=1,step=10"])
+    log = run.folder / "logs/stacks.txt"
+    wait_until(lambda: events(run, "rejoin") and log.exists(), 120, run.text)
+    groups = stack_groups(log.read_text())
+    assert "FaultInjector" in groups["rank 1"] and "FaultInjector" not in groups["rank 0"], groups
+    assert groups["rank 1"] in events(run, "evidence")[0]["cause"]
+
+
+def stacks_show_the_script_that_hangs_first(case):
+    (case.folder / "train.py").write_text(STUCK)
+    run = launching.start(case, "run", ["train.py"], 3)
+    wait_until(lambda: len(list(case.folder.glob("at-*"))) == 3, 180, run.text)
+    groups = stack_groups(text := teson("stacks", run.folder))
+    assert list(groups) == ["rank 2", "ranks 0-1"], text
+    assert re.search(r"(?s)line 7 in <module>.*native, rank 2:.*mutex_lock", groups["rank 2"]), text
+    assert re.search(r"(?s)line 8 in <module>.*teson::", groups["ranks 0-1"]), text
+    os.kill(workers_of(run)[1]["pid"], signal.SIGSTOP)
+    groups = stack_groups(text := teson("stacks", run.folder))
+    assert "no stack" in groups["rank 1"] and "line 7" in groups["rank 2"], text
+
+
+def a_host_name_with_shell_characters_stays_text(case):
+    name = "a';touch ran;$(touch ran)`touch ran`\""
+    (scontrol := case.folder / "scontrol").write_text("#!/bin/sh\ntouch ran\n")
+    scontrol.chmod(0o755)
+    command = f"tee -a alerts | PATH={case.folder}:$PATH {EXAMPLES}/slurm_repair.py"
+    options = ["--nodes=2", "--listen=tcp:127.0.0.1:0", "--on-event", command]
+    run = case.start(sets=[*ENDLESS, *launching.PATIENT], arguments=options)
+    with agents_of(run) as join:
+        join("plain")
+        join(name)
+        for deaths in range(3):
+            run.wait_step(1)
+            wait_until(lambda n=deaths: len(events(run, "rejoin")) == n, 60, run.text)
+            os.kill(next(w["pid"] for w in workers_of(run) if w["host"] == name), signal.SIGSEGV)
+        wait_until(lambda: alerts(case, "host_faulty"), 60, run.text)
+        run.stop_after(1)
+    assert alerts(case, "host_faulty")[0]["hosts"] == [name] and "--on-event" not in run.text()
+    assert not (case.folder / "ran").exists() and run.summary()["steps_lost"] == 0
+
+
+def each_host_tries_the_bucket(case):
+    (case.folder / "slow.py").write_text("import time; time.sleep(600)")
+    sets = [f"checkpoint.dir={s3.URL}", "train.device=cpu"]
+    options = ["--nodes=2", "--min-nodes=1", "--listen=tcp:127.0.0.1:0", *RECORD]
+    with s3.serve(case.folder) as store:
+        env = store.environment
+        writer = ["env", "-C", case.folder, *(f"{name}={value}" for name, value in env.items())]
+        reader = [*writer, f"AWS_ACCESS_KEY_ID={s3.READER}"]
+        run = launching.start(case, "run", ["slow.py"], 2, sets=sets, options=options, env=env)
+        with agents_of(run) as join:
+            join("n1", writer)
+            join("n2", reader)
+            assert run.wait().status == 2, run.text()
+        assert re.search("host 'n2' cannot use the bucket.*403", run.text()), run.text()
+
+        sets = [*ENDLESS, *launching.PATIENT, f"checkpoint.dir={s3.URL}2"]
+        run = case.start("late", sets=sets, arguments=options, env=env)
+        with agents_of(run) as join:
+            join("n1", writer)
+            run.wait_step(1)
+            join("n2", reader)
+            wait_until(lambda: alerts(case, "checkpoint_failed"), 60, run.text)
+            run.stop_after(1)
+        assert alerts(case, "checkpoint_failed")[0]["hosts"] == ["n2"]
+        assert not [key for key in store.keys("run2") if "probe" in key]
+
+
+def a_damaged_checkpoint_is_not_sent_to_other_hosts(case):
+    options, env = two_hosts(case)
+    sets = [*ENDLESS, *launching.PATIENT, "checkpoint.every=5"]
+    run = case.train(sets=[*sets, "train.steps=10"])
+    path = min(max(run.folder.glob("checkpoints/inc-*")).glob("weights*.bin"))
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+    run = case.train(sets=[*sets, "train.steps=12"], arguments=options, env=env)
+    assert [each["step"] for each in events(run, "resumed")] == [5], run.text()
+    assert "is damaged" in run.text() and not run.summary()["failures"], run.text()
 
 
 def a_faulty_node_is_drained_and_used_again_after_its_repair(case):
@@ -202,6 +302,11 @@ if __name__ == "__main__":
         keys_that_are_renewed_cost_no_checkpoint,
         the_chat_example_posts_and_a_command_that_hangs_is_killed,
         the_report_and_the_metrics_follow_a_living_run,
+        a_hang_records_the_stacks_of_all_workers,
+        stacks_show_the_script_that_hangs_first,
+        a_host_name_with_shell_characters_stays_text,
+        each_host_tries_the_bucket,
+        a_damaged_checkpoint_is_not_sent_to_other_hosts,
         a_faulty_node_is_drained_and_used_again_after_its_repair,
         hosts_that_share_nothing_get_the_script_and_its_variables,
         pods_get_the_script_and_its_secrets,

@@ -2,10 +2,12 @@
 """What a run needs when nobody watches it. unattended_soak.py has the longer cases."""
 
 import json
+import re
 import subprocess
 
-from harness import HANG_SECONDS, SOURCE, main
+from harness import ENDLESS, HANG_SECONDS, SOURCE, main
 from python_test import PACKAGE, PYTHON, needs_python
+from scaling_test import teson
 
 RECORD = ["--on-event", "cat >>alerts"]
 
@@ -14,6 +16,10 @@ def alerts(case, event):
     path = case.folder / "alerts"
     lines = path.read_text().splitlines() if path.exists() else []
     return [each for each in map(json.loads, lines) if each["event"] == event]
+
+
+def stack_groups(text):
+    return dict(re.findall(r"^(ranks? .*):\n((?:  .*\n)+)", text, re.MULTILINE))
 
 
 def check_cloud(case, name):
@@ -46,9 +52,26 @@ def events_reach_a_failing_command_as_text(case):
         assert "--env" in said and "hidden" not in said, said
 
 
+def taking_stacks_changes_no_bit(case):
+    run = case.start(sets=ENDLESS)
+    run.wait_step(2)
+    for _ in range(3):
+        groups = stack_groups(text := teson("stacks", run.folder))
+        assert list(groups) in (["rank 0", "rank 1"], ["ranks 0-1"]), text
+        assert "0x" not in text and text in (run.folder / "logs/stacks.txt").read_text()
+    assert "teson::" in (run.folder / "logs/stacks.txt").read_text()
+    assert not run.stop_after(1).summary()["failures"], run.text()
+    case.assert_same_bits(run, [])
+    assert "has ended" in teson("stacks", run.folder, status=1)
+
+
 def throttled_and_damaged_requests_are_repeated(case):
     check_cloud(case, "faults")
 
 
 if __name__ == "__main__":
-    main(events_reach_a_failing_command_as_text, throttled_and_damaged_requests_are_repeated)
+    main(
+        events_reach_a_failing_command_as_text,
+        taking_stacks_changes_no_bit,
+        throttled_and_damaged_requests_are_repeated,
+    )

@@ -101,8 +101,7 @@ SCRIPT_BUGS = {
     "a follower goes on with another leader's log": [
         ("teson/train/script/catch_up.cpp", "if (place_ && (", "if (false && (")],
     "the ranks of a replica do not agree on a reduction": [
-        ("teson/train/script/script_step.cpp", "replica_.group().agree(reducer_->reduce(",
-         "(reducer_->reduce(")],
+        ("teson/train/script/script_step.cpp", "replica_.group().agree(reduce())", "reduce()")],
     "a worker from a checkpoint of the running step is no learner": [
         ("teson/train/script/script_replica.cpp", "state_.chain = mix({state_.chain});", "")],
     "the values of an interrupted step are forgotten": [

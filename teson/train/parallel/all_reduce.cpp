@@ -81,8 +81,23 @@ Result<void> DeviceAllReduce::finish() {
     TESON_TRY_VOID(
         run_round(begin, std::min(begin + round_elements_, job_.sum.size()), /*waits=*/true));
   }
+  staged_.clear();
   if (!column_.transport) return {};
   return confirm_delivery(*column_.communicator, *column_.transport);
+}
+
+std::vector<float*> DeviceAllReduce::stage_parts(std::size_t begin, std::size_t end) {
+  std::vector<float*> parts;
+  for (float* const part : job_.parts)
+    parts.push_back(part + begin);
+  staged_.resize(job_.offloaded.size());
+  for (std::size_t i = 0; i < staged_.size(); ++i) {
+    if (!job_.offloaded[i]) continue;
+    if (!staged_[i]) staged_[i] = arrays_.allocate(std::min(round_elements_, job_.sum.size()));
+    arrays_.write({parts[i], end - begin}, staged_[i].get());
+    parts[i] = staged_[i].get();
+  }
+  return parts;
 }
 
 // Rank r adds the r-th slice of the elements, and sends its sum to all.
@@ -94,13 +109,14 @@ Result<void> DeviceAllReduce::run_round(std::size_t begin, std::size_t end, bool
       column_.transport ? profile::current() : nullptr);
   const std::size_t unit = job_.held.size() * slice_alignment;
   const std::size_t slice_elements = (end - begin + unit - 1) / unit * slice_alignment;
-  const auto slice = [&](float* array, int rank) {
+  const std::vector<float*> parts = stage_parts(begin, end);
+  const auto slice = [&](float* round, int rank) {
     const std::size_t first =
         std::min(begin + static_cast<std::size_t>(rank) * slice_elements, end);
-    return std::span(array + first, std::min(slice_elements, end - first));
+    return std::span(round + (first - begin), std::min(slice_elements, end - first));
   };
   const int own = column_.communicator->rank();
-  const std::span<float> sum = slice(job_.sum.data(), own);
+  const std::span<float> sum = slice(job_.sum.data() + begin, own);
   Exchange scatter{.name = "teson::all_reduce"}, gather = scatter;
   Terms terms;
   for (int rank = 0; rank < column_.communicator->size(); ++rank) {
@@ -109,16 +125,16 @@ Result<void> DeviceAllReduce::run_round(std::size_t begin, std::size_t end, bool
       const auto term = job_.scratch.subspan(terms.size() * slice_elements, sum.size());
       terms[nodes[i]] = term.data();
       if (rank == own) {
-        arrays_.copy(slice(job_.parts[i], own), term.data());
+        arrays_.copy(slice(parts[i], own), term.data());
       } else {
         scatter.receive(term, rank);
       }
     }
     if (rank == own) continue;
-    for (float* const part : job_.parts)
+    for (float* const part : parts)
       scatter.send(slice(part, rank), rank);
     gather.send(sum, rank);
-    gather.receive(slice(job_.sum.data(), rank), rank);
+    gather.receive(slice(job_.sum.data() + begin, rank), rank);
   }
   const auto run = [&](const Exchange& exchange) -> Result<void> {
     if (!column_.transport) return {};

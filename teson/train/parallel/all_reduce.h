@@ -20,17 +20,19 @@ struct AllReduce {
   int lanes = 0;                            ///< leaves of the tree
   std::vector<std::vector<TreeNode>> held;  ///< by rank, disjoint
   std::vector<float*> parts;                ///< the values of this rank's nodes
-  std::span<float> sum;
+  std::span<float> sum;                     ///< may be one of the parts
   std::span<float> scratch;
   /// The elements from here on are never released early.
   std::size_t late = std::numeric_limits<std::size_t>::max();
   std::function<void()> on_progress = [] {};
   /// Is told when release() or drain() starts and stops waiting for peers.
   std::function<void(bool)> on_waiting = [](bool) {};
+  /// Which parts are in host memory, if any. Then only finish() may be called.
+  std::vector<bool> offloaded{};
 };
 
-/// Adds all ranks' parts along the lane tree, with the bits of Communicator::reduce_parts. The
-/// parts are only read, so they can be reduced again after a failure, which leaves `sum` undefined.
+/// Adds all ranks' parts along the lane tree, with the bits of Communicator::reduce_parts. It
+/// writes only `sum`, which a failure leaves undefined. Other parts can then be reduced again.
 /// Its segments are rounds, each as large as the scratch buffer allows.
 class DeviceAllReduce final : public Reduction {
  public:
@@ -51,6 +53,8 @@ class DeviceAllReduce final : public Reduction {
  private:
   Result<void> meet();
   void enqueue_released();
+  /// Where each part has its elements from `begin` on, in device memory.
+  std::vector<float*> stage_parts(std::size_t begin, std::size_t end);
   Result<void> run_round(std::size_t begin, std::size_t end, bool waits);
 
   const Column& column_;
@@ -59,6 +63,7 @@ class DeviceAllReduce final : public Reduction {
   SideStream* stream_;
   std::size_t round_elements_ = 0;
   std::vector<std::size_t> cuts_;
+  std::vector<Array> staged_;                ///< a round of each offloaded part
   std::size_t released_ = 0, enqueued_ = 0;  ///< rounds
   bool has_met_ = false;
   Result<void> outcome_;  ///< so far

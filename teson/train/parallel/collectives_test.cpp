@@ -135,7 +135,8 @@ class DeviceCollectives : public testing::Test {
  protected:
   // Four replicas with 3, 0, 4 and 1 of eight lanes. Returns what each has found.
   std::vector<Result<Floats>> all_reduce_with(
-      std::size_t length, const std::function<Result<void>(int rank, const Exchange&)>& watch) {
+      std::size_t length, const std::function<Result<void>(int rank, const Exchange&)>& watch,
+      bool in_place = false) {
     comm::test::TestGroup group(4);
     auto communicators = group.connect(1);
     std::vector<Result<Floats>> sums(4);
@@ -149,6 +150,11 @@ class DeviceCollectives : public testing::Test {
       for (const auto [level, index] : job.held[rank])
         job.parts.push_back(
             parts.emplace_back(lanes_sum(index << level, 1 << level, length)).data());
+      if (in_place && !parts.empty()) {
+        std::ranges::copy(parts.back(), job.parts.back() = sum.data());
+        job.offloaded.assign(parts.size(), true);
+        job.offloaded.back() = false;
+      }
       const std::vector<Floats> before = parts;
       sums[rank] = DeviceAllReduce(column, *arrays_, job).finish().map([&] { return sum; });
       EXPECT_EQ(parts, before);
@@ -261,6 +267,11 @@ TEST_F(DeviceCollectives, an_all_reduce_follows_the_lane_tree_for_any_deal) {
     for (const auto& sum : all_reduce_with(length, [](int, auto&) { return Result<void>(); }))
       EXPECT_TRUE(same_bits(sum.value(), lanes_sum(0, 8, length)));
   }
+}
+
+TEST_F(DeviceCollectives, an_all_reduce_may_overwrite_one_part_and_stage_the_others) {
+  for (const auto& sum : all_reduce_with(1000, [](int, auto&) { return Result<void>(); }, true))
+    EXPECT_TRUE(same_bits(sum.value(), lanes_sum(0, 8, 1000)));
 }
 
 TEST_F(DeviceCollectives, nobody_trusts_a_sum_if_one_rank_aborted_its_last_transfer) {

@@ -21,6 +21,7 @@ class ShardExchange {
   /// that is queued now. The memory stays untouched until `wait` has returned.
   Result<void> start(std::vector<Exchange> on_host, const std::vector<Exchange>& on_device);
   Result<void> wait();
+  bool stages_through_host() const { return device_ && !device_->is_asynchronous(); }
 
  private:
   std::unique_ptr<Transport> sockets_, device_;

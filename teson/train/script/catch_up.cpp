@@ -205,10 +205,7 @@ Result<Values> CatchUp::replay() {
   }
   TESON_TRY_VOID(expect_claims(round, logged.claims, replica_.state().step));
   if (round.kind != Round::Kind::step) return std::move(logged.values);
-  Arrays& arrays = replica_.arrays();
-  const Array copy = arrays.on_device() ? arrays.allocate(round.elements) : Array();
-  if (copy) arrays.write({record.memory.get(), round.elements}, copy.get());
-  TESON_TRY_VOID(replica_.take_gradient(copy ? copy.get() : record.memory.get(), logged.values));
+  TESON_TRY_VOID(replica_.take_gradient(step_.adopt_sum(record.memory.get()), logged.values));
   counters() = record.head.counters;
   if (!logged.gradient.empty())
     TESON_TRY_VOID(expect_same(step_.sample_gradient(), logged.gradient));

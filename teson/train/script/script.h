@@ -72,7 +72,8 @@ class Script {
 
   /// Returns the item's value. It changes no state, and may be asked for the same item again.
   virtual Result<std::string> compute(const Item& item) = 0;
-  /// Takes a committed gradient, which is valid only during the call.
+  /// Takes a committed gradient, which is valid only during the call. On a device it is intact
+  /// when the round ends, and from then on the script may use its memory until the next step.
   virtual Result<StepFigures> take_gradient(const float* sum, const Values& values) = 0;
   /// A digest of each object's tensors: all of them, or a part as for Participant::digest.
   virtual Result<Claims> digests(bool whole) = 0;

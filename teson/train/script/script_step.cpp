@@ -1,6 +1,7 @@
 #include "teson/train/script/script_step.h"
 
 #include <algorithm>
+#include <bit>
 #include <utility>
 
 #include <fmt/format.h>
@@ -29,6 +30,11 @@ Result<void> ScriptStep::begin_epoch() {
     own_values_.clear();
   }
   is_dealt_ = false;
+  const auto& transport = holders_.column().transport;
+  if (transport && !transport->is_asynchronous() && !std::exchange(has_told_of_staging_, true) &&
+      holders_.leads() && replica_.group().leads())
+    membership_.announce(
+        "all-reduces through host memory, which is much slower than NCCL (docs/gpu.md)");
   for (int rank = 0; rank < holders_.ranks().size(); ++rank) {
     if (holders_.joined_at(rank) == replica_.state().step)
       voter_.state_copied(replica_.state().step);
@@ -36,10 +42,27 @@ Result<void> ScriptStep::begin_epoch() {
   return auditor_.begin_epoch(holders_.ranks(), holders_.epoch(), /*is_last=*/false);
 }
 
+void ScriptStep::prepare_buffers() {
+  gradients_.reshape(replica_.buffer().elements(), replica_.waves());
+  if (!replica_.arrays().on_device()) return;
+  const int replicas = replica_.config().cluster.replicas;
+  const auto share = static_cast<std::size_t>((replica_.waves() + replicas - 1) / replicas);
+  gradients_.reserve(static_cast<std::size_t>(std::bit_width(share)));
+}
+
+const float* ScriptStep::adopt_sum(const float* leaders) {
+  prepare_buffers();
+  if (!replica_.arrays().on_device()) return leaders;
+  float* const sum = gradients_.begin_lane();
+  replica_.arrays().write({leaders, replica_.round().elements}, sum);
+  gradients_.finish_lane(0);
+  return sum;
+}
+
 void ScriptStep::begin() {
   began_ = now();
   const std::size_t elements = replica_.round().elements;
-  gradients_.reshape(replica_.buffer().elements(), replica_.waves());
+  prepare_buffers();
   own_values_.clear();
   if (std::exchange(elements_, elements) == elements) return;
   reducer_.emplace(replica_, membership_,
@@ -64,7 +87,8 @@ Result<quorum::Outcome> ScriptStep::commit() {
   quorum::EpochRecord& epoch = holders_.epoch();
   const std::int64_t step = replica_.state().step + 1;
   deal_waves();
-  TESON_TRY_VOID(audit_if_due(/*is_last=*/false));
+  if (std::exchange(are_lanes_overwritten_, false)) gradients_.clear();
+  TESON_TRY_VOID(auditor_.audit_if_due(holders_.ranks(), epoch, /*is_last=*/false));
   TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
   const auto waves = quorum::lanes_by_member(epoch, step);
   const Instant began = now();
@@ -73,7 +97,7 @@ Result<quorum::Outcome> ScriptStep::commit() {
 
   replica_.set_in_script(false);
   options_.inject(step, job::FaultPhase::reduce);
-  TESON_TRY_VOID(replica_.group().agree(reducer_->reduce(holders_.column(), epoch, gradients_)));
+  TESON_TRY_VOID(replica_.group().agree(reduce()));
   TESON_TRY(auto all, gather_items(replica_.group(), holders_.ranks(), own_values_,
                                    [this] { membership_.add_progress(); }));
   TESON_TRY(values_, in_order(std::move(all), replica_.round().items.size()));
@@ -88,6 +112,15 @@ Result<quorum::Outcome> ScriptStep::commit() {
                       .audit = wants_to_leave && wants_to_leave(epoch),
                       .compute_time = compute_time,
                       .apply_time = {}});
+}
+
+Result<void> ScriptStep::reduce() {
+  if (!replica_.arrays().on_device())
+    return reducer_->reduce(holders_.column(), holders_.epoch(), gradients_);
+  // A replica that has died in its pass costs the others no lane. Shards compute theirs together.
+  TESON_TRY_VOID(replica_.group().agree(holders_.ranks().barrier().wait()));
+  are_lanes_overwritten_ = true;
+  return reducer_->reduce_in_place(holders_.column(), holders_.epoch(), gradients_);
 }
 
 Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
@@ -144,7 +177,7 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
   committed_ = committed;
   options_.inject(outcome.step, job::FaultPhase::apply);
   TESON_TRY(const StepFigures figures, replica_.take_gradient(reducer_->sum(), values_));
-  gradients_.clear();
+  if (!replica_.arrays().on_device()) gradients_.clear();
   state.updates = ++state.step;
   state.chain = quorum::chain_next(state.chain, outcome);
   state.tokens += figures.tokens;
@@ -171,12 +204,12 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
 }
 
 Result<void> ScriptStep::audit_if_due(bool is_last) {
+  if (replica_.arrays().on_device() && !is_last && !voter_.is_audit_requested()) return {};
   return auditor_.audit_if_due(holders_.ranks(), holders_.epoch(), is_last);
 }
 
 Result<Claims> ScriptStep::sample_gradient() {
   if (replica_.config().cluster.audit_cost <= 0) return {};
-  gradients_.reshape(replica_.buffer().elements(), replica_.waves());
   const auto digest = replica_.recompute(0, gradients_.begin_lane(),
                                          options_.miscomputes(replica_.state().step), {});
   gradients_.drop_lane();

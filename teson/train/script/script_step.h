@@ -17,6 +17,9 @@ namespace teson::train {
 ///
 /// An item can be computed only while the script is in its round. So audits take place before a
 /// step's lanes and after its vote, not after its update.
+///
+/// On a device it reserves the gradient buffers of a job that has all its replicas, and never takes
+/// more. The all-reduce runs in place, and what else would need a buffer offloads one to the host.
 class ScriptStep {
  public:
   ScriptStep(ScriptReplica& replica, Membership& membership, const TrainerOptions& options,
@@ -35,7 +38,10 @@ class ScriptStep {
   /// That gradient, until the next audit or step.
   const float* sum() const { return reducer_->sum(); }
   bool has_diverged() const { return has_diverged_; }  ///< the step that was applied last
+  /// After the vote. On a device, an audit that can wait precedes the next step's lanes instead.
   Result<void> audit_if_due(bool is_last);
+  /// For a follower: takes the leader's sum from host memory, and returns it as `sum` would.
+  const float* adopt_sum(const float* leaders);
   /// A collective of the replica only, after a step: computes one of its waves as an audit does,
   /// and claims this rank's gradient. Without audits, gradients need not be repeatable.
   Result<Claims> sample_gradient();
@@ -44,7 +50,9 @@ class ScriptStep {
   Result<void> compare_last_states();
 
  private:
+  void prepare_buffers();
   void deal_waves();
+  Result<void> reduce();
   Result<void> compute_waves(const std::vector<int>& waves);
   job::LedgerLine ledger_of(const std::vector<std::vector<int>>& waves) const;
 
@@ -58,6 +66,8 @@ class ScriptStep {
   Voter voter_;
   Auditor auditor_;
   bool is_dealt_ = false;  ///< in this epoch
+  bool are_lanes_overwritten_ = false;
+  bool has_told_of_staging_ = false;
 
   ItemValues own_values_;
   Values values_;  ///< of the last attempt that came as far as the vote, as is the ledger

@@ -72,6 +72,27 @@ Result<void> GradientReducer::reduce(const Column& column, const quorum::EpochRe
   });
 }
 
+Result<void> GradientReducer::reduce_in_place(const Column& column,
+                                              const quorum::EpochRecord& epoch,
+                                              LaneGradients& gradients) {
+  Held held = quorum::nodes_by_member(epoch, step());
+  TESON_CHECK(gradients.nodes() == held[static_cast<std::size_t>(column.communicator->rank())]);
+  const std::vector<float*> own = gradients.parts();
+  const std::vector<bool> offloaded = gradients.offloaded();
+  return attempt([&]() -> Result<void> {
+    if (own.empty()) {
+      sum_ = gradients.begin_lane();
+      gradients.finish_lane(0);
+    } else {
+      sum_ = *(own.begin() + (std::ranges::find(offloaded, false) - offloaded.begin()));
+    }
+    reduction_ = on_device(column, epoch, std::move(held), own, offloaded);
+    if (reduction_) TESON_TRY_VOID(reduction_->finish());
+    digest_ = digest_of(replica_.arrays(), {sum_, options_.elements});
+    return {};
+  });
+}
+
 void GradientReducer::start(const Column& column, const quorum::EpochRecord& epoch, Held held,
                             const std::vector<float*>& own) {
   const bool is_here = held.size() == 1 && own.size() == 1;
@@ -104,8 +125,9 @@ std::unique_ptr<Reduction> GradientReducer::on_host(const Column& column,
 
 std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column,
                                                       const quorum::EpochRecord& epoch, Held held,
-                                                      const std::vector<float*>& own) {
-  if (sum_ != buffer_.get()) return nullptr;
+                                                      const std::vector<float*>& own,
+                                                      std::vector<bool> offloaded) {
+  if (held.size() == 1 && own.size() == 1) return nullptr;
   const auto scratch_elements =
       static_cast<std::size_t>(plan::receive_elements(options_.model_elements));
   if (!scratch_) scratch_ = replica_.arrays().allocate(scratch_elements);
@@ -116,7 +138,8 @@ std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column,
                 .scratch = {scratch_.get(), scratch_elements},
                 .late = options_.late,
                 .on_progress = [this] { membership_.add_progress(); },
-                .on_waiting = [this](bool is_waiting) { set_waiting(is_waiting); }};
+                .on_waiting = [this](bool is_waiting) { set_waiting(is_waiting); },
+                .offloaded = std::move(offloaded)};
   return std::make_unique<DeviceAllReduce>(column, replica_.arrays(), std::move(job),
                                            stream_.get());
 }

@@ -50,6 +50,10 @@ class GradientReducer {
   /// A collective of the column. `gradients` hold this replica's waves, and stay as they are.
   Result<void> reduce(const Column& column, const quorum::EpochRecord& epoch,
                       const LaneGradients& gradients);
+  /// The same on a device, without memory for the sum: it overwrites one of `gradients`. Whatever
+  /// the outcome, their lanes are lost, and they must be cleared before the next attempt.
+  Result<void> reduce_in_place(const Column& column, const quorum::EpochRecord& epoch,
+                               LaneGradients& gradients);
 
   /// A GradientBuffer, valid from the end of reduce() until the next wave. With one replica it lies
   /// in `gradients`.
@@ -65,7 +69,8 @@ class GradientReducer {
   std::unique_ptr<Reduction> on_host(const Column& column, const quorum::EpochRecord& epoch,
                                      Held held, const std::vector<float*>& own);
   std::unique_ptr<Reduction> on_device(const Column& column, const quorum::EpochRecord& epoch,
-                                       Held held, const std::vector<float*>& own);
+                                       Held held, const std::vector<float*>& own,
+                                       std::vector<bool> offloaded = {});
   bool can_overlap(const Column& column, const quorum::EpochRecord& epoch) const;
   void set_waiting(bool is_waiting);
   std::int64_t step() const { return replica_.state().step + 1; }

@@ -2,7 +2,7 @@
 
 #include <cstddef>
 #include <map>
-#include <utility>
+#include <optional>
 #include <vector>
 
 #include "teson/base/lane_tree.h"
@@ -20,6 +20,10 @@ class LaneGradients {
   /// tree.
   LaneGradients(Arrays& arrays, std::size_t elements, int lanes);
 
+  /// Allocates so many buffers, and takes no others until free(). A lane that needs one more then
+  /// offloads a held node to host memory. The lane that was finished last always has its buffer.
+  void reserve(std::size_t buffers);
+
   /// A buffer for the next lane's gradient, with undefined contents. Valid until finish_lane or
   /// drop_lane.
   float* begin_lane();
@@ -28,7 +32,7 @@ class LaneGradients {
   void merge_early(int lane, std::size_t begin, std::size_t end);
   /// The buffer of begin_lane now holds the whole gradient of `lane`.
   void finish_lane(int lane);
-  /// Forgets the lane that was begun. The sums that are held are as they were before it.
+  /// Forgets the lane that was begun. The sums that are held are as and where they were.
   void drop_lane();
 
   bool holds(int lane) const;
@@ -36,6 +40,8 @@ class LaneGradients {
   std::vector<TreeNode> nodes() const;
   /// Their buffers, in the same order. Valid until the next call that is not const.
   std::vector<float*> parts() const;
+  /// Which of these are offloaded.
+  std::vector<bool> offloaded() const;
   /// What parts() will be after finish_lane(lane).
   std::vector<float*> parts_after(int lane) const;
   /// Forgets all nodes: the step is over.
@@ -46,6 +52,11 @@ class LaneGradients {
   void reshape(std::size_t elements, int lanes);
 
  private:
+  struct Held {
+    TreeNode node;
+    Array values;
+    bool is_offloaded = false;
+  };
   /// What a lane turns into when it is finished.
   struct Merge {
     TreeNode node;
@@ -53,14 +64,17 @@ class LaneGradients {
   };
   Merge merge_of(int lane) const;
   void add_siblings(const Merge& merge, std::size_t begin, std::size_t end);
+  void offload_one();
 
   Arrays& arrays_;
   std::size_t elements_;
   int lanes_;
-  std::map<int, std::pair<TreeNode, Array>> nodes_;  // by first lane
+  std::map<int, Held> nodes_;  // by first lane
   Array open_;
   std::size_t merged_begin_ = 0, merged_end_ = 0;  // of open_, by merge_early
   std::vector<Array> spare_;
+  std::size_t reserved_ = 0;
+  std::optional<int> displaced_;  // the node whose buffer open_ is
 };
 
 }  // namespace teson::train

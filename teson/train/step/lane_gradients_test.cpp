@@ -40,6 +40,20 @@ class LaneGradientsTest : public testing::Test {
   const std::unique_ptr<Arrays> arrays_ = host_arrays(test::serial_kernels());
 };
 
+TEST_F(LaneGradientsTest, a_dropped_lane_gives_a_reserved_buffer_back_to_the_node_that_had_it) {
+  LaneGradients gradients(*arrays_, elements, 8);
+  gradients.reserve(1);
+  compute(gradients, 0);
+  float* const only = gradients.parts()[0];
+  compute(gradients, 5);
+  ASSERT_EQ(gradients.begin_lane(), only);
+  std::fill_n(only, elements, 0.0F);
+  gradients.drop_lane();
+  EXPECT_EQ(gradients.offloaded(), std::vector({true, false}));
+  EXPECT_EQ(gradients.parts()[0][3], value_of(0, 3));
+  EXPECT_EQ(only[3], value_of(5, 3));
+}
+
 TEST_F(LaneGradientsTest, any_order_of_lanes_gives_the_bits_of_the_tree) {
   for (int lanes = 1; lanes <= 13; ++lanes) {
     int width = 1;
@@ -53,6 +67,7 @@ TEST_F(LaneGradientsTest, any_order_of_lanes_gives_the_bits_of_the_tree) {
       for (std::size_t i = order.size(); i > 1; --i)
         std::swap(order[i - 1], order[random.below(i)]);
       LaneGradients gradients(*arrays_, elements, lanes);
+      gradients.reserve(seed % 3);
       for (const int lane : order)
         compute(gradients, lane);
       ASSERT_EQ(gradients.nodes(), std::vector{root_of(lanes)});

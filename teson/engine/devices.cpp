@@ -161,7 +161,7 @@ std::vector<std::string> describe_devices() {
   return lines;
 }
 
-Result<c10::Device> take_device(const job::TrainSection& settings) {
+Result<c10::Device> claim_device(const job::TrainSection& settings) {
   if (settings.device != job::DeviceKind::cuda) return c10::Device(c10::kCPU);
   TESON_TRY(const Accelerators found, find_accelerators());
   if (found.count == 0) {
@@ -170,14 +170,20 @@ Result<c10::Device> take_device(const job::TrainSection& settings) {
   }
   // On ROCm this setting is not needed for determinism, and only shrinks the workspace.
   if (at::detail::getCUDAHooks().hasROCM()) ::unsetenv("CUBLAS_WORKSPACE_CONFIG");
+  static const int number = choose_accelerator(found);
+  const c10::Device device(found.type, static_cast<c10::DeviceIndex>(number));
+  c10::impl::VirtualGuardImpl(found.type).setDevice(device);
+  return device;
+}
+
+Result<c10::Device> take_device(const job::TrainSection& settings) {
+  TESON_TRY(const c10::Device device, claim_device(settings));
+  if (device.is_cpu()) return device;
   auto& context = at::globalContext();
   context.setDeterministicAlgorithms(true, /*warn_only=*/false);
   context.setDeterministicFillUninitializedMemory(false);  // only costs time: nobody reads it
   context.setAllowTF32CuBLAS(false);
   context.setAllowTF32CuDNN(false);
-  static const int number = choose_accelerator(found);
-  const c10::Device device(found.type, static_cast<c10::DeviceIndex>(number));
-  c10::impl::VirtualGuardImpl(found.type).setDevice(device);
   return device;
 }
 

@@ -18,13 +18,14 @@ namespace teson::engine {
 std::vector<std::string> describe_devices();
 
 /// Where this process is to compute. train.device = "cuda" takes the GPU that the fewest processes
-/// of this machine's runs have, and keeps it until the process ends. From then on libtorch takes
-/// kernels that always give the same bits, and refuses an operator that has none by its name.
-/// `invalid` if there is no GPU.
+/// of this machine's runs have, and keeps it until the process ends. `invalid` if there is no GPU.
 ///
 /// Ties go to the worker's rank (TESON_WORKER_RANK), so equal local ranks get equal GPUs.
 /// TESON_DEVICE_PLUGIN names a library whose `teson_open_device()` registers a PrivateUse1 backend
 /// to take the place of GPUs.
+Result<c10::Device> claim_device(const job::TrainSection& settings);
+/// The same. On a GPU, libtorch from then on uses no TF32, takes kernels that always give the same
+/// bits, and refuses an operator that has none by its name.
 Result<c10::Device> take_device(const job::TrainSection& settings);
 
 /// Of `count` things that processes share, the number of the one that the fewest have. This process

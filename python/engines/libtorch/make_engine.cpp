@@ -34,7 +34,7 @@ Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
 Result<ScriptDevice> open_script_device(const job::Config& config) {
   // The size of the model is not known yet; this one has the largest workspace.
   constexpr std::int64_t elements = std::int64_t{1} << 30;
-  TESON_TRY(const c10::Device device, engine::take_device(config.train));
+  TESON_TRY(const c10::Device device, engine::claim_device(config.train));
   // A script needs only sums and digests, which have the same bits unfused.
   const auto fused = engine::ArrayKernels::load(device);
   if (fused) return ScriptDevice{device.str(), engine::device_arrays(device, elements, *fused)};

@@ -61,8 +61,12 @@ def load_state(kept: Any, state: Any) -> None:
         kept.load_state_dict(state)
     if isinstance(kept, torch.optim.Optimizer) and "state" in state:
         # load_state_dict has rounded fp32 state to the dtype of a bf16 parameter.
-        parameters = _parameters_of(kept)
-        kept.state.update({parameters[i]: s for i, s in state["state"].items() if i in parameters})
+        for index, parameter in _parameters_of(kept).items():
+            saved, live = state["state"].get(index), kept.state.get(parameter)
+            if isinstance(saved, dict) and live:  # bitsandbytes saves under other keys.
+                live.update({key: saved[key] for key in saved.keys() & live.keys()})
+            elif saved is not None:
+                kept.state[parameter] = saved
 
 
 def _parameters_of(optimizer: torch.optim.Optimizer) -> dict[Any, torch.Tensor]:

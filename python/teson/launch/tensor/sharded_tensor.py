@@ -309,6 +309,12 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
             )
         func(local, *args[1:], **kwargs)
         result = args[0]
+    elif len(owners) == 1 and not is_random and (small := _side_results(func, written)):
+        owner = owners.pop()
+        result = _run_on(owner, func, args, kwargs, sharded)
+        copies = [ShardedTensor.of(group, owner, each, each.device, each.clone()) for each in small]
+        for each, copy, data in zip(small, copies, _bytes_of(copies)):
+            each.copy_(copy.within(data))
     elif len(owners) > 1 or is_random or len(targets) < len(written):
         result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
     elif written and len(func._schema.returns) <= 1:
@@ -328,6 +334,16 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
     for target in targets:
         target.backing.version += 1
     return result
+
+
+def _side_results(func: Any, written: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns the ordinary tensors that an update of larger sharded ones also writes, such as a
+    scaler's flag or an 8-bit optimizer's scales. The owner sends these instead of the operands."""
+    targets = _sharded(written)
+    if not targets or func._schema.returns or not targets[0].backing.group.in_lockstep:
+        return []
+    others = [each for each in written if not isinstance(each, ShardedTensor)]
+    return others if all(0 < each.nbytes < targets[0].nbytes for each in others) else []
 
 
 def _compute_sliced(

@@ -7,8 +7,9 @@ ARG BASE=debian:13-slim
 FROM $BASE
 USER root
 # Without the verbs libraries NCCL falls back to TCP. With kubectl, which Ubuntu lacks, a run has pods replaced whose machines do not answer.
+# Triton, which TRL and torch.compile use on GPUs, needs a C compiler, Python's headers and a home that any user can write to.
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends ca-certificates ibverbs-providers libibverbs1 librdmacm1 python3-venv && \
+    apt-get install -y --no-install-recommends ca-certificates gcc ibverbs-providers libc6-dev libibverbs1 librdmacm1 python3-dev python3-venv && \
     { apt-get install -y --no-install-recommends kubernetes-client || echo "this image has no kubectl"; } && \
     rm -rf /var/lib/apt/lists/*
 COPY . /opt/teson
@@ -21,4 +22,5 @@ RUN cd /opt/teson && export PIP_NO_CACHE_DIR=1 && ./get-torch $PYTHON && \
 ENV TESON_PYTHON=$PYTHON
 # GKE mounts the NVIDIA driver under /usr/local/nvidia.
 ENV PATH=/opt/teson/bin:/usr/local/nvidia/bin:$PATH LD_LIBRARY_PATH=/usr/local/nvidia/lib64${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
+ENV HOME=/tmp USER=teson
 USER 1000

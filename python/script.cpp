@@ -14,6 +14,7 @@
 #include "python/engines/make_engine.h"
 #include "python/engines/transfers.h"
 #include "teson/base/hash.h"
+#include "teson/job/resources.h"
 #include "teson/worker/script_rank.h"
 
 /// train::Script. Each function gives its text or bytes to teson_script_answer. One that fails
@@ -130,6 +131,12 @@ TESON_EXPORT const char* teson_script_open_device() {
   if (const teson::train::Group& group = self.rank.group(); group.size() > 1) {
     self.exchange = self.or_exit(
         [&] { return teson::train::ShardExchange::connect(group, *self.device.arrays); });
+    if (self.exchange->stages_through_host() && group.leads()) {
+      self.rank.print({.place = {},
+                       .is_error = true,
+                       .text = "teson: the shards exchange tensors through host memory, which is "
+                               "much slower than NCCL (docs/gpu.md)"});
+    }
   }
   return self.device.name.c_str();
 }
@@ -244,6 +251,10 @@ TESON_EXPORT void teson_script_print(const std::uint64_t* place, bool is_error, 
 
 TESON_EXPORT void teson_script_validation_loss(double loss) {
   script().rank.report_validation_loss(loss);
+}
+
+TESON_EXPORT std::int64_t teson_script_host_memory() {
+  return teson::job::usable_memory();
 }
 
 TESON_EXPORT std::uint64_t teson_hash(const char* bytes, std::size_t size) {

@@ -22,6 +22,7 @@ struct LaunchArguments : SessionArguments {
   int lanes = 1;
   bool is_module = false;
   bool check = false;
+  bool is_nondeterministic = false;
 };
 
 Result<void> check_command(const std::vector<std::string>& command, bool is_module) {
@@ -61,6 +62,10 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
     arguments.overrides.push_back(fmt::format("cluster.shards={}", *arguments.shards));
   if (const auto degree = arguments.expert_parallel)
     arguments.overrides.push_back(fmt::format("cluster.expert_parallel={}", *degree));
+  if (arguments.is_nondeterministic) {
+    arguments.overrides.emplace_back("script.options=[\"deterministic=false\"]");
+    arguments.overrides.emplace_back("cluster.audit_cost=0");
+  }
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
@@ -124,6 +129,10 @@ void add_launch(CLI::App& app, int& status) {
                  "Run the first steps (--steps, default 8) twice, once with a restart, and compare "
                  "the results")
       ->excludes("--nodes", "--hosts", "--on", "--dry-run", "--rewind", "--time");
+  command
+      ->add_flag("--no-deterministic", arguments->is_nondeterministic,
+                 "Allow any kernel. No step is lost, but audits and repeatable bits are off")
+      ->excludes("--check");
   command->callback([=, &status] { status = launch(*arguments, command->remaining()); });
 }
 

@@ -536,7 +536,7 @@ std::vector<ConfigKey> script_keys() {
       key("script.torchrun", identity, any, FIELD(script.torchrun),
           "Set by `teson torchrun`, whose nodes are cluster.shards: docs/torchrun.md."),
       key("script.options", free, length(0, 64), FIELD(script.options),
-          "The options of `teson torchrun`, each as name=value.", "their defaults"),
+          "The options of `teson torchrun` or `launch`, each as name=value.", "their defaults"),
   };
 }
 

@@ -90,6 +90,7 @@ PYTHON = Dependency(
         "io": "open=",
         "tempfile": "gettempdir=",
         "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate=",
+        "os:_Environ": "__setitem__=",
         "atexit": "_run_exitfuncs",
         "threading": "_shutdown",
     },
@@ -129,6 +130,26 @@ TORCH_SHARDED = Dependency(
         "torch.optim.optimizer": "_foreach_supported_types=",
         "torch.utils._foreach_utils": "_foreach_supported_types=",
         "torch.utils._pytree": "tree_leaves tree_map_only",
+    },
+)
+TORCH_GPU = Dependency(
+    "torch",
+    "2.13",
+    {
+        "torch._C": "_set_cudnn_benchmark",
+        "torch.cuda": "_device_count_nvml _device_count_amdsmi",
+        "torch:UntypedStorage": "_swap_data_ptr_",
+    },
+)
+TRITON = Dependency(
+    "triton", "3.7", {"triton.runtime.autotuner:Autotuner": "do_bench= check_disk_cache="}
+)
+BITSANDBYTES = Dependency(
+    "bitsandbytes",
+    "0.51",
+    {
+        "bitsandbytes.optim.optimizer": "deepcopy=",
+        "bitsandbytes.optim.optimizer:Optimizer8bit": "__init__=",
     },
 )
 TORCHDATA = Dependency(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import linecache
 import os
@@ -15,29 +14,16 @@ from typing import Any, Callable, NoReturn
 from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat
+from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .runtime import process, read_only
+from .runtime.gpu_choice import show_one_gpu
 
 # With any of these, accelerate would start a process group of its own.
 _LAUNCHER_VARIABLES = (
     *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK", "LOCAL_RANK", "PMI_SIZE", "PMI_RANK"),
     *("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
-
-
-def _show_one_gpu(worker: process.Process) -> None:
-    """The script then finds its GPU as "cuda:0", also with device_map="auto"."""
-    if worker.settings["train.device"] != "cuda":
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""
-        return
-    import torch
-
-    variable = "HIP_VISIBLE_DEVICES" if torch.version.hip else "CUDA_VISIBLE_DEVICES"
-    if count := torch.cuda.device_count():  # It asks NVML, and does not initialize CUDA.
-        visible = os.environ.get(variable) or os.environ.get("CUDA_VISIBLE_DEVICES")
-        names = visible.split(",")[:count] if visible else [str(i) for i in range(count)]
-        texts = (ctypes.c_char_p * count)(*(name.encode() for name in names))
-        os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
 
 
 def _run(command: list[str]) -> None:
@@ -92,7 +78,9 @@ def main() -> None:
         os.environ.pop(name, None)
     try:
         compat.PYTHON.check()
-        _show_one_gpu(worker)
+        show_one_gpu(worker)
+        if worker.settings["train.device"] == "cuda":
+            adapt_gpu_libraries()
         adapt_libraries(worker.settings["train.seed"], worker.settings["cluster.shards"] > 1)
         _follow_exit(worker)
         if worker.replayed_step:

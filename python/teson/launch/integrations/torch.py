@@ -23,9 +23,10 @@ def adapt(seed: int, is_sharded: bool) -> None:
     """Seeds torch, makes it deterministic, and refuses training that bypasses the job."""
     TORCH.check()
     torch.manual_seed(seed)
-    # The public function also imports the compiler, which takes seconds.
-    os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"
-    torch._C._set_deterministic_algorithms(True)
+    if process.is_deterministic():
+        # The public function also imports the compiler, which takes seconds.
+        os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"
+        torch._C._set_deterministic_algorithms(True)
     torch._C._set_deterministic_fill_uninitialized_memory(False)
     register_optimizer_step_post_hook(_check_optimizer)  # A closure may call the job.
     TORCH.replace("torch.distributed:init_process_group", _refuse_process_group)
@@ -45,6 +46,8 @@ def adapt(seed: int, is_sharded: bool) -> None:
 
 def adapt_dynamo() -> None:
     """Keeps the kernels for a shape independent of the shapes that a worker has seen before."""
+    if not process.is_deterministic():
+        return
     DYNAMO.replace("torch._dynamo.config:automatic_dynamic_shapes", False)
     DYNAMO.replace("torch._dynamo.config:fail_on_recompile_limit_hit", True)
 

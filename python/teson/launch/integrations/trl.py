@@ -65,11 +65,13 @@ class RolloutMixin(_Base):  # type: ignore[misc]
         per_prompt = getattr(self, "num_generations", 1)
         size = -(-len(prompts) // (count * per_prompt)) * per_prompt
         groups = [prompts[first : first + size] for first in range(0, len(prompts), size)]
-        parts = self._teson_divide(
-            RoundKind.map,
-            lambda i: generate(groups[i], images, fields, *others, **keywords),
-            groups,
-        )
+
+        def generate_part(index: int) -> Any:
+            if sharding := current.runner().sharding:
+                sharding.retain_weights(current.runner().workers.device)
+            return generate(groups[index], images, fields, *others, **keywords)
+
+        parts = self._teson_divide(RoundKind.map, generate_part, groups)
         if not isinstance(parts[0], tuple):
             return [completion for part in parts for completion in part]
         return tuple(None if each[0] is None else sum(each, []) for each in zip(*parts))

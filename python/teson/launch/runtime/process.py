@@ -45,6 +45,8 @@ class Process:
         self.replayed_step = replayed_step(self.settings)
         self.is_first_try = not others_train.value  # nobody has got further in this session
         self.is_following = False  # it repeats what the leader has got through
+        self.memory_advice = ""
+        self.may_not_fit = self.is_first_try  # no step has run beside the optimizer's state yet
         is_first = replica.value == self.shard == 0
         self.output = Output(self.library, speaks=self.is_first_try and is_first)
         self.pid = os.getpid()
@@ -79,8 +81,20 @@ class Process:
         may_pass = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
         is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
         is_mistake |= self.is_following and isinstance(error, _PROGRAM_ERRORS)
+        if type(error).__name__ == "OutOfMemoryError" and self.memory_advice:
+            message = f"{message.partition('. GPU ')[0]}. {self.memory_advice}"
+            is_mistake |= self.may_not_fit
+        elif "does not have a deterministic implementation" in message:
+            message += " `teson launch --no-deterministic` allows such operators"
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
         raise AssertionError
+
+
+def is_deterministic() -> bool:
+    """False with --no-deterministic."""
+    return not current or "deterministic=false" not in (
+        current.settings.get("script.options") or ()
+    )
 
 
 def run_exit_handlers() -> None:

@@ -19,6 +19,7 @@ import numpy
 import torch
 
 from teson.actor import codec, names
+from teson.common.devices import tensor_at
 from teson.launch import Refusal
 from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
@@ -176,13 +177,20 @@ class ValueWriter:
 
     def pieces(self) -> Iterator[torch.Tensor]:
         """Its bytes in host memory, without a copy where they are there already."""
+        return (piece.cpu() for piece in self._pieces())
+
+    def _pieces(self) -> Iterator[torch.Tensor]:
         yield torch.frombuffer(bytearray(self._head), dtype=torch.uint8)
         for tensor in (*self._tensors, *reversed(self._owned)):
-            yield dense(tensor).cpu()
+            yield dense(tensor)
 
     def write(self, address: int) -> None:
-        for piece in self.pieces():
-            ctypes.memmove(address, piece.data_ptr(), piece.nbytes)
+        for piece in self._pieces():
+            if piece.is_cpu:
+                ctypes.memmove(address, piece.data_ptr(), piece.nbytes)
+            else:
+                data = piece.as_strided((piece.numel(),), (1,)).view(torch.uint8)
+                tensor_at(address, len(data), torch.uint8, torch.device("cpu")).copy_(data)
             address += piece.nbytes
 
     def to_bytes(self) -> bytes:
@@ -331,6 +339,6 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     data = dense(tensor).view(-1)
-    data = (data.clone() if data.storage_offset() else data).view(torch.uint8)
+    data = (data.clone() if data.storage_offset() % 8 else data).view(torch.uint8)
     words = len(data) // 8 * 8
     return data[:words].view(torch.int64).sum() + data[words:].sum()

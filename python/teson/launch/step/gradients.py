@@ -12,17 +12,50 @@ from typing import Any
 import torch
 
 from teson.launch import Refusal
+from teson.launch.state.values import checksums
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import owner_of
 
+from . import gpu_memory
 from .expert_routing import expert_weights
 from .rounds import Item
 
 _ALIGNMENT = 16  # train::flat_alignment
+_GPU_ALIGNMENT = 128  # that of torch's allocator, since kernels choose their algorithms by it
+SENT = (
+    "an item reads or changes a .grad after it has been reduced and freed, as by a second "
+    "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
+    "with which each worker holds an item's whole gradient"
+)
+
+
+class SentGradient(torch.Tensor):
+    """A `.grad` that has been passed on and freed."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def of(parameter: torch.Tensor) -> torch.Tensor:
+        return torch.Tensor._make_wrapper_subclass(
+            SentGradient,
+            parameter.shape,
+            parameter.stride(),
+            dtype=parameter.dtype,
+            device=parameter.device,
+        )
+
+    @classmethod
+    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
+        raise Refusal(SENT)
 
 
 def exact_norm(gradient: torch.Tensor) -> float:
     return float(torch.linalg.vector_norm(gradient.detach(), dtype=torch.float64))
+
+
+def _is_row_major(tensor: torch.Tensor, device: torch.device) -> bool:
+    strides = torch.empty(tensor.shape, device="meta").stride()
+    return (tensor.device, tensor.stride()) == (device, strides)
 
 
 class FlatGradients:
@@ -42,7 +75,8 @@ class FlatGradients:
                 )
         self._shapes = [self._shape_here(each) for each in self._parameters]
         counts = (each.numel() for each in self._shapes)
-        self._offsets = list(itertools.accumulate((n + -n % _ALIGNMENT for n in counts), initial=0))
+        unit = _GPU_ALIGNMENT if self._parameters[0].is_cuda else _ALIGNMENT
+        self._offsets = list(itertools.accumulate((n + -n % unit for n in counts), initial=0))
         self.elements = max(self._offsets[-1], _ALIGNMENT)
 
     def layout(self) -> list[tuple[int, Owner | None]]:
@@ -51,11 +85,12 @@ class FlatGradients:
     def _shape_here(self, parameter: torch.Tensor) -> torch.Size:
         return parameter.shape
 
-    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
-        return self._view(total, index)
+    def _summed(self, total: torch.Tensor, index: int, borrows: bool = False) -> torch.Tensor:
+        view = self._view(total, index)
+        return gpu_memory.borrow(view, self._parameters[index].dtype) if borrows else view
 
-    def _of_all_shards(self, squares: list[float]) -> list[float]:
-        return squares
+    def _of_all_shards(self, values: list[Any]) -> list[Any]:
+        return values
 
     def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
         before = [parameter.grad for parameter in self._parameters]
@@ -86,9 +121,14 @@ class FlatGradients:
         seen: dict[int, tuple[torch.Tensor, int]] = {}
         unused: list[int] = []
         earlier = self._exchange([None] * len(self._parameters))
+        # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
+        frees = self.may_overlap is not False and gpu_memory.is_large(flat)
 
         def accumulated(index: int, parameter: torch.Tensor) -> None:
             if index not in seen and parameter.grad is not None:
+                if frees and not parameter.grad.is_sparse:
+                    self._store(item, flat, index)
+                    parameter.grad = SentGradient.of(parameter)
                 seen[index] = parameter.grad, parameter.grad._version
                 if listener:
                     self._store(item, flat, index)
@@ -98,7 +138,7 @@ class FlatGradients:
             # On one thread autograd's order is fixed, also on a device.
             stack.enter_context(torch.autograd.set_multithreading_enabled(False))
             for index, parameter in enumerate(self._parameters):
-                if listener or self.may_overlap is None:
+                if listener or frees or self.may_overlap is None:
                     register: Any = parameter.register_post_accumulate_grad_hook
                     stack.enter_context(register(partial(accumulated, index)))
             yield unused
@@ -109,28 +149,38 @@ class FlatGradients:
                 gradient is not seen[index][0] or gradient._version != seen[index][1]
             ):
                 self.may_overlap = False
+                if isinstance(seen[index][0], SentGradient):
+                    raise Refusal(SENT)
                 if listener:
                     raise Refusal(
                         f"the gradient of {self._names[index]} has changed after its all-reduce "
                         "had begun, as by a second backward(); pass overlap=False to "
                         "job.accumulate(), or set TESON_NO_OVERLAP=1"
                     )
-            if not listener or index not in seen:
+            if not (listener and index in seen) and not isinstance(gradient, SentGradient):
                 self._store(item, flat, index)
             if gradient is None:
                 unused.append(index)
         self._exchange(earlier)
 
     @torch.no_grad()
-    def take(self, total: torch.Tensor, unused: set[int]) -> None:
-        """Adds the sum of all items to `.grad`."""
+    def take(self, total: torch.Tensor, unused: set[int], borrows: bool) -> None:
+        """Adds the sum of all items to `.grad`. If that `borrows`, it overwrites `total`."""
         for index, parameter in enumerate(self._parameters):
             if index in unused:
                 continue
-            if parameter.grad is None:
+            if parameter.grad is None and borrows and _is_row_major(parameter, total.device):
+                parameter.grad = self._summed(total, index, borrows)
+            elif parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index))
             else:
                 parameter.grad.add_(self._summed(total, index).to(parameter.device))
+
+    def checksums(self, flat: torch.Tensor) -> dict[str, list[int]]:
+        """Returns those of each parameter's gradient, by shard. All shards call it."""
+        count = len(self._names)
+        sums = self._of_all_shards(checksums(self._view(flat, index) for index in range(count)))
+        return {name: sums[index::count] for index, name in enumerate(self._names)}
 
     def norms(self, total: torch.Tensor) -> dict[str, float]:
         """Returns the norm of each parameter's gradient. All shards call it."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import ctypes
 import os
 import random
+import sys
 import threading
+from collections.abc import Collection
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Callable
@@ -16,12 +18,13 @@ from teson.common.devices import open_device, tensor_at
 from teson.launch import Refusal
 from teson.launch.runtime import native
 from teson.launch.runtime.heap import map_large_blocks
-from teson.launch.runtime.process import Process, run_exit_handlers
+from teson.launch.runtime.process import Process, is_deterministic, run_exit_handlers
 from teson.launch.runtime.sources import describe_edits, source_digests
 from teson.launch.state.values import ValueReader, ValueWriter, digest
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
+from . import gpu_memory
 from .rounds import Item, Round, Script, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
@@ -58,6 +61,21 @@ class Quorum(Workers):
         self.step = self._rounds = 0
         self.leads = self._rehearses = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
+        self._is_gpu = self.device.type == "cuda"
+        self._must_repeat = self._is_gpu and process.settings["cluster.audit_cost"] > 0
+        if self._is_gpu and (count := torch.cuda.device_count()) != 1:
+            raise Refusal(
+                f"a worker sees {count} GPUs; the script must not change which are visible"
+            )
+
+    def check_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
+        if self._is_gpu and not self._process.memory_advice:
+            waves = -(-min(items, self.lanes_max) // (self.replicas * self.shards))
+            advice = gpu_memory.advice(tensors, self.device, waves, self.shards)
+            self._process.memory_advice = advice
+            gpu_memory.check_host(tensors, self.shards, self._library.teson_script_host_memory())
+            if self._process.is_first_try:
+                gpu_memory.check_room(self.device, waves.bit_length(), elements, advice)
 
     def join(self, script: Script) -> ValueReader | None:
         self._barrier()
@@ -69,6 +87,9 @@ class Quorum(Workers):
         if self.device.type == "cuda":
             arithmetic += f", {torch.cuda.get_device_name(self.device)}"
         arithmetic += f", {torch.get_num_threads()} threads"
+        if not is_deterministic():
+            arithmetic += ", nondeterministic kernels"
+            print("teson: --no-deterministic: audits and repeatable bits are off", file=sys.stderr)
         self._witness = Witness(self._process, arithmetic, script.fingerprint)
         self._sources = source_digests(self._process.settings["script.command"])
         parameters = sum(each.numel() for each in script.trainable())
@@ -120,6 +141,9 @@ class Quorum(Workers):
 
     def run(self, round_: Round) -> list[bytes]:
         self._barrier()
+        if self._is_gpu and is_deterministic() and torch.backends.cudnn.benchmark:
+            torch._C._set_cudnn_benchmark(False)
+            print("teson: cudnn.benchmark needs --no-deterministic, so it is off", file=sys.stderr)
         digests = [digest(each) for each in round_.items]
         self._witness.before(round_, digests, self._rehearses)
         self._end_rehearsal_if_over()
@@ -217,14 +241,29 @@ class Quorum(Workers):
             on_final = partial(self._library.teson_script_final, given.listener)
             listener = SimpleNamespace(on_final=on_final)
         gradient = self._flat(given.gradient) if given.gradient else None
+        item = Item(given.index, gradient, given.is_first, listener, given.ranks)
+        if self._must_repeat and self._round.repeat:
+            self._must_repeat = False
+            with self._process.output.item(is_audit=True):
+                names = self._round.repeat(item)
+            if names:
+                self._report_unrepeatable(names)
         with self._process.output.item(given.is_audit):
-            return self._round.compute(
-                Item(given.index, gradient, given.is_first, listener, given.ranks)
-            )
+            return self._round.compute(item)
+
+    def _report_unrepeatable(self, names: list[str]) -> None:
+        text = (
+            f"the same microbatch gave two different gradients. The last parameter that differs is "
+            f"{names[-1]}, so a kernel in or after its layer is nondeterministic, unless the GPU "
+            "is faulty. Replace that kernel, or give --no-deterministic"
+        )
+        if self.replicas == 1:
+            raise Refusal(text)
+        self.warn(text)  # The audit tells a kernel from a GPU.
 
     def _on_take_gradient(self, address: int, metrics: Any) -> None:
         assert self._round.take_gradient is not None
-        self._process.is_first_try = False
+        self._process.may_not_fit, self._process.is_first_try = self._process.is_first_try, False
         metrics[0] = native.StepMetrics(
             *self._round.take_gradient(self._flat(address), self._values())
         )

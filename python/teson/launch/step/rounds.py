@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
 import torch
@@ -62,6 +62,8 @@ class Round:
     take_gradient: Callable[[torch.Tensor, list[bytes]], StepMetrics] | None = None
     elements: int = 0
     steps_left: int | None = None  # after this one
+    # Computes an item twice, and returns the parameters whose gradients differ.
+    repeat: Callable[[Item], list[str]] | None = None
 
 
 class Script(Protocol):
@@ -94,6 +96,9 @@ class Workers:
 
     def boundary(self, rounds: int) -> None:
         """`rounds`: how many the run has had so far."""
+
+    def check_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
+        """Before a step: raises Refusal if its gradient does not fit beside the kept `tensors`."""
 
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""

@@ -103,8 +103,8 @@ class StepRunner:
             self.registry.check()
             self._is_checked = True
         claims["the trainable parameters"] = digest(step.gradients.layout())
-        work = step.compute, step.take_gradient, step.gradients.elements
-        results = self.script.run(Round(RoundKind.accumulate, claims, items, *work, steps_left))
+        work = step.compute, step.take_gradient, step.gradients.elements, steps_left, step.repeat
+        results = self.script.run(Round(RoundKind.accumulate, claims, items, *work))
         if overlap:
             self._may_overlap = step.gradients.may_overlap
         return step.finish(results)

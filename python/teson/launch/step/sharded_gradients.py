@@ -17,24 +17,9 @@ from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
 
-from .gradients import FlatGradients
+from . import gpu_memory
+from .gradients import SENT, FlatGradients, SentGradient
 from .rounds import Item
-
-_SENT = (
-    "an item reads or changes a .grad after its reduce-scatter has begun, as by a second "
-    "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
-    "with which each worker holds an item's whole gradient"
-)
-
-
-class _SentGradient(torch.Tensor):
-    """A `.grad` that has left the worker."""
-
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
-
-    @classmethod
-    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
-        raise Refusal(_SENT)
 
 
 class ShardedGradients(FlatGradients):
@@ -54,11 +39,14 @@ class ShardedGradients(FlatGradients):
     def _shape_here(self, parameter: Any) -> torch.Size:
         return torch.Size([0]) if (local := parameter.local()) is None else local.shape
 
-    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+    def _summed(self, total: torch.Tensor, index: int, borrows: bool = False) -> torch.Tensor:
         parameter = self._parameters[index]
-        like = torch.empty(parameter.shape, dtype=torch.float32, device="meta")
+        dtype = parameter.dtype if borrows else torch.float32
+        like = torch.empty(parameter.shape, dtype=dtype, device="meta")
         data = None
-        if (own := self._view(total, index)).numel():
+        if (own := self._view(total, index)).numel() and borrows:
+            data = gpu_memory.borrow(own, dtype).view(-1).view(torch.uint8)
+        elif own.numel():
             data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
         return ShardedTensor.over(
             ShardedStorage(self._group, self._storage(index).owner, like, total.device, data), like
@@ -73,8 +61,8 @@ class ShardedGradients(FlatGradients):
         (owner,) = self._storage(index).owners
         return owner
 
-    def _of_all_shards(self, squares: list[float]) -> list[float]:
-        return [each for some in self._group.barrier(squares) for each in some]
+    def _of_all_shards(self, values: list[Any]) -> list[Any]:
+        return [each for some in self._group.barrier(values) for each in some]
 
     def begin_wave(self, item: Item, window: int) -> None:
         """Starts a reduce-scatter into `item.gradient`. Workers without an item call it too."""
@@ -102,13 +90,13 @@ class ShardedGradients(FlatGradients):
             if parameter.grad is None:
                 self._expect_unsent(index)
                 unused.append(index)
-            elif not isinstance(parameter.grad, _SentGradient):
+            elif not isinstance(parameter.grad, SentGradient):
                 self._add(index, parameter.grad)
         self._exchange(earlier)
 
     def _expect_unsent(self, index: int) -> None:
         if index in self._own or index not in self._left:
-            raise Refusal(_SENT)
+            raise Refusal(SENT)
 
     def _add(self, index: int, gradient: torch.Tensor) -> None:
         self._expect_unsent(index)
@@ -121,13 +109,7 @@ class ShardedGradients(FlatGradients):
         if parameter.grad is None:
             return
         self._add(index, parameter.grad)
-        parameter.grad = torch.Tensor._make_wrapper_subclass(
-            _SentGradient,
-            parameter.shape,
-            parameter.stride(),
-            dtype=parameter.dtype,
-            device=parameter.device,
-        )
+        parameter.grad = SentGradient.of(parameter)
         # Usually they go along when the next weights are asked for.
         if sum(self._own[each].numel() for each, _ in self._news) > 2 * self._window:
             self._group.request(())

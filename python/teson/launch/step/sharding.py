@@ -26,6 +26,7 @@ from teson.launch.tensor.sharded_experts import ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers, full_tensor
 from teson.moe import experts
 
+from . import gpu_memory
 from .rounds import Item, RoundKind
 from .sharded_gradients import ShardedGradients
 
@@ -182,6 +183,11 @@ class ParameterSharding:
         with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
             with self.group.running(Wave(self._prefetcher.read, self.dispatcher.serve, gradients)):
                 return compute(item) if self.group.rank < item.ranks else b""
+
+    def retain_weights(self, device: torch.device) -> None:
+        """For an item that generates: gathered weights stay, in up to a quarter of a GPU."""
+        if device.type == "cuda":
+            self._prefetcher.retain(gpu_memory.capacity(device) // 4)
 
     @contextmanager
     def diverging(self) -> Iterator[None]:

@@ -22,7 +22,7 @@ from teson.launch.state.values import ValueWriter, digest, from_bytes
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
-from . import findings
+from . import findings, gpu_memory
 from .expert_routing import ExpertRouting
 from .gradients import FlatGradients
 from .rounds import Item, RoundKind, StepMetrics, Workers
@@ -54,6 +54,9 @@ class TrainingStep:
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
         self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
         self._values: list[Any] = []
+        self._take_later: Callable[[], None] | None = None
+        gpu_memory.give_back()
+        workers.check_memory(registry.tensors(), len(items), self.gradients.elements)
 
     def _make_gradients(self, may_overlap: bool | None) -> FlatGradients:
         trainable, sharding = self._registry.trainable(), self._sharding
@@ -83,6 +86,15 @@ class TrainingStep:
         assert isinstance(self.gradients, ShardedGradients)
         return self._sharding.compute_wave(RoundKind.accumulate, self._run, item, self.gradients)
 
+    def repeat(self, item: Item) -> list[str]:
+        """Computes a lane's first item twice, and returns the parameters whose gradients differ."""
+        assert item.gradient is not None and item.is_first
+        found = []
+        for _ in range(2):
+            self.compute(item)
+            found.append(self.gradients.checksums(item.gradient))
+        return [name for name in found[0] if found[0][name] != found[1][name]]
+
     def _run(self, item: Item) -> bytes:
         routed = routing.Routing(self._experts.layers)
         with self._isolation.item() as changes:
@@ -99,8 +111,17 @@ class TrainingStep:
         """Takes the summed gradient and the results of all items, wherever they were computed."""
         decoded = (from_bytes(result, self._workers.device) for result in results)
         self._values, changes, unused, routed, rows = map(list, zip(*decoded))
-        with self._sparse.taking(rows):
-            self.gradients.take(total, set.intersection(*map(set, unused)))
+        # The step loop lends its buffer once it has logged the sum and audited the step.
+        borrows = total.is_cuda and self._workers.may_restart
+
+        def take() -> None:
+            with self._sparse.taking(rows):
+                self.gradients.take(total, set.intersection(*map(set, unused)), borrows)
+
+        if borrows:
+            self._take_later = take
+        else:
+            take()
         self._isolation.merge(changes)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
@@ -118,6 +139,9 @@ class TrainingStep:
 
     def finish(self, results: list[bytes]) -> list[Any]:
         """Returns the items' values, once the step is committed and audited."""
+        if self._take_later:
+            self._take_later()
+            self._take_later = None
         self._experts.balance()  # only now, since an audit repeats items after their sum
         # A worker on its way to a saved position gets only the results.
         return self._values or [from_bytes(each, self._workers.device)[0] for each in results]

@@ -12,7 +12,7 @@ import torch
 
 from teson.common.replacing import replacing
 from teson.launch import Refusal
-from teson.launch.runtime.process import Process
+from teson.launch.runtime.process import Process, is_deterministic
 from teson.launch.state.values import digest, from_bytes
 
 from .rounds import Round, RoundKind
@@ -143,6 +143,8 @@ class Witness:
         if len(self._seen) == len(self._expected):
             self.close()
         different = [name for name, value in expected.items() if found.get(name) != value]
+        if not is_deterministic():  # Only the calls and their items must repeat.
+            different = [name for name in different if name in (_CALL, "the items")]
         if different == [_VALUES]:
             self._doubt = self._doubt or "an item has returned another value, as a clock does"
         elif different:

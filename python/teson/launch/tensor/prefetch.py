@@ -30,6 +30,12 @@ class WeightPrefetcher:
         self._held: dict[StorageRef, torch.Tensor] = {}
         self._arriving: set[StorageRef] = set()
         self.window = 0  # in elements
+        self._resident: dict[StorageRef, torch.Tensor] = {}
+        self._room = 0  # for more of these, in bytes
+
+    def retain(self, size: int) -> None:
+        """Until `forget`, keeps the first `size` bytes of weights that it gathers."""
+        self._room = size - sum(map(len, self._resident.values()))
 
     def begin_item(self, kind: object, model_elements: int) -> None:
         self._next, self._last = self._forecasts.setdefault(kind, {}), (None, None)
@@ -43,8 +49,11 @@ class WeightPrefetcher:
     def forget(self) -> None:
         """Drops the gathered weights, since they may be about to change."""
         self._held, self._arriving = {}, set()
+        self._resident, self._room = {}, 0
 
     def read(self, part: StorageRef) -> torch.Tensor:
+        if part in self._resident:
+            return self._resident[part]
         read = part, torch._C._current_graph_task_id() != -1, torch.is_grad_enabled()
         if read != self._last[1]:
             self._next[self._last] = read
@@ -53,6 +62,9 @@ class WeightPrefetcher:
             self._advance()
         if part in self._arriving:
             self._advance()
+        if len(self._held[part]) <= self._room:
+            self._resident[part] = self._held[part]
+            self._room -= len(self._held[part])
         return self._held[part]
 
     def _advance(self) -> None:

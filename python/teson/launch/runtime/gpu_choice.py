@@ -1,0 +1,60 @@
+"""Shows a script one GPU, which it then finds as "cuda:0", also with device_map="auto"."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sys
+from typing import Any
+
+from teson.launch import compat
+
+from .process import Process
+
+_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+
+
+def show_one_gpu(worker: Process) -> None:
+    """Takes the least used GPU. Ties go by rank, so that equal shards sit on the same rail."""
+    if worker.settings["train.device"] != "cuda":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        return
+    import torch
+
+    if not torch.version.cuda and not torch.version.hip:
+        return
+    compat.TORCH_GPU.check()
+    variable = "HIP_VISIBLE_DEVICES" if torch.version.hip else "CUDA_VISIBLE_DEVICES"
+    cuda = torch.cuda
+    count = cuda._device_count_amdsmi() if torch.version.hip else cuda._device_count_nvml()
+    if count < 0:  # With MIG or without amdsmi only the runtime knows, and it reads variables once.
+        code = "import torch; print(torch.cuda.device_count())"
+        count = int(subprocess.check_output([sys.executable, "-c", code]).split()[-1])
+    if count:
+        visible = os.environ.get(variable) or os.environ.get("CUDA_VISIBLE_DEVICES")
+        names = visible.split(",")[:count] if visible else [str(i) for i in range(count)]
+        first = int(os.environ.get("TESON_WORKER_RANK", "0")) % count
+        names = names[first:] + names[:first]
+        texts = (ctypes.c_char_p * count)(*(name.encode() for name in names))
+        os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
+        _keep_choice(worker.pid)
+
+
+def _keep_choice(pid: int) -> None:
+    """Once the runtime has read the variables, the script may change them for its children."""
+    import torch
+
+    chosen = dict(os.environ)
+
+    @compat.PYTHON.wrap("os:_Environ.__setitem__")
+    def assign(original: Any, environment: Any, name: Any, value: Any) -> None:
+        if name in _VARIABLES and os.getpid() == pid and not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            print(
+                f"teson: ignoring the script's change of {name}, since each worker has a GPU of "
+                "its own. To choose GPUs, set it for `teson launch`",
+                file=sys.stderr,
+            )
+            if (value := chosen.get(name)) is None:
+                return
+        original(environment, name, value)

@@ -44,6 +44,7 @@ struct CheckedGpus {
   unsigned nodes = 0;  ///< 0: this host
   unsigned per_node = 0;
   std::vector<std::string> launcher{};
+  bool launches_trainer = false;  ///< instead of training a built-in model
 
   unsigned ranks() const { return std::max(nodes, 1U) * per_node; }
 };
@@ -69,15 +70,18 @@ Result<job::Summary> train_check_job(const std::string& folder, const CheckedGpu
                                      unsigned replicas, unsigned shards) {
   const std::string file = folder + "/job.toml";
   std::ofstream(file) << check_job;
-  const job::RunPaths run{fmt::format("{}/{}x{}", folder, replicas, shards)};
-  std::vector<std::string> command{cluster::program_folder() / "teson", "train", file, "--run-dir",
-                                   run.dir};
+  const char* const verb = gpus.launches_trainer ? "launch" : "train";
+  const job::RunPaths run{fmt::format("{}/{}-{}x{}", folder, verb, replicas, shards)};
+  std::vector<std::string> command{cluster::program_folder() / "teson", verb, "--run-dir", run.dir};
+  if (!gpus.launches_trainer) command.push_back(file);
   for (const auto& [key, value] :
        {std::pair("cluster.replicas", replicas), std::pair("cluster.min_replicas", replicas),
         std::pair("cluster.shards", shards), std::pair("batch.lanes", std::max(8U, gpus.ranks()))})
     command.insert(command.end(), {"--set", fmt::format("{}={}", key, value)});
   if (replicas > 1)
     command.insert(command.end(), {"--inject", "kill:replica=1,step=3,phase=reduce"});
+  if (gpus.launches_trainer)
+    command.insert(command.end(), {"-m", "teson.tiny_trainer", run.dir / "output"});
   if (gpus.nodes == 0) {
     TESON_TRY_VOID(cluster::output_of(command, "", now() + check_time_max));
     return job::read_summary(run.summary());
@@ -99,12 +103,21 @@ Result<std::string> check_training(const std::string& folder, const CheckedGpus&
       "{:.16} one worker\n{:.16} {} shards\n{:.16} 2 replicas of {}, one killed (failures: {}, "
       "steps lost: {})",
       alone.weights_sha256, sharded.weights_sha256, ranks, killed.weights_sha256, ranks / 2,
-      killed.failures_total, killed.steps_lost);
+      killed.failures.size(), killed.steps_lost);
   if (sharded.weights_sha256 == alone.weights_sha256 &&
-      killed.weights_sha256 == alone.weights_sha256 && sharded.failures_total == 0 &&
-      killed.failures_total == 1 && killed.steps_lost == 0)
+      killed.weights_sha256 == alone.weights_sha256 && sharded.failures.empty() &&
+      killed.failures.size() == 1 && killed.steps_lost == 0)
     return text;
   return fail(ErrorKind::failed, std::move(text));
+}
+
+bool can_launch_trainer() {
+  job::Config script;
+  script.script.command = {"-m"};
+  const auto python = cluster::model_python(script);
+  const char* const code =
+      "import torch; assert torch.cuda.is_available(); import accelerate, transformers";
+  return python && cluster::output_of({*python, "-c", code}, "", now() + check_time_max);
 }
 
 bool show_check(std::string_view name, const Result<std::string>& outcome) {
@@ -155,6 +168,13 @@ Result<void> check_devices() {
   bool passed = show_check("gradients against the CPU", cluster::ask_worker({"check-gradients"}));
   passed &= show_check("collectives", check_collectives(folder, ranks));
   passed &= show_check("the same weights with FSDP and a kill", check_training(folder, {0, ranks}));
+  if (can_launch_trainer()) {
+    passed &= show_check("the same for a launched Trainer",
+                         check_training(folder, {.per_node = ranks, .launches_trainer = true}));
+  } else {
+    fmt::print(
+        "a launched Trainer: skipped, since Python lacks transformers, accelerate or a GPU\n");
+  }
   return finish_checks(passed, folder);
 }
 

@@ -71,6 +71,8 @@ def is_test(path: Path) -> bool:
 
 
 def files_for(linter: str, root: Path, files: list[Path]) -> list[str]:
+    if linter == "clang-tidy":  # The mock GPUs need CUDA's headers, which only check-cuda installs.
+        files = [path for path in files if path.parent != Path("tests/cuda/mock")]
     return [
         str(path)
         for path in files

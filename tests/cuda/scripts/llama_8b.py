@@ -1,0 +1,29 @@
+"""llama_8b.py DTYPE TOKENS: trains Llama 3 8B on hollow memory, and prints each step's peak."""
+
+import sys
+
+import stand_ins
+import torch
+import transformers as hf
+
+from teson.launch.state.registry import StateRegistry
+
+stand_ins.no_replacement()
+StateRegistry.weights_sha256 = lambda _: "0" * 64  # It would hash 16 GB of zeros.
+
+
+class Peaks(hf.TrainerCallback):
+    def on_step_end(self, arguments, state, control, **_):
+        peaks = torch.cuda.max_memory_allocated(), torch.cuda.max_memory_reserved()
+        print("PEAK", state.global_step, *(round(each / 1e9, 2) for each in peaks))
+
+
+config = hf.LlamaConfig(vocab_size=128256, intermediate_size=14336, num_key_value_heads=8)
+with torch.device("cuda"):
+    model = hf.AutoModelForCausalLM.from_config(config, dtype=getattr(torch, sys.argv[1]))
+model.activation_checkpointing_enable()
+options = dict(per_device_train_batch_size=1, save_strategy="no", disable_tqdm=True)
+arguments = hf.TrainingArguments("out", bf16=True, max_steps=5, **options)
+ids = torch.arange(int(sys.argv[2]))
+data = [dict(input_ids=ids, labels=ids)] * 64
+hf.Trainer(model, arguments, train_dataset=data, callbacks=[Peaks]).train()

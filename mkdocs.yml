@@ -46,6 +46,7 @@ nav:
       - launch.md
       - converting.md
       - launch_shards.md
+      - launch_gpus.md
       - launch_state.md
       - launch_checks.md
   - teson train:

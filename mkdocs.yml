@@ -45,6 +45,8 @@ nav:
   - teson launch:
       - launch.md
       - converting.md
+      - launch_trainers.md
+      - launch_main_process.md
       - launch_shards.md
       - launch_gpus.md
       - launch_state.md

@@ -1,4 +1,6 @@
 #include <algorithm>
+#include <array>
+#include <bit>
 #include <filesystem>
 #include <memory>
 #include <optional>
@@ -11,15 +13,17 @@
 
 #include "apps/teson/number_range.h"
 #include "apps/teson/session_arguments.h"
+#include "teson/base/file.h"
 #include "teson/cluster/check_script.h"
+#include "teson/cluster/worker_program.h"
+#include "teson/data/installed_python.h"
 #include "teson/job/config_keys.h"
 
 namespace teson::apps {
 namespace {
 
 struct LaunchArguments : SessionArguments {
-  std::optional<int> replicas, shards, expert_parallel;
-  int lanes = 1;
+  std::optional<int> replicas, shards, expert_parallel, lanes;
   bool is_module = false;
   bool check = false;
   bool is_nondeterministic = false;
@@ -40,7 +44,8 @@ Result<void> check_command(const std::vector<std::string>& command, bool is_modu
                             "name, and --help lists ours",
                             script.substr(0, script.find('='))));
   }
-  if (is_module) return {};
+  // A console command is looked up by its Python, which may be in a container.
+  if (is_module || script.find_first_of("./") == std::string::npos) return {};
   if (script.ends_with(".sh") || script.ends_with(".ipynb"))
     return fail(ErrorKind::invalid, fmt::format("'{}' is not a Python script", script));
   if (std::error_code code; std::filesystem::is_regular_file(script, code)) return {};
@@ -50,22 +55,52 @@ Result<void> check_command(const std::vector<std::string>& command, bool is_modu
                           script));
 }
 
+// Whether an option, or a top-level key of a YAML file among the arguments, turns sharding on.
+bool asks_for_sharding(const std::vector<std::string>& command) {
+  return std::ranges::any_of(command, [](const std::string& word) {
+    if (word.starts_with("--fsdp") || word.starts_with("--deepspeed")) return true;
+    if (!word.ends_with(".yaml") && !word.ends_with(".yml")) return false;
+    const std::string text = '\n' + read_file(word).value_or("");
+    return std::ranges::any_of(
+        std::array{"\ndeepspeed: ", "\nfsdp: ", "\nfsdp_version: "},
+        [&](const char* key) { return text.find(key) != std::string::npos; });
+  });
+}
+
+Result<void> check_libraries(const job::Config& config, const cluster::SessionOptions& options) {
+  const auto python = cluster::model_python(config);
+  if (!python || options.pods || options.hosts.container) return {};
+  auto words = data::python_command("teson.launch.preflight", python->string());
+  words.insert(words.end(), config.script.command.begin(), config.script.command.end());
+  // A Python that does not work here may be meant for other hosts, whose workers check again.
+  const std::string problem = cluster::output_of(words).value_or("");
+  const std::size_t mark = problem.find("refused: ");
+  if (mark == std::string::npos) return {};
+  return fail(ErrorKind::invalid, problem.substr(problem.find(' ', mark) + 1));
+}
+
 Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::string> command) {
   if (!command.empty() && command.front() == "--") command.erase(command.begin());
   TESON_TRY_VOID(check_command(command, arguments.is_module));
   if (std::ranges::any_of(arguments.overrides,
                           [](auto& set) { return set.starts_with("script."); }))
     return fail(ErrorKind::invalid, "--set script.*: name the script itself, and give --lanes");
+  if (const auto gpus = static_cast<unsigned>(arguments.session.hosts.gpus_per_node);
+      !arguments.replicas && std::has_single_bit(gpus) && asks_for_sharding(command))
+    arguments.overrides.insert(arguments.overrides.begin(), fmt::format("cluster.shards={}", gpus));
   if (arguments.replicas)
     arguments.overrides.push_back(fmt::format("cluster.replicas={}", *arguments.replicas));
   if (arguments.shards)
     arguments.overrides.push_back(fmt::format("cluster.shards={}", *arguments.shards));
   if (const auto degree = arguments.expert_parallel)
     arguments.overrides.push_back(fmt::format("cluster.expert_parallel={}", *degree));
+  std::vector<std::string> options;
   if (arguments.is_nondeterministic) {
-    arguments.overrides.emplace_back("script.options=[\"deterministic=false\"]");
+    options.emplace_back("deterministic=false");
     arguments.overrides.emplace_back("cluster.audit_cost=0");
   }
+  if (arguments.lanes) options.emplace_back("lanes=given");
+  if (!options.empty()) arguments.overrides.push_back("script.options=" + job::toml_value(options));
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
@@ -76,9 +111,10 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   const std::string defaults = fmt::format(
       "run.name = \"{}\"\nscript.command = {}\nscript.lanes = {}\nbatch.lanes = 1024\n"
       "train.steps = {}\ncluster.replicas = 1\n",
-      name, job::toml_value(command), arguments.lanes, job::steps_unknown);
-  auto config = job::parse_config(defaults, "the command line", arguments.overrides);
-  if (config && !arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
+      name, job::toml_value(command), arguments.lanes.value_or(1), job::steps_unknown);
+  TESON_TRY(auto config, job::parse_config(defaults, "the command line", arguments.overrides));
+  if (!arguments.run_dir.empty()) config.run.dir = arguments.run_dir;
+  TESON_TRY_VOID(check_libraries(config, arguments.session));
   return config;
 }
 
@@ -118,7 +154,8 @@ void add_launch(CLI::App& app, int& status) {
   command
       ->add_option("--lanes", arguments->lanes,
                    "Give a Trainer the global batch that it has under torchrun with this many "
-                   "processes, by multiplying its gradient accumulation steps")
+                   "processes, by multiplying its gradient accumulation steps; default: 1, or a "
+                   "new run's workers if it has fewer microbatches")
       ->check(number_from(1, 1 << 16));
   add_session_options(*command, *arguments);
   command->get_option("--steps")->description("Checkpoint and stop after this step");

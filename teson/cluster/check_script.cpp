@@ -104,7 +104,8 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
   if (::mkdtemp(folder.data()) == nullptr)
     return fail_errno(fmt::format("make '{}'", folder), errno);
   ::setenv("TESON_NO_TRACKERS", "1", 1);
-  ::setenv("TESON_CHECK", "1", 1);
+  ::setenv("TESON_CHECK", fmt::to_string(config.cluster.replicas * config.cluster.shards).c_str(),
+           1);
   options.start_anew = false;
   options.monitor = {};
   const auto compared = compare_runs(config, options, folder);

@@ -352,7 +352,7 @@ def lanes_give_the_batch_of_torchrun(case):
         env=env | {"GLOO_SOCKET_IFNAME": "lo"},
     )
     command = [CLASSIFIER, "lanes-out", "even"]
-    refused = launch(case, "refused", command, replicas=3, env=env, status=2)
+    refused = launch(case, "refused", command, replicas=3, env=env, options=["--lanes=1"], status=2)
     assert "--lanes 2" in refused.text(), refused.text()
     launch(case, "lanes", command, replicas=3, env=env, options=["--lanes=2"])
     # Under torchrun, the subclass's own numbers cover the samples of one rank only.

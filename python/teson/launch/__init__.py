@@ -12,3 +12,7 @@ class Refusal(RuntimeError):
 
 class Unsupported(Refusal):
     """The script needs something that only `teson torchrun` offers."""
+
+
+class ProcessRole:
+    """A rank or a flag of this process. Its copies are plain, and a restore leaves it in place."""

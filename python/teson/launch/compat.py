@@ -1,7 +1,7 @@
 """Every private name of another library on which `teson launch` relies, and every patch.
 
 An override whose original has been renamed would silently stop running, so each group of names is
-checked when it is first needed. tests/layering_test.py finds any name that is not declared here.
+checked when it is first needed. tests/python_layers_test.py finds names that are missing here.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ import functools
 import importlib
 import inspect
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Callable, NamedTuple
 
 from . import Unsupported
@@ -38,7 +40,7 @@ class Dependency(NamedTuple):
 
     def wrap(self, path: str) -> Callable[[Callable[..., Any]], None]:
         """Patches like `replace` with the decorated function, which gets the original first."""
-        found = inspect.getattr_static(*self._target(path))
+        found = self.original(path)
         original = found.__func__ if isinstance(found, (classmethod, staticmethod)) else found
 
         def install(wrapper: Callable[..., Any]) -> None:
@@ -50,10 +52,26 @@ class Dependency(NamedTuple):
 
         return install
 
+    @contextmanager
+    def wrapping(self, path: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+        """Patches like `wrap` for the length of a block."""
+        original = self.original(path)
+        self.wrap(path)(wrapper)
+        try:
+            yield
+        finally:
+            self.replace(path, original)
+
+    def original(self, path: str) -> Any:
+        """Returns what a patch would replace: None for an attribute of instances."""
+        return inspect.getattr_static(*self._target(path), None)
+
     def _target(self, path: str) -> tuple[Any, str]:
         owner, _, name = path.rpartition("." if "." in path.partition(":")[2] else ":")
+        if owner.endswith(".self"):
+            owner, name = owner.removesuffix(".self"), f"self.{name}"
         assert f"{name}=" in self.names[owner].split(), f"declare the patch of {path}"
-        return self._find(owner, name), name
+        return self._find(owner, name), name.removeprefix("self.")
 
     def _find(self, owner: str, name: str) -> Any:
         module, _, path = owner.partition(":")
@@ -89,15 +107,19 @@ PYTHON = Dependency(
         "builtins": "open=",
         "io": "open=",
         "tempfile": "gettempdir=",
-        "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate=",
         "os:_Environ": "__setitem__=",
+        "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate= "
+        "mkdir= execvp= execvpe=",
+        "shutil": "rmtree=",
+        "subprocess": "run= call=",
+        "importlib.machinery:SourceFileLoader": "get_code=",
         "atexit": "_run_exitfuncs",
         "threading": "_shutdown",
     },
 )
 TORCH = Dependency(
     "torch",
-    "2.13",
+    "2.8 to 2.13",
     {
         "torch": "_foreach_norm save=",
         "torch:Tensor": "_version",
@@ -118,7 +140,7 @@ TORCH = Dependency(
 )
 TORCH_SHARDED = Dependency(
     "torch",
-    "2.13",
+    "2.8 to 2.13",
     {
         "torch": "compile=",
         "torch:Tensor": "_make_wrapper_subclass _backward_hooks _post_accumulate_grad_hooks",
@@ -152,6 +174,13 @@ BITSANDBYTES = Dependency(
         "bitsandbytes.optim.optimizer:Optimizer8bit": "__init__=",
     },
 )
+COLLECTIVES = (
+    "all_reduce all_gather all_gather_object all_gather_into_tensor all_to_all all_to_all_single "
+    "broadcast broadcast_object_list gather gather_object reduce reduce_scatter new_group "
+    "reduce_scatter_tensor scatter scatter_object_list send recv"
+).split()
+_GROUP = "is_initialized= get_rank= get_world_size= barrier= destroy_process_group="
+DISTRIBUTED = TORCH._replace(names={"torch.distributed": "= ".join([*COLLECTIVES, _GROUP])})
 TORCHDATA = Dependency(
     "torchdata", "0.11", {"torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__="}
 )
@@ -160,14 +189,15 @@ DYNAMO = Dependency(
     "2.7 to 2.13",
     {"torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit="},
 )
+_SAVING = "save_pretrained= push_to_hub="
 PRETRAINED = Dependency(
     "transformers",
     "5.3 to 5.27",
     {
         "transformers.modeling_utils": "caching_allocator_warmup=",
-        "transformers.modeling_utils:PreTrainedModel": "from_pretrained= save_pretrained=",
-        "transformers.processing_utils:ProcessorMixin": "save_pretrained=",
-        "transformers.tokenization_utils_base:PreTrainedTokenizerBase": "save_pretrained=",
+        "transformers.modeling_utils:PreTrainedModel": "from_pretrained= " + _SAVING,
+        "transformers.processing_utils:ProcessorMixin": _SAVING,
+        "transformers.tokenization_utils_base:PreTrainedTokenizerBase": _SAVING,
     },
 )
 TRAINER = PRETRAINED._replace(
@@ -183,19 +213,47 @@ TRAINER = PRETRAINED._replace(
     }
 )
 ACCELERATE = Dependency(
-    "accelerate", "1.16", {"accelerate.state:GradientState": "_set_sync_gradients"}
+    "accelerate", "1.11 to 1.16", {"accelerate.state:GradientState": "_set_sync_gradients"}
 )
-PEFT = Dependency("peft", "0.22", {"peft.peft_model:PeftModel": "save_pretrained="})
+ARGUMENTS = PRETRAINED._replace(
+    names={"transformers.training_args:TrainingArguments": "__post_init__="}
+)
+_MAIN = "is_main_process= is_local_main_process= wait_for_everyone="
+_ZERO = "is_world_process_zero= is_local_process_zero="
+_INDEX = "process_index= local_process_index="
+RANKS = (
+    ACCELERATE._replace(
+        names={
+            "accelerate.state:PartialState": f"{_MAIN} self.process_index= on_main_process= "
+            "self.local_process_index= main_process_first= local_main_process_first=",
+            "accelerate.accelerator:Accelerator": f"{_MAIN} {_INDEX}",
+        }
+    ),
+    PRETRAINED._replace(
+        names={
+            "transformers.training_args:TrainingArguments": f"{_INDEX} should_save= local_rank= "
+            "main_process_first=",
+            "transformers.trainer_callback:TrainerState": _ZERO,
+            "transformers.trainer:Trainer": _ZERO,
+        }
+    ),
+)
+WANDB = Dependency("wandb", "0.32", {"wandb": "init="})
+TRACKIO = Dependency("trackio", "0.40", {"trackio": "init= log="})
+_LOGGED = "log_metric= log_metrics= log_param= log_params= log_artifact= log_artifacts= log_dict="
+MLFLOW = Dependency("mlflow", "3.19", {"mlflow": f"start_run= {_LOGGED} log_text= log_table="})
+PEFT = Dependency("peft", "0.18 to 0.22", {"peft.peft_model:PeftModel": _SAVING})
 SAFETENSORS = Dependency(
     "safetensors", "0.8", {"safetensors.torch": "save_file= _is_complete= _TYPES"}
 )
 _ROLLOUTS = "_generate_single_turn _calculate_rewards _prepare_inputs self._step self._metrics"
 TRL = Dependency(
     "trl",
-    "1.20",
+    "0.24 to 1.20",
     {
         "trl.trainer.sft_trainer:SFTTrainer": "self._metrics self._total_train_tokens",
         "trl.trainer.grpo_trainer:GRPOTrainer": f"{_ROLLOUTS} self._current_train_step_time",
         "trl.trainer.rloo_trainer:RLOOTrainer": _ROLLOUTS,
+        "trl.experimental.iw_opd.iw_opd_trainer:IWOPDTrainer": "self._buffer_step _fill_buffer",
     },
 )

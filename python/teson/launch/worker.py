@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import gc
-import linecache
 import os
-import runpy
 import signal
 import sys
 import threading
@@ -14,8 +12,11 @@ from typing import Any, Callable, NoReturn
 from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat
+from .command import run, run_launched_scripts_here
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
+from .main_process import rank_variables
+from .preflight import package_of
 from .runtime import process, read_only
 from .runtime.gpu_choice import show_one_gpu
 
@@ -24,21 +25,6 @@ _LAUNCHER_VARIABLES = (
     *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK", "LOCAL_RANK", "PMI_SIZE", "PMI_RANK"),
     *("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
-
-
-def _run(command: list[str]) -> None:
-    is_module = command[0] == "-m"
-    sys.argv = command[1:] if is_module else list(command)
-    try:
-        if is_module:
-            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-        else:
-            sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
-            linecache.getlines(command[0])  # as they are now, whatever happens to the file
-            runpy.run_path(command[0], run_name="__main__")
-    except SystemExit as error:
-        if error.code not in (None, 0):
-            raise
 
 
 def _finish() -> None:
@@ -87,7 +73,9 @@ def main() -> None:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
         command = worker.settings["script.command"]
         command[0] = current_script(command[0], worker.settings["run_dir"])
-        _run(command)
+        rank_variables.install(package := package_of(command))
+        run_launched_scripts_here(package)
+        run(command)
         if os.getpid() == worker.pid:  # and not a child that the script has forked
             _finish()
     except BaseException as error:

@@ -24,7 +24,7 @@ _APPENDED = ("*.jsonl", "events.out.tfevents.*", "before-rewind-*/*.jsonl")
 _REPLACED = (
     *("config.toml", "summary.json", "report.html", "record_totals", "scale.json", "*.unfinished"),
     *("tokenizer_settings.json", "template_date", "base_config/*", "data/first_tokenizer.json"),
-    *("trackers/*", "faults/*", "before-rewind-*/*.toml"),
+    *("trackers/*", "notes/*.json", "faults/*", "before-rewind-*/*.toml"),
 )
 # In the run's folder: which run it is, and the sessions whose records it holds.
 _IDENTITY = "mirror.json"

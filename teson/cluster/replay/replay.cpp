@@ -126,6 +126,8 @@ Result<job::Config> fill_replay_folder(const ReplayStart& start, std::int64_t st
     if (fs::exists(original, code)) fs::create_symlink(original, folder / name, code);
     if (code) return fail_errno(fmt::format("link '{}'", original.string()), code.value());
   }
+  std::error_code missing;  // Only a script has notes.
+  fs::copy(job::run_dir(start.run.config) / "notes", folder / "notes", missing);
   job::Config config = start.config;
   if (job::has_corpus(config)) config.data.prepared = job::prepared_dir(config).string();
   config.run.dir = folder.string();

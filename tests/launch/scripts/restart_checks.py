@@ -113,12 +113,13 @@ def trainers():
 
 
 def missing_names():
-    for each in vars(compat).values():
-        if isinstance(each, compat.Dependency):
+    optional = "wandb", "mlflow", "trackio", "triton", "bitsandbytes"  # Other tests install these.
+    for each in (*vars(compat).values(), *compat.RANKS):
+        if isinstance(each, compat.Dependency) and each.package not in optional:
             each.check()
     for owner, name, *parts in (
         ("transformers.Trainer", "_save", "has no _save(output_dir)", "use transformers 5.3 to"),
-        ("trl.GRPOTrainer", "_generate_single_turn", "has no _generate_single_turn", "use trl 1."),
+        ("trl.GRPOTrainer", "_generate_single_turn", "has no _generate_single_turn", "use trl 0."),
     ):
         pathlib.Path("a.py").write_text(f"import transformers, trl\ndel {owner}.{name}\n{owner}()")
         text = session(".", ["a.py"])

@@ -12,7 +12,7 @@ import runpy
 import sys
 import tempfile
 import traceback
-import types
+from unittest import mock
 
 import torch._dynamo  # noqa: F401 (optimizers import it)
 
@@ -23,6 +23,15 @@ from teson.launch.state.values import ValueReader, ValueWriter
 from teson.launch.step.rounds import Workers
 
 STATE = pathlib.Path("state")
+
+
+class FileProcess:
+    replayed_step, is_first_worker, started = None, True, 0
+
+    def __init__(self):
+        self.settings = {"run_dir": "run", "script.command": sys.argv, "cluster.shards": 1}
+        self.pid, self.leader_listeners, self.end_listeners = os.getpid(), [], set()
+        self.output = mock.MagicMock()
 
 
 class FileWorkers(Workers):
@@ -73,8 +82,7 @@ def session(folder, command, stop=0, is_launched=True):
                 sys.argv = list(map(str, command))
                 sys.path.insert(0, os.path.dirname(sys.argv[0]))
                 if is_launched:
-                    settings = {"run_dir": "run"}
-                    process.current = types.SimpleNamespace(settings=settings, replayed_step=None)
+                    process.current = FileProcess()
                     current.Quorum = lambda _: FileWorkers(stop)
                     adapt_libraries(0, is_sharded=False)
                 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -6,12 +6,15 @@ import os
 import pathlib
 import re
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Callable
 
 from teson.launch import current
 from teson.launch.state.values import is_data
 
 _STAGING = ".teson-partial"
+_TRAINED = re.compile(r"(model|optimizer|scheduler|scaler)[-.]|adapter_")
 _WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors(\.index\.json)?")
 
 
@@ -21,12 +24,29 @@ def on_leader(function: Callable[[], Any]) -> Any:
 
     def call() -> Any:
         value = None if runner.workers.replayed_step else function()
-        return value if is_data(value) else None
+        own.append(value)
+        return str(value) if isinstance(value, str) else value if is_data(value) else None
 
     runner = current.runner()
+    own: list[Any] = []
     if runner.defers_to_leader:
         return None
-    return runner.once(call)
+    value = runner.once(call)
+    return own[-1] if own and isinstance(value, str) else value  # such as the Hub's CommitInfo
+
+
+@contextmanager
+def linked_into(staging: str, folder: str) -> Iterator[None]:
+    """Shows a folder's records in its staging folder, for trainers that copy or move them from a
+    checkpoint's parent into the checkpoint."""
+    links = {}
+    for file in pathlib.Path(folder).glob("*.json*"):
+        with suppress(OSError):
+            os.link(file, link := pathlib.Path(staging, file.name))
+            links[link] = file
+    yield
+    for link, file in links.items():
+        (link if link.exists() else file).unlink()
 
 
 def write_atomically(folder: str | os.PathLike[str], write: Callable[[str], Any]) -> Any:
@@ -46,6 +66,9 @@ def write_atomically(folder: str | os.PathLike[str], write: Callable[[str], Any]
                 old.unlink()
     for entry in entries:
         if entry.is_dir() and (target / entry.name).exists():
+            for old in (target / entry.name).iterdir():  # A subclass may have written there first.
+                if not _TRAINED.match(old.name) and not (entry / old.name).exists():
+                    old.rename(entry / old.name)
             (target / entry.name).rename(staging / f"{entry.name}.old")
         entry.replace(target / entry.name)
     shutil.rmtree(staging)

@@ -7,6 +7,7 @@ import random
 from typing import Any, Callable
 
 from teson.common.imports import AfterImport
+from teson.launch.compat import RANKS
 
 
 def adapt_libraries(seed: int, is_sharded: bool) -> None:
@@ -25,8 +26,13 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         "transformers.modeling_utils": adapter("transformers.pretrained.adapt_models", is_sharded),
         "transformers.tokenization_utils_base": adapter("transformers.pretrained.adapt_tokenizers"),
         "transformers.processing_utils": adapter("transformers.pretrained.adapt_processors"),
+        "transformers.training_args": adapter("transformers.sharding_settings.adapt"),
+        **{name: adapter(f"trackers.adapt_{name}") for name in ("wandb", "mlflow", "trackio")},
+        "yaml.representer": adapter("ranks.adapt_yaml"),
         "peft.peft_model": adapter("peft.adapt"),
         "safetensors.torch": adapter("safetensors.adapt", is_sharded),
         "torchdata.stateful_dataloader": adapter("torchdata.adapt"),
     }
     AfterImport(hooks)
+    owners = [owner for library in RANKS for owner in library.names]
+    AfterImport({owner.partition(":")[0]: adapter("ranks.adapt", owner) for owner in owners})

@@ -2,9 +2,9 @@
 
 from teson.launch.compat import PEFT
 
-from .transformers.pretrained import save_once
+from .transformers.pretrained import save_on_leader
 
 
 def adapt() -> None:
     """Lets only the leader save an adapter."""
-    PEFT.wrap("peft.peft_model:PeftModel.save_pretrained")(save_once)
+    save_on_leader(PEFT, "peft.peft_model:PeftModel")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
-import threading
+from traceback import walk_stack
 from typing import Any
 
 import torch
@@ -15,8 +15,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import DYNAMO, TORCH, TORCH_SHARDED, Dependency
+from teson.launch.main_process.guards import plain
 from teson.launch.runtime import process
 from teson.launch.runtime.read_only import diverted
+
+from .ranks import adapt_distributed
 
 
 def adapt(seed: int, is_sharded: bool) -> None:
@@ -30,15 +33,16 @@ def adapt(seed: int, is_sharded: bool) -> None:
     torch._C._set_deterministic_fill_uninitialized_memory(False)
     register_optimizer_step_post_hook(_check_optimizer)  # A closure may call the job.
     TORCH.replace("torch.distributed:init_process_group", _refuse_process_group)
+    if torch.distributed.is_available():
+        adapt_distributed()
     # A parametrization sets a weight to itself, and peft registers one in each pass of experts.
     TORCH.wrap("torch.nn.utils.parametrize:_maybe_set")(
         lambda assign, weight, value: weight is value or assign(weight, value)
     )
     journal_loaders(TORCH, "torch.utils.data:DataLoader", torch.utils.data.DataLoader)
-    if process.current and process.current.replayed_step:
-        TORCH.wrap("torch:save")(
-            lambda save, obj, f, *rest, **options: save(obj, diverted(f), *rest, **options)
-        )
+    TORCH.wrap("torch:save")(
+        lambda save, obj, f, *rest, **options: save(plain(obj), diverted(f), *rest, **options)
+    )
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
@@ -54,12 +58,12 @@ def adapt_dynamo() -> None:
 
 def journal_loaders(library: Dependency, path: str, cls: Any) -> None:
     """Journals the loaders of the class at `path`, as far as all workers make and read them."""
-    pid, iterate = os.getpid(), cls.__iter__
+    iterate = cls.__iter__
 
     def is_shared() -> bool:
         from teson.launch import current
 
-        is_main = os.getpid() == pid and threading.current_thread() is threading.main_thread()
+        is_main = process.is_main_thread()
         return is_main and not (current.has_runner() and current.runner().is_local)
 
     @library.wrap(f"{path}.__init__")
@@ -115,8 +119,11 @@ def _refuse_process_group(*_: Any, **__: Any) -> None:
 def _check_optimizer(optimizer: Any, *_: Any) -> None:
     from teson.launch import current
 
-    if not current.has_runner():
-        raise Unsupported(f"the script steps an optimizer, but {NEVER_JOINED}")
+    if not current.has_runner() or current.runner().is_unused:
+        loops = ("lightning", "pytorch_lightning", "accelerate")
+        stack = {frame.f_globals.get("__name__", "").split(".")[0] for frame, _ in walk_stack(None)}
+        who = next((f" through {name}" for name in loops if name in stack), "")
+        raise Unsupported(f"the script steps an optimizer{who}, but {NEVER_JOINED}")
     current.runner().check_optimizer(optimizer)
 
 
@@ -128,12 +135,10 @@ def _adapt_to_shards() -> None:
     from teson.launch.tensor.sharded_compile import compiling_unsharded
     from teson.launch.tensor.sharded_tensor import ShardedTensor
 
-    pid = os.getpid()
-
     def registered(_module: Any, _name: str, parameter: Any) -> None:
         from teson.launch import current
 
-        if os.getpid() == pid and threading.current_thread() is threading.main_thread():
+        if process.is_main_thread():
             sharding = current.runner().sharding
             assert sharding is not None
             sharding.shard_on_creation(parameter)

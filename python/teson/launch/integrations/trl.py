@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import TYPE_CHECKING, Any
 
-from teson.launch import compat, current
+from teson.launch import Unsupported, compat, current
 from teson.launch.step.rounds import RoundKind
 
 _Base: Any = Any if TYPE_CHECKING else object
@@ -15,8 +16,16 @@ def mixins_for(cls: type) -> list[type]:
     bases = {f"{base.__module__}:{base.__name__}" for base in cls.__mro__}
     names = {owner: names for owner, names in compat.TRL.names.items() if owner in bases}
     compat.TRL._replace(names=names).check()
+    if any(base.startswith("trl.") and ":Async" in base for base in bases):
+        raise Unsupported(
+            f"`teson launch` cannot repeat the asynchronous rollouts of {cls.__name__}"
+        )
     # Scripts also copy TRL's trainers, so their module says nothing.
-    return [RolloutMixin, MetricsMixin] if hasattr(cls, "_generate_single_turn") else [MetricsMixin]
+    if hasattr(cls, "_generate_single_turn"):
+        return [RolloutMixin, MetricsMixin]
+    prepare = inspect.unwrap(cls._prepare_inputs)  # type: ignore[attr-defined]
+    is_buffered = "_buffered_inputs" in prepare.__code__.co_names
+    return [BufferedMixin, MetricsMixin] if is_buffered else [MetricsMixin]
 
 
 class MetricsMixin(_Base):  # type: ignore[misc]
@@ -40,21 +49,29 @@ class MetricsMixin(_Base):  # type: ignore[misc]
             self.log_completions = writes
 
 
-class RolloutMixin(_Base):  # type: ignore[misc]
-    """GRPO and RLOO generate within a step's first microbatch. Here that comes before the step."""
+class BufferedMixin(_Base):  # type: ignore[misc]
+    """On-policy trainers generate within a step's first microbatch, and count their way through
+    that buffer. Here it is filled before the step."""
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
-        prepared = []
+        name = "_buffer_step" if hasattr(self, "_buffer_step") else "_step"
+        counts_later = not hasattr(self, "_fill_buffer")  # in training_step
+        prepared, self._teson.counters = [], []
         for batch in batches:
             prepared.append(super()._prepare_inputs(batch))
-            self._step += 1
+            self._teson.counters.append({name: (after := getattr(self, name))})
+            setattr(self, name, after + counts_later)
         return prepared
 
-    def _teson_scratch(self, number: int, count: int) -> dict[str, Any]:
-        return {"_step": self._step - count + number}
+    def _teson_scratch(self, number: int) -> Any:
+        return self._teson.counters[number]
 
     def _prepare_inputs(self, inputs: Any) -> Any:
         return inputs if self.model.training else super()._prepare_inputs(inputs)
+
+
+class RolloutMixin(BufferedMixin):
+    """Divides the generation of GRPO and RLOO among the workers."""
 
     def _generate_single_turn(
         self, prompts: Any, images: Any, fields: Any, *others: Any, **keywords: Any

@@ -11,6 +11,12 @@ from types import FrameType
 from teson.program import LIBRARY
 
 _LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{LIBRARY.parent}/", "<")
+_ADAPTED = "teson torch transformers accelerate peft trl tqdm yaml dataclasses json".split()
+
+
+def is_adapted(frame: FrameType) -> bool:
+    """Whether the frame runs a library that must believe that it is the only process."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in _ADAPTED
 
 
 def is_user_file(file: object) -> bool:

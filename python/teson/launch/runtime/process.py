@@ -10,9 +10,11 @@ import io
 import json
 import os
 import shlex
+import threading
+import time
 import traceback
 from types import FrameType
-from typing import Any, NoReturn
+from typing import Any, Callable, NoReturn
 
 from teson.common.library import open_library, serve_stacks
 from teson.common.problems import words_of
@@ -47,8 +49,11 @@ class Process:
         self.is_following = False  # it repeats what the leader has got through
         self.memory_advice = ""
         self.may_not_fit = self.is_first_try  # no step has run beside the optimizer's state yet
-        is_first = replica.value == self.shard == 0
-        self.output = Output(self.library, speaks=self.is_first_try and is_first)
+        self.is_first_worker = self.is_first_try and replica.value == self.shard == 0
+        self.output = Output(self.library, speaks=self.is_first_worker)
+        self.started = time.time()
+        self.leader_listeners: list[Callable[[bool], None]] = []  # told whether this one leads
+        self.end_listeners: set[Callable[[], None]] = set()  # called when all have ended the script
         self.pid = os.getpid()
         self._gc_thresholds = gc.get_threshold()
         gc.set_threshold(_STARTUP_GC_THRESHOLD)
@@ -95,6 +100,12 @@ def is_deterministic() -> bool:
     return not current or "deterministic=false" not in (
         current.settings.get("script.options") or ()
     )
+
+
+def is_main_thread() -> bool:
+    """Whether this is the worker's own thread, and no other thread or fork of it."""
+    is_worker = current is not None and os.getpid() == current.pid
+    return is_worker and threading.current_thread() is threading.main_thread()
 
 
 def run_exit_handlers() -> None:

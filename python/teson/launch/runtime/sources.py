@@ -8,8 +8,8 @@ import sys
 import zlib
 
 
-def source_digests(command: list[str]) -> dict[str, int]:
-    """Returns checksums of the script and of the modules that it has imported from its folder."""
+def source_files(command: list[str]) -> dict[str, str]:
+    """Returns the paths of the script and of the modules that it has imported from its folder."""
     root = os.getcwd() if command[0] == "-m" else os.path.dirname(os.path.realpath(command[0]))
     files = {} if command[0] == "-m" else {os.path.basename(command[0]): command[0]}
     for name, module in list(sys.modules.items()):
@@ -19,6 +19,12 @@ def source_digests(command: list[str]) -> dict[str, int]:
         prefix = os.path.join(root, "" if name == "__main__" else name.partition(".")[0])
         if isinstance(path, str) and path.startswith(prefix) and path.endswith(".py"):
             files.setdefault(os.path.relpath(path, root), path)
+    return files
+
+
+def source_digests(command: list[str]) -> dict[str, int]:
+    """Returns checksums of the `source_files`."""
+    files = source_files(command)
     texts = {name: "".join(linecache.getlines(path)) for name, path in sorted(files.items())}
     return {name: zlib.crc32(text.encode(errors="replace")) for name, text in texts.items()}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections import defaultdict
 from typing import Any
 
 import torch
@@ -34,25 +35,39 @@ def _is_helper(value: Any) -> bool:
     return hasattr(value, "__dict__") and is_user_object(value) and type(value) is not Namespace
 
 
+def is_metric(value: Any) -> bool:
+    """Whether it is a running metric. One that is a module is kept as a module."""
+    has_methods = all(hasattr(type(value), name) for name in ("update", "compute", "reset"))
+    return has_methods and not callable(value)
+
+
+def _has_metrics(value: Any) -> bool:
+    return is_metric(value) or isinstance(value, dict) and any(map(_has_metrics, value.values()))
+
+
+def _entries(owner: Any) -> Any:
+    return getattr(owner, "__dict__", owner if isinstance(owner, dict) else {})
+
+
 def attributes_of(owner: Any, depth: int = 1) -> Attributes:
     found: Attributes = {}
-    for name, value in getattr(owner, "__dict__", {}).items():
+    for name, value in _entries(owner).items():
         if name in NOT_STATE or isinstance(value, _KEPT_OTHERWISE):
             continue
         if is_data(value):
             found[name] = "data", value
         elif isinstance(value, GENERATORS) or hasattr(type(value), "load_state_dict"):
             found[name] = "state", state_of(value)
-        elif depth < _DEPTH_MAX and _is_helper(value):
+        elif _has_metrics(value) or depth < _DEPTH_MAX and _is_helper(value):
             found[name] = "helper", attributes_of(value, depth + 1)
     return found
 
 
 def load_attributes(owner: Any, attributes: Attributes) -> None:
     for name, (kind, saved) in attributes.items():
-        present = vars(owner).get(name)
+        present = owner[name] if isinstance(owner, defaultdict) else _entries(owner).get(name)
         if kind == "data":
-            vars(owner)[name] = restore(present, saved)
+            _entries(owner)[name] = restore(present, saved)
         elif present is None:
             raise Refusal(
                 f"{type(owner).__name__}.{name} was made during the training, so a new worker "

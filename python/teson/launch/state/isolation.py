@@ -101,11 +101,13 @@ class ItemIsolation:
             if _are_same(vars(module), variables) and _are_same(module._buffers, buffers):
                 continue
             for key, value in vars(module).items():
-                if isinstance(value, bool) and value is not variables.get(key):
+                if isinstance(value, (bool, str)) and value is not variables.get(key):
                     self._latches.setdefault(module, set()).add(key)
             replaced = _undo_attributes(module._buffers, buffers)
             changed = _undo_attributes(vars(module), variables)
             is_cache = replaced or any(type(value) not in _NUMBERS for value in changed.values())
+            # A size that a module infers from its first input is one too.
+            is_cache = is_cache or all(variables.get(k, 0) is None and "dim" in k for k in changed)
             lasting = (replaced.keys() & buffers.keys()) - module._non_persistent_buffers_set
             if changed and not is_cache and self._may_write:
                 changes["numbers"][index] = changed

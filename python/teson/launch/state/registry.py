@@ -105,12 +105,12 @@ def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, 
     return settings
 
 
-def _attributes_of(module: torch.nn.Module) -> dict[str, Any]:
+def _attributes_of(module: torch.nn.Module, latches: Container[str] = ()) -> dict[str, Any]:
     """Returns what neither its `state_dict` nor its settings have, such as a temperature."""
     buffers = module._buffers.items()
     found = {key: each for key, each in buffers if key in module._non_persistent_buffers_set}
     others = (item for item in vars(module).items() if type(item[1]) not in (bool, int, float))
-    return found | {key: each for key, each in others if key not in _OF_EVERY_MODULE}
+    return found | {k: v for k, v in others if k not in _OF_EVERY_MODULE and k not in latches}
 
 
 def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
@@ -271,7 +271,8 @@ class StateRegistry:
             elif isinstance(kept, torch.nn.Module):
                 known = ((path, m) for path, m in kept.named_modules() if m in self._attributes)
                 changes = (
-                    (path, self._attributes[m].changes(_attributes_of(m))) for path, m in known
+                    (path, self._attributes[m].changes(_attributes_of(m, self.latches.get(m, ()))))
+                    for path, m in known
                 )
                 structure[name] = {path: each for path, each in changes if each}
             elif not isinstance(kept, torch.Tensor):

@@ -8,6 +8,7 @@ sharded state has such a part for each worker, which ends with the tensors that 
 from __future__ import annotations
 
 import collections
+import copy
 import ctypes
 import dataclasses
 import functools
@@ -20,7 +21,7 @@ import torch
 
 from teson.actor import codec, names
 from teson.common.devices import tensor_at
-from teson.launch import Refusal
+from teson.launch import ProcessRole, Refusal
 from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
 from teson.program import LIBRARY
@@ -53,7 +54,7 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
         return cls(entries) if cls in (collections.OrderedDict, collections.Counter) else entries
     is_named = isinstance(value, tuple) and hasattr(cls, "_fields")
     if cls not in (list, tuple, collections.deque) and not is_named:
-        return function(value)
+        return copy.copy(value) if isinstance(value, ProcessRole) else function(value)
     items = [map_leaves(function, item) for item in value]
     if cls is collections.deque:
         return cls(items, value.maxlen)
@@ -77,6 +78,8 @@ def as_data(value: Any) -> Any:
 
 def restore(target: Any, saved: Any) -> Any:
     """Returns `saved`, in the containers of `target` if it has the same kinds."""
+    if isinstance(target, ProcessRole):
+        return target
     if isinstance(target, dict) and isinstance(saved, dict):
         for key in target.keys() - saved.keys():
             del target[key]

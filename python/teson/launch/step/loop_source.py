@@ -51,7 +51,7 @@ def read_loop(frame: FrameType, place: str) -> LoopSource:
 
 def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     body = [loop.target, *loop.body]
-    uses = [use for node in body for use in _uses(node)]
+    uses = [use for node in body for use in uses_of(node)]
     stored, first_is_store = {name for name, stores in uses if stores}, dict(reversed(uses))
     functions = {n.name: _free_names(n) for n in ast.walk(tree) if isinstance(n, ast.FunctionDef)}
     changed = set(stored)
@@ -84,13 +84,13 @@ def _read_first(
         elif isinstance(node, (ast.For, ast.While, ast.With, ast.Try)):
             yield from _read_first(list(ast.iter_child_nodes(node)), assigned, functions)
         else:
-            for name, stores in _uses(node):
+            for name, stores in uses_of(node):
                 assigned.update([name] * stores)
                 yield from {name, *functions.get(name, ())} - assigned
 
 
 def _free_names(function: ast.FunctionDef) -> set[str]:
-    uses = [use for node in function.body for use in _uses(node)]
+    uses = [use for node in function.body for use in uses_of(node)]
     own = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
     return {name for name, _ in uses} - own - {name for name, stores in uses if stores}
 
@@ -100,7 +100,7 @@ def _called(node: ast.AST) -> str | None:
     return getattr(function, "id", None) or getattr(function, "attr", None)
 
 
-def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
+def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:
     """Each name and whether it is assigned, in the order of execution."""
     children = list(ast.iter_child_nodes(node))
     if isinstance(node, ast.Name):
@@ -111,6 +111,6 @@ def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
         children.reverse()
     if isinstance(node, (ast.FunctionDef, ast.Lambda)):
         return
-    uses = [use for child in children for use in _uses(child)]
+    uses = [use for child in children for use in uses_of(child)]
     is_scope = hasattr(node, "generators")  # A comprehension's variables are its own.
     yield from (use for use in uses if not is_scope or (use[0], True) not in uses)

@@ -6,7 +6,6 @@ import ctypes
 import os
 import random
 import sys
-import threading
 from collections.abc import Collection
 from functools import partial
 from types import SimpleNamespace
@@ -16,9 +15,14 @@ import torch
 
 from teson.common.devices import open_device, tensor_at
 from teson.launch import Refusal
-from teson.launch.runtime import native
+from teson.launch.runtime import native, notes
 from teson.launch.runtime.heap import map_large_blocks
-from teson.launch.runtime.process import Process, is_deterministic, run_exit_handlers
+from teson.launch.runtime.process import (
+    Process,
+    is_deterministic,
+    is_main_thread,
+    run_exit_handlers,
+)
 from teson.launch.runtime.sources import describe_edits, source_digests
 from teson.launch.state.values import ValueReader, ValueWriter, digest
 from teson.launch.tensor.shard_group import ShardGroup
@@ -43,6 +47,7 @@ class Quorum(Workers):
 
     def __init__(self, process: Process) -> None:
         self._process, self._library = process, process.library
+        notes.release_waiting()
         self.device = open_device(self._library.teson_script_open_device().decode())
         self.replicas = process.settings["cluster.replicas"]
         self.shards = process.settings["cluster.shards"]
@@ -59,7 +64,7 @@ class Quorum(Workers):
             )
             map_large_blocks()
         self.step = self._rounds = 0
-        self.leads = self._rehearses = False
+        self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
         self._is_gpu = self.device.type == "cuda"
         self._must_repeat = self._is_gpu and process.settings["cluster.audit_cost"] > 0
@@ -113,7 +118,7 @@ class Quorum(Workers):
     def boundary(self, rounds: int) -> None:
         self._barrier()
         self._witness.at_boundary()
-        if self._rehearses:
+        if self.rehearses:
             self._end_rehearsal_if_over()
             return
         self._rounds, self._process.output.is_replaying = rounds, False
@@ -122,7 +127,7 @@ class Quorum(Workers):
         self._library.teson_script_boundary()
         self._lent = []
         self._update()
-        if self._rehearses:
+        if self.rehearses:
             self._witness.record(self.step, writes=self.leads)
             self._process.output.is_replaying = True
 
@@ -131,7 +136,7 @@ class Quorum(Workers):
         self._end_rehearsal_if_over()
 
     def _end_rehearsal_if_over(self) -> None:
-        if self._rehearses and not self._witness.is_active:
+        if self.rehearses and not self._witness.is_active:
             self.end()
 
     def _flush_warnings(self, speaks: bool) -> None:
@@ -145,18 +150,29 @@ class Quorum(Workers):
             torch._C._set_cudnn_benchmark(False)
             print("teson: cudnn.benchmark needs --no-deterministic, so it is off", file=sys.stderr)
         digests = [digest(each) for each in round_.items]
-        self._witness.before(round_, digests, self._rehearses)
+        self._witness.before(round_, digests, self.rehearses)
         self._end_rehearsal_if_over()
-        skipped = self._witness.skipped_value(round_) if self._rehearses else None
+        skipped = self._witness.skipped_value(round_) if self.rehearses else None
         values = [skipped] if skipped else self._run(round_, digests)
         self._witness.after(round_, values, self.step)
         self._end_rehearsal_if_over()
         self._flush_warnings(self.leads)
         return values
 
+    def first_count(self) -> int:
+        count = int(os.environ.get("TESON_CHECK") or self.replicas * self.shards)
+        if "lanes=given" in self._process.settings["script.options"]:
+            count = 1
+        return notes.agree("workers", lambda: 0 if self.replayed_step else count)
+
+    def broadcast(self, round_: Round) -> bytes:
+        self._barrier()
+        return self._run(round_, [0])[0]
+
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
         self._round, count, left = round_, len(round_.items), round_.steps_left
         items = (ctypes.c_uint64 * count)(*digests)
+        self.has_leader = True
         planned = 0 if left is None else self.step + 1 + left
         self._library.teson_script_round(
             native.Round(
@@ -181,6 +197,7 @@ class Quorum(Workers):
     def end(self) -> None:
         """Waits until all workers have ended the script, and exits the process."""
         self._barrier()
+        self._has_ended = True
         self._library.teson_script_end(_claims({"call": "the end of the script"}))
 
     def warn(self, text: str) -> None:
@@ -197,10 +214,8 @@ class Quorum(Workers):
             self.sharding.barrier()
 
     def _check_caller(self) -> None:
-        if (
-            os.getpid() != self._process.pid
-            or threading.current_thread() != threading.main_thread()
-        ):
+        notes.release_waiting()
+        if not is_main_thread():
             raise Refusal(
                 "only the script's main thread may call the job, or read sharded parameters"
             )
@@ -209,8 +224,10 @@ class Quorum(Workers):
         status = native.WorkerStatus()
         self._library.teson_script_standing(status)
         self.step, self.leads = status.step, status.leads
-        self._process.is_following, self._rehearses = status.follows, status.rehearses
+        self._process.is_following, self.rehearses = status.follows, status.rehearses
         self._process.output.move_on(status.incarnation, self._rounds, self.leads)
+        for listener in self._process.leader_listeners if self.has_leader else ():
+            listener(self.leads and not self.rehearses)
 
     def _values(self) -> list[bytes]:
         values, size = [], ctypes.c_size_t()
@@ -294,10 +311,12 @@ class Quorum(Workers):
 
     def _on_weights_sha256(self) -> bytes:
         self._update()  # A new leader may have last lines to show.
+        for listener in self._process.end_listeners if self._has_ended else ():
+            listener()
         return self._script.weights_sha256().encode()
 
     def _on_clean_up(self) -> None:
-        if self._rehearses:
+        if self.rehearses:
             self._process.output.is_replaying = False
         run_exit_handlers()
 

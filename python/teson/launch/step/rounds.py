@@ -80,6 +80,8 @@ class Workers:
     """The workers that run the rounds. This base class is the one process of plain `python`."""
 
     may_restart = False
+    has_leader = True  # The workers choose one in their first round.
+    rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # that `teson replay` explains
 
     def __init__(self) -> None:
@@ -99,6 +101,14 @@ class Workers:
 
     def check_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
         """Before a step: raises Refusal if its gradient does not fit beside the kept `tensors`."""
+
+    def first_count(self) -> int:
+        """Returns how many workers the run had when it first started, or 1 under `--lanes`."""
+        return 1
+
+    def broadcast(self, round_: Round) -> bytes:
+        """Runs a round of one item that is neither logged nor part of a witness."""
+        return round_.compute(Item(0))
 
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""

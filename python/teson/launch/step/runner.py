@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Iterable, Iterator
@@ -40,7 +41,8 @@ class StepRunner:
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
         self._unkept = UnkeptState(self.registry)
-        self._is_local = self._is_replicated = self._is_checked = False
+        self._is_local = self._is_replicated = self._is_checked = self._defers = False
+        self.is_in_item = False  # No other worker runs this code.
         self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
 
     @property
@@ -51,7 +53,19 @@ class StepRunner:
     @property
     def defers_to_leader(self) -> bool:
         """Whether the leader is running this same callback, and does its writing and reporting."""
-        return self._is_replicated and not self.workers.leads
+        return self._is_replicated and (self._defers or not self.workers.leads)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the script has neither kept anything nor joined."""
+        return not (self._is_local or self.registry.objects or self.script.has_joined)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether this worker has joined, and neither fast-forwards nor rehearses."""
+        return self.script.has_joined and not (
+            self.script.position.target or self.workers.rehearses
+        )
 
     def shard(self, module: torch.nn.Module | torch.Tensor) -> None:
         """Gives each of its parameters an owner, if the run has shards."""
@@ -135,11 +149,32 @@ class StepRunner:
             function = partial(read_only.call, function)
         return self.divide(RoundKind.once, lambda _: function(), [None])[0]
 
+    def broadcast(self, value: T) -> T:
+        """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""
+        if not self.is_live:
+            return value
+        claims: dict[str, object] = {"call": "a barrier or a guard of the main process"}
+        round_ = Round(RoundKind.once, claims, [None], lambda _: json.dumps(value).encode())
+        found: T = json.loads(self.script.broadcast(round_))
+        return found
+
+    @contextmanager
+    def alone(self, is_main: bool) -> Iterator[None]:
+        """Surrounds a guarded block. It may read sharded weights, and saves only if `is_main`."""
+        before = self._is_local, self._is_replicated, self._defers
+        self._is_local, self._is_replicated, self._defers = True, not is_main, True
+        try:
+            with self.sharding.group.reading() if self.sharding else nullcontext():
+                yield
+        finally:
+            self._is_local, self._is_replicated, self._defers = before
+
     @contextmanager
     def locally(self, *key: object, replicated: bool = False) -> Iterator[None]:
         """Surrounds an item, or a callback that is `replicated` on all workers. Its random numbers
         depend only on the script's seed, the step and `key`."""
-        before = self._is_local, self._is_replicated
+        before = self._is_local, self._is_replicated, self.is_in_item
+        self.is_in_item |= not replicated
         self._is_local, self._is_replicated = True, before[1] if before[0] else replicated
         sharding = self.sharding if replicated and not before[0] else None
         try:
@@ -147,7 +182,7 @@ class StepRunner:
                 with sharding.diverging() if sharding else nullcontext():
                     yield
         finally:
-            self._is_local, self._is_replicated = before
+            self._is_local, self._is_replicated, self.is_in_item = before
 
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""

@@ -35,7 +35,10 @@ class ScriptState:
         self._found: Any = None  # the saved surroundings, which format 1 lacks
         self._has_warned_of_log = False
         self.has_joined = False
-        self._rounds = 0
+        # With how many workers the run has begun. A run of 0.2 has 0, and keeps its batch and its
+        # guards, which are true everywhere.
+        self.first_workers = 1
+        self._rounds = self._broadcasts = 0
         self._saved: ValueReader | None = None
         self._value: Any = None  # of the innermost loop, at its top
         self._tensors: dict[str, list[torch.Tensor]] | None = None  # in a step
@@ -47,7 +50,11 @@ class ScriptState:
         if self.has_joined:
             return
         self.has_joined = True
-        if saved := self._workers.join(self):
+        saved = self._workers.join(self)
+        self.first_workers = (
+            saved.skeleton.get("workers", 0) if saved else self._workers.first_count()
+        )
+        if saved:
             if saved.skeleton["format"] > _FORMAT:
                 raise ValueError("a later release of Tesón has saved this state; use that release")
             self._saved = saved
@@ -100,6 +107,11 @@ class ScriptState:
             )
         return values
 
+    def broadcast(self, round_: Round) -> bytes:
+        """Runs a round that a worker on its way to a saved position leaves out."""
+        self._broadcasts += 1
+        return self._workers.broadcast(round_)
+
     def loop(
         self, iterable: Iterable[T], scope: LoopScope, look: Callable[[], None] | None
     ) -> Iterator[T]:
@@ -116,7 +128,7 @@ class ScriptState:
                 look()
                 self.surroundings.watch()
                 self._value = value
-                self._workers.boundary(self._rounds)
+                self._workers.boundary(self._rounds + self._broadcasts)
 
         if is_outermost:
             self._registry.note_originals()
@@ -144,6 +156,7 @@ class ScriptState:
             self.surroundings.check(found, failed)
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:], self._rounds = self.position.target, state["rounds"]
+        self._broadcasts = state.get("broadcasts", 0)
         self._saved = self.position.target = None
 
     def save(self) -> Any:
@@ -151,7 +164,9 @@ class ScriptState:
         return {
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
+            "workers": self.first_workers,
             "rounds": self._rounds,
+            "broadcasts": self._broadcasts,
             "expert_parallel": self._degree(),
             "value": digest(self._value),
             "random": randomness.get_state(),

@@ -14,7 +14,7 @@ from teson.launch.state.registry import StateRegistry
 from .loop_scope import LoopScope
 from .rounds import Workers
 
-_TIME_SHARE = 0.005  # of the run, for looking at unsaved variables
+_TIME_SHARE = 0.002  # of the run, for looking at unsaved variables
 
 
 class Surroundings:

@@ -125,6 +125,15 @@ class ShardGroup:
         finally:
             self._may_diverge = False
 
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Surrounds code of this worker alone. As in an item, it can only read sharded tensors."""
+        self._wave = Wave(lambda part: self.fetch([part])[part], lambda _: None, None)
+        try:
+            yield
+        finally:
+            self._wave = None
+
     def reader(self, parts: Sequence[StorageRef]) -> Callable[[StorageRef], torch.Tensor]:
         """Returns a function that gives the bytes of any of `parts`, prefetched in a wave."""
         return self._wave.read if self._wave else self.fetch(parts).__getitem__

@@ -21,12 +21,14 @@ from transformers.trainer_callback import (
 )
 
 from teson.launch import current
+from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.values import as_data, digest, restore
 
 from .trackers import Trackers, is_tracker
 
 _REPORTING = ("on_log", "on_save", "on_evaluate", "on_predict")
+_BEGINNING = ("on_init_end", "on_train_begin")
 # These are too early or too frequent for a round.
 _UNSYNCHRONIZED = ("on_init_end", "on_substep_end", "on_prediction_step")
 
@@ -48,6 +50,16 @@ class LineProgressCallback(PrinterCallback):
 class JobCallbackHandler(CallbackHandler):
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
+        self._start()
+
+    @classmethod
+    def adopt(cls, handler: Any) -> None:
+        """Converts a handler that a trainer has put in the place of ours."""
+        if not isinstance(handler, cls):
+            handler.__class__ = type(type(handler).__name__, (cls, type(handler)), {})
+            handler._start()
+
+    def _start(self) -> None:
         self.trackers = Trackers()
         # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
         self.epoch_start: dict[str, Any] = {}
@@ -73,7 +85,7 @@ class JobCallbackHandler(CallbackHandler):
             self._report(call, state, control, details)
             return control
         with runner.locally(event, replicated=True):
-            control = call()
+            control = call(is_everywhere=True)
         if event not in _UNSYNCHRONIZED:
             # A callback may have stopped the training by its clock.
             flags, self.trackers.runs = runner.once(lambda: (vars(control), self.trackers.runs))
@@ -81,27 +93,46 @@ class JobCallbackHandler(CallbackHandler):
         return control
 
     def _call(
-        self, callbacks: list[Any], event: str, args: Any, state: Any, control: Any, details: Any
+        self,
+        callbacks: list[Any],
+        event: str,
+        args: Any,
+        state: Any,
+        control: Any,
+        details: Any,
+        is_everywhere: bool = False,
     ) -> Any:
-        leads = current.runner().workers.leads
-        state.is_world_process_zero = state.is_local_process_zero = leads
+        runner = current.runner()
+        leads = runner.workers.leads
+        is_main = (
+            not runner.defers_to_leader if runner.is_local and not runner.is_in_item else leads
+        )
 
         def tell(listeners: list[Any], name: str, **keywords: Any) -> Any:
             handler = copy.copy(self)
             handler.callbacks = listeners
-            return CallbackHandler.call_event(handler, name, args, state, control, **keywords)
+            return super(JobCallbackHandler, handler).call_event(
+                name, args, state, control, **keywords
+            )
 
-        control = tell([each for each in callbacks if not is_tracker(each)], event, **details)
-        trackers = [each for each in callbacks if is_tracker(each)]
-        if not trackers or not leads or os.environ.get("TESON_NO_TRACKERS"):
-            return control
-        for tracker in trackers:
-            self.trackers.begin(tracker, partial(tell, [tracker], "on_train_begin"))
-        if event == "on_log":
-            log = partial(tell, trackers, event, **details)
-            self.trackers.log_once(state.global_step, details["logs"], log)
-        elif event != "on_train_begin":
-            tell(trackers, event, **details)
+        # Any worker may lead later, and then needs what the first events have set up.
+        is_guarded = event in _BEGINNING and is_everywhere
+        state.is_world_process_zero = state.is_local_process_zero = is_guarded or is_main
+        trackers = list(filter(is_tracker, callbacks))
+        tracks = trackers and leads and not os.environ.get("TESON_NO_TRACKERS")
+        for each in callbacks:
+            if not is_tracker(each):
+                with guards.answering(None if is_guarded else is_main):
+                    control = tell([each], event, **details)
+            elif tracks and each is trackers[-1]:
+                for tracker in trackers:
+                    self.trackers.begin(tracker, partial(tell, [tracker], "on_train_begin"))
+                if event == "on_log":
+                    served = self.trackers.fill_gap(args, state, control)
+                    log = partial(tell, [t for t in trackers if t is not served], event, **details)
+                    self.trackers.log_once(state.global_step, details["logs"], log)
+                elif event != "on_train_begin":
+                    tell(trackers, event, **details)
         return control
 
     def _report(self, call: Callable[[], Any], state: Any, control: Any, details: Any) -> None:

@@ -15,7 +15,7 @@ import torch
 
 from teson.actor import names
 from teson.launch import Refusal
-from teson.launch.state.attributes import NOT_STATE
+from teson.launch.state.attributes import NOT_STATE, is_metric
 from teson.launch.state.values import digest, is_data
 
 _MISSING: Any = object()
@@ -24,7 +24,7 @@ _MISSING: Any = object()
 @names.stored_as("teson.launch.trainer_changes:Change")
 class AttributeChange(NamedTuple):
     path: tuple[Any, ...]  # the keys that lead to the value
-    operation: str  # "set", "add" or "extend"
+    operation: str  # "set", "add", "extend", "update" or "call"
     operand: Any
 
 
@@ -89,6 +89,20 @@ class _TrackedDict(dict[Any, Any]):
         return self[key] if key in self else _tracked(default)
 
 
+class _TrackedMetric:
+    """Holds back the updates of a metric, as torchmetrics defines one."""
+
+    def __init__(self, metric: Any) -> None:
+        self.metric = metric
+        self.updates: list[Any] = []
+
+    def update(self, *arguments: Any, **keywords: Any) -> None:
+        self.updates.append((arguments, keywords))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.metric, name)
+
+
 _TRACKED: dict[type, Any] = {
     int: _TrackedInt,
     float: _TrackedFloat,
@@ -101,6 +115,8 @@ _TRACKED: dict[type, Any] = {
 
 
 def _tracked(value: Any) -> Any:
+    if is_metric(value):
+        return _TrackedMetric(value)
     return _TRACKED[type(value)](value) if type(value) in _TRACKED else value
 
 
@@ -117,7 +133,9 @@ def _changes(
     path: tuple[Any, ...], old: Any, new: Any, reads: int
 ) -> Iterator[tuple[AttributeChange, bool]]:
     """With each change, whether the item has also read the value."""
-    if isinstance(new, _TrackedNumber) and new.additions:
+    if isinstance(new, _TrackedMetric):
+        yield from ((AttributeChange(path, "update", each), False) for each in new.updates)
+    elif isinstance(new, _TrackedNumber) and new.additions:
         yield AttributeChange(path, "add", new.added), reads > new.additions
     elif isinstance(new, _TrackedDict) or (isinstance(new, dict) and old is _MISSING and new):
         for key, item in new.items():
@@ -144,6 +162,7 @@ class AttributeRecorder:
     def __init__(self, trainer: Any, scratch: dict[str, Any]) -> None:
         """`scratch`: attributes to set for the item alone."""
         self.reads: collections.Counter[str] = collections.Counter()
+        self.calls: list[AttributeChange] = []  # of methods, held back for all workers
         self._variables, self._scratch = vars(trainer), scratch
         self._before = dict(self._variables)
         tensors = {k: v for k, v in self._before.items() if isinstance(v, torch.Tensor)}
@@ -156,7 +175,7 @@ class AttributeRecorder:
         """Undoes the changes and returns them. Raises Refusal if the item `has_siblings` and has
         both read and changed an attribute, other than the `counters`."""
         after = dict(self._variables)
-        changes: list[AttributeChange] = []
+        changes = self.calls
         self._variables.clear()
         self._variables.update(self._before)
         for name, new in after.items():
@@ -188,6 +207,10 @@ def apply_changes(trainer: Any, changes: list[AttributeChange]) -> None:
             owner = entry(owner, key, {})
         if operation == "set":
             owner[last] = operand
+        elif operation == "call":
+            getattr(trainer, last)(operand)
+        elif operation == "update":
+            owner[last].update(*operand[0], **operand[1])
         elif operation == "add":
             owner[last] = owner.get(last, 0) + operand
         else:

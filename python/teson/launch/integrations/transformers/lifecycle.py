@@ -9,10 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files
+from teson.launch.main_process.turns import on_main
+from teson.launch.runtime import process
 from teson.launch.step.loop_scope import LoopScope
 
+from .batch import scale_batch, settle_batch
+from .callbacks import JobCallbackHandler
 from .check import prepare_check
 from .checkpoints import check_best_model, starting_point
+from .output_dir import agree_on_output_dir, follow_output_dir
+from .sharding_settings import keep_master_weights
 
 _Base: Any = Any if TYPE_CHECKING else object
 _UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size", "use_vllm")
@@ -24,6 +30,9 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         workers = current.runner().workers
         os.environ.setdefault("ACCELERATE_DYNAMO_USE_DYNAMIC", "1")  # Batches vary in length.
+        args = keywords.get("args") or next(iter(arguments[1:]), None)
+        if args and not current.runner().is_local and not process.CHECKED_EPOCH_STEPS:
+            agree_on_output_dir(args)
         super().__init__(*arguments, **keywords)
         for name in _UNSUPPORTED:
             if getattr(self.args, name, None):
@@ -33,33 +42,21 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
         if not getattr(self.args, "dataloader_in_order", True):
             raise Refusal("all workers must read the same batches; set dataloader_in_order=True")
         prepare_check(self)
-        # Several trainers may share their arguments.
-        factor, self.args._teson_lanes = (
-            workers.lanes // getattr(self.args, "_teson_lanes", 1),
-            workers.lanes,
-        )
-        for name in (
-            "gradient_accumulation_steps",
-            "steps_per_generation",
-            "generation_batch_size",
-        ):
-            if getattr(self.args, name, None):
-                setattr(self.args, name, getattr(self.args, name) * factor)
+        scale_batch(self.args, workers.lanes)
 
     def train(self, resume_from_checkpoint: Any = None, *others: Any, **keywords: Any) -> Any:
         from transformers.trainer_utils import TrainOutput
 
         runner, run = current.runner(), self._teson
         output: Any = None
-        microbatches, workers = self.args.gradient_accumulation_steps, runner.workers
-        lanes = -(-workers.replicas * workers.shards // (microbatches // workers.lanes))
-        runner.check_microbatches(
-            microbatches,
-            f"gradient_accumulation_steps gives {microbatches}. Give --lanes {lanes} for the "
-            "larger batch that torchrun would take, or keep the batch and trade "
-            "per_device_train_batch_size for accumulation",
-        )
+        if runner.is_local:
+            raise Refusal("all workers must call Trainer.train(); take it out of its guard or item")
+        JobCallbackHandler.adopt(self.callback_handler)
+        keep_master_weights(self.args, self.model)
         run.keep_modules()
+        runner.script.join()
+        follow_output_dir(self.args, runner.broadcast(os.fspath(self.args.output_dir)))
+        settle_batch(self)
         for _ in runner.script.loop([None], LoopScope("Trainer.train()", None), None):
             run.begin()
             resume = None if run.saved else starting_point(self.args, resume_from_checkpoint)
@@ -98,7 +95,8 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
             # It would look for the best checkpoint, and push this one, in the staging folder.
             best_model, push = state.best_model_checkpoint, self.args.push_to_hub
             self._teson.staging, self.args.push_to_hub = staging, False
-            super(LifecycleMixin, self)._save_checkpoint(model, trial)
+            with files.linked_into(staging, folder):
+                super(LifecycleMixin, self)._save_checkpoint(model, trial)
             self._teson.staging, self.args.push_to_hub = None, push
             state.best_model_checkpoint = best_model
             state.save_to_json(os.path.join(staging, name, "trainer_state.json"))
@@ -110,6 +108,8 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
             state.best_model_checkpoint = best
         files.write_atomically(folder, write)
         if self.args.push_to_hub:
+            if self.hub_model_id is None:  # An earlier leader has created the repository.
+                self.init_hf_repo()
             self._push_from_checkpoint(os.path.join(folder, name))
         rotate_checkpoints(folder, self.args.save_total_limit, state.best_model_checkpoint, True)
 
@@ -120,6 +120,9 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
 
     def _save(self, output_dir: str | None = None, *others: Any, **keywords: Any) -> None:
         save = super()._save
-        files.write_atomically(
-            output_dir or self.args.output_dir, lambda to: save(to, *others, **keywords)
-        )
+        folder = output_dir or self.args.output_dir
+        on_main(files.write_atomically, folder, lambda to: save(to, *others, **keywords))
+
+    def init_hf_repo(self, *arguments: Any, **keywords: Any) -> None:
+        if not process.CHECKED_EPOCH_STEPS:
+            on_main(super().init_hf_repo, *arguments, **keywords)

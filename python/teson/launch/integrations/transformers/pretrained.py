@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from typing import Any
 
-from teson.launch.compat import PRETRAINED
+from teson.launch.compat import PRETRAINED, Dependency
+from teson.launch.main_process.turns import on_main
 from teson.launch.runtime import process
 
 
 def adapt_models(is_sharded: bool) -> None:
     """Lets only the leader save a model, and loads a sharded one a tensor at a time."""
     module = "transformers.modeling_utils"
-    PRETRAINED.wrap(f"{module}:PreTrainedModel.save_pretrained")(save_once)
+    save_on_leader(PRETRAINED, f"{module}:PreTrainedModel")
     if is_sharded:
         # transformers would make room for the whole model on one GPU, and load ahead in threads.
         os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
@@ -23,15 +25,29 @@ def adapt_models(is_sharded: bool) -> None:
 def adapt_tokenizers() -> None:
     """Lets only the leader save a tokenizer."""
     module = "transformers.tokenization_utils_base"
-    PRETRAINED.wrap(f"{module}:PreTrainedTokenizerBase.save_pretrained")(save_once)
+    save_on_leader(PRETRAINED, f"{module}:PreTrainedTokenizerBase")
 
 
 def adapt_processors() -> None:
     """Lets only the leader save a processor."""
-    PRETRAINED.wrap("transformers.processing_utils:ProcessorMixin.save_pretrained")(save_once)
+    save_on_leader(PRETRAINED, "transformers.processing_utils:ProcessorMixin")
 
 
-def save_once(save: Any, self: Any, save_directory: Any, *others: Any, **keywords: Any) -> Any:
+def save_on_leader(library: Dependency, owner: str) -> None:
+    """Patches the methods by which a class saves and uploads itself."""
+    library.wrap(f"{owner}.save_pretrained")(_save_once)
+    library.wrap(f"{owner}.push_to_hub")(_push_once)
+
+
+def _push_once(push: Any, /, *arguments: Any, **keywords: Any) -> Any:
+    from teson.launch import current
+    from teson.launch.integrations import files
+
+    call = partial(push, *arguments, **keywords)
+    return files.on_leader(call) if current.has_joined() else on_main(call)
+
+
+def _save_once(save: Any, self: Any, save_directory: Any, *others: Any, **keywords: Any) -> Any:
     """Wraps a `save_pretrained`. Once the script has joined, it runs on the leader, atomically."""
     from teson.launch import current
     from teson.launch.integrations import files

@@ -29,6 +29,7 @@ from .data import (
     seed_batches,
     seeded_dataset,
 )
+from .output_dir import follow_output_dir
 
 _NAME = "trainer"
 _VARIABLES_MAX = 2000
@@ -50,6 +51,7 @@ class TrainerRun(UncomparedState):
         self._settings: list[tuple[dict[str, Any], OriginalAttributes]] = []
         self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
+        self.counters: list[dict[str, int]] = []  # of TRL, as each microbatch is to see them
         self.losses: collections.deque[Any] = collections.deque()
         # Of an item, an evaluation and a checkpoint, while there is one.
         self.recording: AttributeRecorder | None = None
@@ -121,6 +123,8 @@ class TrainerRun(UncomparedState):
             if self._dataset is not None and self.saved.get("data_has_state"):
                 self._dataset.has_state.fill_(1)
                 loader = RereadLoader(loader, None)
+            elif not isinstance(loader, (torch.utils.data.DataLoader, RereadLoader)):
+                loader = RereadLoader(loader, None)  # accelerate would skip in what it wraps
             if self.saved.get("sources"):
                 sources.restore([], self.saved["sources"])
             randomness.set_state(self.saved["epoch_random"])
@@ -147,6 +151,7 @@ class TrainerRun(UncomparedState):
     def state_dict(self) -> dict[str, Any]:
         handler = self._trainer.callback_handler
         return {
+            "output_dir": str(self._trainer.args.output_dir),
             "epoch": self.epoch,
             "batches": self.batches,
             "epoch_random": self.epoch_random,
@@ -154,6 +159,9 @@ class TrainerRun(UncomparedState):
             "data_has_state": self._dataset is not None and bool(self._dataset.has_state),
             "settings": [original.changes(each) for each, original in self._settings],
             "attributes": attributes_of(self._trainer),
+            "state_aliases": [
+                k for k, v in vars(self._trainer).items() if v is self._trainer.state
+            ],
             "epoch_start": handler.epoch_start,
             "state": self.history(),
             "control": vars(self._trainer.control),
@@ -164,7 +172,9 @@ class TrainerRun(UncomparedState):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer, self.saved = self._trainer, None
         load_attributes(trainer, state["attributes"])
+        vars(trainer).update(dict.fromkeys(state.get("state_aliases", ()), trainer.state))
         vars(trainer.state).update(state["state"])
+        follow_output_dir(trainer.args, state.get("output_dir", ""))
         check_best_model(trainer, is_final=False)
         for (settings, original), changes in zip(self._settings, state.get("settings", ())):
             settings.update(original.restored(settings, changes))

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import os
 import pathlib
+import re
 from typing import Any, Callable
 
+from teson.common.replacing import replacing
 from teson.launch.runtime import process
 from teson.launch.state.values import digest
 
 _TIMINGS = ("_runtime", "_per_second", "_time")
+_WANDB_STEP = re.compile(rb"train/global_step\x82\x01.(\d+)")  # in a protobuf HistoryItem
 _numbers = itertools.count()
 
 # By callback: the variable that makes it resume a run, and where it has the run's identity.
@@ -28,6 +32,12 @@ def is_tracker(callback: Any) -> bool:
     )
 
 
+def _last_written_step(run: Any) -> int:
+    files = sorted(pathlib.Path(run.dir).parents[1].glob(f"offline-run-*/run-{run.id}.wandb"))
+    steps = [step for file in files for step in _WANDB_STEP.findall(file.read_bytes())]
+    return int(steps[-1]) if steps else 0
+
+
 class Trackers:
     """The experiment trackers of one trainer, and the identities of their runs."""
 
@@ -37,6 +47,8 @@ class Trackers:
         self._number = next(_numbers)
         self.runs: dict[str, str] = {}  # identities, by callback
         self._begun: list[Any] = []
+        self._wandb: Any = None  # the callback, if it continues an offline run
+        self._wandb_step = self._wandb_lines = 0
         self._lines: set[str] | None = None
 
     def begin(self, tracker: Any, on_train_begin: Callable[[], object]) -> None:
@@ -45,7 +57,7 @@ class Trackers:
             return
         self._begun.append(tracker)
         name = next((cls.__name__ for cls in type(tracker).__mro__ if cls.__name__ in _RUNS), None)
-        if name is None:
+        if name is None or name == "MLflowCallback" and tracker._ml_flow.active_run():
             on_train_begin()
             return
         variable, identity_of = _RUNS[name]
@@ -63,9 +75,21 @@ class Trackers:
             os.environ.update({each: environment[each]} if each in environment else {})
         with contextlib.suppress(AttributeError):  # It is switched off, and has no run.
             self.runs[name] = str(identity_of(tracker))
-            self._folder.mkdir(exist_ok=True)
-            note.with_suffix(".partial").write_text(self.runs[name])
-            note.with_suffix(".partial").replace(note)
+            with replacing(note) as file:
+                file.write(self.runs[name].encode())
+            if identity and tracker._wandb.run.offline:
+                self._wandb, self._wandb_step = tracker, _last_written_step(tracker._wandb.run)
+
+    def fill_gap(self, args: Any, state: Any, control: Any) -> Any:
+        """Offline, W&B loses its last block when it is killed. This gives it all lines of the
+        Trainer's history that its files lack, and returns its callback, or else None."""
+        for line in state.log_history[self._wandb_lines :] if self._wandb else ():
+            if line["step"] > self._wandb_step:
+                logs, then = dict(line), copy.copy(state)
+                then.global_step = logs.pop("step")
+                self._wandb.on_log(args, then, control, logs=logs)
+        self._wandb_lines = len(state.log_history)
+        return self._wandb
 
     def log_once(self, step: int, logs: dict[str, Any], log: Callable[[], object]) -> None:
         """Steps that are repeated after a rollback have the same lines, but for their timings."""

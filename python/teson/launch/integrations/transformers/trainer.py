@@ -9,7 +9,7 @@ from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files
 from teson.launch.step.rounds import RoundKind
 
-from .changes import AttributeRecorder, apply_changes, plain
+from .changes import AttributeChange, AttributeRecorder, apply_changes, plain
 from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
 from .state import TrainerRun
 
@@ -26,6 +26,19 @@ def _on_leader(name: str) -> Callable[..., Any]:
     return method
 
 
+def _after_items(name: str, *keys: str) -> Callable[..., Any]:
+    """For a method that tallies the `keys` of a dict: all workers call it, in the items' order."""
+
+    def method(self: Any, values: dict[str, Any]) -> None:
+        if recording := self._teson.recording:
+            needed = {key: values[key] for key in keys or values if key in values}
+            recording.calls.append(AttributeChange((name,), "call", needed))
+        else:
+            getattr(super(DistributedStepMixin, self), name)(values)
+
+    return method
+
+
 class DistributedStepMixin(_Base):  # type: ignore[misc]
     """Makes the microbatches of gradient accumulation the items of a step. Mixins for other
     libraries' trainers override the members that begin with `_teson_`."""
@@ -38,6 +51,9 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
     save_state = _on_leader("save_state")
     create_model_card = _on_leader("create_model_card")
     push_to_hub = _on_leader("push_to_hub")
+    # Of sentence-transformers and axolotl. If one is renamed, its changes are refused.
+    track_loss_components = _after_items("track_loss_components")
+    _accumulate_token_counts = _after_items("_accumulate_token_counts", "labels", "input_ids")
 
     def __getattribute__(self, name: str) -> Any:
         variables = object.__getattribute__(self, "__dict__")
@@ -63,6 +79,15 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         is_first = epoch == arguments["epochs_trained"]
         run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
+
+    def get_train_dataloader(self, *arguments: Any, **keywords: Any) -> Any:
+        """Some trainers skip batches by making a new loader, once the epoch has begun."""
+        run, loader = self._teson, super().get_train_dataloader(*arguments, **keywords)
+        return (
+            seed_batches(loader, run.epoch, False)
+            if run.saved and (arguments or keywords)
+            else loader
+        )
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
         return skip_batches(super().get_resumed_dataloader, dataloader, num_batches)
@@ -120,8 +145,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         """Runs on all workers before a step, and returns the microbatches to train on."""
         return batches
 
-    def _teson_scratch(self, number: int, count: int) -> dict[str, Any]:
-        """Returns attributes to set while microbatch `number` of `count` runs."""
+    def _teson_scratch(self, number: int) -> dict[str, Any]:
+        """Returns attributes to set while microbatch `number` runs."""
         return {}
 
     def _teson_apply(self, changes: list[Any]) -> None:
@@ -137,9 +162,7 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             return [function(number) for number in range(len(items))]
 
         def recorded(number: int) -> dict[str, Any]:
-            scratch = (
-                self._teson_scratch(number, len(items)) if kind == RoundKind.accumulate else {}
-            )
+            scratch = self._teson_scratch(number) if kind == RoundKind.accumulate else {}
             run.recording, run.logs = AttributeRecorder(self, scratch), []
             value = function(number)
             recording, run.recording = run.recording, None
@@ -216,6 +239,6 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
 
         def save_and_tell() -> Any:
             save(*arguments, **keywords)
-            return self.state.best_model_checkpoint
+            return {k: v for k, v in vars(self.state).items() if k.endswith("_checkpoint")}
 
-        self.state.best_model_checkpoint = files.on_leader(save_and_tell)
+        vars(self.state).update(files.on_leader(save_and_tell) or {})

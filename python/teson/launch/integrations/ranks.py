@@ -1,0 +1,100 @@
+"""Connects the libraries' ways to ask for the main process, and to wait for it, with ours."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from functools import partial
+from typing import Any
+
+from teson.launch import Unsupported
+from teson.launch.compat import COLLECTIVES, DISTRIBUTED, RANKS
+from teson.launch.main_process import turns
+from teson.launch.main_process.guards import IsMain, Rank, RankText, plain
+from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
+
+_RANK_HELPER = set(
+    "torch dist distributed is_available is_initialized get_rank os environ get getenv int "
+    "__import__ modules read".split()
+)
+
+
+class _Guard:
+    """Replaces a property, method or field. The library itself still sees the plain value."""
+
+    def __init__(self, name: str, original: Any) -> None:
+        self._name, self._original = name, original
+
+    def __set__(self, owner: Any, value: Any) -> None:
+        vars(owner)[self._name] = value.real if isinstance(value, Rank) else value
+
+    def __get__(self, owner: Any, cls: type | None = None) -> Any:
+        if owner is None:
+            return self._original
+        value = vars(owner).get(self._name, self._original)
+        if value is self._original and hasattr(value, "__get__"):
+            value = value.__get__(owner)
+        frame = sys._getframe(1)
+        if is_adapted(caller() if frame.f_code.co_name == "__getattribute__" else frame):
+            return value
+        per_host = "local" in self._name
+        if inspect.ismethod(value):
+            return lambda: IsMain(True, per_host)
+        if type(value) is int:
+            return Rank(value, per_host)
+        return IsMain(True, per_host) if type(value) is bool else value
+
+
+def adapt(owner: str) -> None:
+    """Patches the members that compat.RANKS lists for a class."""
+    library = next(each for each in RANKS if owner in each.names)
+    for name in library.names[owner].replace("=", "").split():
+        path = f"{owner}.{name}"
+        if name.endswith("_first"):
+            library.replace(
+                path, _going_first(per_host=name.startswith("local") or "args" in owner)
+            )
+        elif name == "wait_for_everyone":
+            library.replace(path, lambda _: None if is_adapted(caller()) else turns.barrier())
+        elif name.startswith("on_"):
+            library.wrap(path)(_on_main)
+        else:
+            library.replace(path, _Guard(name.removeprefix("self."), library.original(path)))
+
+
+def _going_first(per_host: bool) -> Any:
+    return lambda _, local=per_host, desc="": turns.going_first(local)
+
+
+def _on_main(decorate: Any, state: Any, function: Any = None) -> Any:
+    return lambda *arguments, **keywords: turns.on_main(function, *arguments, **keywords)
+
+
+def adapt_yaml() -> None:
+    module = sys.modules["yaml.representer"]
+    for representer in (module.SafeRepresenter, module.Representer):
+        for cls in (IsMain, Rank, RankText):
+            representer.add_representer(cls, lambda self, each: self.represent_data(plain(each)))
+
+
+def adapt_distributed() -> None:
+    """Stands in for the process group that a Trainer starts under torchrun."""
+
+    def stand_in(name: str, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        frame = caller()
+        if is_adapted(frame):
+            return original(*arguments, **keywords)
+        if name in COLLECTIVES:
+            raise Unsupported(
+                f"{location(frame)} calls torch.distributed.{name}(), but under `teson launch` "
+                "each worker computes as a single process does; leave that call out"
+            )
+        if name == "is_initialized":  # only as the first half of asking for the rank
+            names = set(frame.f_code.co_names)
+            return "get_rank" in (names if names <= _RANK_HELPER else source_line(frame))
+        if name == "barrier":
+            turns.barrier()
+        return {"get_rank": Rank(0), "get_world_size": 1}.get(name)
+
+    for name in DISTRIBUTED.names["torch.distributed"].replace("=", "").split():
+        DISTRIBUTED.wrap(f"torch.distributed:{name}")(partial(stand_in, name))

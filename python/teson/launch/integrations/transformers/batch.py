@@ -1,0 +1,68 @@
+"""Gives a Trainer the global batch that it has under torchrun."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import re
+import sys
+from typing import Any
+
+from teson.launch import current
+from teson.launch.runtime import process
+from teson.launch.runtime.sources import source_files
+
+_SCALED = ("gradient_accumulation_steps", "steps_per_generation", "generation_batch_size")
+_WORLD_SIZE = re.compile(r"[^#]*(WORLD_SIZE|world_size|num_processes|device_count)")
+
+
+def scale_batch(args: Any, lanes: int) -> None:
+    """Several trainers may share their arguments, which are scaled only once."""
+    before = getattr(args, "_teson_lanes", 1)
+    args._teson_lanes = max(lanes, before)
+    for name in _SCALED:
+        if getattr(args, name, None):
+            setattr(args, name, getattr(args, name) * (args._teson_lanes // before))
+
+
+def settle_batch(trainer: Any) -> None:
+    """Chooses the lanes if the user has not, by the workers with which the run has begun."""
+    runner, args = current.runner(), trainer.args
+    first, given = runner.script.first_workers, args.gradient_accumulation_steps
+    if given < first:
+        scale_batch(args, first)
+        print(
+            f"teson: gradient_accumulation_steps={given} would leave some of {first} workers idle, "
+            f"so this run takes torchrun's batch of {given * first} microbatches"
+        )
+    count, lanes = args.gradient_accumulation_steps, getattr(args, "_teson_lanes", 1)
+    wanted = -(-runner.workers.replicas * runner.workers.shards // (count // lanes))
+    runner.check_microbatches(
+        count,
+        f"gradient_accumulation_steps gives {count}. Start a run with --lanes {wanted} for the "
+        "larger batch that torchrun would take, or keep the batch and trade "
+        "per_device_train_batch_size for accumulation",
+    )
+    for difference in _differences(trainer) if lanes > 1 else ():
+        print(f"warning: the result may not be torchrun's, since {difference}", file=sys.stderr)
+
+
+def _differences(trainer: Any) -> list[str]:
+    assert process.current is not None
+    found = [
+        f"{os.path.basename(path)}:{number} reads {match[1]}, which is 1 here. If it divides the "
+        "batch by that, the batch is too large: give --lanes 1"
+        for path in source_files(process.current.settings["script.command"]).values()
+        for number, line in enumerate(linecache.getlines(path), 1)
+        if (match := _WORLD_SIZE.match(line))
+    ][:1]
+    losses = getattr(trainer, "loss", None)
+    roots = [trainer.model, *(losses.values() if isinstance(losses, dict) else [losses])]
+    for module in (each for root in roots if hasattr(root, "modules") for each in root.modules()):
+        for name in ("gather_across_devices", "negatives_cross_device"):
+            if vars(module).get(name):
+                found.append(
+                    f"{name} gives {type(module).__name__} only the negatives of one microbatch. "
+                    "Raise per_device_train_batch_size, or use `teson torchrun`"
+                )
+    return found

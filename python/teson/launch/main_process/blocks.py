@@ -1,0 +1,185 @@
+"""Reads the statement that asks for the main process, to find the code that it guards."""
+
+from __future__ import annotations
+
+import ast
+import enum
+import functools
+import linecache
+import re
+from collections.abc import Iterator, Sequence
+from types import FrameType
+from typing import Any, NamedTuple
+
+from teson.launch.step.loop_source import uses_of
+
+_LOGGING = re.compile(r"print|.*\.(debug|info|warn|warning|error)(_\w+)?|super(\(\)\.log)?")
+_WRITING = re.compile(r"print|.*\.(write|writelines|write_text|dump)")
+_BARRIER = re.compile(r"(.*\.)?(barrier|wait_for_everyone)")
+_COLLECTIVE = re.compile(
+    r".*([Tt]rainer\w*\.train|job\.(steps|accumulate|keep|shard|map|once)|\.(un)?merge_(adapter|and_unload)"
+    r"|\.load_state_dict|\.resize_token_embeddings|\.[a-z_]*[a-z]_"
+    r"|model\w*\.(to|cpu|half|bfloat16|float))"
+)
+_CONFIGURING = re.compile(
+    r"(.*\.)?(init|init_trackers|start_run|login|basicConfig|addHandler|add_callback|chdir"
+    r"|set(attr|Level|_\w+)|register\w*|(en|dis)able_\w+|(manual_)?seed)"
+)
+_MUTATING = re.compile(
+    r"(\w+).*\.(append|extend|insert|add|update\w*|setdefault|pop|clear|step|eval)"
+)
+_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+class Kind(enum.Enum):
+    """What a guarded block does, and so where it runs."""
+
+    LOGS = enum.auto()  # on the main process, and nobody waits for it
+    WRITES = enum.auto()  # on the main process, or again on its successor
+    PREPARES = enum.auto()  # It leaves state that a successor needs, so the others repeat it.
+    BARRIER = enum.auto()  # A pair of these lets the main process go first.
+    EVERYWHERE = enum.auto()  # It changes the model, or its end is unknown.
+
+
+class Block(NamedTuple):
+    kind: Kind
+    lines: range = range(0)
+    reason: str = ""  # why other workers run it too
+    catches: bool = False  # It has a `try`.
+    folders: tuple[str, ...] = ()  # its calls that make one
+    tracks: bool = False  # It calls W&B.
+
+
+def find_block(frame: FrameType) -> tuple[FrameType, Block]:
+    """Returns the frame that acts on the answer: not a comprehension's, nor one that returns it."""
+    while True:
+        code = frame.f_code
+        is_inner = code.co_name.startswith("<") and code.co_name not in ("<module>", "<lambda>")
+        block = None if is_inner else _block_at(code.co_filename, frame.f_lineno)
+        if block or not frame.f_back:
+            return frame, block or Block(Kind.EVERYWHERE)
+        frame = frame.f_back
+
+
+@functools.cache
+def _block_at(file: str, line: int) -> Block | None:
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except SyntaxError:  # The file has changed.
+        return Block(Kind.EVERYWHERE)
+    path: list[Any] = [tree, *(node for node in ast.walk(tree) if line in _lines(node))]
+    tests = [n for n in path if isinstance(n, ast.If) and line <= (n.test.end_lineno or 0)]
+    statement = (tests or path)[-1]
+    value = getattr(statement, "value", None)
+    if isinstance(statement, ast.Return):
+        return None
+    is_logical = isinstance(value, (ast.BoolOp, ast.Compare, ast.UnaryOp))
+    if not tests and not isinstance(statement, ast.Expr):
+        return Block(Kind.EVERYWHERE, reason="it is stored as a plain bool" * is_logical)
+    if not (tests or is_logical or _WRITING.fullmatch(_called(value))):
+        return Block(Kind.EVERYWHERE)
+    scope = [tree, *(node for node in path if isinstance(node, _FUNCTIONS))][-1]
+    loops = [node for node in path[path.index(scope) :] if isinstance(node, (ast.For, ast.While))]
+    jumps = set(_jumps(statement))
+    if jumps - {"Continue" if loops else "exit" if scope is tree else "Return"}:
+        return Block(Kind.EVERYWHERE, reason="it leaves a loop or the script")
+    last: Any = (loops[-1] if loops else scope).body[-1] if jumps else statement
+    return _analyse(statement, range(statement.lineno, last.end_lineno + 1), scope, tree)
+
+
+def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> Block:
+    test = set(ast.walk(statement.test)) if isinstance(statement, ast.If) else set()
+    own = [n for n in ast.walk(scope) if getattr(n, "lineno", 0) in lines and n not in test]
+    nodes = _with_callees(own, tree)
+    calls = list(filter(None, map(_called, nodes)))
+    if call := next(filter(_COLLECTIVE.fullmatch, calls), None):
+        return Block(Kind.EVERYWHERE, reason=f"all workers must call {call}()")
+    if any(isinstance(node, (ast.Yield, ast.YieldFrom, ast.Await)) for node in own):
+        return Block(Kind.EVERYWHERE, reason="it yields")
+    if calls and all(map(_BARRIER.fullmatch, calls)):
+        return Block(Kind.BARRIER)
+    state = [f"it calls {call}()" for call in calls if _CONFIGURING.fullmatch(call)]
+    state += [f"it sets `{name}`" for name in _lasting(own, nodes, scope, lines)]
+    only_logs = all(map(_LOGGING.fullmatch, calls)) and not any(
+        isinstance(node, ast.keyword) and node.arg == "file" for node in nodes
+    )
+    kind = Kind.PREPARES if state else Kind.LOGS if only_logs else Kind.WRITES
+    catches = any(isinstance(node, ast.Try) for node in own)
+    folders = tuple(ast.unparse(n) for n in own if _called(n).endswith(("makedirs", "mkdir")))
+    return Block(kind, lines, "".join(state[:1]), catches, folders, "wandb." in " ".join(calls))
+
+
+def _lasting(own: list[Any], nodes: list[Any], scope: ast.AST, lines: range) -> Iterator[str]:
+    """Yields what a block changes for later code. `nodes` has its `own`, and its callees'."""
+    for node in nodes:
+        mutation = _MUTATING.fullmatch(_called(node))
+        if isinstance(node, (ast.Global, ast.Nonlocal)):
+            yield from node.names
+        elif isinstance(node, ast.Return) and node.value and node in own:
+            yield from {ast.unparse(node.value)} - {"None", "control"}
+        elif isinstance(node, (ast.Import, ast.ImportFrom)) and node in own:
+            names = ((each.asname or each.name).partition(".")[0] for each in node.names)
+            yield from (name for name in names if _is_read(name, scope, lines))
+        elif name := mutation[1] if mutation else _assigned(node):
+            root = re.split(r"\W", name)[0]
+            if root in ("self", "os", "sys") or node in own and _is_read(root, scope, lines):
+                yield name
+
+
+def _assigned(node: Any) -> str:
+    if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
+        return node.name
+    return ast.unparse(node) if isinstance(getattr(node, "ctx", None), ast.Store) else ""
+
+
+def _is_read(name: str, scope: Any, lines: range) -> bool:
+    """Whether the code after `lines`, the next iteration or another function may read it."""
+    uses, pending = [], list(ast.iter_child_nodes(scope))
+    for node in pending:
+        if getattr(node, "lineno", 0) in lines:
+            continue
+        if isinstance(node, (*_FUNCTIONS, ast.Lambda)) or hasattr(node, "generators"):
+            inner = [n for n in ast.walk(node) if name == getattr(n, "id", getattr(n, "arg", 0))]
+            if any(isinstance(each, ast.arg) or _assigned(each) for each in inner):
+                continue
+            if inner and not hasattr(node, "generators"):
+                return True
+        if name in getattr(node, "names", ()) or isinstance(node, ast.arg) and node.arg == name:
+            return True
+        if isinstance(node, (ast.For, ast.While)) and lines.start in _lines(node):
+            if not dict(reversed(list(uses_of(node)))).get(name, True):
+                return True
+        target = node.target if isinstance(node, ast.AugAssign) else node
+        if isinstance(target, ast.Name) and target.id == name and target.lineno >= lines.stop:
+            uses.append((target.lineno, bool(_assigned(node))))
+        pending += ast.iter_child_nodes(node)
+    return bool(uses) and not min(uses)[1]
+
+
+def _with_callees(own: Sequence[ast.AST], tree: ast.AST) -> list[ast.AST]:
+    functions = [node for node in ast.walk(tree) if isinstance(node, _FUNCTIONS)]
+    nodes = list(own)
+    for node in nodes:
+        for callee in [f for f in functions if _called(node) in (f.name, f"self.{f.name}")]:
+            functions.remove(callee)
+            nodes += ast.walk(callee)
+    return nodes
+
+
+def _jumps(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, (ast.Return, ast.Break, ast.Continue)):
+        yield type(node).__name__
+    elif _called(node).endswith(("exit", "SystemExit")):
+        yield "exit"
+    own = {"Break", "Continue"} if isinstance(node, (ast.For, ast.While)) else set()
+    for child in () if isinstance(node, _FUNCTIONS) else ast.iter_child_nodes(node):
+        yield from set(_jumps(child)) - own
+
+
+def _called(node: ast.AST | None) -> str:
+    return ast.unparse(node.func) if isinstance(node, ast.Call) else ""
+
+
+def _lines(node: ast.AST) -> range:
+    is_statement = isinstance(node, ast.stmt)
+    return range(node.lineno, node.end_lineno + 1) if is_statement else range(0)  # type: ignore[attr-defined]

@@ -1,0 +1,173 @@
+"""What a script gets when it asks for its rank, or whether it is the main process.
+
+The values are decided only when a statement branches on them, so stored ones stay right when the
+main process changes. Workers then differ only until that statement's block ends.
+"""
+
+from __future__ import annotations
+
+import copy
+import operator
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from types import FrameType
+from typing import Any
+
+from teson.launch import ProcessRole
+from teson.launch.runtime import notes, process
+from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
+
+from . import turns
+from .blocks import Block, Kind, find_block
+from .repeats import sharing_files
+
+_WITH_ZERO = re.compile(r"(?i)rank\S* ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
+_answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
+_between_barriers: list[ExitStack] = []
+_warned: set[str] = set()
+
+
+class _Lazy(int, ProcessRole):
+    """As a number and in copies, it is what a single process has."""
+
+    per_host: bool
+
+    def __new__(cls, value: int, per_host: bool = False) -> Any:
+        self = super().__new__(cls, value)
+        self.per_host = per_host
+        return self
+
+    def __reduce_ex__(self, _: Any) -> Any:
+        return bool if isinstance(self, IsMain) else int, (self.real,)
+
+
+class IsMain(_Lazy):
+    """A bool that has its value on the main process, and the opposite on the others."""
+
+    def __bool__(self) -> bool:
+        return _is_main(caller(), self.per_host) == bool(self.real)
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+
+def _comparison(name: str) -> Any:
+    def compare(self: Rank, other: Any) -> Any:
+        if type(other) is int:
+            # -1 means "not distributed", and is a guard only as in `rank in (-1, 0)`.
+            is_pair = other == self.real and _WITH_ZERO.search(source_line(caller()))
+            main, rest = (getattr(each, name)(other) for each in (other if is_pair else 0, 1 << 30))
+            if main != rest and other <= 1:
+                return IsMain(main, self.per_host)
+        return getattr(self.real, name)(other)
+
+    return compare
+
+
+class Rank(_Lazy):
+    """A rank for which a comparison with 0 is a guard."""
+
+    __eq__, __ne__, __lt__, __le__, __gt__ = (
+        _comparison(f"__{name}__") for name in ("eq", "ne", "lt", "le", "gt")
+    )
+    __hash__ = int.__hash__
+
+    def __bool__(self) -> bool:
+        return bool(self.real or self != 0)
+
+
+class RankText(str, ProcessRole):
+    """The variable's text, which compares as its rank does."""
+
+    rank: Rank
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: Any) -> Any:
+        return self.rank == int(other) if other in ("0", "-1") else False
+
+    def __ne__(self, other: Any) -> Any:
+        return self.rank != int(other) if other in ("0", "-1") else True
+
+    def __reduce_ex__(self, _: Any) -> Any:
+        return str, (str(self.rank.real),)
+
+
+def plain(value: Any) -> Any:
+    """Returns the value with ordinary numbers for ranks, which safe loaders would refuse."""
+    if type(value) in (dict, list, tuple):
+        old = list(value.values() if type(value) is dict else value)
+        if not all(map(operator.is_, old, new := list(map(plain, old)))):
+            return type(value)(zip(value, new) if type(value) is dict else new)
+    return copy.copy(value) if isinstance(value, ProcessRole) else value
+
+
+@contextmanager
+def answering(is_main: bool | None) -> Iterator[None]:
+    """Fixes the answer for a callback. With None, its guards work as the script's own do."""
+    _answers.append(is_main)
+    try:
+        yield
+    finally:
+        _answers.pop()
+
+
+def _is_main(frame: FrameType, per_host: bool) -> bool:
+    if is_adapted(frame):
+        return True
+    if _answers and _answers[-1] is not None:
+        return _answers[-1]
+    runner = turns.runner_if_any() if process.is_main_thread() else None
+    has_joined = runner and runner.script.has_joined
+    is_old = not runner.script.first_workers if runner and has_joined else notes.predates_notes()
+    if is_old or runner and runner.is_local and not _answers:
+        return True
+    frame, block = find_block(frame)
+    if is_adapted(frame) or not process.is_main_thread():
+        return True
+    place = location(frame)
+    if block.reason and is_user_file(frame.f_code.co_filename) and place not in _warned:
+        _warned.add(place)
+        print(f"teson: the guard at {place} is true on every worker, since {block.reason}")
+    if block.kind == Kind.BARRIER and _between_barriers:
+        _between_barriers.pop().close()
+    elif block.kind == Kind.BARRIER:
+        _between_barriers.append(ExitStack())
+        _between_barriers[0].enter_context(turns.going_first(per_host))
+    if not block.lines:
+        return True
+    if block.tracks and not has_joined:  # Any worker may be the one that writes to W&B.
+        block = block._replace(kind=Kind.PREPARES)
+    stack = ExitStack()
+    is_main = stack.enter_context(turns.turn(per_host, waits=block.kind != Kind.LOGS))
+    for call in () if is_main or has_joined else block.folders:  # Their names may have the time.
+        with suppress(Exception):
+            eval(call, frame.f_globals, frame.f_locals)
+    if block.kind == Kind.PREPARES:
+        stack.enter_context(sharing_files(is_main))
+    elif runner:
+        from teson.launch.runtime import randomness
+
+        stack.callback(randomness.set_state, randomness.get_state())
+    stack.enter_context(answering(runs := is_main or block.kind == Kind.PREPARES))
+    _close_after(frame, block, stack)
+    return runs
+
+
+def _close_after(frame: FrameType, block: Block, stack: ExitStack) -> None:
+    outer, raised = (sys.gettrace(), frame.f_trace), None
+
+    def follow(_: FrameType, event: str, argument: Any) -> None:
+        nonlocal raised
+        if event == "exception":
+            raised = None if argument[0] in (StopIteration, SystemExit) else RuntimeError()
+        elif event == "return" or (frame.f_lineno or block.lines[0]) not in block.lines:
+            sys.settrace(outer[0])
+            frame.f_trace = outer[1]
+            stack.__exit__(type(raised) if raised else None, raised, None)
+        elif block.catches:
+            raised = None
+
+    frame.f_trace = follow
+    sys.settrace(lambda *_: None)

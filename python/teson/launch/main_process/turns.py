@@ -1,0 +1,121 @@
+"""Chooses the worker that runs a piece of code for all, and makes the others wait for it."""
+
+from __future__ import annotations
+
+import collections
+import socket
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Callable
+
+from teson.launch.runtime import notes, process
+from teson.launch.runtime.call_site import caller, location
+
+if TYPE_CHECKING:
+    from teson.launch.step.runner import StepRunner
+
+_visits: collections.Counter[object] = collections.Counter()
+
+
+def runner_if_any() -> StepRunner | None:
+    """There is none before the script has imported torch."""
+    if "torch" not in sys.modules:
+        return None
+    from teson.launch import current
+
+    return current.runner()
+
+
+def key_of(place: object, per_host: bool = False) -> object:
+    """Names this visit of a place alike on all workers, whichever loops they have skipped."""
+    runner = runner_if_any()
+    key = place, runner.script.position.place() if runner else (0,)
+    _visits[key] += 1
+    return key, _visits[key], per_host and socket.gethostname()
+
+
+def _stack() -> object:
+    """Tells a helper's callers apart, of which a late worker may skip some."""
+    return tuple(location(frame) for frame, _ in traceback.walk_stack(caller()))
+
+
+@contextmanager
+def going_first(per_host: bool) -> Iterator[None]:
+    """All workers run the block, but one does so before the others."""
+    runner = runner_if_any()
+    is_alone = runner and runner.is_local or not process.is_main_thread()
+    with nullcontext() if is_alone else notes.first(key_of(_stack(), per_host)):
+        yield
+
+
+def barrier() -> None:
+    """Waits for the workers in the quorum. Before that, each guard has ordered them already."""
+    runner = runner_if_any()
+    if runner and not runner.is_local and process.is_main_thread():
+        runner.broadcast(None)
+
+
+@contextmanager
+def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
+    """Yields whether this worker is to run the block, in which the job's calls stay local."""
+    runner = runner_if_any()
+    key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
+
+    def meet_shards(sharding: Any) -> None:
+        # Before they join, a guard may follow a look at a file, so that not all come to it.
+        if not key or notes.was_released(key):
+            sharding.barrier()
+
+    with ExitStack() as stack:
+        if runner and runner.sharding and waits:
+            stack.callback(meet_shards, runner.sharding)
+        is_main = stack.enter_context(_choice(runner, key, waits))
+        if runner:
+            stack.enter_context(runner.alone(is_main))
+        assert process.current is not None
+        output = process.current.output
+        with output.aside() if is_main else output.item(is_audit=True):
+            yield is_main
+
+
+def on_main(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Calls `function` on the main process. The others get None."""
+    runner = runner_if_any()
+    if not process.is_main_thread() or runner and runner.is_local:
+        return None if runner and runner.defers_to_leader else function(*arguments, **keywords)
+    assert process.current is not None
+    with turn() as is_main:
+        is_main &= not process.current.replayed_step
+        return function(*arguments, **keywords) if is_main else None
+
+
+def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
+    assert process.current is not None
+    is_first = process.current.is_first_worker
+    if not runner or not runner.script.has_joined:
+        return notes.first(key) if waits else nullcontext(is_first)
+    if not runner.is_live or process.current.replayed_step:
+        return nullcontext(False)
+    # In the script's loops a guard may follow a clock, so that not all workers come to it.
+    if not waits or (len(runner.script.position.frames) > 1 and not runner.is_local):
+        return nullcontext(runner.workers.leads if runner.workers.has_leader else is_first)
+    return _on_leader(runner)
+
+
+@contextmanager
+def _on_leader(runner: StepRunner) -> Iterator[bool]:
+    """The others wait in a round that the leader enters after the block. If it dies, its successor
+    answers that round with "pending", and runs the block itself. All repeat one that has raised."""
+    while (outcome := runner.broadcast("pending")) == "pending" and not runner.workers.leads:
+        pass
+    if outcome != "pending":
+        yield outcome == "raised"
+        return
+    outcome = "raised"
+    try:
+        yield True
+        outcome = "done"
+    finally:
+        runner.broadcast(outcome)

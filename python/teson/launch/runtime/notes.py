@@ -1,0 +1,97 @@
+"""Lets workers agree through files in the run's folder, also before they have joined the quorum."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import pathlib
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Callable, TypeVar
+
+from teson.common.replacing import replacing
+
+from . import process
+
+T = TypeVar("T")
+_POLL_SECONDS = 0.01  # A worker that only slept would count as hung.
+_running: list[pathlib.Path] = []  # the marks that other workers are waiting for
+
+
+def path_of(key: object, per_session: bool) -> pathlib.Path:
+    """The controller removes the session's folder when it starts, and the other for a new run."""
+    assert process.current is not None
+    name = hashlib.blake2b(repr(key).encode(), digest_size=12).hexdigest()
+    folder = "session_notes" if per_session else "notes"
+    return pathlib.Path(process.current.settings["run_dir"], folder, f"{name}.json")
+
+
+def agree(key: object, choose: Callable[[], T], per_session: bool = False) -> T:
+    """Returns what the first worker to come here has chosen, which must be JSON."""
+    note = path_of(key, per_session)
+    if lock := _lock(note):
+        with lock, replacing(note, is_shared=True) as file:
+            file.write(json.dumps(choose()).encode())
+    value: T = json.loads(note.read_bytes())
+    return value
+
+
+@contextmanager
+def first(key: object) -> Iterator[bool]:
+    """Yields True on one worker, and False on the others once that one has left the block. If it
+    dies or raises, another takes its place."""
+    mark = path_of(key, per_session=True)
+    if not (lock := _lock(mark)):
+        yield False
+        return
+    _running.append(mark)
+    try:
+        with lock:
+            yield True
+            mark.touch()
+    finally:
+        del _running[-1:]
+
+
+def release_waiting() -> None:
+    """Lets the others go on early, since this worker is about to wait for them."""
+    while _running:
+        with replacing(_running.pop(), is_shared=True) as mark:
+            mark.write(b"early")
+
+
+def was_released(key: object) -> bool:
+    """Whether the first worker has needed the others within that block."""
+    mark = path_of(key, per_session=True)
+    return mark.exists() and mark.stat().st_size > 0
+
+
+def predates_notes() -> bool:
+    """Whether release 0.2 has begun the run, as far as its folder tells."""
+    assert process.current is not None
+    note = path_of("workers", per_session=False)
+    steps = note.parents[1] / "metrics.jsonl"
+    has_begun = process.current.replayed_step or steps.exists() and steps.stat().st_size
+    return bool(has_begun) and not note.exists()
+
+
+def _lock(result: pathlib.Path) -> Any:
+    """Returns the locked file, or None as soon as `result` exists."""
+    path = result.with_suffix(".lock")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    file, is_locked = path.open("a"), False
+    while not result.exists():
+        if is_locked:
+            return file
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # Forks do not inherit it.
+        except (BlockingIOError, PermissionError):
+            time.sleep(_POLL_SECONDS)
+            continue
+        except OSError as error:
+            print(f"teson: every worker goes first, since '{path}' cannot be locked: {error}")
+        is_locked = True
+    file.close()
+    return None

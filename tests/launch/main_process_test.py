@@ -1,0 +1,79 @@
+# ctest: parallel
+"""What a script guards by its rank happens once. frameworks_soak.py has more layouts."""
+
+import json
+
+from harness import main
+from launching import SCRIPTS, launch, plain
+from python_test import needs
+
+LEDGER = "before,on_train_begin,stored,is_world_process_zero,process_index,text,early return,RANK"
+
+
+def run_guarded(case, deaths, workers, **arguments):
+    needs("transformers", "accelerate")
+    for place in deaths:
+        (case.folder / f"die-{place}").touch()
+    run = launch(case, "run", [SCRIPTS / "guarded.py"], **arguments)
+    assert not list(case.folder.glob("die-*")) and not run.summary()["faults_unfired"]
+    assert (case.folder / "ledger.txt").read_text().splitlines() == LEDGER.split(",")
+    assert (case.folder / "diary.txt").read_text().split() == ["step", *"12345678"]
+    (folder,) = (case.folder / "out").iterdir()
+    names = sorted(each.name for each in folder.iterdir())
+    assert names == ["checkpoint-8", "model.safetensors", "training_args.bin"]
+    state = json.loads((folder / "checkpoint-8/trainer_state.json").read_text())
+    assert abs(state["epoch"] - 8 * 4 * workers / 96) < 1e-9  # torchrun's batch
+    assert run.text().count("the last line") == 1, run.text()
+    return run
+
+
+def guarded_code_runs_once_although_two_leaders_die(case):
+    kill, sets = ["kill:replica=0,step=4"], ["cluster.min_replicas=2"]
+    run_guarded(case, ["after"], 2, replicas=2, inject=kill, sets=sets)
+
+
+def guarded_blocks_are_told_apart(case):
+    blocks = {
+        "if m: print(x)": "LOGS",
+        "if m: print(x, file=f)": "WRITES",
+        "if m: f = open(p)\nf = 1\nuse(f)": "WRITES",
+        "if m: f = open(p)\ndef g(f): use(f)": "WRITES",
+        "if m: f = open(p)\nuse(f)": "PREPARES",
+        "if m: f = open(p)\ndef g(): use(f)": "PREPARES",
+        "if m: g()\ndef g():\n global f\n f = 1": "PREPARES",
+        "if m: trainer.add_callback(c)": "PREPARES",
+        "if m: callbacks.append(c)\nuse(callbacks)": "PREPARES",
+        "if m: n = 0\nn += 1": "PREPARES",
+        "if m: import a, b\nb.f()": "PREPARES",
+        "if m: wandb.init()": "PREPARES",
+        "if not m: dist.barrier()": "BARRIER",
+        "if not m: sys.exit()\nsave()": "WRITES",
+        "if not m: sys.exit()\ntrainer.train()": "EVERYWHERE",
+        "if m: model.merge_and_unload().save_pretrained(p)": "EVERYWHERE",
+        "is_main = rank in (0, -1)": "EVERYWHERE",
+        "main(not m)": "EVERYWHERE",
+    }
+    for number, text in enumerate(blocks):
+        (case.folder / f"{number}.py").write_text(text + "\n")
+    code = (
+        "from teson.launch.main_process.blocks import _block_at\n"
+        f"for n in range({len(blocks)}): print(_block_at(f'{{n}}.py', 1).kind.name)"
+    )
+    assert dict(zip(blocks, plain(case, ["-c", code]).split())) == blocks
+
+
+def an_old_transformers_is_refused_before_the_job_starts(case):
+    (case.folder / "old/transformers-4.57.6.dist-info").mkdir(parents=True)
+    record = case.folder / "old/transformers-4.57.6.dist-info/METADATA"
+    record.write_text("Name: transformers\nVersion: 4.57.6\n")
+    env = {"PYTHONPATH": str(case.folder / "old")}
+    run = launch(case, "run", [SCRIPTS / "tiny_trainer.py"], env=env, status=2)
+    assert "has 4.57.6. `teson torchrun" in run.text() and not run.folder.exists(), run.text()
+    assert "has no such command" in launch(case, "run", ["no-such-cli"], status=2).text()
+
+
+main(
+    an_old_transformers_is_refused_before_the_job_starts,
+    guarded_code_runs_once_although_two_leaders_die,
+    guarded_blocks_are_told_apart,
+)

@@ -1,6 +1,6 @@
 """Fine-tuning frameworks, trackers and other trainers, each in an environment with its own pins.
 
-The environments take 15 GB under build/frameworks, and are kept.
+The environments take 15 GB under build/environments, and are kept.
 """
 
 import base64
@@ -36,7 +36,7 @@ KILLED = {"replicas": 2, "inject": ["kill:replica=0,step=3"]}
 
 def environment(name):
     """Returns the folder of its programs."""
-    folder = SOURCE / "build/frameworks" / name
+    folder = SOURCE / "build/environments" / name
     if not (folder / "pins").exists() or (folder / "pins").read_text() != PINS[name]:
         newer = shutil.which("python3.12") or shutil.which("python3.13")
         python = newer if name == "axolotl" else PYTHON

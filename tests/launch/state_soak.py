@@ -47,6 +47,10 @@ def three_hundred_generated_scripts_restart(case):
         print(first, plain(case, [SCRIPTS / "generated.py", first, 50]), flush=True)
 
 
+def a_kept_loader_does_not_continue_a_pass_that_the_script_has_left(case):
+    assert "{'same': 1}" in plain(case, [SCRIPTS / "generated.py", 780024, 1])
+
+
 def generated_scripts_survive_a_kill_and_resume_on_shards(case):
     generator = runpy.run_path(SCRIPTS / "generated.py")
     for seed in range(FIRST_SEED, FIRST_SEED + int(os.environ.get("SCRIPTS", "13"))):
@@ -118,6 +122,7 @@ def a_replay_changes_no_output(case):
 
 
 main(
+    a_kept_loader_does_not_continue_a_pass_that_the_script_has_left,
     a_write_through_data_is_named,
     a_log_on_a_full_disk_costs_no_worker,
     a_replay_changes_no_output,

@@ -194,6 +194,8 @@ class DataSources:
             state, loader = states[journal.key], journal.loader()
             named = {path: n for path, (key, n) in saved["passes"].items() if key == journal.key}
             variables = [each for each in found if each.path in named]
+            if named and not variables and all(map(str.isidentifier, named)):
+                state = state | {"kept": None}  # The script has left that pass, and begins another.
             if variables and self._finds_its_place(loader):
                 kept = set(map(id, self._registry.objects.values()))
                 failed += [] if kept & {id(loader), id(loader.dataset)} else list(named)

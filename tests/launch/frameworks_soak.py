@@ -318,7 +318,17 @@ def a_successor_has_what_guarded_blocks_have_prepared(case):
     assert len(list(case.folder.glob("saved/*/model.pt"))) == 1
 
 
+def a_resumed_run_keeps_its_batch_and_its_folder(case):
+    launch(case, "run", [SCRIPTS / "guarded.py"], replicas=2, options=["--steps=5"])
+    assert (case.folder / "diary.txt").read_text().split() == ["step", *"12345"]
+    launch(case, "run", [SCRIPTS / "guarded.py"])
+    assert (case.folder / "diary.txt").read_text().split() == ["step", *"12345678"]
+    (state,) = case.folder.glob("out/*/checkpoint-*/trainer_state.json")
+    assert abs(json.loads(state.read_text())["epoch"] - 8 * 8 / 96) < 1e-9
+
+
 main(
+    a_resumed_run_keeps_its_batch_and_its_folder,
     a_successor_has_what_guarded_blocks_have_prepared,
     the_table_of_trainers_is_true,
     on_policy_trainers_keep_their_bits_on_two_replicas,

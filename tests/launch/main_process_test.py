@@ -15,6 +15,7 @@ def run_guarded(case, deaths, workers, **arguments):
     for place in deaths:
         (case.folder / f"die-{place}").touch()
     run = launch(case, "run", [SCRIPTS / "guarded.py"], **arguments)
+    assert len(run.summary()["failures"]) == len(deaths) + len(arguments.get("inject", ()))
     assert not list(case.folder.glob("die-*")) and not run.summary()["faults_unfired"]
     assert (case.folder / "ledger.txt").read_text().splitlines() == LEDGER.split(",")
     assert (case.folder / "diary.txt").read_text().split() == ["step", *"12345678"]

@@ -52,7 +52,10 @@ with accelerate.PartialState().main_process_first():
                 print(number, file=file, flush=True)
                 time.sleep(0.01)
 assert len(pathlib.Path("rows.txt").read_text().split()) == 96
-trainer.train()
+if list(pathlib.Path(folder).glob("checkpoint-*")):
+    trainer.train(resume_from_checkpoint=True)
+else:
+    trainer.train()
 guards = {
     "stored": stored,
     "is_world_process_zero": trainer.is_world_process_zero(),

@@ -21,6 +21,7 @@ for code, *expected in (
     ("make(deepspeed={'optimizer': {'type': 'Lamb'}})", "optimizer.type = Lamb"),
     ("make(deepspeed={'zero_optimization': {'zero_quantized_weights': True}})", "cannot follow"),
     ("make(fsdp='full_shard', fsdp_config={'xla': True})", "cannot follow fsdp_config's xla"),
+    ("make(deepspeed=__file__)", "a.py' must be a JSON file"),
     ("torch.distributed.all_reduce(torch.ones(1))", "a.py:2 calls torch.distributed.all_reduce()"),
     (
         "import accelerate\nsgd = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())\n"

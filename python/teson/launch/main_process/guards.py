@@ -129,7 +129,10 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     place = location(frame)
     if block.reason and is_user_file(frame.f_code.co_filename) and place not in _warned:
         _warned.add(place)
-        print(f"teson: the guard at {place} is true on every worker, since {block.reason}")
+        print(
+            f"teson: the guard at {place} is true on every worker, since {block.reason}; "
+            "give what must happen only once a guard of its own"
+        )
     if block.kind == Kind.BARRIER and _between_barriers:
         _between_barriers.pop().close()
     elif block.kind == Kind.BARRIER:

@@ -53,7 +53,8 @@ class StepRunner:
     @property
     def defers_to_leader(self) -> bool:
         """Whether the leader is running this same callback, and does its writing and reporting."""
-        return self._is_replicated and (self._defers or not self.workers.leads)
+        writes = self.workers.leads and not self.workers.rehearses
+        return self._is_replicated and (self._defers or not writes)
 
     @property
     def is_unused(self) -> bool:
@@ -123,11 +124,14 @@ class StepRunner:
             self._may_overlap = step.gradients.may_overlap
         return step.finish(results)
 
-    def divide(self, kind: RoundKind, function: Callable[[int], T], items: list[Any]) -> list[T]:
-        """Runs a round without gradients, and returns the items' values."""
+    def divide(
+        self, kind: RoundKind, function: Callable[[int], T], items: list[Any], name: str = ""
+    ) -> list[T]:
+        """Runs a round without gradients, and returns the items' values. Workers may reach one
+        with a `name` from different lines."""
         if self._is_local or not items:
             return [function(index) for index in range(len(items))]
-        claims = _claims(kind)
+        claims: dict[str, Any] = {"call": name} if name else _claims(kind)
         isolation = ItemIsolation(self.registry, claims["call"], may_write=kind == RoundKind.once)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)
@@ -143,11 +147,11 @@ class StepRunner:
         isolation.merge([changes for _, changes in results])
         return [value for value, _ in results]
 
-    def once(self, function: Callable[[], T]) -> T:
+    def once(self, function: Callable[[], T], name: str = "") -> T:
         """Calls `function` on the leader, and returns its value on all workers."""
         if self.workers.replayed_step:
             function = partial(read_only.call, function)
-        return self.divide(RoundKind.once, lambda _: function(), [None])[0]
+        return self.divide(RoundKind.once, lambda _: function(), [None], name)[0]
 
     def broadcast(self, value: T) -> T:
         """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""

@@ -103,7 +103,7 @@ class JobCallbackHandler(CallbackHandler):
         is_everywhere: bool = False,
     ) -> Any:
         runner = current.runner()
-        leads = runner.workers.leads
+        leads = runner.workers.leads and not runner.workers.rehearses
         is_main = (
             not runner.defers_to_leader if runner.is_local and not runner.is_in_item else leads
         )

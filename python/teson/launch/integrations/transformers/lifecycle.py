@@ -64,7 +64,9 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
             run.steps.close()
         run.end()
         # A worker that enters in a later training has skipped this one.
-        values, state = runner.once(lambda: (output and tuple(output), run.history()))
+        values, state = runner.once(
+            lambda: (output and tuple(output), run.history()), "Trainer.train()"
+        )
         self.state.__dict__.update(state)
         return TrainOutput(*values)
 

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from teson.launch import Unsupported
+from teson.launch import Refusal, Unsupported
 from teson.launch.compat import ARGUMENTS
 from teson.launch.runtime import process
 
@@ -110,7 +110,12 @@ def _refuse(setting: str) -> NoReturn:
 def _loaded(config: Any) -> Any:
     if not isinstance(config, (str, os.PathLike)):
         return config or {}
-    return json.loads(str(config) if str(config)[:1] == "{" else pathlib.Path(config).read_bytes())
+    try:
+        return dict(
+            json.loads(str(config) if str(config)[:1] == "{" else pathlib.Path(config).read_bytes())
+        )
+    except (OSError, TypeError, ValueError) as error:
+        raise Refusal(f"'{config}' must be a JSON file of DeepSpeed's or FSDP's: {error}") from None
 
 
 def _flat(config: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

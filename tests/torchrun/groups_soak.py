@@ -64,6 +64,25 @@ def only_the_failed_group_restarts_and_starting_over_is_stopped(case):
         expect(start(case, "--replicas=2", *forked, DDP, "out", name="ddp"), 2, "uses torchft")
 
 
+def a_late_group_does_not_end_the_export_of_another(case):
+    (case.folder / "exporting").touch()
+    (case.folder / "imports.py").write_text(
+        f"import runpy, sys, torchft\nsys.path.append('{SCRIPTS}')\n"
+        f"runpy.run_path('{DDP}', run_name='__main__')"
+    )
+    with fork_server(case, **needs("torchft")) as forked:
+        run = start(case, "--replicas=2", *forked, *GROUPS)
+        last = trains_with(run, 2) + 20
+        (case.folder / f"last{last}").touch()
+        wait_until(lambda: len(weights(run.text())) == 2, 300, run.text)
+        os.kill(int((case.folder / "pid1").read_text()), signal.SIGKILL)
+        wait_until(lambda: "it is behind" in run.text() or run.process.poll(), 300, run.text)
+        (case.folder / "exporting").unlink()
+        assert expect(run, 0, "only 1 of 2 groups").summary()["steps"] == last
+        unused = start(case, "--replicas=2", *forked, "imports.py", "out", name="ddp")
+        expect(unused, 2, "uses torchft")
+
+
 def groups_leave_bad_hosts_and_a_missing_one_is_not_awaited(case):
     with Cluster(4, case.folder) as cluster:
         run = on_cluster(case, cluster, *GROUPS)
@@ -149,6 +168,7 @@ def an_elastic_job_grows_and_shrinks(case):
 
 if __name__ == "__main__":
     main(
+        a_late_group_does_not_end_the_export_of_another,
         only_the_failed_group_restarts_and_starting_over_is_stopped,
         groups_leave_bad_hosts_and_a_missing_one_is_not_awaited,
         torchtitan_loses_a_host_and_its_other_group_trains_on,

@@ -181,7 +181,6 @@ def delete(url: str) -> None:
 
 def probe_from_worker(url: str) -> None:
     """Tries all four rights, in the prefix that the controller has leased."""
-    _Experience.has_answered = False
     if ".lease" not in children(url):
         raise StorageError(
             f"'{url}' is not the controller's; give the host its endpoint with --env"

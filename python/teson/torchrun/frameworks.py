@@ -135,6 +135,7 @@ def _adapt_torchft(probe: Probe, module: Any) -> None:
 
     @functools.wraps(plain_init)
     def init(*args: Any, **keywords: Any) -> None:
+        probe.has_manager = True
         if job["rank"] == 0:
             probe.guarded(host_store)
         plain_init(*args, **keywords)

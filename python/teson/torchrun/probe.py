@@ -40,6 +40,7 @@ class Probe:
     def __init__(self, link: Link) -> None:
         self.link = link
         self.steps = 0  # in this attempt
+        self.has_manager = False  # of torchft, which torchtitan imports also if it is off
         self.stage = 0  # calls of a framework's training loop
         self.ignores_writes = False
         self._torch: Any = None
@@ -136,7 +137,7 @@ class Probe:
         os.register_at_fork(after_in_child=lambda: swap(call, plain_call))  # data loaders
 
     def _require_torchft(self) -> None:
-        if "torchft.manager" not in sys.modules and self._losses is not None:
+        if not self.has_manager and self._losses is not None:
             text = "--replicas needs a script that uses torchft; its groups would each train alone"
             self.link.send("refused", text=text)
             self.link.accepted.wait(_VERDICT_SECONDS)

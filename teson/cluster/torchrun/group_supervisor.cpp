@@ -85,6 +85,13 @@ void GroupSupervisor::on_node_message(int node, const std::string& kind, JsonFie
 void GroupSupervisor::on_rank_message(int rank, const std::string& kind, JsonFields& message) {
   const auto count = message.optional_whole<std::int64_t>("step").value_or(0);
   if (kind == "step" && attempt_.refusal.empty()) {
+    // The others have left torchft's quorum, as to export the result, and so could not heal it.
+    if (const auto own = message.optional_whole<std::int64_t>("torchft_step");
+        own && progress_.awaits_landing() && progress_.has_peers() &&
+        *own < progress_.history().steps.back().step) {
+      attempt_.planned_end = "it is behind a group that still runs";
+      return terminate(SIGKILL);
+    }
     if (const auto landing = progress_.on_step(message)) on_landing(*landing);
     furthest_step_ = std::max(furthest_step_, progress_.step());
   } else if (kind == "write") {

@@ -40,3 +40,5 @@ while not Path(f"last{manager.current_step()}").exists():
     time.sleep(0.2)
 print_weights(net)
 manager.shutdown()
+while Path("exporting").exists():
+    time.sleep(0.2)

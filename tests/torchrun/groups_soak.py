@@ -74,7 +74,7 @@ def a_late_group_does_not_end_the_export_of_another(case):
         run = start(case, "--replicas=2", *forked, *GROUPS)
         last = trains_with(run, 2) + 20
         (case.folder / f"last{last}").touch()
-        wait_until(lambda: len(weights(run.text())) == 2, 300, run.text)
+        wait_until(lambda: len(list(case.folder.glob("done*"))) == 2, 300, run.text)
         os.kill(int((case.folder / "pid1").read_text()), signal.SIGKILL)
         wait_until(lambda: "it is behind" in run.text() or run.process.poll(), 300, run.text)
         (case.folder / "exporting").unlink()

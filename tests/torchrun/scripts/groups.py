@@ -40,5 +40,6 @@ while not Path(f"last{manager.current_step()}").exists():
     time.sleep(0.2)
 print_weights(net)
 manager.shutdown()
+Path(f"done{group}").touch()
 while Path("exporting").exists():
     time.sleep(0.2)

@@ -25,7 +25,7 @@ from typing import Any
 from bench_fsdp import HERE, OWN, figure, report
 
 # isort: split
-from harness import TESON
+from harness import TESON  # type: ignore[import-not-found]
 from launching import ENVIRONMENT, PYTHON, read_lines, start
 from namespaces import Cluster
 

@@ -99,7 +99,7 @@ def train(
         shards: Workers over which parameters, gradients and optimizer state are sharded (FSDP).
         tensor_parallel, context_parallel, pipeline_parallel: Workers that split each layer, each
             sequence, or the list of blocks. A replica has their product times `shards`.
-        expert_parallel: Shards among which tokens travel to their experts.
+        expert_parallel: Shards among which tokens are sent to their experts.
         replicas: Data-parallel copies of these; a failed one recovers from the others.
         nodes, hosts: As `teson train --nodes` and `--hosts`.
         run_dir: The run's folder. An earlier run in it is resumed, or with `start_anew` moved aside.

@@ -43,8 +43,9 @@ OTHERS = {
 
 
 def cell(cause):
-    """The first sentence, without paths and remedies."""
+    """The first sentence, without paths, exceptions and remedies."""
     cause = re.sub(r" \(/[^)]*\)|^teson: |'base' ", "", " ".join(cause.split()))
+    cause = re.sub(r"(?<=on tokens alone) \(.*", "", cause)
     return textwrap.shorten(re.split(r"; |\. ", cause)[0], 140, placeholder=" …").replace(
         "|", "\\|"
     )

@@ -2,7 +2,7 @@
 
 NEVER_JOINED = (
     "has neither called teson.join() nor trained with a transformers.Trainer, so each worker "
-    "would do all the work alone; docs/launch.md shows how a loop joins"
+    "would do all the work alone; docs/converting.md shows how a loop joins"
 )
 
 

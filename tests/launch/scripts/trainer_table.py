@@ -17,7 +17,7 @@ def outcome(name):
     command = [trainer_zoo.__file__, os.path.abspath("model"), name]
     if expected := result_of(text := restarted(command, [])):
         if result_of(text := restarted(command, [1])) == expected and "STOPPED" in text:
-            return "Keeps its bits"
+            return "Bitwise identical"
     print(name, text[-1500:], file=sys.stderr, flush=True)
     if not result_of(restarted(command, [], is_launched=False)):
         return "Does not train by itself under `python`"

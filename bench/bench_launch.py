@@ -3,7 +3,7 @@
 
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
 root), with the sides taking turns, and then the time that the same kills cost each side. The parts
-named fsdp shard a larger model, and `rejoin` measures the steps while a replacement catches up.
+named fsdp shard their model, and `rejoin` measures the steps while a replacement catches up.
 The part `torchrun` measures `teson torchrun` instead of `teson launch`.
 """
 
@@ -20,7 +20,7 @@ import statistics
 import subprocess
 import sys
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from bench_fsdp import HERE, OWN, figure, report
 
@@ -31,18 +31,40 @@ from namespaces import Cluster
 
 SCRIPT = HERE / "peers/pytorch/trainer_script.py"
 PEER, OWN_TORCHRUN = "torchrun", "teson torchrun"
-TOKENS_PER_STEP = 2 * 2 * 256
 WARM_STEPS = 2
 REJOIN_STEPS = 20
-# The shape of SmolLM2-135M.
 MAKE_BASE_MODEL = """
 import sys, transformers
-config = transformers.LlamaConfig(
-    vocab_size=49152, hidden_size=576, intermediate_size=1536, num_hidden_layers=30,
-    num_attention_heads=9, num_key_value_heads=3, tie_word_embeddings=True)
+names = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads"
+sizes = dict(zip([*names.split(), "num_key_value_heads"], map(int, sys.argv[2:])))
+config = transformers.LlamaConfig(**sizes, tie_word_embeddings=True)
 transformers.LlamaForCausalLM(config).save_pretrained(sys.argv[1])
 """
+SMOLLM, NARROW = "49152 576 1536 30 9 3", "8192 64 176 32 2 2"
 Times = list[tuple[int, float]]  # when each step has ended, repeated ones too
+
+
+class Job(NamedTuple):
+    model: str = ""  # the sizes for MAKE_BASE_MODEL, or none for the script's own model
+    is_sharded: bool = False
+    is_compiled: bool = False
+    batch: tuple[int, int] = (2, 256)
+
+    @property
+    def tokens(self) -> int:
+        return 2 * self.batch[0] * self.batch[1]
+
+    def environment(self) -> dict[str, str]:
+        flags = {"BENCH_FSDP": f"{self.is_sharded:d}", "BENCH_COMPILE": f"{self.is_compiled:d}"}
+        return flags | {"BENCH_BATCH": "x".join(map(str, self.batch))}
+
+
+JOBS = {
+    "narrow": Job(NARROW, batch=(1, 16)),
+    "fsdp_narrow": Job(NARROW, is_sharded=True, batch=(1, 16)),
+    "fsdp": Job(SMOLLM, is_sharded=True),
+    "fsdp_compiled": Job(SMOLLM, is_sharded=True, is_compiled=True),
+}
 
 
 def step_seconds(times: Times) -> float:
@@ -55,14 +77,14 @@ class Bench:
     def __init__(self, case: Any, asked: argparse.Namespace, _: object) -> None:
         self.case, self.asked = case, asked
         self._turns = self._peak_bytes = 0
-        self._base_model: pathlib.Path | None = None  # in the sharded parts
+        self._job = Job()
 
     def turn(self, side: str, numbers: list[int], cluster: Any = None) -> Times:
         self._turns += 1
         folder = self.case.folder / f"out-{self._turns}"
         folder.mkdir()
-        if self._base_model:
-            (folder / "base").symlink_to(self._base_model)
+        if self._job.model:
+            (folder / "base").symlink_to(self.case.folder / self._job.model)
         command = [SCRIPT, folder, *map(str, numbers)]
         if side == OWN:
             self._own(command, cluster)
@@ -76,8 +98,8 @@ class Bench:
     def _own(self, command: list[Any], cluster: Any) -> None:
         replicas, options = 2, ["--lanes=2"]
         sets = ["cluster.heartbeat_ms=100"]  # the default
-        env, prefix = {}, ()
-        if self._base_model:
+        env, prefix = self._job.environment(), ()
+        if self._job.is_sharded:
             replicas, options = 1, [*options, "--shards=2"]
             sets.append("checkpoint.interval=off")  # as under torchrun
         if cluster:
@@ -108,6 +130,7 @@ class Bench:
             hosts = enumerate(cluster.hosts)
             commands = [[*cluster.on(h), *torchrun, *meeting, f"--node-rank={i}"] for i, h in hosts]
         env = os.environ | ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "line" if cluster else "lo"}
+        env |= self._job.environment()
         # With its agent's store, a restarted worker may read the address of its predecessor.
         env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
         with (folder / "log").open("w") as log:
@@ -123,7 +146,7 @@ class Bench:
         for number in range(self.asked.rounds):
             for side in (OWN, PEER) if number % 2 else (PEER, OWN):
                 times = self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster)
-                speed = TOKENS_PER_STEP / step_seconds(times)
+                speed = self._job.tokens / step_seconds(times)
                 found[side].append({"tokens_per_s": speed, "peak_bytes": self._peak_bytes})
         return found
 
@@ -134,18 +157,18 @@ class Bench:
         for number in range(self.asked.rounds):
             for side in sorted(found, reverse=number % 2 == 0):
                 times = self.turn(side, [saved + 2, saved, saved + 2])
-                speed = TOKENS_PER_STEP / step_seconds(times[:saved])
+                speed = self._job.tokens / step_seconds(times[:saved])
                 pause = times[saved + 1][1] - times[saved][1]
                 found[side].append({"tokens_per_s": speed, "kill_to_step_s": pause})
         return {OWN: found[OWN_TORCHRUN], PEER: found[PEER]}
 
-    def sharded(self, name: str, cluster: Any = None) -> Iterator[dict[str, Any]]:
-        folder = self.case.folder / "base"
-        if not folder.exists():
-            subprocess.run([PYTHON, "-c", MAKE_BASE_MODEL, folder], check=True, capture_output=True)
-        self._base_model = folder
+    def compare(self, name: str, job: Job, cluster: Any = None) -> Iterator[dict[str, Any]]:
+        if not (folder := self.case.folder / job.model).exists():
+            command = [PYTHON, "-c", MAKE_BASE_MODEL, folder, *job.model.split()]
+            subprocess.run(command, check=True, capture_output=True)
+        self._job = job
         found = self.throughput(cluster)
-        self._base_model = None
+        self._job = Job()
         for key, unit in (("tokens_per_s", "tokens/s"), ("peak_bytes", "bytes")):
             yield figure(f"{name}.{key}", unit, found, key, PEER, "launch")
 
@@ -181,8 +204,8 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
         found = bench.restarts()
         for name, unit in ((key, "tokens/s"), ("kill_to_step_s", "s")):
             yield figure(name, unit, found, name, PEER, "torchrun")
-    if "fsdp" in parts:
-        yield from bench.sharded("fsdp")
+    for name in filter(JOBS.get, parts):
+        yield from bench.compare(name, JOBS[name])
     if not {"1gbit", "fsdp_1gbit", "rejoin"} & set(parts):
         return
     with Cluster(2, bench.case.folder) as cluster:
@@ -190,7 +213,7 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
         if "1gbit" in parts:
             yield figure(f"1gbit.{key}", "tokens/s", bench.throughput(cluster), key, PEER, "launch")
         if "fsdp_1gbit" in parts:
-            yield from bench.sharded("fsdp_1gbit", cluster)
+            yield from bench.compare("fsdp_1gbit", JOBS["fsdp"], cluster)
         if "rejoin" in parts:
             cluster.limit("2gbit")
             ratio = bench.slowest_step_of_rejoin(cluster)
@@ -199,7 +222,7 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "kills", "torchrun", "1gbit", "fsdp", "fsdp_1gbit", "rejoin"]
+    parts = ["loopback", "kills", "torchrun", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round and one interval")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)

@@ -3,8 +3,9 @@
     trainer_script.py FOLDER STEPS SAVE_STEPS [STEP_AT_WHICH_A_WORKER_DIES ...]
 
 It trains a Llama of 27 million parameters, or else the model in FOLDER/base, which torchrun
-shards with FSDP2. It notes in FOLDER/times when each step has ended, and in FOLDER/peaks
-the most memory that each worker has had.
+shards with FSDP2 if BENCH_FSDP=1. It notes in FOLDER/times when each step has ended, and in
+FOLDER/peaks the most memory that each worker has had. BENCH_BATCH is the shape of a microbatch, and
+BENCH_COMPILE=1 compiles the model.
 """
 
 # mypy: allow-untyped-calls
@@ -23,6 +24,7 @@ import transformers
 from transformers.distributed.configuration_utils import DistributedConfig
 
 folder, (steps, save_steps, *kills) = pathlib.Path(sys.argv[1]), map(int, sys.argv[2:])
+sequences, length = map(int, os.environ.get("BENCH_BATCH", "2x256").split("x"))
 
 
 class Clock(transformers.TrainerCallback):
@@ -41,7 +43,7 @@ class Clock(transformers.TrainerCallback):
 def make_model() -> Any:
     if (base := folder / "base").exists():
         options = {}
-        if size := os.environ.get("WORLD_SIZE"):
+        if os.environ.get("BENCH_FSDP") == "1" and (size := os.environ.get("WORLD_SIZE")):
             options["distributed_config"] = DistributedConfig(fsdp_size=int(size))
         return transformers.AutoModelForCausalLM.from_pretrained(base, **options)
     sizes: Any = {"vocab_size": 8192, "hidden_size": 512, "intermediate_size": 1408}
@@ -55,7 +57,8 @@ arguments = transformers.TrainingArguments(
     str(folder),
     use_cpu=True,
     max_steps=steps,
-    per_device_train_batch_size=2,
+    per_device_train_batch_size=sequences,
+    torch_compile=os.environ.get("BENCH_COMPILE") == "1",
     save_strategy="steps" if save_steps else "no",
     save_steps=save_steps or steps,
     save_total_limit=2,
@@ -63,7 +66,7 @@ arguments = transformers.TrainingArguments(
     disable_tqdm=True,
     report_to="none",
 )
-rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(8192, (4 * steps, 256))]
+rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(8192, (4 * steps, length))]
 trainer = transformers.Trainer(make_model(), arguments, train_dataset=rows, callbacks=[Clock()])
 trainer.train(transformers.trainer_utils.get_last_checkpoint(str(folder)))
 with (folder / "peaks").open("a") as peaks:

@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.abc
 import importlib.util
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Callable
+
+# At the default, garbage collection takes a seventh of the time to import torch and transformers.
+_IMPORT_GC_THRESHOLD = 200_000
+
+
+def collect_garbage_rarely() -> Callable[[], None]:
+    """Returns a function that restores the thresholds, unless the script has set its own."""
+    before = gc.get_threshold()
+    gc.set_threshold(_IMPORT_GC_THRESHOLD)
+
+    def restore() -> None:
+        if gc.get_threshold()[0] == _IMPORT_GC_THRESHOLD:
+            gc.set_threshold(*before)
+
+    return restore
 
 
 class AfterImport(importlib.abc.MetaPathFinder):
@@ -33,7 +49,11 @@ class AfterImport(importlib.abc.MetaPathFinder):
         execute = spec.loader.exec_module
 
         def execute_and_adapt(module: ModuleType) -> None:
-            execute(module)
+            restore = collect_garbage_rarely()
+            try:
+                execute(module)
+            finally:
+                restore()
             self._hooks.pop(name, lambda _: None)(module)
 
         spec.loader.exec_module = execute_and_adapt

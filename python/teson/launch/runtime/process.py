@@ -16,6 +16,7 @@ import traceback
 from types import FrameType
 from typing import Any, Callable, NoReturn
 
+from teson.common.imports import collect_garbage_rarely
 from teson.common.library import open_library, serve_stacks
 from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
@@ -25,8 +26,6 @@ from . import native
 from .call_site import is_internal
 from .output import Output
 
-# At the default, garbage collection takes a seventh of the time to import torch and transformers.
-_STARTUP_GC_THRESHOLD = 200_000
 # `teson launch --check` ends the first of several epochs after so many iterations.
 CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
 # No faulty host causes these.
@@ -55,14 +54,9 @@ class Process:
         self.leader_listeners: list[Callable[[bool], None]] = []  # told whether this one leads
         self.end_listeners: set[Callable[[], None]] = set()  # called when all have ended the script
         self.pid = os.getpid()
-        self._gc_thresholds = gc.get_threshold()
-        gc.set_threshold(_STARTUP_GC_THRESHOLD)
+        self.end_startup = collect_garbage_rarely()
         if refusal:
             self.fail(Refusal(str(refusal).partition(", or set train.route")[0]))
-
-    def end_startup(self) -> None:
-        if gc.get_threshold()[0] == _STARTUP_GC_THRESHOLD:  # or else the script has set its own
-            gc.set_threshold(*self._gc_thresholds)
 
     def fail(self, error: BaseException) -> NoReturn:
         """Ends the process. Unless a restart might help, that also ends the run."""

@@ -152,8 +152,9 @@ TESON_EXPORT void teson_script_transfer(const TesonTransfer* transfers, std::siz
       [=] { return teson::python::start_transfers(*script().exchange, {transfers, count}); });
 }
 
-TESON_EXPORT void teson_script_wait_for_transfers() {
-  script().or_exit([] { return script().exchange->wait(); });
+TESON_EXPORT void teson_script_wait_for_transfers(bool on_stream) {
+  auto& exchange = *script().exchange;
+  script().or_exit([&] { return on_stream ? exchange.wait_on_stream() : exchange.wait(); });
 }
 
 /// Returns the number of parts of the state at which the script is to enter, or 0 for its start.

@@ -1,7 +1,6 @@
 #include "python/engines/transfers.h"
 
 #include <utility>
-#include <vector>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -10,13 +9,15 @@ namespace teson::python {
 
 Result<void> start_transfers(train::ShardExchange& exchange,
                              std::span<const TesonTransfer> transfers) {
-  std::vector<train::Exchange> on_host, on_device;
+  using Kind = TesonTransfer::Kind;
+  train::ShardExchange::Transfers on_host, on_device;
   for (const TesonTransfer& each : transfers) {
-    auto& stages = each.on_device ? on_device : on_host;
-    if (stages.size() <= each.stage) stages.resize(each.stage + 1, {.name = "teson::shards"});
+    auto& all = each.on_device ? on_device : on_host;
     const std::span data(each.data, each.elements);
-    each.is_send ? stages[each.stage].send(data, each.peer)
-                 : stages[each.stage].receive(data, each.peer);
+    if (each.kind == Kind::send) all.direct.send(data, each.peer);
+    if (each.kind == Kind::receive) all.direct.receive(data, each.peer);
+    if (each.kind == Kind::broadcast) all.broadcasts.push_back({data, each.peer});
+    if (each.kind == Kind::reduce) all.reductions.push_back({data, each.peer});
   }
   return exchange.start(std::move(on_host), on_device);
 }

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <span>
 #include <string>
 
@@ -8,12 +9,15 @@
 #include "teson/train/group.h"
 #include "teson/train/parallel/shard_exchange.h"
 
-/// One send or receive of a train::ShardExchange.
+/// One transfer of a train::ShardExchange.
 struct TesonTransfer {
+  enum class Kind : std::uint8_t { send, receive, broadcast, reduce };
+
   float* data;
-  std::size_t elements, stage;
-  int peer;
-  bool is_send, on_device;
+  std::size_t elements;
+  int peer;  ///< or root
+  Kind kind;
+  bool on_device;
 };
 
 namespace teson::python {

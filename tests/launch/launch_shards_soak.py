@@ -1,8 +1,10 @@
 """`teson launch --shards` with hand-written loops, and replacements that catch up."""
 
+import json
 import re
 
 import launch_soak
+import on_device
 from harness import main
 from launch_soak import LOOP, WAITING, loop
 from launching import SCRIPTS, launch, plain, sha_of
@@ -65,10 +67,24 @@ def what_shards_cannot_do_is_refused_with_the_remedy(case):
         assert part in launch(case, option, loop(option), options=TWO, status=status).text()
     run = launch(case, "lanes", loop(), sets=["batch.lanes=2"], options=TWO, status=2)
     assert "higher batch.lanes" in run.text(), run.text()
-    script = case.folder / "closure.py"
-    script.write_text(LOOP.read_text().replace("compile(model,", "compile(lambda x: model(x),"))
-    run = launch(case, "closure", [script, "out.json", "compile"], options=TWO, status=2)
-    assert "compile modules" in run.text(), run.text()
+
+
+def a_compiled_model_stays_sharded_and_has_the_bits_of_plain_python(case):
+    plain(case, [SCRIPTS / "compiled.py", "alone.json", "aot_eager"])
+    command = [SCRIPTS / "compiled.py", "out.json", "aot_eager"]
+    launch(case, "run", command, options=TWO, sets=["cluster.prefetch_mb=0.03"])
+    assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
+    held = json.loads((case.folder / "out.json-held").read_text())
+    matrix = 64 * 64 * 4  # The other worker owns eight.
+    assert len(held) == 9 and all(matrix < size < 5 * matrix for size in held.values()), held
+
+
+def a_trainer_that_inductor_compiles_has_one_hash(case):
+    command, lanes = [SCRIPTS / "compiled_trainer.py"], ["--lanes=2"]
+    one = launch(case, "one", command, options=lanes)
+    assert int(re.search(r"graphs: (\d+)", one.text())[1]) >= 3, one.text()
+    run = launch(case, "run", command, options=lanes + TWO, inject=["kill:replica=0,step=3"])
+    assert sha_of(run) == sha_of(one), run.text()
 
 
 def a_replacement_follows_while_the_others_train(case):
@@ -124,6 +140,16 @@ def on_the_test_device(case):
     launch_soak.on_the_test_device(case, shards=2)
 
 
+def faults_of_nccl_between_four_shards_change_no_bit(case):
+    sets, command = ["train.device=cuda", "cluster.prefetch_mb=0.001"], loop("no_norm")
+    expected = sha_of(launch(case, "one", command, sets=sets, env=on_device.environment()))
+    for name, fault in {"early": "error:reduce:1:1", "late": "garbage:broadcast:60:2"}.items():
+        (folder := case.folder / f"device-{name}").mkdir()
+        env = on_device.environment(folder=folder, faults=fault)
+        run = launch(case, name, command, sets=sets, env=env, options=["--shards=4"])
+        assert sha_of(run) == expected and len(run.summary()["failures"]) == 1, run.text()
+
+
 def the_check_compares_shards_with_one_worker(case):
     run = launch(case, "run", loop("dropout"), options=["--check", *TWO])
     assert "check passed" in run.text(), run.text()
@@ -134,9 +160,12 @@ main(
     faults_change_no_bit,
     a_run_resumes_on_any_layout,
     what_shards_cannot_do_is_refused_with_the_remedy,
+    a_compiled_model_stays_sharded_and_has_the_bits_of_plain_python,
+    a_trainer_that_inductor_compiles_has_one_hash,
     a_replacement_follows_while_the_others_train,
     a_pause_for_a_replacement_behind_a_slow_link_is_announced,
     across_network_namespaces,
     on_the_test_device,
+    faults_of_nccl_between_four_shards_change_no_bit,
     the_check_compares_shards_with_one_worker,
 )

@@ -1,4 +1,4 @@
-"""Point-to-point transfers between the ranks of a replica, and sums along the lane tree."""
+"""Transfers between the ranks of a replica, and sums along the lane tree."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Callable
 import torch
 
 _WORD = 4  # The transports carry floats.
+_SEND, _RECEIVE, _BROADCAST, _REDUCE = range(4)  # TesonTransfer::Kind
 
 
 class Transfer(ctypes.Structure):
@@ -16,9 +17,8 @@ class Transfer(ctypes.Structure):
     _fields_ = [
         ("data", ctypes.c_void_p),
         ("elements", ctypes.c_size_t),
-        ("stage", ctypes.c_size_t),
         ("peer", ctypes.c_int),
-        ("is_send", ctypes.c_bool),
+        ("kind", ctypes.c_uint8),
         ("on_device", ctypes.c_bool),
     ]
 
@@ -31,16 +31,21 @@ class Transfers:
         self._calls: list[Transfer] = []
         self._memory: list[torch.Tensor] = []
 
-    def send(self, data: torch.Tensor, peer: int, stage: int = 0) -> None:
-        """`data` is flat. If it is still to be received, it lies in a `buffer_for`."""
-        end = (int(data.storage_offset()) + len(data)) * data.element_size()
-        if end + -end % _WORD > data.untyped_storage().nbytes():
-            data = buffer_for(data.nbytes, data.device).view(data.dtype).copy_(data)
-        self._add(data, stage, peer, is_send=True)
+    def send(self, data: torch.Tensor, peer: int) -> None:
+        """`data` is flat."""
+        self._add(_padded(data), peer, _SEND)
 
-    def receive(self, data: torch.Tensor, peer: int, stage: int = 0) -> None:
+    def receive(self, data: torch.Tensor, peer: int) -> None:
         """`data` is whole floats, or the end of a `buffer_for`."""
-        self._add(data, stage, peer, is_send=False)
+        self._add(data, peer, _RECEIVE)
+
+    def broadcast(self, data: torch.Tensor, root: int) -> None:
+        """All ranks call it: the root as it would `send`, the others as they would `receive`."""
+        self._add(_padded(data), root, _BROADCAST)
+
+    def reduce(self, data: torch.Tensor, root: int) -> None:
+        """All ranks call it with fp32 values, which it overwrites: at the root with their sum."""
+        self._add(data, root, _REDUCE)
 
     def receive_like(self, count: int, like: torch.Tensor, peer: int) -> torch.Tensor:
         """Returns where `count` elements of that dtype will be."""
@@ -60,14 +65,24 @@ class Transfers:
         for call in self.afterwards:
             call()
 
-    def _add(self, data: torch.Tensor, stage: int, peer: int, is_send: bool) -> None:
+    def _add(self, data: torch.Tensor, peer: int, kind: int) -> None:
         self._memory.append(data)
-        words, on_device = -(-data.nbytes // _WORD), data.device.type != "cpu"
-        self._calls.append(Transfer(data.data_ptr(), words, stage, peer, is_send, on_device))
+        words = -(-data.nbytes // _WORD)
+        self._calls.append(Transfer(data.data_ptr(), words, peer, kind, not data.is_cpu))
+
+
+def _padded(data: torch.Tensor) -> torch.Tensor:
+    """Returns a copy if its last word would reach beyond its storage."""
+    if padding := -data.nbytes % _WORD:
+        end = data.storage_offset() * data.itemsize + data.nbytes + padding
+        if end > data.untyped_storage().nbytes():
+            return buffer_for(data.nbytes, data.device).view(data.dtype).copy_(data)
+    return data
 
 
 def buffer_for(size: int, device: torch.device) -> torch.Tensor:
-    return torch.empty(size + -size % _WORD, dtype=torch.uint8, device=device)[:size]
+    memory = torch.empty(size + -size % _WORD, dtype=torch.uint8, device=device)
+    return memory[:size] if size % _WORD else memory
 
 
 def tree_sum(terms: list[torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:

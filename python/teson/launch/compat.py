@@ -121,13 +121,14 @@ TORCH = Dependency(
     "torch",
     "2.8 to 2.13",
     {
-        "torch": "_foreach_norm save=",
+        "torch": "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_zero_ save=",
         "torch:Tensor": "_version",
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
         "_disabled_torch_function_impl DispatchKey",
         "torch.distributed": "init_process_group=",
-        "torch.nn:Module": "self._parameters self._buffers self._non_persistent_buffers_set "
+        "torch.nn:Module": "self._modules self._parameters self._buffers "
+        "self._non_persistent_buffers_set "
         "self._forward_pre_hooks",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
@@ -142,16 +143,15 @@ TORCH_SHARDED = Dependency(
     "torch",
     "2.8 to 2.13",
     {
-        "torch": "compile=",
         "torch:Tensor": "_make_wrapper_subclass _backward_hooks _post_accumulate_grad_hooks",
         "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr",
-        "torch._C:_dynamo.eval_frame": "get_eval_frame_callback",
+        "torch._C:_dynamo.eval_frame": "set_code_exec_strategy _FrameAction _FrameExecStrategy",
+        "torch._C._autograd": "_top_saved_tensors_default_hooks",
         "torch._ops:OpOverload": "self._schema self._op_dk",
         "torch.nn:RNNBase": "self._flat_weights self._flat_weight_refs",
         "torch.nn.parameter:_ParameterMeta": "self._is_param",
         "torch.optim.optimizer": "_foreach_supported_types=",
         "torch.utils._foreach_utils": "_foreach_supported_types=",
-        "torch.utils._pytree": "tree_leaves tree_map_only",
     },
 )
 TORCH_GPU = Dependency(
@@ -186,8 +186,16 @@ TORCHDATA = Dependency(
 )
 DYNAMO = Dependency(
     "torch",
-    "2.7 to 2.13",
-    {"torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit="},
+    "2.8 to 2.13",
+    {
+        "torch._C": "_construct_storage_from_data_pointer",
+        "torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit= "
+        "optimize_ddp",
+        "torch._dynamo.backends.distributed:DDPOptimizer": "add_param_args compile_fn",
+        "torch._dynamo.guards:GuardBuilder": "TENSOR_MATCH= TENSOR_MATCH(value)",
+        "torch._dynamo.output_graph:OutputGraph": "call_user_compiler= self.compiler_fn",
+        "torch._dynamo.variables.builder:VariableBuilder": "__call__= self.tx",
+    },
 )
 _SAVING = "save_pretrained= push_to_hub="
 PRETRAINED = Dependency(

@@ -1,5 +1,6 @@
 // The collectives for devices, with threads for ranks and host memory for a device.
 #include <atomic>
+#include <future>
 #include <numeric>
 
 #include <fmt/format.h>
@@ -9,7 +10,9 @@
 #include "teson/comm/group_fixture.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/train/parallel/all_reduce.h"
+#include "teson/train/parallel/rooted_collectives.h"
 #include "teson/train/parallel/shard_collectives.h"
+#include "teson/train/parallel/shard_exchange.h"
 #include "teson/train/parallel/staged_transport.h"
 #include "teson/train/parallel/tree_sum.h"
 #include "teson/train/state/shards.h"
@@ -80,7 +83,7 @@ struct NoTransport final : Transport {
   Result<void> wait() override { return {}; }
 };
 
-struct CountedAdds final : Arrays {
+struct CountedAdds : Arrays {
   using Blocks = std::span<const FlatBlock>;
   void add(float*, const float*, std::size_t) override { ++launches; }
   void sum_in_order(std::span<const OrderedSum> sums, int) override {
@@ -108,6 +111,37 @@ struct CountedAdds final : Arrays {
   void average(Blocks, const float*, float, float*) override {}
 
   std::size_t launches = 0;
+};
+
+// Its transfers fail after they have been queued.
+struct FailingDevice final : CountedAdds {
+  struct Fabric final : Transport {
+    explicit Fabric(std::promise<void>& promise) : aborted(promise) {}
+    std::string name() const override { return "failing"; }
+    bool is_asynchronous() const override { return true; }
+    Result<void> run(const Exchange&) override { return {}; }
+    Result<void> wait() override { return fail(ErrorKind::disconnected, "the link is down"); }
+    Result<void> check() override {
+      aborted.set_value();
+      return wait();
+    }
+    std::promise<void>& aborted;
+  };
+  struct Stream final : SideStream {
+    void mark() override {}
+    Result<void> run(const std::function<Result<void>()>& enqueue) override { return enqueue(); }
+    std::size_t in_flight() override { return 0; }
+    bool has_passed_marks() override { return true; }
+    Result<void> join(Transport& transport) override { return transport.wait(); }
+  };
+
+  Result<std::unique_ptr<Transport>> connect(comm::Communicator&,
+                                             const TransportOptions&) override {
+    return std::make_unique<Fabric>(aborted);
+  }
+  std::unique_ptr<SideStream> open_side_stream() override { return std::make_unique<Stream>(); }
+
+  std::promise<void> aborted;
 };
 
 FlatLayout llama_8b_layout() {
@@ -189,6 +223,67 @@ TEST_F(DeviceCollectives, two_stages_keep_the_bits_and_send_between_nodes_what_a
     });
     EXPECT_EQ(between_nodes, 2 * 1000 * (8 / per_node - 1));
   }
+}
+
+TEST_F(DeviceCollectives, arrays_with_one_owner_are_reduced_along_the_lane_tree_and_broadcast) {
+  const std::vector<std::size_t> lengths = {1, 3000, 64, 0, 513, 1024, 65, 700};  // by root
+  for (const int per_node : {1, 2, 4, 8}) {
+    comm::test::TestGroup(8).run(1, [&](comm::Communicator& ranks) {
+      const ShardMesh mesh{ranks.rank(), 8, per_node};
+      Watched transport(ranks, *arrays_, [](const Exchange&) { return Result<void>(); });
+      std::vector<Floats> data(lengths.size());
+      std::vector<RootedArray> all;
+      for (std::size_t root = 0; root < lengths.size(); ++root) {
+        data[root] = lanes_sum(ranks.rank(), 1, lengths[root]);
+        all.push_back({data[root], static_cast<int>(root)});
+      }
+      Floats scratch(1600);
+      EXPECT_TRUE(reduce(transport, *arrays_, mesh, all, scratch));
+      EXPECT_TRUE(broadcast(transport, mesh, all));
+      for (const Floats& each : data)
+        EXPECT_TRUE(same_bits(each, lanes_sum(0, 8, each.size()))) << per_node;
+      EXPECT_TRUE(ranks.barrier().wait());
+    });
+  }
+}
+
+TEST_F(DeviceCollectives, a_broadcast_enters_each_node_once_and_through_all_its_network_cards) {
+  constexpr int per_node = 2, root = 5;
+  comm::test::TestGroup(8).run(1, [&](comm::Communicator& ranks) {
+    const ShardMesh mesh{ranks.rank(), 8, per_node};
+    std::size_t from_other_nodes = 0;
+    Watched transport(ranks, *arrays_, [&](const Exchange& exchange) {
+      for (const auto& [data, peer] : exchange.receives) {
+        EXPECT_TRUE(mesh.rank != root && mesh.transport_options().talks_to(peer));
+        from_other_nodes += peer / per_node == mesh.rank / per_node ? 0 : data.size();
+      }
+      return Result<void>();
+    });
+    Floats data(1024);
+    EXPECT_TRUE(broadcast(transport, mesh, std::vector<RootedArray>{{data, root}}));
+    EXPECT_EQ(from_other_nodes, mesh.rank / per_node == root / per_node ? 0 : 1024 / per_node);
+    EXPECT_TRUE(ranks.barrier().wait());
+  });
+}
+
+TEST_F(DeviceCollectives, failed_transfers_are_aborted_while_the_host_blocks_on_the_device) {
+  comm::test::TestGroup pair(2);
+  auto communicators = pair.connect(1);
+  const auto run = [](const Group& group) {
+    FailingDevice device;
+    const std::future<void> aborted = device.aborted.get_future();
+    const auto exchange = ShardExchange::connect(group, device).value();
+    Floats data(8);
+    ShardExchange::Transfers transfers;
+    transfers.broadcasts.push_back({data, 0});
+    EXPECT_TRUE(exchange->start({}, transfers));
+    EXPECT_TRUE(exchange->wait_on_stream());
+    EXPECT_EQ(aborted.wait_for(std::chrono::minutes(1)), std::future_status::ready);
+    EXPECT_FALSE(exchange->wait());
+  };
+  const Group first(std::move(communicators[0])), second(std::move(communicators[1]));
+  const std::jthread other(run, std::cref(second));
+  run(first);
 }
 
 TEST_F(DeviceCollectives, unequal_shards_take_the_transports_all_gather_where_that_is_safe) {

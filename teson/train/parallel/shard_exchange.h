@@ -1,12 +1,15 @@
 #pragma once
 
 #include <memory>
+#include <mutex>
+#include <thread>
 #include <vector>
 
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
 #include "teson/train/arrays.h"
 #include "teson/train/group.h"
+#include "teson/train/parallel/rooted_collectives.h"
 
 namespace teson::train {
 
@@ -14,21 +17,44 @@ namespace teson::train {
 /// moves, and one set of transfers is under way at a time. One thread.
 class ShardExchange {
  public:
+  /// All ranks name the same broadcasts and reductions, in the same order.
+  struct Transfers {
+    Exchange direct{.name = "teson::shards"};
+    std::vector<RootedArray> broadcasts;
+    std::vector<RootedArray> reductions;  ///< in the memory of the Arrays
+
+    bool empty() const;
+  };
+
   /// A collective of the group, which has several ranks. The arguments outlive it.
   static Result<std::unique_ptr<ShardExchange>> connect(const Group& group, Arrays& arrays);
 
-  /// Each stage begins when the one before it has ended here. Those `on_device` follow the work
-  /// that is queued now. The memory stays untouched until `wait` has returned.
-  Result<void> start(std::vector<Exchange> on_host, const std::vector<Exchange>& on_device);
+  /// Those `on_device` follow the work that is queued now. The memory stays untouched until `wait`
+  /// has returned.
+  Result<void> start(Transfers on_host, const Transfers& on_device);
   Result<void> wait();
+  /// Makes the compute stream wait instead of the host. What is computed from the transfers may be
+  /// garbage unless a later `wait` succeeds. The host may block on the device meanwhile, since a
+  /// watchdog aborts the transfers after an error.
+  Result<void> wait_on_stream();
   bool stages_through_host() const { return device_ && !device_->is_asynchronous(); }
 
  private:
+  Result<void> run(Transport& transport, const Transfers& transfers);
+  void reserve_scratch(const Transfers& transfers);
+  void watch(const std::stop_token& stop);
+
+  Arrays* arrays_ = nullptr;
+  ShardMesh mesh_;
+  Array scratch_;
+  std::size_t scratch_elements_ = 0;
   std::unique_ptr<Transport> sockets_, device_;
   std::unique_ptr<SideStream> stream_;
   bool is_queued_ = false;  ///< on the stream
   Result<void> sent_;       ///< by the thread
   Thread thread_;
+  std::mutex device_mutex_;
+  std::jthread watchdog_;
 };
 
 }  // namespace teson::train

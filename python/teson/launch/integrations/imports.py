@@ -21,7 +21,7 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
     hooks = {
         "numpy.random": lambda module: module.seed(seed & 0xFFFFFFFF),
         "torch": adapter("torch.adapt", seed, is_sharded),
-        "torch._dynamo": adapter("torch.adapt_dynamo"),
+        "torch._dynamo": adapter("dynamo.adapt", is_sharded),
         "transformers.trainer": adapter("transformers.subclassing.adapt"),
         "transformers.modeling_utils": adapter("transformers.pretrained.adapt_models", is_sharded),
         "transformers.tokenization_utils_base": adapter("transformers.pretrained.adapt_tokenizers"),

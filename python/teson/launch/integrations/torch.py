@@ -14,7 +14,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from teson.launch import NEVER_JOINED, Unsupported
-from teson.launch.compat import DYNAMO, TORCH, TORCH_SHARDED, Dependency
+from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency
 from teson.launch.main_process.guards import plain
 from teson.launch.runtime import process
 from teson.launch.runtime.read_only import diverted
@@ -46,14 +46,6 @@ def adapt(seed: int, is_sharded: bool) -> None:
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
-
-
-def adapt_dynamo() -> None:
-    """Keeps the kernels for a shape independent of the shapes that a worker has seen before."""
-    if not process.is_deterministic():
-        return
-    DYNAMO.replace("torch._dynamo.config:automatic_dynamic_shapes", False)
-    DYNAMO.replace("torch._dynamo.config:fail_on_recompile_limit_hit", True)
 
 
 def journal_loaders(library: Dependency, path: str, cls: Any) -> None:
@@ -132,7 +124,6 @@ def _adapt_to_shards() -> None:
     from torch.optim.optimizer import _foreach_supported_types as of_optimizers
     from torch.utils._foreach_utils import _foreach_supported_types as of_clipping
 
-    from teson.launch.tensor.sharded_compile import compiling_unsharded
     from teson.launch.tensor.sharded_tensor import ShardedTensor
 
     def registered(_module: Any, _name: str, parameter: Any) -> None:
@@ -145,7 +136,6 @@ def _adapt_to_shards() -> None:
 
     torch.nn.modules.module.register_module_parameter_registration_hook(registered)
     torch.autograd.set_multithreading_enabled(False)  # Only the main thread can fetch.
-    TORCH_SHARDED.replace("torch:compile", compiling_unsharded(torch.compile))
     # So that optimizers and clipping choose the kernels that they do for ordinary tensors.
     of_optimizers.append(ShardedTensor)
     of_clipping.append(ShardedTensor)

@@ -14,7 +14,8 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from teson.launch import Refusal
 
-from .registry import StateRegistry, persistent_buffers
+from .model_index import persistent_buffers
+from .registry import StateRegistry
 from .values import stamp
 
 Changes = dict[str, Any]
@@ -63,7 +64,8 @@ class ItemIsolation:
     ) -> None:
         """`compares`: whether to find writes to buffers through `.data`, by reading them."""
         self._call, self._may_write = call, may_write
-        self._modules, self._latches = registry.modules(), registry.latches
+        index = registry.index()
+        self._modules, self._latches = index.modules, registry.latches
         self._norms: list[Any] = [
             module
             for module in self._modules
@@ -71,7 +73,7 @@ class ItemIsolation:
             and module.track_running_stats
         ]
         statistics = {buffer for norm in self._norms for buffer in norm.buffers()}
-        self._names = {t: name for t, name in registry.tensors().items() if t not in statistics}
+        self._names = {t: name for t, name in index.names.items() if t not in statistics}
         self._vectors = {getattr(*each) for each in power_iteration_vectors(self._modules)}
         self._compared = [
             t for t in self._names if compares and not isinstance(t, torch.nn.Parameter)

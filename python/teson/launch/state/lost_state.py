@@ -14,7 +14,8 @@ import torch
 
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
-from .registry import GENERATORS, StateRegistry, UncomparedState, tensors_of
+from .model_index import tensors_of
+from .registry import GENERATORS, StateRegistry, UncomparedState
 from .values import map_leaves, sampled, stamp
 from .variables import Variable, is_user_object, walk
 

@@ -7,6 +7,7 @@ import hashlib
 import random
 import weakref
 from collections.abc import Container, Iterator
+from contextlib import contextmanager
 from typing import Any, Callable
 
 import numpy
@@ -15,6 +16,7 @@ import torch
 from teson.launch import Refusal
 from teson.launch.tensor.sharded_tensor import owner_of
 
+from .model_index import ModelIndex, tensors_of
 from .originals import OriginalAttributes, OriginalTensors
 from .values import TensorSlot, ValueReader, ValueWriter, checksums, dense, digest, restore, sampled
 
@@ -81,21 +83,6 @@ def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
     return source.load({**saved, "state": None}) | {"state": state}
 
 
-def persistent_buffers(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    for name, buffer in module._buffers.items():
-        if buffer is not None and name not in module._non_persistent_buffers_set:
-            yield name, buffer
-
-
-def tensors_of(kept: torch.nn.Module | torch.Tensor) -> dict[str, torch.Tensor]:
-    if isinstance(kept, torch.Tensor):
-        return {"": kept}
-    tensors: dict[str, torch.Tensor] = dict(kept.named_parameters())
-    for path, module in kept.named_modules():
-        tensors |= {f"{path}.{name}".lstrip("."): each for name, each in persistent_buffers(module)}
-    return tensors
-
-
 def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, Any]:
     """Its mode, numbers such as a dropout rate that a schedule sets, and its extra state."""
     numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
@@ -138,6 +125,8 @@ class StateRegistry:
         self._attributes: weakref.WeakKeyDictionary[torch.nn.Module, OriginalAttributes]
         self._attributes = weakref.WeakKeyDictionary()
         self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
+        self._index: ModelIndex | None = None
+        self._loops = 0
 
     def add(self, name: str, kept: Any, is_initial: bool) -> None:
         """`is_initial`: no step has been taken, so a replacement will have the same values."""
@@ -182,21 +171,31 @@ class StateRegistry:
     def of_type(self, kind: Any) -> dict[str, Any]:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
 
+    @contextmanager
+    def in_loop(self) -> Iterator[None]:
+        """Only loops reuse the index, since it would hold weights that a script frees later."""
+        self._loops += 1
+        try:
+            yield
+        finally:
+            self._loops, self._index = self._loops - 1, None
+
+    def index(self) -> ModelIndex:
+        roots, index = self.of_type((torch.nn.Module, torch.Tensor)), self._index
+        if index is None or not index.is_current(roots):
+            index = ModelIndex(roots)
+        self._index = index if self._loops else None
+        return index
+
     def modules(self) -> list[torch.nn.Module]:
-        roots = self.of_type(torch.nn.Module).values()
-        return list(dict.fromkeys(module for root in roots for module in root.modules()))
+        return self.index().modules
 
     def _weights(self) -> dict[str, dict[str, torch.Tensor]]:
-        kept = self.of_type((torch.nn.Module, torch.Tensor))
-        return {name: tensors_of(each) for name, each in kept.items()}
+        return dict(self.index().weights)
 
     def tensors(self) -> dict[torch.Tensor, str]:
         """Parameters and buffers with their names, each once."""
-        found: dict[torch.Tensor, str] = {}
-        for name, tensors in self._weights().items():
-            for key, tensor in tensors.items():
-                found.setdefault(tensor, f"{name}.{key}".rstrip("."))
-        return found
+        return self.index().names
 
     def trainable(self) -> dict[torch.Tensor, str]:
         """Returns the tensors that require a gradient, with their names."""

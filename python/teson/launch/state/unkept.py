@@ -10,7 +10,8 @@ import torch
 
 from teson.launch import Refusal
 
-from .registry import StateRegistry, UncomparedState, tensors_of
+from .model_index import tensors_of
+from .registry import StateRegistry, UncomparedState
 from .values import checksums, digest
 
 

@@ -28,6 +28,7 @@ from teson.program import LIBRARY
 
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 _LENGTH_BYTES = 8
+_SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
 _LONG, _SAMPLE, _STAMPED_ELEMENTS = 1024, 32, 1 << 14
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
@@ -49,6 +50,8 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     cls = type(value)
     if cls in _SCALARS:
         return value
+    if isinstance(value, torch.Tensor):
+        return function(value)
     if isinstance(value, Mapping):
         entries = {key: map_leaves(function, item) for key, item in value.items()}
         return cls(entries) if cls in (collections.OrderedDict, collections.Counter) else entries
@@ -331,6 +334,10 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
         if isinstance(tensor, ShardedTensor) and tensor.is_local:
             owned[index], local = tensor, tensor.local()
         sums.append(0 if local is None else _checksum(local))
+    on_device = [i for i, each in enumerate(sums) if not getattr(each, "is_cpu", True)]
+    if on_device:  # One copy for all of them, since each makes the host wait.
+        for index, value in zip(on_device, torch.stack([sums[i] for i in on_device]).tolist()):
+            sums[index] = value
     sums = [int(each) for each in sums]
     if owned:
         by_rank = next(iter(owned.values())).backing.group.barrier(sums)
@@ -340,8 +347,21 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     return sums
 
 
-def _checksum(tensor: torch.Tensor) -> torch.Tensor:
+def _checksum(tensor: torch.Tensor) -> Any:
+    if _is_in_host_memory(tensor) and 0 < tensor.nbytes < _SMALL_BYTES:
+        raw = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+        words = len(raw) // 8
+        total = int(numpy.frombuffer(raw, numpy.int64, words).sum()) + sum(raw[8 * words :])
+        return ctypes.c_int64(total).value
     data = dense(tensor).view(-1)
     data = (data.clone() if data.storage_offset() % 8 else data).view(torch.uint8)
-    words = len(data) // 8 * 8
-    return data[:words].view(torch.int64).sum() + data[words:].sum()
+    if (size := data.numel() // 8 * 8) == data.numel():
+        return data.view(torch.int64).sum()
+    return data[:size].view(torch.int64).sum() + data[size:].sum()
+
+
+def _is_in_host_memory(tensor: torch.Tensor) -> bool:
+    """Whether its elements lie at its `data_ptr()`, in order."""
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    is_lazy = tensor.is_conj() or tensor.is_neg()
+    return is_plain and tensor.is_cpu and tensor.is_contiguous() and not is_lazy

@@ -7,12 +7,13 @@ import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Callable
 
 import torch
 
 from teson.launch import Refusal
 from teson.launch.state.values import checksums
+from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import owner_of
 
@@ -20,6 +21,9 @@ from . import gpu_memory
 from .expert_routing import expert_weights
 from .rounds import Item
 
+Convert = Callable[[torch.Tensor, torch.dtype], torch.Tensor]
+_NORM_ELEMENTS = 1 << 20
+_STORED_ELEMENTS = 1 << 18  # Smaller gradients wait for others, and are stored with them.
 _ALIGNMENT = 16  # train::flat_alignment
 _GPU_ALIGNMENT = 128  # that of torch's allocator, since kernels choose their algorithms by it
 SENT = (
@@ -54,8 +58,12 @@ def exact_norm(gradient: torch.Tensor) -> float:
 
 
 def _is_row_major(tensor: torch.Tensor, device: torch.device) -> bool:
-    strides = torch.empty(tensor.shape, device="meta").stride()
+    strides = row_major(tensor.shape, tensor.dtype).stride()
     return (tensor.device, tensor.stride()) == (device, strides)
+
+
+def _copy(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    return summed.to(dtype, copy=True)
 
 
 class FlatGradients:
@@ -85,9 +93,10 @@ class FlatGradients:
     def _shape_here(self, parameter: torch.Tensor) -> torch.Size:
         return parameter.shape
 
-    def _summed(self, total: torch.Tensor, index: int, borrows: bool = False) -> torch.Tensor:
+    def _summed(self, total: torch.Tensor, index: int, convert: Convert | None) -> torch.Tensor:
+        """A parameter's part of `total`. `convert` gives it that dtype and a storage of its own."""
         view = self._view(total, index)
-        return gpu_memory.borrow(view, self._parameters[index].dtype) if borrows else view
+        return convert(view, self._parameters[index].dtype) if convert else view
 
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
         return values
@@ -100,17 +109,29 @@ class FlatGradients:
 
     def _view(self, flat: torch.Tensor, index: int) -> torch.Tensor:
         shape, offset = self._shapes[index], self._offsets[index]
-        return flat[offset : offset + shape.numel()].view(shape)
+        return flat.as_strided(shape, row_major(shape, flat.dtype).stride(), offset)
 
     @torch.no_grad()
-    def _store(self, item: Item, flat: torch.Tensor, index: int) -> None:
-        gradient, view = self._parameters[index].grad, self._view(flat, index)
-        if gradient is not None:
-            gradient = gradient.to_dense().to(flat.device)
-            view.copy_(gradient) if item.is_first else view.add_(gradient)
-        unwritten = self._offsets[index] + (0 if gradient is None else view.numel())
-        if item.is_first and unwritten < self._offsets[index + 1]:
-            flat[unwritten : self._offsets[index + 1]].zero_()
+    def _store(self, item: Item, flat: torch.Tensor, indices: list[int]) -> None:
+        by_dtype: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+        gaps = []
+        for index in indices:
+            unwritten, end = self._offsets[index : index + 2]
+            if (gradient := self._parameters[index].grad) is not None:
+                unwritten += gradient.numel()
+                view = self._view(flat, index)
+                if gradient.layout == torch.strided and gradient.device == flat.device:
+                    by_dtype.setdefault(gradient.dtype, []).append((view, gradient))
+                else:
+                    gradient = gradient.to_dense().to(flat.device)
+                    view.copy_(gradient) if item.is_first else view.add_(gradient)
+            if item.is_first and unwritten < end:
+                gaps.append(flat[unwritten:end])
+        for pairs in by_dtype.values():
+            views, gradients = zip(*pairs)
+            (torch._foreach_copy_ if item.is_first else torch._foreach_add_)(views, gradients)
+        if gaps:
+            torch._foreach_zero_(gaps)
 
     @contextmanager
     def collecting(self, item: Item) -> Iterator[list[int]]:
@@ -124,15 +145,24 @@ class FlatGradients:
         # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
         frees = self.may_overlap is not False and gpu_memory.is_large(flat)
 
+        waiting: list[int] = []
+        waiting_elements = 0
+
         def accumulated(index: int, parameter: torch.Tensor) -> None:
+            nonlocal waiting_elements
             if index not in seen and parameter.grad is not None:
                 if frees and not parameter.grad.is_sparse:
-                    self._store(item, flat, index)
+                    self._store(item, flat, [index])
                     parameter.grad = SentGradient.of(parameter)
                 seen[index] = parameter.grad, parameter.grad._version
                 if listener:
-                    self._store(item, flat, index)
-                    listener.on_final(self._offsets[index], self._offsets[index + 1])
+                    waiting.append(index)
+                    waiting_elements += parameter.numel()
+                if listener and waiting_elements >= _STORED_ELEMENTS:
+                    self._store(item, flat, waiting)
+                    for each in waiting:
+                        listener.on_final(*self._offsets[each : each + 2])
+                    waiting[:], waiting_elements = [], 0
 
         with ExitStack() as stack:
             # On one thread autograd's order is fixed, also on a device.
@@ -158,9 +188,10 @@ class FlatGradients:
                         "job.accumulate(), or set TESON_NO_OVERLAP=1"
                     )
             if not (listener and index in seen) and not isinstance(gradient, SentGradient):
-                self._store(item, flat, index)
+                waiting.append(index)
             if gradient is None:
                 unused.append(index)
+        self._store(item, flat, waiting)
         self._exchange(earlier)
 
     @torch.no_grad()
@@ -169,12 +200,12 @@ class FlatGradients:
         for index, parameter in enumerate(self._parameters):
             if index in unused:
                 continue
-            if parameter.grad is None and borrows and _is_row_major(parameter, total.device):
-                parameter.grad = self._summed(total, index, borrows)
+            if parameter.grad is None and _is_row_major(parameter, total.device):
+                parameter.grad = self._summed(total, index, gpu_memory.borrow if borrows else _copy)
             elif parameter.grad is None:
-                parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index))
+                parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index, None))
             else:
-                parameter.grad.add_(self._summed(total, index).to(parameter.device))
+                parameter.grad.add_(self._summed(total, index, None).to(parameter.device))
 
     def checksums(self, flat: torch.Tensor) -> dict[str, list[int]]:
         """Returns those of each parameter's gradient, by shard. All shards call it."""
@@ -194,9 +225,12 @@ class FlatGradients:
         without zeros, and so do not depend on the shards."""
         sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
         parameters, experts = list(torch.split(total[: self._offsets[-1]], sizes)), expert_weights()
-        for index in reversed(range(len(parameters))):
+        for index in reversed(range(len(parameters) if experts else 0)):
             if self._parameters[index] in experts and sizes[index]:
                 parameters[index : index + 1] = self._view(total, index).flatten(1)
-        pieces = (piece for each in parameters for piece in torch.split(each, 1 << 20))
-        norms = torch.stack([torch.linalg.vector_norm(piece) for piece in pieces]).tolist()
+        pieces = []
+        for each in parameters:
+            pieces += torch.split(each, _NORM_ELEMENTS) if each.numel() > _NORM_ELEMENTS else [each]
+        pieces = [each for each in pieces if each.numel()]
+        norms = torch.stack(torch._foreach_norm(pieces)).tolist() if pieces else []
         return sorted(filter(None, self._of_all_shards([each * each for each in norms])), key=repr)

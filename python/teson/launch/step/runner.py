@@ -125,14 +125,20 @@ class StepRunner:
         return step.finish(results)
 
     def divide(
-        self, kind: RoundKind, function: Callable[[int], T], items: list[Any], name: str = ""
+        self,
+        kind: RoundKind,
+        function: Callable[[int], T],
+        items: list[Any],
+        name: str = "",
+        isolates: bool = True,
     ) -> list[T]:
         """Runs a round without gradients, and returns the items' values. Workers may reach one
-        with a `name` from different lines."""
+        with a `name` from different lines. Unless it `isolates`, items leave the models alone."""
         if self._is_local or not items:
             return [function(index) for index in range(len(items))]
         claims: dict[str, Any] = {"call": name} if name else _claims(kind)
-        isolation = ItemIsolation(self.registry, claims["call"], may_write=kind == RoundKind.once)
+        watched = self.registry if isolates else StateRegistry()
+        isolation = ItemIsolation(watched, claims["call"], may_write=kind == RoundKind.once)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)
 
@@ -152,6 +158,10 @@ class StepRunner:
         if self.workers.replayed_step:
             function = partial(read_only.call, function)
         return self.divide(RoundKind.once, lambda _: function(), [None], name)[0]
+
+    def from_leader(self, value: T) -> T:
+        """A cheaper `once` that only returns the leader's `value`."""
+        return self.divide(RoundKind.once, lambda _: value, [None], isolates=False)[0]
 
     def broadcast(self, value: T) -> T:
         """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""

@@ -133,7 +133,7 @@ class ScriptState:
         if is_outermost:
             self._registry.note_originals()
         try:
-            with self.surroundings.entering(scope, iterable) as values:
+            with self._registry.in_loop(), self.surroundings.entering(scope, iterable) as values:
                 yield from self.position.loop(values, scope, at_top)
         except GeneratorExit:  # The script has left the loop with `break`.
             pass

@@ -13,12 +13,12 @@ from teson.common.devices import tensor_at
 from teson.common.transfers import Transfers, buffer_for, tree_sum, zeros
 from teson.launch import Refusal
 from teson.launch.runtime.heap import HeapTrimmer
+from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
 
-from . import gpu_memory
-from .gradients import SENT, FlatGradients, SentGradient
+from .gradients import SENT, Convert, FlatGradients, SentGradient
 from .rounds import Item
 
 
@@ -37,29 +37,27 @@ class ShardedGradients(FlatGradients):
         super().__init__(names, overlaps)
 
     def _shape_here(self, parameter: Any) -> torch.Size:
-        return torch.Size([0]) if (local := parameter.local()) is None else local.shape
+        storage, shape = parameter.backing, parameter.shape
+        if storage.data is None:
+            return torch.Size([0])
+        return torch.Size(shape if len(storage.owners) == 1 else parameter.local().shape)
 
-    def _summed(self, total: torch.Tensor, index: int, borrows: bool = False) -> torch.Tensor:
-        parameter = self._parameters[index]
-        dtype = parameter.dtype if borrows else torch.float32
-        like = torch.empty(parameter.shape, dtype=dtype, device="meta")
-        data = None
-        if (own := self._view(total, index)).numel() and borrows:
-            data = gpu_memory.borrow(own, dtype).view(-1).view(torch.uint8)
-        elif own.numel():
-            data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
-        return ShardedTensor.over(
-            ShardedStorage(self._group, self._storage(index).owner, like, total.device, data), like
-        )
+    def _summed(self, total: torch.Tensor, index: int, convert: Convert | None) -> torch.Tensor:
+        parameter, storage, data = self._parameters[index], self._storage(index), None
+        if storage.data is not None:
+            own = super()._summed(total, index, convert)
+            if convert:
+                data = own.view(-1).view(torch.uint8)
+            else:
+                data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
+        like = row_major(parameter.shape, parameter.dtype if convert else torch.float32)
+        summed = ShardedStorage(self._group, storage.owner, like, total.device, data)
+        return ShardedTensor.over(summed, like)
 
     def _storage(self, index: int) -> ShardedStorage:
         parameter = self._parameters[index]
         assert isinstance(parameter, ShardedTensor)
         return parameter.backing
-
-    def _owner(self, index: int) -> int:
-        (owner,) = self._storage(index).owners
-        return owner
 
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
         return [each for some in self._group.barrier(values) for each in some]
@@ -70,9 +68,10 @@ class ShardedGradients(FlatGradients):
         self._item, self._flat, self._window = item, item.gradient, window
         self._own: dict[int, torch.Tensor] = {}  # that have not been sent
         self._news: list[tuple[int, bool]] = []  # and whether it is Remote
+        self._new_elements = 0
         self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
         self._left = set(range(len(self._parameters)))
-        # The sums of pieces that are still to go to their owners: all know which, and one has it.
+        # The sums of slices of experts that are still to go to their owners.
         self._relayed: dict[int, torch.Tensor] = {}
         self._flat[self._offsets[-1] :].zero_()
         self._trimmer = HeapTrimmer(self._flat.nbytes)
@@ -104,6 +103,7 @@ class ShardedGradients(FlatGradients):
         if not isinstance(gradient, RemoteGradient):
             gradient = full_tensor(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
         self._own[index] = gradient
+        self._new_elements += gradient.numel()
 
     def _accumulated(self, index: int, parameter: torch.Tensor) -> None:
         if parameter.grad is None:
@@ -111,12 +111,12 @@ class ShardedGradients(FlatGradients):
         self._add(index, parameter.grad)
         parameter.grad = SentGradient.of(parameter)
         # Usually they go along when the next weights are asked for.
-        if sum(self._own[each].numel() for each, _ in self._news) > 2 * self._window:
+        if self._new_elements > 2 * self._window:
             self._group.request(())
 
     def offer(self) -> list[tuple[int, bool]]:
         """Returns the gradients that have become ready here since the last negotiation."""
-        news, self._news = self._news, []
+        news, self._news, self._new_elements = self._news, [], 0
         return news
 
     def is_complete(self) -> bool:
@@ -127,7 +127,9 @@ class ShardedGradients(FlatGradients):
         """Adds the transfers of each gradient that all workers have offered or gone without."""
         relayed, self._relayed = self._relayed, {}
         for index, piece in relayed.items():
-            self._collect_pieces(index, piece, transfers)
+            out, lanes = self._view(self._flat, index).view(-1), self._item.ranks
+            self._dispatcher.reduce(self._parameters[index], piece, lanes, out, transfers)
+            transfers.afterwards.append(partial(self._finish, index))
         for rank, indices in enumerate(offers):
             for index, is_remote in indices:
                 self._holders.setdefault(index, {})[rank] = is_remote
@@ -135,41 +137,34 @@ class ShardedGradients(FlatGradients):
         for index in list(self._holders) if busy else sorted(self._left):
             if busy <= self._holders.get(index, {}).keys():
                 self._left.remove(index)
-                scatter = (
-                    self._scatter if len(self._storage(index).owners) == 1 else self._add_slices
-                )
-                scatter(index, self._holders.pop(index, {}), transfers)
+                add = self._add_whole if len(self._storage(index).owners) == 1 else self._add_slices
+                add(index, self._holders.pop(index, {}), transfers)
 
-    def _pieces(self, index: int) -> dict[int, slice]:
-        parameter = self._parameters[index]
-        return self._group.pieces(parameter.numel(), parameter.element_size(), self._owner(index))
-
-    def _scatter(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
-        rank, device, dtype = self._group.rank, self._flat.device, self._parameters[index].dtype
-        pieces, own = self._pieces(index), self._own.pop(index, None)
-        for summer, piece in pieces.items():
-            if own is not None and summer != rank:
-                transfers.send(own[piece], summer)
-        if rank not in pieces:
-            return
-        piece = pieces[rank]
-        count, terms = piece.stop - piece.start, []
-        for lane in range(self._item.ranks):
-            if lane not in holders:
-                terms.append(zeros(count, device))
-            elif lane == rank and own is not None:
-                terms.append(own[piece])
-            else:
-                terms.append(buffer_for(count * dtype.itemsize, device).view(dtype))
-                transfers.receive(terms[-1], lane)
-        if rank == self._owner(index):
-            out = self._flat[self._offsets[index] :][piece]
-        else:
-            out = torch.empty(count, dtype=torch.float32, device=device)
-        transfers.afterwards.append(partial(tree_sum, terms, out))
-        if len(pieces) > 1:
-            self._relayed[index] = out
-        else:
+    def _add_whole(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+        """Adds up a parameter's gradients on its one owner."""
+        rank, parameter, (owner,) = (
+            self._group.rank,
+            self._parameters[index],
+            self._storage(index).owners,
+        )
+        own, count, device = self._own.pop(index, None), parameter.numel(), self._flat.device
+        out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
+        if self._group.size > 2:
+            term = self._flat.new_empty(count) if out is None else out
+            # A worker without an item adds -0.0, which changes no bit.
+            nothing = 0.0 if rank < self._item.ranks else -0.0
+            transfers.reduce(term.fill_(nothing) if own is None else term.copy_(own), owner)
+        elif out is not None:  # Between two workers it travels once, and in its own dtype.
+            other = None
+            if 1 - rank in holders:
+                other = buffer_for(parameter.nbytes, device).view(parameter.dtype)
+                transfers.receive(other, 1 - rank)
+            terms = (own, other) if rank == 0 else (other, own)
+            lanes = [zeros(count, device) if each is None else each for each in terms]
+            transfers.afterwards.append(partial(tree_sum, lanes[: self._item.ranks], out))
+        elif own is not None:
+            transfers.send(own, owner)
+        if out is not None:
             transfers.afterwards.append(partial(self._finish, index))
 
     def _add_slices(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
@@ -201,24 +196,10 @@ class ShardedGradients(FlatGradients):
         else:
             self._relayed[index] = out
 
-    def _collect_pieces(self, index: int, own: torch.Tensor, transfers: Transfers) -> None:
-        if len(self._storage(index).owners) > 1:
-            out, lanes = self._view(self._flat, index).view(-1), self._item.ranks
-            self._dispatcher.reduce(self._parameters[index], own, lanes, out, transfers)
-            transfers.afterwards.append(partial(self._finish, index))
-            return
-        owner = self._owner(index)
-        if owner != self._group.rank:
-            transfers.send(own, owner)
-            return
-        for summer, piece in self._pieces(index).items():
-            if summer != owner:
-                transfers.receive(self._flat[self._offsets[index] :][piece], summer)
-        transfers.afterwards.append(partial(self._finish, index))
-
     def _finish(self, index: int) -> None:
         begin, end = self._offsets[index : index + 2]
-        self._flat[begin + self._shapes[index].numel() : end].zero_()
+        if (padding := begin + self._shapes[index].numel()) < end:
+            self._flat[padding:end].zero_()
         if self._flat.is_cpu:
             self._trimmer.add((end - begin) * self._flat.itemsize)
         if self._item.listener and begin < end:

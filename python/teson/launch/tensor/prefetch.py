@@ -62,9 +62,9 @@ class WeightPrefetcher:
             self._advance()
         if part in self._arriving:
             self._advance()
-        if len(self._held[part]) <= self._room:
+        if self._held[part].nbytes <= self._room:
             self._resident[part] = self._held[part]
-            self._room -= len(self._held[part])
+            self._room -= self._held[part].nbytes
         return self._held[part]
 
     def _advance(self) -> None:

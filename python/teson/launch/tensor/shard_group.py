@@ -20,7 +20,6 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from teson.common.transfers import Transfers, buffer_for
 from teson.launch import Refusal
 
-_PIECE_BYTES_MIN = 64 << 10
 SHARDS_DIVERGED = (
     "the workers of a replica have not made or changed the same tensors. With --shards, code that "
     "changes or copies weights must run on all workers alike; read them on one in job.once()"
@@ -112,8 +111,11 @@ class ShardGroup:
     def running(self, wave: Wave) -> Iterator[None]:
         """Surrounds this worker's item, and then serves the others until the wave is complete."""
         self._wave = wave
-        yield
-        self.barrier()
+        try:
+            yield
+            self.barrier()
+        finally:  # If a transfer has failed, that is the cause of any error in the item.
+            self._native.teson_script_wait_for_transfers(False)
         self._wave = None
 
     @contextmanager
@@ -142,14 +144,6 @@ class ShardGroup:
         self._made += 1
         self.storages[self._made] = storage
         return self._made
-
-    def pieces(self, count: int, itemsize: int, owner: int) -> dict[int, slice]:
-        """Returns the slice of a tensor that each rank relays. Large tensors pass through all
-        ranks, or the owner's link would carry a copy for each."""
-        if self.size == 2 or count * itemsize < self.size * _PIECE_BYTES_MIN:
-            return {owner: slice(0, count)}
-        cuts = [count * rank // self.size // 64 * 64 for rank in range(self.size)] + [count]
-        return {rank: slice(*cuts[rank : rank + 2]) for rank in range(self.size)}
 
     def request(self, parts: Sequence[StorageRef]) -> dict[StorageRef, torch.Tensor]:
         """Starts to gather `parts`, and returns buffers that are filled after `finish`."""
@@ -193,10 +187,12 @@ class ShardGroup:
         self._running = transfers
 
     def finish(self) -> None:
-        """Waits for the transfers that were started last."""
+        """Waits for the transfers that were started last. During a training pass only the device
+        waits, so the host runs ahead of it, and negotiates while it computes."""
         transfers, self._running = self._running, None
         if transfers is not None:
-            self._native.teson_script_wait_for_transfers()
+            is_training = bool(self._wave and self._wave.reduction)
+            self._native.teson_script_wait_for_transfers(is_training)
             transfers.complete()
 
     def _negotiate(
@@ -236,9 +232,9 @@ class ShardGroup:
 
     def _name(self, part: StorageRef) -> str:
         storage = self.storages[part.number]
-        dtypes = (str(dtype).removeprefix("torch.") for dtype in part.cast)
-        words = self._owner(part), storage.number, part.slice, storage.version, storage.size
-        return " ".join(map(str, (*words, *dtypes)))
+        owner = storage.owners[part.slice]
+        name = f"{owner} {storage.number} {part.slice} {storage.version} {storage.size}"
+        return " ".join((name, *map(str, part.cast))).replace("torch.", "")
 
     def _make_room(self, part: StorageRef, slices: dict[StorageRef, torch.Tensor]) -> torch.Tensor:
         """Returns where the whole part will be, and adds its slices."""
@@ -247,6 +243,8 @@ class ShardGroup:
             return slices.setdefault(part, self._own_bytes(part))
         source, target = part.cast or (torch.uint8, torch.uint8)
         data = buffer_for(storage.size // source.itemsize * target.itemsize, storage.device)
+        if len(storage.owners) == 1:
+            return slices.setdefault(part, data)
         if self.rank in storage.owners:
             storage.own_slice(data).copy_(self._own_bytes(part))
         for index, each in enumerate(data.chunk(len(storage.owners))):
@@ -254,11 +252,8 @@ class ShardGroup:
         return data
 
     def _own_bytes(self, part: StorageRef) -> torch.Tensor:
-        source, target = part.cast or (torch.uint8, torch.uint8)
-        data: torch.Tensor = (
-            self.storages[part.number].data.view(source).to(target).view(torch.uint8)
-        )
-        return data
+        data: torch.Tensor = self.storages[part.number].data
+        return data.view(part.cast[0]).to(part.cast[1]).view(torch.uint8) if part.cast else data
 
     def _broadcast(
         self,
@@ -275,20 +270,13 @@ class ShardGroup:
         if self.rank != owner and self.rank not in readers:
             return
         data = found[part] if part in found else self._own_bytes(part)
-        pieces = {owner: slice(0, len(data))}
-        if len(readers) == self.size - 1:
-            pieces = self.pieces(len(data), 1, owner)
-        # First each relay gets its piece, and then it passes that on.
-        for relay, piece in pieces.items():
-            if self.rank == owner != relay:
-                transfers.send(data[piece], relay)
-            elif self.rank == relay != owner:
-                transfers.receive(data[piece], owner)
-            if self.rank == relay:
-                for reader in (reader for reader in readers if reader != relay):
-                    transfers.send(data[piece], reader, stage=1)
-            elif self.rank != owner:
-                transfers.receive(data[piece], relay, stage=1)
+        if len(readers) == self.size - 1 > 1:
+            transfers.broadcast(data, owner)
+        elif self.rank != owner:
+            transfers.receive(data, owner)
+        else:
+            for reader in readers:
+                transfers.send(data, reader)
 
 
 def _requests_in(notes: list[Any]) -> list[Any]:

@@ -1,12 +1,10 @@
-"""Gives compiled code ordinary tensors in the place of sharded ones, which Dynamo cannot trace."""
+"""Gives a compiled graph ordinary tensors in the place of sharded ones."""
 
 from __future__ import annotations
 
-import functools
 from typing import Any, Callable
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from teson.launch import Refusal
 
@@ -15,71 +13,49 @@ from .sharded_tensor import WRITTEN_IN_ITEM, ShardedTensor, full_tensor
 
 class _Gather(torch.autograd.Function):
     @staticmethod
-    def forward(_: Any, parameter: torch.Tensor) -> torch.Tensor:
-        return full_tensor(parameter).detach()
+    def forward(context: Any, parameter: torch.Tensor) -> torch.Tensor:
+        context.set_materialize_grads(False)
+        return full_tensor(parameter).data  # with a version counter of its own
 
     @staticmethod
     def backward(_: Any, *gradients: torch.Tensor) -> torch.Tensor:
         return gradients[0]
 
 
-def _version_of(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version
-
-
-def _call_gathered(run: Callable[..., Any], owner: Any, arguments: Any, keywords: Any) -> Any:
-    gathered: dict[ShardedTensor, tuple[torch.Tensor, int]] = {}  # Tied weights stay tied.
-
-    def gather(tensor: ShardedTensor) -> torch.Tensor:
-        if tensor not in gathered:
-            values = _Gather.apply(tensor)  # type: ignore[no-untyped-call]
-            gathered[tensor] = values, _version_of(values)
-        return gathered[tensor][0]
-
-    leaves = tree_leaves((arguments, keywords))
-    if any(isinstance(each, ShardedTensor) for each in leaves):
-        arguments, keywords = tree_map_only(ShardedTensor, gather, (arguments, keywords))
-    roots = (each for each in (owner, *leaves) if isinstance(each, torch.nn.Module))
-    places: list[Any] = [
-        (module._parameters, name, parameter)
-        for root in roots
-        for module in root.modules()
-        for name, parameter in module._parameters.items()
-        if isinstance(parameter, ShardedTensor)
-    ]
-    try:
-        for parameters, name, parameter in places:
-            parameters[name] = gather(parameter)
-        result = run(*arguments, **keywords)
-    finally:
-        for parameters, name, parameter in places:
-            parameters[name] = parameter
-    # Outside items all workers have made the change, and so the owner has, in its own memory.
-    for tensor, (values, version) in gathered.items():
-        if _version_of(values) != version and tensor.backing.group.in_wave:
+def call_gathered(graph: Callable[..., Any], *arguments: Any) -> Any:
+    """Gathers the arguments for this call only. The backward pass gathers those it needs again."""
+    sharded = dict.fromkeys(each for each in arguments if isinstance(each, ShardedTensor))
+    if not sharded:
+        return graph(*arguments)
+    with torch.inference_mode(False):  # so that they count their changes
+        gathered = {each: _Gather.apply(each) for each in sharded}  # type: ignore[no-untyped-call]
+    origins = {_memory_of(values): each for each, values in gathered.items()}
+    with _saving_sharded(origins):
+        result = graph(*(gathered[x] if isinstance(x, ShardedTensor) else x for x in arguments))
+    for tensor, values in gathered.items():
+        if values._version and tensor.backing.group.in_wave:
             raise Refusal(WRITTEN_IN_ITEM)
+        if values._version:  # All workers have made this change.
+            tensor.detach().copy_(values.detach())
     return result
 
 
-def compiling_unsharded(compile_: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps torch.compile. A call gathers the compiled module, and its arguments."""
+def _memory_of(tensor: torch.Tensor) -> int | None:
+    is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
+    return tensor.untyped_storage().data_ptr() if is_plain else None
 
-    @functools.wraps(compile_)
-    def compile_unsharded(model: Any = None, **options: Any) -> Any:
-        if model is None:
-            return functools.partial(compile_unsharded, **options)
-        compiled = compile_(model, **options)
-        is_module = isinstance(compiled, torch.nn.Module)
-        run = compiled.forward if is_module else compiled
 
-        @functools.wraps(run)
-        def call(*arguments: Any, **keywords: Any) -> Any:
-            if torch.compiler.is_compiling():
-                return run(*arguments, **keywords)
-            return _call_gathered(run, getattr(model, "__self__", model), arguments, keywords)
+def _saving_sharded(origins: dict[int | None, ShardedTensor]) -> Any:
+    """Makes autograd save the `origins` of gathered memory. All else goes to the hooks that are
+    active, such as those of activation checkpointing."""
+    outer: Any = torch._C._autograd._top_saved_tensors_default_hooks(False)
+    pack_other, unpack_other = outer or (torch.Tensor.detach, lambda tensor: tensor)
 
-        if is_module:
-            compiled.forward = call
-        return compiled if is_module else call
+    def pack(tensor: torch.Tensor) -> Any:
+        origin = origins.get(_memory_of(tensor))
+        return pack_other(tensor) if origin is None else origin.laid_out_like(tensor)
 
-    return compile_unsharded
+    def unpack(saved: Any) -> Any:
+        return full_tensor(saved) if isinstance(saved, ShardedTensor) else unpack_other(saved)
+
+    return torch.autograd.graph.saved_tensors_hooks(pack, unpack)

@@ -14,18 +14,21 @@ it is called:
 from __future__ import annotations
 
 import functools
+import itertools
 import re
 import types
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from teson.launch import Refusal
 
+from .layouts import map_tensors, on_meta, result_like, row_major, tensors_in
 from .shard_group import Owner, ShardedStorage, ShardGroup, StorageRef, ranks_of
 from .sliced import runs_by_slice
 
+T = TypeVar("T")
 _aten = torch.ops.aten
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
@@ -35,9 +38,16 @@ WRITTEN_IN_ITEM = (
 )
 # What raw pointers point to, until the next call of the job begins or ends.
 _lent: dict[tuple[StorageRef, int], torch.Tensor] = {}
-# Operators on meta tensors are slower than on small real ones.
-_results: dict[Any, torch.Tensor | None] = {}
-_RESULTS_MAX = 1 << 14
+
+
+def _never_traced(cls: type[T]) -> type[T]:
+    """Keeps Dynamo out of its methods and their callees, at no cost to other calls."""
+    frames = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for member in vars(cls).values():
+        if code := getattr(getattr(member, "__func__", member), "__code__", None):
+            frames.set_code_exec_strategy(code, skip)
+    return cls
 
 
 class _Cast:
@@ -46,6 +56,7 @@ class _Cast:
         self.copy: torch.Tensor | None = None  # once it has been written to
 
 
+@_never_traced
 class ShardedTensor(torch.Tensor):
     backing: ShardedStorage
     _cast: _Cast | None
@@ -74,7 +85,7 @@ class ShardedTensor(torch.Tensor):
     ) -> ShardedTensor:
         """Only an owner needs `values`: its slice, if there are several. It takes over their
         memory if that is laid out alike."""
-        like, data, owners = torch.empty_like(_meta(like)), None, ranks_of(owner)
+        like, data, owners = on_meta(torch.empty_like, like), None, ranks_of(owner)
         own = like if len(owners) == 1 else like.chunk(len(owners))[0]
         if group.rank in owners:
             assert (values.shape, values.dtype) == (own.shape, own.dtype)
@@ -112,9 +123,13 @@ class ShardedTensor(torch.Tensor):
 
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
-        if rest := len(data) % self.itemsize:  # It views the storage as a wider dtype.
+        if rest := data.numel() % self.itemsize:  # It views the storage as a wider dtype.
             data = data[:-rest]
         return data.view(self.dtype).as_strided(self.shape, self.stride(), self.storage_offset())
+
+    def laid_out_like(self, like: torch.Tensor) -> ShardedTensor:
+        """Returns another view of the same bytes."""
+        return ShardedTensor.over(self.backing, like, self._cast)
 
     def local(self) -> torch.Tensor | None:
         """Returns this worker's part as an ordinary tensor, or None if it is no owner."""
@@ -138,11 +153,6 @@ class ShardedTensor(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        if torch._C._dynamo.eval_frame.get_eval_frame_callback():
-            raise Refusal(
-                "a compiled function uses a sharded tensor that is not among its arguments; pass "
-                "it or its module, or compile modules"
-            )
         return _rule_for(func)(func, args, kwargs or {})
 
     # These reach memory without an operator.
@@ -161,18 +171,19 @@ class ShardedTensor(torch.Tensor):
         return array
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return self._as_this(full_tensor(self)).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+        return self.as_this(full_tensor(self)).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
         storage = self.backing
         if storage.group.in_wave or not self.is_local:
-            return self._as_this(full_tensor(self).clone())
+            return self.as_this(full_tensor(self).clone())
         values = None if (local := self.local()) is None else local.clone()
         copy = ShardedTensor.of(storage.group, storage.owner, self, self.device, values)
         copy.backing.placed_among = storage.placed_among
-        return self._as_this(copy)
+        return self.as_this(copy)
 
-    def _as_this(self, values: torch.Tensor) -> torch.Tensor:
+    def as_this(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns `values` as a parameter if this is one, and with its `requires_grad`."""
         if isinstance(self, torch.nn.Parameter):
             return torch.nn.Parameter(values, self.requires_grad)
         return values.requires_grad_(self.requires_grad)
@@ -191,7 +202,12 @@ class ShardedTensor(torch.Tensor):
 
 def full_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Returns an ordinary tensor for reading, and gathers the values if they are sharded."""
-    return tensor.within(_bytes_of([tensor])[0]) if isinstance(tensor, ShardedTensor) else tensor
+    if not isinstance(tensor, ShardedTensor):
+        return tensor
+    if tensor._cast and tensor._cast.copy is not None:
+        return tensor.within(tensor._cast.copy)
+    part = tensor.part
+    return tensor.within(tensor.backing.group.reader([part])(part))
 
 
 def owner_of(tensor: torch.Tensor) -> Owner | None:
@@ -211,27 +227,6 @@ def _bytes_of(tensors: list[ShardedTensor]) -> list[torch.Tensor]:
     return [read(each.part) if copy is None else copy for each, copy in zip(tensors, copies)]
 
 
-def _meta(tensor: torch.Tensor) -> torch.Tensor:
-    memory = torch.empty(1 << 48, dtype=tensor.dtype, device="meta")
-    return memory.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
-
-
-def _map(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return function(value)
-    if isinstance(value, dict):
-        return {key: _map(function, each) for key, each in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_map(function, each) for each in value]
-    return value
-
-
-def _tensors_in(value: Any) -> list[torch.Tensor]:
-    found: list[torch.Tensor] = []
-    _map(found.append, value)
-    return found
-
-
 def _sharded(tensors: list[torch.Tensor]) -> list[ShardedTensor]:
     return [each for each in tensors if isinstance(each, ShardedTensor)]
 
@@ -244,7 +239,7 @@ def _written_arguments(func: Any) -> list[tuple[int, str]]:
 
 def _written(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
     places = _written_arguments(func)
-    return _tensors_in([args[i] if i < len(args) else kwargs.get(name) for i, name in places])
+    return tensors_in([args[i] if i < len(args) else kwargs.get(name) for i, name in places])
 
 
 @functools.cache
@@ -258,14 +253,26 @@ def _rule_for(func: Any) -> Callable[[Any, Any, Any], Any]:
         return _view
     if torch.Tag.inplace_view in func.tags:
         return _view_in_place
-    return _for_each if _OVER_LISTS.match(func.__name__) else _compute
+    if _OVER_LISTS.match(func.__name__):
+        return _for_each
+    return _compute if _written_arguments(func) or func is _aten._to_copy.default else _read
+
+
+def _read(func: Any, args: Any, kwargs: Any) -> Any:
+    """The short way for most operators of a pass, which only read their weights."""
+    sharded = _sharded(args)
+    if not sharded or not sharded[0].backing.group.in_wave:
+        return _compute(func, args, kwargs)
+    return func(*map(full_tensor, args), **kwargs)
 
 
 def _view(func: Any, args: Any, kwargs: Any) -> Any:
     base = args[0]
-    with torch.inference_mode(base.is_inference()):
-        views = func(_meta(base), *args[1:], **kwargs)
-        return _map(lambda view: ShardedTensor.over(base.backing, view, base._cast), views)
+    if torch.is_inference_mode_enabled() != base.is_inference():
+        with torch.inference_mode(base.is_inference()):
+            return _view(func, args, kwargs)
+    views = on_meta(func, *args, **kwargs)
+    return map_tensors(base.laid_out_like, views)
 
 
 def _view_in_place(func: Any, args: Any, kwargs: Any) -> Any:
@@ -280,17 +287,61 @@ def _view_in_place(func: Any, args: Any, kwargs: Any) -> Any:
 
 
 def _for_each(func: Any, args: Any, kwargs: Any) -> Any:
+    """An update or a norm runs once on each owner, and anything else one tensor at a time."""
     count = len(args[0])
+    lists = {i for i, x in enumerate(args) if isinstance(x, (list, tuple)) and len(x) == count}
+
+    def chosen(indices: list[int]) -> list[Any]:
+        return [[x[index] for index in indices] if i in lists else x for i, x in enumerate(args)]
+
+    is_norm = func is _aten._foreach_norm.Scalar
+    batches = _by_owner(func, args, lists) if is_norm or not func._schema.returns else []
+    if is_norm and batches:
+        norms = _norms(func, [chosen(each) for each in batches], kwargs)
+        by_index = dict(zip(itertools.chain(*batches), norms))
+        return [by_index[index] for index in range(count)]
     results: list[torch.Tensor] = []
-    for index in range(count):
-        one = [[x[index]] if isinstance(x, (list, tuple)) and len(x) == count else x for x in args]
-        is_sharded = _sharded(_tensors_in((one, kwargs)))
-        results += _tensors_in(_compute(func, one, kwargs) if is_sharded else func(*one, **kwargs))
+    for some in map(chosen, batches or [[index] for index in range(count)]):
+        is_sharded = batches or _sharded(tensors_in((some, kwargs)))
+        results += tensors_in(_compute(func, some, kwargs) if is_sharded else func(*some, **kwargs))
     return results if func._schema.returns else None
 
 
+def _by_owner(func: Any, args: Any, lists: set[int]) -> list[list[int]]:
+    """Groups the indices of the `lists` among `args`, if one worker can compute each alone."""
+    must_be_sharded = {0, *(index for index, _ in _written_arguments(func))}
+    owners = list(map(owner_of, args[0]))
+    if (
+        not all(isinstance(each, int) for each in owners)
+        or not args[0][0].backing.group.in_lockstep
+    ):
+        return []
+    for index in lists:
+        found = list(map(owner_of, args[index]))
+        if index not in must_be_sharded:
+            found = [first if each is None else each for first, each in zip(owners, found)]
+        if found != owners:
+            return []
+    batches: dict[object, list[int]] = {}
+    for index, (owner, tensor) in enumerate(zip(owners, args[0])):
+        batches.setdefault((owner, tensor.dtype, tensor.device), []).append(index)
+    return list(batches.values())
+
+
+def _norms(func: Any, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
+    """Returns ordinary tensors, for which each owner sends one vector."""
+    vectors = []
+    for args in batches:
+        first, owner = args[0][0], args[0][0].backing.owner
+        like = row_major((len(args[0]),), on_meta(func, [first], *args[1:], **kwargs)[0].dtype)
+        norms = _run_on(owner, func, args, kwargs, args[0])
+        vectors.append(_result_on(owner, like, {}, first, norms and torch.stack(norms)))
+    fetched = map(ShardedTensor.within, vectors, _bytes_of(vectors))
+    return [norm for vector in fetched for norm in vector.unbind()]
+
+
 def _compute(func: Any, args: Any, kwargs: Any) -> Any:
-    tensors, written = _tensors_in((args, kwargs)), _written(func, args, kwargs)
+    tensors, written = tensors_in((args, kwargs)), _written(func, args, kwargs)
     sharded, targets = _sharded(tensors), _sharded(written)
     group = sharded[0].backing.group
     if group.in_wave:
@@ -324,7 +375,7 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
         not written
         and group.in_lockstep
         and all(isinstance(each, ShardedTensor) or each.ndim == 0 for each in tensors)
-        and (like := _result_like(func, args, kwargs)) is not None
+        and (like := result_like(func, args, kwargs)) is not None
     ):
         owner = owners.pop()
         values = _run_on(owner, func, args, kwargs, sharded)
@@ -343,7 +394,8 @@ def _side_results(func: Any, written: list[torch.Tensor]) -> list[torch.Tensor]:
     if not targets or func._schema.returns or not targets[0].backing.group.in_lockstep:
         return []
     others = [each for each in written if not isinstance(each, ShardedTensor)]
-    return others if all(0 < each.nbytes < targets[0].nbytes for each in others) else []
+    size = sum(each.nbytes for each in targets)
+    return others if all(0 < each.nbytes < size for each in others) else []
 
 
 def _compute_sliced(
@@ -361,7 +413,7 @@ def _compute_sliced(
             )
         return tensor.shape == first.shape and tensor.is_contiguous()
 
-    like = None if written or not storage.group.in_lockstep else _result_like(func, args, kwargs)
+    like = None if written or not storage.group.in_lockstep else result_like(func, args, kwargs)
     if not (
         all(each.ndim == 0 or is_alike(each) for each in (first, *tensors))
         and all(isinstance(each, ShardedTensor) and each.is_sliced for each in written)
@@ -385,7 +437,7 @@ def _compute_sliced(
 
     values = None
     if storage.data is not None:
-        own_args, own_kwargs = _map(own, (args, kwargs))
+        own_args, own_kwargs = map_tensors(own, (args, kwargs))
         values = func(*own_args, **own_kwargs)
     if like is None:
         return written[0] if func._schema.returns else None
@@ -422,7 +474,7 @@ def _run(
     func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], data: list[torch.Tensor]
 ) -> Any:
     plain = {id(each): each.within(bytes_) for each, bytes_ in zip(sharded, data)}
-    args, kwargs = _map(lambda each: plain.get(id(each), each), (args, kwargs))
+    args, kwargs = map_tensors(lambda each: plain.get(id(each), each), (args, kwargs))
     result = func(*args, **kwargs)
     return next((each for each in sharded if plain[id(each)] is result), result)
 
@@ -440,7 +492,7 @@ def _run_on(owner: int, func: Any, args: Any, kwargs: Any, sharded: list[Sharded
 
 def _lazy_cast(tensor: ShardedTensor, options: dict[str, Any]) -> ShardedTensor | None:
     dtype = options.get("dtype") or tensor.dtype
-    like = torch.empty_like(_meta(tensor), dtype=dtype)
+    like = on_meta(torch.empty_like, tensor, dtype=dtype)
     is_lazy = (
         tensor._cast is None
         and dtype.is_floating_point
@@ -450,29 +502,3 @@ def _lazy_cast(tensor: ShardedTensor, options: dict[str, Any]) -> ShardedTensor 
         and options.get("memory_format") in (None, torch.preserve_format)
     )
     return ShardedTensor.over(tensor.backing, like, _Cast(tensor.dtype, dtype)) if is_lazy else None
-
-
-def _result_like(func: Any, args: Any, kwargs: Any) -> torch.Tensor | None:
-    """A meta tensor, unless the result is something else, or its shape depends on values."""
-    key = func, _signature((args, tuple(kwargs.items())))
-    if key not in _results:
-        if len(_results) > _RESULTS_MAX:
-            _results.clear()
-        args, kwargs = _map(_meta, (args, kwargs))
-        try:
-            result = func(*args, **(kwargs | ({"device": "meta"} if "device" in kwargs else {})))
-        except (RuntimeError, NotImplementedError, TypeError):
-            result = None
-        if isinstance(result, list) and _OVER_LISTS.match(func.__name__):
-            (result,) = result
-        is_dense = isinstance(result, torch.Tensor) and result.layout == torch.strided
-        _results[key] = result if is_dense else None
-    return _results[key]
-
-
-def _signature(value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return value.shape, value.stride(), value.dtype
-    if isinstance(value, (list, tuple)):
-        return tuple(map(_signature, value))
-    return float if type(value) is float else (type(value), value)

@@ -88,7 +88,7 @@ class JobCallbackHandler(CallbackHandler):
             control = call(is_everywhere=True)
         if event not in _UNSYNCHRONIZED:
             # A callback may have stopped the training by its clock.
-            flags, self.trackers.runs = runner.once(lambda: (vars(control), self.trackers.runs))
+            flags, self.trackers.runs = runner.from_leader((vars(control), self.trackers.runs))
             vars(control).update(flags)
         return control
 

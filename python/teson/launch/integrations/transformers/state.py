@@ -13,8 +13,9 @@ from teson.launch import current
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
+from teson.launch.state.model_index import tensors_of
 from teson.launch.state.originals import OriginalAttributes
-from teson.launch.state.registry import UncomparedState, tensors_of
+from teson.launch.state.registry import UncomparedState
 from teson.launch.state.values import as_data
 from teson.launch.state.variables import Variable, walk
 from teson.launch.step.loop_scope import LoopScope

@@ -228,7 +228,7 @@ class FlatGradients:
         for index in reversed(range(len(parameters) if experts else 0)):
             if self._parameters[index] in experts and sizes[index]:
                 parameters[index : index + 1] = self._view(total, index).flatten(1)
-        pieces = []
+        pieces: list[torch.Tensor] = []
         for each in parameters:
             pieces += torch.split(each, _NORM_ELEMENTS) if each.numel() > _NORM_ELEMENTS else [each]
         pieces = [each for each in pieces if each.numel()]

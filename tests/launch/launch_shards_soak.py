@@ -79,6 +79,13 @@ def a_compiled_model_stays_sharded_and_has_the_bits_of_plain_python(case):
     assert len(held) == 9 and all(matrix < size < 5 * matrix for size in held.values()), held
 
 
+def compiled_functions_do_what_they_do_under_plain_python(case):
+    plain(case, [SCRIPTS / "compiled_functions.py", "alone.json"])
+    command = [SCRIPTS / "compiled_functions.py", "out.json"]
+    launch(case, "run", command, options=TWO, sets=["cluster.restarts_max=0"])
+    assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
+
+
 def a_trainer_that_inductor_compiles_has_one_hash(case):
     command, lanes = [SCRIPTS / "compiled_trainer.py"], ["--lanes=2"]
     one = launch(case, "one", command, options=lanes)
@@ -161,6 +168,7 @@ main(
     a_run_resumes_on_any_layout,
     what_shards_cannot_do_is_refused_with_the_remedy,
     a_compiled_model_stays_sharded_and_has_the_bits_of_plain_python,
+    compiled_functions_do_what_they_do_under_plain_python,
     a_trainer_that_inductor_compiles_has_one_hash,
     a_replacement_follows_while_the_others_train,
     a_pause_for_a_replacement_behind_a_slow_link_is_announced,

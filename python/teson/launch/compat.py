@@ -188,7 +188,7 @@ DYNAMO = Dependency(
     "torch",
     "2.8 to 2.13",
     {
-        "torch._C": "_construct_storage_from_data_pointer",
+        "torch._C": "_construct_storage_from_data_pointer _DisableFuncTorch",
         "torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit= "
         "optimize_ddp",
         "torch._dynamo.backends.distributed:DDPOptimizer": "add_param_args compile_fn",

@@ -8,6 +8,7 @@ depend on the graph alone, so every layout runs the same kernels.
 from __future__ import annotations
 
 import functools
+import re
 from typing import Any
 
 import torch
@@ -16,10 +17,14 @@ from teson.launch import current
 from teson.launch.compat import DYNAMO
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.tensor.sharded_compile import call_gathered
-from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
+from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 SEGMENT_ELEMENTS_MIN = 6 << 20  # about DDP's bucket of 25 MiB
 _SEGMENTS_MAX = 64
+# In a graph's code: regions that neither segments nor saved-tensor hooks can cross, and the ways
+# to write through `.data`.
+_REGIONS = re.compile(r"_increment_nesting|_enter_dual_level|_enter_inference_mode")
+_UNCOUNTED_WRITES = re.compile(r"_get_data_attr|\.data\b|\bset_\b")
 
 
 def adapt(is_sharded: bool) -> None:
@@ -52,9 +57,10 @@ def _trace(original: Any, builder: Any, value: Any) -> Any:
     if value not in stand_ins:
         size, device = value.backing.size, value.device
         storage: Any = torch._C._construct_storage_from_data_pointer(0, device, size)
-        empty = torch.empty(0, dtype=value.dtype, device=device)
-        empty.set_(storage, value.storage_offset(), value.shape, value.stride())
-        stand_ins[value] = value.as_this(empty)
+        with torch._C._DisableFuncTorch():  # Dynamo enters the transforms that it traces.
+            empty = torch.empty(0, dtype=value.dtype, device=device)
+            empty.set_(storage, value.storage_offset(), value.shape, value.stride())
+            stand_ins[value] = value.as_this(empty)
         stand_ins[value].teson_sharded = value
     return original(builder, stand_ins[value])
 
@@ -66,12 +72,22 @@ def _guard(original: Any, builder: Any, guard: Any, value: Any = None) -> Any:
 
 
 def _compile_gathering(backend: Any, graph: Any, examples: Any, **options: Any) -> Any:
-    def with_values(example: Any) -> Any:  # A backend may run the graph.
-        sharded = getattr(example, "teson_sharded", None)
-        return example if sharded is None else sharded.as_this(full_tensor(sharded).detach())
+    # A backend may run the graph. It gets no real values, as workers compile at different times.
+    def with_memory(example: Any) -> Any:
+        if not hasattr(example, "teson_sharded"):
+            return example
+        zeros = example.new_zeros(example.untyped_storage().nbytes() // example.itemsize)
+        zeros = zeros.as_strided(example.shape, example.stride(), example.storage_offset())
+        return example.teson_sharded.as_this(zeros.detach())
 
-    compiled = backend(graph, list(map(with_values, examples)), **options)
-    return functools.partial(call_gathered, compiled)
+    ways = {"frees": not _has(graph, _REGIONS), "compares": _has(graph, _UNCOUNTED_WRITES)}
+    compiled = backend(graph, list(map(with_memory, examples)), **options)
+    return functools.partial(call_gathered, compiled, **ways)
+
+
+def _has(graph: Any, pattern: re.Pattern[str]) -> bool:
+    graphs = (each for each in graph.modules() if isinstance(each, torch.fx.GraphModule))
+    return any(pattern.search(each.code) for each in graphs)
 
 
 def _elements(nodes: Any) -> int:
@@ -85,7 +101,8 @@ def _compile_in_segments(backend: Any, graph: Any, examples: Any, **options: Any
 
     total = _elements(graph.graph.nodes)
     keeps_old_bits = current.has_runner() and not current.runner().script.first_workers
-    if total <= SEGMENT_ELEMENTS_MIN or keeps_old_bits or not torch._dynamo.config.optimize_ddp:
+    may_split = torch._dynamo.config.optimize_ddp and not keeps_old_bits
+    if total <= SEGMENT_ELEMENTS_MIN or not may_split or _has(graph, _REGIONS):
         return backend(graph, examples, **options)
 
     class Splitter(DDPOptimizer):

@@ -42,7 +42,7 @@ def _undo_attributes(variables: dict[str, Any], before: dict[str, Any]) -> dict[
 
 def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
     """Removing a parametrization registers its weight anew, as the last."""
-    if list(parameters) != order and parameters.keys() == set(order):
+    if list(parameters.keys()) != order and parameters.keys() == set(order):
         parameters.update({name: parameters.pop(name) for name in order})
 
 
@@ -90,16 +90,18 @@ class ItemIsolation:
         """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
         modules = [(dict(vars(module)), dict(module._buffers)) for module in self._modules]
         tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
-        orders = [list(module._parameters) for module in self._modules]
+        orders = [list(module._parameters.keys()) for module in self._modules]
+        modes = [module.training for module in self._modules]
         norms = [{key: each.clone() for key, each in persistent_buffers(n)} for n in self._norms]
         changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
         yield changes
-        for module, order in zip(self._modules, orders):
+        for module, order, mode in zip(self._modules, orders, modes):
+            if module.training != mode:
+                module.training = mode
             _restore_order(module._parameters, order)
         for index, (module, (variables, buffers)) in enumerate(zip(self._modules, modules)):
-            vars(module)["training"] = variables["training"]
             if _are_same(vars(module), variables) and _are_same(module._buffers, buffers):
                 continue
             for key, value in vars(module).items():

@@ -87,6 +87,7 @@ def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, 
     """Its mode, numbers such as a dropout rate that a schedule sets, and its extra state."""
     numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
     settings = {key: each for key, each in numbers if key not in latches}
+    settings["training"] = module.training  # TorchScript has it outside vars().
     if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
         settings[_EXTRA] = module.get_extra_state()
     return settings
@@ -101,6 +102,7 @@ def _attributes_of(module: torch.nn.Module, latches: Container[str] = ()) -> dic
 
 
 def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
+    module.training = settings.pop("training", module.training)
     if _EXTRA in settings:
         module.set_extra_state(settings.pop(_EXTRA))
     for key, value in settings.items():

@@ -134,8 +134,10 @@ class ShardedGradients(FlatGradients):
             for index, is_remote in indices:
                 self._holders.setdefault(index, {})[rank] = is_remote
         busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
+        room = self._window  # What is left at the end goes by windows too, since it takes buffers.
         for index in list(self._holders) if busy else sorted(self._left):
-            if busy <= self._holders.get(index, {}).keys():
+            if busy <= self._holders.get(index, {}).keys() and (busy or room > 0):
+                room -= self._parameters[index].numel() * (index in self._holders)
                 self._left.remove(index)
                 add = self._add_whole if len(self._storage(index).owners) == 1 else self._add_slices
                 add(index, self._holders.pop(index, {}), transfers)
@@ -149,11 +151,13 @@ class ShardedGradients(FlatGradients):
         )
         own, count, device = self._own.pop(index, None), parameter.numel(), self._flat.device
         out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
-        if self._group.size > 2:
+        if self._group.size > 2 and holders:
             term = self._flat.new_empty(count) if out is None else out
             # A worker without an item adds -0.0, which changes no bit.
             nothing = 0.0 if rank < self._item.ranks else -0.0
             transfers.reduce(term.fill_(nothing) if own is None else term.copy_(own), owner)
+        elif out is not None and not holders:
+            out.zero_()
         elif out is not None:  # Between two workers it travels once, and in its own dtype.
             other = None
             if 1 - rank in holders:

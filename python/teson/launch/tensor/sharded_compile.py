@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any, Callable
 
 import torch
@@ -22,21 +23,25 @@ class _Gather(torch.autograd.Function):
         return gradients[0]
 
 
-def call_gathered(graph: Callable[..., Any], *arguments: Any) -> Any:
-    """Gathers the arguments for this call only. The backward pass gathers those it needs again."""
+def call_gathered(graph: Callable[..., Any], *arguments: Any, frees: bool, compares: bool) -> Any:
+    """Gathers the arguments. If it `frees` them, the backward pass gathers them again. If it
+    `compares`, it also finds the changes that no version counter sees."""
     sharded = dict.fromkeys(each for each in arguments if isinstance(each, ShardedTensor))
     if not sharded:
         return graph(*arguments)
     with torch.inference_mode(False):  # so that they count their changes
         gathered = {each: _Gather.apply(each) for each in sharded}  # type: ignore[no-untyped-call]
     origins = {_memory_of(values): each for each, values in gathered.items()}
-    with _saving_sharded(origins):
+    before = {each: values.detach().clone() for each, values in gathered.items() if compares}
+    with _saving_sharded(origins) if frees else nullcontext():
         result = graph(*(gathered[x] if isinstance(x, ShardedTensor) else x for x in arguments))
     for tensor, values in gathered.items():
-        if values._version and tensor.backing.group.in_wave:
+        is_same = not compares or torch.allclose(values, before[tensor], 0, 0, equal_nan=True)
+        if is_same and not values._version:
+            continue
+        if tensor.backing.group.in_wave:
             raise Refusal(WRITTEN_IN_ITEM)
-        if values._version:  # All workers have made this change.
-            tensor.detach().copy_(values.detach())
+        tensor.detach().copy_(values.detach())  # All workers have made this change.
     return result
 
 
@@ -45,11 +50,21 @@ def _memory_of(tensor: torch.Tensor) -> int | None:
     return tensor.untyped_storage().data_ptr() if is_plain else None
 
 
+def _unchanged(saved: tuple[torch.Tensor, int]) -> torch.Tensor:
+    """Autograd leaves this check to the hooks."""
+    if saved[0]._version != saved[1]:
+        raise RuntimeError(
+            "a tensor that the backward pass of a compiled graph needs has been modified by an "
+            "in-place operation; modify a clone()"
+        )
+    return saved[0]
+
+
 def _saving_sharded(origins: dict[int | None, ShardedTensor]) -> Any:
     """Makes autograd save the `origins` of gathered memory. All else goes to the hooks that are
     active, such as those of activation checkpointing."""
     outer: Any = torch._C._autograd._top_saved_tensors_default_hooks(False)
-    pack_other, unpack_other = outer or (torch.Tensor.detach, lambda tensor: tensor)
+    pack_other, unpack_other = outer or (lambda each: (each.detach(), each._version), _unchanged)
 
     def pack(tensor: torch.Tensor) -> Any:
         origin = origins.get(_memory_of(tensor))

@@ -28,7 +28,7 @@ SHARES_MACHINE = sys.argv[0].endswith("_test.py") or ("PYTEST_VERSION" in os.env
 SLOWDOWN = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
 SANITIZED = SLOWDOWN > 1
 # Every wait is this much longer than it says: a test's deadline is only there to end a hang.
-PATIENCE = max(SLOWDOWN, 10 if SHARES_MACHINE else 1)
+PATIENCE = max(SLOWDOWN, 10 if SHARES_MACHINE else 5)
 # The limit of a command that is not a run.
 HANG_SECONDS = 60 * PATIENCE
 WAITS_MAX = 4

@@ -2,7 +2,6 @@
 
 #include <memory>
 #include <mutex>
-#include <stop_token>
 #include <utility>
 #include <vector>
 
@@ -20,7 +19,7 @@ struct AsyncWriter::State {
         annotate(std::move(annotate_)) {}
 
   void run();
-  Outcome write(const std::stop_token& stop);
+  Outcome write();
 
   const Store& store;
   const std::size_t keep;
@@ -33,7 +32,6 @@ struct AsyncWriter::State {
   // Under the mutex. While `in_flight`, meta and copy belong to the thread.
   bool in_flight = false;
   bool ending = false;
-  std::stop_source stop;
   std::optional<Outcome> last;
 
   Meta meta;
@@ -41,7 +39,7 @@ struct AsyncWriter::State {
   Thread thread;
 };
 
-Outcome AsyncWriter::State::write(const std::stop_token& token) {
+Outcome AsyncWriter::State::write() {
   const Instant begin = now();
   std::uint64_t bytes = 0;
   for (const Section& section : copy.sections)
@@ -52,7 +50,7 @@ Outcome AsyncWriter::State::write(const std::stop_token& token) {
   const auto room = leads ? store.make_room(bytes * static_cast<std::uint64_t>(team.size))
                           : std::vector<std::filesystem::path>();
   Outcome outcome{.id = {meta.incarnation, meta.step},
-                  .written = store.write(meta, copy.sections, token, team),
+                  .written = store.write(meta, copy.sections, {}, team),
                   .tidied = {},
                   .removed_early = room.value_or(std::vector<std::filesystem::path>()),
                   .seconds = 0.0};
@@ -68,9 +66,8 @@ void AsyncWriter::State::run() {
   while (true) {
     changed.wait(lock, [&] { return in_flight || ending; });
     if (!in_flight) return;
-    const std::stop_token token = stop.get_token();
     lock.unlock();
-    Outcome outcome = write(token);
+    Outcome outcome = write();
     if (callback && team.rank == 0) callback(outcome);
     lock.lock();
     last = std::move(outcome);
@@ -102,7 +99,6 @@ Result<void> AsyncWriter::start(Meta meta, StateCopy state) {
   state_->meta = std::move(meta);
   {
     const std::lock_guard lock(state_->mutex);
-    state_->stop = std::stop_source();
     state_->in_flight = true;
   }
   state_->changed.notify_all();
@@ -133,11 +129,6 @@ Result<void> AsyncWriter::wait(std::optional<Duration> timeout) {
     return fail(ErrorKind::timed_out, "the checkpoint in flight was not written in time");
   }
   return {};
-}
-
-void AsyncWriter::cancel() {
-  const std::lock_guard lock(state_->mutex);
-  state_->stop.request_stop();
 }
 
 std::optional<Outcome> AsyncWriter::last() const {

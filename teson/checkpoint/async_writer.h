@@ -30,9 +30,9 @@ struct Outcome {
 /// write is in flight. The memory of the copy stays for the next one: the step loop waits while a
 /// state is copied, and longer where the system has to find pages for it.
 ///
-/// Threads: start, wait and cancel from any one owner. The callback runs on the writer's thread,
+/// Threads: start and wait from any one owner. The callback runs on the writer's thread,
 /// outside any lock; it may call is_free(), nothing else of this object. The destructor finishes
-/// the write in flight; cancel() first for a quick end.
+/// the write in flight.
 class AsyncWriter {
  public:
   using Callback = std::function<void(const Outcome&)>;
@@ -54,12 +54,8 @@ class AsyncWriter {
   StateCopy take_memory();
   /// What start would say now: ask before the state is copied.
   Result<void> is_free() const;
-  /// Until nothing is in flight; `timed_out` after `timeout`. Without a timeout it ends when the
-  /// write does, or by cancel().
+  /// Until nothing is in flight; `timed_out` after `timeout`.
   Result<void> wait(std::optional<Duration> timeout = {});
-  /// Asks the write in flight to end at its next block; it then reports `aborted` and leaves
-  /// nothing behind.
-  void cancel();
   /// The latest outcome; nothing before the first.
   std::optional<Outcome> last() const;
 

@@ -72,20 +72,6 @@ TEST_F(AsyncWriterTest, a_second_start_while_busy_is_told_so_and_a_wait_can_end)
   EXPECT_EQ(writer.last()->id, (Id{1, 6}));
 }
 
-TEST_F(AsyncWriterTest, cancel_ends_the_write_and_leaves_nothing) {
-  hold();
-  AsyncWriter writer(store, 2);
-  const SmallState state(5);
-  ASSERT_TRUE(writer.start(state.meta, state.copy()));
-  reached.get_future().wait();
-  writer.cancel();
-  gate.set_value();
-  ASSERT_TRUE(writer.wait());
-  ASSERT_FALSE(writer.last()->written);
-  EXPECT_EQ(writer.last()->written.error().kind, ErrorKind::aborted);
-  EXPECT_TRUE(names_in(folder.path()).empty());
-}
-
 TEST_F(AsyncWriterTest, a_full_disk_reaches_the_callback_and_the_next_write_works) {
   std::vector<Outcome> outcomes;
   AsyncWriter writer(store, 1, [&](const Outcome& outcome) { outcomes.push_back(outcome); });

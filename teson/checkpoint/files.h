@@ -25,6 +25,8 @@ class InputFile {
   static Result<InputFile> open(const std::filesystem::path& path);
   const std::filesystem::path& path() const { return path_; }
   std::uint64_t size() const { return size_; }
+  /// Whether each read costs a round trip to a bucket.
+  bool is_remote() const { return !file_; }
   /// Fills all of `into`; `invalid` if the file is too short.
   Result<void> read(std::uint64_t offset, std::span<std::byte> into) const;
 

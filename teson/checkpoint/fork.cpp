@@ -8,7 +8,6 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/file.h"
-#include "teson/base/url.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/manifest.h"
 #include "teson/checkpoint/names.h"
@@ -39,7 +38,7 @@ Result<void> fork_checkpoint(Disk& disk, const fs::path& source, const fs::path&
   manifest.meta.counters.erase(audited_step_counter);
   TESON_TRY(const std::string after, encode_manifest(manifest));
   const Id id{incarnation, manifest.meta.step};
-  if (is_url(root)) {
+  if (!disk_of(root, disk).traits().has_folders) {
     const fs::path copy = root / folder_name(id);
     TESON_TRY_VOID(ask_bucket("copy_arrays", source, {{"to", copy.string()}}));
     return write_text(copy / manifest_file_name, after);

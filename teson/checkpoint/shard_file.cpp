@@ -10,7 +10,6 @@
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/base/little_endian.h"
-#include "teson/base/url.h"
 
 namespace teson::checkpoint {
 namespace {
@@ -223,7 +222,7 @@ Result<void> ShardReader::read(std::uint64_t offset, std::span<std::byte> into) 
   TESON_CHECK(offset <= header_.payload_bytes && into.size() <= header_.payload_bytes - offset,
               offset, into.size(), header_.payload_bytes);
   const std::uint64_t block = header_.block_bytes;
-  const bool is_remote = is_url(file_.path());
+  const bool is_remote = file_.is_remote();
   while (!into.empty()) {
     const std::uint64_t window_end = window_at_ + window_.size();
     // A bucket's round trips are slow, so consecutive small reads fetch more and more.
@@ -252,7 +251,7 @@ Result<void> ShardReader::read(std::uint64_t offset, std::span<std::byte> into) 
 }
 
 Result<void> ShardReader::verify(const std::stop_token& stop) const {
-  const std::uint64_t step = chunk_bytes(header_) * (is_url(file_.path()) ? 32 : 1);
+  const std::uint64_t step = chunk_bytes(header_) * (file_.is_remote() ? 32 : 1);
   std::vector<std::byte> blocks;
   for (std::uint64_t at = 0; at < header_.payload_bytes; at += step) {
     if (stop.stop_requested())

@@ -53,7 +53,6 @@ class Trainer {
   Result<void> wait_for_replicas();
 
   void request_stop() const { options_.requests->stop = true; }
-  void request_checkpoint() const { options_.requests->checkpoint = true; }
 
   /// After an error, when the others go on without this rank: writes the steps committed here if it
   /// spoke for the job. The others may meet the same error. Takes as long as the disk does.

@@ -1,9 +1,10 @@
 #include <algorithm>
-#include <array>
 #include <bit>
 #include <filesystem>
 #include <memory>
 #include <optional>
+#include <set>
+#include <sstream>
 #include <string>
 #include <system_error>
 #include <vector>
@@ -17,6 +18,7 @@
 #include "teson/cluster/check_script.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/data/installed_python.h"
+#include "teson/data/source_format.h"
 #include "teson/job/config_keys.h"
 
 namespace teson::apps {
@@ -55,15 +57,29 @@ Result<void> check_command(const std::vector<std::string>& command, bool is_modu
                           script));
 }
 
-// Whether an option, or a top-level key of a YAML file among the arguments, turns sharding on.
+// Whether a top-level key has a value, on its line or in a list or mapping below it.
+bool turns_on(const std::string& key, const std::string& yaml) {
+  const std::size_t at = yaml.find('\n' + key + ':');
+  if (at == std::string::npos) return false;
+  std::istringstream words(data::lower_case(yaml.substr(at + key.size() + 2)));
+  std::string value;
+  while (words >> value && value.starts_with('#'))
+    std::getline(words, value);
+  const std::set<std::string> off{"null", "~", "false", "[]", "''", "\"\""};
+  const bool is_next_key =
+      value.ends_with(':') && words.str().find('\n' + value) != std::string::npos;
+  return words && !is_next_key && !off.contains(value);
+}
+
+// Whether an option, or a YAML file among the arguments, turns sharding on.
 bool asks_for_sharding(const std::vector<std::string>& command) {
   return std::ranges::any_of(command, [](const std::string& word) {
     if (word.starts_with("--fsdp") || word.starts_with("--deepspeed")) return true;
     if (!word.ends_with(".yaml") && !word.ends_with(".yml")) return false;
-    const std::string text = '\n' + read_file(word).value_or("");
-    return std::ranges::any_of(
-        std::array{"\ndeepspeed: ", "\nfsdp: ", "\nfsdp_version: "},
-        [&](const char* key) { return text.find(key) != std::string::npos; });
+    const auto path = word.starts_with("--") ? word.substr(word.find('=') + 1) : word;
+    std::string text = read_file(path).value_or("");
+    text.replace(0, text.starts_with("\xEF\xBB\xBF") ? 3 : 0, "\n");
+    return turns_on("deepspeed", text) || turns_on("fsdp", text) || turns_on("fsdp_version", text);
   });
 }
 

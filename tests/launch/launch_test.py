@@ -107,7 +107,26 @@ def a_script_gets_its_arguments_and_is_told_if_it_never_joins(case):
     assert "neither called teson.join() nor trained" in run.text(), run.text()
 
 
+def a_yaml_file_with_fsdp_or_deepspeed_gets_a_shard_for_each_gpu(case):
+    (case.folder / "train.py").touch()
+    words = "launch --on kubernetes --image none --nodes 2 --gpus-per-node 4 --dry-run train.py"
+
+    def shards(text, argument="job.yaml"):
+        (case.folder / "job.yaml").write_bytes(text.encode())
+        command = [TESON, *words.split(), argument]
+        printed = subprocess.run(command, cwd=case.folder, capture_output=True, check=True).stdout
+        return int(re.search(rb" shards = (\d+)", printed)[1])
+
+    assert shards("seed: 1\ndeepspeed: zero3.json", "--config=job.yaml") == 4
+    assert shards("\ufefffsdp_version: 2\r\n") == 4
+    assert shards("fsdp:  # as before\r\n- full_shard\r\n") == 4
+    assert shards("deepspeed:\n  zero_optimization:\n    stage: 3\n") == 4
+    assert shards("deepspeed: \n# fsdp: full_shard\nseed: 1\nfsdp: # none") == 1
+    assert shards("deepspeed: null\nfsdp: False\nother:\n  fsdp_version: 2\n") == 1
+
+
 main(
+    a_yaml_file_with_fsdp_or_deepspeed_gets_a_shard_for_each_gpu,
     a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed,
     a_trainer_logs_what_it_does_alone_when_its_leader_dies,
     shards_change_no_result_of_an_optimizer_or_of_a_read,

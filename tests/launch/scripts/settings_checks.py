@@ -21,6 +21,9 @@ for code, *expected in (
     ("make(deepspeed={'optimizer': {'type': 'Lamb'}})", "optimizer.type = Lamb"),
     ("make(deepspeed={'zero_optimization': {'zero_quantized_weights': True}})", "cannot follow"),
     ("make(fsdp='full_shard', fsdp_config={'xla': True})", "cannot follow fsdp_config's xla"),
+    ("make(deepspeed={'bf16': {'enabled': 'false'}})", "bf16.enabled is 'false'", "bool"),
+    ("make(deepspeed={'gradient_accumulation_steps': 4.0})", "steps is 4.0", "valid int"),
+    ("make(deepspeed={'gradient_clipping': float('nan')})", "gradient_clipping is nan"),
     ("make(deepspeed=__file__)", "a.py' must be a JSON file"),
     ("torch.distributed.all_reduce(torch.ones(1))", "a.py:2 calls torch.distributed.all_reduce()"),
     (

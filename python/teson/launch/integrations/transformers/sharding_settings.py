@@ -80,6 +80,7 @@ def _translate_deepspeed(args: Any, config: dict[str, Any]) -> None:
             args.adam_beta1, args.adam_beta2 = betas
     for key, value in config.items():
         if key in _ARGUMENTS and value not in ("auto", getattr(args, _ARGUMENTS[key])):
+            _check_type(key, value)
             setattr(args, _ARGUMENTS[key], value)
             notes.append(f"{_ARGUMENTS[key]} is {value}")
         elif value in ("cpu", "nvme"):
@@ -88,6 +89,12 @@ def _translate_deepspeed(args: Any, config: dict[str, Any]) -> None:
             if not key.startswith(_NEUTRAL) or "quantized" in key or "zenflow" in key:
                 _refuse(f"DeepSpeed's {key} = {value}")
     _announce(args, f"DeepSpeed ZeRO-{config.get('zero_optimization.stage', 0)}", notes)
+
+
+def _check_type(key: str, value: Any) -> None:
+    kind = bool if key.endswith("enabled") else int if key.endswith(("steps", "gpu")) else float
+    if type(value) not in (kind, int) or not value >= 0:
+        raise Refusal(f'DeepSpeed\'s {key} is {value!r}; give "auto" or a valid {kind.__name__}')
 
 
 def _announce(args: Any, what: str, notes: list[str]) -> None:

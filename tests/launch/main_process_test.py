@@ -13,7 +13,7 @@ LEDGER = "before,on_train_begin,stored,is_world_process_zero,process_index,text,
 def run_guarded(case, deaths, workers, **arguments):
     needs("transformers", "accelerate")
     for place in deaths:
-        (case.folder / f"die-{place}").touch()
+        (case.folder / f"die-{place}").write_text(str(workers))
     run = launch(case, "run", [SCRIPTS / "guarded.py"], **arguments)
     assert len(run.summary()["failures"]) == len(deaths) + len(arguments.get("inject", ()))
     assert not list(case.folder.glob("die-*")) and not run.summary()["faults_unfired"]
@@ -25,6 +25,7 @@ def run_guarded(case, deaths, workers, **arguments):
     state = json.loads((folder / "checkpoint-8/trainer_state.json").read_text())
     assert abs(state["epoch"] - 8 * 4 * workers / 96) < 1e-9  # torchrun's batch
     assert run.text().count("the last line") == 1, run.text()
+    assert ("half written" in run.text()) == ("before" in deaths), run.text()
     return run
 
 

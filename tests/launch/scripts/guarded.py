@@ -36,15 +36,18 @@ def report():
     note("early return")
 
 
+def wait_for_other_trainers():
+    """A peer that died before it has a Trainer would leave its folder behind."""
+    if os.path.exists("die-before"):
+        others = int(pathlib.Path("die-before").read_text()) - 1
+        while sum(each.is_symlink() for each in pathlib.Path("out").iterdir()) < others:
+            time.sleep(0.01)
+
+
 folder = f"out/{time.time_ns()}"
 os.makedirs(folder)
 trainer = make([Diary()], output_dir=folder, save_total_limit=1, seed=1 + RANK)
 stored = trainer.accelerator.is_main_process
-if is_main():
-    die_at("before")
-    note("before")
-    torch.rand(3)
-dist.barrier()
 with accelerate.PartialState().main_process_first():
     if not os.path.exists("rows.txt"):
         with open("rows.txt", "w") as file:
@@ -52,6 +55,13 @@ with accelerate.PartialState().main_process_first():
                 print(number, file=file, flush=True)
                 time.sleep(0.01)
 assert len(pathlib.Path("rows.txt").read_text().split()) == 96
+# A death here ends the peers of the worker, so it follows the write that it could cut short.
+if is_main():
+    wait_for_other_trainers()
+    die_at("before")
+    note("before")
+    torch.rand(3)
+dist.barrier()
 if list(pathlib.Path(folder).glob("checkpoint-*")):
     trainer.train(resume_from_checkpoint=True)
 else:

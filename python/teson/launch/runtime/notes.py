@@ -5,11 +5,12 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import json
+import os
 import pathlib
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Callable, TypeVar
+from contextlib import contextmanager, suppress
+from typing import IO, Any, Callable, TypeVar
 
 from teson.common.replacing import replacing
 
@@ -48,11 +49,30 @@ def first(key: object) -> Iterator[bool]:
         return
     _running.append(mark)
     try:
-        with lock:
+        with lock, _noting_deaths(lock):
             yield True
             mark.touch()
     finally:
         del _running[-1:]
+
+
+@contextmanager
+def _noting_deaths(lock: IO[str]) -> Iterator[None]:
+    """The lock's file is empty unless its last holder has died."""
+    assert process.current is not None
+    if lock.seek(0, os.SEEK_END):
+        with process.current.output.aside():
+            print(
+                "teson: a worker died in a block that the main process runs first or alone. It "
+                "runs again, and may find files that are half written"
+            )
+    try:
+        with suppress(OSError):  # as in a replay, which writes nothing
+            lock.truncate(1)
+        yield
+    finally:
+        with suppress(OSError):
+            lock.truncate(0)
 
 
 def release_waiting() -> None:

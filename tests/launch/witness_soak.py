@@ -42,7 +42,7 @@ def the_survivor_goes_on_without_an_edited_replacement(case):
 
 
 def too_few_survivors_save_before_the_run_fails(case):
-    sets = ["cluster.min_replicas=2", "cluster.shards=2"]
+    sets = ["cluster.min_replicas=2", "cluster.shards=2", "checkpoint.interval=off"]
     run = launch(case, "run", [SCRIPT, "update"], replicas=2, sets=sets, inject=KILL, status=1)
     assert "differs from the leader in the tensors of average" in run.text(), run.text()
     saved = [int(path.name[-4:]) for path in run.folder.glob("checkpoints/inc-*")]

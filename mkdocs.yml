@@ -11,6 +11,7 @@ validation:
   anchors: warn
 not_in_nav: /source/
 hooks: [tools/site/hooks.py]
+extra_css: [site.css]
 theme:
   name: material
   font: false

@@ -30,7 +30,7 @@ __all__ = ["drain", "join", "load", "scale", "train"]
 
 
 def join() -> Job:
-    """Returns the job of a script that has its own training loop: docs/launch.md. Under plain
+    """Returns the job of a script that has its own training loop: docs/converting.md. Under plain
     `python` that is a job of one worker, without checkpoints."""
     from teson.launch import current
     from teson.launch.integrations.torch import clip_by_expert

@@ -6,9 +6,12 @@ import ctypes
 import os
 import pathlib
 import runpy
+from collections.abc import Iterator
 from typing import Any
 
 import torch
+
+STAGED_BYTES = 32 << 20
 
 
 def open_device(name: str) -> torch.device:
@@ -31,3 +34,19 @@ def tensor_at(
         return torch.frombuffer((ctypes.c_ubyte * size).from_address(address), dtype=dtype)
     storage: Any = torch._C._construct_storage_from_data_pointer(address, device, size)
     return torch.empty(0, dtype=dtype, device=device).set_(storage, 0, (elements,), (1,))
+
+
+def host_chunks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yields a contiguous tensor's bytes in host memory. Those of a GPU pass through torch's cache
+    of pinned buffers, and each chunk is copied while the caller reads the one before it."""
+    if not tensor.is_cuda:
+        yield tensor.cpu()
+        return
+    arrived: list[torch.Tensor] = []
+    data = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    for chunk in torch.split(data, STAGED_BYTES):
+        arriving = chunk.to("cpu", non_blocking=True)
+        yield from arrived
+        torch.cuda.current_stream().synchronize()
+        arrived = [arriving]
+    yield from arrived

@@ -13,6 +13,7 @@ from typing import Any, Callable
 import numpy
 import torch
 
+from teson.common.devices import host_chunks
 from teson.launch import Refusal
 from teson.launch.tensor.sharded_tensor import owner_of
 
@@ -242,8 +243,8 @@ class StateRegistry:
         sha = hashlib.sha256()
         for tensors in self._changed_weights().values():
             for tensor in tensors.values():
-                elements = dense(tensor).cpu()
-                sha.update((ctypes.c_char * elements.nbytes).from_address(elements.data_ptr()))
+                for chunk in host_chunks(dense(tensor)):
+                    sha.update((ctypes.c_char * chunk.nbytes).from_address(chunk.data_ptr()))
         return sha.hexdigest()
 
     def save(self) -> dict[str, Any]:

@@ -20,7 +20,7 @@ import numpy
 import torch
 
 from teson.actor import codec, names
-from teson.common.devices import tensor_at
+from teson.common.devices import host_chunks
 from teson.launch import ProcessRole, Refusal
 from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
@@ -192,12 +192,9 @@ class ValueWriter:
 
     def write(self, address: int) -> None:
         for piece in self._pieces():
-            if piece.is_cpu:
-                ctypes.memmove(address, piece.data_ptr(), piece.nbytes)
-            else:
-                data = piece.as_strided((piece.numel(),), (1,)).view(torch.uint8)
-                tensor_at(address, len(data), torch.uint8, torch.device("cpu")).copy_(data)
-            address += piece.nbytes
+            for chunk in host_chunks(piece):
+                ctypes.memmove(address, chunk.data_ptr(), chunk.nbytes)
+                address += chunk.nbytes
 
     def to_bytes(self) -> bytes:
         buffer = ctypes.create_string_buffer(self.size)

@@ -305,7 +305,8 @@ class Quorum(Workers):
         packed.write(self._library.teson_script_allocate(packed.size))
 
     def _on_lend(self) -> None:
-        self._lent = list(self._packed().pieces())
+        # A GPU's state is copied in any case, so training need not wait for the disk.
+        self._lent = [] if self._is_gpu else list(self._packed().pieces())
         for piece in self._lent:
             self._library.teson_script_lend(piece.data_ptr(), piece.nbytes)
 

@@ -164,7 +164,12 @@ TORCH_GPU = Dependency(
     },
 )
 TRITON = Dependency(
-    "triton", "3.7", {"triton.runtime.autotuner:Autotuner": "do_bench= check_disk_cache="}
+    "triton",
+    "3.7",
+    {
+        "triton.runtime.autotuner:Autotuner": "do_bench= check_disk_cache=",
+        "triton.runtime.jit:KernelInterface": "__getitem__=",
+    },
 )
 BITSANDBYTES = Dependency(
     "bitsandbytes",
@@ -263,5 +268,16 @@ TRL = Dependency(
         "trl.trainer.grpo_trainer:GRPOTrainer": f"{_ROLLOUTS} self._current_train_step_time",
         "trl.trainer.rloo_trainer:RLOOTrainer": _ROLLOUTS,
         "trl.experimental.iw_opd.iw_opd_trainer:IWOPDTrainer": "self._buffer_step _fill_buffer",
+    },
+)
+VLLM = Dependency(
+    "trl",
+    "1.20",
+    {
+        "trl.generation.vllm_client:VLLMClient": "init_communicator= update_named_params= "
+        "close_communicator self.communicator _finish_weight_update",
+        "trl.generation.vllm_generation:VLLMGeneration": "sync_weights= generate=",
+        "trl.trainer.grpo_trainer:GRPOTrainer": "self._last_loaded_step "
+        "_get_per_token_logps_and_entropies(batch_size)",
     },
 )

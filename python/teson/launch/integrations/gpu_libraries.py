@@ -21,7 +21,21 @@ def adapt_gpu_libraries() -> None:
         hooks["transformers.modeling_utils"] = lambda module: importlib.import_module(
             f"{__package__}.transformers.attention"
         ).register(module.ALL_ATTENTION_FUNCTIONS)
+    if process.current and process.current.settings["cluster.shards"] > 1:
+        hooks["triton.runtime.jit"] = _adapt_launches
     AfterImport(hooks)
+
+
+def _adapt_launches(_: Any) -> None:
+    """A kernel gets gathered weights, since `data_ptr()` would hold them for the whole step."""
+
+    @TRITON.wrap("triton.runtime.jit:KernelInterface.__getitem__")
+    def with_grid(original: Any, kernel: Any, grid: Any) -> Callable[..., Any]:
+        from teson.launch.tensor.sharded_tensor import full_tensor
+
+        return lambda *arguments, **keywords: original(kernel, grid)(
+            *map(full_tensor, arguments), **{k: full_tensor(v) for k, v in keywords.items()}
+        )
 
 
 def _adapt_autotuner(_: Any) -> None:

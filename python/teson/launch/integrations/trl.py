@@ -5,10 +5,15 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from teson.launch import Unsupported, compat, current
 from teson.launch.step.rounds import RoundKind
 
+from . import vllm
+
 _Base: Any = Any if TYPE_CHECKING else object
+_BY_ROW = ("input_ids", "attention_mask", "sampling_mask")
 
 
 def mixins_for(cls: type) -> list[type]:
@@ -26,6 +31,18 @@ def mixins_for(cls: type) -> list[type]:
     prepare = inspect.unwrap(cls._prepare_inputs)  # type: ignore[attr-defined]
     is_buffered = "_buffered_inputs" in prepare.__code__.co_names
     return [BufferedMixin, MetricsMixin] if is_buffered else [MetricsMixin]
+
+
+def prepare_vllm(trainer: Any) -> None:
+    """Raises Refusal if the trainer uses vLLM other than as a server for rollouts."""
+    if not getattr(trainer.args, "use_vllm", False):
+        return
+    if not isinstance(trainer, RolloutMixin) or getattr(trainer.args, "vllm_mode", "") != "server":
+        raise Unsupported(
+            "`teson launch` supports the Trainer's use_vllm only for GRPO and RLOO with "
+            'vllm_mode="server"'
+        )
+    vllm.adapt()
 
 
 class MetricsMixin(_Base):  # type: ignore[misc]
@@ -71,12 +88,23 @@ class BufferedMixin(_Base):  # type: ignore[misc]
 
 
 class RolloutMixin(BufferedMixin):
-    """Divides the generation of GRPO and RLOO among the workers."""
+    """Divides the generation of GRPO and RLOO among the workers, unless a vLLM server does it."""
+
+    @property
+    def _teson_has_server(self) -> bool:
+        return getattr(self.args, "use_vllm", False)
 
     def _generate_single_turn(
         self, prompts: Any, images: Any, fields: Any, *others: Any, **keywords: Any
     ) -> Any:
         generate = super()._generate_single_turn
+
+        def ask_server(_: int) -> Any:
+            with vllm.rollout(self):
+                return generate(prompts, images, fields, *others, **keywords)
+
+        if self._teson_has_server:
+            return self._teson_divide(RoundKind.once, ask_server, [prompts])[0]
         # As many parts as a step has microbatches. Images come as tensors for the whole batch.
         count = 1 if images or fields else self.args.gradient_accumulation_steps
         per_prompt = getattr(self, "num_generations", 1)
@@ -92,6 +120,30 @@ class RolloutMixin(BufferedMixin):
         if not isinstance(parts[0], tuple):
             return [completion for part in parts for completion in part]
         return tuple(None if each[0] is None else sum(each, []) for each in zip(*parts))
+
+    def prediction_step(self, *arguments: Any, **keywords: Any) -> Any:
+        """Batches are not divided, since the server takes requests only from the leader."""
+        if self._teson_has_server:
+            self._teson.windows = None
+        return super().prediction_step(*arguments, **keywords)
+
+    def _get_per_token_logps_and_entropies(self, *arguments: Any, **keywords: Any) -> Any:
+        """Divides the forward passes that score a server's rollouts, if they have only text."""
+        score = super()._get_per_token_logps_and_entropies
+        if not self._teson_has_server or current.runner().is_local:
+            return score(*arguments, **keywords)
+        given = inspect.signature(score).bind(*arguments, **keywords).arguments
+        rest = {name: value for name, value in given.items() if value is not None}
+        rows = {name: rest.pop(name) for name in _BY_ROW if name in rest}
+        if rest.keys() != {"model", "logits_to_keep", "batch_size"}:
+            return score(*arguments, **keywords)
+        size = rest["batch_size"]
+        parts = [
+            {name: value[first : first + size] for name, value in rows.items()}
+            for first in range(0, len(rows["input_ids"]), size)
+        ]
+        found = self._teson_divide(RoundKind.map, lambda n: score(**rest, **parts[n]), parts)
+        return torch.cat([each[0] for each in found]), *found[0][1:]
 
     def _calculate_rewards(self, *arguments: Any, **keywords: Any) -> Any:
         """A judge need not answer twice alike."""

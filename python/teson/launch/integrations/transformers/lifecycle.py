@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import pathlib
+import re
 import shutil
 from typing import TYPE_CHECKING, Any
 
 from teson.launch import Refusal, Unsupported, current
-from teson.launch.integrations import files
+from teson.launch.integrations import files, trl
 from teson.launch.main_process.turns import on_main
 from teson.launch.runtime import process
 from teson.launch.step.loop_scope import LoopScope
@@ -21,7 +22,17 @@ from .output_dir import agree_on_output_dir, follow_output_dir
 from .sharding_settings import keep_master_weights
 
 _Base: Any = Any if TYPE_CHECKING else object
-_UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size", "use_vllm")
+_UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size")
+
+
+def _check_optim(name: str) -> None:
+    workers = current.runner().workers
+    if re.search("lomo|layerwise", name):
+        if workers.replicas * workers.shards == 1 and workers.device.type == "cpu":
+            return  # No microbatch is repeated, or computed elsewhere.
+        raise Unsupported(f"optim={name} updates weights before the workers have summed gradients")
+    if re.match(r"galore|apollo|grok|adamw_torch_\dbit", name):
+        raise Unsupported(f"`teson launch` cannot save the state of optim={name}; try adamw_8bit")
 
 
 class LifecycleMixin(_Base):  # type: ignore[misc]
@@ -41,6 +52,7 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
                 )
         if not getattr(self.args, "dataloader_in_order", True):
             raise Refusal("all workers must read the same batches; set dataloader_in_order=True")
+        trl.prepare_vllm(self)
         prepare_check(self)
         scale_batch(self.args, workers.lanes)
 
@@ -51,6 +63,8 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
         output: Any = None
         if runner.is_local:
             raise Refusal("all workers must call Trainer.train(); take it out of its guard or item")
+        if not self.optimizer and not self.optimizer_cls_and_kwargs:
+            _check_optim(getattr(self.args.optim, "value", self.args.optim))
         JobCallbackHandler.adopt(self.callback_handler)
         keep_master_weights(self.args, self.model)
         run.keep_modules()

@@ -1,0 +1,96 @@
+"""TRL's vLLM server mode. Only the leader sends weights and asks for rollouts."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from teson.launch import Unsupported, current
+from teson.launch.compat import VLLM
+from teson.launch.runtime import process
+from teson.launch.tensor.sharded_tensor import full_tensor
+
+_CLIENT = "trl.generation.vllm_client:VLLMClient"
+_GENERATION = "trl.generation.vllm_generation:VLLMGeneration"
+_ROLLOUT_SECONDS_MAX = 3600
+_is_in_rollout = False
+
+
+@functools.cache
+def adapt() -> None:
+    """Keeps a trainer's constructor from joining the server's NCCL group, which has one trainer."""
+    VLLM.check()
+    VLLM.wrap(f"{_CLIENT}.init_communicator")(_connect)
+    VLLM.wrap(f"{_CLIENT}.update_named_params")(
+        lambda send, client, metadata, weights: send(
+            client, metadata, _gathered(weights, torch.cuda.current_stream())
+        )
+    )
+    for name in ("sync_weights", "generate"):
+        VLLM.wrap(f"{_GENERATION}.{name}")(_only_in_rollout)
+
+
+@contextmanager
+def rollout(trainer: Any) -> Iterator[None]:
+    """Surrounds the leader's generation. A new leader first sends its weights, since the server may
+    have those of any step."""
+    global _is_in_rollout
+    generation, done = trainer.vllm_generation, threading.Event()
+    _is_in_rollout = current.runner().is_in_item and current.runner().workers.leads
+    threading.Thread(target=_stay_busy, args=(done,), daemon=True).start()
+    try:
+        if generation.vllm_client.communicator is None:
+            generation.vllm_client.init_communicator(device=trainer.accelerator.device)
+            generation.sync_weights()
+            trainer._last_loaded_step = trainer.state.global_step
+        yield
+    finally:
+        _is_in_rollout = False
+        done.set()
+
+
+def _stay_busy(done: threading.Event) -> None:
+    """A worker that uses no CPU time for a minute counts as hung, and rollouts can take longer."""
+    deadline = time.monotonic() + _ROLLOUT_SECONDS_MAX
+    while not done.wait(1) and time.monotonic() < deadline:
+        began = time.thread_time()
+        while time.thread_time() < began + 0.002:
+            pass
+
+
+def _connect(connect: Any, client: Any, **keywords: Any) -> None:
+    if _is_in_rollout and process.current:
+        # A dead leader may have left an update open. Otherwise this fails, so it takes no retries.
+        importlib.import_module("requests").post(f"{client.base_url}/finish_weight_update", json={})
+        connect(client, **keywords)
+        process.current.leader_listeners.append(
+            lambda leads: None if leads else client.close_communicator()
+        )
+
+
+def _gathered(weights: Iterator[Any], stream: Any) -> Iterator[tuple[str, torch.Tensor]]:
+    """Gathers on the script's `stream`, since some releases of vLLM iterate on their own."""
+    gathered = ((name, full_tensor(weight)) for name, weight in weights)
+    while True:
+        with torch.cuda.stream(stream):
+            if (pair := next(gathered, None)) is None:
+                return
+        torch.cuda.current_stream().wait_stream(stream)
+        pair[1].record_stream(torch.cuda.current_stream())
+        yield pair
+
+
+def _only_in_rollout(method: Any, /, *arguments: Any, **keywords: Any) -> Any:
+    if not _is_in_rollout:
+        raise Unsupported(
+            "`teson launch` supports vLLM only for the trainer's own rollouts, and not in a "
+            "rollout_func or a callback"
+        )
+    return method(*arguments, **keywords)

@@ -117,6 +117,9 @@ int run_doctor(const fs::path& folder) {
   if (cluster::count_gpus(devices.value_or("")) > 0) {
     for (const std::string& line : cluster::describe_fabric({}))
       checkup.show("fabric", line);
+    // It imports torch, which can take minutes on a shared file system.
+    checkup.show("triton", cluster::output_of(data::python_command("teson.common.triton_check"), "",
+                                              now() + 5 * doctor_answer_max));
   }
   check_limits(checkup);
   checkup.show("storage", try_storage(folder));

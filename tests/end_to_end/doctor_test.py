@@ -14,7 +14,7 @@ from harness import HANG_SECONDS, TESON, main
 def doctor(case, folder, *prefix, program=TESON, env=None):
     # The machine's own sinfo would ask its cluster.
     sinfo = case.folder / "stubs/sinfo"
-    sinfo.parent.mkdir()
+    sinfo.parent.mkdir(exist_ok=True)
     sinfo.write_text("#!/bin/sh\necho slurm 24.11.5\n")
     sinfo.chmod(0o755)
     done = subprocess.run(

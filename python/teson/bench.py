@@ -1,4 +1,4 @@
-"""`teson devices --bench`: one Llama, trained by Tesón and by FSDP2 with torch.compile."""
+"""`teson devices --bench`: one Llama, trained by Tesón and by FSDP2, and by a Trainer."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from teson.hf.libraries import need
@@ -73,29 +74,77 @@ def _settings(devices: str) -> list[str]:
     ]
 
 
-def _train_own(job: list[str], folder: pathlib.Path, on_gpus: bool) -> _Outcome:
-    run, log = folder / "run", folder / "teson.log"
-    metrics, steps = run / "metrics.jsonl", _WARM_STEPS + _TIMED_STEPS
+def _lines(path: pathlib.Path) -> list[Any]:
+    return list(map(json.loads, path.read_text().split("\n")[:-1])) if path.exists() else []
 
-    def records() -> list[str]:
-        return metrics.read_text().split("\n")[:-1] if metrics.exists() else []
 
-    command = [str(PROGRAM), "--verbose", "train", *job, "--run-dir", str(run)]
+def _run(command: list[str], run: pathlib.Path, ends_early: bool) -> None:
+    """If it `ends_early`, that is once the run folder has the timed steps."""
+    log, metrics = run.with_suffix(".log"), run / "metrics.jsonl"
     with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as child:
         try:
-            while child.poll() is None and not (on_gpus and len(records()) > steps):
+            while child.poll() is None:
+                if ends_early and len(_lines(metrics)) > _WARM_STEPS + _TIMED_STEPS:
+                    return
                 time.sleep(0.2)
         finally:
-            child.kill()
-    if len(records()) < steps or child.returncode > 0:
+            child.kill() if ends_early else child.terminate()
+    if child.returncode:
         raise RuntimeError(log.read_text()[-2000:])
+
+
+def _train_own(job: list[str], folder: pathlib.Path, on_gpus: bool) -> _Outcome:
+    run = folder / "run"
+    _run([str(PROGRAM), "--verbose", "train", *job, "--run-dir", str(run)], run, on_gpus)
     if on_gpus:
         logs = "".join(path.read_text(errors="replace") for path in run.glob("logs/worker*"))
         peaks = list(map(int, re.findall(r"peak memory: (\d+)", logs)))
     else:
         peaks = json.loads((run / "summary.json").read_text())["memory_peaks"]
-    seconds = [json.loads(line)["seconds"] for line in records()[_WARM_STEPS:steps]]
-    return _Outcome(statistics.median(seconds), max(peaks))
+    seconds = [line["seconds"] for line in _lines(run / "metrics.jsonl")[_WARM_STEPS:]]
+    return _Outcome(statistics.median(seconds[:_TIMED_STEPS]), max(peaks))
+
+
+def _train_script(config: str, run: pathlib.Path, is_launched: bool) -> _Outcome:
+    """A Trainer has FSDP only on GPUs, so both sides use replicas on CPUs."""
+    value = partial(_value, config)
+    ranks, on_gpus = value("cluster.shards"), value("train.device") == "cuda"
+    options = dict(
+        per_device_train_batch_size=value("batch.sequences"),
+        gradient_accumulation_steps=value("batch.lanes") // ranks * value("batch.microbatches"),
+        max_steps=(_WARM_STEPS + _TIMED_STEPS) * (1000 if is_launched else 1),
+        bf16=value("train.compute") == "bf16",
+        gradient_checkpointing=on_gpus,
+        fsdp=on_gpus and ranks > 1 or None,
+        fsdp_config={"version": 2},
+        use_cpu=not on_gpus,
+    )
+    shape = {name: value(f"model.{key}") for key, name in _SHAPE.items()}
+    job = json.dumps(dict(shape=shape, length=value("batch.sequence_length"), options=options))
+    if is_launched:
+        command = [str(PROGRAM), "launch", f"--run-dir={run}", f"--lanes={ranks}"]
+        replicas, threads = 1 if on_gpus else ranks, value("train.threads")
+        command += [f"--replicas={replicas}", f"--shards={ranks // replicas}"]
+        command += [f"--set=cluster.min_replicas={replicas}", f"--set=train.threads={threads}"]
+        command += [f"--set=train.device={value('train.device')}", "--set=checkpoint.interval=off"]
+        command.append(f"--set=model.python={sys.executable}")
+    else:
+        command = ["env", f"OMP_NUM_THREADS={value('train.threads')}", sys.executable]
+        command += ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+        command += [f"--nproc-per-node={ranks}", "--run-path"]
+    script = pathlib.Path(__file__).with_name("tiny_trainer.py")
+    command += ["-m", "teson.tiny_trainer"] if is_launched else [str(script)]
+    (output := run.with_suffix(".out")).mkdir()
+    _run([*command, str(output), job], run, is_launched)
+    outcomes = []
+    for path in output.glob("rank-*.json"):
+        ends, peaks = zip(*_lines(path)[_WARM_STEPS - 1 : _WARM_STEPS + _TIMED_STEPS])
+        outcomes.append((statistics.median(b - a for a, b in zip(ends, ends[1:])), max(peaks)))
+    return _Outcome(*map(max, zip(*outcomes)))
+
+
+def _value(config: str, name: str) -> Any:
+    return config_value(config, *name.split("."))
 
 
 def _fsdp2_rank(rank: int, config: str, folder: pathlib.Path) -> None:
@@ -103,9 +152,7 @@ def _fsdp2_rank(rank: int, config: str, folder: pathlib.Path) -> None:
     import torch.distributed as dist
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-    def value(name: str) -> Any:
-        return config_value(config, *name.split("."))
-
+    value = partial(_value, config)
     device, ranks = value("train.device"), value("cluster.shards")
     torch.set_num_threads(value("train.threads"))
     if device == "cuda":
@@ -153,8 +200,6 @@ def _train_fsdp2(config: str, folder: pathlib.Path) -> _Outcome:
     need("transformers")
     from torch.multiprocessing.spawn import start_processes
 
-    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
-        os.environ.setdefault(name, "lo")
     shards = config_value(config, "cluster", "shards")
     start_processes(_fsdp2_rank, (config, folder), shards)  # type: ignore[no-untyped-call]
     ranks = [json.loads(path.read_text()) for path in folder.glob("rank-*.json")]
@@ -184,6 +229,8 @@ def _compare(overrides: list[str], folder: pathlib.Path) -> bool:
         "teson plan": lambda: _Outcome(plan["step_s"], plan["peak_bytes_per_rank"]),
         "Tesón": lambda: _train_own(job, folder, on_gpus),
         "FSDP2 + torch.compile": lambda: _train_fsdp2(config, folder),
+        "Trainer, teson launch": lambda: _train_script(config, folder / "launch", True),
+        "Trainer, torchrun": lambda: _train_script(config, folder / "torchrun", False),
     }
     found, errors = {}, []
     for name, train in sides.items():
@@ -194,9 +241,12 @@ def _compare(overrides: list[str], folder: pathlib.Path) -> bool:
             errors.append(f"\n{name} failed: {str(error).strip()}")
             row = "failed | |"
         print(f"| {name} | {row} |", flush=True)
-    planned, own, peer = map(found.get, sides)
+    planned, own, peer, launched, torchrun = map(found.get, sides)
     if own and peer:
         print(f"\nTesón has {peer.step_s / own.step_s:.2f} times FSDP2's throughput.")
+    if launched and torchrun:
+        ratio = torchrun.step_s / launched.step_s
+        print(f"\nThe launched Trainer has {ratio:.2f} times its throughput under torchrun.")
     if own and planned:
         time_error, memory_error = (100 * (a / b - 1) for a, b in zip(planned, own))
         print(
@@ -208,6 +258,8 @@ def _compare(overrides: list[str], folder: pathlib.Path) -> bool:
 
 def main() -> None:
     """The arguments are overrides of the job, as key=value."""
+    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+        os.environ.setdefault(name, "lo")
     folder = tempfile.mkdtemp(prefix="teson-bench-")
     try:
         sys.exit(0 if _compare(sys.argv[1:], pathlib.Path(folder)) else 1)

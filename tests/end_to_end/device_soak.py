@@ -259,7 +259,8 @@ def bench(**env):
 
 def the_benchmark_compares_with_fsdp2_on_cpus(case):
     done, sides = bench()
-    assert (done.returncode, sides) == (0, ["teson plan", "Tesón", "FSDP2 + torch.compile"]), done
+    assert done.returncode == 0 and sides[3:] == ["Trainer, teson launch", "Trainer, torchrun"], done
+    assert sides[:3] == ["teson plan", "Tesón", "FSDP2 + torch.compile"], done
 
 
 def the_benchmark_reads_a_devices_peak_and_survives_its_peer(case):

@@ -65,7 +65,7 @@ check: build ## format, clang-tidy, headers alone, sanitizers: the long check be
 	@tools/check $(PRESET)
 
 check-cuda: programs ## checks our NCCL declarations, GPU operators and fused kernels against torch for CUDA, and trains on mock GPUs; needs no GPU, but 5 GB of disk
-	@cmake --build $(BUILD) -j $(JOBS) --target teson_gpu_graphs
+	@cmake --build $(BUILD) -j $(JOBS) --target teson_gpu_graphs example_own_model
 	@tools/check_cuda $(BUILD)
 
 format: ## formats all C++ in place

@@ -8,6 +8,7 @@ import subprocess
 import launching
 import on_compiler
 import on_device
+from doctor_test import doctor
 from harness import SOURCE, TESON, Skip, main
 from launching import sha_of
 from namespaces import Cluster
@@ -65,6 +66,7 @@ def offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python(case):
     kills = ["kill:replica=2,step=2", "kill:replica=0,step=5,phase=vote"]
     run = launch(case, "lost", [LOOP, "large", "unreplaced"], AUDITED, replicas=3, inject=kills)
     assert sha_of(run) and plain_result([LOOP]) in run.text(), run.text()
+    assert f"RESULT {sha_of(run)}" in run.text()
     command, kills = [LOOP, "many"], ["kill:replica=0,step=2,phase=vote"]
     run = launch(case, "back", command, WAITING + AUDITED, replicas=2, inject=kills, options=SHARDS)
     assert plain_result(command) in run.text() and "is back" in run.text(), run.text()
@@ -111,14 +113,6 @@ def optimizers(case):
     print(*re.findall(r"\d+ optimizers.*", run.text()))
 
 
-def sft_with_qlora(case):
-    one_hash_across_a_kill_and_a_resume(case, [SCRIPTS / "trainers.py", "qlora"])
-
-
-def dpo_with_lora_in_fp16(case):
-    one_hash_across_a_kill_and_a_resume(case, [SCRIPTS / "trainers.py", "dpo", "lora", "fp16"])
-
-
 def grpo(case):
     one_hash_across_a_kill_and_a_resume(case, [SCRIPTS / "trainers.py", "grpo"])
 
@@ -139,6 +133,23 @@ def llama_8b_keeps_its_peak_down_to_the_last_replica(case):
     assert sha_of(run) and len(run.summary()["failures"]) == 2, run.text()
 
 
+def one_rank(case, side, ranks, *command):
+    env = os.environ | environment(hollow=1) | launching.ENVIRONMENT | {"PYTHONPATH": str(PACKAGE)}
+    words = map(str, (PYTHON, SCRIPTS / "one_rank.py", side, ranks, *command))
+    return subprocess.check_output(list(words), env=env, cwd=case.folder, text=True)
+
+
+def llama_8b_on_eight_shards_beside_fsdp2(case):
+    peaks = {}
+    for side in ("teson", "fsdp2"):
+        text = one_rank(case, side, 8, SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp")
+        found = re.search(r"PEAK 5 (\S+).*\nCOUNTS (.*)", text)
+        peaks[side] = 1e9 * float(found[1])
+        print(f"{side}: {found[1]} GB, {found[2]}")
+    # The reserved gradient, checkpointed activations in fp32 instead of bf16, and the head in bf16.
+    assert peaks["teson"] < peaks["fsdp2"] + 4 * 8.03e9 / 8 + 2 * 4096 * (32 * 4096 + 128256)
+
+
 def a_job_that_does_not_fit_is_told_its_shards(case):
     for mib, problem, status in ((40_000, "no room for 32.1 GB", 2), (81_079, "out of memory", 1)):
         command, controls = [SCRIPTS / "llama_8b.py", "float32", 16], {"hollow": 1, "mib": mib}
@@ -154,6 +165,15 @@ def a_built_in_model_keeps_its_bits(case):
     kill = ["kill:replica=0,step=3"]
     run = case.train("four", sets=sets + on_device.mesh(2, 2), env=env, inject=kill)
     assert on_device.sha_of(run, failures=1) == on_device.sha_of(alone)
+
+
+def a_module_in_cpp_keeps_its_bits(case):
+    sets = [*on_device.SETS, *launching.PATIENT, "train.fused_kernels=false", "train.compute=fp32"]
+    sets += [f"model.module={TESON.absolute().with_name('example_own_model')}", "batch.lanes=2"]
+    for engine, share in (([], "update"), (["train.engine=graph"], "weights")):
+        jobs = {f"{share}-{n}": sets + engine + on_device.mesh(1, n, share) for n in (1, 2)}
+        runs = [case.train(name, sets=job, env=environment()) for name, job in jobs.items()]
+        assert on_device.sha_of(runs[0]) == on_device.sha_of(runs[1])
 
 
 def python_models_keep_their_bits(case):
@@ -190,15 +210,40 @@ def the_self_test_passes_but_for_the_fused_kernels(case):
     shutil.rmtree(re.search("logs are in '(.*)'", done.stderr)[1])
 
 
+def the_doctor_compiles_a_triton_kernel(case):
+    env = environment() | {"TESON_PYTHON": str(PYTHON), "TRITON_CACHE_DIR": f"{case.folder}/cache"}
+    assert re.search(
+        "triton +PROBLEM.*C compiler", doctor(case, case.folder, env=env | {"CC": "false"})
+    )
+    assert re.search(
+        r"triton +\S+ compiles a kernel", text := doctor(case, case.folder, env=env)
+    ), text
+
+
+def a_triton_kernel_leaves_no_weight_gathered(case):
+    launch(
+        case, "run", [SCRIPTS / "triton_weights.py"], ["cluster.prefetch_mb=0.01"], options=SHARDS
+    )
+
+
+def the_benchmarks_trainer_runs_launched_and_with_fsdp2(case):
+    env = environment(gpus=2) | launching.ENVIRONMENT | {"PYTHONPATH": str(PACKAGE)}
+    command = [PYTHON, SCRIPTS / "bench_trainer.py"]
+    subprocess.run(command, env=os.environ | env, cwd=case.folder, check=True)
+
+
 main(
+    the_benchmarks_trainer_runs_launched_and_with_fsdp2,
+    the_doctor_compiles_a_triton_kernel,
+    a_triton_kernel_leaves_no_weight_gathered,
+    llama_8b_on_eight_shards_beside_fsdp2,
+    a_module_in_cpp_keeps_its_bits,
     offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python,
     settings_are_the_scripts_but_no_kernel_is_chosen_by_timing,
     workers_that_share_a_gpu_say_so,
     atomics_are_named_and_survive_without_determinism,
     padded_and_packed_batches_get_flash_attention,
     optimizers,
-    sft_with_qlora,
-    dpo_with_lora_in_fp16,
     grpo,
     llama_8b_keeps_its_peak_down_to_the_last_replica,
     a_job_that_does_not_fit_is_told_its_shards,

@@ -259,7 +259,8 @@ def bench(**env):
 
 def the_benchmark_compares_with_fsdp2_on_cpus(case):
     done, sides = bench()
-    assert done.returncode == 0 and sides[3:] == ["Trainer, teson launch", "Trainer, torchrun"], done
+    assert done.returncode == 0, done
+    assert sides[3:] == ["Trainer, teson launch", "Trainer, torchrun"], done
     assert sides[:3] == ["teson plan", "Tesón", "FSDP2 + torch.compile"], done
 
 

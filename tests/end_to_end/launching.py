@@ -38,8 +38,7 @@ def start(
         "launch",
         "--run-dir",
         folder,
-        "--replicas",
-        replicas,
+        *(() if replicas is None else ("--replicas", replicas)),
     ]
     for value in (f"model.python={PYTHON}", *PATIENT, *sets):
         words += ["--set", value]

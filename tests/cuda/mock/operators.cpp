@@ -132,10 +132,25 @@ Stack flash_attention(const c10::FunctionSchema& schema, const Stack& in) {
   return out;
 }
 
+// cuDNN's has other arguments than the CPU's, and a workspace.
+Stack batch_norm(const std::string& name, Stack in) {
+  auto& dispatcher = c10::Dispatcher::singleton();
+  if (name.ends_with("backward")) {
+    in = {in[1], in[0], in[2], in[3], in[4],
+          in[5], in[6], true,  in[7], std::array{true, true, true}};
+    dispatcher.findSchemaOrThrow("aten::native_batch_norm_backward", "").callBoxed(&in);
+  } else {
+    dispatcher.findSchemaOrThrow("aten::native_batch_norm", "").callBoxed(&in);
+    in.emplace_back(in[0].toTensor().new_empty({0}, at::kByte));
+  }
+  return in;
+}
+
 Stack compute(const c10::OperatorHandle& op, Stack in) {
   const std::string& name = op.schema().name();
   if (name.starts_with("aten::_scaled_dot_product")) return attention(op.schema(), in);
   if (name.starts_with("aten::_flash_attention")) return flash_attention(op.schema(), in);
+  if (name.starts_with("aten::cudnn_batch_norm")) return batch_norm(name, in);
   // CUDA leaves this buffer empty.
   if (name == "aten::log_sigmoid_backward") in[2] = in[1].toTensor().abs().neg().exp();
   // CUDA's kernels take mixed dtypes here. For products, fp32 is faster on most CPUs.

@@ -1,4 +1,4 @@
-"""llama_8b.py DTYPE TOKENS: trains Llama 3 8B on hollow memory, and prints each step's peak."""
+"""llama_8b.py DTYPE TOKENS [fsdp]: trains Llama 3 8B on hollow memory, and measures each step."""
 
 import sys
 
@@ -16,6 +16,12 @@ class Peaks(hf.TrainerCallback):
     def on_step_end(self, arguments, state, control, **_):
         peaks = torch.cuda.max_memory_allocated(), torch.cuda.max_memory_reserved()
         print("PEAK", state.global_step, *(round(each / 1e9, 2) for each in peaks))
+        counts = stand_ins.counts()
+        print(f"COUNTS launches={counts[0]} syncs={counts[1]}")
+        counts[:] = [0] * len(counts)
+
+    def on_train_begin(self, *_, **__):
+        torch.cuda.reset_peak_memory_stats()
 
 
 config = hf.LlamaConfig(vocab_size=128256, intermediate_size=14336, num_key_value_heads=8)
@@ -23,7 +29,8 @@ with torch.device("cuda"):
     model = hf.AutoModelForCausalLM.from_config(config, dtype=getattr(torch, sys.argv[1]))
 model.activation_checkpointing_enable()
 options = dict(per_device_train_batch_size=1, save_strategy="no", disable_tqdm=True)
+options["fsdp"] = "fsdp" in sys.argv or None
 arguments = hf.TrainingArguments("out", bf16=True, max_steps=5, **options)
 ids = torch.arange(int(sys.argv[2]))
-data = [dict(input_ids=ids, labels=ids)] * 64
+data = [dict(input_ids=ids, labels=ids)] * 1024
 hf.Trainer(model, arguments, train_dataset=data, callbacks=[Peaks]).train()

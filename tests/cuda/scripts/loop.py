@@ -8,8 +8,10 @@ import stand_ins
 import torch
 
 import teson
+from teson.common import devices
 from teson.launch.step import gpu_memory
 
+devices.STAGED_BYTES = 10_000  # so that tensors take several chunks
 has = set(sys.argv[1:])
 if "settings" in has:
     os.environ["CUDA_VISIBLE_DEVICES"] = "0"
@@ -48,7 +50,9 @@ for step in job.steps(range(8)):
     model[1:].zero_grad()
     model[0].zero_grad(set_to_none=step % 2 == 0)
 
-weights = b"".join(each.detach().float().cpu().numpy().tobytes() for each in model.parameters())
+weights = b"".join(
+    each.detach().view(torch.uint8).cpu().numpy().tobytes() for each in model.parameters()
+)
 print("RESULT", hashlib.sha256(weights).hexdigest())
 print(
     f"SETTINGS rank={os.environ.get('TESON_WORKER_RANK')}",

@@ -1,6 +1,7 @@
 """Stand-ins for kernels outside torch, since the mock runs no cubin."""
 
 import ctypes
+import functools
 import os
 import sys
 import time
@@ -11,6 +12,7 @@ import torch
 from teson.launch.runtime import process
 
 
+@functools.cache
 def bitsandbytes():
     """Its own Python kernels take the place of those for CUDA."""
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
@@ -50,9 +52,14 @@ def autotuned():
 
 def no_replacement():
     """A replacement never gets past this."""
-    if not process.current.is_first_try:
+    if not getattr(process.current, "is_first_try", True):
         time.sleep(3600)
 
 
+def counts():
+    """mock::Counts."""
+    return (ctypes.c_int64 * 8).in_dll(ctypes.CDLL(None), "mock_cuda_counts")
+
+
 def sent_bytes():
-    return (ctypes.c_int64 * 8).in_dll(ctypes.CDLL(None), "mock_cuda_counts")[7]
+    return counts()[7]

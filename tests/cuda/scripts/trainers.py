@@ -1,5 +1,8 @@
 """trainers.py FEATURE...: an ordinary TRL training of a tiny Llama."""
 
+import copy
+import json
+import os
 import random
 import sys
 import tempfile
@@ -43,14 +46,28 @@ if "qlora" in has:
     model.save_pretrained(folder := tempfile.mkdtemp(dir="."))
     nf4 = hf.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
     model = model.from_pretrained(folder, quantization_config=nf4, device_map={"": 0})
-    options["optim"] = "paged_adamw_8bit"
+options |= dict(each.lstrip("-").split("=") for each in has if "=" in each)
+options |= dict(fsdp=bool(has & {"--fsdp", "job.yaml"}) or None, optim_target_modules=["mlp"])
+if "vllm" in has:
+    port, group_port = map(int, os.environ["STAND_IN_PORTS"].split())
+    options |= dict(use_vllm=True, vllm_mode="colocate" if "colocate" in has else "server")
+    options |= dict(vllm_server_base_url=f"http://127.0.0.1:{port}", vllm_group_port=group_port)
+    options |= dict(gradient_accumulation_steps=4, logging_steps=1, disable_dropout=True)
+    options |= dict(eval_strategy="steps", eval_steps=4, per_device_eval_batch_size=4)
+    more["eval_dataset"] = rows("prompt").take(4)
+    torch.backends.cuda.enable_cudnn_sdp(False)  # for plain `python`, since the mock has no cuDNN
+if "own" in has:
+    more["rollout_func"] = lambda *_: None
 if has & {"lora", "qlora"}:
     more["peft_config"] = peft.LoraConfig(r=64, lora_dropout=0.1, task_type="CAUSAL_LM")
 if "dpo" in has:
     data = rows("prompt", "chosen", "rejected")
+    more["ref_model"] = None if "peft_config" in more else copy.deepcopy(model)
     trainer = trl.DPOTrainer(model, args=trl.DPOConfig(**options), train_dataset=data, **more)
-elif "grpo" in has:
-    generate = model.to(torch.bfloat16).generate
+elif has & {"grpo", "rloo"}:
+    generate, name = model.generate, "GRPO" if "grpo" in has else "RLOO"
+    if not has & {"fp16", "qlora", "vllm"}:
+        model.to(torch.bfloat16)
 
     def generate_and_count(*arguments, **keywords):
         before, completions = stand_ins.sent_bytes(), generate(*arguments, **keywords)
@@ -58,10 +75,13 @@ elif "grpo" in has:
         return completions
 
     model.generate = generate_and_count
-    config = trl.GRPOConfig(**options, num_generations=2, max_completion_length=6)
+    config = getattr(trl, f"{name}Config")(**options, num_generations=2, max_completion_length=6)
     more["reward_funcs"] = lambda completions, **_: [float(len(each)) for each in completions]
-    trainer = trl.GRPOTrainer(model, args=config, train_dataset=rows("prompt"), **more)
+    trainer = getattr(trl, f"{name}Trainer")(
+        model, args=config, train_dataset=rows("prompt"), **more
+    )
 else:
     trainer = trl.SFTTrainer(model, trl.SFTConfig(**options), train_dataset=rows("text"), **more)
 trainer.train()
 assert trainer.model.device.type == "cuda"
+print("FIRST", json.dumps(trainer.state.log_history[0]))

@@ -19,6 +19,7 @@
 #include "teson/cluster/worker_program.h"
 #include "teson/data/installed_python.h"
 #include "teson/data/source_format.h"
+#include "teson/data/text_reader.h"
 #include "teson/job/config_keys.h"
 
 namespace teson::apps {
@@ -78,7 +79,8 @@ bool asks_for_sharding(const std::vector<std::string>& command) {
     if (!word.ends_with(".yaml") && !word.ends_with(".yml")) return false;
     const auto path = word.starts_with("--") ? word.substr(word.find('=') + 1) : word;
     std::string text = read_file(path).value_or("");
-    text.replace(0, text.starts_with("\xEF\xBB\xBF") ? 3 : 0, "\n");
+    text.replace(0, text.starts_with(data::byte_order_mark) ? data::byte_order_mark.size() : 0,
+                 "\n");
     return turns_on("deepspeed", text) || turns_on("fsdp", text) || turns_on("fsdp_version", text);
   });
 }

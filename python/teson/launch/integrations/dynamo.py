@@ -45,8 +45,18 @@ def adapt(is_sharded: bool) -> None:
             output.compiler_fn = backend
 
     if is_sharded:
+        _never_trace(ShardedTensor)
         DYNAMO.wrap("torch._dynamo.variables.builder:VariableBuilder.__call__")(_trace)
         DYNAMO.wrap("torch._dynamo.guards:GuardBuilder.TENSOR_MATCH")(_guard)
+
+
+def _never_trace(cls: type) -> None:
+    """Keeps Dynamo out of its methods and their callees, at no cost to other calls."""
+    frames = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for member in vars(cls).values():
+        if code := getattr(getattr(member, "__func__", member), "__code__", None):
+            frames.set_code_exec_strategy(code, skip)
 
 
 def _trace(original: Any, builder: Any, value: Any) -> Any:

@@ -225,7 +225,7 @@ class FlatGradients:
         without zeros, and so do not depend on the shards."""
         sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
         parameters, experts = list(torch.split(total[: self._offsets[-1]], sizes)), expert_weights()
-        for index in reversed(range(len(parameters) if experts else 0)):
+        for index in reversed(range(len(parameters))):
             if self._parameters[index] in experts and sizes[index]:
                 parameters[index : index + 1] = self._view(total, index).flatten(1)
         pieces: list[torch.Tensor] = []

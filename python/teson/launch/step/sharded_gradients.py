@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from teson.common.devices import tensor_at
-from teson.common.transfers import Transfers, buffer_for, tree_sum, zeros
+from teson.common.transfers import Transfers, tree_sum, zeros
 from teson.launch import Refusal
 from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.tensor.layouts import row_major
@@ -68,8 +68,8 @@ class ShardedGradients(FlatGradients):
         self._item, self._flat, self._window = item, item.gradient, window
         self._own: dict[int, torch.Tensor] = {}  # that have not been sent
         self._news: list[tuple[int, bool]] = []  # and whether it is Remote
-        self._new_elements = 0
         self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
+        self._new_elements = 0  # in `_news`
         self._left = set(range(len(self._parameters)))
         # The sums of slices of experts that are still to go to their owners.
         self._relayed: dict[int, torch.Tensor] = {}
@@ -144,11 +144,8 @@ class ShardedGradients(FlatGradients):
 
     def _add_whole(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
         """Adds up a parameter's gradients on its one owner."""
-        rank, parameter, (owner,) = (
-            self._group.rank,
-            self._parameters[index],
-            self._storage(index).owners,
-        )
+        rank, parameter = self._group.rank, self._parameters[index]
+        (owner,) = self._storage(index).owners
         own, count, device = self._own.pop(index, None), parameter.numel(), self._flat.device
         out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
         if self._group.size > 2 and holders:
@@ -161,8 +158,7 @@ class ShardedGradients(FlatGradients):
         elif out is not None:  # Between two workers it travels once, and in its own dtype.
             other = None
             if 1 - rank in holders:
-                other = buffer_for(parameter.nbytes, device).view(parameter.dtype)
-                transfers.receive(other, 1 - rank)
+                other = transfers.receive_like(count, out.view(parameter.dtype), 1 - rank)
             terms = (own, other) if rank == 0 else (other, own)
             lanes = [zeros(count, device) if each is None else each for each in terms]
             transfers.afterwards.append(partial(tree_sum, lanes[: self._item.ranks], out))

@@ -232,9 +232,9 @@ class ShardGroup:
 
     def _name(self, part: StorageRef) -> str:
         storage = self.storages[part.number]
-        owner = storage.owners[part.slice]
-        name = f"{owner} {storage.number} {part.slice} {storage.version} {storage.size}"
-        return " ".join((name, *map(str, part.cast))).replace("torch.", "")
+        dtypes = (str(dtype).removeprefix("torch.") for dtype in part.cast)
+        words = self._owner(part), storage.number, part.slice, storage.version, storage.size
+        return " ".join(map(str, (*words, *dtypes)))
 
     def _make_room(self, part: StorageRef, slices: dict[StorageRef, torch.Tensor]) -> torch.Tensor:
         """Returns where the whole part will be, and adds its slices."""

@@ -17,7 +17,7 @@ import functools
 import itertools
 import re
 import types
-from typing import Any, Callable, TypeVar
+from typing import Any, Callable
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -28,7 +28,6 @@ from .layouts import map_tensors, on_meta, result_like, row_major, tensors_in
 from .shard_group import Owner, ShardedStorage, ShardGroup, StorageRef, ranks_of
 from .sliced import runs_by_slice
 
-T = TypeVar("T")
 _aten = torch.ops.aten
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
@@ -40,23 +39,12 @@ WRITTEN_IN_ITEM = (
 _lent: dict[tuple[StorageRef, int], torch.Tensor] = {}
 
 
-def _never_traced(cls: type[T]) -> type[T]:
-    """Keeps Dynamo out of its methods and their callees, at no cost to other calls."""
-    frames = torch._C._dynamo.eval_frame
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
-    for member in vars(cls).values():
-        if code := getattr(getattr(member, "__func__", member), "__code__", None):
-            frames.set_code_exec_strategy(code, skip)
-    return cls
-
-
 class _Cast:
     def __init__(self, source: torch.dtype, target: torch.dtype) -> None:
         self.dtypes = source, target
         self.copy: torch.Tensor | None = None  # once it has been written to
 
 
-@_never_traced
 class ShardedTensor(torch.Tensor):
     backing: ShardedStorage
     _cast: _Cast | None

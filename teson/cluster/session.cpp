@@ -77,8 +77,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   journal->attach(*monitor);
   std::error_code code;  // The script may have changed since an earlier session sent it.
   std::filesystem::remove_all(folder.paths().dir / script_copy_folder, code);
-  // What a script's workers have agreed on: python/teson/launch/runtime/notes.py.
-  std::filesystem::remove_all(folder.paths().dir / "session_notes", code);
+  std::filesystem::remove_all(folder.paths().session_notes(), code);
   if (!job::has_begun(folder.paths()))
     std::filesystem::remove_all(folder.paths().dir / "notes", code);
   // No worker will read a finished run's checkpoint, so only this can find damage in it.

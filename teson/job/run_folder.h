@@ -30,6 +30,10 @@ struct RunPaths {
   std::filesystem::path worker_log(int replica) const;
   std::filesystem::path lighthouse_log() const { return logs() / "lighthouse.log"; }
   std::filesystem::path faults() const { return dir / "faults"; }
+  /// What a script did after each save: see python/teson/launch/step/witness.py.
+  std::filesystem::path witnesses() const { return dir / "witness"; }
+  /// What a script's workers have agreed on: see python/teson/launch/runtime/notes.py.
+  std::filesystem::path session_notes() const { return dir / "session_notes"; }
   std::filesystem::path secret() const { return dir / "secret"; }
   std::filesystem::path lighthouse_record() const { return dir / "lighthouse.record"; }
   /// A text file with the address at which host agents join the run. Only where it has several

@@ -268,11 +268,13 @@ Result<void> Audits::finish_rollback() {
   if (!clean_step_) return {};
   if (const auto kept = set_aside_after(run_.config, *clean_step_); !kept)
     return fail(kept.error().in("setting doubtful checkpoints aside"));
+  // The witness of a clean checkpoint records the step after it, which may be corrupt.
+  std::error_code code;
+  std::filesystem::remove_all(run_.paths.witnesses(), code);
   run_.workers.set_right();
   saved_before_ = std::min(saved_before_, newest_checkpoint_step(run_.config));
   clean_step_.reset();
   const auto marker = run_.paths.dir / rollback_marker;
-  std::error_code code;
   std::filesystem::remove(marker, code);
   if (code) return fail_errno(fmt::format("remove '{}'", marker.string()), code.value());
   return sync_folder(run_.paths.dir);

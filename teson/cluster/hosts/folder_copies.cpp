@@ -234,6 +234,8 @@ Result<void> FolderCopies::send(Machine& machine,
   const fs::path checkpoints = job::checkpoint_dir(config_);
   for (const fs::path& folder : {paths_.logs(), paths_.faults(), checkpoints})
     if (!is_url(folder)) TESON_TRY_VOID(far.make_folder(folder));
+  // A host that joins may have an earlier session's notes. Later calls may follow a rollback.
+  TESON_TRY_VOID(far.remove(machine.is_ready ? paths_.witnesses() : paths_.session_notes()));
   for (const fs::path& path : {paths_.config(), paths_.secret()})
     TESON_TRY_VOID(copy(own_, far, path));
   const fs::path settings = paths_.dir / data::tokenizer_config_file;

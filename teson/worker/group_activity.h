@@ -4,7 +4,9 @@
 #include <map>
 
 #include "teson/base/clock.h"
+#include "teson/net/loop.h"
 #include "teson/train/group.h"
+#include "teson/train/recovery/membership.h"
 
 namespace teson::worker {
 
@@ -34,6 +36,31 @@ class GroupActivity {
   const train::Group& group_;
   std::map<int, comm::Work> receives_;
   Duration heard_{};
+};
+
+/// Passes on the progress of a replica's other ranks, such as one whose abort of NCCL is slow.
+class ProgressRelay {
+ public:
+  ProgressRelay(net::Loop& loop, const train::Group& group, train::Membership& membership)
+      : loop_(loop), activity_(group), membership_(membership) {
+    loop_.run([this] { look({}); });
+  }
+  ~ProgressRelay() {
+    loop_.run([this] { timer_.cancel(); });
+  }
+
+ private:
+  void look(Duration before) {
+    if (membership_.take_unheard_progress()) activity_.tell_first_rank();
+    const Duration heard = activity_.heard();
+    if (heard > before) membership_.add_progress();
+    timer_ = loop_.after(std::chrono::milliseconds(200), [=, this] { look(heard); });
+  }
+
+  net::Loop& loop_;
+  GroupActivity activity_;
+  train::Membership& membership_;
+  net::Timer timer_;
 };
 
 }  // namespace teson::worker

@@ -29,6 +29,7 @@
 #include "teson/train/training_loop.h"
 #include "teson/worker/evaluator.h"
 #include "teson/worker/first_state.h"
+#include "teson/worker/group_activity.h"
 #include "teson/worker/rank_process.h"
 #include "teson/worker/replay_loop.h"
 #include "teson/worker/step_profiler.h"
@@ -165,6 +166,9 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine) {
   std::optional<StepProfiler> profiler;
   if (rank.order.profile) profiler.emplace(*rank.proc, rank.order);
   TESON_TRY_VOID(start(rank, make_engine));
+  std::optional<ProgressRelay> relay;
+  if (rank.replica->arrays().on_device())
+    relay.emplace(rank.proc->loop(), rank.links->group(), rank.links->membership());
   TESON_TRY(auto options,
             rank.trainer_options([&rank](std::uint64_t key) { flip_bit(*rank.replica, key); }));
   options.donor = rank.donor.get();

@@ -191,8 +191,10 @@ def errors_of_nccl_cost_an_epoch_or_a_replica(case):
 def a_slow_connection_or_abort_is_no_hang(case):
     expected = sha_of(train(case, mesh(1, 1)))
     # The slow rank is not the one that leads its replica. The error makes all abort and reconnect.
-    run = train(case, mesh(2, 2), faults=["slow:connect:1:1", "error:all_reduce:3:0"])
-    assert sha_of(run) == expected
+    # Each fault fires in the column that reaches it first, so the runs differ.
+    for call in (3, 3, 1, 1):
+        run = train(case, mesh(2, 2), faults=["slow:connect:1:1", f"error:all_reduce:{call}:0"])
+        assert sha_of(run) == expected
 
 
 def a_rank_whose_abort_hangs_is_replaced(case):

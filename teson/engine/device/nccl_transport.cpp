@@ -39,6 +39,7 @@ using train::connect_max;
 constexpr std::chrono::seconds connect_usual{20};
 // ncclCommAbort can hang beside another communicator (nccl#1013).
 constexpr std::chrono::seconds abort_max{20};
+constexpr auto abort_report_interval = std::chrono::milliseconds(100);
 // A wait yields for so long, and then sleeps as long between polls.
 constexpr std::chrono::microseconds poll_interval{200};
 
@@ -330,8 +331,9 @@ class NcclTransport final : public train::Transport {
   void abort() {
     if (std::ranges::none_of(links_, &NcclLink::comm)) return;
     std::promise<void> returned;
-    const std::jthread watchdog([aborted = returned.get_future()] {
-      if (aborted.wait_for(abort_max) == std::future_status::ready) return;
+    const std::jthread watchdog([this, aborted = returned.get_future()] {
+      for (const Instant end = now() + abort_max; now() < end; options_.on_progress())
+        if (aborted.wait_for(abort_report_interval) == std::future_status::ready) return;
       log_error("nccl", "ncclCommAbort did not return within {} s", abort_max.count());
       exit_at_once(1);
     });

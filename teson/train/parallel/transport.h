@@ -70,7 +70,7 @@ struct TransportOptions {
   std::function<bool(int peer)> talks_to = [](int) { return true; };
   /// Ranks on different hosts talk only if they have the same rail.
   int rail = 0;
-  /// Is called regularly while connecting.
+  /// Is called regularly while connecting or aborting, on any thread.
   std::function<void()> on_progress = [] {};
   /// Is told of a failure that the communicator has not seen, and of a peer that may be its cause.
   std::function<void(const Error&, int peer)> on_broken = [](const Error&, int) {};

@@ -1,5 +1,6 @@
 #include "teson/train/recovery/membership.h"
 
+#include <atomic>
 #include <chrono>
 #include <mutex>
 #include <utility>
@@ -67,8 +68,10 @@ class GroupMembership final : public Membership {
     if (client_) client_->set_phase(phase);
   }
   void add_progress() override {
-    if (client_) client_->add_progress();
+    if (client_) return client_->add_progress();
+    has_progressed_ = true;
   }
+  bool take_unheard_progress() override { return has_progressed_.exchange(false); }
   void report_peer_lost(std::int64_t epoch, std::uint64_t peer, const std::string& what) override {
     if (client_) return client_->report_peer_lost(epoch, peer, what);
     const std::lock_guard lock(mutex_);
@@ -104,6 +107,7 @@ class GroupMembership final : public Membership {
   const Group& group_;
   quorum::MemberClient* client_;
   bool is_fixed_;
+  std::atomic<bool> has_progressed_ = false;
   Mutex mutex_;
   Lost lost_;
 };

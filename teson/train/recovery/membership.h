@@ -57,6 +57,8 @@ class Membership {
   virtual Result<void> commit(std::int64_t /*epoch*/, const quorum::Outcome&) { return {}; }
   virtual void set_phase(quorum::Phase) {}
   virtual void add_progress() {}
+  /// Whether a rank that the lighthouse does not hear has made progress since the last call.
+  virtual bool take_unheard_progress() { return false; }
   virtual void report_peer_lost(std::int64_t /*epoch*/, std::uint64_t /*peer*/,
                                 const std::string& /*why*/) {}
   virtual void report_mismatch(std::int64_t /*epoch*/, std::int64_t /*step*/,

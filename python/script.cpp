@@ -1,6 +1,7 @@
 // A worker of `teson launch`: the calls that its runtime/native.py makes with ctypes. They come
 // from the script's thread, and any error ends the process, since a script that went on would
 // differ from the other workers.
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -92,7 +93,9 @@ struct PythonScript final : train::Script {
     if constexpr (!std::is_same_v<decltype(result), Result<void>>) return std::move(*result);
   }
 
-  worker::ScriptRank rank;
+  std::atomic<int> waits = 0;  ///< calls of teson_script_still_waiting
+  worker::ScriptRank rank{
+      nullptr, [this] { return worker::time_of_other_threads() + std::chrono::seconds(waits.load()); }};
   ScriptDevice device;
   const TesonScript* calls = nullptr;
   std::unique_ptr<train::ShardExchange> exchange;  ///< with several shards
@@ -248,6 +251,11 @@ TESON_EXPORT void teson_script_print(const std::uint64_t* place, bool is_error, 
   teson::job::PrintedLine line{.place = {}, .is_error = is_error, .text = text};
   if (place != nullptr) line.place = {place[0], place[1], place[2]};
   script().rank.print(line);
+}
+
+/// Counts as activity of a worker that waits for a server. Threads: any.
+TESON_EXPORT void teson_script_still_waiting() {
+  ++script().waits;
 }
 
 TESON_EXPORT void teson_script_validation_loss(double loss) {

@@ -44,7 +44,7 @@ def rollout(trainer: Any) -> Iterator[None]:
     global _is_in_rollout
     generation, done = trainer.vllm_generation, threading.Event()
     _is_in_rollout = current.runner().is_in_item and current.runner().workers.leads
-    threading.Thread(target=_stay_busy, args=(done,), daemon=True).start()
+    threading.Thread(target=_report_waiting, args=(done,), daemon=True).start()
     try:
         if generation.vllm_client.communicator is None:
             generation.vllm_client.init_communicator(device=trainer.accelerator.device)
@@ -56,13 +56,11 @@ def rollout(trainer: Any) -> Iterator[None]:
         done.set()
 
 
-def _stay_busy(done: threading.Event) -> None:
+def _report_waiting(done: threading.Event) -> None:
     """A worker that uses no CPU time for a minute counts as hung, and rollouts can take longer."""
     deadline = time.monotonic() + _ROLLOUT_SECONDS_MAX
-    while not done.wait(1) and time.monotonic() < deadline:
-        began = time.thread_time()
-        while time.thread_time() < began + 0.002:
-            pass
+    while process.current and not done.wait(1) and time.monotonic() < deadline:
+        process.current.library.teson_script_still_waiting()
 
 
 def _connect(connect: Any, client: Any, **keywords: Any) -> None:

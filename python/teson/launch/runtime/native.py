@@ -106,6 +106,7 @@ def declare(library: ctypes.CDLL) -> None:
         "lend": (None, c_pointer, c_size_t),
         "final": (None, c_pointer, c_size_t, c_size_t),
         "print": (None, POINTER(c_uint64), c_bool, c_char_p),
+        "still_waiting": (None,),
         "host_memory": (c_int64,),
         "validation_loss": (None, c_double),
     }.items():

@@ -23,7 +23,7 @@ module = getattr(modules, sys.argv[2])()
 state = module.state_dict()
 for tensor in state.values():
     tensor.zero_()
-assert teson.load(sys.argv[1], module) == 4
+assert teson.load(sys.argv[1], module) == int(sys.argv[3])
 print(json.dumps({name: state[name].tolist() for name in state}))
 """
 COMPARE = """
@@ -34,13 +34,16 @@ for file in sys.argv[1:]:
 """
 
 
-def load_and_resume(case, name, module):
+def load(case, folder, module, step):
+    return json.loads(run(case, PYTHON, "-c", LOAD, folder, module, str(step)).stdout)
+
+
+def load_and_resume(case, name, module, **options):
     needs_python()
     unpack_d91eebb(case)
-    loaded = run(case, PYTHON, "-c", LOAD, f"runs/{name}", module).stdout
     expected = (case.folder / "expected" / name / "loaded.json").read_text()
-    assert json.loads(loaded) == json.loads(expected)
-    return resume_d91eebb(case, name)
+    assert load(case, f"runs/{name}", module, 4) == json.loads(expected)
+    return resume_d91eebb(case, name, **options)
 
 
 def a_compiled_module_loads_and_resumes(case):
@@ -48,7 +51,14 @@ def a_compiled_module_loads_and_resumes(case):
 
 
 def a_module_that_hooks_shard_loads_and_resumes(case):
-    assert "route:  hooks" in load_and_resume(case, "hooks", "Classifier")
+    """The gradient of a bias before BatchNorm is rounding error, which Adam scales up. So that
+    bias, the running mean and the validation loss depend on the CPU, but nothing else does."""
+    assert "route:  hooks" in load_and_resume(case, "hooks", "Classifier", is_portable=False)
+    teson(case, "train", "hooks.toml", "--run-dir", "whole", "--steps", "8")
+    resumed, whole = (load(case, folder, "Classifier", 8) for folder in ("runs/hooks", "whole"))
+    for name in whole.keys() - {"layers.0.bias", "layers.1.running_mean"}:
+        pairs = zip(*(re.findall(r"[-\d.e]+", str(each[name])) for each in (resumed, whole)))
+        assert max(abs(float(a) - float(b)) for a, b in pairs) < 1e-4, name
 
 
 def a_lora_run_chats_exports_and_resumes(case):

@@ -116,7 +116,7 @@ def assert_chats_as_d91eebb(case, model, text):
     assert done.stdout == (case.folder / "expected" / text).read_text(), done.stdout
 
 
-def resume_d91eebb(case, name):
+def resume_d91eebb(case, name, is_portable=True):
     """Returns what the run has said."""
     folder, expected = case.folder / "runs" / name, case.folder / "expected" / name
     teson(case, "report", folder)
@@ -125,7 +125,7 @@ def resume_d91eebb(case, name):
     assert "resumed from step 4" in said and "preparing" not in said, said
     assert_same_steps(folder, expected)
     ours, theirs = (json.loads((f / "summary.json").read_text()) for f in (folder, expected))
-    assert abs(ours["val_loss"] - theirs["val_loss"]) < 1e-4, (ours, theirs)
+    assert not is_portable or abs(ours["val_loss"] - theirs["val_loss"]) < 1e-4, (ours, theirs)
     return said
 
 

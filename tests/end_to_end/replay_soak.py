@@ -242,8 +242,7 @@ def scripts_get_lanes_modules_and_items(case):
         command = [launching.SCRIPTS / f"{name}.py", out / ("" if name == "classifier" else "x")]
         sets = ["checkpoint.every=4", "checkpoint.keep=9"]
         run = launching.launch(case, name, command, options=["--shards", 2], sets=sets)
-        log = out / ("lines.jsonl" if name == "classifier" else "x.log")
-        log.unlink()
+        assert (out / ("lines.jsonl" if name == "classifier" else "x.log")).exists()
         before = contents(run.folder), contents(out)
         for step in steps:
             found = replay(case, run, step, env=launching.ENVIRONMENT)
@@ -254,7 +253,6 @@ def scripts_get_lanes_modules_and_items(case):
             assert sum(lane["gradient_norm"] for lane in found["lanes"]) >= found["gradient_norm"]
             assert found["modules"][0]["module"].startswith("model."), found
         assert_alike(found, replay(case, run, step, *MESH[:2], env=launching.ENVIRONMENT))
-        log.unlink()
         assert (contents(run.folder), contents(out)) == before
 
 

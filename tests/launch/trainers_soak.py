@@ -250,7 +250,7 @@ def hand_written_loop(case):
 
 
 def trainer_variants(case):
-    sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=8"]
+    sets = ["cluster.min_replicas=2"]
     for options in (
         ["stream", "lora", "stops_early"],
         ["workers"],
@@ -258,6 +258,8 @@ def trainer_variants(case):
         ["random", "stream"],
     ):
         name = "-".join(options)
+        # A replacement trains from the third step on, and the early stop comes after step 9.
+        kill = [f"kill:replica=0,step={7 if 'stops_early' in options else 8}"]
         run = launch(
             case, name, [CLASSIFIER, f"{name}-out", *options], replicas=2, sets=sets, inject=kill
         )

@@ -34,6 +34,16 @@ def guarded_code_runs_once_although_two_leaders_die(case):
     run_guarded(case, ["after"], 2, replicas=2, inject=kill, sets=sets)
 
 
+def a_death_in_a_guarded_block_leaves_no_half_file(case):
+    needs("torch")
+    (case.folder / "die").touch()
+    (case.folder / "older.txt").write_text("kept\n")
+    launch(case, "run", [SCRIPTS / "prepares.py"], replicas=2)
+    assert not (case.folder / "die").exists()
+    assert (case.folder / "data/rows.txt").read_text() == "first\nsecond\n"
+    assert (case.folder / "older.txt").read_text().startswith("kept\n")
+
+
 def guarded_blocks_are_told_apart(case):
     blocks = {
         "if m: print(x)": "LOGS",

@@ -48,6 +48,12 @@ folder = f"out/{time.time_ns()}"
 os.makedirs(folder)
 trainer = make([Diary()], output_dir=folder, save_total_limit=1, seed=1 + RANK)
 stored = trainer.accelerator.is_main_process
+if is_main():
+    wait_for_other_trainers()
+    die_at("before")
+    note("before")
+    torch.rand(3)
+dist.barrier()
 with accelerate.PartialState().main_process_first():
     if not os.path.exists("rows.txt"):
         with open("rows.txt", "w") as file:
@@ -55,13 +61,6 @@ with accelerate.PartialState().main_process_first():
                 print(number, file=file, flush=True)
                 time.sleep(0.01)
 assert len(pathlib.Path("rows.txt").read_text().split()) == 96
-# A death here ends the peers of the worker, so it follows the write that it could cut short.
-if is_main():
-    wait_for_other_trainers()
-    die_at("before")
-    note("before")
-    torch.rand(3)
-dist.barrier()
 if list(pathlib.Path(folder).glob("checkpoint-*")):
     trainer.train(resume_from_checkpoint=True)
 else:

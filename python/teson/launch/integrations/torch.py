@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency
 from teson.launch.main_process.guards import plain
-from teson.launch.runtime import process
+from teson.launch.runtime import process, undo_log
 from teson.launch.runtime.read_only import diverted
 
 from .ranks import adapt_distributed
@@ -40,12 +40,14 @@ def adapt(seed: int, is_sharded: bool) -> None:
         lambda assign, weight, value: weight is value or assign(weight, value)
     )
     journal_loaders(TORCH, "torch.utils.data:DataLoader", torch.utils.data.DataLoader)
-    TORCH.wrap("torch:save")(
-        lambda save, obj, f, *rest, **options: save(plain(obj), diverted(f), *rest, **options)
-    )
+    TORCH.wrap("torch:save")(_save)
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
+
+
+def _save(original: Any, obj: Any, f: Any, *others: Any, **keywords: Any) -> None:
+    original(plain(obj), undo_log.noted(diverted(f)), *others, **keywords)
 
 
 def journal_loaders(library: Dependency, path: str, cls: Any) -> None:

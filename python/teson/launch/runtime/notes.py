@@ -5,16 +5,15 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import json
-import os
 import pathlib
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import IO, Any, Callable, TypeVar
+from contextlib import contextmanager
+from typing import Any, Callable, TypeVar
 
 from teson.common.replacing import replacing
 
-from . import process
+from . import process, undo_log
 
 T = TypeVar("T")
 _POLL_SECONDS = 0.01  # A worker that only slept would count as hung.
@@ -49,30 +48,24 @@ def first(key: object) -> Iterator[bool]:
         return
     _running.append(mark)
     try:
-        with lock, _noting_deaths(lock):
-            yield True
+        with lock:
+            if undo_log.undo(lock):
+                _report_death()
+            with undo_log.recording(lock):
+                yield True
             mark.touch()
     finally:
         del _running[-1:]
 
 
-@contextmanager
-def _noting_deaths(lock: IO[str]) -> Iterator[None]:
-    """The lock's file is empty unless its last holder has died."""
+def _report_death() -> None:
     assert process.current is not None
-    if lock.seek(0, os.SEEK_END):
-        with process.current.output.aside():
-            print(
-                "teson: a worker died in a block that the main process runs first or alone. It "
-                "runs again, and may find files that are half written"
-            )
-    try:
-        with suppress(OSError):  # as in a replay, which writes nothing
-            lock.truncate(1)
-        yield
-    finally:
-        with suppress(OSError):
-            lock.truncate(0)
+    with process.current.output.aside():
+        print(
+            "teson: a worker died in a block that the main process runs first or alone. It runs "
+            "again without the files that it had created. Those of native code or of another "
+            "program may be half written"
+        )
 
 
 def release_waiting() -> None:
@@ -101,7 +94,7 @@ def _lock(result: pathlib.Path) -> Any:
     """Returns the locked file, or None as soon as `result` exists."""
     path = result.with_suffix(".lock")
     path.parent.mkdir(parents=True, exist_ok=True)
-    file, is_locked = path.open("a"), False
+    file, is_locked = path.open("a+b", buffering=0), False
     while not result.exists():
         if is_locked:
             return file

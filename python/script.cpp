@@ -95,7 +95,8 @@ struct PythonScript final : train::Script {
 
   std::atomic<int> waits = 0;  ///< calls of teson_script_still_waiting
   worker::ScriptRank rank{
-      nullptr, [this] { return worker::time_of_other_threads() + std::chrono::seconds(waits.load()); }};
+      nullptr,
+      [this] { return worker::time_of_other_threads() + std::chrono::seconds(waits.load()); }};
   ScriptDevice device;
   const TesonScript* calls = nullptr;
   std::unique_ptr<train::ShardExchange> exchange;  ///< with several shards

@@ -11,7 +11,7 @@ PACKAGE = ROOT / "python/teson"
 LAYERS = """program loss common replay moe storage actor torchrun models hf models.hooks
 models.export prepare launch launch.compat launch.runtime launch.tensor launch.state launch.data
 launch.step launch.job launch.current launch.main_process launch.integrations launch.preflight
-launch.command launch.worker""".split()
+launch.command launch.standby launch.worker""".split()
 NOT_FOR_LAUNCH = ("models", "hf", "prepare")
 FILES_MAX = 20
 PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$)[A-Za-z]\w*")  # not ours, nor a namedtuple's

@@ -18,6 +18,7 @@
 #include "teson/actor/internal/links.h"
 #include "teson/actor/internal/proc_life.h"
 #include "teson/actor/internal/proc_ticket.h"
+#include "teson/actor/internal/standbys.h"
 #include "teson/actor/internal/wire.h"
 #include "teson/actor/proc.h"
 #include "teson/base/clock.h"
@@ -61,11 +62,7 @@ class AgentActor final : public HostAgent {
   Result<std::int64_t> start(const HostProc& wanted) override {
     ProcTicket ticket = wanted.ticket;
     ticket.secret = secret_;
-    ChildSpec spec{.program = wanted.program,
-                   .arguments = wanted.arguments,
-                   .environment = wanted.environment,
-                   .log_file = wanted.log_file,
-                   .working_folder = wanted.working_folder};
+    ChildSpec spec = spec_of(wanted);
     spec.environment[proc_variable] =
         to_text({own_pid(), wanted.parent_death_signal ? SIGKILL : 0, ticket});
     TESON_TRY(std::shared_ptr<ProcLife> life,
@@ -88,8 +85,21 @@ class AgentActor final : public HostAgent {
     if (found != lives_.end()) (void)found->second->signal(number);
   }
 
+  void keep_standbys(const HostProc& wanted, std::uint64_t count) override {
+    standbys_.keep(spec_of(wanted), count);
+  }
+
  private:
   using Lives = std::map<std::uint64_t, std::shared_ptr<ProcLife>>;
+
+  ChildSpec spec_of(const HostProc& wanted) {
+    return {.program = wanted.program,
+            .arguments = wanted.arguments,
+            .environment = wanted.environment,
+            .log_file = wanted.log_file,
+            .working_folder = wanted.working_folder,
+            .standbys = &standbys_};
+  }
 
   /// Loop's thread.
   void ended(std::uint64_t proc, const ExitStatus& status, const std::string& cause) {
@@ -121,6 +131,7 @@ class AgentActor final : public HostAgent {
   const ActorRef<HostObserver> observer_;
   Mutex mutex_;
   Lives lives_;
+  Standbys standbys_;
 };
 
 }  // namespace detail

@@ -84,6 +84,9 @@ void ProcMesh::set_ranks_per_host(std::size_t ranks) {
 std::size_t ProcMesh::free_places() const {
   return state_->free_places();
 }
+void ProcMesh::keep_standbys(const StandbyOptions& options) {
+  state_->keep_standbys(options);
+}
 void ProcMesh::kill_left(std::size_t rank, std::size_t count) {
   state_->kill_left(rank, count);
 }

@@ -121,6 +121,11 @@ class ProcMesh : public Sliceable<ProcMesh, ProcView> {
   void set_ranks_per_host(std::size_t ranks);
   /// For such a mesh: how many more ranks fit on the hosts that are not avoided.
   std::size_t free_places() const;
+  /// Starts rank 0's command ahead of need on every host, unless enough such processes wait there.
+  /// A standby prepares itself, and sends a byte on its descriptor 3. To replace a rank, it then
+  /// gets one packet: its log file and each NAME=VALUE to set, separated by zero bytes, and perhaps
+  /// a new descriptor 3. After that it calls Proc::attach. They end with the System.
+  void keep_standbys(const StandbyOptions& options);
   /// Kills what `move` has left running in these ranks.
   void kill_left(std::size_t rank, std::size_t count = 1);
   /// Ends all: asks (Proc::wait returns), after stop_grace SIGTERM, after term_grace SIGKILL.

@@ -58,6 +58,13 @@ struct ProcOptions {
   std::string heartbeat_advice{};  ///< appended to the cause of a process that is ended as silent
 };
 
+/// See ProcMesh::keep_standbys.
+struct StandbyOptions {
+  std::size_t count = 1;  ///< on a host in use; a spare has one for each rank that it could take
+  std::string settings;   ///< the value of their variable TESON_STANDBY
+  std::filesystem::path log_file;
+};
+
 /// The end of one process of a mesh.
 struct ProcExit {
   std::size_t rank = 0;

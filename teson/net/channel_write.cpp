@@ -12,6 +12,7 @@
 #include <sys/socket.h>
 #include <sys/uio.h>
 
+#include "teson/net/attached_descriptor.h"
 #include "teson/net/channel_state.h"
 #include "teson/net/codec.h"
 
@@ -151,17 +152,9 @@ Result<std::size_t> ChannelState::write_some_locked() {
   msghdr message{};
   message.msg_iov = parts.data();
   message.msg_iovlen = count;
-  alignas(cmsghdr) char control[CMSG_SPACE(sizeof(int))] = {};
-  if (const auto& lent = queue_.front().lent.block(); lent && front_sent_ == 0) {
-    const int descriptor = lent->fd();
-    message.msg_control = control;
-    message.msg_controllen = sizeof(control);
-    cmsghdr* const rights = CMSG_FIRSTHDR(&message);
-    rights->cmsg_level = SOL_SOCKET;
-    rights->cmsg_type = SCM_RIGHTS;
-    rights->cmsg_len = CMSG_LEN(sizeof(int));
-    std::memcpy(CMSG_DATA(rights), &descriptor, sizeof(descriptor));
-  }
+  AttachedDescriptor attached;
+  if (const auto& lent = queue_.front().lent.block(); lent && front_sent_ == 0)
+    attached.attach(message, lent->fd());
   while (true) {
     const ssize_t sent = ::sendmsg(socket_.fd(), &message, MSG_NOSIGNAL | MSG_DONTWAIT);
     if (sent >= 0) return static_cast<std::size_t>(sent);

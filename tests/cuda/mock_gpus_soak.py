@@ -8,6 +8,7 @@ import subprocess
 import launching
 import on_compiler
 import on_device
+import standby_soak
 from doctor_test import doctor
 from harness import SOURCE, TESON, Skip, main
 from launching import sha_of
@@ -79,6 +80,16 @@ def settings_are_the_scripts_but_no_kernel_is_chosen_by_timing(case):
     settings = "tf32 deterministic=True warn_only=True benchmark=False flash=1"
     assert all(f"rank={n} gpu={n} {settings}" in logs(run) for n in (0, 1)), logs(run)
     assert "ignoring the script's change" in run.text() and "host memory" not in run.text()
+
+
+def a_standby_chooses_its_gpu_after_its_imports(case):
+    source = standby_soak.COMMAND[0].read_text()
+    source = source.replace("import teson", "from transformers import Trainer\nimport teson")
+    (case.folder / "train.py").write_text(source)
+    arguments = {"env": environment(), "replicas": 2, "sets": [f"model.python={PYTHON}", *WAITING]}
+    run, (standby,) = standby_soak.start_warm(case, 1, ["train.py"], **arguments)
+    assert standby_soak.kill_and_finish(case, run, 1) == sha_of(launch(case, "one", ["train.py"]))
+    assert f"WORKER {standby} 1 1" in logs(run) and "host memory" not in run.text(), logs(run)
 
 
 def workers_that_share_a_gpu_say_so(case):
@@ -240,6 +251,7 @@ main(
     a_module_in_cpp_keeps_its_bits,
     offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python,
     settings_are_the_scripts_but_no_kernel_is_chosen_by_timing,
+    a_standby_chooses_its_gpu_after_its_imports,
     workers_that_share_a_gpu_say_so,
     atomics_are_named_and_survive_without_determinism,
     padded_and_packed_batches_get_flash_attention,

@@ -13,6 +13,7 @@ from python_test import PACKAGE, PYTHON, needs_python
 
 SCRIPTS = SOURCE / "tests/launch/scripts"
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+ENVIRONMENT["TESON_STANDBY_SECONDS"] = "off"  # `workers` could not tell them apart.
 PATIENT = ["cluster.heartbeat_ms=1000", "cluster.grace_seconds=60"]
 TIMINGS = ("_runtime", "_per_second", "_time")
 

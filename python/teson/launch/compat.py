@@ -158,7 +158,7 @@ TORCH_GPU = Dependency(
     "torch",
     "2.13",
     {
-        "torch._C": "_set_cudnn_benchmark",
+        "torch._C": "_set_cudnn_benchmark _cuda_init=",
         "torch.cuda": "_device_count_nvml _device_count_amdsmi",
         "torch:UntypedStorage": "_swap_data_ptr_",
     },

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import gc
+import json
 import os
 import signal
 import sys
@@ -11,14 +13,14 @@ from typing import Any, Callable, NoReturn
 
 from teson.common.script_copy import current_script
 
-from . import NEVER_JOINED, Refusal, compat
+from . import NEVER_JOINED, Refusal, compat, standby
 from .command import run, run_launched_scripts_here
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .preflight import package_of
 from .runtime import process, read_only
-from .runtime.gpu_choice import show_one_gpu
+from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
 
 # With any of these, accelerate would start a process group of its own.
 _LAUNCHER_VARIABLES = (
@@ -54,27 +56,51 @@ def _follow_exit(worker: process.Process) -> None:
         exit_at_once(status)
 
 
+def _adapt(worker: process.Process) -> None:
+    settings = worker.settings
+    compat.PYTHON.check()
+    if settings["train.device"] == "cuda":
+        adapt_gpu_libraries()
+    adapt_libraries(settings["train.seed"], settings["cluster.shards"] > 1)
+    _follow_exit(worker)
+    rank_variables.install(package := package_of(_command(worker)))
+    run_launched_scripts_here(package)
+
+
+@functools.cache
+def _command(worker: process.Process) -> list[str]:
+    script, *arguments = worker.settings["script.command"]
+    return [current_script(script, worker.settings["run_dir"]), *arguments]
+
+
+def _stand_by(worker: process.Process) -> None:
+    """An error ends this process, and a replacement then starts cold."""
+    with no_gpu_yet(worker):
+        _adapt(worker)
+        standby.import_ahead(_command(worker), worker.library.teson_script_host_memory())
+    standby.wait_for_rank()
+    _command.cache_clear()
+
+
 def main() -> None:
     worker = process.current = process.Process(with_libtorch="--libtorch" in sys.argv[1:])
+    for name in _LAUNCHER_VARIABLES:
+        os.environ.pop(name, None)
+    if standby_settings := os.environ.pop("TESON_STANDBY", None):
+        worker.settings = json.loads(standby_settings)
+        _stand_by(worker)
+    worker.attach()
     # A worker leaves SIGTERM to the controller, but the script's children must not ignore it.
     signal.signal(signal.SIGTERM, lambda *_: None)
     signal.siginterrupt(signal.SIGTERM, False)
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
-    for name in _LAUNCHER_VARIABLES:
-        os.environ.pop(name, None)
     try:
-        compat.PYTHON.check()
         show_one_gpu(worker)
-        if worker.settings["train.device"] == "cuda":
-            adapt_gpu_libraries()
-        adapt_libraries(worker.settings["train.seed"], worker.settings["cluster.shards"] > 1)
-        _follow_exit(worker)
+        if not standby_settings:
+            _adapt(worker)
         if worker.replayed_step:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
-        command = worker.settings["script.command"]
-        command[0] = current_script(command[0], worker.settings["run_dir"])
-        rank_variables.install(package := package_of(command))
-        run_launched_scripts_here(package)
+        command = worker.settings["script.command"] = _command(worker)
         run(command)
         if os.getpid() == worker.pid:  # and not a child that the script has forked
             _finish()

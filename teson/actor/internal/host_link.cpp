@@ -30,6 +30,15 @@ class Observer final : public HostObserver {
   Runtime& runtime_;
 };
 
+HostProc for_agent(const ChildSpec& spec) {
+  return {.program = spec.program.string(),
+          .arguments = spec.arguments,
+          .environment = spec.environment,
+          .log_file = spec.log_file.string(),
+          .working_folder = spec.working_folder.string(),
+          .ticket = {}};
+}
+
 }  // namespace
 
 /// A process that a host agent has started.
@@ -153,19 +162,17 @@ Result<std::shared_ptr<ProcLife>> HostLink::start(std::uint64_t proc, const Chil
     if (gone_) return Failure(*gone_);
     lives_[proc] = life;
   }
-  TESON_TRY(const std::int64_t pid, agent()
-                                        .call<&HostAgent::start>(HostProc{
-                                            .proc = proc,
-                                            .program = spec.program.string(),
-                                            .arguments = spec.arguments,
-                                            .environment = spec.environment,
-                                            .log_file = spec.log_file.string(),
-                                            .working_folder = spec.working_folder.string(),
-                                            .ticket = ticket,
-                                            .parent_death_signal = options.parent_death_signal})
-                                        .wait());
+  HostProc wanted = for_agent(spec);
+  wanted.proc = proc;
+  wanted.ticket = ticket;
+  wanted.parent_death_signal = options.parent_death_signal;
+  TESON_TRY(const std::int64_t pid, agent().call<&HostAgent::start>(wanted).wait());
   life->set_pid(pid);
   return life;
+}
+
+void HostLink::keep_standbys(const ChildSpec& spec, std::size_t count) {
+  (void)agent().cast<&HostAgent::keep_standbys>(for_agent(spec), count);
 }
 
 void HostLink::signal(std::uint64_t proc, int number) {

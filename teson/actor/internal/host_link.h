@@ -58,6 +58,7 @@ class HostLink : public std::enable_shared_from_this<HostLink> {
   Result<std::shared_ptr<ProcLife>> start(std::uint64_t proc, const ChildSpec& spec,
                                           const ProcTicket& ticket, const ProcOptions& options);
   void signal(std::uint64_t proc, int number);
+  void keep_standbys(const ChildSpec& spec, std::size_t count);
   /// Loop's thread: what an agent has told.
   void ended(const HostProcEnd& end);
   void forget(std::uint64_t proc);

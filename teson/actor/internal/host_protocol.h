@@ -54,7 +54,9 @@ class HostAgent {
   virtual Result<std::int64_t> start(const HostProc& proc) = 0;
   /// Nothing if it has ended.
   virtual void signal(std::uint64_t proc, std::int32_t number) = 0;
-  using endpoints = Endpoints<&HostAgent::start, &HostAgent::signal>;
+  /// See Standbys::keep.
+  virtual void keep_standbys(const HostProc& proc, std::uint64_t count) = 0;
+  using endpoints = Endpoints<&HostAgent::start, &HostAgent::signal, &HostAgent::keep_standbys>;
   using arguments = std::tuple<ActorRef<HostObserver>>;
 };
 

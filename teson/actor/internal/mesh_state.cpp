@@ -95,6 +95,22 @@ std::size_t MeshState::free_places() const {
   return places;
 }
 
+void MeshState::keep_standbys(const StandbyOptions& wanted) {
+  if (!check_runs()) return;
+  ChildSpec spec = RemoteProc::spec(options_, {});
+  spec.environment["TESON_STANDBY"] = wanted.settings;
+  spec.log_file = wanted.log_file;
+  if (placement_.hosts.empty())
+    return runtime_.starter.run([&] { runtime_.standbys.keep(spec, wanted.count); });
+  Load taken = load();
+  for (const auto& host : runtime_.hosts.all()) {
+    const bool is_spare = placement_.keeps_room && taken[host.get()] == 0;
+    if (runtime_.hosts.takes_procs(*host))
+      host->keep_standbys(spec,
+                          is_spare ? room_.load() : std::min(wanted.count, taken[host.get()]));
+  }
+}
+
 Result<std::vector<std::shared_ptr<HostLink>>> MeshState::places_for(std::size_t first,
                                                                      std::size_t count,
                                                                      Where where) const {

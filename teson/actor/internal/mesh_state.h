@@ -68,6 +68,7 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   void vacate(std::size_t rank, std::size_t count);
   void set_room(std::size_t ranks) { room_ = ranks; }
   std::size_t free_places() const;
+  void keep_standbys(const StandbyOptions& wanted);
   /// Ends all processes; from then on nothing of the runtime is used.
   void stop();
 

@@ -5,6 +5,8 @@
 #include <fstream>
 #include <utility>
 
+#include "teson/actor/internal/standbys.h"
+
 namespace teson::actor::detail {
 
 namespace {
@@ -62,7 +64,8 @@ Result<std::unique_ptr<ChildLife>> ChildLife::start(net::Loop& loop, std::string
                                                     const ChildSpec& spec,
                                                     std::optional<int> socket) {
   auto life = std::unique_ptr<ChildLife>(new ChildLife(loop, std::move(host), spec.log_file));
-  TESON_TRY(life->child_, ChildProcess::start(spec, socket));
+  auto warm = spec.standbys != nullptr ? spec.standbys->take(spec, socket) : std::nullopt;
+  TESON_TRY(life->child_, warm ? std::move(*warm) : ChildProcess::start(spec, socket));
   life->pid_ = life->child_.pid();
   return life;
 }

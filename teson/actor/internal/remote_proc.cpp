@@ -39,15 +39,15 @@ RemoteProc::~RemoteProc() {
   TESON_CHECK(!channel_);
 }
 
-ChildSpec RemoteProc::spec() const {
+ChildSpec RemoteProc::spec(const ProcOptions& options, const ProcPlace& place) {
   ChildSpec spec;
   std::error_code none;
-  spec.program = options_.program.empty() ? std::filesystem::read_symlink("/proc/self/exe", none)
-                                          : options_.program;
-  spec.working_folder = options_.working_folder;
-  if (options_.arguments) spec.arguments = options_.arguments(place_);
-  if (options_.environment) spec.environment = options_.environment(place_);
-  if (options_.log_file) spec.log_file = options_.log_file(place_);
+  spec.program = options.program.empty() ? std::filesystem::read_symlink("/proc/self/exe", none)
+                                         : options.program;
+  spec.working_folder = options.working_folder;
+  if (options.arguments) spec.arguments = options.arguments(place);
+  if (options.environment) spec.environment = options.environment(place);
+  if (options.log_file) spec.log_file = options.log_file(place);
   return spec;
 }
 
@@ -59,7 +59,8 @@ Result<void> RemoteProc::start_child(Hooks hooks) {
   const Fd theirs(fds[1]);
   const ProcTicket ticket{
       .socket = ChildProcess::child_socket_fd, .secret = random_word(), .welcome = welcome_};
-  ChildSpec child = spec();
+  ChildSpec child = spec(options_, place_);
+  child.standbys = &runtime_.standbys;
   child.environment[proc_variable] =
       to_text({own_pid(), options_.parent_death_signal ? SIGKILL : 0, ticket});
   Result<std::unique_ptr<ProcLife>> life;
@@ -80,7 +81,7 @@ Result<void> RemoteProc::start_child(Hooks hooks) {
 Result<void> RemoteProc::start_on(const std::shared_ptr<HostLink>& host, Hooks hooks) {
   host_ = host;
   TESON_TRY(const ProcTicket ticket, runtime_.links.expect(shared_from_this(), welcome_));
-  auto life = host->start(id(), spec(), ticket, options_);
+  auto life = host->start(id(), spec(options_, place_), ticket, options_);
   if (!life) {
     runtime_.links.forget(id());
     return fail(std::move(life).error().in(fmt::format("host '{}'", host->name())));

@@ -39,6 +39,7 @@ class RemoteProc : public std::enable_shared_from_this<RemoteProc> {
   // One of these, once.
   /// Starts the process as a child of this one, with a socket of its own.
   Result<void> start_child(Hooks hooks);
+  static ChildSpec spec(const ProcOptions& options, const ProcPlace& place);
   /// Has a host agent start it; it then attaches over the network.
   Result<void> start_on(const std::shared_ptr<HostLink>& host, Hooks hooks);
   /// Waits for a process that an external launcher starts with guest_ticket().
@@ -89,7 +90,6 @@ class RemoteProc : public std::enable_shared_from_this<RemoteProc> {
   void release();
 
  private:
-  ChildSpec spec() const;
   /// Nothing before it is attached, or after release.
   std::shared_ptr<net::Channel> channel() const;
   void begin(std::shared_ptr<ProcLife> life, Hooks hooks);

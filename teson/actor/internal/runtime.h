@@ -10,6 +10,7 @@
 #include "teson/actor/internal/mesh_list.h"
 #include "teson/actor/internal/node.h"
 #include "teson/actor/internal/serial_thread.h"
+#include "teson/actor/internal/standbys.h"
 #include "teson/actor/system.h"
 #include "teson/base/thread.h"
 #include "teson/net/loop.h"
@@ -35,6 +36,7 @@ struct Runtime {
   /// Children are started here: the parent-death signal follows this thread, which lives as long as
   /// the System.
   SerialThread starter{"teson-spawn"};
+  Standbys standbys;  ///< children of `starter`
   SerialThread supervision{"teson-superv"};
   Node node;
   Links links{loop, owner_hello(options)};

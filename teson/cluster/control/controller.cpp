@@ -419,6 +419,7 @@ void Controller::on_committed(const job::StepReport& report) {
   run_.step = std::max(run_.step, step.step);
   run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
+  workers_.keep_standbys();
   parts_.stops.budget().committed(step.step, step.seconds, report.committed);
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))
     workers_.checkpoint_now();

@@ -3,10 +3,12 @@
 #include <cstdlib>
 #include <utility>
 
+#include "teson/base/parse_number.h"
 #include "teson/base/world.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
+#include "teson/job/model_kind.h"
 
 namespace teson::cluster {
 namespace {
@@ -16,6 +18,19 @@ namespace {
 constexpr const char* keep_memory =
     "glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=1099511627776";
 constexpr Duration stack_deadline = std::chrono::seconds(15);
+
+// Their imports would compete with a starting worker's, and a short run has no use for them.
+Result<std::optional<Duration>> standby_delay(const job::Config& config) {
+  const std::string given = variable("TESON_STANDBY_SECONDS");
+  if (given == "off" || !job::is_script(config) || config.script.torchrun ||
+      !config.cluster.fault_tolerance || World::current() != nullptr)
+    return std::nullopt;
+  if (given.empty()) return std::chrono::minutes(1);
+  if (const auto seconds = parse_number<std::uint32_t>(given))
+    return std::chrono::seconds(*seconds);
+  return fail(ErrorKind::invalid,
+              "TESON_STANDBY_SECONDS: expected a whole number or 'off', found '" + given + "'");
+}
 
 }  // namespace
 
@@ -27,6 +42,7 @@ Result<void> MeshWorkers::open_hosts(const std::set<std::string>& excluded, Host
 
 Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int replicas,
                                 std::size_t slots_max) {
+  TESON_TRY(standby_delay_, standby_delay(config_));
   const bool is_profiled = order_.profile.has_value();
   TESON_TRY(WorkerProgram worker, wanted_.container ? contained_worker_program(config_, is_profiled)
                                                     : worker_program(config_, is_profiled));
@@ -70,6 +86,15 @@ void MeshWorkers::set_nodes(std::size_t nodes) {
   is_elastic_ = true;
 }
 
+void MeshWorkers::keep_standbys() {
+  if (!standby_delay_ || !respawning_.empty()) return;
+  if (!standbys_due_) standbys_due_ = now() + *standby_delay_;
+  if (now() < *standbys_due_) return;
+  standbys_due_.reset();
+  mesh_->keep_standbys(
+      {shards_, job::python_settings(config_), folder_.paths().logs() / "standbys.log"});
+}
+
 void MeshWorkers::close() {
   if (mesh_) mesh_->stop();
   for (auto& [replica, thread] : respawning_)
@@ -89,6 +114,7 @@ StackSurvey::Calls MeshWorkers::ask_for_stacks() {
 
 // On a thread, so that a machine that does not answer holds up nothing else.
 void MeshWorkers::respawn(int replica, bool moves) {
+  standbys_due_.reset();
   respawning_[replica] = Thread("teson-start", [=, this] {
     const auto result =
         moves ? mesh_->move(rank(replica), shards_) : mesh_->replace(rank(replica), shards_);

@@ -34,6 +34,8 @@ class MeshWorkers final : public Workers {
   Result<void> spawn(std::optional<actor::HostMesh>& hosts, int replicas, std::size_t slots_max);
   /// For an elastic `teson torchrun`, before each spawn: its replica will have so many workers.
   void set_nodes(std::size_t nodes);
+  /// Called after each step. A script gets its standbys once it has trained undisturbed for a while.
+  void keep_standbys();
   /// Ends all workers, and waits for those that are being spawned.
   void close();
   StackSurvey::Calls ask_for_stacks();
@@ -95,6 +97,8 @@ class MeshWorkers final : public Workers {
   const OnRespawned on_respawned_;
   std::size_t shards_ = config_.cluster.workers_per_replica();
   bool is_elastic_ = false;
+  std::optional<Duration> standby_delay_;  ///< none: no standbys
+  std::optional<Instant> standbys_due_;
   std::map<int, Thread> respawning_;  ///< by replica
 
   // In the order of their making.

@@ -79,8 +79,10 @@ thread_local int thread_device = 0;
 thread_local Launch pushed;
 
 // As the driver does, it reads CUDA_VISIBLE_DEVICES once, and refuses to work after a fork.
+std::atomic<bool> is_initialized = false;
 const std::vector<int>& visible() {
   static const auto* const found = [] {
+    is_initialized = true;
     auto* gpus = new std::vector<int>;
     const char* const list = std::getenv("CUDA_VISIBLE_DEVICES");
     for (int gpu = 0; !list && gpu < installed(); ++gpu)
@@ -438,6 +440,9 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
 // The driver. It loads no cubin, so Tesón's fused kernels compile and then fall back.
 int cuInit(unsigned) {
   return status();
+}
+int cuDeviceGetCount(int* count) {
+  return is_initialized ? cudaGetDeviceCount(count) : cudaErrorInitializationError;
 }
 int cuDeviceGet(int* device, int number) {
   return *device = number, status();

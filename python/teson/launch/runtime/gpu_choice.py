@@ -6,6 +6,8 @@ import ctypes
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from teson.launch import compat
@@ -39,6 +41,35 @@ def show_one_gpu(worker: Process) -> None:
         texts = (ctypes.c_char_p * count)(*(name.encode() for name in names))
         os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
         _keep_choice(worker.pid)
+
+
+@contextmanager
+def no_gpu_yet(worker: Process) -> Iterator[None]:
+    """Surrounds a standby's imports. It exits if they start CUDA, which would settle its GPU."""
+    if worker.settings["train.device"] != "cuda":
+        show_one_gpu(worker)
+        yield
+        return
+    import torch
+
+    def give_up(*_: Any) -> None:
+        print("teson: no standby, since the imports may initialize the GPU", file=sys.stderr)
+        os._exit(1)
+
+    if not torch.version.cuda:
+        give_up()
+    first = (os.environ.get("CUDA_VISIBLE_DEVICES") or "0").split(",")[0]
+    meanwhile = {"CUDA_VISIBLE_DEVICES": first, "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
+    before = {name: os.environ[name] for name in meanwhile if name in os.environ}
+    os.environ.update(meanwhile)
+    with compat.TORCH_GPU.wrapping("torch._C:_cuda_init", give_up):
+        yield
+    # This fails unless the driver has been initialized.
+    if ctypes.CDLL("libcuda.so.1").cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0:
+        give_up()
+    for name in meanwhile:
+        os.environ.pop(name, None)
+    os.environ.update(before)
 
 
 def _keep_choice(pid: int) -> None:

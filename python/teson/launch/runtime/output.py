@@ -21,8 +21,8 @@ _HELD_MAX = 1000
 
 
 class Output:
-    def __init__(self, library: ctypes.CDLL, speaks: bool) -> None:
-        self._library, self._speaks = library, speaks
+    def __init__(self, library: ctypes.CDLL) -> None:
+        self._library, self._speaks = library, False
         self._process = os.getpid()
         self._place = [0, 0, 0]  # job::PrintedLine::Place
         self._held: collections.deque[tuple[list[int], bool, bytes]]

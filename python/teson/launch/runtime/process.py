@@ -33,30 +33,38 @@ _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopI
 
 
 class Process:
-    """The connection to the controller. Its constructor waits for the run's settings."""
+    """The connection to the controller."""
 
     def __init__(self, with_libtorch: bool) -> None:
-        self.library, refusal = open_library(with_libtorch)
+        self.library, self._refusal = open_library(with_libtorch)
         serve_stacks(self.library)
         native.declare(self.library)
-        replica, shard, others_train = ctypes.c_int(), ctypes.c_int(), ctypes.c_bool()
-        settings = self.library.teson_script_attach(replica, shard, others_train)
-        self.shard = shard.value
-        self.settings: dict[str, Any] = json.loads(settings)
-        self.replayed_step = replayed_step(self.settings)
-        self.is_first_try = not others_train.value  # nobody has got further in this session
+        self.settings: dict[str, Any] = {}
+        self.shard = 0
+        self.replayed_step: int | None = None
+        self.is_first_try = False  # nobody has got further in this session
+        self.is_first_worker = False
         self.is_following = False  # it repeats what the leader has got through
         self.memory_advice = ""
-        self.may_not_fit = self.is_first_try  # no step has run beside the optimizer's state yet
-        self.is_first_worker = self.is_first_try and replica.value == self.shard == 0
-        self.output = Output(self.library, speaks=self.is_first_worker)
+        self.may_not_fit = False  # no step has run beside the optimizer's state yet
+        self.output = Output(self.library)
         self.started = time.time()
         self.leader_listeners: list[Callable[[bool], None]] = []  # told whether this one leads
         self.end_listeners: set[Callable[[], None]] = set()  # called when all have ended the script
         self.pid = os.getpid()
         self.end_startup = collect_garbage_rarely()
-        if refusal:
-            self.fail(Refusal(str(refusal).partition(", or set train.route")[0]))
+
+    def attach(self) -> None:
+        """Waits for the run's settings and this worker's place in it."""
+        replica, shard, others_train = ctypes.c_int(), ctypes.c_int(), ctypes.c_bool()
+        self.settings = json.loads(self.library.teson_script_attach(replica, shard, others_train))
+        self.shard, self.started = shard.value, time.time()
+        self.replayed_step = replayed_step(self.settings)
+        self.may_not_fit = self.is_first_try = not others_train.value
+        self.is_first_worker = self.is_first_try and replica.value == self.shard == 0
+        self.output.move_on(0, 0, leads=self.is_first_worker)
+        if self._refusal:
+            self.fail(Refusal(str(self._refusal).partition(", or set train.route")[0]))
 
     def fail(self, error: BaseException) -> NoReturn:
         """Ends the process. Unless a restart might help, that also ends the run."""

@@ -1,0 +1,88 @@
+"""A *standby* is a process that has done the script's imports before a worker needs replacing.
+
+It is no fork, so it shares no threads and no random state. Its side of the protocol is described at
+ProcMesh::keep_standbys.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import os
+import pathlib
+import re
+import socket
+import sys
+from collections.abc import Iterator
+
+from .preflight import entry_point
+from .runtime.call_site import is_user_file
+
+_LINK = 3  # ChildProcess::child_socket_fd
+_ORDER_BYTES_MAX = 1 << 20
+_FREE_BYTES_MIN = 4 << 30
+_SETTING = re.compile(r"os\.environ(\['\w+'\] = '[^']*'|\.setdefault\('\w+', '[^']*'\))")
+
+
+def import_ahead(command: list[str], memory: int) -> None:
+    """Imports what `command` would import first. `memory` is what the host's workers may use."""
+    os.set_inheritable(_LINK, False)
+    _expect_room(memory)
+    sys.argv = list(command)
+    if os.path.isfile(command[0]):
+        sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
+        names: dict[str, object] = {}
+        for statement in leading_imports(pathlib.Path(command[0]).read_bytes()):
+            exec(statement, names)
+            _expect_room(memory)
+    elif command[0] != "-m":
+        entry_point(command[0]).load()
+
+
+def leading_imports(source: bytes) -> Iterator[str]:
+    """Yields a script's first statements, while they import libraries or set variables for them.
+    Anything else might have effects, or change what a later import does."""
+    module = ast.parse(source)
+    for node in module.body[ast.get_docstring(module) is not None :]:
+        if isinstance(node, ast.Import):
+            is_safe = all(_is_library(each.name) for each in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            is_safe = not node.level and _is_library(str(node.module))
+        else:
+            is_safe = bool(_SETTING.fullmatch(ast.unparse(node)))
+        if not is_safe:
+            return
+        yield ast.unparse(node)
+
+
+def wait_for_rank() -> None:
+    """Returns with the log, variables and socket of a worker that has just been started."""
+    with socket.socket(fileno=_LINK) as link:
+        link.setblocking(True)
+        link.send(b"\1")
+        print(f"teson: standby {os.getpid()} is ready", file=sys.__stderr__)
+        order, sockets, *_ = socket.recv_fds(link, _ORDER_BYTES_MAX, 1)
+        if not order:
+            sys.exit()
+        if sockets:
+            os.dup2(sockets[0], link.detach())
+            os.close(sockets[0])
+    log, *variables = order.split(b"\0")
+    os.environb.update(each.partition(b"=")[::2] for each in variables)
+    with open(log, "ab") as file:
+        for descriptor in (1, 2):
+            os.dup2(file.fileno(), descriptor)
+
+
+def _is_library(name: str) -> bool:
+    spec = importlib.util.find_spec(name.partition(".")[0])
+    if spec is None or spec.origin is None:
+        return False
+    return spec.name == "teson" or not spec.has_location or not is_user_file(spec.origin)
+
+
+def _expect_room(memory: int) -> None:
+    sizes = dict(re.findall(r"(\w+): +(\d+) kB", pathlib.Path("/proc/meminfo").read_text()))
+    used = (int(sizes["MemTotal"]) - int(sizes["MemAvailable"])) << 10
+    if memory - used < max(memory // 4, _FREE_BYTES_MIN):
+        sys.exit("teson: no standby, since the host has too little free memory")

@@ -144,7 +144,8 @@ TORCH_SHARDED = Dependency(
     "2.8 to 2.13",
     {
         "torch:Tensor": "_make_wrapper_subclass _backward_hooks _post_accumulate_grad_hooks",
-        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr",
+        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr _storage_Use_Count",
+        "torch:UntypedStorage": "_cdata",
         "torch._C:_dynamo.eval_frame": "set_code_exec_strategy _FrameAction _FrameExecStrategy",
         "torch._C._autograd": "_top_saved_tensors_default_hooks",
         "torch._ops:OpOverload": "self._schema self._op_dk",

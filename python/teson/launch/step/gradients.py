@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Callable
@@ -25,7 +25,7 @@ Convert = Callable[[torch.Tensor, torch.dtype], torch.Tensor]
 _NORM_ELEMENTS = 1 << 20
 _STORED_ELEMENTS = 1 << 18  # Smaller gradients wait for others, and are stored with them.
 _ALIGNMENT = 16  # train::flat_alignment
-_GPU_ALIGNMENT = 128  # that of torch's allocator, since kernels choose their algorithms by it
+GPU_ALIGNMENT = 128  # that of torch's allocator, since kernels choose their algorithms by it
 SENT = (
     "an item reads or changes a .grad after it has been reduced and freed, as by a second "
     "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
@@ -57,6 +57,20 @@ def exact_norm(gradient: torch.Tensor) -> float:
     return float(torch.linalg.vector_norm(gradient.detach(), dtype=torch.float64))
 
 
+def _norms_of_pieces(vectors: list[torch.Tensor]) -> Sequence[torch.Tensor]:
+    pieces: list[torch.Tensor] = []
+    for each in vectors:
+        pieces += torch.split(each, _NORM_ELEMENTS) if len(each) > _NORM_ELEMENTS else [each]
+    return torch._foreach_norm(pieces) if pieces else ()
+
+
+def _on_first_owner(sliced: Any) -> list[torch.Tensor]:
+    """Returns its elements there, and nothing elsewhere. All shards call it."""
+    group, first = sliced.backing.group, sliced.backing.owners[0]
+    found = group.fetch([sliced.part] if group.rank == first else ())
+    return [data.view(sliced.dtype) for data in found.values()]
+
+
 def _is_row_major(tensor: torch.Tensor, device: torch.device) -> bool:
     strides = row_major(tensor.shape, tensor.dtype).stride()
     return (tensor.device, tensor.stride()) == (device, strides)
@@ -83,7 +97,7 @@ class FlatGradients:
                 )
         self._shapes = [self._shape_here(each) for each in self._parameters]
         counts = (each.numel() for each in self._shapes)
-        unit = _GPU_ALIGNMENT if self._parameters[0].is_cuda else _ALIGNMENT
+        unit = GPU_ALIGNMENT if self._parameters[0].is_cuda else _ALIGNMENT
         self._offsets = list(itertools.accumulate((n + -n % unit for n in counts), initial=0))
         self.elements = max(self._offsets[-1], _ALIGNMENT)
 
@@ -224,13 +238,17 @@ class FlatGradients:
         """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and
         without zeros, and so do not depend on the shards."""
         sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
-        parameters, experts = list(torch.split(total[: self._offsets[-1]], sizes)), expert_weights()
-        for index in reversed(range(len(parameters))):
-            if self._parameters[index] in experts and sizes[index]:
-                parameters[index : index + 1] = self._view(total, index).flatten(1)
         pieces: list[torch.Tensor] = []
-        for each in parameters:
-            pieces += torch.split(each, _NORM_ELEMENTS) if each.numel() > _NORM_ELEMENTS else [each]
-        pieces = [each for each in pieces if each.numel()]
-        norms = torch.stack(torch._foreach_norm(pieces)).tolist() if pieces else []
+        found: list[torch.Tensor] = []
+        experts = expert_weights()
+        for index, own in enumerate(torch.split(total[: self._offsets[-1]], sizes)):
+            parameter = self._parameters[index]
+            if parameter in experts:
+                pieces += self._view(total, index).flatten(1) if sizes[index] else ()
+            elif isinstance(owner_of(parameter), tuple):  # Its pieces straddle its slices.
+                found += _norms_of_pieces(_on_first_owner(self._summed(total, index, None)))
+            elif sizes[index]:
+                pieces.append(own)
+        found += _norms_of_pieces(pieces)
+        norms = torch.stack(found).tolist() if found else []
         return sorted(filter(None, self._of_all_shards([each * each for each in norms])), key=repr)

@@ -11,6 +11,7 @@ import torch
 from teson.launch.runtime import randomness
 from teson.launch.state.registry import StateRegistry, tensor_digests
 from teson.launch.state.values import ValueReader, digest
+from teson.launch.tensor.sharded_tensor import owner_of
 
 from .loop_scope import LoopScope
 from .position import LoopFrame, LoopPosition, took_another_path
@@ -59,6 +60,9 @@ class ScriptState:
                 raise ValueError("a later release of Tesón has saved this state; use that release")
             self._saved = saved
             saved.has_other_owners |= saved.skeleton.get("expert_parallel", 1) != self._degree()
+            if "slices_matrices" not in saved.skeleton:
+                owners = map(owner_of, self._registry.tensors())
+                saved.has_other_owners |= any(isinstance(each, tuple) for each in owners)
             self.position.target = [
                 LoopFrame(**each) for each in saved.load(saved.skeleton["frames"])
             ]
@@ -168,6 +172,7 @@ class ScriptState:
             "rounds": self._rounds,
             "broadcasts": self._broadcasts,
             "expert_parallel": self._degree(),
+            "slices_matrices": True,
             "value": digest(self._value),
             "random": randomness.get_state(),
             "kept": kept,

@@ -22,6 +22,13 @@ from .gradients import SENT, Convert, FlatGradients, SentGradient
 from .rounds import Item
 
 
+def _may_overwrite(gradient: torch.Tensor) -> bool:
+    """Whether it is in fp32, and nothing else uses its memory."""
+    storage = gradient.untyped_storage()  # which counts as a user too
+    is_alone: bool = torch._C._storage_Use_Count(storage._cdata) == 2
+    return is_alone and gradient.dtype == torch.float32 and storage.nbytes() == gradient.nbytes
+
+
 class ShardedGradients(FlatGradients):
     """The flat buffer has this worker's parameters only. A gradient stays with the worker that has
     computed it until each of the others has its own, or has finished its item without one."""
@@ -34,6 +41,7 @@ class ShardedGradients(FlatGradients):
         dispatcher: ShardedDispatcher,
     ) -> None:
         self._group, self._dispatcher = group, dispatcher
+        self._experts = dispatcher.sliced_weights()
         super().__init__(names, overlaps)
 
     def _shape_here(self, parameter: Any) -> torch.Size:
@@ -102,6 +110,7 @@ class ShardedGradients(FlatGradients):
         self._news.append((index, isinstance(gradient, RemoteGradient)))
         if not isinstance(gradient, RemoteGradient):
             gradient = full_tensor(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
+            gradient = gradient.data  # It holds no other tensor alive.
         self._own[index] = gradient
         self._new_elements += gradient.numel()
 
@@ -139,35 +148,39 @@ class ShardedGradients(FlatGradients):
             if busy <= self._holders.get(index, {}).keys() and (busy or room > 0):
                 room -= self._parameters[index].numel() * (index in self._holders)
                 self._left.remove(index)
-                add = self._add_whole if len(self._storage(index).owners) == 1 else self._add_slices
+                is_experts = self._parameters[index] in self._experts
+                add = self._add_experts if is_experts else self._add_dense
                 add(index, self._holders.pop(index, {}), transfers)
 
-    def _add_whole(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
-        """Adds up a parameter's gradients on its one owner."""
+    def _add_dense(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+        """Adds up a parameter's gradients on its owner, or each slice's on that slice's."""
         rank, parameter = self._group.rank, self._parameters[index]
-        (owner,) = self._storage(index).owners
-        own, count, device = self._own.pop(index, None), parameter.numel(), self._flat.device
-        out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
-        if self._group.size > 2 and holders:
-            term = self._flat.new_empty(count) if out is None else out
-            # A worker without an item adds -0.0, which changes no bit.
-            nothing = 0.0 if rank < self._item.ranks else -0.0
-            transfers.reduce(term.fill_(nothing) if own is None else term.copy_(own), owner)
-        elif out is not None and not holders:
-            out.zero_()
-        elif out is not None:  # Between two workers it travels once, and in its own dtype.
-            other = None
-            if 1 - rank in holders:
-                other = transfers.receive_like(count, out.view(parameter.dtype), 1 - rank)
-            terms = (own, other) if rank == 0 else (other, own)
-            lanes = [zeros(count, device) if each is None else each for each in terms]
-            transfers.afterwards.append(partial(tree_sum, lanes[: self._item.ranks], out))
-        elif own is not None:
-            transfers.send(own, owner)
-        if out is not None:
+        owners, whole = self._storage(index).owners, self._own.pop(index, None)
+        count, device = parameter.numel() // len(owners), self._flat.device
+        is_spare = whole is not None and _may_overwrite(whole)
+        slices = [whole] * len(owners) if whole is None or len(owners) == 1 else whole.split(count)
+        for owner, own in zip(owners, slices):
+            out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
+            if self._group.size > 2 and holders:
+                term = out if out is not None else own if is_spare else self._flat.new_empty(count)
+                # A worker without an item adds -0.0, which changes no bit.
+                nothing = 0.0 if rank < self._item.ranks else -0.0
+                transfers.reduce(term.fill_(nothing) if own is None else term.copy_(own), owner)
+            elif out is not None and not holders:
+                out.zero_()
+            elif out is not None:  # Between two workers it travels once, and in its own dtype.
+                other = None
+                if 1 - rank in holders:
+                    other = transfers.receive_like(count, out.view(parameter.dtype), 1 - rank)
+                terms = (own, other) if rank == 0 else (other, own)
+                lanes = [zeros(count, device) if each is None else each for each in terms]
+                transfers.afterwards.append(partial(tree_sum, lanes[: self._item.ranks], out))
+            elif own is not None:
+                transfers.send(own, owner)
+        if rank in owners:
             transfers.afterwards.append(partial(self._finish, index))
 
-    def _add_slices(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+    def _add_experts(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
         """Each worker of a group adds up its slice of the group's gradients of experts."""
         rank, parameter, group = self._group.rank, self._parameters[index], self._dispatcher.group
         count, computed = (

@@ -1,4 +1,4 @@
-"""Shards a script's parameters: each gets one owner among the workers of its replica."""
+"""Shards a script's parameters: each gets an owner among the workers of its replica."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers, f
 from teson.moe import experts
 
 from . import gpu_memory
+from .gradients import GPU_ALIGNMENT
 from .rounds import Item, RoundKind
 from .sharded_gradients import ShardedGradients
 
 # Smaller parameters stay whole until their module is kept, since it may never be.
 EARLY_BYTES_MIN = 256 << 10
+SLICED_ELEMENTS_MIN = 1 << 20
 _MOVED_ELEMENTS_MAX = 8 << 20
 _IMBALANCE_MAX = 1.25
 
@@ -86,31 +88,37 @@ class ParameterSharding:
                 )
         names = {p.backing: name for name, p in parameters.items() if isinstance(p, ShardedTensor)}
         total = sum(storage.elements for storage in names)
-        sliced = {storage for storage in names if len(storage.owners) > 1}
-        for layer in layers if self.dispatcher.degree > 1 else ():
+        degree = self.dispatcher.degree
+        sliced = {storage for storage in names if len(storage.owners) == degree > 1}
+        for layer in layers if degree > 1 else ():
             self.dispatcher.add(layer)
             sliced |= {each.backing for each in experts.weights_of(layer) if each.is_contiguous()}
         if all(storage.placed_among >= total for storage in names):  # a part of a larger module
             return
         loads = [0] * self.group.size
+        sharded = (each for each in parameters.values() if isinstance(each, ShardedTensor))
+        slices = {each.backing: _slices_of(each, total, len(loads)) for each in sharded}
         owners: dict[ShardedStorage, Owner] = {}
-        for storage in sorted(
-            names, key=lambda storage: (storage not in sliced, -storage.elements)
-        ):
-            # Slice i stays among the workers that compute it, which are `slices` apart.
-            slices = self.dispatcher.degree if storage in sliced else 1
-            ranks = [
-                min(range(i, len(loads), slices), key=loads.__getitem__) for i in range(slices)
-            ]
-            owners[storage], storage.placed_among = tuple(ranks) if slices > 1 else ranks[0], total
+        for storage in sorted(names, key=lambda each: (each not in sliced, -each.elements)):
+            ranks: Sequence[int]
+            if storage in sliced:  # Slice i stays among the workers that compute it.
+                ranks = [
+                    min(range(i, len(loads), degree), key=loads.__getitem__) for i in range(degree)
+                ]
+            else:  # Neighbours mostly share a node.
+                count = slices[storage]
+                blocks = (range(first, first + count) for first in range(0, len(loads), count))
+                ranks = min(blocks, key=lambda block: max(loads[rank] for rank in block))
+            owners[storage] = tuple(ranks) if len(ranks) > 1 else ranks[0]
+            storage.placed_among = total
             for rank in ranks:
-                loads[rank] += storage.elements // slices
+                loads[rank] += storage.elements // len(ranks)
         self._move(
             {storage: owners[storage] for storage in names if owners[storage] != storage.owner}
         )
         self._model_elements = max(self._model_elements, total)
         if len(names) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * total:
-            largest = max(names, key=lambda storage: storage.elements)
+            largest = max(names, key=lambda storage: storage.elements // len(storage.owners))
             print(
                 f"warning: whole parameters cannot be balanced over {len(loads)} shards: one holds "
                 f"{max(loads) * len(loads) / total:.1f} times its share. {names[largest]} "
@@ -201,6 +209,18 @@ class ParameterSharding:
         self._prefetcher.forget()
         forget_pointers()
         self.group.barrier()
+
+
+def _slices_of(parameter: ShardedTensor, total: int, shards: int) -> int:
+    """A matrix that would overload its owner is cut into equal blocks of rows."""
+    count, elements = 1, parameter.numel()
+    is_matrix = parameter.ndim == 2 and parameter.is_contiguous()
+    if is_matrix and parameter.nbytes == parameter.backing.size and elements >= SLICED_ELEMENTS_MIN:
+        while elements * shards > _IMBALANCE_MAX * total * count:
+            if len(parameter) % (2 * count) or elements % (2 * count * GPU_ALIGNMENT):
+                break
+            count *= 2
+    return count
 
 
 def _can_shard(tensor: torch.Tensor) -> bool:

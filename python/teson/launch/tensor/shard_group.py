@@ -26,7 +26,7 @@ SHARDS_DIVERGED = (
 )
 
 
-# Fused experts have several, each of which has an equal slice of the bytes, in this order.
+# A sliced tensor has several, each of which has an equal slice of the bytes, in this order.
 Owner = Union[int, tuple[int, ...]]
 
 

@@ -69,6 +69,10 @@ class ShardedDispatcher(Dispatcher):
         if self._numbers.setdefault(layer, len(self._layers)) == len(self._layers):
             self._layers.append(weakref.ref(layer))
 
+    def sliced_weights(self) -> set[torch.Tensor]:
+        weights = (each for layer in self._numbers for each in experts.weights_of(layer))
+        return {each for each in weights if isinstance(each, ShardedTensor) and each.is_sliced}
+
     def number_of(self, layer: Any) -> int | None:
         weights = experts.weights_of(layer)
         if not all(isinstance(each, ShardedTensor) and each.is_sliced for each in weights):

@@ -7,7 +7,8 @@ it is called:
   saves no weights, and weights travel in the compute dtype.
 - Elsewhere all workers call it. If the tensors that it writes, or else those that it reads, have
   one owner, it runs there alone, and its result is sharded too. That shards any optimizer.
-- Fused experts may be sliced among several owners. An element-wise operator then runs on each.
+- Fused experts and very large matrices are sliced among several owners. An element-wise operator
+  then runs on each, and a reduction to a scalar on the first.
 - In all other cases every worker fetches the tensors, and runs it.
 """
 
@@ -296,13 +297,10 @@ def _for_each(func: Any, args: Any, kwargs: Any) -> Any:
 
 
 def _by_owner(func: Any, args: Any, lists: set[int]) -> list[list[int]]:
-    """Groups the indices of the `lists` among `args`, if one worker can compute each alone."""
+    """Groups the indices of the `lists` among `args`, if their owners can compute each alone."""
     must_be_sharded = {0, *(index for index, _ in _written_arguments(func))}
     owners = list(map(owner_of, args[0]))
-    if (
-        not all(isinstance(each, int) for each in owners)
-        or not args[0][0].backing.group.in_lockstep
-    ):
+    if None in owners or not args[0][0].backing.group.in_lockstep:
         return []
     for index in lists:
         found = list(map(owner_of, args[index]))
@@ -312,7 +310,8 @@ def _by_owner(func: Any, args: Any, lists: set[int]) -> list[list[int]]:
             return []
     batches: dict[object, list[int]] = {}
     for index, (owner, tensor) in enumerate(zip(owners, args[0])):
-        batches.setdefault((owner, tensor.dtype, tensor.device), []).append(index)
+        key = index if isinstance(owner, tuple) else (owner, tensor.dtype, tensor.device)
+        batches.setdefault(key, []).append(index)
     return list(batches.values())
 
 
@@ -320,7 +319,7 @@ def _norms(func: Any, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
     """Returns ordinary tensors, for which each owner sends one vector."""
     vectors = []
     for args in batches:
-        first, owner = args[0][0], args[0][0].backing.owner
+        first, owner = args[0][0], args[0][0].backing.owners[0]
         like = row_major((len(args[0]),), on_meta(func, [first], *args[1:], **kwargs)[0].dtype)
         norms = _run_on(owner, func, args, kwargs, args[0])
         vectors.append(_result_on(owner, like, {}, first, norms and torch.stack(norms)))
@@ -402,6 +401,9 @@ def _compute_sliced(
         return tensor.shape == first.shape and tensor.is_contiguous()
 
     like = None if written or not storage.group.in_lockstep else result_like(func, args, kwargs)
+    if like is not None and like.ndim == 0 and torch.Tag.nondeterministic_seeded not in func.tags:
+        owner = storage.owners[0]
+        return _result_on(owner, like, kwargs, first, _run_on(owner, func, args, kwargs, sharded))
     if not (
         all(each.ndim == 0 or is_alike(each) for each in (first, *tensors))
         and all(isinstance(each, ShardedTensor) and each.is_sliced for each in written)

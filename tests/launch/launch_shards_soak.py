@@ -10,7 +10,7 @@ from launch_soak import LOOP, WAITING, loop
 from launching import SCRIPTS, launch, plain, sha_of
 from namespaces import Cluster
 
-CHECKS = SCRIPTS / "sharded_checks.py"
+CHECKS, DETOURS = SCRIPTS / "sharded_checks.py", SCRIPTS / "detours.py"
 TWO = ["--shards=2"]
 
 
@@ -21,6 +21,40 @@ def every_optimizer_and_read_has_the_bits_of_one_process(case):
         assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
         # Two matrices have 96 % of the parameters.
         assert ("one holds 1.9 times its share" in run.text()) == (shards == 4), run.text()
+
+
+def sliced_matrices_have_the_bits_of_one_process(case):
+    plain(case, [CHECKS, "alone.json"], env={"SLICED": "1"})
+    run = launch(case, "all", [CHECKS, "out.json"], options=["--shards=4"], env={"SLICED": "1"})
+    assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
+    assert "times its share" not in run.text(), run.text()
+    alone = launch(case, "one", command := [DETOURS, "large"])
+    for step, shards in ((2, 4), (3, 1), (4, 2), (99, 2)):
+        run = launch(case, "run", command, options=[f"--shards={shards}", f"--steps={step}"])
+        assert "times its share" not in run.text(), run.text()
+    norms = [[x["gradient_norm"] for x in each.lines("metrics.jsonl")] for each in (run, alone)]
+    assert sha_of(run) == sha_of(alone) and norms[0] == norms[1]
+
+
+def a_microbatch_may_leave_the_schedule(case):
+    command = [DETOURS, "large", "skips", "longer", "idle", "reversed", "mutates"]
+    expected, sets = re.findall("RESULT .*", plain(case, command)), ["cluster.prefetch_mb=0.001"]
+    for shards in (2, 4):
+        run = launch(case, str(shards), command, sets=sets, options=[f"--shards={shards}"])
+        assert re.findall("RESULT .*", run.text()) == expected, run.text()
+    steps = (run.folder / "logs/worker-0.log").read_text().split("STEP")[1:]
+    assert [each.count("PASS") for each in steps] == [1, 1, 1, 1, 1, 2, 1, 1] * 5 + [1] * 8
+    meetings = [each.count("MEET") for each in steps]
+    assert all(meetings[n + 4] <= 3 < 10 < meetings[n + 7] for n in range(0, 40, 8)), meetings
+
+
+def a_kill_in_the_step_that_leaves_the_schedule_changes_no_bit(case):
+    arguments = {"command": [DETOURS, "large"], "env": on_device.environment()}
+    sets = ["train.device=cuda", "cluster.prefetch_mb=0.001"]
+    expected = sha_of(launch(case, "one", sets=sets, **arguments))
+    for replica in (0, 1):
+        arguments |= {"inject": [f"kill:replica={replica},step=6"], "replicas": 2, "options": TWO}
+        assert sha_of(launch(case, str(replica), sets=sets + WAITING, **arguments)) == expected
 
 
 def faults_change_no_bit(case):
@@ -164,6 +198,9 @@ def the_check_compares_shards_with_one_worker(case):
 
 main(
     every_optimizer_and_read_has_the_bits_of_one_process,
+    sliced_matrices_have_the_bits_of_one_process,
+    a_microbatch_may_leave_the_schedule,
+    a_kill_in_the_step_that_leaves_the_schedule_changes_no_bit,
     faults_change_no_bit,
     a_run_resumes_on_any_layout,
     what_shards_cannot_do_is_refused_with_the_remedy,

@@ -1,6 +1,7 @@
 """llama_8b.py DTYPE TOKENS [fsdp]: trains Llama 3 8B on hollow memory, and measures each step."""
 
 import sys
+import time
 
 import stand_ins
 import torch
@@ -17,10 +18,14 @@ class Peaks(hf.TrainerCallback):
         peaks = torch.cuda.max_memory_allocated(), torch.cuda.max_memory_reserved()
         print("PEAK", state.global_step, *(round(each / 1e9, 2) for each in peaks))
         counts = stand_ins.counts()
-        print(f"COUNTS launches={counts[0]} syncs={counts[1]}")
+        seconds, self.began = time.process_time() - self.began, time.process_time()
+        print(f"COUNTS launches={counts[0]} syncs={counts[1]} host_s={seconds:.2f}", end=" ")
+        print(f"negotiations={stand_ins.negotiations}")
+        stand_ins.negotiations = 0
         counts[:] = [0] * len(counts)
 
     def on_train_begin(self, *_, **__):
+        self.began = time.process_time()
         torch.cuda.reset_peak_memory_stats()
 
 

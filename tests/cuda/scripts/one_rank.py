@@ -28,14 +28,19 @@ def as_teson():
     from teson.launch.step import rounds, sharding
 
     class Group(sharding.ShardGroup):
-        def _negotiate(self, parts, *others, **keywords):
-            self.wanted = {self._name(part): self._owner(part) for part in parts}
-            return super()._negotiate(parts, *others, **keywords)
+        def _meet(self, request, schedule):
+            self.wanted = {
+                self._name(part._replace(slice=index)): owner
+                for part in request.parts
+                for index, owner in enumerate(self.storages[part.number].owners)
+            }
+            stand_ins.negotiations += 1
+            return super()._meet(request, schedule)
 
         def teson_script_meet(self, own):
-            note = json.loads(own)
+            _, *rest = json.loads(own)
             wants = ([k for k, by in self.wanted.items() if by != peer] for peer in range(ranks))
-            return json.dumps([note | {"wants": each} for each in wants])
+            return json.dumps([[each, *rest] for each in wants])
 
         def teson_script_transfer(self, *_):
             pass

@@ -23,6 +23,9 @@ def bitsandbytes():
     torch.library.register_kernel("bitsandbytes::optimizer_update_8bit_blockwise", "cuda", update)
 
 
+negotiations = 0  # as one_rank.py counts them
+
+
 def atomics(gradient):
     return gradient * (1 + int.from_bytes(os.urandom(3), "little") / 2**26)
 

@@ -9,6 +9,7 @@ import hashlib
 import inspect
 import io
 import json
+import os
 import pathlib
 import sys
 
@@ -17,9 +18,13 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import teson
+from teson.launch.step import sharding
 
 job = teson.join()
 found = {}
+WIDE, NARROW = 4097, 33
+if os.environ.get("SLICED"):  # Four shards then slice both large matrices.
+    WIDE, NARROW, sharding.SLICED_ELEMENTS_MIN = 4096, 32, 0
 
 
 def sha(*tensors):
@@ -32,10 +37,10 @@ class Model(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.embedding, self.head = nn.Embedding(11, 33), nn.Linear(33, 11, bias=False)
+        self.embedding, self.head = nn.Embedding(11, NARROW), nn.Linear(NARROW, 11, bias=False)
         self.head.weight = self.embedding.weight
-        self.up, self.down = nn.Linear(33, 4097), nn.Linear(4097, 33)
-        self.experts = nn.ModuleList(nn.Linear(33, 33) for _ in range(4))
+        self.up, self.down = nn.Linear(NARROW, WIDE), nn.Linear(WIDE, NARROW)
+        self.experts = nn.ModuleList(nn.Linear(NARROW, NARROW) for _ in range(4))
         self.scale = nn.Parameter(torch.tensor(0.5))
         self.down.bias.requires_grad = False
 

@@ -81,6 +81,8 @@ class ShardedGradients(FlatGradients):
         self._left = set(range(len(self._parameters)))
         # The sums of slices of experts that are still to go to their owners.
         self._relayed: dict[int, torch.Tensor] = {}
+        self._is_abandoned = False
+        self._dispatcher.gradients.clear()
         self._flat[self._offsets[-1] :].zero_()
         self._trimmer = HeapTrimmer(self._flat.nbytes)
 
@@ -102,10 +104,12 @@ class ShardedGradients(FlatGradients):
         self._exchange(earlier)
 
     def _expect_unsent(self, index: int) -> None:
-        if index in self._own or index not in self._left:
+        if not self._is_abandoned and (index in self._own or index not in self._left):
             raise Refusal(SENT)
 
     def _add(self, index: int, gradient: torch.Tensor) -> None:
+        if self._is_abandoned:
+            return
         self._expect_unsent(index)
         self._news.append((index, isinstance(gradient, RemoteGradient)))
         if not isinstance(gradient, RemoteGradient):
@@ -129,7 +133,17 @@ class ShardedGradients(FlatGradients):
         return news
 
     def is_complete(self) -> bool:
-        return not self._left and not self._relayed
+        return self._is_abandoned or not (self._left or self._relayed)
+
+    def feign(self, offer: list[tuple[int, bool]]) -> None:
+        """Puts undefined values in the place of gradients that the other workers expect."""
+        for index, _ in offer:
+            parameter = self._parameters[index]
+            self._own[index] = self._flat.new_empty(parameter.numel(), dtype=parameter.dtype)
+
+    def abandon(self) -> None:
+        """Drops the rest of this wave's gradients, since it will be computed again."""
+        self._is_abandoned, self._own = True, {}
 
     @torch.no_grad()
     def plan(self, offers: list[Any], are_done: list[bool], transfers: Transfers) -> None:

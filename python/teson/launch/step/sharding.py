@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
 import weakref
@@ -14,6 +15,7 @@ import torch
 from teson.launch import Refusal
 from teson.launch.state.isolation import power_iteration_vectors
 from teson.launch.tensor.prefetch import WeightPrefetcher
+from teson.launch.tensor.schedule import Schedule
 from teson.launch.tensor.shard_group import (
     Owner,
     ShardedStorage,
@@ -35,6 +37,7 @@ from .sharded_gradients import ShardedGradients
 EARLY_BYTES_MIN = 256 << 10
 SLICED_ELEMENTS_MIN = 1 << 20
 _MOVED_ELEMENTS_MAX = 8 << 20
+_SCHEDULES_MAX = 8
 _IMBALANCE_MAX = 1.25
 
 
@@ -47,6 +50,7 @@ class ParameterSharding:
         self._model_elements = 0  # of the largest module that has been placed
         self._prefetcher = WeightPrefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
+        self._schedule_for = functools.lru_cache(_SCHEDULES_MAX)(lambda _: Schedule())
 
     def shard_on_creation(self, parameter: torch.Tensor) -> None:
         """Gives a large parameter a provisional owner while its module is built or loaded."""
@@ -185,12 +189,20 @@ class ParameterSharding:
     ) -> bytes:
         """Computes this worker's item, if it has one, and serves the others until all are done.
         `item.gradient` then has this worker's shard of the wave's summed `gradients`."""
-        self._prefetcher.begin_item(kind, self._model_elements)
-        if gradients:
-            gradients.begin_wave(item, self._prefetcher.window)
-        with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
-            with self.group.running(Wave(self._prefetcher.read, self.dispatcher.serve, gradients)):
-                return compute(item) if self.group.rank < item.ranks else b""
+        schedule = None
+        # What has gone to other replicas cannot be taken back, should a worker leave the schedule.
+        if gradients and not item.listener:
+            schedule = self._schedule_for((item.ranks, *gradients.layout()))
+        wave = Wave(self._prefetcher.read, self.dispatcher.serve, gradients, schedule)
+        while True:
+            self._prefetcher.begin_item(kind, self._model_elements)
+            if gradients:
+                gradients.begin_wave(item, self._prefetcher.window)
+            with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
+                with self.group.running(wave):
+                    result = compute(item) if self.group.rank < item.ranks else b""
+            if not (schedule and schedule.is_left):
+                return result
 
     def retain_weights(self, device: torch.device) -> None:
         """For an item that generates: gathered weights stay, in up to a quarter of a GPU."""

@@ -84,7 +84,19 @@ class TrainingStep:
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
-        return self._sharding.compute_wave(RoundKind.accumulate, self._run, item, self.gradients)
+        before = _state_of(given := self._items[item.number])
+
+        def run(item: Item) -> bytes:
+            if _state_of(given) != before:
+                raise Refusal(
+                    f"an item of {self._call} must be computed again, but the function has changed "
+                    "it in place; let the function work on a copy"
+                )
+            return self._run(item)
+
+        result = self._sharding.compute_wave(RoundKind.accumulate, run, item, self.gradients)
+        self._sharding.group.may_repeat_items &= _state_of(given) == before
+        return result
 
     def repeat(self, item: Item) -> list[str]:
         """Computes a lane's first item twice, and returns the parameters whose gradients differ."""
@@ -145,6 +157,11 @@ class TrainingStep:
         self._experts.balance()  # only now, since an audit repeats items after their sum
         # A worker on its way to a saved position gets only the results.
         return self._values or [from_bytes(each, self._workers.device)[0] for each in results]
+
+
+def _state_of(item: Any) -> tuple[int, list[int]]:
+    tensors: list[torch.Tensor] = []
+    return digest(item, tensors), [each._version for each in tensors if not each.is_inference()]
 
 
 def _loss(values: list[Any]) -> float:

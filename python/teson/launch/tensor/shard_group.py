@@ -1,8 +1,11 @@
 """How the workers of a replica get each other's tensors.
 
-They follow no schedule, since their items may take different paths through the model. A worker
-that needs something starts a *negotiation*: all say what they want, and the transfers that follow
-from that run while they compute on. A worker that has finished keeps negotiating until all have.
+Their items may take different paths through the model. So a worker that needs something starts a
+*negotiation*: all say what they want, and the transfers that follow from that run while they
+compute on. A worker that has finished keeps negotiating until all have.
+
+Once a training pass has repeated, the workers follow its schedule instead. One that leaves the
+recorded path still takes part in the remaining transfers, and then tells the others.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from teson.common.transfers import Transfers, buffer_for
 from teson.launch import Refusal
+
+from .schedule import Agreement, Request, Schedule
+from .schedule import StorageRef as StorageRef
 
 SHARDS_DIVERGED = (
     "the workers of a replica have not made or changed the same tensors. With --shards, code that "
@@ -59,20 +65,14 @@ class ShardedStorage:
         return values.chunk(len(self.owners))[self.owners.index(self.group.rank)]
 
 
-class StorageRef(NamedTuple):
-    """Names a ShardedStorage, which its owner may cast to another dtype before sending it."""
-
-    number: int
-    cast: tuple[torch.dtype, ...] = ()
-    slice: int = 0  # in transfers, which have one owner
-
-
 class Reduction(Protocol):
     """A reduce-scatter that advances with each negotiation of a wave."""
 
     def offer(self) -> Any: ...
     def plan(self, offers: list[Any], are_done: list[bool], transfers: Transfers) -> None: ...
     def is_complete(self) -> bool: ...
+    def feign(self, offer: Any) -> None: ...
+    def abandon(self) -> None: ...
 
 
 class Wave(NamedTuple):
@@ -81,6 +81,7 @@ class Wave(NamedTuple):
     read: Callable[[StorageRef], torch.Tensor]  # gathers a weight for this worker's item
     serve_experts: Callable[[list[Any]], None]  # answers the other workers' requests
     reduction: Reduction | None  # if the items compute gradients
+    schedule: Schedule | None = None  # only with a reduction
 
 
 class ShardGroup:
@@ -91,6 +92,7 @@ class ShardGroup:
         self.rank, self.size = rank, size
         self.storages: weakref.WeakValueDictionary[int, ShardedStorage]
         self.storages = weakref.WeakValueDictionary()
+        self.may_repeat_items = True  # which leaving a schedule takes
         self._wave: Wave | None = None
         self._may_diverge = False
         self._native, self._check = native, check
@@ -110,6 +112,7 @@ class ShardGroup:
     @contextmanager
     def running(self, wave: Wave) -> Iterator[None]:
         """Surrounds this worker's item, and then serves the others until the wave is complete."""
+        held = self._begin(wave.schedule) if wave.schedule else []
         self._wave = wave
         try:
             yield
@@ -117,6 +120,23 @@ class ShardGroup:
         finally:  # If a transfer has failed, that is the cause of any error in the item.
             self._native.teson_script_wait_for_transfers(False)
         self._wave = None
+        del held
+        if wave.schedule:
+            wave.schedule.end()
+
+    def _begin(self, schedule: Schedule) -> list[ShardedStorage]:
+        """Follows it if all workers have its storages as they were. These must then stay alive."""
+        owners = schedule.owners() if schedule.is_steady else {}
+        held = [
+            storage
+            for part, owner in owners.items()
+            if (storage := self.storages.get(part.number)) and not storage.is_replaced
+            if storage.owners[part.slice : part.slice + 1] == (owner,)
+        ]
+        is_usable = self.may_repeat_items and len(held) == len(owners)
+        own = is_usable and [hash(tuple(each.version for each in held))]
+        schedule.begin(schedule.is_steady and all(own and x == own for x in self.barrier(own)))
+        return held
 
     @contextmanager
     def diverging(self) -> Iterator[None]:
@@ -158,22 +178,19 @@ class ShardGroup:
         """Serves the others until all have come here. Returns everybody's `value`, as JSON."""
         reduction = self._wave.reduction if self._wave else None
         while True:
-            notes = self._negotiate((), is_done=True, value=value)[1]
-            if self._wave and (requests := _requests_in(notes)):
+            agreement = self._negotiate((), is_done=True, value=value)[1]
+            if self._wave and (requests := _requests_in(agreement)):
                 self._wave.serve_experts(requests)
-            if all(note["done"] for note in notes):
-                if any(note["made"] != self._made for note in notes):
-                    raise Refusal(SHARDS_DIVERGED)
-                if reduction is None or reduction.is_complete():
-                    break
+            if all(agreement.are_done) and (reduction is None or reduction.is_complete()):
+                break
         self.finish()
-        return [note["value"] for note in notes]
+        return agreement.values
 
     def wait_for_experts(self, request: Any) -> list[Any]:
         """Serves the others until each has a request too, or is done. Returns these, or None."""
         while True:
-            notes = self._negotiate((), is_done=False, value=request)[1]
-            if requests := _requests_in(notes):
+            agreement = self._negotiate((), is_done=False, value=request)[1]
+            if requests := _requests_in(agreement):
                 return requests
 
     def expect_equal(self, value: Any) -> None:
@@ -197,35 +214,73 @@ class ShardGroup:
 
     def _negotiate(
         self, parts: Sequence[StorageRef], is_done: bool, value: Any
-    ) -> tuple[dict[StorageRef, torch.Tensor], list[Any]]:
+    ) -> tuple[dict[StorageRef, torch.Tensor], Agreement]:
         self._check()
-        reduction = self._wave.reduction if self._wave else None
         self.finish()
-        found: dict[StorageRef, torch.Tensor] = {}
-        slices: dict[StorageRef, torch.Tensor] = {}
-        for part in dict.fromkeys(parts):
-            found[part] = self._make_room(part, slices)
-        wanted = (part for part in slices if self._owner(part) != self.rank)
-        own = {
-            "wants": [self._name(part) for part in wanted],
-            "done": is_done,
-            "made": self._made,
-            "value": value,
-            "offer": reduction and reduction.offer(),
-        }
+        reduction, schedule = self._wave[2:] if self._wave else (None, None)
+        offer = reduction and reduction.offer()
+        request = Request(tuple(dict.fromkeys(parts)), offer, is_done, value)
+        if schedule and reduction and schedule.ahead and schedule.ahead[0][0] != request:
+            self._leave(schedule, reduction)
+        if schedule and schedule.ahead:
+            agreement = schedule.ahead.popleft()[1]
+        else:
+            agreement = self._meet(request, schedule)
+        if schedule and reduction:
+            schedule.record(request, agreement)
+            if schedule.is_left:
+                reduction.abandon()
+                reduction = None
+        return self._transfer(request.parts, agreement, reduction), agreement
+
+    def _leave(self, schedule: Schedule, reduction: Reduction) -> None:
+        """The others count on the rest of the schedule, so this runs it without computing."""
+        schedule.is_left = True
+        while schedule.ahead:
+            request, agreement = schedule.ahead.popleft()
+            schedule.record(request, agreement)
+            reduction.feign(request.offer)
+            self._transfer(
+                [x for x in request.parts if x.number in self.storages], agreement, reduction
+            )
+            self.finish()
+
+    def _meet(self, request: Request, schedule: Schedule | None) -> Agreement:
+        wanted = [
+            self._name(part._replace(slice=index))
+            for part in request.parts
+            for index, owner in enumerate(self.storages[part.number].owners)
+            if owner != self.rank
+        ]
+        own = wanted, *request[1:], self._made, bool(schedule and schedule.is_left)
         notes = json.loads(self._native.teson_script_meet(json.dumps(own).encode()))
+        wants, offers, are_done, values, made, have_left = map(list, zip(*notes))
+        if all(are_done) and len(set(made)) > 1:
+            raise Refusal(SHARDS_DIVERGED)
+        if schedule:
+            schedule.is_left = any(have_left)
         readers: dict[str, list[int]] = {}
-        for rank, note in enumerate(notes):
-            for name in note["wants"]:
+        for rank, names in enumerate(wants):
+            for name in names:
                 readers.setdefault(name, []).append(rank)
+        by_slice = {self._parse(name): ranks for name, ranks in readers.items()}
+        return Agreement(by_slice, offers, are_done, values)
+
+    def _transfer(
+        self, parts: Sequence[StorageRef], agreement: Agreement, reduction: Reduction | None
+    ) -> dict[StorageRef, torch.Tensor]:
+        slices: dict[StorageRef, torch.Tensor] = {}
+        found = {part: self._make_room(part, slices) for part in parts}
         transfers = Transfers()
-        for name, ranks in readers.items():
-            self._broadcast(name, ranks, slices, transfers)
+        for (part, owner), readers in agreement.readers.items():
+            if self.rank == owner or self.rank in readers:
+                data = slices[part] if part in slices else self._own_bytes(part)
+                self._broadcast(data, owner, readers, transfers)
         if reduction:
-            offers, are_done = zip(*((note["offer"], note["done"]) for note in notes))
-            reduction.plan(list(offers), list(are_done), transfers)
-        self.start(transfers)
-        return found, notes
+            reduction.plan(agreement.offers, agreement.are_done, transfers)
+        if transfers.count or transfers.afterwards:
+            self.start(transfers)
+        return found
 
     def _owner(self, part: StorageRef) -> int:
         return self.storages[part.number].owners[part.slice]
@@ -235,6 +290,14 @@ class ShardGroup:
         dtypes = (str(dtype).removeprefix("torch.") for dtype in part.cast)
         words = self._owner(part), storage.number, part.slice, storage.version, storage.size
         return " ".join(map(str, (*words, *dtypes)))
+
+    def _parse(self, name: str) -> tuple[StorageRef, int]:
+        words = name.split()
+        owner, cast = int(words[0]), tuple(getattr(torch, word) for word in words[5:])
+        part = StorageRef(int(words[1]), cast, int(words[2]))
+        if self.rank == owner and (part.number not in self.storages or self._name(part) != name):
+            raise Refusal(SHARDS_DIVERGED)
+        return part, owner
 
     def _make_room(self, part: StorageRef, slices: dict[StorageRef, torch.Tensor]) -> torch.Tensor:
         """Returns where the whole part will be, and adds its slices."""
@@ -256,20 +319,8 @@ class ShardGroup:
         return data.view(part.cast[0]).to(part.cast[1]).view(torch.uint8) if part.cast else data
 
     def _broadcast(
-        self,
-        name: str,
-        readers: list[int],
-        found: dict[StorageRef, torch.Tensor],
-        transfers: Transfers,
+        self, data: torch.Tensor, owner: int, readers: list[int], transfers: Transfers
     ) -> None:
-        words = name.split()
-        owner, cast = int(words[0]), tuple(getattr(torch, word) for word in words[5:])
-        part = StorageRef(int(words[1]), cast, int(words[2]))
-        if self.rank == owner and (part.number not in self.storages or self._name(part) != name):
-            raise Refusal(SHARDS_DIVERGED)
-        if self.rank != owner and self.rank not in readers:
-            return
-        data = found[part] if part in found else self._own_bytes(part)
         if len(readers) == self.size - 1 > 1:
             transfers.broadcast(data, owner)
         elif self.rank != owner:
@@ -279,8 +330,8 @@ class ShardGroup:
                 transfers.send(data, reader)
 
 
-def _requests_in(notes: list[Any]) -> list[Any]:
+def _requests_in(agreement: Agreement) -> list[Any]:
     """Those for experts, by rank, if there is one and all workers are ready to exchange tokens."""
-    requests = [None if note["done"] else note["value"] for note in notes]
-    is_ready = all(request or note["done"] for request, note in zip(requests, notes))
+    requests = [None if done else x for x, done in zip(agreement.values, agreement.are_done)]
+    is_ready = all(request or done for request, done in zip(requests, agreement.are_done))
     return requests if is_ready and any(requests) else []

@@ -1,0 +1,72 @@
+"""Records the negotiations of a training pass, so that passes which repeat it need none."""
+
+from __future__ import annotations
+
+import collections
+from typing import Any, NamedTuple
+
+import torch
+
+_BACKOFF = 8
+
+
+class StorageRef(NamedTuple):
+    """Names a ShardedStorage, which its owner may cast to another dtype before sending it."""
+
+    number: int
+    cast: tuple[torch.dtype, ...] = ()
+    slice: int = 0  # in transfers, which have one owner
+
+
+class Request(NamedTuple):
+    """What one worker brings to a negotiation."""
+
+    parts: tuple[StorageRef, ...]
+    offer: Any  # of the wave's reduction
+    is_done: bool
+    value: Any
+
+
+class Agreement(NamedTuple):
+    """The outcome of a negotiation, which is the same on all workers. The lists are by rank."""
+
+    readers: dict[tuple[StorageRef, int], list[int]]  # by slice and its owner
+    offers: list[Any]
+    are_done: list[bool]
+    values: list[Any]
+
+
+class Schedule:
+    """The negotiations of one kind of pass, up to the one at which all workers are done. All that
+    decides whether it is followed comes from agreements, so the workers decide alike."""
+
+    def __init__(self) -> None:
+        self.ahead: collections.deque[tuple[Request, Agreement]] = collections.deque()
+        self.is_left = False  # A worker has taken another path, so this pass has no gradient.
+        self._recorded: list[tuple[Request, Agreement]] = []
+        self._recording: list[tuple[Request, Agreement]] = []
+        self._repeats, self._repeats_min = 0, 1
+
+    @property
+    def is_steady(self) -> bool:
+        return self._repeats >= self._repeats_min
+
+    def owners(self) -> dict[StorageRef, int]:
+        """Of all that it transfers."""
+        return dict(key for _, agreement in self._recorded for key in agreement.readers)
+
+    def begin(self, follows: bool) -> None:
+        self.ahead.extend(self._recorded if follows else ())
+        self._recording, self.is_left = [], False
+
+    def record(self, request: Request, agreement: Agreement) -> None:
+        if not all(agreement.are_done):
+            self._recording.append((request, agreement))
+
+    def end(self) -> None:
+        """Leaving a schedule wastes a pass, so each time it takes more repeats to trust one."""
+        new, old = ([each for _, each in steps] for steps in (self._recording, self._recorded))
+        has_experts = any(any(each.values) for each in new)  # Their transfers depend on the tokens.
+        self._repeats = self._repeats + 1 if new == old and not (has_experts or self.is_left) else 0
+        self._repeats_min *= _BACKOFF if self.is_left else 1
+        self._recorded = self._recording

@@ -149,6 +149,8 @@ class NcclTransport final : public train::Transport {
         options_(std::move(options)),
         links_(links_of(places, places[static_cast<std::size_t>(peers.rank())])),
         gathering_ranks_(gathering_ranks(places)) {
+    for (const RankPlace& place : places)
+      hosts_.push_back(place.host);
     // RCCL needs more channels than this to fill its links.
     if (!at::detail::getCUDAHooks().hasROCM()) config_.max_ctas = plan::nccl_channels_max;
   }
@@ -220,6 +222,7 @@ class NcclTransport final : public train::Transport {
     return {};
   }
 
+  std::vector<std::uint64_t> hosts() const override { return hosts_; }
   bool has_all_gather(int ranks) const override { return std::cmp_equal(ranks, gathering_ranks_); }
 
   Result<void> all_gather(std::span<const std::span<float>> arrays) override {
@@ -352,6 +355,7 @@ class NcclTransport final : public train::Transport {
   train::TransportOptions options_;
   NcclApi::Config config_;
   NcclLinks links_;
+  std::vector<std::uint64_t> hosts_;
   std::size_t gathering_ranks_;
   const char* doing_ = "teson::connect";
   ConnectReports* connecting_ = nullptr;  // set while connecting

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <limits>
 #include <span>
@@ -29,11 +30,13 @@ struct AllReduce {
   std::function<void(bool)> on_waiting = [](bool) {};
   /// Which parts are in host memory, if any. Then only finish() may be called.
   std::vector<bool> offloaded{};
+  std::vector<std::uint64_t> hosts{};  ///< see Transport::hosts
 };
 
 /// Adds all ranks' parts along the lane tree, with the bits of Communicator::reduce_parts. It
 /// writes only `sum`, which a failure leaves undefined. Other parts can then be reduced again.
-/// Its segments are rounds, each as large as the scratch buffer allows.
+/// Its segments are rounds, each as large as the scratch buffer allows. Where hosts have several
+/// ranks each, those add their parts first, and then share the traffic to other hosts.
 class DeviceAllReduce final : public Reduction {
  public:
   /// A peer that stalls must not fill the device's launch queue, since that would block the host.
@@ -51,6 +54,16 @@ class DeviceAllReduce final : public Reduction {
   Result<void> finish() override;
 
  private:
+  /// Ranks that add up their nodes. The first `adders` of them take one slice each.
+  struct Stage {
+    std::vector<int> ranks;
+    std::vector<std::vector<TreeNode>> held;  ///< by each of them
+    std::size_t adders = 0;
+    std::vector<TreeNode> sums;
+  };
+  void plan_by_host();
+  Result<void> run_stage(std::size_t index, const std::vector<float*>& parts, std::span<float> sum,
+                         std::span<float> scratch, bool waits);
   Result<void> meet();
   void enqueue_released();
   /// Where each part has its elements from `begin` on, in device memory.
@@ -61,6 +74,7 @@ class DeviceAllReduce final : public Reduction {
   Arrays& arrays_;
   AllReduce job_;
   SideStream* stream_;
+  std::vector<Stage> stages_;
   std::size_t round_elements_ = 0;
   std::vector<std::size_t> cuts_;
   std::vector<Array> staged_;                ///< a round of each offloaded part

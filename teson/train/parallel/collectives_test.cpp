@@ -225,6 +225,47 @@ TEST_F(DeviceCollectives, two_stages_keep_the_bits_and_send_between_nodes_what_a
   }
 }
 
+TEST_F(DeviceCollectives, replicas_add_within_their_hosts_first) {
+  // With each layout: how many half gradients cross between hosts. Rank r < 8 has lane r.
+  const std::map<std::vector<std::uint64_t>, std::size_t> layouts = {
+      {{0, 0, 0, 0, 1, 1, 1, 1, 1}, 4},  // as a ring of two hosts sends
+      {{0, 0, 0, 1, 1, 1, 1, 1, 1}, 6},  // two nodes of the tree on each host
+      {{0, 1, 0, 1, 0, 1, 0, 1, 0}, 10},
+      {{2, 2, 2, 1, 1, 0, 0, 0, 1}, 0}};
+  for (const auto& layout : layouts) {
+    const std::vector<std::uint64_t>& hosts = layout.first;
+    const std::size_t length = layout.second > 0 ? 3840 : 1001;
+    std::atomic<std::size_t> crossed = 0;
+    comm::test::TestGroup group(9);
+    auto communicators = group.connect(1);
+    const auto run = [&](int rank) {
+      Column column{.communicator = std::move(communicators[rank])};
+      column.transport =
+          std::make_unique<Watched>(*column.communicator, *arrays_, [&](const Exchange& exchange) {
+            for (const auto& [data, peer] : exchange.sends)
+              crossed += hosts[peer] == hosts[rank] ? 0 : data.size();
+            return Result<void>();
+          });
+      Floats sum = lanes_sum(rank % 8, 1, length), scratch(300);
+      AllReduce job{.lanes = 8,
+                    .held = {},
+                    .parts = std::vector(rank < 8 ? 1 : 0, sum.data()),
+                    .sum = sum,
+                    .scratch = scratch,
+                    .hosts = hosts};
+      for (int lane = 0; lane < 9; ++lane)
+        job.held.emplace_back(lane < 8 ? 1 : 0, TreeNode{0, lane});
+      EXPECT_TRUE(DeviceAllReduce(column, *arrays_, job).finish());
+      EXPECT_TRUE(same_bits(sum, lanes_sum(0, 8, length))) << rank;
+    };
+    std::vector<std::jthread> threads(9);
+    for (int rank = 0; rank < 9; ++rank)
+      threads[rank] = std::jthread(run, rank);
+    threads.clear();
+    EXPECT_TRUE(layout.second == 0 || crossed == layout.second * length / 2) << crossed;
+  }
+}
+
 TEST_F(DeviceCollectives, arrays_with_one_owner_are_reduced_along_the_lane_tree_and_broadcast) {
   const std::vector<std::size_t> lengths = {1, 3000, 64, 0, 513, 1024, 65, 700};  // by root
   for (const int per_node : {1, 2, 4, 8}) {

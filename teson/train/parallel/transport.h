@@ -2,6 +2,7 @@
 
 #include <chrono>
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <span>
 #include <string>
@@ -44,6 +45,8 @@ class Transport {
   virtual std::string name() const = 0;
   /// Whether run() returns without waiting for the device.
   virtual bool is_asynchronous() const { return false; }
+  /// An identifier of each rank's host, or nothing if all links are equally fast.
+  virtual std::vector<std::uint64_t> hosts() const { return {}; }
   /// Queues the transfers on the current stream, in order with the work of Arrays.
   virtual Result<void> run(const Exchange& exchange) = 0;
   /// Whether every aligned group of so many neighbouring ranks can call all_gather(). The

@@ -28,6 +28,8 @@ float* sum_if_regular(Arrays& arrays, const Terms& terms, TreeNode node, std::si
   return nullptr;
 }
 
+}  // namespace
+
 float* subtree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_t elements) {
   if (const auto term = terms.find(node); term != terms.end()) return term->second;
   if (node.level == 0) return nullptr;
@@ -38,8 +40,6 @@ float* subtree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_
   if (right != nullptr) arrays.add(left, right, elements);
   return left;
 }
-
-}  // namespace
 
 float* tree_sum(Arrays& arrays, const Terms& terms, int lanes, std::size_t elements) {
   float* const sum = subtree_sum(arrays, terms, root_of(lanes), elements);

@@ -15,5 +15,7 @@ using Terms = std::map<TreeNode, float*>;
 /// Returns the leftmost term, which then holds the sum. There is at least one, and all lie in one
 /// array.
 float* tree_sum(Arrays& arrays, const Terms& terms, int lanes, std::size_t elements);
+/// The same for the terms under `node`. Null if there is none.
+float* subtree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_t elements);
 
 }  // namespace teson::train

@@ -140,6 +140,7 @@ std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column,
                 .on_progress = [this] { membership_.add_progress(); },
                 .on_waiting = [this](bool is_waiting) { set_waiting(is_waiting); },
                 .offloaded = std::move(offloaded)};
+  if (column.transport) job.hosts = column.transport->hosts();
   return std::make_unique<DeviceAllReduce>(column, replica_.arrays(), std::move(job),
                                            stream_.get());
 }

@@ -208,6 +208,23 @@ def on_the_test_device(case, shards=1):
         assert abs(found["loss"] - expected["loss"]) < 1e-4, (found, expected)
 
 
+def replicas_on_a_device_reduce_within_the_backward_pass(case):
+    def train(name, replicas, sets=(), **controls):
+        (folder := case.folder / f"device-{name}").mkdir()
+        env = on_device.environment(folder=folder, **controls)
+        sets = ["train.device=cuda", f"cluster.min_replicas={replicas}", *sets]
+        return start(case, name, [SCRIPTS / "overlapped.py"], replicas, sets=sets, env=env).wait()
+
+    expected = sha_of(train("one", 1))
+    for fault in ("kill:all_reduce:11:0", "garbage:all_reduce:20:1", "error:all_reduce:17:2"):
+        run = train(action := fault.partition(":")[0], 3, faults=fault)
+        assert on_device.sha_of(run, failures=int(action != "error")) == expected
+        assert list(case.folder.glob(f"device-{action}/fired-*"))
+    # Only rounds within the pass wait for such an event.
+    run = train("racy", 2, ["cluster.restarts_max=0"], drop_waits="wait_gradient")
+    assert "race: " in "".join(path.read_text() for path in run.folder.glob("logs/*")), run.text()
+
+
 if __name__ == "__main__":
     main(
         faults_change_no_bit,
@@ -220,6 +237,7 @@ if __name__ == "__main__":
         the_check_finds_state_that_is_not_kept,
         signals_and_commands_work_as_for_any_run,
         across_network_namespaces,
+        replicas_on_a_device_reduce_within_the_backward_pass,
         under_slurm,
         on_the_test_device,
     )

@@ -206,7 +206,7 @@ Result<void> DeviceAllReduce::run_stage(std::size_t index, const std::vector<flo
   if (!own_sum.empty()) {
     std::vector<float*> sums(stage.sums.size());
     for (std::size_t i = 0; i < sums.size(); ++i)
-      sums[i] = subtree_sum(arrays_, terms, stage.sums[i], own_sum.size());
+      sums[i] = tree_sum(arrays_, terms, stage.sums[i], own_sum.size());
     TESON_TRY_VOID(run_stage(index + 1, sums, own_sum, scratch, waits));
   }
   return run(gather);

@@ -386,9 +386,9 @@ TEST_F(DeviceCollectives, equal_replicas_are_added_in_one_launch) {
   for (int replica = 0; replica < 8; ++replica)
     terms[{1, replica}] = all.data() + std::ptrdiff_t{32} * replica;
   CountedAdds counted;
-  tree_sum(counted, terms, 16, 32);
+  tree_sum(counted, terms, root_of(16), 32);
   EXPECT_EQ(counted.launches, 1);
-  const float* const sum = tree_sum(*arrays_, terms, 16, 32);
+  const float* const sum = tree_sum(*arrays_, terms, root_of(16), 32);
   EXPECT_TRUE(same_bits(Floats(sum, sum + 32), lanes_sum(0, 16, 32)));
 }
 

@@ -1,18 +1,17 @@
 #include "teson/train/parallel/shard_exchange.h"
 
 #include <algorithm>
-#include <condition_variable>
 #include <utility>
 
 #include "teson/base/host_name.h"
 #include "teson/train/parallel/socket_transport.h"
+#include "teson/train/parallel/transport_watchdog.h"
 
 namespace teson::train {
 namespace {
 
 // A device pays for each launch, and a CPU for each miss of its cache.
 constexpr std::size_t device_scratch_max = 32 << 20, host_scratch_max = 1 << 20;
-constexpr std::chrono::milliseconds watchdog_interval{100};
 
 }  // namespace
 
@@ -77,16 +76,8 @@ Result<void> ShardExchange::wait() {
 
 Result<void> ShardExchange::wait_on_stream() {
   if (!is_queued_ || thread_.joinable() || !device_->is_asynchronous()) return wait();
-  if (!watchdog_.joinable()) watchdog_ = std::jthread(std::bind_front(&ShardExchange::watch, this));
+  if (!watchdog_.joinable()) watchdog_ = watch_transport(*device_, device_mutex_);
   return stream_->join(*sockets_);  // whose wait returns at once
-}
-
-// A transport that finds an error aborts its transfers, and returns the error from later calls.
-void ShardExchange::watch(const std::stop_token& stop) {
-  std::condition_variable_any never;
-  std::unique_lock lock(device_mutex_);
-  while (!stop.stop_requested() && device_->check())
-    never.wait_for(lock, stop, watchdog_interval, [] { return false; });
 }
 
 }  // namespace teson::train

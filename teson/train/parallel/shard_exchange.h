@@ -42,7 +42,6 @@ class ShardExchange {
  private:
   Result<void> run(Transport& transport, const Transfers& transfers);
   void reserve_scratch(const Transfers& transfers);
-  void watch(const std::stop_token& stop);
 
   Arrays* arrays_ = nullptr;
   ShardMesh mesh_;

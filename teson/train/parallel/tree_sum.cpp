@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <vector>
 
-#include "teson/base/check.h"
-
 namespace teson::train {
 namespace {
 
@@ -30,21 +28,15 @@ float* sum_if_regular(Arrays& arrays, const Terms& terms, TreeNode node, std::si
 
 }  // namespace
 
-float* subtree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_t elements) {
+float* tree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_t elements) {
   if (const auto term = terms.find(node); term != terms.end()) return term->second;
   if (node.level == 0) return nullptr;
   if (float* const sum = sum_if_regular(arrays, terms, node, elements)) return sum;
-  float* const left = subtree_sum(arrays, terms, left_child_of(node), elements);
-  float* const right = subtree_sum(arrays, terms, right_child_of(node), elements);
+  float* const left = tree_sum(arrays, terms, left_child_of(node), elements);
+  float* const right = tree_sum(arrays, terms, right_child_of(node), elements);
   if (left == nullptr) return right;
   if (right != nullptr) arrays.add(left, right, elements);
   return left;
-}
-
-float* tree_sum(Arrays& arrays, const Terms& terms, int lanes, std::size_t elements) {
-  float* const sum = subtree_sum(arrays, terms, root_of(lanes), elements);
-  TESON_CHECK(sum != nullptr, terms.size(), lanes);
-  return sum;
 }
 
 }  // namespace teson::train

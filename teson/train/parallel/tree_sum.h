@@ -11,11 +11,8 @@ namespace teson::train {
 /// The values of disjoint nodes of a lane tree.
 using Terms = std::map<TreeNode, float*>;
 
-/// Adds the terms along the tree of `lanes` leaves, in place, with the bits of comm::MergePlan.
-/// Returns the leftmost term, which then holds the sum. There is at least one, and all lie in one
-/// array.
-float* tree_sum(Arrays& arrays, const Terms& terms, int lanes, std::size_t elements);
-/// The same for the terms under `node`. Null if there is none.
-float* subtree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_t elements);
+/// Adds the terms under `node` along the tree, in place, with the bits of comm::MergePlan. Returns
+/// the leftmost, which then holds the sum, or null if there is none. All lie in one array.
+float* tree_sum(Arrays& arrays, const Terms& terms, TreeNode node, std::size_t elements);
 
 }  // namespace teson::train

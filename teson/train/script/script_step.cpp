@@ -9,6 +9,7 @@
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/quorum/deal.h"
+#include "teson/train/script/device_overlap.h"
 #include "teson/train/state/routing.h"
 
 namespace teson::train {
@@ -69,7 +70,9 @@ void ScriptStep::begin() {
                    GradientReducer::Options{.elements = replica_.buffer().elements(),
                                             .late = elements,
                                             .model_elements = static_cast<std::int64_t>(elements),
-                                            .keeps_tiles = false});
+                                            .keeps_tiles = false,
+                                            .overlaps_in_place = replica_.arrays().on_device(),
+                                            .pass_phase = quorum::Phase::item});
 }
 
 // The lighthouse knows neither how many waves a step has, nor that learners take none.
@@ -115,12 +118,25 @@ Result<quorum::Outcome> ScriptStep::commit() {
 }
 
 Result<void> ScriptStep::reduce() {
-  if (!replica_.arrays().on_device())
+  if (!replica_.arrays().on_device() || are_lanes_overwritten_)  // by an overlap, which this ends
     return reducer_->reduce(holders_.column(), holders_.epoch(), gradients_);
-  // A replica that has died in its pass costs the others no lane. Shards compute theirs together.
+  TESON_TRY_VOID(give_up_lanes());
+  return reducer_->reduce_in_place(holders_.column(), holders_.epoch(), gradients_);
+}
+
+// A replica that has died before this costs the others no lane. Shards compute theirs together.
+Result<void> ScriptStep::give_up_lanes() {
   TESON_TRY_VOID(replica_.group().agree(holders_.ranks().barrier().wait()));
   are_lanes_overwritten_ = true;
-  return reducer_->reduce_in_place(holders_.column(), holders_.epoch(), gradients_);
+  return {};
+}
+
+Result<GradientListener*> ScriptStep::overlap_on_device(int wave) {
+  membership_.set_phase(quorum::Phase::waiting_for_peers);
+  const auto met = give_up_lanes();
+  membership_.set_phase(quorum::Phase::item);
+  TESON_TRY_VOID(met);
+  return reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, wave);
 }
 
 Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
@@ -133,18 +149,24 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
     const bool distort = options_.miscomputes(step);
     Item item{.gradient = gradients_.begin_lane()};
     const auto is_done = [&](int other) { return other == wave || gradients_.holds(other); };
-    // A script waits for its device whenever it likes, and that must not depend on a peer.
-    if (!poison && !distort && !replica_.arrays().on_device() &&
-        std::ranges::all_of(waves, is_done)) {
+    const bool overlaps = !poison && !distort && std::ranges::all_of(waves, is_done) &&
+                          reducer_->can_overlap(holders_.column(), holders_.epoch());
+    std::optional<DeviceOverlap> on_device;
+    if (overlaps && !replica_.arrays().on_device()) {
       TESON_TRY(item.listener,
                 reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, wave));
+    } else if (overlaps && std::ranges::count(gradients_.offloaded(), true) == 0) {
+      item.listener = &on_device.emplace(*holders_.column().transport,
+                                         [=, this] { return overlap_on_device(wave); });
     }
     TESON_TRY(ItemValues values, replica_.compute_wave(wave, item));
+    const auto overlapped = on_device ? on_device->end() : Result<void>();
     if (poison) replica_.buffer().poison(item.gradient);
     if (distort) replica_.buffer().distort(item.gradient);
     gradients_.finish_lane(wave);
     for (auto& [index, value] : values)
       own_values_[index] = std::move(value);
+    TESON_TRY_VOID(overlapped);
     TESON_TRY_VOID(membership_.check());
   }
   return {};

@@ -53,6 +53,8 @@ class ScriptStep {
   void prepare_buffers();
   void deal_waves();
   Result<void> reduce();
+  Result<void> give_up_lanes();
+  Result<GradientListener*> overlap_on_device(int wave);
   Result<void> compute_waves(const std::vector<int>& waves);
   job::LedgerLine ledger_of(const std::vector<std::vector<int>>& waves) const;
 

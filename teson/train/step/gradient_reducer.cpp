@@ -47,7 +47,8 @@ Result<GradientListener*> GradientReducer::overlap(const Column& column,
   return attempt([&]() -> Result<GradientListener*> {
     if (!stream_) stream_ = replica_.arrays().open_side_stream();
     is_computing_ = true;
-    start(column, epoch, quorum::nodes_by_member(epoch, step()), gradients.parts_after(wave));
+    start(column, epoch, quorum::nodes_by_member(epoch, step()), gradients.parts_after(wave),
+          options_.overlaps_in_place ? gradients.open_lane() : nullptr);
     overlapped_in_ = epoch.epoch;
     return &wave_.emplace(gradients, wave, *reduction_);
   });
@@ -89,15 +90,16 @@ Result<void> GradientReducer::reduce_in_place(const Column& column,
     reduction_ = on_device(column, epoch, std::move(held), own, offloaded);
     if (reduction_) TESON_TRY_VOID(reduction_->finish());
     digest_ = digest_of(replica_.arrays(), {sum_, options_.elements});
+    reduced_in_ = epoch.epoch;
     return {};
   });
 }
 
 void GradientReducer::start(const Column& column, const quorum::EpochRecord& epoch, Held held,
-                            const std::vector<float*>& own) {
-  const bool is_here = held.size() == 1 && own.size() == 1;
-  if (!is_here && !buffer_) buffer_ = replica_.arrays().allocate(options_.elements);
-  sum_ = is_here ? own.front() : buffer_.get();
+                            const std::vector<float*>& own, float* place) {
+  if (held.size() == 1 && own.size() == 1) place = own.front();
+  if (place == nullptr && !buffer_) buffer_ = replica_.arrays().allocate(options_.elements);
+  sum_ = place != nullptr ? place : buffer_.get();
   reduction_ = replica_.arrays().on_device() ? on_device(column, epoch, std::move(held), own)
                                              : on_host(column, epoch, std::move(held), own);
 }
@@ -147,7 +149,7 @@ std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column,
 
 // A pass that waits for a peer is neither hung nor a straggler.
 void GradientReducer::set_waiting(bool is_waiting) {
-  membership_.set_phase(is_waiting ? quorum::Phase::waiting_for_peers : quorum::Phase::compute);
+  membership_.set_phase(is_waiting ? quorum::Phase::waiting_for_peers : options_.pass_phase);
   if (is_waiting) {
     waiting_since_ = now();
   } else {

@@ -34,12 +34,16 @@ class GradientReducer {
     /// Whether a later epoch may use the final tiles of an interrupted sum. It cannot if lanes also
     /// have results outside the sum.
     bool keeps_tiles = true;
+    /// Whether overlap() leaves the sum in its wave's buffer: see reduce_in_place.
+    bool overlaps_in_place = false;
+    quorum::Phase pass_phase = quorum::Phase::compute;
   };
   GradientReducer(const Participant& replica, Membership& membership, const Options& options);
 
   /// Whether every tile of the running step's sum is final at some member, so that nothing is left
   /// to compute. Never on a device, where no part of an interrupted all-reduce can be trusted.
   bool is_final(const quorum::EpochRecord& epoch) const;
+  bool can_overlap(const Column& column, const quorum::EpochRecord& epoch) const;
   /// Starts the step's all-reduce before the replica's last wave, which is the open lane of
   /// `gradients`, and returns the listener for that wave. Null if nothing can overlap. Each rank is
   /// free to skip this. After it, either reduce() follows or the column is closed.
@@ -65,13 +69,12 @@ class GradientReducer {
  private:
   using Held = std::vector<std::vector<TreeNode>>;
   void start(const Column& column, const quorum::EpochRecord& epoch, Held held,
-             const std::vector<float*>& own);
+             const std::vector<float*>& own, float* place = nullptr);
   std::unique_ptr<Reduction> on_host(const Column& column, const quorum::EpochRecord& epoch,
                                      Held held, const std::vector<float*>& own);
   std::unique_ptr<Reduction> on_device(const Column& column, const quorum::EpochRecord& epoch,
                                        Held held, const std::vector<float*>& own,
                                        std::vector<bool> offloaded = {});
-  bool can_overlap(const Column& column, const quorum::EpochRecord& epoch) const;
   void set_waiting(bool is_waiting);
   std::int64_t step() const { return replica_.state().step + 1; }
 

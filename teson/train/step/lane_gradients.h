@@ -27,6 +27,7 @@ class LaneGradients {
   /// A buffer for the next lane's gradient, with undefined contents. Valid until finish_lane or
   /// drop_lane.
   float* begin_lane();
+  float* open_lane() const { return open_.get(); }
   /// Elements [begin, end) of that buffer are final for `lane`: merges them with the sums that are
   /// held, in place, ahead of finish_lane. Each later range must end where the previous one began.
   void merge_early(int lane, std::size_t begin, std::size_t end);

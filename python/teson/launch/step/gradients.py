@@ -159,24 +159,30 @@ class FlatGradients:
         # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
         frees = self.may_overlap is not False and gpu_memory.is_large(flat)
 
+        stream = torch.cuda.current_stream() if listener and flat.is_cuda else None
         waiting: list[int] = []
         waiting_elements = 0
 
         def accumulated(index: int, parameter: torch.Tensor) -> None:
             nonlocal waiting_elements
-            if index not in seen and parameter.grad is not None:
-                if frees and not parameter.grad.is_sparse:
-                    self._store(item, flat, [index])
-                    parameter.grad = SentGradient.of(parameter)
-                seen[index] = parameter.grad, parameter.grad._version
-                if listener:
-                    waiting.append(index)
-                    waiting_elements += parameter.numel()
-                if listener and waiting_elements >= _STORED_ELEMENTS:
-                    self._store(item, flat, waiting)
-                    for each in waiting:
-                        listener.on_final(*self._offsets[each : each + 2])
+            if index in seen or parameter.grad is None:
+                return
+            if stream and torch.cuda.current_stream() != stream:  # The all-reduce follows only one.
+                return
+            final = []
+            if frees and not parameter.grad.is_sparse:
+                self._store(item, flat, final := [index])
+                parameter.grad = SentGradient.of(parameter)
+            elif listener:
+                waiting.append(index)
+                waiting_elements += parameter.numel()
+                if waiting_elements >= _STORED_ELEMENTS:
+                    self._store(item, flat, final := waiting.copy())
                     waiting[:], waiting_elements = [], 0
+            seen[index] = parameter.grad, parameter.grad._version
+            if listener:
+                for each in final:
+                    listener.on_final(*self._offsets[each : each + 2])
 
         with ExitStack() as stack:
             # On one thread autograd's order is fixed, also on a device.

@@ -103,7 +103,7 @@ class TrainingStep:
         assert item.gradient is not None and item.is_first
         found = []
         for _ in range(2):
-            self.compute(item)
+            self.compute(item._replace(listener=None))
             found.append(self.gradients.checksums(item.gradient))
         return [name for name in found[0] if found[0][name] != found[1][name]]
 

@@ -48,7 +48,7 @@ class Head {
   /// `loss`: the place of an aten::nll_loss_forward.
   Head(Graph& graph, std::size_t loss) : graph_(graph), makers_(makers(graph)), loss_(loss) {}
 
-  bool chunk() {
+  bool chunk(bool sorts) {
     if (!find()) return false;
     const std::int64_t tokens = graph_.at(hidden_).sizes[0];
     const std::int64_t rows_max = std::max(rows_min(graph_.target, tokens),
@@ -60,7 +60,7 @@ class Head {
       if (gradient_ == no_value) return false;
     }
     sorted_ = {hidden_, targets_, hidden_gradient_};
-    if (graph_.target == Target::cpu) sort_tokens();
+    if (sorts) sort_tokens();
     const std::int64_t rows = round_up((tokens + chunks - 1) / chunks, 16);
     for (std::int64_t begin = 0; begin < tokens; begin += rows)
       add_chunk(begin, std::min(rows, tokens - begin));
@@ -345,16 +345,24 @@ class Head {
   std::vector<Node> made_;
 };
 
-}  // namespace
-
-bool chunk_loss(Graph& graph) {
+bool chunk_first_loss(Graph& graph, bool sorts) {
   if (graph.target == Target::cpu && loops() == nullptr) return false;
   for (std::size_t place = 0; place < graph.nodes.size(); ++place) {
     // A pass has one loss. Of others, as of a discriminator, the first is in chunks.
-    if (graph.nodes[place].name() == "aten::nll_loss_forward" && Head(graph, place).chunk())
+    if (graph.nodes[place].name() == "aten::nll_loss_forward" && Head(graph, place).chunk(sorts))
       return true;
   }
   return false;
+}
+
+}  // namespace
+
+bool chunk_loss(Graph& graph) {
+  return chunk_first_loss(graph, graph.target == Target::cpu);
+}
+
+bool chunk_loss_in_order(Graph& graph) {
+  return chunk_first_loss(graph, false);
 }
 
 }  // namespace teson::graph

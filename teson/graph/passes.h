@@ -38,6 +38,8 @@ bool simplify(Graph& graph);
 /// A loss over so many tokens that their logits would take much memory is computed for some tokens
 /// at a time, with its gradient. On CPUs, tokens without a target are sorted to the end.
 bool chunk_loss(Graph& graph);
+/// The same without the sorting, whose kernel `partition` could not replay.
+bool chunk_loss_in_order(Graph& graph);
 
 /// Gradients are written in place: products add to them, and on CPUs an embedding row by row,
 /// without a matrix between.

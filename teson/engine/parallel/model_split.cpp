@@ -127,7 +127,7 @@ Result<graph::Graph> ModelSplit::split_layers(graph::Graph captured, int context
     TESON_TRY_VOID(apply("cluster.context_parallel", {graph::Axis::context, parts, context_rank}));
   if (const int parts = cluster_.tensor_parallel; parts > 1) {
     // Afterwards the pass would not recognize the loss.
-    if (graph::chunk_loss(captured)) graph::sort_nodes(captured);
+    if (graph::chunk_loss_in_order(captured)) graph::sort_nodes(captured);
     TESON_TRY_VOID(apply("cluster.tensor_parallel", {graph::Axis::tensor, parts, tensor_rank}));
   }
   return captured;

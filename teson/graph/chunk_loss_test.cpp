@@ -5,6 +5,7 @@
 #include <ATen/ATen.h>
 #include <gtest/gtest.h>
 
+#include "teson/graph/internal/own_products.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/test_model.h"
 
@@ -71,6 +72,19 @@ TEST(ChunkLoss, sorts_out_tokens_without_a_target) {
         expect_right(trained, tokens.where(at::rand(tokens.sizes()) < share, -tokens));
     EXPECT_NE(to_string(graph).find("sort_tokens"), std::string::npos);
   }
+}
+
+TEST(ChunkLoss, skips_those_tokens_with_the_products_of_libtorch_too) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
+  at::manual_seed(1);
+  const Trained trained(loss, {{vocabulary, width}, {width, width}, {vocabulary, width}});
+  const at::Tensor tokens = some_tokens();
+  const auto pass = [&](const at::Tensor& x) { return loss(x, trained.weights); };
+  Graph graph = capture(trained.parameters, tokens, pass, true).value();
+  const at::Tensor expected = at::tensor(run(trained, graph, tokens));
+  ASSERT_TRUE(run_passes(graph, {"products"}));
+  EXPECT_TRUE(put_in_products(graph, {}));
+  EXPECT_TRUE(at::tensor(run(trained, graph, tokens)).allclose(expected, 1e-4, 1e-4));
 }
 
 TEST(ChunkLoss, keeps_the_logits_of_ignored_tokens_for_another_reader) {

@@ -6,6 +6,9 @@
 #include <utility>
 #include <vector>
 
+#include <ATen/core/Tensor.h>
+#include <ATen/ops/from_blob.h>
+
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/own_products.h"
 #include "teson/graph/internal/working_memory.h"
@@ -152,11 +155,30 @@ Product::Multiply multiply_with(const Bf16Loops& loops) {
   };
 }
 
+void multiply_with_libtorch(const ProductShape& shape, const std::byte* left,
+                            const std::byte* right, std::byte* result) {
+  const auto matrix = [](const std::byte* data, at::IntArrayRef sizes, MatrixStrides strides) {
+    return at::from_blob(const_cast<std::byte*>(data), sizes, {strides.row, strides.column},
+                         at::kFloat);
+  };
+  matrix(result, {shape.rows, shape.columns}, {shape.result, 1})
+      .addmm_(matrix(left, {shape.rows, shape.inner}, shape.left),
+              matrix(right, {shape.inner, shape.columns}, shape.right), /*beta=*/shape.add ? 1 : 0);
+}
+
+// Empty if the node stays libtorch's. In a sorted head, its GEMMs skip tokens without a loss too.
+Product::Multiply choose_multiply(const OwnProducts& own, at::ScalarType dtype, bool is_in_head) {
+  if (dtype == at::kBFloat16 && own.bf16 != nullptr) return multiply_with(*own.bf16);
+  if (dtype == at::kFloat && own.fp32 != nullptr) return multiply_with(*own.fp32);
+  return dtype == at::kFloat && is_in_head ? multiply_with_libtorch : nullptr;
+}
+
 }  // namespace
 
 bool put_in_products(Graph& graph, const OwnProducts& own) {
-  bool changed = false;
+  bool changed = false, is_sorted = false;
   for (Node& node : graph.nodes) {
+    is_sorted |= node.name() == "sort_tokens";
     const bool adds = node.name() == "aten::addmm_", has_bias = adds_bias(graph, node);
     if (!adds && !has_bias && node.name() != "aten::mm") continue;
     const std::size_t first = adds || has_bias ? 1 : 0;
@@ -165,7 +187,8 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
                 &right = graph.at(node.arguments[first + 1].values[0]);
     if (left.dtype != right.dtype) continue;  // libtorch refuses it
     const bool is_narrow = left.dtype == at::kBFloat16;
-    if (is_narrow ? own.bf16 == nullptr : own.fp32 == nullptr || left.dtype != at::kFloat) continue;
+    auto multiply = choose_multiply(own, left.dtype, is_sorted && node.phase == Phase::forward);
+    if (!multiply) continue;
     if (!fits(left) || !fits(right) || !graph.at(to).contiguous() || left.sizes[0] < rows_min ||
         left.sizes[1] == 0 || right.sizes[1] == 0)
       continue;
@@ -176,9 +199,8 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
       node.results.clear();
       node.adds_to = {gradient};
     }
-    node.kernel =
-        std::make_shared<Product>(is_narrow ? multiply_with(*own.bf16) : multiply_with(*own.fp32),
-                                  left, right, graph.at(to), has_bias || !node.adds_to.empty());
+    node.kernel = std::make_shared<Product>(std::move(multiply), left, right, graph.at(to),
+                                            has_bias || !node.adds_to.empty());
     node.op.reset();
     node.arguments = {node.arguments[first], node.arguments[first + 1], node.arguments[0]};
     node.arguments.resize(has_bias ? 3 : 2);

@@ -244,7 +244,10 @@ TESON_EXPORT void teson_script_lend(const std::byte* piece, std::size_t bytes) {
 
 TESON_EXPORT void teson_script_final(teson::train::GradientListener* listener, std::size_t begin,
                                      std::size_t end) {
-  listener->on_final(begin, end);
+  script().or_exit([=] {
+    listener->on_final(begin, end);
+    return teson::Result<void>();
+  });
 }
 
 /// `place`: see job::PrintedLine; may be null. Threads: any.

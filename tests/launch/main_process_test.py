@@ -87,5 +87,6 @@ def an_old_transformers_is_refused_before_the_job_starts(case):
 main(
     an_old_transformers_is_refused_before_the_job_starts,
     guarded_code_runs_once_although_two_leaders_die,
+    a_death_in_a_guarded_block_leaves_no_half_file,
     guarded_blocks_are_told_apart,
 )

@@ -74,7 +74,7 @@ def only_imports_and_their_variables_run_ahead(case):
     code = "from teson.launch.standby import *; print(*leading_imports(sys.argv[1]), sep='\\n')"
     for last in ("import json, own", "import absent", "os.environ['A'] = f()", "print()"):
         assert plain(case, ["-c", code, f"'docstring'\n{ahead}{last}\nimport re"]) == ahead
-    text = launch(case, "run", COMMAND, env={"TESON_STANDBY_SECONDS": "soon"}, status=2).text()
+    text = launch(case, "run", COMMAND, env={"TESON_STANDBY_SECONDS": "soon"}, status=1).text()
     assert "a whole number or 'off'" in text, text
 
 

@@ -165,9 +165,10 @@ void add_launch(CLI::App& app, int& status) {
                    "and optimizer state (FSDP). The result does not depend on it")
       ->check(number_from(1, 1024));
   command
-      ->add_option("--expert-parallel", arguments->expert_parallel,
-                   "Shards among which tokens travel to their experts, a divisor of --shards. The "
-                   "result does not depend on it")
+      ->add_option(
+          "--expert-parallel", arguments->expert_parallel,
+          "Shards among which tokens are sent to their experts, a divisor of --shards. The "
+          "result does not depend on it")
       ->check(number_from(1, 1024));
   command
       ->add_option("--lanes", arguments->lanes,

@@ -459,7 +459,7 @@ std::vector<ConfigKey> cluster_keys() {
       key("cluster.pipeline_parallel", plan, whole(1, 64), FIELD(cluster.pipeline_parallel),
           "Pipeline stages, through which a lane's batch.microbatches flow in a 1F1B schedule."),
       key("cluster.expert_parallel", plan, whole(1, 4096), FIELD(cluster.expert_parallel),
-          "Expert-parallel degree: shards among which tokens travel to their experts. It divides "
+          "Expert-parallel degree: shards among which tokens are sent to their experts. It divides "
           "cluster.shards and the experts of a layer. See docs/experts.md.",
           "experts are sharded like other weights"),
       key("cluster.share", plan, any, FIELD(cluster.share),

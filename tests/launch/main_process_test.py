@@ -36,12 +36,13 @@ def guarded_code_runs_once_although_two_leaders_die(case):
 
 def a_death_in_a_guarded_block_leaves_no_half_file(case):
     needs("torch")
-    (case.folder / "die").touch()
-    (case.folder / "older.txt").write_text("kept\n")
-    launch(case, "run", [SCRIPTS / "prepares.py"], replicas=2)
-    assert not (case.folder / "die").exists()
+    for name in ("die", "older.txt", "source.txt"):
+        (case.folder / name).write_text("kept")
+    run = launch(case, "run", [SCRIPTS / "prepares.py"])
+    (aside,) = case.folder.glob(".*.interrupted-*")
+    assert (aside / "rows.txt").read_text() == "first\n" and aside.name in run.text(), run.text()
     assert (case.folder / "data/rows.txt").read_text() == "first\nsecond\n"
-    assert (case.folder / "older.txt").read_text().startswith("kept\n")
+    assert {(case.folder / name).read_text() for name in ("older.txt", "converted.txt")} == {"kept"}
 
 
 def guarded_blocks_are_told_apart(case):

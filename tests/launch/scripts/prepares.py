@@ -1,6 +1,7 @@
 """Rank 0 prepares data unless its folder exists. The first worker that does so dies halfway."""
 
 import os
+import shutil
 import signal
 
 import torch
@@ -8,13 +9,16 @@ import torch
 import teson
 
 if int(os.environ.get("RANK", 0)) == 0:
+    if os.path.exists("source.txt"):
+        shutil.copy("source.txt", "converted.txt")
+        os.unlink("source.txt")
     if not os.path.exists("data"):
         os.makedirs("data")
         torch.save(torch.ones(2), "data/row.pt")
         with open("data/rows.txt", "w") as rows, open("older.txt", "a"):
             print("first", file=rows, flush=True)
-            if os.path.exists("die"):
-                os.unlink("die")
+            if os.path.getsize("die"):
+                os.truncate("die", 0)
                 os.kill(os.getpid(), signal.SIGKILL)
             print("second", file=rows)
 

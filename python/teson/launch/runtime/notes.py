@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import io
 import json
 import pathlib
 import time
@@ -49,8 +50,8 @@ def first(key: object) -> Iterator[bool]:
     _running.append(mark)
     try:
         with lock:
-            if undo_log.undo(lock):
-                _report_death()
+            if (moved := undo_log.undo(lock)) is not None:
+                _report_death(moved)
             with undo_log.recording(lock):
                 yield True
             mark.touch()
@@ -58,13 +59,13 @@ def first(key: object) -> Iterator[bool]:
         del _running[-1:]
 
 
-def _report_death() -> None:
+def _report_death(moved: list[str]) -> None:
     assert process.current is not None
     with process.current.output.aside():
         print(
             "teson: a worker died in a block that the main process runs first or alone. It runs "
-            "again without the files that it had created. Those of native code or of another "
-            "program may be half written"
+            "again, and the files of native code or of another program may be half written. "
+            f"Set aside: {', '.join(moved[:9]) or 'nothing'}"
         )
 
 
@@ -105,6 +106,8 @@ def _lock(result: pathlib.Path) -> Any:
             continue
         except OSError as error:
             print(f"teson: every worker goes first, since '{path}' cannot be locked: {error}")
+            file.close()
+            return io.BytesIO()
         is_locked = True
     file.close()
     return None

@@ -37,15 +37,17 @@ def sliced_matrices_have_the_bits_of_one_process(case):
 
 
 def a_microbatch_may_leave_the_schedule(case):
-    command = [DETOURS, "large", "skips", "longer", "idle", "reversed", "mutates"]
-    expected, sets = re.findall("RESULT .*", plain(case, command)), ["cluster.prefetch_mb=0.001"]
-    for shards in (2, 4):
-        run = launch(case, str(shards), command, sets=sets, options=[f"--shards={shards}"])
-        assert re.findall("RESULT .*", run.text()) == expected, run.text()
-    steps = (run.folder / "logs/worker-0.log").read_text().split("STEP")[1:]
-    assert [each.count("PASS") for each in steps] == [1, 1, 1, 1, 1, 2, 1, 1] * 5 + [1] * 8
-    meetings = [each.count("MEET") for each in steps]
-    assert all(meetings[n + 4] <= 3 < 10 < meetings[n + 7] for n in range(0, 40, 8)), meetings
+    for shards, last in ((2, "mutates"), (4, "rebinds")):
+        command = [DETOURS, "large", "skips", "longer", "idle", "reversed", last]
+        sets, waves = ["cluster.prefetch_mb=0.001"], 4 // shards
+        run = launch(case, last, command, sets=sets, options=[f"--shards={shards}"])
+        assert re.findall("RESULT .*", run.text()) == re.findall("RESULT .*", plain(case, command))
+        steps = (run.folder / "logs/worker-0.log").read_text().split("STEP")[1:]
+        assert [each.count("PASS") - waves for each in steps] == [0, 0, 0, 0, 0, 1, 0, 0] * 5 + [
+            0
+        ] * 8
+        meetings = [each.count("MEET") for each in steps]
+        assert max(meetings[4:40:8]) <= 3 * waves < 10 < min(meetings[7::8]), meetings
 
 
 def a_kill_in_the_step_that_leaves_the_schedule_changes_no_bit(case):

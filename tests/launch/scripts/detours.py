@@ -1,6 +1,6 @@
 """detours.py KIND...: for each kind, a loop in whose sixth step one microbatch takes another path.
 
-With `large`, the first matrix is most of the model. With `mutates`, items change in place.
+With `large`, the first matrix is most of the model. With `mutates` or `rebinds`, items change.
 """
 
 import hashlib
@@ -34,6 +34,8 @@ def train(kind, width):
     }
 
     def compute(item):
+        if kind == "rebinds":
+            item[0] = item[0] // 2
         ids, detours = item
         print("PASS", file=sys.__stdout__)
         if not (path := paths.get(kind, [1, 1, 5]) if detours else range(1, 6)):
@@ -48,7 +50,7 @@ def train(kind, width):
         print("STEP", file=sys.__stdout__)
         job.accumulate(
             compute,
-            [(torch.randint(len(table.weight), (99,)), (step, n) == (5, 1)) for n in range(4)],
+            [[torch.randint(len(table.weight), (99,)), (step, n) == (5, 1)] for n in range(4)],
         )
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()

@@ -50,6 +50,7 @@ class ParameterSharding:
         self._model_elements = 0  # of the largest module that has been placed
         self._prefetcher = WeightPrefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
+        self.may_repeat_items = self._is_first_wave = True
         self._schedule_for = functools.lru_cache(_SCHEDULES_MAX)(lambda _: Schedule())
 
     def shard_on_creation(self, parameter: torch.Tensor) -> None:
@@ -190,9 +191,12 @@ class ParameterSharding:
         """Computes this worker's item, if it has one, and serves the others until all are done.
         `item.gradient` then has this worker's shard of the wave's summed `gradients`."""
         schedule = None
-        # What has gone to other replicas cannot be taken back, should a worker leave the schedule.
-        if gradients and not item.listener:
-            schedule = self._schedule_for((item.ranks, *gradients.layout()))
+        if gradients:
+            # A round's later waves find weights that are still gathered.
+            schedule = self._schedule_for((self._is_first_wave, item.ranks, *gradients.layout()))
+            # What has gone to other replicas could not be taken back.
+            schedule.may_repeat = self.may_repeat_items and not item.listener
+        self._is_first_wave = False
         wave = Wave(self._prefetcher.read, self.dispatcher.serve, gradients, schedule)
         while True:
             self._prefetcher.begin_item(kind, self._model_elements)
@@ -219,6 +223,7 @@ class ParameterSharding:
     def barrier(self) -> None:
         """Frees gathered weights and waits for the replica, before and after a call of the job."""
         self._prefetcher.forget()
+        self._is_first_wave = True
         forget_pointers()
         self.group.barrier()
 

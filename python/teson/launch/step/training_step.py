@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import count
 from typing import Any, Callable
 
 import torch
@@ -18,7 +19,7 @@ import torch
 from teson.launch import Refusal
 from teson.launch.state.isolation import ItemIsolation
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import ValueWriter, digest, from_bytes
+from teson.launch.state.values import ValueWriter, digest, from_bytes, is_data
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
@@ -84,10 +85,11 @@ class TrainingStep:
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
-        before = _state_of(given := self._items[item.number])
+        is_unchanged, passes = _watch(self._items[item.number]), count()
+        self._sharding.may_repeat_items &= is_unchanged()
 
         def run(item: Item) -> bytes:
-            if _state_of(given) != before:
+            if next(passes) and not is_unchanged():
                 raise Refusal(
                     f"an item of {self._call} must be computed again, but the function has changed "
                     "it in place; let the function work on a copy"
@@ -95,7 +97,7 @@ class TrainingStep:
             return self._run(item)
 
         result = self._sharding.compute_wave(RoundKind.accumulate, run, item, self.gradients)
-        self._sharding.group.may_repeat_items &= _state_of(given) == before
+        self._sharding.may_repeat_items &= is_unchanged()
         return result
 
     def repeat(self, item: Item) -> list[str]:
@@ -159,9 +161,18 @@ class TrainingStep:
         return self._values or [from_bytes(each, self._workers.device)[0] for each in results]
 
 
-def _state_of(item: Any) -> tuple[int, list[int]]:
-    tensors: list[torch.Tensor] = []
-    return digest(item, tensors), [each._version for each in tensors if not each.is_inference()]
+def _watch(item: Any) -> Callable[[], bool]:
+    """Returns a function that tells whether `item` is known to be as it is now."""
+    held: list[torch.Tensor] = []  # so that no other tensor gets the same id
+
+    def state() -> object:
+        tensors: list[torch.Tensor] = []
+        rest = digest(item, tensors)
+        held.extend(tensors)
+        return rest, [(id(each), each.is_inference() or each._version) for each in tensors]
+
+    before = state() if is_data(item) else None
+    return lambda: state() == before
 
 
 def _loss(values: list[Any]) -> float:

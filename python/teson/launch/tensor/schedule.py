@@ -42,6 +42,7 @@ class Schedule:
 
     def __init__(self) -> None:
         self.ahead: collections.deque[tuple[Request, Agreement]] = collections.deque()
+        self.may_repeat = True  # this pass on this worker, as leaving the schedule would take
         self.is_left = False  # A worker has taken another path, so this pass has no gradient.
         self._recorded: list[tuple[Request, Agreement]] = []
         self._recording: list[tuple[Request, Agreement]] = []

@@ -92,7 +92,6 @@ class ShardGroup:
         self.rank, self.size = rank, size
         self.storages: weakref.WeakValueDictionary[int, ShardedStorage]
         self.storages = weakref.WeakValueDictionary()
-        self.may_repeat_items = True  # which leaving a schedule takes
         self._wave: Wave | None = None
         self._may_diverge = False
         self._native, self._check = native, check
@@ -133,7 +132,7 @@ class ShardGroup:
             if (storage := self.storages.get(part.number)) and not storage.is_replaced
             if storage.owners[part.slice : part.slice + 1] == (owner,)
         ]
-        is_usable = self.may_repeat_items and len(held) == len(owners)
+        is_usable = schedule.may_repeat and len(held) == len(owners)
         own = is_usable and [hash(tuple(each.version for each in held))]
         schedule.begin(schedule.is_steady and all(own and x == own for x in self.barrier(own)))
         return held

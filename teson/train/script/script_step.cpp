@@ -96,7 +96,7 @@ Result<quorum::Outcome> ScriptStep::commit() {
   const auto waves = quorum::lanes_by_member(epoch, step);
   const Instant began = now();
   TESON_TRY_VOID(compute_waves(waves[static_cast<std::size_t>(holders_.ranks().rank())]));
-  const Duration compute_time = now() - began;
+  const Duration compute_time = now() - began - reducer_->take_waiting_time();
 
   replica_.set_in_script(false);
   options_.inject(step, job::FaultPhase::reduce);
@@ -132,9 +132,9 @@ Result<void> ScriptStep::give_up_lanes() {
 }
 
 Result<GradientListener*> ScriptStep::overlap_on_device(int wave) {
-  membership_.set_phase(quorum::Phase::waiting_for_peers);
+  reducer_->set_waiting(true);
   const auto met = give_up_lanes();
-  membership_.set_phase(quorum::Phase::item);
+  reducer_->set_waiting(false);
   TESON_TRY_VOID(met);
   return reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, wave);
 }

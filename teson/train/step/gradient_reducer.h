@@ -49,6 +49,8 @@ class GradientReducer {
   /// free to skip this. After it, either reduce() follows or the column is closed.
   Result<GradientListener*> overlap(const Column& column, const quorum::EpochRecord& epoch,
                                     LaneGradients& gradients, int wave);
+  /// A pass starts or stops waiting for peers.
+  void set_waiting(bool is_waiting);
   /// How long overlapped passes have waited for peers since the last call. Only a device's do.
   Duration take_waiting_time() { return std::exchange(waited_, {}); }
   /// A collective of the column. `gradients` hold this replica's waves, and stay as they are.
@@ -75,7 +77,6 @@ class GradientReducer {
   std::unique_ptr<Reduction> on_device(const Column& column, const quorum::EpochRecord& epoch,
                                        Held held, const std::vector<float*>& own,
                                        std::vector<bool> offloaded = {});
-  void set_waiting(bool is_waiting);
   std::int64_t step() const { return replica_.state().step + 1; }
 
   const Participant& replica_;

@@ -14,6 +14,7 @@ import re
 import socket
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 
 from .preflight import entry_point
 from .runtime.call_site import is_user_file
@@ -83,6 +84,10 @@ def _is_library(name: str) -> bool:
 
 def _expect_room(memory: int) -> None:
     sizes = dict(re.findall(r"(\w+): +(\d+) kB", pathlib.Path("/proc/meminfo").read_text()))
-    used = (int(sizes["MemTotal"]) - int(sizes["MemAvailable"])) << 10
-    if memory - used < max(memory // 4, _FREE_BYTES_MIN):
+    total, free = (int(sizes[name]) << 10 for name in ("MemTotal", "MemAvailable"))
+    used = total - free
+    with suppress(OSError):  # In a container, this leaves out its neighbours.
+        counters = pathlib.Path("/sys/fs/cgroup/memory.stat").read_text()
+        used = sum(map(int, re.findall(r"(?m)^(?:anon|shmem) (\d+)", counters)))
+    if min(free, memory - used) < max(memory // 4, _FREE_BYTES_MIN):
         sys.exit("teson: no standby, since the host has too little free memory")

@@ -53,6 +53,7 @@ class TrainerRun(UncomparedState):
         self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
         self.counters: list[dict[str, int]] = []  # of TRL, as each microbatch is to see them
+        self.flops_per_token = -1, 0  # with the step in which they were counted
         self.losses: collections.deque[Any] = collections.deque()
         # Of an item, an evaluation and a checkpoint, while there is one.
         self.recording: AttributeRecorder | None = None

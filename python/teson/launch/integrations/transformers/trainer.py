@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import collections
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Callable
+
+import torch
 
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files
@@ -140,6 +143,21 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             )
             gradient_state._set_sync_gradients(syncs)
         return run.losses.popleft()
+
+    def floating_point_ops(self, inputs: Any) -> Any:
+        """Trainer walks the model for each microbatch, and here it sees those of all workers."""
+        count, run = super().floating_point_ops, self._teson
+        name = getattr(self.model, "main_input_name", "input_ids")
+        is_linear = count.__module__ == "transformers.trainer" and isinstance(inputs, Mapping)
+        if not (
+            tokens := is_linear
+            and isinstance(inputs.get(name), torch.Tensor)
+            and inputs[name].numel()
+        ):
+            return count(inputs)
+        if run.flops_per_token[0] != self.state.global_step:
+            run.flops_per_token = self.state.global_step, count(inputs) // tokens
+        return run.flops_per_token[1] * tokens
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         """Runs on all workers before a step, and returns the microbatches to train on."""

@@ -221,7 +221,7 @@ TRAINER = PRETRAINED._replace(
         "_run_epoch(train_dataloader) _finalize_training(trial) _load_rng_state(checkpoint) "
         "_save_checkpoint(trial) _get_output_dir(trial) _save(output_dir) _push_from_checkpoint "
         "_save_optimizer_and_scheduler(output_dir) get_batch_samples(epoch_iterator) "
-        "training_step prediction_step evaluation_loop",
+        "training_step prediction_step evaluation_loop floating_point_ops",
         "transformers.integrations.integration_utils:WandbCallback": "self._wandb",
         "transformers.integrations.integration_utils:MLflowCallback": "self._ml_flow",
     }

@@ -34,7 +34,7 @@ class MeshWorkers final : public Workers {
   Result<void> spawn(std::optional<actor::HostMesh>& hosts, int replicas, std::size_t slots_max);
   /// For an elastic `teson torchrun`, before each spawn: its replica will have so many workers.
   void set_nodes(std::size_t nodes);
-  /// Called after each step. A script gets its standbys once it has trained undisturbed for a while.
+  /// After each step. A script gets its standbys once it has trained undisturbed for a while.
   void keep_standbys();
   /// Ends all workers, and waits for those that are being spawned.
   void close();

@@ -33,7 +33,7 @@ def recording(log: IO[bytes]) -> Iterator[None]:
     """Lists new files and folders in `log`, which is unbuffered. It is empty afterwards."""
     _install()
     log.write(_SEPARATOR)
-    _logs.append(entry := (log, set()))
+    _logs.append(entry := (log, set[bytes]()))
     try:
         yield
     finally:

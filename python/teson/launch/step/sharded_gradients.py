@@ -172,7 +172,9 @@ class ShardedGradients(FlatGradients):
         owners, whole = self._storage(index).owners, self._own.pop(index, None)
         count, device = parameter.numel() // len(owners), self._flat.device
         is_spare = whole is not None and _may_overwrite(whole)
-        slices = [whole] * len(owners) if whole is None or len(owners) == 1 else whole.split(count)
+        slices: Any = [whole] * len(owners)
+        if whole is not None and len(owners) > 1:
+            slices = torch.split(whole, count)
         for owner, own in zip(owners, slices):
             out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
             if self._group.size > 2 and holders:

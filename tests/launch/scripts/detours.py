@@ -9,8 +9,10 @@ import sys
 import torch
 
 import teson
+from teson.launch.step import sharding
 from teson.launch.tensor.shard_group import ShardGroup
 
+sharding.SCHEDULE_BACKOFF = 1
 job, meet = teson.join(), ShardGroup._meet
 ShardGroup._meet = lambda group, *rest: (
     group.in_wave and print("MEET", file=sys.__stdout__),

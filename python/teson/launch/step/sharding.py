@@ -38,6 +38,7 @@ EARLY_BYTES_MIN = 256 << 10
 SLICED_ELEMENTS_MIN = 1 << 20
 _MOVED_ELEMENTS_MAX = 8 << 20
 _SCHEDULES_MAX = 8
+SCHEDULE_BACKOFF = 8  # Leaving a schedule wastes a pass, so the next takes more repeats.
 _IMBALANCE_MAX = 1.25
 
 
@@ -51,7 +52,10 @@ class ParameterSharding:
         self._prefetcher = WeightPrefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
         self.may_repeat_items = self._is_first_wave = True
-        self._schedule_for = functools.lru_cache(_SCHEDULES_MAX)(lambda _: Schedule())
+        self._repeats_min = 1
+        self._schedule_for = functools.lru_cache(_SCHEDULES_MAX)(
+            lambda _: Schedule(self._repeats_min)
+        )
 
     def shard_on_creation(self, parameter: torch.Tensor) -> None:
         """Gives a large parameter a provisional owner while its module is built or loaded."""
@@ -205,8 +209,11 @@ class ParameterSharding:
             with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
                 with self.group.running(wave):
                     result = compute(item) if self.group.rank < item.ranks else b""
-            if not (schedule and schedule.is_left):
+            if not (wave.schedule and wave.schedule.is_left):
                 return result
+            wave = wave._replace(schedule=None)
+            self._schedule_for.cache_clear()  # The detour has changed the prefetcher's forecasts.
+            self._repeats_min *= SCHEDULE_BACKOFF
 
     def retain_weights(self, device: torch.device) -> None:
         """For an item that generates: gathered weights stay, in up to a quarter of a GPU."""

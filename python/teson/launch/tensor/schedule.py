@@ -7,8 +7,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-_BACKOFF = 8
-
 
 class StorageRef(NamedTuple):
     """Names a ShardedStorage, which its owner may cast to another dtype before sending it."""
@@ -40,13 +38,13 @@ class Schedule:
     """The negotiations of one kind of pass, up to the one at which all workers are done. All that
     decides whether it is followed comes from agreements, so the workers decide alike."""
 
-    def __init__(self) -> None:
+    def __init__(self, repeats_min: int) -> None:
         self.ahead: collections.deque[tuple[Request, Agreement]] = collections.deque()
         self.may_repeat = True  # this pass on this worker, as leaving the schedule would take
         self.is_left = False  # A worker has taken another path, so this pass has no gradient.
         self._recorded: list[tuple[Request, Agreement]] = []
         self._recording: list[tuple[Request, Agreement]] = []
-        self._repeats, self._repeats_min = 0, 1
+        self._repeats, self._repeats_min = 0, repeats_min
 
     @property
     def is_steady(self) -> bool:
@@ -58,16 +56,14 @@ class Schedule:
 
     def begin(self, follows: bool) -> None:
         self.ahead.extend(self._recorded if follows else ())
-        self._recording, self.is_left = [], False
+        self._recording = []
 
     def record(self, request: Request, agreement: Agreement) -> None:
         if not all(agreement.are_done):
             self._recording.append((request, agreement))
 
     def end(self) -> None:
-        """Leaving a schedule wastes a pass, so each time it takes more repeats to trust one."""
         new, old = ([each for _, each in steps] for steps in (self._recording, self._recorded))
         has_experts = any(any(each.values) for each in new)  # Their transfers depend on the tokens.
-        self._repeats = self._repeats + 1 if new == old and not (has_experts or self.is_left) else 0
-        self._repeats_min *= _BACKOFF if self.is_left else 1
+        self._repeats = self._repeats + 1 if new == old and not has_experts else 0
         self._recorded = self._recording

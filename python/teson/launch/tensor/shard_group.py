@@ -237,7 +237,6 @@ class ShardGroup:
         schedule.is_left = True
         while schedule.ahead:
             request, agreement = schedule.ahead.popleft()
-            schedule.record(request, agreement)
             reduction.feign(request.offer)
             self._transfer(
                 [x for x in request.parts if x.number in self.storages], agreement, reduction

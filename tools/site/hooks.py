@@ -32,6 +32,8 @@ def markdown_of(path: Path) -> str:
     if path.suffix != ".md":
         header = f"---\nsearch: {{exclude: true}}\n---\n# {path.relative_to(ROOT)}"
         return f"{header}\n\n```{path.suffix[1:]}\n{text}```\n"
+    if path == DOCS / "troubleshooting.md":  # A search for a message should find its remedy first.
+        return f"---\nsearch: {{boost: 4}}\n---\n{text}"
     generate = references.GENERATORS.get(path)
     return generate(text) if generate else text
 

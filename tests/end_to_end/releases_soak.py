@@ -54,7 +54,8 @@ def a_module_that_hooks_shard_loads_and_resumes(case):
     """The gradient of a bias before BatchNorm is rounding error, which Adam scales up. So that
     bias, the running mean and the validation loss depend on the CPU, but nothing else does."""
     assert "route:  hooks" in load_and_resume(case, "hooks", "Classifier", is_portable=False)
-    teson(case, "train", "hooks.toml", "--run-dir", "whole", "--steps", "8")
+    versions = "--set=train.version=1", "--set=data.version=1"  # those of the stored run
+    teson(case, "train", "hooks.toml", "--run-dir=whole", "--steps=8", *versions)
     resumed, whole = (load(case, folder, "Classifier", 8) for folder in ("runs/hooks", "whole"))
     for name in whole.keys() - {"layers.0.bias", "layers.1.running_mean"}:
         pairs = zip(*(re.findall(r"[-\d.e]+", str(each[name])) for each in (resumed, whole)))

@@ -11,6 +11,7 @@ import string
 import subprocess
 
 import launching
+import on_compiler
 import on_device
 import on_experts
 import on_hooks
@@ -237,6 +238,7 @@ def a_run_on_a_device_is_replayed(case):
 
 def scripts_get_lanes_modules_and_items(case):
     """Neither script may write its results again. Each has a log that its own code appends to."""
+    on_compiler.needs_transformers()
     for name, steps in (("classifier", (7, 18)), ("loop", (7,))):
         (out := case.folder / f"{name}-out").mkdir()
         command = [launching.SCRIPTS / f"{name}.py", out / ("" if name == "classifier" else "x")]

@@ -4,6 +4,7 @@
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import subprocess
@@ -166,6 +167,10 @@ def all_machines_are_seen_from_the_first(case):
         assert run.wait().status == 130, run.text()
 
 
+# 16 MiB of ciphertext hold a given four bytes once in 256 runs, so the next fields count too (docs/formats/frame.md).
+FRAME, HELLO = re.compile(rb"TSN1.{24}\0{4}", re.DOTALL), re.compile(rb"TSNH\x01\0[\0\x01]{2}")
+
+
 def answer_to_a_stranger(cluster, address):
     host = cluster.hosts[0]
     command = ["ip", "netns", "exec", cluster.prefix + host, TESON, "host", "--join", address, "--give-up", "2"]
@@ -183,8 +188,8 @@ def what_machines_say_is_encrypted_where_asked_for(case):
         seen = bytes(capture.seen)
         assert len(seen) > 1 << 20, len(seen)
         # Each message, gradients too, begins with this; and numbers that mean something can be packed.
-        assert (b"TSN1" in seen) != encryption
-        assert (b"TSNH" in seen) != encryption
+        assert bool(FRAME.search(seen)) != encryption
+        assert bool(HELLO.search(seen)) != encryption
         assert (len(zlib.compress(seen, 1)) < 0.95 * len(seen)) != encryption
         assert (run.folder / "secret").read_bytes() not in seen
 
@@ -202,7 +207,7 @@ def certificates_reach_the_agents_and_encrypt_a_run(case):
         for name in ("CERT", "KEY", "CA"):
             del os.environ[f"TESON_TLS_{name}"]
     seen = bytes(capture.seen)
-    assert len(seen) > 1 << 20 and b"TSNH" not in seen and len(zlib.compress(seen, 1)) > 0.95 * len(seen)
+    assert len(seen) > 1 << 20 and not HELLO.search(seen) and len(zlib.compress(seen, 1)) > 0.95 * len(seen)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,7 @@ SCRIPT = HERE / "peers/pytorch/trainer_script.py"
 PEER, OWN_TORCHRUN = "torchrun", "teson torchrun"
 WARM_STEPS = 2
 REJOIN_STEPS = 20
+KILLS = range(18, 190, 19)  # A prime apart, so that they fall anywhere between two checkpoints.
 MAKE_BASE_MODEL = """
 import sys, transformers
 names = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads"
@@ -49,6 +50,7 @@ class Job(NamedTuple):
     is_sharded: bool = False
     is_compiled: bool = False
     batch: tuple[int, int] = (2, 256)
+    standby_seconds: str = "off"
 
     @property
     def tokens(self) -> int:
@@ -56,6 +58,7 @@ class Job(NamedTuple):
 
     def environment(self) -> dict[str, str]:
         flags = {"BENCH_FSDP": f"{self.is_sharded:d}", "BENCH_COMPILE": f"{self.is_compiled:d}"}
+        flags["TESON_STANDBY_SECONDS"] = self.standby_seconds
         return flags | {"BENCH_BATCH": "x".join(map(str, self.batch))}
 
 
@@ -107,7 +110,7 @@ class Bench:
             env["TESON_SSH"], prefix = str(cluster.ssh), cluster.on_near()
         name = f"run-{self._turns}"
         run = start(self.case, name, command, replicas, (), sets, options, env, prefix)
-        if run.wait(600).status != 0:
+        if run.wait(3600).status != 0:
             sys.exit(run.text())
         shutil.rmtree(run.folder / "checkpoints", ignore_errors=True)
 
@@ -182,9 +185,11 @@ class Bench:
         return float(max(rejoin) / statistics.median(alone))
 
     def lost_per_kill(self, side: str, save_steps: int) -> float:
-        """The seconds beyond those of undisturbed steps, checkpoints included."""
+        """The seconds beyond those of undisturbed steps, checkpoints and standbys included."""
         kills, steps = self.asked.kills, self.asked.kills[-1] + self.asked.kills[0] - 2
+        self._job = Job(standby_seconds="0")  # The kills are less than the default minute apart.
         times = self.turn(side, [steps, save_steps, *kills])
+        self._job = Job()
         lost = times[-1][1] - times[WARM_STEPS - 1][1] - (steps - WARM_STEPS) * step_seconds(times)
         return float(lost / len(kills))
 
@@ -224,17 +229,17 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parts = ["loopback", "kills", "torchrun", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--quick", action="store_true", help="one round and one interval")
+    parser.add_argument("--quick", action="store_true", help="one round, one interval, two kills")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--steps", type=int, default=8, help="timed steps per turn")
-    parser.add_argument("--kills", type=int, nargs="+", default=[18, 39], help="their steps")
+    parser.add_argument("--kills", type=int, nargs="+", default=KILLS, help="their steps")
     parser.add_argument(
         "--saves", type=int, nargs="+", default=[3, 6, 10], help="torchrun's save_steps"
     )
     asked = parser.parse_args()
     if asked.quick:
-        asked.rounds, asked.saves = 1, asked.saves[1:2]
+        asked.rounds, asked.saves, asked.kills = 1, asked.saves[1:2], asked.kills[:2]
     return asked
 
 

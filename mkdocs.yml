@@ -12,19 +12,28 @@ validation:
 not_in_nav: /source/
 hooks: [tools/site/hooks.py]
 extra_css: [site.css]
+extra_javascript: [site.js]
 theme:
   name: material
   font: false
   features: [content.code.copy, navigation.footer, search.highlight]
   palette:
-    - { media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey }
-    - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey }
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: blue grey
+      toggle: { icon: material/brightness-7, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: blue grey
+      toggle: { icon: material/brightness-4, name: Switch to light mode }
 markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: { permalink: true }
 plugins:
-  - search
+  - search:
+      separator: '[\s\-.,;:=()]+' # The dot lets heartbeat_ms find cluster.heartbeat_ms.
+      fields: { title: { boost: 3.0 } } # By default, one word of a heading outranks a whole message.
   - mkdocstrings:
       handlers:
         python:

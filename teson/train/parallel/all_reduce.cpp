@@ -75,6 +75,7 @@ void DeviceAllReduce::plan_by_host() {
     rail.held.push_back(host.sums = merged(host.held, job_.lanes));
   }
   const std::size_t slices = terms_max * hosts.size() + count_terms(rail.held);
+  TESON_CHECK(slices > 0, hosts.size());
   const std::size_t slice = job_.scratch.size() / slices / slice_alignment * slice_alignment;
   if (home.adders == 1 || slice == 0) return;
   round_elements_ = slice * hosts.size() * home.adders;

@@ -65,6 +65,8 @@ list(APPEND seeds 26122794003197)
 list(APPEND seeds 26122902000584)
 # A replacement computes another gradient; a worker spins.
 list(APPEND seeds 135 146)
+# The replacement for the only kill refuses, which is a second failure.
+list(APPEND seeds 26123052001662)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

@@ -108,6 +108,7 @@ void JobScenario::run() {
   // With several strikes one may hide another, and what comes late may not matter any more.
   if (hosts_ > 0 || strikes_ > 1 || sessions_ > 1 || now() < struck_ + leave_max + 1s)
     expected_.failures.reset();
+  expected_.replacements_fail = script_ && script_->loses_state();
   if (resizes_ > 0) check_resizes();
   if (const auto text = slow_.check(config_);
       text && strikes_ + resizes_ == 0 && broken_hosts_.empty())

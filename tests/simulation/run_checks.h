@@ -21,6 +21,7 @@ struct Expected {
   bool audits_pass = true;  ///< nobody miscomputes
   /// The causes of all failures, where they are known.
   std::optional<std::vector<std::string>> failures = std::vector<std::string>();
+  bool replacements_fail = false;  ///< by a planted flaw, so that more failures may follow those
 };
 
 /// What is wrong with a run that has come to its end: its last step, its weights, and what its

@@ -28,6 +28,7 @@ class ScriptedJob {
   /// else goes wrong.
   void draw_flaw(std::uint64_t seed, job::Config& config);
   bool spins() const { return items_until_spin_.has_value(); }
+  bool loses_state() const { return lost_ != LostState::none; }
 
   /// Comes first in a worker. Some are so late that the others begin without them.
   void delay_start() const;

@@ -33,7 +33,7 @@ SCRIPT = HERE / "peers/pytorch/trainer_script.py"
 PEER, OWN_TORCHRUN = "torchrun", "teson torchrun"
 WARM_STEPS = 2
 REJOIN_STEPS = 20
-KILLS = range(18, 190, 19)  # A prime apart, so that they fall anywhere between two checkpoints.
+KILLS = range(12, 130, 13)  # A prime apart, so that they fall anywhere between two checkpoints.
 MAKE_BASE_MODEL = """
 import sys, transformers
 names = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads"
@@ -126,7 +126,7 @@ class Bench:
                 f"--run-dir={folder}/run",
                 f"--set=model.python={PYTHON}",
             ]
-        alone = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}", "--max-restarts=9"]
+        alone = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}", "--max-restarts=99"]
         commands = [[*torchrun, *alone, "--local-addr=127.0.0.1", "--nproc-per-node=2"]]
         if cluster:
             meeting = ["--nnodes=2", "--master-addr=10.97.54.2", f"--master-port={port}"]

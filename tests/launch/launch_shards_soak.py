@@ -43,9 +43,8 @@ def a_microbatch_may_leave_the_schedule(case):
         run = launch(case, last, command, sets=sets, options=[f"--shards={shards}"])
         assert re.findall("RESULT .*", run.text()) == re.findall("RESULT .*", plain(case, command))
         steps = (run.folder / "logs/worker-0.log").read_text().split("STEP")[1:]
-        assert [each.count("PASS") - waves for each in steps] == [0, 0, 0, 0, 0, 1, 0, 0] * 5 + [
-            0
-        ] * 8
+        repeats = [each.count("PASS") - waves for each in steps]
+        assert repeats == [0, 0, 0, 0, 0, 1, 0, 0] * 5 + [0] * 8
         meetings = [each.count("MEET") for each in steps]
         assert max(meetings[4:40:8]) <= 3 * waves < 10 < min(meetings[7::8]), meetings
 

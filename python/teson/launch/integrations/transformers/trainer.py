@@ -149,11 +149,9 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         count, run = super().floating_point_ops, self._teson
         name = getattr(self.model, "main_input_name", "input_ids")
         is_linear = count.__module__ == "transformers.trainer" and isinstance(inputs, Mapping)
-        if not (
-            tokens := is_linear
-            and isinstance(inputs.get(name), torch.Tensor)
-            and inputs[name].numel()
-        ):
+        ids = inputs.get(name) if is_linear else None
+        tokens = ids.numel() if isinstance(ids, torch.Tensor) else 0
+        if not tokens:
             return count(inputs)
         if run.flops_per_token[0] != self.state.global_step:
             run.flops_per_token = self.state.global_step, count(inputs) // tokens

@@ -1,7 +1,10 @@
 #include "teson/checkpoint/bucket.h"
 
+#include <algorithm>
 #include <cerrno>
 #include <cstdlib>
+#include <cstring>
+#include <functional>
 #include <limits>
 #include <optional>
 #include <utility>
@@ -45,12 +48,40 @@ class BucketDisk final : public SystemDisk {
     return tell("move", from, {{"to", to.string()}});
   }
   Result<void> remove(const fs::path& path) override { return tell("remove", path, {}); }
-  Result<void> touch(const fs::path& path) override { return tell("write", path, {{"text", ""}}); }
+  Result<void> touch(const fs::path& path) override { return replace(path, ""); }
   Result<bool> discard(const fs::path& path) override {
     return remove(path).map([] { return true; });
   }
+  Result<void> replace(const fs::path& path, std::string_view text) override {
+    return tell("write", path, {{"text", text}});
+  }
+  Result<std::map<std::string, std::uint64_t>> list(const fs::path& folder) override {
+    TESON_TRY(const auto listed, ask_bucket("list", folder, {}));
+    return listed.get<std::map<std::string, std::uint64_t>>();
+  }
+  Result<bool> contains(const fs::path& path) override {
+    return open(path).map([](const Source& file) { return file.read != nullptr; });
+  }
+  Result<Source> open(const fs::path& path) override {
+    TESON_TRY(const auto size, ask_bucket("size", path, {}));
+    if (size.is_null()) return Source{};
+    return Source{
+        .size = size.get<std::uint64_t>(), .is_remote = true, .read = std::bind_front(read, path)};
+  }
 
  private:
+  static Result<std::size_t> read(const fs::path& url, std::uint64_t offset,
+                                  std::span<std::byte> into) {
+    std::size_t got = 0;
+    const auto take = [&](std::string_view data) -> Result<void> {
+      const std::size_t bytes = std::min(data.size(), into.size() - got);
+      std::memcpy(into.data() + std::exchange(got, got + bytes), data.data(), bytes);
+      return {};
+    };
+    if (!into.empty())
+      TESON_TRY_VOID(ask_bucket("read", url, {{"offset", offset}, {"count", into.size()}}, take));
+    return got;
+  }
   static Result<void> tell(const char* action, const fs::path& url, nlohmann::json request) {
     return ask_bucket(action, url, std::move(request)).map([](const nlohmann::json&) {});
   }

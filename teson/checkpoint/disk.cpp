@@ -2,6 +2,7 @@
 
 #include <cerrno>
 #include <cstdio>
+#include <memory>
 #include <string_view>
 
 #include <fcntl.h>
@@ -10,7 +11,7 @@
 #include <sys/statvfs.h>
 
 #include "teson/base/file.h"
-#include "teson/checkpoint/files.h"
+#include "teson/base/read_at.h"
 #include "teson/checkpoint/names.h"
 
 namespace teson::checkpoint {
@@ -19,16 +20,49 @@ namespace fs = std::filesystem;
 Result<void> Disk::touch(const fs::path& path) {
   const auto made = create(path);
   if (made) return sync_folder(path.parent_path());
-  if (is_present(path) == true || is_present(path.parent_path()) == false) return {};
+  if (contains(path) == true || contains(path.parent_path()) == false) return {};
   return fail(made.error());
 }
 
 Result<bool> Disk::discard(const fs::path& path) {
   const fs::path aside = removing_name(path);
   const auto renamed = rename(path, aside);
-  if (!renamed && is_present(path) == false) return false;
+  if (!renamed && contains(path) == false) return false;
   TESON_TRY_VOID(renamed);
   return remove_tree(*this, aside).map([] { return true; });
+}
+
+Result<void> Disk::replace(const fs::path& path, std::string_view text) {
+  return write_file_atomic(path, text);
+}
+
+Result<std::map<std::string, std::uint64_t>> Disk::list(const fs::path& folder) {
+  std::map<std::string, std::uint64_t> sizes;
+  std::error_code code;
+  for (fs::directory_iterator at(folder, code), end; !code && at != end; at.increment(code)) {
+    std::error_code no_file;
+    sizes.emplace(at->path().filename(), at->file_size(no_file));
+  }
+  if (!code || code == std::errc::no_such_file_or_directory) return sizes;
+  return fail_errno(fmt::format("list '{}'", folder.string()), code.value());
+}
+
+Result<bool> Disk::contains(const fs::path& path) {
+  std::error_code code;
+  return fs::symlink_status(path, code).type() != fs::file_type::not_found;
+}
+
+Result<Disk::Source> Disk::open(const fs::path& path) {
+  if (contains(path) == false) return Source{};
+  const auto file = std::make_shared<Fd>();
+  TESON_TRY(*file, open_file(path, O_RDONLY));
+  struct stat info{};
+  if (::fstat(file->get(), &info) != 0)
+    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  return Source{.size = static_cast<std::uint64_t>(info.st_size),
+                .read = [file, path](std::uint64_t offset, std::span<std::byte> into) {
+                  return read_at(file->get(), offset, into, path);
+                }};
 }
 
 Result<std::uint64_t> SystemDisk::free_bytes(const fs::path& folder) {

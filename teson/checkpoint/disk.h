@@ -3,22 +3,34 @@
 #include <cstddef>
 #include <cstdint>
 #include <filesystem>
+#include <functional>
+#include <map>
 #include <span>
+#include <string>
+#include <string_view>
 
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
 namespace teson::checkpoint {
 
-/// The changes a checkpoint makes to a disk, one virtual function a kind of system call, so that a
-/// test can fail any of them or end the process before and after each. Reading needs no seam: tests
-/// damage the files. Threads: any.
+/// Where checkpoints are stored. Each kind of system call that changes a disk has its own function,
+/// so that a test can fail any of them or end the process before and after each. The functions that
+/// are not pure use the local file system by default. Threads: any.
 class Disk {
  public:
   struct Traits {
     bool has_folders = true;       ///< if not, its manifest publishes a checkpoint, not a rename
     bool verifies_writes = false;  ///< by the end of sync_folder, so that files are not read back
     std::uint64_t file_bytes_max = UINT64_MAX;
+  };
+
+  /// A file that is open for reading.
+  struct Source {
+    std::uint64_t size = 0;
+    bool is_remote = false;  ///< each read costs a round trip
+    /// Returns how many bytes it has read, which are fewer only at the end of the file.
+    std::function<Result<std::size_t>(std::uint64_t offset, std::span<std::byte> into)> read;
   };
 
   virtual ~Disk() = default;
@@ -43,6 +55,14 @@ class Disk {
   virtual Result<void> touch(const std::filesystem::path& path);
   /// Removes a checkpoint, which readers see whole or not at all. False if another was quicker.
   virtual Result<bool> discard(const std::filesystem::path& path);
+  /// Makes or replaces a small file, atomically.
+  virtual Result<void> replace(const std::filesystem::path& path, std::string_view text);
+
+  /// The names in a folder, with the sizes of files. A folder that does not exist is empty.
+  virtual Result<std::map<std::string, std::uint64_t>> list(const std::filesystem::path& folder);
+  virtual Result<bool> contains(const std::filesystem::path& path);
+  /// The result has no `read` if the file is missing.
+  virtual Result<Source> open(const std::filesystem::path& path);
 };
 
 /// The machine's own.

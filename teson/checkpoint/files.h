@@ -11,7 +11,7 @@
 #include <string_view>
 
 #include "teson/base/error.h"
-#include "teson/base/fd.h"
+#include "teson/checkpoint/disk.h"
 
 namespace teson::checkpoint {
 
@@ -24,16 +24,15 @@ class InputFile {
   /// `invalid` if it is missing, which is damage. That it cannot be opened is not.
   static Result<InputFile> open(const std::filesystem::path& path);
   const std::filesystem::path& path() const { return path_; }
-  std::uint64_t size() const { return size_; }
+  std::uint64_t size() const { return source_.size; }
   /// Whether each read costs a round trip to a bucket.
-  bool is_remote() const { return !file_; }
+  bool is_remote() const { return source_.is_remote; }
   /// Fills all of `into`; `invalid` if the file is too short.
   Result<void> read(std::uint64_t offset, std::span<std::byte> into) const;
 
  private:
   std::filesystem::path path_;
-  std::uint64_t size_ = 0;
-  Fd file_;
+  Disk::Source source_;
 };
 
 /// All of an InputFile; `invalid` if it is larger than `bytes_max`.

@@ -35,7 +35,7 @@ std::string version_text(long number, long unit) {
 std::string libtorch_text() {
   const auto& hooks = at::detail::getCUDAHooks();
   if (hooks.hasROCM()) return fmt::format("libtorch {} for ROCm", TORCH_VERSION);
-  if (!hooks.hasCUDART()) return fmt::format("libtorch {} for processors alone", TORCH_VERSION);
+  if (!hooks.hasCUDART()) return fmt::format("libtorch {} for CPUs only", TORCH_VERSION);
   return fmt::format(
       "libtorch {} for CUDA {}{}", TORCH_VERSION, version_text(hooks.versionCUDART(), 1000),
       hooks.hasCuDNN() ? ", cuDNN " + version_text(hooks.versionCuDNN(), 10'000) : "");

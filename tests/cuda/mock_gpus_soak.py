@@ -150,15 +150,29 @@ def one_rank(case, side, ranks, *command):
     return subprocess.check_output(list(words), env=env, cwd=case.folder, text=True)
 
 
-def llama_8b_on_eight_shards_beside_fsdp2(case):
-    peaks = {}
-    for side in ("teson", "fsdp2"):
-        text = one_rank(case, side, 8, SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp")
-        found = re.search(r"PEAK 5 (\S+).*\nCOUNTS (.*)", text)
-        peaks[side] = 1e9 * float(found[1])
-        print(f"{side}: {found[1]} GB, {found[2]}")
-    # The reserved gradient, checkpointed activations in fp32 instead of bf16, and the head in bf16.
-    assert peaks["teson"] < peaks["fsdp2"] + 4 * 8.03e9 / 8 + 2 * 4096 * (32 * 4096 + 128256)
+def llama_8b_on_shards_beside_fsdp2(case):
+    def count(side, shards):
+        text = one_rank(case, side, shards, SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp")
+        peak, counts = re.search(r"PEAK 5 (\S+).*\nCOUNTS (.*)", text).groups()
+        print(f"{side} on {shards}: {peak} GB, {counts}")
+        pairs = (each.split("=") for each in counts.split())
+        return {"peak": 1e9 * float(peak)} | {name: float(value) for name, value in pairs}
+
+    for shards in (8, 64):
+        own, peer = count("teson", shards), count("fsdp2", shards)
+        # The reserved gradient, checkpointed activations in fp32 and not bf16, and a head in bf16.
+        assert own["peak"] < peer["peak"] + 4 * 8.03e9 / shards + 2 * 4096 * (32 * 4096 + 128256)
+        assert own["launches"] <= 1.2 * peer["launches"] and own["syncs"] <= 12
+        assert own["gathered_bytes"] <= 1.15 * peer["gathered_bytes"]
+        assert own["reduced_elements"] == peer["reduced_elements"]
+        assert own.get("other_bytes_between_nodes", 0) < 1e6
+
+
+def a_trainer_logs_the_losses_of_plain_python_also_when_some_are_not_finite(case):
+    command = [SCRIPTS / "nan_losses.py", case.folder / "out"]
+    expected = plain_result(command)
+    assert "LOSSES [2.5, " in expected and "nan" not in expected and "inf" not in expected
+    assert expected in launch(case, "run", command).text()
 
 
 def a_job_that_does_not_fit_is_told_its_shards(case):
@@ -247,7 +261,8 @@ main(
     the_benchmarks_trainer_runs_launched_and_with_fsdp2,
     the_doctor_compiles_a_triton_kernel,
     a_triton_kernel_leaves_no_weight_gathered,
-    llama_8b_on_eight_shards_beside_fsdp2,
+    llama_8b_on_shards_beside_fsdp2,
+    a_trainer_logs_the_losses_of_plain_python_also_when_some_are_not_finite,
     a_module_in_cpp_keeps_its_bits,
     offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python,
     settings_are_the_scripts_but_no_kernel_is_chosen_by_timing,

@@ -307,6 +307,38 @@ TEST_F(DeviceCollectives, a_broadcast_enters_each_node_once_and_through_all_its_
   });
 }
 
+TEST_F(DeviceCollectives, balanced_owners_load_all_network_cards_equally) {
+  constexpr int size = 8;
+  constexpr std::size_t length = 1024;
+  for (const int per_node : {1, 2, 4}) {
+    comm::test::TestGroup(size).run(1, [&](comm::Communicator& ranks) {
+      const ShardMesh mesh{ranks.rank(), size, per_node};
+      std::size_t sent = 0, received = 0;
+      Watched transport(ranks, *arrays_, [&](const Exchange& exchange) {
+        for (const auto& [data, peer] : exchange.sends)
+          sent += peer / per_node == mesh.rank / per_node ? 0 : data.size();
+        for (const auto& [data, peer] : exchange.receives)
+          received += peer / per_node == mesh.rank / per_node ? 0 : data.size();
+        return Result<void>();
+      });
+      Floats data(size * length), scratch(data.size());
+      std::vector<RootedArray> all;
+      for (int root = 0; root < size; ++root)
+        all.push_back({std::span(data).subspan(all.size() * length, length), root});
+      // A node's cards share what other nodes own. A reduce also sends finished sums to owners.
+      const auto cards = static_cast<std::size_t>(per_node), nodes = size / cards;
+      const std::size_t foreign = (size - cards) * length / cards;
+      EXPECT_TRUE(broadcast(transport, mesh, all));
+      EXPECT_EQ(std::exchange(sent, 0), foreign);
+      EXPECT_EQ(std::exchange(received, 0), foreign);
+      EXPECT_TRUE(reduce(transport, *arrays_, mesh, all, scratch));
+      EXPECT_EQ(sent, foreign + foreign / nodes);
+      EXPECT_EQ(received, sent);
+      EXPECT_TRUE(ranks.barrier().wait());
+    });
+  }
+}
+
 TEST_F(DeviceCollectives, failed_transfers_are_aborted_while_the_host_blocks_on_the_device) {
   comm::test::TestGroup pair(2);
   auto communicators = pair.connect(1);

@@ -20,8 +20,8 @@ class Peaks(hf.TrainerCallback):
         counts = stand_ins.counts()
         seconds, self.began = time.process_time() - self.began, time.process_time()
         print(f"COUNTS launches={counts[0]} syncs={counts[1]} host_s={seconds:.2f}", end=" ")
-        print(f"negotiations={stand_ins.negotiations}")
-        stand_ins.negotiations = 0
+        print(*(f"{name}={count}" for name, count in stand_ins.tally.items()))
+        stand_ins.tally.clear()
         counts[:] = [0] * len(counts)
 
     def on_train_begin(self, *_, **__):

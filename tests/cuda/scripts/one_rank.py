@@ -33,17 +33,25 @@ def as_teson():
                 self._name(part._replace(slice=index)): owner
                 for part in request.parts
                 for index, owner in enumerate(self.storages[part.number].owners)
+                # Only the first owner gathers a sliced gradient for its norm.
+                if self.in_wave or len(self.storages[part.number].owners) == 1
             }
-            stand_ins.negotiations += 1
+            stand_ins.tally["negotiations"] += 1
             return super()._meet(request, schedule)
 
         def teson_script_meet(self, own):
-            _, *rest = json.loads(own)
-            wants = ([k for k, by in self.wanted.items() if by != peer] for peer in range(ranks))
-            return json.dumps([[each, *rest] for each in wants])
+            wanted, *rest = json.loads(own)
+            wants = ([k for k, by in self.wanted.items() if by != peer] for peer in range(1, ranks))
+            return json.dumps([[each, *rest] for each in (wanted, *wants)])
 
-        def teson_script_transfer(self, *_):
-            pass
+        def teson_script_transfer(self, transfers, _):
+            for each in transfers:
+                if each.kind == 2:
+                    stand_ins.tally["gathered_bytes"] += 4 * each.elements
+                elif each.kind == 3:
+                    stand_ins.tally["reduced_elements"] += each.elements
+                elif each.peer >= 8:
+                    stand_ins.tally["other_bytes_between_nodes"] += 4 * each.elements
 
         def teson_script_wait_for_transfers(self, only_device_waits):
             stand_ins.counts()[1] += not only_device_waits
@@ -53,6 +61,7 @@ def as_teson():
 
         def run(self, round_):
             self.sharding.barrier()
+            round_.item_digests()
             if round_.take_gradient and self.flat is None:
                 self.flat = torch.empty(round_.elements, device=self.device)
             item = rounds.Item(0, self.flat, True, None, ranks)
@@ -73,8 +82,21 @@ def as_teson():
 
 
 def as_fsdp2():
+    import stand_ins
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
+    gather, reduce = torch.distributed.all_gather_single, torch.distributed.reduce_scatter_single
+
+    def all_gather(output, *others, **keywords):
+        stand_ins.tally["gathered_bytes"] += output.nbytes
+        return gather(output, *others, **keywords)
+
+    def reduce_scatter(output, *others, **keywords):
+        stand_ins.tally["reduced_elements"] += ranks * output.numel()
+        return reduce(output, *others, **keywords)
+
+    torch.distributed.all_gather_single = all_gather
+    torch.distributed.reduce_scatter_single = reduce_scatter
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(ranks))
     torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=ranks)
     torch.backends.cuda.enable_cudnn_sdp(False)  # The mock has no cuDNN.

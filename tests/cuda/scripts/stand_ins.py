@@ -1,5 +1,6 @@
 """Stand-ins for kernels outside torch, since the mock runs no cubin."""
 
+import collections
 import ctypes
 import functools
 import os
@@ -23,7 +24,7 @@ def bitsandbytes():
     torch.library.register_kernel("bitsandbytes::optimizer_update_8bit_blockwise", "cuda", update)
 
 
-negotiations = 0  # as one_rank.py counts them
+tally = collections.Counter()  # what one_rank.py has counted in this step
 
 
 def atomics(gradient):

@@ -28,6 +28,7 @@ from teson.program import LIBRARY
 
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 _LENGTH_BYTES = 8
+_PINNED_BYTES_MAX = 1 << 20
 _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
 _LONG, _SAMPLE, _STAMPED_ELEMENTS = 1024, 32, 1 << 14
 _SCALARS = (type(None), bool, int, float, str, bytes)
@@ -142,6 +143,23 @@ def dense(tensor: torch.Tensor) -> torch.Tensor:
     return full_tensor(tensor.detach()).to_dense().resolve_conj().resolve_neg().contiguous()
 
 
+def on_host(value: Any) -> Any:
+    """Returns a copy with its small GPU tensors in host memory, for which the host waits once."""
+    streams = set()
+
+    def fetch(leaf: Any) -> Any:
+        is_plain = type(leaf) is torch.Tensor and leaf.layout == torch.strided
+        if not (is_plain and leaf.is_cuda and leaf.nbytes <= _PINNED_BYTES_MAX):
+            return leaf
+        streams.add(torch.cuda.current_stream(leaf.device))
+        return dense(leaf).to("cpu", non_blocking=True)
+
+    copied = map_leaves(fetch, value)
+    for stream in streams:
+        stream.synchronize()
+    return copied
+
+
 class ValueWriter:
     """Serializes a value, whose tensors must not change meanwhile. Errors call it `subject`."""
 
@@ -243,7 +261,9 @@ class ValueReader:
         if self.has_other_owners and wanted is not None and (slot.shape or owner is not None):
             owner = wanted
         if self._group is None or owner is None:
-            return self._values(slices, like, 0).to(device)
+            # CUDA has read pageable memory when the call returns.
+            is_queued = device.type == "cuda" and like.nbytes < _SMALL_BYTES
+            return self._values(slices, like, 0).to(device, non_blocking=is_queued)
         owners = tuple(each % self._group.size for each in ranks_of(owner))
         count, rows = len(owners), (slot.shape or (1,))[0]
         if len(set(owners)) < count or rows % count or like.nbytes % (8 * count):
@@ -320,6 +340,16 @@ def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
 
     text = repr(map_leaves(describe, value)).encode(errors="replace")
     return int(_hash_function()(text, len(text)))
+
+
+def change_marker(value: Any, held: list[torch.Tensor]) -> object:
+    """Tells whether a value has changed, without reading its tensors. These are added to `held`,
+    so that no other tensor gets the same id."""
+    tensors: list[torch.Tensor] = []
+    rest = digest(value, tensors)
+    held += tensors
+    # An inference tensor has no version.
+    return rest, [(id(x), stamp(x) if x.is_inference() else x._version) for x in tensors]
 
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:

@@ -24,7 +24,7 @@ from teson.launch.runtime.process import (
     run_exit_handlers,
 )
 from teson.launch.runtime.sources import describe_edits, source_digests
-from teson.launch.state.values import ValueReader, ValueWriter, digest
+from teson.launch.state.values import ValueReader, ValueWriter
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
@@ -149,7 +149,7 @@ class Quorum(Workers):
         if self._is_gpu and is_deterministic() and torch.backends.cudnn.benchmark:
             torch._C._set_cudnn_benchmark(False)
             print("teson: cudnn.benchmark needs --no-deterministic, so it is off", file=sys.stderr)
-        digests = [digest(each) for each in round_.items]
+        digests = round_.item_digests()
         self._witness.before(round_, digests, self.rehearses)
         self._end_rehearsal_if_over()
         skipped = self._witness.skipped_value(round_) if self.rehearses else None

@@ -6,12 +6,11 @@ import dataclasses
 import enum
 import sys
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
+from typing import Any, Callable, NamedTuple, Protocol
 
 import torch
 
-if TYPE_CHECKING:
-    from teson.launch.state.values import ValueReader
+from teson.launch.state.values import ValueReader, digest, on_host
 
 LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
 
@@ -64,6 +63,10 @@ class Round:
     steps_left: int | None = None  # after this one
     # Computes an item twice, and returns the parameters whose gradients differ.
     repeat: Callable[[Item], list[str]] | None = None
+
+    def item_digests(self) -> list[int]:
+        """Returns what the workers compare to know that they have the same items."""
+        return [digest(each) for each in on_host(list(self.items))]
 
 
 class Script(Protocol):

@@ -19,7 +19,14 @@ import torch
 from teson.launch import Refusal
 from teson.launch.state.isolation import ItemIsolation
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import ValueWriter, digest, from_bytes, is_data
+from teson.launch.state.values import (
+    ValueWriter,
+    change_marker,
+    digest,
+    from_bytes,
+    is_data,
+    on_host,
+)
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
@@ -163,22 +170,15 @@ class TrainingStep:
 
 def _watch(item: Any) -> Callable[[], bool]:
     """Returns a function that tells whether `item` is known to be as it is now."""
-    held: list[torch.Tensor] = []  # so that no other tensor gets the same id
-
-    def state() -> object:
-        tensors: list[torch.Tensor] = []
-        rest = digest(item, tensors)
-        held.extend(tensors)
-        return rest, [(id(each), each.is_inference() or each._version) for each in tensors]
-
-    before = state() if is_data(item) else None
-    return lambda: state() == before
+    held: list[torch.Tensor] = []
+    before = change_marker(item, held) if is_data(item) else None
+    return lambda: change_marker(item, held) == before
 
 
 def _loss(values: list[Any]) -> float:
     losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
     try:
-        return sum(float(each) for each in losses)
+        return sum(float(each) for each in on_host(losses))
     except (TypeError, ValueError, RuntimeError):
         return math.nan
 

@@ -23,7 +23,7 @@ from transformers.trainer_callback import (
 from teson.launch import current
 from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
-from teson.launch.state.values import as_data, digest, restore
+from teson.launch.state.values import as_data, change_marker, restore
 
 from .trackers import Trackers, is_tracker
 
@@ -142,10 +142,11 @@ class JobCallbackHandler(CallbackHandler):
         def report() -> dict[str, Any]:
             nonlocal has_run_here
             has_run_here = True
-            before = [{name: _stamp(v) for name, v in each.items()} for each in self.own_state()]
+            mark = partial(change_marker, held=[])
+            before = [{name: mark(v) for name, v in each.items()} for each in self.own_state()]
             flags = vars(call())
             changed = [
-                {name: value for name, value in now.items() if _stamp(value) != old.get(name)}
+                {name: value for name, value in now.items() if mark(value) != old.get(name)}
                 for now, old in zip(self.own_state(), before)
             ]
             return {
@@ -177,9 +178,3 @@ class JobCallbackHandler(CallbackHandler):
     def load_own_state(self, states: list[Attributes]) -> None:
         for callback, attributes in zip(self.own_callbacks(), states):
             load_attributes(callback, attributes)
-
-
-def _stamp(value: Any) -> object:
-    """Tells whether a value has changed, without reading its tensors."""
-    tensors: list[Any] = []
-    return digest(value, tensors), [(id(each), each._version) for each in tensors]

@@ -14,6 +14,7 @@ from teson.launch.step.rounds import RoundKind
 
 from .changes import AttributeChange, AttributeRecorder, apply_changes, plain
 from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
+from .losses import mirrored
 from .state import TrainerRun
 
 _Base: Any = Any if TYPE_CHECKING else object
@@ -138,9 +139,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
                 gradient_state._set_sync_gradients(number + 1 == len(batches))
                 return step(model, batches[number], *others, **keywords)
 
-            run.losses = collections.deque(
-                self._teson_divide(RoundKind.accumulate, compute, batches)
-            )
+            losses = self._teson_divide(RoundKind.accumulate, compute, batches)
+            run.losses = collections.deque(mirrored(losses))
             gradient_state._set_sync_gradients(syncs)
         return run.losses.popleft()
 

@@ -1,0 +1,35 @@
+"""Lets Trainer test the losses of all workers for NaN without waiting for the GPU each time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from teson.launch.state.values import map_leaves, on_host
+
+
+class _MirroredLoss(torch.Tensor):
+    """A loss on a GPU, with a copy in host memory. Operators on it return ordinary tensors."""
+
+    original: torch.Tensor
+    mirror: torch.Tensor
+
+    @classmethod
+    def __torch_function__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        def unwrap(leaf: Any) -> Any:
+            if not isinstance(leaf, cls):
+                return leaf
+            return leaf.mirror if func in (torch.isnan, torch.isinf) else leaf.original
+
+        return func(*map_leaves(unwrap, args), **map_leaves(unwrap, kwargs or {}))
+
+
+def mirrored(losses: list[Any]) -> list[Any]:
+    """Returns what `training_step` hands to Trainer's loop in the place of `losses`."""
+    if not all(type(each) is torch.Tensor and each.is_cuda for each in losses):
+        return losses
+    wrapped = [each.as_subclass(_MirroredLoss) for each in losses]
+    for each, original, mirror in zip(wrapped, losses, on_host(losses)):
+        each.original, each.mirror = original, mirror
+    return wrapped

@@ -12,6 +12,7 @@ The part `torchrun` measures `teson torchrun` instead of `teson launch`.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import pathlib
 import shutil
@@ -22,7 +23,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from bench_fsdp import HERE, OWN, figure, report
+from bench_fsdp import HERE, OWN, figure, peers_python, report
 
 # isort: split
 from harness import TESON  # type: ignore[import-not-found]
@@ -30,7 +31,7 @@ from launching import ENVIRONMENT, PYTHON, read_lines, start
 from namespaces import Cluster
 
 SCRIPT = HERE / "peers/pytorch/trainer_script.py"
-PEER, OWN_TORCHRUN = "torchrun", "teson torchrun"
+PEER, SIMPLE_FSDP, OWN_TORCHRUN = "torchrun", "simple_fsdp", "teson torchrun"
 WARM_STEPS = 2
 REJOIN_STEPS = 20
 KILLS = range(12, 130, 13)  # A prime apart, so that they fall anywhere between two checkpoints.
@@ -51,6 +52,7 @@ class Job(NamedTuple):
     is_compiled: bool = False
     batch: tuple[int, int] = (2, 256)
     standby_seconds: str = "off"
+    peer: str = PEER
 
     @property
     def tokens(self) -> int:
@@ -67,6 +69,7 @@ JOBS = {
     "fsdp_narrow": Job(NARROW, is_sharded=True, batch=(1, 16)),
     "fsdp": Job(SMOLLM, is_sharded=True),
     "fsdp_compiled": Job(SMOLLM, is_sharded=True, is_compiled=True),
+    "simple_fsdp": Job(SMOLLM, is_sharded=True, is_compiled=True, peer=SIMPLE_FSDP),
 }
 
 
@@ -144,13 +147,23 @@ class Bench:
         if any(statuses):
             sys.exit((folder / "log").read_text())
 
+    def _measure(self, side: str, cluster: Any) -> dict[str, float]:
+        if side != SIMPLE_FSDP:
+            seconds = step_seconds(self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster))
+            return {"tokens_per_s": self._job.tokens / seconds, "peak_bytes": self._peak_bytes}
+        # The Trainer cannot run it, so it has a bare loop that does not clip gradients.
+        command = [peers_python(), "-m", "torch.distributed.run", "--nproc-per-node=2"]
+        command += [HERE / "peers/fsdp/run.py", side, "smollm"]
+        command += map(str, (*self._job.batch, WARM_STEPS, self.asked.steps))
+        env = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+        found: dict[str, float] = json.loads(subprocess.check_output(command, env=env))
+        return found | {"tokens_per_s": self._job.tokens / found["seconds"]}
+
     def throughput(self, cluster: Any = None) -> dict[str, list[dict[str, float]]]:
-        found: dict[str, list[dict[str, float]]] = {OWN: [], PEER: []}
+        found: dict[str, list[dict[str, float]]] = {OWN: [], self._job.peer: []}
         for number in range(self.asked.rounds):
-            for side in (OWN, PEER) if number % 2 else (PEER, OWN):
-                times = self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster)
-                speed = self._job.tokens / step_seconds(times)
-                found[side].append({"tokens_per_s": speed, "peak_bytes": self._peak_bytes})
+            for side in found if number % 2 else reversed(found):
+                found[side].append(self._measure(side, cluster))
         return found
 
     def restarts(self) -> dict[str, list[dict[str, float]]]:
@@ -166,6 +179,8 @@ class Bench:
         return {OWN: found[OWN_TORCHRUN], PEER: found[PEER]}
 
     def compare(self, name: str, job: Job, cluster: Any = None) -> Iterator[dict[str, Any]]:
+        if job.peer == SIMPLE_FSDP and not peers_python():
+            return
         if not (folder := self.case.folder / job.model).exists():
             command = [PYTHON, "-c", MAKE_BASE_MODEL, folder, *job.model.split()]
             subprocess.run(command, check=True, capture_output=True)
@@ -173,7 +188,7 @@ class Bench:
         found = self.throughput(cluster)
         self._job = Job()
         for key, unit in (("tokens_per_s", "tokens/s"), ("peak_bytes", "bytes")):
-            yield figure(f"{name}.{key}", unit, found, key, PEER, "launch")
+            yield figure(f"{name}.{key}", unit, found, key, job.peer, "launch")
 
     def slowest_step_of_rejoin(self, cluster: Any) -> float:
         """From the replacement's first epoch to its first step, over the survivor's steps alone."""

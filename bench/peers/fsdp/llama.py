@@ -5,7 +5,9 @@ from __future__ import annotations
 from transformers import LlamaConfig, LlamaForCausalLM, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
 
-def _llama(hidden: int, layers: int, feed_forward: int, vocabulary: int) -> LlamaForCausalLM:
+def _llama(
+    hidden: int, layers: int, feed_forward: int, vocabulary: int, is_tied: bool = False
+) -> LlamaForCausalLM:
     heads = hidden // 64
     return LlamaForCausalLM(
         LlamaConfig(
@@ -15,7 +17,7 @@ def _llama(hidden: int, layers: int, feed_forward: int, vocabulary: int) -> Llam
             num_hidden_layers=layers,
             num_attention_heads=heads,
             num_key_value_heads=heads // 3,
-            tie_word_embeddings=False,
+            tie_word_embeddings=is_tied,
             use_cache=False,
         )
     )
@@ -29,6 +31,11 @@ def full() -> LlamaForCausalLM:
 def small() -> LlamaForCausalLM:
     """25 million parameters, for bench_ddp.py."""
     return _llama(hidden=384, layers=8, feed_forward=1024, vocabulary=16384)
+
+
+def smollm() -> LlamaForCausalLM:
+    """SmolLM2-135M's shape, for bench_launch.py."""
+    return _llama(hidden=576, layers=30, feed_forward=1536, vocabulary=49152, is_tied=True)
 
 
 def tiny() -> LlamaForCausalLM:

@@ -69,6 +69,8 @@ def simple_fsdp(model, mesh):
     import titan
 
     model = titan.shard(model, mesh)
+    if model.config.tie_word_embeddings:  # Sharding has given each module its own.
+        model.lm_head._parameters["weight"] = model.model.embed_tokens._parameters["weight"]
     titan.compile_in_buckets(model, blocks_as_buckets(model))
     # It sums gradients, where the others take their mean.
     return model, lambda tokens: loss_of(model)(tokens) / RANKS

@@ -1,13 +1,14 @@
-"""Beside transformers itself, which TESON_TRANSFORMERS names a Python for (python3 unless it does)."""
+"""Beside transformers itself, which TESON_TRANSFORMERS names a Python for (by default the checkout's)."""
 
 import os
 import subprocess
 
+import python_test
 from conversations_test import SETS as CHAT
 from conversations_test import write_conversations
 from harness import SOURCE, TESON, Skip, main
 
-PYTHON = os.environ.get("TESON_TRANSFORMERS", "python3")
+PYTHON = os.environ.get("TESON_TRANSFORMERS", str(python_test.PYTHON))
 GENERATE = """
 import sys, transformers
 folder, prompt, tokens = sys.argv[1:]

@@ -144,7 +144,8 @@ TORCH_SHARDED = Dependency(
     "2.8 to 2.13",
     {
         "torch:Tensor": "_make_wrapper_subclass _backward_hooks _post_accumulate_grad_hooks",
-        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr _storage_Use_Count",
+        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr _storage_Use_Count "
+        "_will_engine_execute_node",
         "torch:UntypedStorage": "_cdata",
         "torch._C:_dynamo.eval_frame": "set_code_exec_strategy _FrameAction _FrameExecStrategy",
         "torch._C._autograd": "_top_saved_tensors_default_hooks",
@@ -227,7 +228,20 @@ TRAINER = PRETRAINED._replace(
     }
 )
 ACCELERATE = Dependency(
-    "accelerate", "1.11 to 1.16", {"accelerate.state:GradientState": "_set_sync_gradients"}
+    "accelerate",
+    "1.11 to 1.16",
+    {
+        "accelerate.state:GradientState": "_set_sync_gradients",
+        "accelerate.data_loader:DataLoaderShard": "self._non_blocking",
+    },
+)
+# teson.moe patches these itself, since `teson train` uses it too.
+EXPERTS = PRETRAINED._replace(
+    names={
+        "transformers.integrations.moe": "_grouped_linear= _default_apply_gate",
+        "transformers.integrations.moe:ALL_EXPERTS_FUNCTIONS": "get_interface=",
+        "transformers:PreTrainedConfig": "_experts_implementation",
+    }
 )
 ARGUMENTS = PRETRAINED._replace(
     names={"transformers.training_args:TrainingArguments": "__post_init__="}
@@ -268,8 +282,15 @@ TRL = Dependency(
         "trl.trainer.sft_trainer:SFTTrainer": "self._metrics self._total_train_tokens",
         "trl.trainer.grpo_trainer:GRPOTrainer": f"{_ROLLOUTS} self._current_train_step_time",
         "trl.trainer.rloo_trainer:RLOOTrainer": _ROLLOUTS,
-        "trl.experimental.iw_opd.iw_opd_trainer:IWOPDTrainer": "self._buffer_step _fill_buffer",
+        "trl.experimental.iw_opd.iw_opd_trainer:IWOPDTrainer": "self._buffer_step _fill_buffer "
+        "self._buffered_inputs",
+        "trl.experimental.sdft.sdft_trainer:SDFTTrainer": "self._step self._buffered_inputs",
+        "trl.experimental.sdpo.sdpo_trainer:SDPOTrainer": "self._step self._buffered_inputs",
     },
+)
+# It needs no check: under another name, the changes that this method makes are refused.
+AXOLOTL = Dependency(
+    "axolotl", "0.21", {"axolotl.core.trainers.base:AxolotlTrainer": "_accumulate_token_counts"}
 )
 VLLM = Dependency(
     "trl",

@@ -113,7 +113,8 @@ def trainers():
 
 
 def missing_names():
-    optional = "wandb", "mlflow", "trackio", "triton", "bitsandbytes"  # Other tests install these.
+    # Other tests install these.
+    optional = "wandb", "mlflow", "trackio", "triton", "bitsandbytes", "axolotl"
     for each in (*vars(compat).values(), *compat.RANKS):
         if isinstance(each, compat.Dependency) and each.package not in optional:
             each.check()

@@ -11,6 +11,7 @@ import torch
 
 from teson.launch.data.pipeline import Pipeline, are_equal
 from teson.launch.runtime import randomness
+from teson.launch.state.values import map_leaves
 
 
 class _Wrapper:
@@ -35,6 +36,7 @@ class SeededDataset(_Wrapper):
         self.shared_epoch = torch.zeros((), dtype=torch.int64).share_memory_()  # type: ignore[no-untyped-call]
         self.has_state = self.shared_epoch.clone().share_memory_()  # A batch has changed some.
         self._pipeline: Pipeline | None = None
+        self._may_be_pinned = False  # the last batch, whose copy to the GPU may still be queued
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_pipeline": None}
@@ -54,13 +56,24 @@ class SeededDataset(_Wrapper):
         if self._pipeline is None:
             self._pipeline = Pipeline()
             self._pipeline.search(self)
-        before = self._pipeline.state()
+        before, has_gpu = self._pipeline.state(), torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        if has_gpu and self._may_be_pinned:  # The collator may reuse that memory.
+            torch.cuda.current_stream().synchronize()
         with randomness.seeded(self._seed, int(self.shared_epoch), indices):
             read = getattr(self._wrapped, "__getitems__", None)
             batch = self._collate(read(indices) if read else [self._wrapped[i] for i in indices])
         if not are_equal(before, self._pipeline.state()):
             self.has_state.fill_(1)
+        self._may_be_pinned = has_gpu and not _is_pageable(batch)
         return batch
+
+
+def _is_pageable(batch: Any) -> bool:
+    leaves: list[Any] = []
+    map_leaves(leaves.append, batch)
+    return all(
+        type(x) is torch.Tensor and x.layout == torch.strided and not x.is_pinned() for x in leaves
+    )
 
 
 class RereadLoader(_Wrapper):
@@ -137,6 +150,9 @@ def seed_batches(loader: Any, epoch: int, is_joining: bool) -> Any:
         vars(base).update(
             dataset=SeededDataset(base.dataset, base.collate_fn), collate_fn=_collated
         )
+    if base is not loader and str(getattr(loader, "device", "")).startswith("cuda"):
+        # Each worker loads the microbatches of all, and would wait for each tensor's copy.
+        loader._non_blocking = True
     base.dataset.shared_epoch.fill_(epoch)
     # A sampler may have a generator that goes on from one epoch to the next.
     for earlier in range(epoch if is_joining else 0):

@@ -52,9 +52,6 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
                 )
         if not getattr(self.args, "dataloader_in_order", True):
             raise Refusal("all workers must read the same batches; set dataloader_in_order=True")
-        # Each worker loads the microbatches of all, and would wait for each tensor's copy.
-        if workers.device.type == "cuda":
-            self.accelerator.dataloader_config.non_blocking = True
         trl.prepare_vllm(self)
         prepare_check(self)
         scale_batch(self.args, workers.lanes)

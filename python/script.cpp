@@ -146,7 +146,7 @@ TESON_EXPORT const char* teson_script_open_device() {
 }
 
 /// See gather_json.
-TESON_EXPORT const char* teson_script_meet(const char* own) {
+TESON_EXPORT const char* teson_script_all_gather(const char* own) {
   const auto gather = [=] { return teson::python::gather_json(script().rank.group(), own); };
   return (teson::python::answer() = script().or_exit(gather)).c_str();
 }

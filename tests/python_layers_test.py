@@ -42,6 +42,12 @@ def foreign_private_names(tree, module):
                 defined.add(node.name)
             elif isinstance(node, ast.Attribute):
                 (defined if ast.unparse(node.value) == "self" else used).add(node.attr)
+            elif isinstance(node, ast.Compare) and isinstance(node.left, ast.Constant):
+                used.add(str(node.left.value))
+            elif (
+                isinstance(node, ast.Assign) and isinstance(top, ast.ClassDef) and node in top.body
+            ):
+                defined.update(map(ast.unparse, node.targets))
             elif isinstance(node, ast.keyword):
                 used.add(node.arg or "")
             elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("attr"):
@@ -64,7 +70,7 @@ def faults_of(text, module, declared):
         is_barred = is_launch and name.startswith(tuple(f"teson.{n}." for n in NOT_FOR_LAUNCH))
         if name.startswith("teson.") and (is_barred or layer_of(name) > layer_of(module)):
             yield f"{module} may not import {name}"
-    if is_launch:
+    if is_launch or module.startswith("teson.moe."):
         for name in sorted(foreign_private_names(tree, module) - declared):
             yield f"{module} uses the private name {name}; if it is a library's, see compat.py"
         for name in patches(tree, module):
@@ -81,6 +87,8 @@ def main():
         "job._runner",
         "getattr(x, '_new')",
         "class AMixin:\n def _new(self): pass",
+        "class AMixin:\n _new = print",
+        "'_new' in names",
         "import torch\ntorch.save = print",
     ):
         assert len(list(faults_of(planted, "teson.launch.state.x", declared))) == 1, planted

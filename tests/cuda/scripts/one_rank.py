@@ -28,7 +28,7 @@ def as_teson():
     from teson.launch.step import rounds, sharding
 
     class Group(sharding.ShardGroup):
-        def _meet(self, request, schedule):
+        def _exchange_requests(self, request, schedule):
             self.wanted = {
                 self._name(part._replace(slice=index)): owner
                 for part in request.parts
@@ -37,9 +37,9 @@ def as_teson():
                 if self.in_wave or len(self.storages[part.number].owners) == 1
             }
             stand_ins.tally["negotiations"] += 1
-            return super()._meet(request, schedule)
+            return super()._exchange_requests(request, schedule)
 
-        def teson_script_meet(self, own):
+        def teson_script_all_gather(self, own):
             wanted, *rest = json.loads(own)
             wants = ([k for k, by in self.wanted.items() if by != peer] for peer in range(1, ranks))
             return json.dumps([[each, *rest] for each in (wanted, *wants)])

@@ -13,8 +13,8 @@ from teson.launch.step import sharding
 from teson.launch.tensor.shard_group import ShardGroup
 
 sharding.SCHEDULE_BACKOFF = 1
-job, meet = teson.join(), ShardGroup._meet
-ShardGroup._meet = lambda group, *rest: (
+job, meet = teson.join(), ShardGroup._exchange_requests
+ShardGroup._exchange_requests = lambda group, *rest: (
     group.in_wave and print("MEET", file=sys.__stdout__),
     meet(group, *rest),
 )[1]

@@ -38,7 +38,7 @@ def are_equal(left: Any, right: Any) -> bool:
 
 
 class Pipeline:
-    """Its random number generators, counters, and orders of indices or of files.
+    """A loader's random number generators, counters, and orders of indices or of files.
 
     Counters and orders count as state only once they have changed. Those of a map-style data set
     never do, since they usually describe a cache that a new worker lacks."""

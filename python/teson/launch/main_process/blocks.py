@@ -41,7 +41,9 @@ class Kind(enum.Enum):
     EVERYWHERE = enum.auto()  # It changes the model, or its end is unknown.
 
 
-class Block(NamedTuple):
+class GuardedBlock(NamedTuple):
+    """The code under a test such as `if accelerator.is_main_process`."""
+
     kind: Kind
     lines: range = range(0)
     reason: str = ""  # why other workers run it too
@@ -50,23 +52,23 @@ class Block(NamedTuple):
     tracks: bool = False  # It calls W&B.
 
 
-def find_block(frame: FrameType) -> tuple[FrameType, Block]:
+def find_block(frame: FrameType) -> tuple[FrameType, GuardedBlock]:
     """Returns the frame that acts on the answer: not a comprehension's, nor one that returns it."""
     while True:
         code = frame.f_code
         is_inner = code.co_name.startswith("<") and code.co_name not in ("<module>", "<lambda>")
         block = None if is_inner else _block_at(code.co_filename, frame.f_lineno)
         if block or not frame.f_back:
-            return frame, block or Block(Kind.EVERYWHERE)
+            return frame, block or GuardedBlock(Kind.EVERYWHERE)
         frame = frame.f_back
 
 
 @functools.cache
-def _block_at(file: str, line: int) -> Block | None:
+def _block_at(file: str, line: int) -> GuardedBlock | None:
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError:  # The file has changed.
-        return Block(Kind.EVERYWHERE)
+        return GuardedBlock(Kind.EVERYWHERE)
     path: list[Any] = [tree, *(node for node in ast.walk(tree) if line in _lines(node))]
     tests = [n for n in path if isinstance(n, ast.If) and line <= (n.test.end_lineno or 0)]
     statement = (tests or path)[-1]
@@ -75,29 +77,29 @@ def _block_at(file: str, line: int) -> Block | None:
         return None
     is_logical = isinstance(value, (ast.BoolOp, ast.Compare, ast.UnaryOp))
     if not tests and not isinstance(statement, ast.Expr):
-        return Block(Kind.EVERYWHERE, reason="it is stored as a plain bool" * is_logical)
+        return GuardedBlock(Kind.EVERYWHERE, reason="it is stored as a plain bool" * is_logical)
     if not (tests or is_logical or _WRITING.fullmatch(_called(value))):
-        return Block(Kind.EVERYWHERE)
+        return GuardedBlock(Kind.EVERYWHERE)
     scope = [tree, *(node for node in path if isinstance(node, _FUNCTIONS))][-1]
     loops = [node for node in path[path.index(scope) :] if isinstance(node, (ast.For, ast.While))]
     jumps = set(_jumps(statement))
     if jumps - {"Continue" if loops else "exit" if scope is tree else "Return"}:
-        return Block(Kind.EVERYWHERE, reason="it leaves a loop or the script")
+        return GuardedBlock(Kind.EVERYWHERE, reason="it leaves a loop or the script")
     last: Any = (loops[-1] if loops else scope).body[-1] if jumps else statement
     return _analyse(statement, range(statement.lineno, last.end_lineno + 1), scope, tree)
 
 
-def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> Block:
+def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> GuardedBlock:
     test = set(ast.walk(statement.test)) if isinstance(statement, ast.If) else set()
     own = [n for n in ast.walk(scope) if getattr(n, "lineno", 0) in lines and n not in test]
     nodes = _with_callees(own, tree)
     calls = list(filter(None, map(_called, nodes)))
     if call := next(filter(_COLLECTIVE.fullmatch, calls), None):
-        return Block(Kind.EVERYWHERE, reason=f"all workers must call {call}()")
+        return GuardedBlock(Kind.EVERYWHERE, reason=f"all workers must call {call}()")
     if any(isinstance(node, (ast.Yield, ast.YieldFrom, ast.Await)) for node in own):
-        return Block(Kind.EVERYWHERE, reason="it yields")
+        return GuardedBlock(Kind.EVERYWHERE, reason="it yields")
     if calls and all(map(_BARRIER.fullmatch, calls)):
-        return Block(Kind.BARRIER)
+        return GuardedBlock(Kind.BARRIER)
     state = [f"it calls {call}()" for call in calls if _CONFIGURING.fullmatch(call)]
     state += [f"it sets `{name}`" for name in _lasting(own, nodes, scope, lines)]
     only_logs = all(map(_LOGGING.fullmatch, calls)) and not any(
@@ -106,7 +108,9 @@ def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> Blo
     kind = Kind.PREPARES if state else Kind.LOGS if only_logs else Kind.WRITES
     catches = any(isinstance(node, ast.Try) for node in own)
     folders = tuple(ast.unparse(n) for n in own if _called(n).endswith(("makedirs", "mkdir")))
-    return Block(kind, lines, "".join(state[:1]), catches, folders, "wandb." in " ".join(calls))
+    return GuardedBlock(
+        kind, lines, "".join(state[:1]), catches, folders, "wandb." in " ".join(calls)
+    )
 
 
 def _lasting(own: list[Any], nodes: list[Any], scope: ast.AST, lines: range) -> Iterator[str]:

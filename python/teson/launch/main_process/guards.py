@@ -20,7 +20,7 @@ from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
 
 from . import turns
-from .blocks import Block, Kind, find_block
+from .blocks import GuardedBlock, Kind, find_block
 from .repeats import sharing_files
 
 _WITH_ZERO = re.compile(r"(?i)rank\S* ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
@@ -158,7 +158,7 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     return runs
 
 
-def _close_after(frame: FrameType, block: Block, stack: ExitStack) -> None:
+def _close_after(frame: FrameType, block: GuardedBlock, stack: ExitStack) -> None:
     outer, raised = (sys.gettrace(), frame.f_trace), None
 
     def follow(_: FrameType, event: str, argument: Any) -> None:

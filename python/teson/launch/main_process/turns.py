@@ -63,14 +63,14 @@ def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
     runner = runner_if_any()
     key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
 
-    def meet_shards(sharding: Any) -> None:
+    def wait_for_shards(sharding: Any) -> None:
         # Before they join, a guard may follow a look at a file, so that not all come to it.
         if not key or notes.was_released(key):
             sharding.barrier()
 
     with ExitStack() as stack:
         if runner and runner.sharding and waits:
-            stack.callback(meet_shards, runner.sharding)
+            stack.callback(wait_for_shards, runner.sharding)
         is_main = stack.enter_context(_choice(runner, key, waits))
         if runner:
             stack.enter_context(runner.alone(is_main))

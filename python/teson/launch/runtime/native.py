@@ -88,7 +88,7 @@ def declare(library: ctypes.CDLL) -> None:
     for name, (result, *arguments) in {
         "attach": (c_char_p, POINTER(c_int), POINTER(c_int), POINTER(c_bool)),
         "open_device": (c_char_p,),
-        "meet": (c_char_p, c_char_p),
+        "all_gather": (c_char_p, c_char_p),
         "transfer": (None, c_pointer, c_size_t),
         "wait_for_transfers": (None, ctypes.c_bool),
         "join": (c_size_t, POINTER(Script), c_char_p, c_int64),

@@ -85,7 +85,7 @@ def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
 
 
 def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, Any]:
-    """Its mode, numbers such as a dropout rate that a schedule sets, and its extra state."""
+    """Returns a module's mode, its numbers such as a scheduled dropout rate, and extra state."""
     numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
     settings = {key: each for key, each in numbers if key not in latches}
     settings["training"] = module.training  # TorchScript has it outside vars().

@@ -196,11 +196,11 @@ class ValueWriter:
         return slot
 
     def sharded_sizes(self) -> list[int]:
-        """Of the sharded tensors of each owner that has any."""
+        """Returns the bytes of sharded tensors for each owner that has any."""
         return [-end for _, end in sorted((self._ends or {}).items())]
 
     def pieces(self) -> Iterator[torch.Tensor]:
-        """Its bytes in host memory, without a copy where they are there already."""
+        """Yields the bytes in host memory, without a copy where they are there already."""
         return (piece.cpu() for piece in self._pieces())
 
     def _pieces(self) -> Iterator[torch.Tensor]:
@@ -278,7 +278,7 @@ class ValueReader:
         return ShardedTensor.of(self._group, owner, like, device, values)
 
     def _slices(self, slot: TensorSlot, size: int) -> list[tuple[int, int, int]]:
-        """The part, offset and size of each."""
+        """Returns the part, offset and size of each slice of a tensor."""
         offsets = ranks_of(slot.offset)
         if slot.owner is None:
             return [(self._part, self._start + offsets[0], size)]
@@ -343,13 +343,12 @@ def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
 
 
 def change_marker(value: Any, held: list[torch.Tensor]) -> object:
-    """Tells whether a value has changed, without reading its tensors. These are added to `held`,
-    so that no other tensor gets the same id."""
+    """Tells whether a value has changed. It reads only inference tensors, which have no version.
+    The tensors are added to `held`, so that no others get the same ids."""
     tensors: list[torch.Tensor] = []
     rest = digest(value, tensors)
     held += tensors
-    # An inference tensor has no version.
-    return rest, [(id(x), stamp(x) if x.is_inference() else x._version) for x in tensors]
+    return rest, [(id(x), digest(x) if x.is_inference() else x._version) for x in tensors]
 
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from teson.common.problems import InputError
-from teson.launch import Refusal
+from teson.launch import Refusal, compat
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
 from teson.moe import experts, routing
 
@@ -23,7 +23,7 @@ class ExpertRouting:
     """One step's routing statistics and bias updates, for the MoE layers of the kept modules."""
 
     def __init__(self, roots: list[torch.nn.Module], workers: Workers) -> None:
-        found = [(root, experts.layers_of(root)) for root in roots]
+        found = [(root, _layers_of(root)) for root in roots]
         self.layers = list(dict.fromkeys(each for _, named in found for each in named.values()))
         self._rate = workers.router_bias_rate
         self._totals: torch.Tensor | None = None
@@ -63,6 +63,12 @@ class ExpertRouting:
             bias -= self._rate * routing.excess(counts[layer], bias).sign().float()
 
 
+def _layers_of(root: torch.nn.Module) -> dict[str, Any]:
+    if layers := experts.layers_of(root):
+        compat.EXPERTS.check()
+    return layers
+
+
 @contextmanager
 def _refusing() -> Iterator[None]:
     try:
@@ -73,7 +79,7 @@ def _refusing() -> Iterator[None]:
 
 def layers_for(module: torch.nn.Module | torch.Tensor, degree: int, shards: int) -> list[Any]:
     """Returns the module's MoE layers, if any. Raises Refusal unless they suit the degree."""
-    layers = experts.layers_of(module) if isinstance(module, torch.nn.Module) else {}
+    layers = _layers_of(module) if isinstance(module, torch.nn.Module) else {}
     if layers:
         with _refusing():
             experts.take_degree(layers, degree, shards)

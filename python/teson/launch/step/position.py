@@ -99,7 +99,7 @@ class LoopPosition:
         return *enclosing, self.frames[-1].loops
 
     def iterations_left(self) -> int | None:
-        """Of the innermost loop, in all iterations of the outer ones, if all have a length."""
+        """Counts the innermost iterations still to come, if all loops have a length."""
         left, per_iteration = 0, 1
         for frame in reversed(self.frames[1:]):
             if frame.length is None:

@@ -51,7 +51,7 @@ class ParameterSharding:
         self._model_elements = 0  # of the largest module that has been placed
         self._prefetcher = WeightPrefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
-        self.may_repeat_items = self._is_first_wave = True
+        self._may_repeat_items = self._is_first_wave = True
         self._repeats_min = 1
         self._schedule_for = functools.lru_cache(_SCHEDULES_MAX)(
             lambda _: Schedule(self._repeats_min)
@@ -191,15 +191,18 @@ class ParameterSharding:
         compute: Callable[[Item], bytes],
         item: Item,
         gradients: ShardedGradients | None = None,
+        is_unchanged: Callable[[], bool] = lambda: True,
     ) -> bytes:
         """Computes this worker's item, if it has one, and serves the others until all are done.
-        `item.gradient` then has this worker's shard of the wave's summed `gradients`."""
+        `item.gradient` then has this worker's shard of the wave's summed `gradients`.
+        `is_unchanged` tells whether the item's input is intact, as repeating it would require."""
+        self._may_repeat_items &= is_unchanged()
         schedule = None
         if gradients:
             # A round's later waves find weights that are still gathered.
             schedule = self._schedule_for((self._is_first_wave, item.ranks, *gradients.layout()))
             # What has gone to other replicas could not be taken back.
-            schedule.may_repeat = self.may_repeat_items and not item.listener
+            schedule.may_repeat = self._may_repeat_items and not item.listener
         self._is_first_wave = False
         wave = Wave(self._prefetcher.read, self.dispatcher.serve, gradients, schedule)
         while True:
@@ -210,6 +213,7 @@ class ParameterSharding:
                 with self.group.running(wave):
                     result = compute(item) if self.group.rank < item.ranks else b""
             if not (wave.schedule and wave.schedule.is_left):
+                self._may_repeat_items &= is_unchanged()
                 return result
             wave = wave._replace(schedule=None)
             self._schedule_for.cache_clear()  # The detour has changed the prefetcher's forecasts.

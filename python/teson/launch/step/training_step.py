@@ -93,7 +93,6 @@ class TrainingStep:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
         is_unchanged, passes = _watch(self._items[item.number]), count()
-        self._sharding.may_repeat_items &= is_unchanged()
 
         def run(item: Item) -> bytes:
             if next(passes) and not is_unchanged():
@@ -103,9 +102,8 @@ class TrainingStep:
                 )
             return self._run(item)
 
-        result = self._sharding.compute_wave(RoundKind.accumulate, run, item, self.gradients)
-        self._sharding.may_repeat_items &= is_unchanged()
-        return result
+        kind = RoundKind.accumulate
+        return self._sharding.compute_wave(kind, run, item, self.gradients, is_unchanged)
 
     def repeat(self, item: Item) -> list[str]:
         """Computes a lane's first item twice, and returns the parameters whose gradients differ."""

@@ -41,7 +41,7 @@ def _dense_result(func: Any, /, *args: Any, **kwargs: Any) -> torch.Tensor | Non
         result = func(*args, **(kwargs | ({"device": "meta"} if "device" in kwargs else {})))
     except (RuntimeError, NotImplementedError, TypeError):
         return None
-    if isinstance(result, list) and "_foreach_" in func.__name__:
+    if isinstance(result, list) and "foreach" in func.__name__:
         (result,) = result
     return result if isinstance(result, torch.Tensor) and result.layout == torch.strided else None
 

@@ -51,7 +51,7 @@ class Schedule:
         return self._repeats >= self._repeats_min
 
     def owners(self) -> dict[StorageRef, int]:
-        """Of all that it transfers."""
+        """Returns the owner of each slice that the recorded pass gathers."""
         return dict(key for _, agreement in self._recorded for key in agreement.readers)
 
     def begin(self, follows: bool) -> None:

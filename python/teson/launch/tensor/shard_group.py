@@ -224,7 +224,7 @@ class ShardGroup:
         if schedule and schedule.ahead:
             agreement = schedule.ahead.popleft()[1]
         else:
-            agreement = self._meet(request, schedule)
+            agreement = self._exchange_requests(request, schedule)
         if schedule and reduction:
             schedule.record(request, agreement)
             if schedule.is_left:
@@ -243,7 +243,7 @@ class ShardGroup:
             )
             self.finish()
 
-    def _meet(self, request: Request, schedule: Schedule | None) -> Agreement:
+    def _exchange_requests(self, request: Request, schedule: Schedule | None) -> Agreement:
         wanted = [
             self._name(part._replace(slice=index))
             for part in request.parts
@@ -251,7 +251,7 @@ class ShardGroup:
             if owner != self.rank
         ]
         own = wanted, *request[1:], self._made, bool(schedule and schedule.is_left)
-        notes = json.loads(self._native.teson_script_meet(json.dumps(own).encode()))
+        notes = json.loads(self._native.teson_script_all_gather(json.dumps(own).encode()))
         wants, offers, are_done, values, made, have_left = map(list, zip(*notes))
         if all(are_done) and len(set(made)) > 1:
             raise Refusal(SHARDS_DIVERGED)
@@ -329,7 +329,7 @@ class ShardGroup:
 
 
 def _requests_in(agreement: Agreement) -> list[Any]:
-    """Those for experts, by rank, if there is one and all workers are ready to exchange tokens."""
+    """Returns the requests for experts by rank, once all workers are ready to exchange tokens."""
     requests = [None if done else x for x, done in zip(agreement.values, agreement.are_done)]
     is_ready = all(request or done for request, done in zip(requests, agreement.are_done))
     return requests if is_ready and any(requests) else []

@@ -87,7 +87,7 @@ class ShardedTensor(torch.Tensor):
 
     @staticmethod
     def in_place_of(group: ShardGroup, owner: int, tensor: torch.Tensor) -> ShardedTensor:
-        """For an ordinary tensor that all workers have. Its storage remembers that memory."""
+        """Shards an ordinary tensor that all workers have, and remembers its former memory."""
         values = tensor.detach()
         sharded = ShardedTensor.of(group, owner, values, values.device, values)
         if (memory := values.untyped_storage()).resizable():  # and not a mapped file
@@ -184,7 +184,7 @@ class ShardedTensor(torch.Tensor):
         return self.within(_lent[key]).data_ptr()
 
     def untyped_storage(self) -> Any:
-        """Only what tells tied weights from others."""
+        """Returns a stand-in with just enough to tell tied weights from others."""
         storage = self.backing
         return types.SimpleNamespace(data_ptr=lambda: -storage.number, nbytes=lambda: storage.size)
 

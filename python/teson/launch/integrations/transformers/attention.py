@@ -17,7 +17,7 @@ _BLOCKS_MAX = 64  # Each has launches of its own.
 _known: Any = WeakTensorKeyDictionary()
 
 
-class Block(NamedTuple):
+class MaskBlock(NamedTuple):
     """Consecutive queries of a sequence, which attend to the keys from `begin` to `end`."""
 
     queries: int
@@ -61,7 +61,7 @@ def _would_gain(query: torch.Tensor, mask: Any) -> bool:
     )
 
 
-def _split(mask: torch.Tensor) -> list[list[Block]]:
+def _split(mask: torch.Tensor) -> list[list[MaskBlock]]:
     """Returns each sequence's blocks, or nothing if the mask has another form."""
     length, keys = mask.shape[-1], torch.arange(mask.shape[-1], device=mask.device)
     begins = mask.byte().argmax(-1, keepdim=True)
@@ -72,21 +72,23 @@ def _split(mask: torch.Tensor) -> list[list[Block]]:
     return found if all(found) and sum(map(len, found)) <= _BLOCKS_MAX else []
 
 
-def _blocks_of(ranges: list[list[int]]) -> list[Block]:
-    blocks: list[Block] = []
+def _blocks_of(ranges: list[list[int]]) -> list[MaskBlock]:
+    blocks: list[MaskBlock] = []
     for (begin, end), rows in itertools.groupby(ranges):
         count = len(list(rows))
         grows = bool(blocks) and blocks[-1][1:] == (begin, end - 1, True)
         if grows or end == begin + 1:
-            blocks[len(blocks) - grows :] = [Block(end - begin, begin, end, True)]
+            blocks[len(blocks) - grows :] = [MaskBlock(end - begin, begin, end, True)]
             count -= 1
         if count:
-            blocks.append(Block(count, begin, end, False))
+            blocks.append(MaskBlock(count, begin, end, False))
     spans = sorted({(each.begin, each.end) for each in blocks if each.end})
     return blocks if spans and all(a[1] <= b[0] for a, b in zip(spans, spans[1:])) else []
 
 
-def _by_blocks(attend: Any, blocks: list[Block], query: Any, key: Any, value: Any) -> torch.Tensor:
+def _by_blocks(
+    attend: Any, blocks: list[MaskBlock], query: Any, key: Any, value: Any
+) -> torch.Tensor:
     # The backward pass of a slice would fill a whole tensor for each block.
     cuts = sorted({0, key.shape[2], *(cut for each in blocks for cut in (each.begin, each.end))})
     sizes = [end - begin for begin, end in zip(cuts, cuts[1:])]

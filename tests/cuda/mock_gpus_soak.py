@@ -47,7 +47,7 @@ def logs(run):
 
 
 def plain_result(command):
-    env = os.environ | environment() | launching.ENVIRONMENT | {"PYTHONPATH": str(PACKAGE)}
+    env = os.environ | environment(gpus=1) | launching.ENVIRONMENT | {"PYTHONPATH": str(PACKAGE)}
     return subprocess.check_output([PYTHON, *command], env=env, text=True).splitlines()[0]
 
 

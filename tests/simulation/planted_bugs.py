@@ -91,7 +91,7 @@ SCRIPT_BUGS = {
     "a worker that is behind does not get the logged rounds": [
         ("teson/train/script/round_log.cpp", "if (from == *source) return {};", "return {};")],
     "a learner counts the rounds from its boundary": [
-        ("teson/train/script/catch_up.cpp", "reset(snapshot.head.rounds);", "reset(0);")],
+        ("teson/train/script/rounds.cpp", "? 0 : log_.passed() + 1", "? 0 : 0")],
     "a follower gets the snapshot that is meant for another": [
         ("teson/train/script/feed.cpp", "!std::exchange(reader.needs_snapshot, false)", "false")],
     "the log leaves out rounds without a gradient": [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from teson.moe import experts, routing
 from .rounds import Workers
 
 _layers: weakref.WeakSet[Any] = weakref.WeakSet()
+_check_library = functools.cache(compat.EXPERTS.check)
 
 
 class ExpertRouting:
@@ -65,7 +67,7 @@ class ExpertRouting:
 
 def _layers_of(root: torch.nn.Module) -> dict[str, Any]:
     if layers := experts.layers_of(root):
-        compat.EXPERTS.check()
+        _check_library()
     return layers
 
 

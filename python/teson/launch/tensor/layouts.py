@@ -11,6 +11,7 @@ from typing import Any, Callable
 import torch
 
 _RESULTS_MAX = 1 << 14
+_FOREACH = "_foreach_"  # in the names of operators on lists
 _results: dict[Any, Any] = {}
 
 
@@ -41,7 +42,7 @@ def _dense_result(func: Any, /, *args: Any, **kwargs: Any) -> torch.Tensor | Non
         result = func(*args, **(kwargs | ({"device": "meta"} if "device" in kwargs else {})))
     except (RuntimeError, NotImplementedError, TypeError):
         return None
-    if isinstance(result, list) and "foreach" in func.__name__:
+    if isinstance(result, list) and _FOREACH in func.__name__:
         (result,) = result
     return result if isinstance(result, torch.Tensor) and result.layout == torch.strided else None
 

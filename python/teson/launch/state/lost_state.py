@@ -16,7 +16,7 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from .model_index import tensors_of
 from .registry import GENERATORS, StateRegistry, UncomparedState
-from .values import map_leaves, sampled, stamp
+from .values import leaves_of, sampled, stamp
 from .variables import Variable, is_user_object, walk
 
 Stamps = dict[str, int]  # by path
@@ -75,7 +75,7 @@ class LostState:
         )
         objects = [each.value for each in inside] + self._registry.modules()
         tensors = [*self._registry.tensors(), *objects]
-        map_leaves(tensors.append, sampled(self._registry.of_type((dict, list))))
+        tensors += leaves_of(sampled(self._registry.of_type((dict, list))))
         return set(map(id, objects)), set(map(_memory_of, tensors)) - {None}
 
     def report_changes(self, before: Stamps, now: Stamps, known: Iterable[str], step: int) -> None:

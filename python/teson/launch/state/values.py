@@ -65,13 +65,19 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     return cls(*items) if is_named else cls(items)
 
 
+def leaves_of(value: Any) -> list[Any]:
+    """Returns what `map_leaves` visits: all within containers but Python's own scalars."""
+    leaves: list[Any] = []
+    map_leaves(leaves.append, value)
+    return leaves
+
+
 def is_data(value: Any) -> bool:
     """Whether a value can be saved as a copy. A parameter cannot, since it belongs to a model."""
-    others: list[Any] = []
-    map_leaves(others.append, value)
     kinds = (torch.Tensor, numpy.ndarray, numpy.generic, set)
     return all(
-        isinstance(each, kinds) and not isinstance(each, torch.nn.Parameter) for each in others
+        isinstance(each, kinds) and not isinstance(each, torch.nn.Parameter)
+        for each in leaves_of(value)
     )
 
 

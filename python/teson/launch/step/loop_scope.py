@@ -11,7 +11,7 @@ import torch
 from teson.launch import Refusal
 from teson.launch.state.lost_state import Stamps
 from teson.launch.state.originals import OriginalTensors
-from teson.launch.state.values import ValueWriter, from_bytes, is_data, map_leaves, restore
+from teson.launch.state.values import ValueWriter, from_bytes, is_data, leaves_of, restore
 from teson.launch.state.variables import Variable, frame_variables
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
@@ -46,9 +46,8 @@ class LoopScope:
                 continue
             with contextlib.suppress(Refusal):
                 places = self._originals.locate({name: value})
-                writer, leaves = ValueWriter(({name: value}, places), name), list[Any]()
-                map_leaves(leaves.append, value)
-                is_local = is_data(value) and ShardedTensor not in map(type, leaves)
+                writer = ValueWriter(({name: value}, places), name)
+                is_local = is_data(value) and ShardedTensor not in map(type, leaves_of(value))
                 if is_local and writer.size <= _RESULT_BYTES_MAX:
                     results[name] = writer.to_bytes()
         return results

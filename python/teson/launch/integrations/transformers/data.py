@@ -11,7 +11,7 @@ import torch
 
 from teson.launch.data.pipeline import Pipeline, are_equal
 from teson.launch.runtime import randomness
-from teson.launch.state.values import map_leaves
+from teson.launch.state.values import leaves_of
 
 
 class _Wrapper:
@@ -69,10 +69,9 @@ class SeededDataset(_Wrapper):
 
 
 def _is_pageable(batch: Any) -> bool:
-    leaves: list[Any] = []
-    map_leaves(leaves.append, batch)
     return all(
-        type(x) is torch.Tensor and x.layout == torch.strided and not x.is_pinned() for x in leaves
+        type(x) is torch.Tensor and x.layout == torch.strided and not x.is_pinned()
+        for x in leaves_of(batch)
     )
 
 

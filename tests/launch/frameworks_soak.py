@@ -199,7 +199,8 @@ def guarded_code_reads_sharded_weights(case):
 
 def the_table_of_trainers_is_true(case):
     plain(case, [SCRIPTS / "chat_model.py"])
-    table = run_in(case, "newest", ["python", SCRIPTS / "trainer_table.py"])
+    quiet = {"WANDB_MODE": "disabled"}  # transformers announces the offline mode on stdout.
+    table = run_in(case, "newest", ["python", SCRIPTS / "trainer_table.py"], quiet)
     assert "FAILS" not in table and table in (SOURCE / "docs/launch_trainers.md").read_text(), table
 
 

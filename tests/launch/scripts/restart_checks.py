@@ -5,6 +5,7 @@ import shutil
 import sys
 import tempfile
 
+import torch
 from restarts import restarted, result_of, session
 
 from teson.launch import compat
@@ -116,6 +117,8 @@ def missing_names():
     # Other tests install these.
     optional = "wandb", "mlflow", "trackio", "triton", "bitsandbytes", "axolotl"
     for each in (*vars(compat).values(), *compat.RANKS):
+        if each is compat.TORCH_GPU and not torch.backends.cuda.is_built():
+            continue  # Workers on the mock GPUs check it.
         if isinstance(each, compat.Dependency) and each.package not in optional:
             each.check()
     for owner, name, *parts in (

@@ -22,7 +22,7 @@
 /// calls teson_script_fail, and so does not return.
 struct TesonScript {
   void (*compute)(const teson::train::Item* item);
-  void (*take_gradient)(const float* sum, teson::train::StepFigures* figures);
+  void (*take_gradient)(const float* sum, teson::train::StepMetrics* metrics);
   void (*digests)(bool whole);
   void (*fingerprint)();
   void (*save)();
@@ -55,11 +55,11 @@ struct PythonScript final : train::Script {
     calls->compute(&item);
     return std::exchange(answer(), {});
   }
-  Result<train::StepFigures> take_gradient(const float* sum, const train::Values& all) override {
+  Result<train::StepMetrics> take_gradient(const float* sum, const train::Values& all) override {
     values = all;
-    train::StepFigures figures;
-    calls->take_gradient(sum, &figures);
-    return figures;
+    train::StepMetrics metrics;
+    calls->take_gradient(sum, &metrics);
+    return metrics;
   }
   Result<train::Claims> digests(bool whole) override {
     calls->digests(whole);

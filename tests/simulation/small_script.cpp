@@ -68,15 +68,15 @@ class SmallScript final : public train::Script {
   }
 
   // An audit may follow, so the weights change only after the round.
-  Result<train::StepFigures> take_gradient(const float* sum, const train::Values& values) override {
+  Result<train::StepMetrics> take_gradient(const float* sum, const train::Values& values) override {
     host_.reached(Moment::gradient);
     TESON_TRY(gradient_, group().concatenate(std::vector(sum, sum + own_elements())));
-    train::StepFigures figures{.tokens = std::ssize(values)};
+    train::StepMetrics metrics{.tokens = std::ssize(values)};
     for (const std::string& text : values) {
       TESON_TRY(const auto value, net::decode<Value>(text));
-      figures.loss += static_cast<double>(value.loss);
+      metrics.loss += static_cast<double>(value.loss);
     }
-    return figures;
+    return metrics;
   }
 
   Result<train::Claims> digests(bool) override {

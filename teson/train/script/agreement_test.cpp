@@ -13,7 +13,7 @@ namespace {
 
 struct UnusedScript final : Script {
   Result<std::string> compute(const Item&) override { return {}; }
-  Result<StepFigures> take_gradient(const float*, const Values&) override { return {}; }
+  Result<StepMetrics> take_gradient(const float*, const Values&) override { return {}; }
   Result<Claims> digests(bool) override { return {}; }
   Result<void> save(const Allocate&) override { return {}; }
   Result<std::string> weights_sha256() override { return {}; }

@@ -50,8 +50,8 @@ struct Item {
   bool is_audit = false;
 };
 
-/// What a step's line in metrics.jsonl says. Figures that the script does not have are NaN.
-struct StepFigures {
+/// What a step's line in metrics.jsonl says. Metrics that the script does not have are NaN.
+struct StepMetrics {
   double loss = 0, learning_rate = 0, gradient_norm = 0;
   std::int64_t tokens = 0;
   std::uint64_t gradient_digest = 0;
@@ -74,7 +74,7 @@ class Script {
   virtual Result<std::string> compute(const Item& item) = 0;
   /// Takes a committed gradient, which is valid only during the call. On a device it is intact
   /// when the round ends, and from then on the script may use its memory until the next step.
-  virtual Result<StepFigures> take_gradient(const float* sum, const Values& values) = 0;
+  virtual Result<StepMetrics> take_gradient(const float* sum, const Values& values) = 0;
   /// A digest of each object's tensors: all of them, or a part as for Participant::digest.
   virtual Result<Claims> digests(bool whole) = 0;
   /// At a boundary: a digest of all that each object holds.

@@ -111,7 +111,7 @@ Result<ItemValues> ScriptReplica::compute_wave(int wave, Item first) const {
   return values;
 }
 
-Result<StepFigures> ScriptReplica::take_gradient(const float* sum, const Values& values) const {
+Result<StepMetrics> ScriptReplica::take_gradient(const float* sum, const Values& values) const {
   return in_script([&] { return script_.take_gradient(sum, values); });
 }
 

@@ -49,7 +49,7 @@ class ScriptReplica final : public Participant {
   /// Computes the items of this rank's lane. `first` has what they share; only the last gets its
   /// listener.
   Result<ItemValues> compute_wave(int wave, Item first) const;
-  Result<StepFigures> take_gradient(const float* sum, const Values& values) const;
+  Result<StepMetrics> take_gradient(const float* sum, const Values& values) const;
   /// Script::digests, computed once in a round.
   Result<Claims> digests(bool whole) const;
   Result<Claims> fingerprint() const;

@@ -10,7 +10,7 @@ namespace {
 
 struct SavingScript final : Script {
   Result<std::string> compute(const Item&) override { return {}; }
-  Result<StepFigures> take_gradient(const float*, const Values&) override { return {}; }
+  Result<StepMetrics> take_gradient(const float*, const Values&) override { return {}; }
   Result<Claims> digests(bool) override { return {}; }
   Result<void> save(const Allocate& allocate) override {
     *allocate(1) = std::byte{7};

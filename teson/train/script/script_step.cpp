@@ -198,25 +198,25 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
   const double seconds = to_seconds(committed - committed_.value_or(began_));
   committed_ = committed;
   options_.inject(outcome.step, job::FaultPhase::apply);
-  TESON_TRY(const StepFigures figures, replica_.take_gradient(reducer_->sum(), values_));
+  TESON_TRY(const StepMetrics metrics, replica_.take_gradient(reducer_->sum(), values_));
   if (!replica_.arrays().on_device()) gradients_.clear();
   state.updates = ++state.step;
   state.chain = quorum::chain_next(state.chain, outcome);
-  state.tokens += figures.tokens;
+  state.tokens += metrics.tokens;
   const quorum::EpochRecord& epoch = holders_.epoch();
   job::StepRecord record{
       .step = state.step,
-      .loss = figures.loss,
+      .loss = metrics.loss,
       .tokens = state.tokens,
-      .tokens_per_s = seconds > 0 ? static_cast<double>(figures.tokens) / seconds : 0,
-      .learning_rate = figures.learning_rate,
-      .gradient_norm = figures.gradient_norm,
+      .tokens_per_s = seconds > 0 ? static_cast<double>(metrics.tokens) / seconds : 0,
+      .learning_rate = metrics.learning_rate,
+      .gradient_norm = metrics.gradient_norm,
       .seconds = seconds,
       .replicas = static_cast<int>(epoch.members.size()),
       .epoch = static_cast<std::uint64_t>(epoch.epoch),
-      .gradient_digest = figures.gradient_digest};
-  const std::span experts(figures.experts, figures.layers);
-  record_routing(std::span(figures.routing, routing_elements(experts)), experts, record);
+      .gradient_digest = metrics.gradient_digest};
+  const std::span experts(metrics.experts, metrics.layers);
+  record_routing(std::span(metrics.routing, routing_elements(experts)), experts, record);
   has_diverged_ = record.has_diverged();
   if (options_.events.committed) {
     options_.events.committed({options_.replica, committed, epoch.incarnation, record, ledger_,

@@ -31,7 +31,7 @@ class Item(ctypes.Structure):
 
 
 class StepMetrics(ctypes.Structure):
-    """train::StepFigures."""
+    """train::StepMetrics."""
 
     _fields_ = [
         ("loss", c_double),

@@ -38,7 +38,7 @@ class Item(NamedTuple):
 
 
 class StepMetrics(NamedTuple):
-    """What metrics.jsonl records of a step (train::StepFigures)."""
+    """What metrics.jsonl records of a step (train::StepMetrics)."""
 
     loss: float
     learning_rate: float

@@ -70,7 +70,10 @@ class ParameterSharding:
         recurrent = [each for each in root.modules() if isinstance(each, torch.nn.RNNBase)]
         for module in recurrent:
             module._flat_weight_refs = []  # A tensor with weak references cannot be swapped.
+        aliases = list(_aliases_in(root))
         self.place(dict(root.named_parameters()), layers)
+        for attributes, name, parameter in aliases:
+            attributes[name] = parameter.data
         for module in recurrent:
             weights = module._flat_weights
             module._flat_weight_refs = [None if w is None else weakref.ref(w) for w in weights]
@@ -83,7 +86,7 @@ class ParameterSharding:
         shared: dict[object, ShardedTensor] = {}
         for name, parameter in parameters.items():
             if _can_shard(parameter):
-                memory = parameter.data_ptr(), parameter.shape, parameter.stride()
+                memory = _memory_of(parameter)
                 if self._convert(parameter, 0):
                     parameter.data = shared.setdefault(memory, parameter).data  # type: ignore[arg-type]
             if (
@@ -237,6 +240,20 @@ class ParameterSharding:
         self._is_first_wave = True
         forget_pointers()
         self.group.barrier()
+
+
+def _aliases_in(root: torch.nn.Module) -> Iterator[tuple[dict[str, Any], str, torch.Tensor]]:
+    """Yields the attributes that are the `.data` of a module's parameter, as in spectral_norm."""
+    for module in root.modules():
+        for name, value in vars(module).items():
+            if _can_shard(value) and not value.requires_grad:
+                for parameter in filter(_can_shard, module.parameters(recurse=False)):
+                    if _memory_of(value) == _memory_of(parameter):
+                        yield vars(module), name, parameter
+
+
+def _memory_of(tensor: torch.Tensor) -> object:
+    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _slices_of(parameter: ShardedTensor, total: int, shards: int) -> int:

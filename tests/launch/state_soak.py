@@ -12,6 +12,7 @@ from launching import ENVIRONMENT, SCRIPTS, assert_close, launch, plain, sha_of
 from python_test import PACKAGE
 
 FIRST_SEED = int(os.environ.get("SEED", random.randrange(10**6)))
+SPECTRAL_NORM_SEED = 195675  # Its module holds an alias of a weight.
 LOOP = """
 import os, pathlib, shutil, subprocess, sys, torch, teson
 job = teson.join()
@@ -53,7 +54,8 @@ def a_kept_loader_does_not_continue_a_pass_that_the_script_has_left(case):
 
 def generated_scripts_survive_a_kill_and_resume_on_shards(case):
     generator = runpy.run_path(SCRIPTS / "generated.py")
-    for seed in range(FIRST_SEED, FIRST_SEED + int(os.environ.get("SCRIPTS", "13"))):
+    seeds = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("SCRIPTS", "13")))
+    for seed in (SPECTRAL_NORM_SEED, *seeds):
         text, unkept, (kill, stop) = generator["generate"](seed)
         if unkept:
             continue
@@ -69,6 +71,10 @@ def generated_scripts_survive_a_kill_and_resume_on_shards(case):
 
 def loops_streams_and_trainers_restart(case):
     plain(case, [SCRIPTS / "restart_checks.py", "loops", "streams", "trainers"])
+
+
+def stateful_loaders_restart(case):
+    plain(case, [SCRIPTS / "restart_checks.py", "stateful_loaders"])
 
 
 def a_trainer_without_a_declared_method_is_refused(case):
@@ -127,6 +133,7 @@ main(
     a_log_on_a_full_disk_costs_no_worker,
     a_replay_changes_no_output,
     loops_streams_and_trainers_restart,
+    stateful_loaders_restart,
     a_trainer_without_a_declared_method_is_refused,
     trainers_of_the_oldest_transformers_restart,
     generated_scripts_survive_a_kill_and_resume_on_shards,

@@ -189,7 +189,11 @@ COLLECTIVES = (
 _GROUP = "is_initialized= get_rank= get_world_size= barrier= destroy_process_group="
 DISTRIBUTED = TORCH._replace(names={"torch.distributed": "= ".join([*COLLECTIVES, _GROUP])})
 TORCHDATA = Dependency(
-    "torchdata", "0.11", {"torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__="}
+    "torchdata",
+    "0.11",
+    {
+        "torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__= self.next_iter_state"
+    },
 )
 DYNAMO = Dependency(
     "torch",

@@ -5,6 +5,7 @@ import shutil
 import sys
 import tempfile
 
+import generated
 import torch
 from restarts import restarted, result_of, session
 
@@ -82,6 +83,24 @@ def streams():
     ):
         text, is_same = after_restarts(f"{head}loader = {loader}{loop}", [13, 32])
         assert is_same and (text.count("READ") == 42 or not seeks), (loader, text)
+
+
+def stateful_loaders():
+    """Each kind of loader is torchdata's here, and the loop's body draws random numbers too."""
+    head = f"{generated.HEAD}\nrows, sizes = rows[:24], []\njob.keep(sizes=sizes)\n"
+    head += "def noting(x):\n sizes.append(len(x))\n return torch.stack(x) * len(sizes)\n"
+    body = "step(x + torch.rand(1))"
+    epochs = f"for _ in job.steps(range(3)):\n for x in job.steps(loader): {body}"
+    endless = f"it = forever(loader)\nfor _ in job.steps(range(18)): x = next(it); {body}"
+    kinds = [each.removeprefix("data.DataLoader") for each in generated.LOADERS if "data.D" in each]
+    many = "(rows, 4, True, num_workers=9, persistent_workers=True)"  # Their reports fill a pipe.
+    keep = "job.keep(loader=loader)\n"
+    cases = [(kind, loop) for kind in kinds for loop in (epochs, keep + epochs, keep + endless)]
+    cases += [(many, epochs), ("(rows, 4, True, collate_fn=noting)", keep + endless)]
+    for kind, loop in cases:
+        code = f"{head}loader = {generated.STATEFUL}{kind}\n{loop}"
+        text, is_same = after_restarts(code, [3, 5, 12, 14])
+        assert is_same and "teson:" not in text, (kind, loop, text)
 
 
 def trainers():

@@ -69,10 +69,11 @@ class LoaderPass(TapedIterator):
         yield from itertools.repeat(None, calls - 2)
         # A `state_dict` may leave something out, as `datasets` does a shuffle buffer.
         for state, first in ((cursor, calls), ({}, 2)):
-            self.journal.pipeline.rewind(self.notes["pipeline"])
-            self._stateful.load_state_dict(state)
-            self.tape.prepare(1)
-            self.source = self.journal.start()
+            try:
+                self._restart(state)
+            except StopIteration:  # torchdata counts twice what it has skipped of a stream.
+                self.loader.next_iter_state = None
+                continue
             for call in range(first, calls + 1):
                 self.tape.prepare(call)
                 batch = next(self.source, None)
@@ -81,6 +82,14 @@ class LoaderPass(TapedIterator):
         if self._stateful is not self.loader:
             self._stateful.load_state_dict({})  # Otherwise every later pass would begin there.
         yield batch
+
+    def _restart(self, cursor: Any) -> None:
+        journal, workers = self.journal, self.notes["workers"]
+        self._stateful.load_state_dict(cursor)
+        journal.restart_workers(None if cursor else workers)
+        journal.pipeline.rewind(self.notes["pipeline"])
+        self.tape.prepare(1)
+        self.source = journal.start_as_at_first() if cursor and workers else journal.start()
 
 
 class LoaderJournal:
@@ -98,7 +107,11 @@ class LoaderJournal:
         self._iterate, self._count = iterate, 0
         self._passes: weakref.WeakValueDictionary[int, LoaderPass] = weakref.WeakValueDictionary()
         self._latest: tuple[Tape, Saved] | None = None
-        self._probe: WorkerProbe | None = None
+        # A generator that held a pass of a kept loader starts anew in a restarted worker. Its
+        # `iter` must continue that pass, which is here, or else the loader's `state_dict` for it.
+        self._interrupted: LoaderPass | None = None
+        self._interrupted_state: Saved | None = None
+        self._probes = weakref.WeakKeyDictionary[Any, WorkerProbe]()  # by the loader's iterator
         self._first_random: randomness.State | None = None  # from which the workers got seeds
 
     def __reduce__(self) -> Any:
@@ -125,22 +138,21 @@ class LoaderJournal:
     def _is_seekable(self) -> bool:
         return getattr(self.loader().dataset, "_teson_is_seekable", False)
 
-    def _has_persistent_workers(self) -> bool:
-        return self.loader().persistent_workers and not hasattr(self.loader(), "load_state_dict")
-
     def start(self, states: list[bytes] | None = None) -> Any:
         """Returns the loader's own iterator. New persistent workers get `states`."""
         loader = self.loader()
-        if not self._has_persistent_workers():
+        if not loader.persistent_workers:
             return self._iterate(loader)
-        if loader._iterator is not None and self._probe:
-            iterator, self.worker_states = self._iterate(loader), self._probe.collect()
+        if loader._iterator is not None:  # It has no probe if `state_dict` has made it.
+            probe, iterator = self._probes.get(loader._iterator), self._iterate(loader)
+            self.worker_states = probe.collect() if probe else None
             return iterator
         self._first_random, self.worker_states = randomness.get_state(), None
-        initialize, self._probe = loader.worker_init_fn, WorkerProbe(loader, states)
-        loader.worker_init_fn = self._probe
+        initialize, probe = loader.worker_init_fn, WorkerProbe(loader, states)
+        loader.worker_init_fn = probe
         try:
-            return self._iterate(loader)
+            self._probes[iterator := self._iterate(loader)] = probe
+            return iterator
         finally:
             loader.worker_init_fn = initialize
 
@@ -148,17 +160,35 @@ class LoaderJournal:
         """Makes the next pass begin with new workers, which have `states` if any are given."""
         self.loader()._iterator = None
         if states:
-            with randomness.seeded():
-                randomness.set_state(self._first_random or randomness.get_state())
-                self.start(states)
+            self.start_as_at_first(states)
+
+    def start_as_at_first(self, states: list[bytes] | None = None) -> Any:
+        """Starts persistent workers with their first seeds, since a later pass draws none."""
+        with randomness.seeded():
+            randomness.set_state(self._first_random or randomness.get_state())
+            return self.start(states)
 
     def begin_pass(self, place: tuple[int, ...], goal: Saved | None) -> LoaderPass:
         """Begins the next pass, as it was recorded if the journal that is the `goal` has it."""
+        if (continued := self._take_interrupted()) is not None:
+            return continued
         self._count += 1
         self._first_random = goal["first_random"] if goal else self._first_random
         opened = self._open(self._count, goal["passes"].get(self._count) if goal else None)
         opened.notes.setdefault("place", place)
         return opened
+
+    def _take_interrupted(self) -> LoaderPass | None:
+        found, state = self._interrupted, self._interrupted_state
+        self._interrupted = self._interrupted_state = None
+        if state:
+            self.loader().load_state_dict(state)
+            pipeline = self.pipeline.state()
+            with randomness.seeded():  # The pass has drawn its seeds before the restart.
+                found = self._open(self._count, None)
+            self.pipeline.load(pipeline)
+            found.tape.is_repeatable = False  # It lacks the earlier calls.
+        return found
 
     def _open(self, number: int, saved: Saved | None) -> LoaderPass:
         opened = self._passes[number] = LoaderPass(self, number, saved)
@@ -170,7 +200,7 @@ class LoaderJournal:
         """Returns the pipeline's state, the open passes and the latest one."""
         self.search()
         passes = {number: (each.tape, each.notes) for number, each in self._passes.items()}
-        is_open = self._count in passes
+        has_state = self.is_kept and self._count in passes
         open_ = sorted(number for number, (tape, _) in passes.items() if tape.is_repeatable)
         passes |= {self._count: self._latest} if self._latest else {}
         for _, notes in passes.values():
@@ -184,11 +214,12 @@ class LoaderJournal:
             },
             "pipeline": self.pipeline.state(with_orders=True),
             "first_random": self._first_random,
-            "kept": self.loader().state_dict() if self.is_kept and is_open else None,
+            "kept": self.loader().state_dict() if has_state else self._interrupted_state,
         }
 
-    def restore(self, saved: Saved, goal: Saved) -> None:
-        """Moves on to where the loader was `saved`, on the way to the `goal`."""
+    def restore(self, saved: Saved, goal: Saved, reads_kept_state: bool) -> None:
+        """Moves on to where the loader was `saved`, on the way to the `goal`. Kept state is loaded
+        only later, so a loader that `reads_kept_state` repeats no batch that it need not."""
         count = saved["count"]
         if self._count > count or self._is_seekable():
             return
@@ -199,9 +230,14 @@ class LoaderJournal:
         for number, held in sorted(self._match(saved).items()):
             self.resume(number, saved, goal, held)
         is_behind = not (self._latest and self._latest[0].recorded_calls)
+        if not saved["kept"]:
+            self._interrupted = self._interrupted_state = None
         if is_behind and saved["kept"] and count == goal["count"]:
-            self.loader().load_state_dict(saved["kept"])
-        elif is_behind and self._has_persistent_workers() and count + 1 not in goal["passes"]:
+            if reads_kept_state or count not in saved["passes"]:
+                self._interrupted_state = saved["kept"]
+            elif (held := self.resume(count, saved, goal, None)).notes.get("is_midway", True):
+                self._interrupted = held
+        elif is_behind and self.loader().persistent_workers and count + 1 not in goal["passes"]:
             if count in saved["passes"]:  # Only that pass can tell how it has left the workers.
                 self.resume(count, saved, goal, None)
         self.pipeline.load(saved["pipeline"])

@@ -20,7 +20,8 @@ class WorkerProbe:
 
     def __init__(self, loader: Any, states: list[bytes] | None) -> None:
         self._initialize, self._count = loader.worker_init_fn, loader.num_workers
-        self._queue = (loader.multiprocessing_context or torch.multiprocessing).SimpleQueue()
+        # A full pipe must not block a report, since torchdata's `iter` waits for the workers.
+        self._queue = (loader.multiprocessing_context or torch.multiprocessing).Queue()
         self._states = states
 
     def collect(self) -> list[bytes]:

@@ -131,6 +131,7 @@ class Pipeline:
 
     def rewind(self, state: State) -> None:
         """Loads an earlier state with orders. What that lacks had not changed yet."""
+        self.state(with_orders=True)  # That notices what has changed since.
         self.load({p: s for p, s in self._initial.items() if s and p in self._changed} | state)
 
 

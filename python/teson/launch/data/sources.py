@@ -204,7 +204,7 @@ class DataSources:
             for variable in variables:
                 if getattr(variable.value, "journal", None) is not journal:
                     variable.assign(journal.resume(named[variable.path], state, goal, None))
-            journal.restore(state, goal)
+            journal.restore(state, goal, self._needs_loaded_state(journal.parts()))
             failed += journal.differences(state, named.values())
         known = states.keys() & journals.keys()
         passes = ((v.path, saved["passes"][v.path][0]) for v in found if v.path in saved["passes"])

@@ -192,7 +192,8 @@ TORCHDATA = Dependency(
     "torchdata",
     "0.11",
     {
-        "torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__= self.next_iter_state"
+        "torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__= "
+        "self.next_iter_state self._initial_iter_for_state_dict"
     },
 )
 DYNAMO = Dependency(

@@ -76,7 +76,10 @@ def streams():
     head += "rows = datasets.Dataset.from_dict(dict(x=range(40)))\n"
     loop = "\nfor _ in job.steps(range(2)):\n for n, x in job.steps(enumerate(loader)): step(x)"
     stream = "torch.utils.data.DataLoader(rows.to_iterable_dataset(2){}, 2, collate_fn=read)"
+    stateful = "StatefulDataLoader(rows.to_iterable_dataset(2), 2, collate_fn=read, {})"
     for loader, seeks in (
+        (stateful.format(""), True),
+        (stateful.format(generated.PERSISTENT) + "; job.keep(loader=loader)", False),
         ("StatefulDataLoader(rows, 2, True, collate_fn=read)", True),
         (stream.format(""), True),
         (stream.format(".shuffle(1, buffer_size=5)"), False),

@@ -15,8 +15,9 @@ from typing import Any, Callable
 from teson.launch.runtime import randomness
 from teson.launch.state.values import digest, is_data
 
-from .persistent_workers import WorkerProbe
 from .pipeline import Pipeline
+from .starter import PassStarter
+from .streams import note_pass
 from .tape import Tape, TapedIterator
 
 Saved = dict[str, Any]
@@ -36,15 +37,17 @@ class LoaderPass(TapedIterator):
     def __init__(self, journal: LoaderJournal, number: int, saved: Saved | None) -> None:
         self.journal, self.number, self.loader = journal, number, journal.loader()
         self.tape, self._seeking = Tape(journal.pipeline), iter(())
+        self._has_begun = number == 1 and journal.starter.has_begun_early()
         journal.search()
         if saved:
             self.tape.follow(saved["tape"])
-            journal.restart_workers(saved["workers"])
+        if saved and not self._has_begun:
+            journal.starter.restart_workers(saved["workers"])
             journal.pipeline.rewind(saved["pipeline"])
         self.notes = saved or {"pipeline": journal.pipeline.state(with_orders=True), "cursor": None}
-        self.source = self.tape.call(journal.start)
-        self.notes = self.notes | {"workers": journal.worker_states}
-        self._stateful = journal.stateful_source()
+        self.source = self.tape.call(journal.starter.start)
+        self.notes = self.notes | {"workers": journal.starter.worker_states}
+        self._stateful = journal.starter.stateful_source()
 
     def __len__(self) -> int:
         return len(self.loader)
@@ -72,7 +75,7 @@ class LoaderPass(TapedIterator):
             try:
                 self._restart(state)
             except StopIteration:  # torchdata counts twice what it has skipped of a stream.
-                self.loader.next_iter_state = None
+                self.journal.starter.unprime()
                 continue
             for call in range(first, calls + 1):
                 self.tape.prepare(call)
@@ -80,16 +83,17 @@ class LoaderPass(TapedIterator):
             if digest(batch) == expected:
                 break
         if self._stateful is not self.loader:
-            self._stateful.load_state_dict({})  # Otherwise every later pass would begin there.
+            note_pass(self._stateful, False)  # The script may also read it without a loader.
         yield batch
 
     def _restart(self, cursor: Any) -> None:
-        journal, workers = self.journal, self.notes["workers"]
-        self._stateful.load_state_dict(cursor)
-        journal.restart_workers(None if cursor else workers)
-        journal.pipeline.rewind(self.notes["pipeline"])
+        starter, workers = self.journal.starter, self.notes["workers"]
+        starter.load_cursor(cursor)
+        starter.restart_workers(None if cursor else workers)
+        self.journal.pipeline.rewind(self.notes["pipeline"])
         self.tape.prepare(1)
-        self.source = journal.start_as_at_first() if cursor and workers else journal.start()
+        has_seeds = self._has_begun or (cursor and workers)
+        self.source = starter.start_as_at_first() if has_seeds else starter.start()
 
 
 class LoaderJournal:
@@ -102,17 +106,14 @@ class LoaderJournal:
         self.key, self.iterations = f"{kind} {_made[kind]}", place[:-1]  # those that enclose it
         journals[self.key] = vars(loader)["_teson_journal"] = self
         self.loader: Callable[[], Any] = weakref.ref(loader)
-        self.pipeline, self.is_kept = Pipeline(), False
-        self.worker_states: list[bytes] | None = None  # at the start of the latest pass
-        self._iterate, self._count = iterate, 0
+        self.pipeline, self.starter = Pipeline(), PassStarter(self.loader, iterate)
+        self._count = 0
         self._passes: weakref.WeakValueDictionary[int, LoaderPass] = weakref.WeakValueDictionary()
         self._latest: tuple[Tape, Saved] | None = None
-        # A generator that held a pass of a kept loader starts anew in a restarted worker. Its
-        # `iter` must continue that pass, which is here, or else the loader's `state_dict` for it.
-        self._interrupted: LoaderPass | None = None
-        self._interrupted_state: Saved | None = None
-        self._probes = weakref.WeakKeyDictionary[Any, WorkerProbe]()  # by the loader's iterator
-        self._first_random: randomness.State | None = None  # from which the workers got seeds
+        # A generator that held a pass of a kept loader starts anew in a restarted worker, and its
+        # `iter` must continue that pass. Until then, this is the saved journal.
+        self._interrupted: Saved | None = None
+        self._may_reread = True
 
     def __reduce__(self) -> Any:
         return bool, ()  # A pickled loader has no journal.
@@ -126,68 +127,34 @@ class LoaderJournal:
         """Finds the state in the loader's parts, which the script may have replaced."""
         self.pipeline.search(**self.parts())
 
-    def stateful_source(self) -> Any:
-        """Returns the loader or its data set, if its `state_dict` tells how far a pass has got.
-        It lacks the random state of loader workers, so with those the script must vouch for it."""
-        loader = self.loader()
-        if hasattr(loader, "load_state_dict"):
-            return loader if self.is_kept or not loader.num_workers else None
-        is_stream = type(loader.dataset).__module__ == "datasets.iterable_dataset"
-        return loader.dataset if is_stream and not loader.num_workers else None
-
     def _is_seekable(self) -> bool:
         return getattr(self.loader().dataset, "_teson_is_seekable", False)
 
-    def start(self, states: list[bytes] | None = None) -> Any:
-        """Returns the loader's own iterator. New persistent workers get `states`."""
-        loader = self.loader()
-        if not loader.persistent_workers:
-            return self._iterate(loader)
-        if loader._iterator is not None:  # It has no probe if `state_dict` has made it.
-            probe, iterator = self._probes.get(loader._iterator), self._iterate(loader)
-            self.worker_states = probe.collect() if probe else None
-            return iterator
-        self._first_random, self.worker_states = randomness.get_state(), None
-        initialize, probe = loader.worker_init_fn, WorkerProbe(loader, states)
-        loader.worker_init_fn = probe
-        try:
-            self._probes[iterator := self._iterate(loader)] = probe
-            return iterator
-        finally:
-            loader.worker_init_fn = initialize
-
-    def restart_workers(self, states: list[bytes] | None) -> None:
-        """Makes the next pass begin with new workers, which have `states` if any are given."""
-        self.loader()._iterator = None
-        if states:
-            self.start_as_at_first(states)
-
-    def start_as_at_first(self, states: list[bytes] | None = None) -> Any:
-        """Starts persistent workers with their first seeds, since a later pass draws none."""
-        with randomness.seeded():
-            randomness.set_state(self._first_random or randomness.get_state())
-            return self.start(states)
-
     def begin_pass(self, place: tuple[int, ...], goal: Saved | None) -> LoaderPass:
         """Begins the next pass, as it was recorded if the journal that is the `goal` has it."""
-        if (continued := self._take_interrupted()) is not None:
-            return continued
+        if saved := self._interrupted:
+            self._interrupted = None
+            if (continued := self._continue(saved, goal or saved)).notes.get("is_midway", True):
+                continued.notes.setdefault("place", place)
+                return continued
         self._count += 1
-        self._first_random = goal["first_random"] if goal else self._first_random
+        self.starter.first_random = goal["first_random"] if goal else self.starter.first_random
         opened = self._open(self._count, goal["passes"].get(self._count) if goal else None)
         opened.notes.setdefault("place", place)
         return opened
 
-    def _take_interrupted(self) -> LoaderPass | None:
-        found, state = self._interrupted, self._interrupted_state
-        self._interrupted = self._interrupted_state = None
-        if state:
-            self.loader().load_state_dict(state)
-            pipeline = self.pipeline.state()
-            with randomness.seeded():  # The pass has drawn its seeds before the restart.
+    def _continue(self, saved: Saved, goal: Saved) -> LoaderPass:
+        """The pass has drawn its seeds before the restart, so this leaves no trace in any state."""
+        self.search()
+        state = self.pipeline.state(with_orders=True)
+        with randomness.seeded():
+            if self._may_reread and self._count in saved["passes"]:
+                found = self.resume(self._count, saved, goal, None)
+            else:
+                self.starter.load_cursor(saved["kept"])
                 found = self._open(self._count, None)
-            self.pipeline.load(pipeline)
-            found.tape.is_repeatable = False  # It lacks the earlier calls.
+                found.tape.is_repeatable = False  # It lacks the earlier calls.
+        self.pipeline.load(state)
         return found
 
     def _open(self, number: int, saved: Saved | None) -> LoaderPass:
@@ -199,8 +166,10 @@ class LoaderJournal:
     def save(self) -> Saved:
         """Returns the pipeline's state, the open passes and the latest one."""
         self.search()
+        if self._interrupted:
+            return self._interrupted | {"pipeline": self.pipeline.state(with_orders=True)}
         passes = {number: (each.tape, each.notes) for number, each in self._passes.items()}
-        has_state = self.is_kept and self._count in passes
+        is_open = self._count in passes
         open_ = sorted(number for number, (tape, _) in passes.items() if tape.is_repeatable)
         passes |= {self._count: self._latest} if self._latest else {}
         for _, notes in passes.values():
@@ -208,35 +177,34 @@ class LoaderJournal:
         return {
             "settings": self.pipeline.settings(),
             "count": self._count,
+            "is_primed": self.starter.is_primed(),
             "open": open_,
             "passes": {
                 n: x | {"tape": t.save()} for n, (t, x) in passes.items() if t.is_repeatable
             },
             "pipeline": self.pipeline.state(with_orders=True),
-            "first_random": self._first_random,
-            "kept": self.loader().state_dict() if has_state else self._interrupted_state,
+            "first_random": self.starter.first_random,
+            "kept": self.loader().state_dict() if self.starter.is_kept and is_open else None,
         }
 
     def restore(self, saved: Saved, goal: Saved, reads_kept_state: bool) -> None:
-        """Moves on to where the loader was `saved`, on the way to the `goal`. Kept state is loaded
-        only later, so a loader that `reads_kept_state` repeats no batch that it need not."""
+        """Moves on to where the loader was `saved`, on the way to the `goal`. A loader that
+        `reads_kept_state` may change it too, and so rereads no batch once that is loaded."""
         count = saved["count"]
         if self._count > count or self._is_seekable():
             return
         self.search()
         if count > self._count:
+            if self._count + 1 not in saved["open"] and not saved.get("is_primed", True):
+                self.starter.unprime()  # That was for a pass which this worker skips.
             self._count, self._latest = count, None
-        self._first_random = goal["first_random"]
+        self.starter.first_random = goal["first_random"]
         for number, held in sorted(self._match(saved).items()):
             self.resume(number, saved, goal, held)
         is_behind = not (self._latest and self._latest[0].recorded_calls)
-        if not saved["kept"]:
-            self._interrupted = self._interrupted_state = None
+        self._interrupted, self._may_reread = None, not reads_kept_state
         if is_behind and saved["kept"] and count == goal["count"]:
-            if reads_kept_state or count not in saved["passes"]:
-                self._interrupted_state = saved["kept"]
-            elif (held := self.resume(count, saved, goal, None)).notes.get("is_midway", True):
-                self._interrupted = held
+            self._interrupted = saved
         elif is_behind and self.loader().persistent_workers and count + 1 not in goal["passes"]:
             if count in saved["passes"]:  # Only that pass can tell how it has left the workers.
                 self.resume(count, saved, goal, None)
@@ -244,7 +212,7 @@ class LoaderJournal:
 
     def differences(self, saved: Saved, named: Container[int]) -> list[str]:
         """Returns what `restore` has left different, except for the `named` passes."""
-        if self._count != saved["count"] or self.is_kept or self._is_seekable():
+        if self._count != saved["count"] or self.starter.is_kept or self._is_seekable():
             return []
         self.search()
         settings = self.pipeline.settings()

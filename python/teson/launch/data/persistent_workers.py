@@ -11,6 +11,7 @@ from teson.launch.runtime import randomness
 from teson.launch.state.values import ValueWriter, from_bytes
 
 from .pipeline import Pipeline
+from .streams import note_pass
 
 
 class WorkerProbe:
@@ -18,11 +19,11 @@ class WorkerProbe:
 
     With `states` from `collect`, the workers take these over as they begin their second pass."""
 
-    def __init__(self, loader: Any, states: list[bytes] | None) -> None:
+    def __init__(self, loader: Any, states: list[bytes] | None, has_cursor: bool) -> None:
         self._initialize, self._count = loader.worker_init_fn, loader.num_workers
         # A full pipe must not block a report, since torchdata's `iter` waits for the workers.
         self._queue = (loader.multiprocessing_context or torch.multiprocessing).Queue()
-        self._states = states
+        self._states, self._has_cursor = states, has_cursor
 
     def collect(self) -> list[bytes]:
         """Waits for the reports. If a worker dies, torch's handler of SIGCHLD ends the wait."""
@@ -37,6 +38,7 @@ class WorkerProbe:
             info = torch.utils.data.get_worker_info()
             if info and dataset is info.dataset:  # and not that of a loader within it
                 pipeline.search(dataset, collate_fn=others[0])
+                note_pass(dataset, is_first and self._has_cursor)
                 if not is_first:
                     self._exchange(worker, pipeline)
                 is_first = False

@@ -131,7 +131,8 @@ class DataSources:
             return bool(is_counters) or isinstance(kept, (torch.nn.Module, *GENERATORS))
 
         ids, names = uses_of(source, _USES_MAX)
-        kept = *self._registry.objects.values(), *self._registry.loaders.values()
+        loaders = () if _counts_batches(source) else self._registry.loaders.values()
+        kept = *self._registry.objects.values(), *loaders
         return bool(names & self._temporaries) or any(
             id(x) in ids and not is_harmless(x) for x in kept
         )
@@ -209,6 +210,12 @@ class DataSources:
         known = states.keys() & journals.keys()
         passes = ((v.path, saved["passes"][v.path][0]) for v in found if v.path in saved["passes"])
         return failed + [path for path, key in passes if key not in known]
+
+
+def _counts_batches(source: Any) -> bool:
+    """Whether a generator has a count that is in no variable, and so can only be repeated."""
+    names = set(source.gi_code.co_names) if inspect.isgenerator(source) else set()
+    return "islice" in names or {"zip", "range"} <= names
 
 
 def _repeat_iterators(found: list[Variable], saved: dict[str, Any]) -> list[str]:

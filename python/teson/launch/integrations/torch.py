@@ -77,7 +77,7 @@ def journal_loaders(library: Dependency, path: str, cls: Any) -> None:
 
         journal = journal_of(loader)
         if journal is None or not is_shared():
-            return journal.start() if journal else original(loader)
+            return journal.starter.start() if journal else original(loader)
         if not current.has_runner():
             return journal.begin_pass((0,), None)
         return current.runner().script.surroundings.sources.begin_pass(journal)

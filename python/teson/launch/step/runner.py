@@ -82,7 +82,7 @@ class StepRunner:
         if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
             self.shard(kept)
         elif journal := journal_of(kept):
-            journal.is_kept = kept in self.registry.loaders.values()
+            journal.starter.is_kept = kept in self.registry.loaders.values()
         elif isinstance(kept, torch.amp.GradScaler):
             # It starts in its first `scale`, which a worker without an item never calls.
             kept.scale(torch.zeros((), device=self.workers.device))

@@ -1,0 +1,82 @@
+"""Starts a loader's own iterators: anew, at a cursor, or with restored workers."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any, Callable
+
+from teson.launch.runtime import randomness
+
+from .persistent_workers import WorkerProbe
+from .streams import is_stream, note_pass
+
+
+class PassStarter:
+    """Knows how the loaders of torch and of torchdata begin a pass."""
+
+    def __init__(self, loader: Callable[[], Any], iterate: Callable[[Any], Any]) -> None:
+        """`loader` is a weak reference, and `iterate` the loader's original `__iter__`."""
+        self._loader, self._iterate = loader, iterate
+        self.is_kept = self._has_cursor = False
+        self.worker_states: list[bytes] | None = None  # at the start of the latest pass
+        self.first_random: randomness.State | None = None  # from which the workers got seeds
+        self._probes: weakref.WeakKeyDictionary[Any, WorkerProbe]  # by the loader's iterator
+        self._probes = weakref.WeakKeyDictionary()
+
+    def stateful_source(self) -> Any:
+        """Returns the loader or its data set, if its `state_dict` tells how far a pass has got.
+        It lacks the random state of loader workers, so with those the script must vouch for it."""
+        loader = self._loader()
+        if hasattr(loader, "load_state_dict"):
+            return loader if self.is_kept or not loader.num_workers else None
+        return loader.dataset if is_stream(loader.dataset) and not loader.num_workers else None
+
+    def load_cursor(self, cursor: Any) -> None:
+        """Makes the next pass, and no later one, begin at a `state_dict` of `stateful_source`."""
+        self.stateful_source().load_state_dict(cursor)
+        self._has_cursor = bool(cursor)
+
+    def is_primed(self) -> bool:
+        """Whether `state_dict` or `load_state_dict` has set up torchdata's next pass."""
+        return self.has_begun_early() or bool(vars(self._loader()).get("next_iter_state"))
+
+    def has_begun_early(self) -> bool:
+        """Whether torchdata has begun the next pass, since the script has asked for its state."""
+        return bool(vars(self._loader()).get("_initial_iter_for_state_dict"))
+
+    def unprime(self) -> None:
+        """Makes the next pass an ordinary one."""
+        if self.is_primed():
+            self._loader().next_iter_state = None
+            self.restart_workers(None)
+
+    def start(self, states: list[bytes] | None = None) -> Any:
+        """Returns the loader's own iterator. New persistent workers get `states`."""
+        loader, has_cursor, self._has_cursor = self._loader(), self._has_cursor, False
+        note_pass(loader.dataset, has_cursor)
+        if not loader.persistent_workers:
+            return self._iterate(loader)
+        if loader._iterator is not None:  # It has no probe if `state_dict` has made it.
+            probe, iterator = self._probes.get(loader._iterator), self._iterate(loader)
+            self.worker_states = probe.collect() if probe else None
+            return iterator
+        self.first_random, self.worker_states = randomness.get_state(), None
+        initialize, probe = loader.worker_init_fn, WorkerProbe(loader, states, has_cursor)
+        loader.worker_init_fn = probe
+        try:
+            self._probes[iterator := self._iterate(loader)] = probe
+            return iterator
+        finally:
+            loader.worker_init_fn = initialize
+
+    def restart_workers(self, states: list[bytes] | None) -> None:
+        """Makes the next pass begin with new workers, which have `states` if any are given."""
+        self._loader()._iterator, self._loader()._initial_iter_for_state_dict = None, False
+        if states:
+            self.start_as_at_first(states)
+
+    def start_as_at_first(self, states: list[bytes] | None = None) -> Any:
+        """Starts a pass whose `iter` drew no seeds. Persistent workers get their first ones."""
+        with randomness.seeded():
+            randomness.set_state(self.first_random or randomness.get_state())
+            return self.start(states)

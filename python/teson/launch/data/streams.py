@@ -1,0 +1,28 @@
+"""A stream of `datasets` begins every pass at the last state that it has loaded. A restart that
+seeks in one must undo that, or all later epochs would lose their first rows."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from teson.launch.state.variables import Variable, walk
+
+_VARIABLES_MAX = 400
+_sought: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def is_stream(dataset: Any) -> bool:
+    """Whether it is a `datasets.IterableDataset`."""
+    return type(dataset).__module__ == "datasets.iterable_dataset"
+
+
+def note_pass(dataset: Any, has_cursor: bool) -> None:
+    """Prepares the streams in `dataset` for a pass, which a restart may begin at a cursor."""
+    found = walk([Variable("", dataset)], _VARIABLES_MAX) if has_cursor or _sought else ()
+    for stream in filter(is_stream, (each.value for each in found)):
+        if has_cursor:
+            _sought.add(stream)
+        elif stream in _sought:
+            _sought.remove(stream)
+            stream.load_state_dict({})

@@ -53,7 +53,8 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, bool is_large, 
         if (!good || verbose) text += "\n" + scenario.story();
         return text;
       },
-      is_large ? std::chrono::seconds(7000) : sim::testing::seed_time_max);
+      // It may take ten simulated minutes, which are millions of turns, to detect a hang.
+      std::chrono::seconds(is_large ? 7000 : 900));
 }
 
 }  // namespace

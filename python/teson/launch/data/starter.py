@@ -62,9 +62,11 @@ class PassStarter:
             return iterator
         self.first_random, self.worker_states = randomness.get_state(), None
         initialize, probe = loader.worker_init_fn, WorkerProbe(loader, states, has_cursor)
-        loader.worker_init_fn = probe
+        loader.worker_init_fn, loaded = probe, vars(loader).get("next_iter_state") or {}
         try:
             self._probes[iterator := self._iterate(loader)] = probe
+            if loaded.get("_iterator_finished"):  # torchdata has begun the workers' second pass.
+                probe.collect()
             return iterator
         finally:
             loader.worker_init_fn = initialize

@@ -21,6 +21,7 @@ if(TESON_WITH_TORCH AND PROJECT_IS_TOP_LEVEL)
     target_sources(teson::torch INTERFACE $<$<STREQUAL:$<TARGET_PROPERTY:TYPE>,EXECUTABLE>:${PROJECT_SOURCE_DIR}/tests/tsan_openmp.cpp>)
   endif()
 endif()
+include(Profiles)
 
 enable_testing()
 

@@ -14,7 +14,7 @@ set(CMAKE_CXX_FLAGS_DEBUG "-O1 -g1")
 
 find_program(TESON_CCACHE ccache)
 if(TESON_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
-  set(CMAKE_CXX_COMPILER_LAUNCHER ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${PROJECT_SOURCE_DIR}
+  set(CMAKE_CXX_COMPILER_LAUNCHER env CCACHE_BASEDIR=${PROJECT_SOURCE_DIR}
       CCACHE_NOHASHDIR=1 CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime ${TESON_CCACHE})
 endif()
 find_program(TESON_MOLD mold)
@@ -29,6 +29,8 @@ target_compile_options(teson_compile INTERFACE -Wall -Wextra -Wpedantic $<$<BOOL
     -Wno-missing-field-initializers -ffp-contract=off -fno-omit-frame-pointer)
 # With the checkout's path in __FILE__, ccache could not serve another checkout.
 target_compile_options(teson_compile INTERFACE -fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=)
+# GCC collects its garbage less often, which takes more memory for a small unit, and about as much for a large one.
+target_compile_options(teson_compile INTERFACE $<$<CXX_COMPILER_ID:GNU>:--param=ggc-min-heapsize=786432>)
 # In a unity build it would warn of names that are private to a neighbouring source.
 if(NOT TESON_UNITY)
   target_compile_options(teson_compile INTERFACE -Wshadow)

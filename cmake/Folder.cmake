@@ -1,15 +1,15 @@
 # The time limit of a test in CI. It only ends a hang: a busy machine may run a test ten times slower than an idle one.
 set(teson_hang_seconds 1200)
 
-# teson_folder(NAME DEPENDS targets… PRIVATE targets… TEST_DEPENDS targets… PARTS folders… [TORCH])
+# teson_folder(NAME DEPENDS targets… PRIVATE targets… TEST_DEPENDS targets… PARTS folders… [CONTROL] [TORCH])
 #   One library teson_NAME from every .cpp of the folder and its internal/ that is not a test, one program teson_NAME_test from every
 #   *_test.cpp there and in testing/, and a program fuzz_THING for each THING_fuzz.cpp: with TESON_FUZZ it is libFuzzer's, else
 #   tests/fuzz/driver.cpp runs it as a test.
 #   PARTS: subfolders whose sources and tests belong to it too.
-#   TORCH: of the half that uses libtorch; its tests carry no debug information. No precompiled header: loading one that holds
-#   ATen/ATen.h costs 5 s a source, as much as the narrow includes that replace it (ATen/core/Tensor.h and ATen/ops/NAME.h).
+#   CONTROL: of the control plane, which is optimized less (Profiles.cmake).
+#   TORCH: of the half that uses libtorch; its tests carry no debug information.
 function(teson_folder name)
-  cmake_parse_arguments(ARG "TORCH" "" "DEPENDS;PRIVATE;TEST_DEPENDS;EXTRA_SOURCES;PARTS" ${ARGN})
+  cmake_parse_arguments(ARG "CONTROL;TORCH" "" "DEPENDS;PRIVATE;TEST_DEPENDS;EXTRA_SOURCES;PARTS" ${ARGN})
   set(here ${CMAKE_CURRENT_SOURCE_DIR})
   file(GLOB sources CONFIGURE_DEPENDS ${here}/*.cpp ${here}/internal/*.cpp)
   file(GLOB tests CONFIGURE_DEPENDS ${here}/*_test.cpp ${here}/internal/*_test.cpp ${here}/testing/*_test.cpp)
@@ -24,6 +24,11 @@ function(teson_folder name)
   if(sources)
     add_library(teson_${name} STATIC ${sources})
     teson_unity(teson_${name})
+    if(ARG_CONTROL)
+      teson_use_profile(teson_${name} control)
+    else()
+      teson_use_profile(teson_${name} optimized)
+    endif()
     target_link_libraries(teson_${name} PUBLIC ${ARG_DEPENDS} PRIVATE ${ARG_PRIVATE} $<BUILD_INTERFACE:teson_compile>)
     target_include_directories(teson_${name} PUBLIC $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}> $<INSTALL_INTERFACE:include>)
   else()
@@ -37,10 +42,10 @@ function(teson_folder name)
     target_link_libraries(teson_${name}_test PRIVATE teson_${name} ${ARG_PRIVATE} ${ARG_TEST_DEPENDS} teson::compile teson::test_main)
     target_include_directories(teson_${name}_test SYSTEM PRIVATE ${TESON_RAPIDCHECK_INCLUDE})
     target_link_libraries(teson_${name}_test PRIVATE ${TESON_RAPIDCHECK_LIBRARY})
-    # Optimizing a test's own code takes longer than running it.
-    target_compile_options(teson_${name}_test PRIVATE -O0)
     if(ARG_TORCH)
-      target_compile_options(teson_${name}_test PRIVATE -g0)
+      teson_use_profile(teson_${name}_test torch_test)
+    else()
+      teson_use_profile(teson_${name}_test test)
     endif()
     gtest_discover_tests(teson_${name}_test DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT ${teson_hang_seconds}
       PROPERTIES LABELS ${name} TIMEOUT ${teson_hang_seconds})
@@ -63,7 +68,7 @@ function(teson_fuzzer folder source)
     target_link_options(fuzz_${name} PRIVATE -fsanitize=fuzzer)
   else()
     target_link_libraries(fuzz_${name} PRIVATE teson_fuzz_driver)
-    target_compile_options(fuzz_${name} PRIVATE -O0)
+    teson_use_profile(fuzz_${name} unoptimized)
     add_test(NAME fuzz.${name} COMMAND fuzz_${name} --runs 2000 ${corpus})
     set_tests_properties(fuzz.${name} PROPERTIES LABELS "${folder};fuzz" TIMEOUT ${teson_hang_seconds})
   endif()

@@ -30,10 +30,11 @@ NOT_FOR_TESTS = (
 )
 # `make lint` follows fewer paths through a function than `make check`, which has the analyzer's default of 225,000 nodes.
 SHORT_ANALYSIS = [f"--extra-arg={word}" for word in ("-Xclang", "-analyzer-config", "-Xclang", "max-nodes=10000")]
+GCC_ONLY = ("-Winvalid-pch", "-Wno-tsan", "-Wno-subobject-linkage", "-Wno-maybe-uninitialized", "-fvect-cost", "--param")
 INCLUDE = re.compile(r'^\s*#include "([^"]+)"', re.M)
 
 
-def plain_command(entry, state):
+def plain_command(entry):
     """The compile command as clang understands it: no launcher, no GCC precompiled header, no flag of GCC alone."""
     words = shlex.split(entry["command"])
     while not words[0].endswith(("c++", "g++", "clang++")):
@@ -43,20 +44,10 @@ def plain_command(entry, state):
         if skip:
             skip = False
         elif word == "-include" and "cmake_pch" in words[position + 1]:
-            kept += ["-include", str(plain_header(pathlib.Path(words[position + 1]), state))]
             skip = True
-        elif word not in ("-Winvalid-pch", "-Wno-tsan", "-Wno-subobject-linkage") and not word.startswith("-fvect-cost"):
+        elif not word.startswith(GCC_ONLY):
             kept.append(word)
     return shlex.join([*kept, "-Wno-deprecated-declarations", "-Wno-c2y-extensions"])
-
-
-def plain_header(header, state):
-    """A copy of a precompiled header's source, beside which clang finds nothing that GCC compiled."""
-    copy = state / f"header-{hashlib.sha256(str(header).encode()).hexdigest()[:12]}.h"
-    text = header.read_text()
-    if not copy.exists() or copy.read_text() != text:
-        copy.write_text(text)
-    return copy
 
 
 def contents_hash(path, seen=None):
@@ -132,7 +123,7 @@ def main():
     entries = [e for e in entries if pathlib.Path(e["file"]).is_relative_to(ROOT)
                and not pathlib.Path(e["file"]).is_relative_to(ROOT / "build")]
     for entry in entries:
-        entry["command"] = plain_command(entry, state)
+        entry["command"] = plain_command(entry)
     wanted = {path.resolve() for path in arguments.files}
     files = join_units(arguments.build, state, wanted, entries) if arguments.only_named else wanted
     (state / "compile_commands.json").write_text(json.dumps(entries))

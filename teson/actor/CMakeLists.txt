@@ -3,15 +3,18 @@ teson_folder(actor DEPENDS teson_net PRIVATE nlohmann_json::nlohmann_json)
 if(TESON_BUILD_TESTS)
   # The other side of the tests: a program that is started as a child, and as the parent of children.
   add_executable(teson_actor_test_child testing/child.cpp)
+  teson_use_profile(teson_actor_test_child unoptimized)
   target_link_libraries(teson_actor_test_child PRIVATE teson_actor teson::compile)
   add_dependencies(teson_actor_test teson_actor_test_child)
 
   # An owner whose network tests/end_to_end disturbs.
   add_executable(teson_network_owner testing/network_owner.cpp)
+  teson_use_profile(teson_network_owner unoptimized)
   target_link_libraries(teson_network_owner PRIVATE teson_actor nlohmann_json::nlohmann_json teson::compile)
 
   # Faults at random under load: seconds of it in every test run, ten minutes in the soak.
   add_executable(teson_actor_chaos testing/chaos.cpp)
+  teson_use_profile(teson_actor_chaos control)
   target_link_libraries(teson_actor_chaos PRIVATE teson_actor teson::compile)
   add_test(NAME actor_chaos COMMAND teson_actor_chaos --seconds 5)
   set_tests_properties(actor_chaos PROPERTIES LABELS actor TIMEOUT ${teson_hang_seconds})
@@ -19,4 +22,3 @@ if(TESON_BUILD_TESTS)
   set_tests_properties(actor_chaos_soak PROPERTIES LABELS soak TIMEOUT 1200 RUN_SERIAL ON)
 endif()
 teson_unity_group(second inspect_test.cpp internal/admin_test.cpp)
-teson_unity_group(dynamic dynamic.cpp internal/peer_links.cpp)

@@ -39,7 +39,8 @@ Result<std::string> first_difference(const job::RunPaths& plain, const job::RunP
          {std::pair("loss", &job::StepRecord::loss),
           std::pair("learning rate", &job::StepRecord::learning_rate),
           std::pair("gradient norm", &job::StepRecord::gradient_norm)}) {
-      const auto was = fmt::to_string(left[i].*field), is = fmt::to_string(right[i].*field);
+      const auto was = fmt::format("{}", left[i].*field);
+      const auto is = fmt::format("{}", right[i].*field);
       if (was != is)
         return fmt::format("the {} of step {} is {} instead of {}", name, left[i].step, is, was);
     }

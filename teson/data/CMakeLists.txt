@@ -4,5 +4,4 @@ teson_folder(data DEPENDS teson_base teson_job PRIVATE PkgConfig::PCRE2 PkgConfi
 if(TARGET teson_data_test)
   target_compile_definitions(teson_data_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
 endif()
-teson_unity_group(second listed_tokens.cpp megatron_index.cpp tokenizer_json.cpp preparation.cpp corpus_formats_test.cpp token_shards_test.cpp)
-teson_unity_group(third manifest.cpp python_helper.cpp conversation_test.cpp)
+teson_unity_group(second manifest.cpp preparation.cpp token_stream.cpp conversation_test.cpp corpus_formats_test.cpp)

@@ -8,8 +8,8 @@ namespace teson::data {
 namespace fs = std::filesystem;
 namespace {
 
-constexpr std::array<char, 9> magic = {'M', 'M', 'I', 'D', 'I', 'D', 'X', 0, 0};
-constexpr std::uint64_t header_bytes = 34;
+constexpr std::array<char, 9> index_magic = {'M', 'M', 'I', 'D', 'I', 'D', 'X', 0, 0};
+constexpr std::uint64_t index_header_bytes = 34;
 // By type code: uint8, int8, int16, int32, int64, two floating-point types, uint16.
 constexpr std::array<std::size_t, 9> widths = {0, 1, 1, 2, 4, 8, 0, 0, 2};
 
@@ -46,7 +46,7 @@ Result<MegatronIndex> MegatronIndex::open(const fs::path& path) {
     file->open(path, std::ios::binary);
   std::ifstream& header = index.lengths_;
   if (!header) return index.damaged("it cannot be opened");
-  if (next<std::array<char, 9>>(header) != magic || next<std::uint64_t>(header) != 1)
+  if (next<std::array<char, 9>>(header) != index_magic || next<std::uint64_t>(header) != 1)
     return index.damaged("expected it to begin with MMIDIDX and version 1");
   const auto type = next<std::uint8_t>(header);
   index.token_bytes_ = type < widths.size() ? widths[type] : 0;
@@ -57,10 +57,10 @@ Result<MegatronIndex> MegatronIndex::open(const fs::path& path) {
   std::error_code code;
   const std::uint64_t bytes = fs::file_size(path, code);
   if (!header || code || sequences > bytes || documents > bytes ||
-      header_bytes + 12 * sequences + 8 * documents > bytes)
+      index_header_bytes + 12 * sequences + 8 * documents > bytes)
     return index.damaged("it is cut short");
-  index.offsets_.seekg(static_cast<std::streamoff>(header_bytes + 4 * sequences));
-  index.documents_.seekg(static_cast<std::streamoff>(header_bytes + 12 * sequences));
+  index.offsets_.seekg(static_cast<std::streamoff>(index_header_bytes + 4 * sequences));
+  index.documents_.seekg(static_cast<std::streamoff>(index_header_bytes + 12 * sequences));
   return index;
 }
 

@@ -22,7 +22,7 @@
 namespace teson::data {
 namespace {
 
-constexpr std::size_t header_bytes = 5;
+constexpr std::size_t message_header_bytes = 5;
 constexpr std::size_t read_bytes = 64 << 10;
 constexpr int stop_check_ms = 50;
 constexpr int not_started = 127;
@@ -141,7 +141,7 @@ Result<nlohmann::json> PythonHelper::call(const nlohmann::json& request, std::st
   put_number(frame, static_cast<std::uint32_t>(body.size()));
   TESON_TRY_VOID(send(frame + body));
   while (true) {
-    TESON_TRY(const std::string_view header, receive(header_bytes));
+    TESON_TRY(const std::string_view header, receive(message_header_bytes));
     const char kind = header[0];
     const auto bytes = get_number<std::uint32_t>(std::as_bytes(std::span(header)), 1);
     TESON_TRY(const std::string_view payload, receive(bytes));

@@ -22,7 +22,7 @@ namespace {
 
 using Json = nlohmann::json;
 
-constexpr std::size_t file_bytes_max = 16 << 20;
+constexpr std::size_t config_bytes_max = 16 << 20;
 constexpr std::array id_fields = {"bos_token_id", "eos_token_id", "pad_token_id"};
 
 // Null if there is no such member.
@@ -93,7 +93,7 @@ Result<Json> parse_object(std::string_view text, std::string_view name) {
 Result<std::string> read_optional(const fs::path& path) {
   std::error_code code;
   if (!fs::exists(fs::symlink_status(path, code))) return std::string();
-  TESON_TRY(std::string text, read_file(path, file_bytes_max));
+  TESON_TRY(std::string text, read_file(path, config_bytes_max));
   if (!text.empty() && valid_utf8_prefix(text) == text.size()) return text;
   return fail(ErrorKind::invalid,
               fmt::format("'{}' is empty or not UTF-8; download it again", path.string()));

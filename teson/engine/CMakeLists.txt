@@ -6,6 +6,7 @@ teson_folder(engine TORCH PARTS device exported parallel passes DEPENDS teson_wo
 if(TESON_BUILD_TESTS)
   add_subdirectory(test_device)
   target_sources(teson_engine_test PRIVATE test_device/test_device_test.cpp)
+  teson_unity_group(main test_device/test_device_test.cpp)
   # One suite over every pass and backend, the hooks route's too.
   set(suite tests/passes/passes_test.cpp tests/passes/module_stand_in.cpp python/engines/hooks_pass.cpp python/engines/transfers.cpp python/engines/libtorch/make_engine.cpp)
   list(TRANSFORM suite PREPEND ${PROJECT_SOURCE_DIR}/)
@@ -18,9 +19,4 @@ if(TESON_BUILD_TESTS)
   set_tests_properties(engine.collectives_of_405b PROPERTIES LABELS soak TIMEOUT 1800)
 endif()
 # Without NDEBUG, RecordFunction::inputs() asserts a flag that a release build of libtorch never sets.
-set_source_files_properties(eager_profile.cpp PROPERTIES COMPILE_DEFINITIONS NDEBUG)
-teson_unity_group(second passes/*_test.cpp)
-teson_unity_group(third packed_documents_test.cpp)
-teson_unity_group(device device/*.cpp ${CMAKE_CURRENT_BINARY_DIR}/array_kernels_source.cpp)
-teson_unity_group(exported exported/*.cpp)
-teson_unity_group(parallel parallel/*.cpp)
+set_source_files_properties(eager_profile.cpp PROPERTIES COMPILE_DEFINITIONS NDEBUG SKIP_PRECOMPILE_HEADERS ON)

@@ -16,7 +16,7 @@ namespace {
 
 using job::EngineKind;
 
-constexpr std::size_t vocabulary = 50;
+constexpr std::size_t packed_vocabulary = 50;
 
 struct Packed {
   Packed(std::uint64_t seed, std::size_t width) : batch{.rows = 2, .width = width} {
@@ -26,7 +26,7 @@ struct Packed {
       const std::size_t room = width - batch.tokens.size() % width;
       data::Batch document{.rows = 1, .width = std::min(room, 1 + random.below(longest))};
       for (std::size_t i = 0; i < document.width; ++i) {
-        const auto token = static_cast<std::int64_t>(random.below(vocabulary));
+        const auto token = static_cast<std::int64_t>(random.below(packed_vocabulary));
         document.tokens.push_back(i == 0 || random.below(4) == 0 ? ~token : token);
         batch.tokens.push_back(document.tokens.back());
         batch.positions.push_back(static_cast<std::int64_t>(i));
@@ -38,9 +38,9 @@ struct Packed {
   std::vector<data::Batch> documents;
 };
 
-std::unique_ptr<train::Engine> make(job::Config config, EngineKind kind) {
+std::unique_ptr<train::Engine> packed_engine(job::Config config, EngineKind kind) {
   config.train.engine = kind;
-  auto engine = llama_engine(config, vocabulary).value();
+  auto engine = llama_engine(config, packed_vocabulary).value();
   train::test::load(*engine);
   return engine;
 }
@@ -76,12 +76,13 @@ void expect_near(const train::FlatLayout& layout, const Sums& found, const Sums&
 void expect_equal_to_documents(job::Config config, job::Compute compute, std::size_t width) {
   config.model.context = 1024;
   config.train.compute = job::Compute::fp32;
-  const auto reference = make(config, EngineKind::eager);
+  const auto reference = packed_engine(config, EngineKind::eager);
   config.train.compute = compute;
-  const auto eager = make(config, EngineKind::eager), debug = make(config, EngineKind::debug);
-  const auto graph = make(config, EngineKind::graph);
+  const auto eager = packed_engine(config, EngineKind::eager);
+  const auto debug = packed_engine(config, EngineKind::debug);
+  const auto graph = packed_engine(config, EngineKind::graph);
   config.train.recompute = job::Recompute::full;
-  const auto recomputing = make(config, EngineKind::graph);
+  const auto recomputing = packed_engine(config, EngineKind::graph);
   const double tolerance = compute == job::Compute::bf16 ? 3e-2 : 1e-5;
   for (std::uint64_t seed = 0; seed < 4; ++seed) {
     SCOPED_TRACE(testing::Message() << "seed " << seed << ", width " << width);
@@ -128,7 +129,7 @@ TEST(PackedDocuments, without_targets_give_no_loss_and_no_gradient) {
   for (std::int64_t& token : batch.tokens)
     token = std::min(token, ~token);
   for (const EngineKind kind : {EngineKind::eager, EngineKind::debug, EngineKind::graph}) {
-    const auto engine = make({}, kind);
+    const auto engine = packed_engine({}, kind);
     EXPECT_EQ(Sums(*engine, {batch}), Sums(*engine, {}));
   }
 }
@@ -138,11 +139,12 @@ TEST(SlidingWindow, applies_to_unpacked_sequences_in_every_engine) {
   config.model.sliding_window = 20;
   data::Batch batch = Packed(0, 65).batch;
   batch.positions.clear();
-  const auto eager = make(config, EngineKind::eager);
+  const auto eager = packed_engine(config, EngineKind::eager);
   const Sums expected(*eager, {batch});
-  EXPECT_NE(Sums(*make({}, EngineKind::eager), {batch}), expected);
-  EXPECT_EQ(Sums(*make(config, EngineKind::debug), {batch}), expected);
-  expect_near(eager->layout(), Sums(*make(config, EngineKind::graph), {batch}), expected, 1e-5);
+  EXPECT_NE(Sums(*packed_engine({}, EngineKind::eager), {batch}), expected);
+  EXPECT_EQ(Sums(*packed_engine(config, EngineKind::debug), {batch}), expected);
+  expect_near(eager->layout(), Sums(*packed_engine(config, EngineKind::graph), {batch}), expected,
+              1e-5);
 }
 
 }  // namespace

@@ -13,8 +13,7 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   # What every processor with AMX has.
   set_source_files_properties(internal/loops_amx.cpp PROPERTIES COMPILE_OPTIONS
       "${loops};-mavx512f;-mavx512bw;-mavx512dq;-mavx512vl;-mfma;-mprfchw;-mamx-tile;-mamx-bf16")
+  set_source_files_properties(internal/loops_avx2.cpp internal/loops_avx512.cpp internal/loops_amx.cpp PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
 endif()
-teson_unity_group(second chunk_loss.cpp attention.cpp chunk_loss_test.cpp attention_test.cpp)
-teson_unity_group(gpu gpu/*.cpp ${CMAKE_CURRENT_BINARY_DIR}/gpu_prelude.cpp)
-teson_unity_group(parallel parallel/*.cpp)
-teson_unity_group(third bf16_products_test.cpp)
+teson_unity_group(second chunk_loss.cpp chunk_loss_test.cpp attention_test.cpp)
+teson_unity_group(third bf16_products_test.cpp parallel/*_test.cpp)

@@ -1,5 +1,4 @@
-teson_folder(job DEPENDS teson_console teson_actor teson_profile PRIVATE ${TESON_TOML} nlohmann_json::nlohmann_json)
+teson_folder(job CONTROL DEPENDS teson_console teson_actor teson_profile PRIVATE ${TESON_TOML} nlohmann_json::nlohmann_json)
 if(TARGET teson_job_test)
   target_compile_definitions(teson_job_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
 endif()
-teson_unity_group(second inject.cpp sample_ledger.cpp inject_test.cpp)

@@ -65,7 +65,7 @@ Result<Address> Address::parse(std::string_view text) {
     std::string host(rest.substr(1, end - 1));
     if (!is_ipv6(host)) {
       return fail(ErrorKind::invalid, fmt::format("address {}: {} is not an IPv6 address; {}",
-                                                  quoted(text), quoted(host), examples));
+                                                  quoted(text), net::quoted(host), examples));
     }
     TESON_TRY(const std::uint16_t port, parse_port(rest.substr(end + 2), text));
     return tcp(std::move(host), port, encrypted);
@@ -88,12 +88,13 @@ Result<Address> Address::unix_path(std::string path) {
   if (!path.starts_with('/') || path.size() == 1 || path.ends_with('/')) {
     return fail(ErrorKind::invalid,
                 fmt::format("socket path {}: expected the absolute path of a file; {}",
-                            quoted(path), examples));
+                            net::quoted(path), examples));
   }
   if (path.size() > unix_path_bytes_max) {
-    return fail(ErrorKind::invalid, fmt::format("socket path {} has {} bytes, the system allows "
-                                                "{}: choose a folder with a shorter name",
-                                                quoted(path), path.size(), unix_path_bytes_max));
+    return fail(ErrorKind::invalid,
+                fmt::format("socket path {} has {} bytes, the system allows "
+                            "{}: choose a folder with a shorter name",
+                            net::quoted(path), path.size(), unix_path_bytes_max));
   }
   if (path.find('\0') != std::string::npos) {
     return fail(ErrorKind::invalid,
@@ -112,7 +113,7 @@ Result<Address> Address::tcp(std::string host, std::uint16_t port, bool encrypte
       (host.find(':') != std::string::npos && !is_ipv6(host))) {
     return fail(ErrorKind::invalid,
                 fmt::format("host {}: expected a name or a numeric address of at most {} bytes; {}",
-                            quoted(host), host_bytes_max, examples));
+                            net::quoted(host), host_bytes_max, examples));
   }
   Address address;
   address.family_ = Family::tcp;

@@ -17,8 +17,6 @@
 namespace teson::quorum {
 namespace {
 
-constexpr std::size_t outgoing_bytes_max = std::size_t{16} << 20;
-
 Result<void> check_options(const LighthouseOptions& options) {
   if (options.job.empty() || options.job.size() > net::job_id_bytes_max) {
     return fail(ErrorKind::invalid,

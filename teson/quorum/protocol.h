@@ -233,5 +233,6 @@ using FromLighthouse =
     std::variant<Welcome, Refused, Fence, Start, Pulse, Event, RecordNews, Donors>;
 
 inline constexpr std::size_t message_bytes_max = std::size_t{64} << 20;
+inline constexpr std::size_t outgoing_bytes_max = std::size_t{16} << 20;
 
 }  // namespace teson::quorum

@@ -14,11 +14,6 @@
 #include "teson/net/socket.h"
 
 namespace teson::quorum {
-namespace {
-
-constexpr std::size_t outgoing_bytes_max = std::size_t{16} << 20;
-
-}  // namespace
 
 Uplink::Uplink(net::Loop& loop, UplinkOptions options)
     : loop_(loop), options_(std::move(options)), cancel_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {

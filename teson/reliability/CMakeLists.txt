@@ -1,2 +1,2 @@
 teson_folder(reliability DEPENDS teson_job PRIVATE nlohmann_json::nlohmann_json)
-teson_unity_group(second failure_records.cpp counters.cpp)
+teson_unity_group(second counters.cpp)

@@ -6,4 +6,4 @@ foreach(part page/page.html page/page.css page/common.js page/page.js page/simul
   set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${part})
 endforeach()
 configure_file(page_parts.cpp.in page_parts.cpp @ONLY)
-teson_folder(report DEPENDS teson_reliability PRIVATE nlohmann_json::nlohmann_json EXTRA_SOURCES ${CMAKE_CURRENT_BINARY_DIR}/page_parts.cpp)
+teson_folder(report CONTROL DEPENDS teson_reliability PRIVATE nlohmann_json::nlohmann_json EXTRA_SOURCES ${CMAKE_CURRENT_BINARY_DIR}/page_parts.cpp)

@@ -3,6 +3,7 @@ teson_folder(sim DEPENDS teson_actor)
 if(TESON_BUILD_TESTS)
   # The actor runtime under faults, a seed a simulation: some in every test run, thousands in the soak.
   add_executable(teson_simulated_actors testing/simulated_actors.cpp)
+  teson_use_profile(teson_simulated_actors optimized)
   target_link_libraries(teson_simulated_actors PRIVATE teson_sim teson::compile)
   set(seeds 100)
   if(TESON_SANITIZE)

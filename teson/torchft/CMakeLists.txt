@@ -19,8 +19,11 @@ add_custom_command(
 # Generated code keeps its own warnings to itself. absl::synchronization is used by grpc++'s headers, which do not name it.
 add_library(teson_torchft_proto STATIC ${lighthouse}.pb.cc ${lighthouse}.grpc.pb.cc)
 teson_unity(teson_torchft_proto)
+target_compile_options(teson_torchft_proto PRIVATE -O1)
 target_include_directories(teson_torchft_proto SYSTEM PUBLIC ${generated})
 target_link_libraries(teson_torchft_proto PUBLIC gRPC::grpc++ protobuf::libprotobuf absl::synchronization)
+# gRPC brings -pthread. Its macro means nothing to glibc, but would rule out the precompiled headers.
+target_compile_options(teson_torchft_proto INTERFACE -U_REENTRANT)
 
 teson_folder(torchft DEPENDS teson_net teson_torchft_proto)
 if(TESON_CONDA)

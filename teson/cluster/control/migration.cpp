@@ -10,7 +10,7 @@ namespace {
 
 using reliability::Action;
 
-constexpr Duration look_interval = std::chrono::milliseconds(200);
+constexpr Duration migration_poll_interval = std::chrono::milliseconds(200);
 /// Before a group is tried elsewhere again that could not be started there.
 constexpr Duration move_again = std::chrono::seconds(30);
 
@@ -20,7 +20,7 @@ void Migration::tick() {
   const Instant now = teson::now();
   if (!cordon_.hosts(Cordon::Reason::unhealthy).empty() && run_.workers.exist() &&
       !stops_.is_stopping() && !audits_.rolls_back() && now >= next_look_) {
-    next_look_ = now + look_interval;
+    next_look_ = now + migration_poll_interval;
     std::erase_if(stays_, [this](const auto& stay) { return groups_.find(stay.first) == nullptr; });
     for (Group& group : groups_)
       leave_if_unhealthy(group, now);

@@ -26,7 +26,7 @@ std::string detail(std::string_view subject, std::string_view text) {
 // Shortest forms are equal only for equal numbers, and also for two NaNs.
 template <typename T>
 std::string unless_equal(std::string_view subject, const T& left, const T& right) {
-  const std::string first = fmt::to_string(left), second = fmt::to_string(right);
+  const std::string first = fmt::format("{}", left), second = fmt::format("{}", right);
   return first == second ? "" : detail(subject, first + " vs " + second);
 }
 

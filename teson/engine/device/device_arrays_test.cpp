@@ -22,7 +22,7 @@
 namespace teson::engine {
 namespace {
 
-constexpr std::size_t vocabulary = 300;
+constexpr std::size_t arrays_vocabulary = 300;
 
 // An engine and the arrays of a trainer.
 struct Side {
@@ -68,14 +68,14 @@ class DeviceArraysTest : public testing::TestWithParam<bool> {
     data::Batch batch{.rows = 2, .width = 17};
     CounterRandom random({5});
     for (std::size_t i = 0; i < batch.rows * batch.width; ++i)
-      batch.tokens.push_back(static_cast<std::int64_t>(random.below(vocabulary)));
+      batch.tokens.push_back(static_cast<std::int64_t>(random.below(arrays_vocabulary)));
     ASSERT_TRUE(train::test::add_gradient(*host_.engine, batch, host_.gradient.get()));
     device_.arrays->write(host_.read(host_.gradient.get()), device_.gradient.get());
   }
 
   const job::Config config_ = make_config();
-  Side host_{llama_engine(config_, vocabulary).value()};
-  Side device_{llama_engine(on_test_device(config_), vocabulary).value()};
+  Side host_{llama_engine(config_, arrays_vocabulary).value()};
+  Side device_{llama_engine(on_test_device(config_), arrays_vocabulary).value()};
   const std::vector<train::FlatBlock>& blocks_ = host_.engine->layout().blocks;
 };
 

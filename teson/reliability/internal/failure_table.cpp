@@ -12,7 +12,6 @@
 namespace teson::reliability {
 namespace {
 
-constexpr std::size_t absent = FailureTable::absent;
 constexpr std::size_t sample_rows_max = 200;
 
 // `names` has a space around each name. A unit such as "(UTC)" is not part of a cell's name.
@@ -146,7 +145,7 @@ std::size_t find_time_of_day(const FailureTable& table) {
     return (name.empty() || names_time(name)) && value.find(':') != std::string_view::npos &&
            is_date(fmt::format("{} {}", date, value));
   });
-  return found.empty() ? absent : found[0];
+  return found.empty() ? FailureTable::absent : found[0];
 }
 
 Result<std::size_t> find_host(const FailureTable& table) {

@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25)
-project(teson VERSION 0.2.0 LANGUAGES CXX)
+project(teson VERSION 0.3.0 LANGUAGES CXX)
 
 option(TESON_WITH_TORCH "Build the training half (needs libtorch)" ON)
 option(TESON_BUILD_TESTS "Build the tests" ${PROJECT_IS_TOP_LEVEL})

@@ -155,13 +155,18 @@ class AmxInstructions {
     if (&sums == &left || &sums == &right || &left == &right || sums.rows == 0 ||
         sums.rows != left.rows || sums.bytes != right.bytes || left.bytes != 4 * right.rows)
       return false;
+    float decoded[16][32] = {};  // not a std::array, whose indexing is a call in a test
+    for (std::size_t k = 0; k < right.rows; ++k) {
+      for (std::size_t i = 0; i < right.bytes / 2; ++i)
+        decoded[k][i] = number(right, k, i);
+    }
     for (std::size_t row = 0; row < sums.rows; ++row) {
-      std::array<float, 32> parts{};
+      float parts[32] = {};
       for (std::size_t k = 0; k < right.rows; ++k) {
-        const std::array factors = {number(left, row, 2 * k), number(left, row, 2 * k + 1)};
+        const float factors[] = {number(left, row, 2 * k), number(left, row, 2 * k + 1)};
         // Products of two bf16 are exact in fp32, so each sum is rounded once.
         for (std::size_t i = 0; i < sums.bytes / 2; ++i)
-          parts[i] = without_denormals(parts[i] + factors[i % 2] * number(right, k, i));
+          parts[i] = without_denormals(parts[i] + factors[i % 2] * decoded[k][i]);
       }
       for (std::size_t column = 0; column < sums.bytes / 4; ++column) {
         float sum = 0;

@@ -36,6 +36,7 @@
 #include "teson/train/recovery/links.h"
 #include "teson/train/recovery/replica_checkpoint.h"
 #include "teson/train/testing.h"
+#include "teson/train/testing/ballast.h"
 #include "teson/train/training_loop.h"
 
 namespace teson::train {
@@ -101,13 +102,11 @@ class UnigramModel {
     TESON_TRY_VOID(
         transfer(batch, 2, [&] { return buckets_->gather(std::span(order).last(1), {}); }));
     const FlatEntry& ballast = layout_.entries[1];
-    // Tests are not optimized, so the inner loop makes no calls.
-    const std::int64_t stride = std::ssize(batch.tokens), end = ballast.offset + ballast.elements;
-    for (std::int64_t first = ballast.offset; const std::int64_t token : batch.tokens) {
-      const float term = 1e-3F / static_cast<float>(1 + std::max(token, ~token));
-      for (std::int64_t i = first++; i < end; i += stride)
-        gradient[i] += term + 1e-4F * weights_[i];
-    }
+    std::vector<float> terms(batch.tokens.size());
+    for (std::size_t i = 0; const std::int64_t token : batch.tokens)
+      terms[i++] = 1e-3F / static_cast<float>(1 + std::max(token, ~token));
+    test::add_ballast_gradient(std::span(gradient + ballast.offset, ballast.elements),
+                               weights_ + ballast.offset, terms);
     if (buckets_ != nullptr) buckets_->drop(1);
     TESON_TRY_VOID(transfer(batch, 3, [&] { return buckets_->scatter(1); }));
     return PassResult{static_cast<float>(losses), count};

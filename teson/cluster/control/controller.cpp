@@ -290,6 +290,7 @@ void Controller::tick() {
   parts_.migration.tick();
   if (torchrun_) torchrun_->tick();
   if (!parts_.stops.is_stopping()) injector_.inject_due();
+  parts_.stops.limit_wait_for_quorum(lighthouse_.replicas_required());
   parts_.stops.look_at_limits();
   if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
   if (profile_ && profile_->is_due()) finish_profile();

@@ -37,6 +37,7 @@ class LighthouseLink {
   /// Raises cluster.min_replicas to this number until the next call. A change takes a restart.
   /// A script that is stopping may also lower it.
   void require_replicas(int count);
+  int replicas_required() const { return replicas_min_; }
   std::optional<Instant> restart_at() const {
     return stops_.is_failing() ? std::nullopt : restart_at_;
   }

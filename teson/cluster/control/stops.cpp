@@ -102,6 +102,18 @@ void Stops::end_if_nobody_lives() {
     end(stopped("the last worker ended before a step boundary"));
 }
 
+void Stops::limit_wait_for_quorum(int replicas_required) {
+  if (!is_stopping_ || kill_deadline_ || boundary_deadline_) return;
+  const auto may_train = [](const Group& group) {
+    const auto& restart = group.life.next();
+    const bool will_restart = restart.at && restart.stranded == Stranded::no;
+    const bool lives = group.life.phase() != ReplicaLifecycle::Phase::ended || group.predecessor;
+    return lives || group.respawn || will_restart;
+  };
+  if (std::ranges::count_if(groups_, may_train) < replicas_required)
+    boundary_deadline_ = grace_end();
+}
+
 void Stops::on_signal(int signal) {
   // The time that it was given is no wish to end at once.
   if (std::exchange(time_is_over_, false)) is_stopping_ = false;

@@ -30,6 +30,9 @@ class Stops {
   void end_after(Instant at) { time_limit_ = at; }
   /// Ends a session that is stopping, if no worker is left to come to a step boundary.
   void end_if_nobody_lives();
+  /// A replica that fails during a stop is not restarted. If fewer than `replicas_required` are
+  /// left, no step boundary can come, so a stop without a deadline gets the grace period.
+  void limit_wait_for_quorum(int replicas_required);
 
   /// SIGINT, or one that a scheduler sends before it kills.
   void on_signal(int signal);

@@ -37,6 +37,19 @@ TEST(StopsTest, the_second_interrupt_ends_at_once_but_the_time_limit_is_no_first
   EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("interrupted twice"));
 }
 
+TEST(StopsTest, an_interrupt_waits_without_a_limit_only_while_a_quorum_is_left) {
+  TestParts parts;
+  parts.stops.on_signal(SIGINT);
+  ASSERT_FALSE(parts.exits(1));
+  parts.stops.limit_wait_for_quorum(1);
+  parts.stops.enforce_grace(now() + 1h);
+  ASSERT_FALSE(parts.stops.has_ended());
+  parts.stops.limit_wait_for_quorum(2);
+  parts.stops.enforce_grace(now() + 10s);
+  ASSERT_TRUE(parts.stops.has_ended());
+  EXPECT_THAT(parts.stops.outcome().reason, HasSubstr("no step boundary came"));
+}
+
 TEST(StopsTest, a_signal_before_the_first_step_waits_for_nothing) {
   TestParts parts({.has_started = false});
   parts.stops.on_signal(SIGTERM);

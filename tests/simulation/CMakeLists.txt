@@ -1,4 +1,4 @@
-# Whole jobs in simulations, a seed each: some in every test run, half an hour of fresh ones in the soak, which also shows that they find
+# Whole jobs in simulations, a seed each: some in every test run, many fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
 add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
   slowness.cpp small_config.cpp small_engine.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
@@ -42,6 +42,8 @@ list(APPEND seeds 64929905608916)
 list(APPEND seeds 15020958013521)
 # All hosts count as unhealthy, and only the two that joined first are broken.
 list(APPEND seeds 26122600008817)
+# Ctrl-C arrives as the last workers die, and the only replacement waits for a second one.
+list(APPEND seeds 1798702274)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()
@@ -74,12 +76,10 @@ endforeach()
 add_test(NAME jobs_simulated.128_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 128)
 add_test(NAME jobs_simulated_256_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 256)
 set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 7200)
-foreach(part 1 2 3)
-  add_test(NAME jobs_simulated_soak.${part} COMMAND teson_simulated_jobs --minutes 10)
-  set_tests_properties(jobs_simulated_soak.${part} PROPERTIES LABELS soak TIMEOUT 7200)
-endforeach()
-add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --minutes 10)
-add_test(NAME jobs_simulated_torchrun_soak COMMAND teson_simulated_jobs --torchrun --minutes 3)
-set_tests_properties(jobs_simulated_scripted_soak jobs_simulated_torchrun_soak PROPERTIES LABELS soak TIMEOUT 7200)
-teson_sliced_test(jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR}
-  PROPERTIES LABELS soak TIMEOUT 7200 ENVIRONMENT PYTHONDONTWRITEBYTECODE=1)
+# These are the counts of `make soak ALL=1`; see teson/actor/testing/soak.h.
+add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --soak --seeds 4000)
+add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --soak --seeds 1200)
+add_test(NAME jobs_simulated_torchrun_soak COMMAND teson_simulated_jobs --torchrun --soak --seeds 400)
+add_test(NAME jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR})
+set_tests_properties(jobs_simulated_soak jobs_simulated_scripted_soak jobs_simulated_torchrun_soak jobs_planted_bugs
+  PROPERTIES LABELS soak TIMEOUT 7200)

@@ -1,9 +1,9 @@
 """Shows that simulated jobs find what they are for: each of these bugs is put into a copy of its source, the simulation is linked with that
 instead, and must find a seed that fails.
 
-    planted_bugs.py BUILD_FOLDER [PART_OF_A_NAME…]
+    planted_bugs.py BUILD_FOLDER [--update-seeds] [PART_OF_A_NAME…]
 
-The build folder keeps the seed that found each bug, and the next run tries it first.
+planted_seeds.json has a seed that finds each bug. Others are searched only if that one passes; --update-seeds stores what is found.
 """
 
 import json
@@ -15,12 +15,12 @@ import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "tools"), str(ROOT / "tests/end_to_end")]
+sys.path[:0] = [str(ROOT / "tools")]
 from compile_commands import compile_commands  # noqa: E402
-from harness import slice_of  # noqa: E402
 
 PROGRAM = "teson_simulated_jobs"
 SEEDS_MAX = 2000
+SEEDS_FILE = pathlib.Path(__file__).with_name("planted_seeds.json")
 
 # Name: changes, each of a source, what stands there once, and what is put in its place.
 BUGS = {
@@ -156,7 +156,8 @@ def link_with(build, texts, target):
         changed = target / pathlib.Path(source).name
         changed.write_text(text)
         objects.append(f"{changed}.o")
-        made = run(re.sub(r" -o \S+ -c \S+", f" -w -o {changed}.o -c {changed}", commands[str(ROOT / source)]), build)
+        command = re.sub(r"teson_headers_\w+", "teson_headers_unoptimized", commands[str(ROOT / source)])
+        made = run(re.sub(r" -o \S+ -c \S+", f" -O0 -w -o {changed}.o -c {changed}", command), build)
         if made.returncode:
             sys.exit(f"{source}: {made.stdout}{made.stderr}")
     made = run(link.replace(f"-o bin/{PROGRAM}", f"-Wl,--allow-multiple-definition {' '.join(objects)} -o {target}/{PROGRAM}"), build)
@@ -166,16 +167,15 @@ def link_with(build, texts, target):
 
 def main():
     build = pathlib.Path(sys.argv[1]).resolve()
-    parts = sys.argv[2:] or [""]
+    parts = [word for word in sys.argv[2:] if word != "--update-seeds"] or [""]
     bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS, **TORCHRUN_BUGS}.items()
             if any(part in name for part in parts)}
     for part in parts:
         if not any(part in name for name in bugs):
             sys.exit(f"no bug's name contains '{part}'")
-    seeds_file = build / "planted_seeds.json"
-    seeds = json.loads(seeds_file.read_text()) if seeds_file.exists() else {}
+    seeds = json.loads(SEEDS_FILE.read_text())
     missed = 0
-    for name, texts in slice_of(bugs.items()):
+    for name, texts in bugs.items():
         with tempfile.TemporaryDirectory() as folder:
             link_with(build, texts, pathlib.Path(folder))
             began = time.monotonic()
@@ -184,12 +184,21 @@ def main():
             found = run(f"{program} --seeds 1 --first {seeds.get(name, 1)}", folder)
             if found.returncode == 0:
                 found = run(f"{program} --seeds {SEEDS_MAX} --until-fault", folder)
-        if seed := re.match(r"seed (\d+):", found.stdout):
-            seeds[name] = int(seed[1])
-            seeds_file.write_text(json.dumps(seeds, indent=2))
         lines = [line.strip() for line in found.stdout.splitlines()]
         print(f"{name}: {' | '.join(lines[:2]) if found.returncode else 'NOT FOUND'}, after {time.monotonic() - began:.0f} s", flush=True)
-        missed += found.returncode == 0
+        failure = re.match(r"seed (\d+):", found.stdout)
+        if not failure:
+            missed += 1
+            continue
+        seed = int(failure[1])
+        if run(f"{program} --seeds 1 --first {seed}", build / "bin").returncode:
+            print(f"  seed {seed} fails without the bug too")
+            missed += 1
+        elif "--update-seeds" in sys.argv:
+            seeds[name] = seed
+            SEEDS_FILE.write_text(json.dumps(seeds, indent=2, sort_keys=True) + "\n")
+        elif seed != seeds.get(name):
+            print("  this took a search; store its seed with --update-seeds")
     sys.exit(1 if missed else 0)
 
 

@@ -1,7 +1,7 @@
-// chaos [--seconds N] [--seed S]: processes of two supervised meshes are killed, crashed and
+// chaos [--faults N] [--seed S] [--soak]: processes of two supervised meshes are killed, crashed and
 // stopped at random instants while threads call them in every way. Each call must end by its
 // deadline, whatever happens; in the end all ranks answer again, and nothing is left: no process,
-// no descriptor, no memory.
+// no descriptor, no memory. --soak: a fresh seed, and perhaps fewer faults (soak.h).
 #include <algorithm>
 #include <array>
 #include <atomic>
@@ -21,6 +21,7 @@
 #include "teson/actor/proc.h"
 #include "teson/actor/system.h"
 #include "teson/actor/testing/arguments.h"
+#include "teson/actor/testing/soak.h"
 #include "teson/base/random.h"
 #include "teson/net/payload.h"
 
@@ -159,7 +160,7 @@ double resident_mb() {
   return resident * static_cast<double>(::sysconf(_SC_PAGESIZE)) / 1e6;
 }
 
-void run(Duration length, std::uint64_t seed, Tally& tally) {
+void run(std::uint64_t faults, std::uint64_t seed, Tally& tally) {
   System system({.on_undelivered = [](const UndeliveredCast&) {},
                  .on_unhandled = [](const std::string& chain) { give_up(chain); }});
   std::vector<ProcMesh> meshes;
@@ -185,14 +186,11 @@ void run(Duration length, std::uint64_t seed, Tally& tally) {
         call_somehow(targets[random.below(2)], random, tally);
     });
   }
-  threads.emplace_back([&] {
-    CounterRandom random({seed, 2});
-    while (!ending) {
-      std::this_thread::sleep_for(std::chrono::milliseconds(random.below(200)));
-      harm(meshes[random.below(2)], random, tally);
-    }
-  });
-  std::this_thread::sleep_for(length);
+  CounterRandom random({seed, 2});
+  for (std::uint64_t fault = 0; fault < faults; ++fault) {
+    std::this_thread::sleep_for(std::chrono::milliseconds(random.below(200)));
+    harm(meshes[random.below(2)], random, tally);
+  }
   ending = true;
   for (auto& thread : threads)
     thread.join();
@@ -209,14 +207,15 @@ void run(Duration length, std::uint64_t seed, Tally& tally) {
 
 int main(int argc, char** argv) {
   if (Proc::is_child()) return serve();
-  const auto seconds = testing::number(argc, argv, "--seconds", 5);
-  const auto seed = testing::number(argc, argv, "--seed", 1);
+  const bool is_soak = testing::has_flag(argc, argv, "--soak");
+  const auto faults = testing::number(argc, argv, "--faults", 50);
+  const auto seed = testing::number(argc, argv, "--seed", is_soak ? testing::soak_seed() : 1);
   Tally warm_up;
-  run(1s, seed, warm_up);  // what is made once is made
+  run(10, seed, warm_up);  // what is made once is made
   const std::size_t open_before = descriptors();
   const double before_mb = resident_mb();
   Tally tally;
-  run(std::chrono::seconds(seconds), seed, tally);
+  run(is_soak ? testing::soak_count(faults) : faults, seed, tally);
   const double growth_mb = resident_mb() - before_mb;
   std::printf("seed %llu: %ld calls, %ld values, %ld kills, %ld deaths, memory %+.1f MB\n",
               static_cast<unsigned long long>(seed), tally.calls.load(), tally.values.load(),

@@ -9,8 +9,8 @@
 #include <string>
 
 #include "teson/actor/testing/arguments.h"
+#include "teson/actor/testing/soak.h"
 #include "teson/base/clock.h"
-#include "teson/base/random.h"
 #include "teson/sim/run_apart.h"
 
 namespace teson::sim::testing {
@@ -31,21 +31,21 @@ inline Outcome outcome_of(const std::function<std::string()>& simulation,
   return {text->substr(1), text->front() == '+'};
 }
 
-/// main of such a program: [--seeds N | --minutes M] [--first S] [--twice] [--until-fault]
-/// [--verbose]. --minutes: fresh seeds for so long. --twice: runs each seed again, which must give
+/// main of such a program: [--seeds N] [--first S] [--soak] [--twice] [--until-fault] [--verbose].
+/// --soak: fresh seeds, and perhaps fewer (soak.h). --twice: runs each seed again, which must give
 /// the same run. --until-fault: ends with the first that fails.
 inline int run_seeds(int argc, char** argv,
                      const std::function<Outcome(std::uint64_t seed, bool verbose)>& simulate) {
   using namespace actor::testing;
-  const auto minutes = number(argc, argv, "--minutes", 0);
-  const auto seeds = number(argc, argv, "--seeds", minutes > 0 ? ~0ULL : 100);
-  const auto first = number(argc, argv, "--first", minutes > 0 ? entropy64() >> 32 << 16 : 1);
+  const bool is_soak = has_flag(argc, argv, "--soak");
+  const auto wanted = number(argc, argv, "--seeds", 100);
+  const auto seeds = is_soak ? soak_count(wanted) : wanted;
+  const auto first = number(argc, argv, "--first", is_soak ? soak_seed() << 16 : 1);
   const bool twice = has_flag(argc, argv, "--twice");
   const bool verbose = has_flag(argc, argv, "--verbose");
   const bool until_fault = has_flag(argc, argv, "--until-fault");
-  const Instant end = minutes > 0 ? now() + std::chrono::minutes(minutes) : Instant::max();
   std::uint64_t bad = 0, done = 0;
-  for (; done < seeds && now() < end && !(until_fault && bad > 0); ++done) {
+  for (; done < seeds && !(until_fault && bad > 0); ++done) {
     const std::uint64_t seed = first + done;
     const Outcome outcome = simulate(seed, verbose);
     const bool same = !twice || simulate(seed, verbose).summary == outcome.summary;

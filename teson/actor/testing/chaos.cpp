@@ -1,5 +1,5 @@
-// chaos [--faults N] [--seed S] [--soak]: processes of two supervised meshes are killed, crashed and
-// stopped at random instants while threads call them in every way. Each call must end by its
+// chaos [--faults N] [--seed S] [--soak]: processes of two supervised meshes are killed, crashed
+// and stopped at random instants while threads call them in every way. Each call must end by its
 // deadline, whatever happens; in the end all ranks answer again, and nothing is left: no process,
 // no descriptor, no memory. --soak: a fresh seed, and perhaps fewer faults (soak.h).
 #include <algorithm>

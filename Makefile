@@ -4,8 +4,12 @@ JOBS ?= $(shell nproc)
 BUILD = build/$(PRESET)
 CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
 SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
+# The tests' jobs write no bytecode, so each of their processes would compile the package again.
+COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/python/teson
 # Many tests mostly wait, so one more runs than there are cores. An OpenMP thread that spun would take the core that its peer needs.
-RUN_TESTS = OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
+RUN_TESTS = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
+RUN_SOAK = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE build/venv/bin/python tools/soak.py $(BUILD) -j $(JOBS) \
+	$(if $(filter-out 0,$(ALL)),--all) $(if $(SEED),--seed=$(SEED)) $(if $(PART),--part=$(PART))
 .PHONY: help setup configure build programs demo docs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
 .DEFAULT_GOAL := help
 
@@ -66,7 +70,8 @@ check: build ## format, clang-tidy, headers alone, sanitizers: the long check be
 
 check-cuda: programs ## checks our NCCL declarations, GPU operators and fused kernels against torch for CUDA, and trains on mock GPUs; needs no GPU, but 5 GB of disk
 	@cmake --build $(BUILD) -j $(JOBS) --target teson_gpu_graphs example_own_model
-	@tools/check_cuda $(BUILD)
+	@tools/setup --mock-gpus
+	@$(RUN_SOAK) --only='^mock_'
 
 format: ## formats all C++ in place
 	@tools/setup --check-tools
@@ -102,9 +107,9 @@ bench-finetune: programs ## fine-tunes a chat model beside TRL, from the command
 	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_finetune
 
-soak: build ## runs the long tests and lists their times; PART=3/24 runs the third of 24 parts
+soak: build ## runs the long tests with sampled sweeps, or goes on with them; ALL=1, SEED=7, ONLY=regex, PART=3/4
 	@tools/setup --soak-tools
-	@tools/test $(BUILD) --part=$(or $(PART),1/1) -L soak --output-on-failure --no-tests=error
+	@$(RUN_SOAK) $(if $(ONLY),--only='$(value ONLY)')
 
 fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 each
 	@tools/fuzz $(or $(SECONDS),60)

@@ -110,3 +110,4 @@ nav:
           - formats/frame.md
           - formats/lighthouse.md
       - Contributing: source/CONTRIBUTING.md
+      - Tests: source/tests/README.md

@@ -20,7 +20,7 @@ import tempfile
 import time
 
 HERE = pathlib.Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent / "tests/end_to_end"))
+sys.path += [str(HERE.parent / "tests/end_to_end"), str(HERE.parent / "tests/support")]
 from harness import TESON, Case, Skip  # noqa: E402
 from namespaces import Cluster  # noqa: E402
 

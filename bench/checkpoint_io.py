@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests/end_to_end"))
+sys.path[:0] = [str(ROOT / "tests/support"), str(ROOT / "tests/end_to_end")]
 
 import s3  # noqa: E402
 from harness import TESON, TINY, processes_of  # type: ignore[import-not-found]  # noqa: E402

@@ -1,5 +1,6 @@
 # Tests of the whole tree and of whole programs. A tests/NAME_test.py becomes the test NAME; it gets the source and the build folder, and exits with 77 when
 # something it needs is not there. Its first lines may say `# ctest: labels=soak timeout=600 serial`. A folder with a CMakeLists.txt brings its own.
+# pytest collects the Python tests in the folders (README.md).
 find_package(Python3 REQUIRED COMPONENTS Interpreter)
 include(${PROJECT_SOURCE_DIR}/cmake/PythonTests.cmake)
 file(GLOB scripts CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_test.py)

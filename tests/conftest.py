@@ -1,98 +1,106 @@
-"""Lets pytest collect the Python tests: the functions that each file passes to `harness.main`.
+"""The fixtures of all Python tests. pyproject.toml describes the markers.
 
-A *_soak.py is collected only if the command line names it. TESON selects another build's program.
+TESON selects another build's program.
 """
 
-import functools
+import json
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from unittest import mock
 
 import pytest
-from list_tests import arguments_of_main, names_in
 
 TESTS = Path(__file__).parent
 PROGRAM = Path(os.environ.get("TESON", TESTS.parent / "build/release/bin/teson")).absolute()
-BUILD = PROGRAM.parents[1]
-SKIP_STATUS = 77
 
 os.environ["TESON"] = str(PROGRAM)
-# Assertions in the tests' helper modules show their values too.
-pytest.register_assert_rewrite(*{path.stem for path in TESTS.glob("*/*.py")} - sys.modules.keys())
+os.environ["TESON_NETWORK_OWNER"] = str(PROGRAM.with_name("teson_network_owner"))
+os.environ["PYTHONDONTWRITEBYTECODE"] = "1"  # Tests edit their jobs' modules within a second.
+sys.path.insert(0, str(PROGRAM.parents[1] / "python"))
+# Assertions in support code show their values too.
+SUPPORT = {path.stem for path in TESTS.glob("support/**/*.py")} | {"harness"}
+pytest.register_assert_rewrite(*SUPPORT - sys.modules.keys())
 
 import harness  # noqa: E402
+import sweeps  # noqa: E402
+from interpreter import needs  # noqa: E402
+
+# These are programs, which tests/CMakeLists.txt runs.
+collect_ignore = [path.name for path in TESTS.glob("*_test.py")]
 
 
-class HarnessModule(pytest.Module):
-    def collect(self):
-        try:
-            namespace = vars(self.obj)
-        except SystemExit as error:
-            if error.code != SKIP_STATUS:
-                raise
-            pytest.skip(f"{error.__context__}; run tools/setup --test-tools")
-        for test in eval(f"[{', '.join(arguments_of_main(self.path))}]", namespace):
-            yield pytest.Function.from_parent(self, name=test.__name__, callobj=with_case(test))
+def pytest_report_header():
+    return f"TESON_TEST_SEED={sweeps.SEED} TESON_TEST_ALL={int(sweeps.IS_WHOLE)}"
 
 
-def with_case(test):
-    """Passes the fixture by position, since a test may give its parameter any name."""
-
-    def run(case):
-        __tracebackhide__ = True
-        try:
-            test(case)
-        except harness.Skip as reason:
-            pytest.skip(str(reason))
-
-    run.place_as = test
-    return run
+def pytest_make_parametrize_id(val):
+    if isinstance(val, (list, tuple)) and all(isinstance(each, (str, int)) for each in val):
+        return "-".join(map(str, val))
+    return None
 
 
-class Program(pytest.Module):
-    """A file that must be `__main__`. It gets the arguments that CTest gives it."""
-
-    obj = None
-
-    def collect(self):
-        folders = {"tests": [TESTS.parent, BUILD], "install": [BUILD]}
-        whole = {self.path.stem: folders.get(self.path.parent.name, [])}
-        for name, arguments in ({name: [name] for name in names_in(self.path)} or whole).items():
-            run = functools.partial(run_program, self.path, arguments)
-            yield pytest.Function.from_parent(self, name=name, callobj=run)
-
-
-def run_program(path, arguments):
-    env = dict(os.environ)
-    if path.parent.name == "python_actors":
-        env["PYTHONPATH"] = f"{BUILD}/python:{TESTS}/end_to_end"
-    command = [sys.executable, path, *arguments]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-    if done.returncode == SKIP_STATUS:
-        pytest.skip(done.stdout.strip())
-    if done.returncode:
-        pytest.fail(f"exit status {done.returncode}\n{done.stdout}{done.stderr}", pytrace=False)
-
-
-def pytest_pycollect_makemodule(module_path, parent):
-    # The actor runtime is global to a process, and its procs import the main module.
-    in_process = arguments_of_main(module_path) and module_path.parent.name != "python_actors"
-    return (HarnessModule if in_process else Program).from_parent(parent, path=module_path)
+@pytest.fixture(scope="session")
+def session_folder():
+    """Holds fork servers and baselines. All tests of one `make` target share it."""
+    with tempfile.TemporaryDirectory(prefix="teson-session-") as own:
+        yield os.environ.setdefault("TESON_TEST_SESSION", own)
 
 
 @pytest.fixture
-def case(request):
+def forks(request, monkeypatch, session_folder):
+    """Applies the marker `forks`. The tests of `make test` start too few processes to gain."""
+    marker = request.node.get_closest_marker
+    is_quick = not marker("slow") and not marker("soak")
+    if not marker("forks") or marker("cold") or is_quick or os.environ.get("TESON_TEST_COLD"):
+        return
+    (libraries,) = marker("forks").args
+    needs(libraries.partition("_")[0])
+    namespaces = [f"/proc/self/ns/{kind}" for kind in ("mnt", "net", "pid", "uts")]
+    order = {
+        "libraries": libraries,
+        "folder": session_folder,
+        "stand_in": str(TESTS / "support/forks/stand_in.py"),
+        "server": str(TESTS / "support/forks/server.py"),
+        "namespaces": {path: os.readlink(path) for path in namespaces},
+    }
+    monkeypatch.setenv("TESON_TEST_FORKS", json.dumps(order))
+
+
+@pytest.fixture
+def timeouts(request):
+    """A soak test keeps the product's timeouts, which the other tiers raise for a busy machine."""
+    lenient = harness.LENIENT.copy()
+    if request.node.get_closest_marker("soak"):
+        harness.LENIENT.clear()
+    yield
+    harness.LENIENT[:] = lenient
+
+
+@pytest.fixture
+def case(request, forks, timeouts):
     """A test's folder and processes. The folder is kept if the test fails."""
-    failures, folder = request.session.testsfailed, Path.cwd()
+    failures = request.session.testsfailed
+    working_folder = Path.cwd()
     with mock.patch.dict(os.environ):
         case = harness.Case(Path(tempfile.mkdtemp(prefix="teson-test-")))
         print(f"its files: {case.folder}")
         yield case
-        os.chdir(folder)
+        os.chdir(working_folder)
         case.end()
     if request.session.testsfailed == failures:
         shutil.rmtree(case.folder, ignore_errors=True)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    """Support code also serves benchmarks, so it has an exception of its own for a skip."""
+    try:
+        return (yield)
+    except harness.Skip as reason:
+        pytest.skip(str(reason))
+
+
+pytest_runtest_setup = pytest_runtest_call

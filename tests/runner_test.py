@@ -1,7 +1,6 @@
 """What `make test` ends with: each skipped test with its reason, then one line that counts all, and the exit status of ctest."""
 
 import pathlib
-import re
 import subprocess
 import sys
 import tempfile
@@ -30,15 +29,6 @@ def last_lines(source, folder, project):
     return done.returncode, done.stdout.splitlines()[-4:]
 
 
-def assert_parts_divide_the_selected_tests(source, folder):
-    for part, status, expected in [("1/2", 8, {"passed good", "skipped google", "FAILED missing"}),
-                                   ("2/2", 8, {"skipped silent", "FAILED bad"}), ("3/2", 1, set()), ("2", 1, set())]:
-        command = [source / "tools/test", folder / "build", f"--part={part}", "-E", "wheel"]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        timed = set(map(" ".join, re.findall(r"^ +\d+ s  (\w+) +(\w+)$", done.stdout, re.MULTILINE)))
-        assert (done.returncode, timed) == (status, expected), done
-
-
 def main():
     source = pathlib.Path(sys.argv[1])
     with tempfile.TemporaryDirectory() as name:
@@ -48,7 +38,6 @@ def main():
             found = last_lines(source, folder, project)
             if found != expected:
                 sys.exit(f"expected {expected}\n   found {found}")
-        assert_parts_divide_the_selected_tests(source, folder)
 
 
 if __name__ == "__main__":

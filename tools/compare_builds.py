@@ -24,15 +24,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[1]
-TESTS = ROOT / "tests/end_to_end"
-sys.path.insert(0, str(TESTS))
+SUPPORT = ROOT / "tests/support"
+sys.path[:0] = [str(SUPPORT), str(ROOT / "tests/end_to_end")]
 import conversations_test  # type: ignore[import-not-found]  # noqa: E402
 import harness  # type: ignore[import-not-found]  # noqa: E402
 import on_mesh  # type: ignore[import-not-found]  # noqa: E402
 import released_scripts  # type: ignore[import-not-found]  # noqa: E402
-from python_test import PYTHON  # type: ignore[import-not-found]  # noqa: E402
+from interpreter import PYTHON  # type: ignore[import-not-found]  # noqa: E402
 
-ZOO = TESTS / "zoo.py"
+ZOO = SUPPORT / "models/zoo.py"
 STEPS = 4  # of on_mesh.JOB
 COMMON = [
     *(value for value in on_mesh.JOB if not value.startswith(("model.", "cluster."))),
@@ -78,7 +78,9 @@ QUICK = """
     routeless-single-fp32-cpu-validation  transformers-single-fp32-cpu-lora
     launch-loop-sharded  launch-trainer-replicated  launch-experts-sharded  launch-grpo-single
 """.split()
-SAVE_BASE = """import exports, pathlib, sys
+SAVE_BASE = """import pathlib, sys
+sys.path.append("../../end_to_end")
+import exports
 exports.save_tiny(pathlib.Path(sys.argv[1]), "granite", intermediate_size=64)"""
 
 
@@ -116,7 +118,7 @@ class Job(NamedTuple):
     def prepare(self, folder: Path, cache: Path) -> None:
         if self.model == "transformers" and not (cache / "base/model.safetensors").exists():
             command = [PYTHON, "-c", SAVE_BASE, cache / "base"]
-            subprocess.run(command, cwd=ROOT / "tests/fine_tuning", check=True, capture_output=True)
+            subprocess.run(command, cwd=SUPPORT / "hugging_face", check=True, capture_output=True)
         conversations_test.write_conversations(folder)
         (folder / "base").symlink_to(cache / "base")
 

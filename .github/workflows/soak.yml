@@ -1,27 +1,19 @@
-# Three of 24 parts run each night, so every soak test runs once in eight days.
+# Each night has the next seed, and so the next samples of the long sweeps.
 name: Soak
 on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+    inputs:
+      all: { type: boolean, description: "Run the sweeps whole, as before a release" }
 permissions:
   contents: read
 jobs:
-  choose:
-    runs-on: ubuntu-24.04
-    outputs:
-      parts: ${{ steps.rotation.outputs.parts }}
-    steps:
-      - id: rotation
-        run: |
-          first=$((GITHUB_RUN_NUMBER % 8 * 3 + 1))
-          echo "parts=[$(seq -s , "$first" $((first + 2)))]" >>"$GITHUB_OUTPUT"
   soak:
-    needs: choose
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(needs.choose.outputs.parts) }}
+        part: [1, 2, 3, 4]
     uses: ./.github/workflows/make.yml
     with:
-      arguments: soak PART=${{ matrix.part }}/24
+      arguments: soak PART=${{ matrix.part }}/4 SEED=${{ github.run_number }} ALL=${{ inputs.all && 1 || 0 }}

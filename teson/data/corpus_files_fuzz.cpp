@@ -30,7 +30,7 @@ void read_as_corpus(std::string_view bytes) {
   const auto take = [](std::string_view) { return teson::Result<void>{}; };
   (void)read_token_file(path, options, take);
   (void)names_a_document_field({.path = path}, options);
-  // The readers in Python have tests/fine_tuning/fuzz_test.py.
+  // The readers in Python have tests/data/reader_fuzz_test.py.
   if (recognise({.path = path}, options) == SourceKind::text)
     (void)read_documents(options, {{.path = path}}, take);
   for (auto index = MegatronIndex::open(path); index && index->next_document().value_or(0) > 0;) {

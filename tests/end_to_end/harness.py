@@ -2,7 +2,7 @@
 
 A test file calls main(test, …) with functions of one argument, a Case. Each is named after the behaviour it shows; the file
 prints one line a test and exits with 0, 1, or 77 when nothing was tried because the machine lacks a part of what it takes.
-`--list` prints the names; names as arguments run those tests alone. pytest runs the same functions (tests/conftest.py).
+`--list` prints the names; names as arguments run those tests alone. pytest runs the same functions (conftest.py).
 """
 
 import contextlib
@@ -22,8 +22,8 @@ SOURCE = pathlib.Path(__file__).resolve().parents[2]
 TINY = SOURCE / "configs" / "tiny.toml"
 
 
-# Soaks and benchmarks have the machine to themselves, and keep the product's time limits.
-SHARES_MACHINE = sys.argv[0].endswith("_test.py") or ("PYTEST_VERSION" in os.environ and "soak.py" not in " ".join(sys.argv))
+# Benchmarks have the machine to themselves, and keep the product's time limits.
+SHARES_MACHINE = sys.argv[0].endswith("_test.py") or "PYTEST_VERSION" in os.environ
 # More than 1 under a sanitizer, whose programs are slow.
 SLOWDOWN = float(os.environ.get("TESON_TEST_PATIENCE", "1"))
 SANITIZED = SLOWDOWN > 1
@@ -186,12 +186,6 @@ class Case:
                 for pid in left:
                     os.kill(pid, signal.SIGKILL)
                 raise AssertionError(f"processes were left behind: {left}")
-
-
-def slice_of(items):
-    """With TESON_TEST_SLICE=K/N, every Nth item from the Kth on. CTest divides long soak tests that way."""
-    number, count = map(int, os.environ.get("TESON_TEST_SLICE", "1/1").split("/"))
-    return list(items)[number - 1::count]
 
 
 def main(*tests):

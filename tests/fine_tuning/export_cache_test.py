@@ -1,4 +1,4 @@
-"""What makes the cache of exports miss. export_cache_soak.py has real models."""
+"""What makes the cache of exports miss."""
 
 import contextlib
 import importlib
@@ -9,10 +9,12 @@ import random
 import sys
 import time
 
-from support import TESON, main
+import pytest
 
-sys.path.insert(0, str(TESON.parents[1] / "python"))
-export_cache = importlib.import_module("teson.prepare.export_cache")
+from teson.prepare import export_cache
+
+pytestmark = [pytest.mark.slow, pytest.mark.one_process]
+
 FILES = {"model.json": b"table", "training.json": b"calls", "model.safetensors": b"weights"}
 
 
@@ -59,7 +61,7 @@ class Job:
         return bool(calls)
 
 
-def a_change_of_any_input_is_a_miss(case):
+def test_a_change_of_any_input_is_a_miss(case):
     job = Job(case)
     assert job.exports() and not job.exports()
     assert not job.exports({"train.steps": 7, "optimizer.learning_rate": 1, "cluster.replicas": 3})
@@ -74,7 +76,7 @@ def a_change_of_any_input_is_a_miss(case):
     assert job.exports()
 
 
-def users_code_and_failures_are_not_cached(case):
+def test_users_code_and_failures_are_not_cached(case):
     job = Job(case)
     for key in ("model.module", "model.loss", "data.dataset", "data.function"):
         assert job.exports({key: "own.py:name"}) and job.exports({key: "own.py:name"})
@@ -83,7 +85,7 @@ def users_code_and_failures_are_not_cached(case):
     assert job.exports(obstacle="no worker")
 
 
-def a_damaged_or_unwritable_cache_changes_no_result(case):
+def test_a_damaged_or_unwritable_cache_changes_no_result(case):
     job, draw = Job(case), random.Random(1)
     job.exports()
     (entry,) = (case.folder / ".cache/exports").iterdir()
@@ -96,11 +98,3 @@ def a_damaged_or_unwritable_cache_changes_no_result(case):
     assert job.exports() and not job.exports()
     os.environ["TESON_CACHE_DIR"] = str(entry)
     assert job.exports() and job.exports()
-
-
-if __name__ == "__main__":
-    main(
-        a_change_of_any_input_is_a_miss,
-        users_code_and_failures_are_not_cached,
-        a_damaged_or_unwritable_cache_changes_no_result,
-    )

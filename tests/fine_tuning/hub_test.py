@@ -8,7 +8,14 @@ import shutil
 import signal
 import threading
 
-from support import TESON, harness, job, main, need, says, teson, turns, write_lines
+import harness
+import pytest
+from harness import TESON
+from namespaces import Cluster
+from preparing import job, need, says, teson, turns, write_lines
+from slurm import Slurm
+
+pytestmark = pytest.mark.slow
 
 need("huggingface_hub")
 FIRST, SECOND, TOKEN = "1" * 40, "2" * 40, "hf_secret_of_the_test"
@@ -73,7 +80,7 @@ def start_hub(case):
     }
 
 
-def a_run_records_the_revision_and_resumes_with_it(case):
+def test_a_run_records_the_revision_and_resumes_with_it(case):
     hub, env = start_hub(case)
     path = job(case, {**SHORT, "train.init_from": "acme/tiny"})
 
@@ -123,9 +130,9 @@ def fine_tuning_job(case):
     )
 
 
-def hosts_without_a_shared_folder_get_model_and_template(case):
+def test_hosts_without_a_shared_folder_get_model_and_template(case):
     hub, online, offline, here = fine_tuning_job(case)
-    with need("namespaces").Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
+    with Cluster(2, case.folder, apart=case.folder / "apart") as cluster:
         offline["env"]["TESON_SSH"] = str(cluster.ssh)
         offline.update(arguments=["--hosts", ",".join(cluster.hosts)], prefix=cluster.on_near())
         run = case.train("apart", **offline)
@@ -147,15 +154,15 @@ def hosts_without_a_shared_folder_get_model_and_template(case):
         says(case.train("apart", sets=sets, **offline).text(), f"from step {here.step()}")
 
 
-def a_slurm_job_fine_tunes_from_the_cache(case):
+def test_a_slurm_job_fine_tunes_from_the_cache(case):
     _, _, offline, here = fine_tuning_job(case)
-    with need("slurm").Slurm(2, case.folder) as slurm:
+    with Slurm(2, case.folder) as slurm:
         offline["env"] = {**slurm.environment(), **offline["env"]}
         run = case.train("nodes", arguments=["--nodes", "2"], prefix=slurm.prefix, **offline)
     assert run.summary()["weights_sha256"] == here.summary()["weights_sha256"]
 
 
-def shards_follow_the_index_and_a_silent_hub_is_not_waited_for(case):
+def test_shards_follow_the_index_and_a_silent_hub_is_not_waited_for(case):
     hub, env = start_hub(case)
     weights = hub.files["part-1.safetensors"] = hub.files.pop("model.safetensors")
     header = json.loads(weights[8 : 8 + int.from_bytes(weights[:8], "little")])
@@ -171,7 +178,7 @@ def shards_follow_the_index_and_a_silent_hub_is_not_waited_for(case):
     says(part.stderr, "the Hub does not answer")
 
 
-def what_cannot_be_downloaded_is_explained(case):
+def test_what_cannot_be_downloaded_is_explained(case):
     hub, env = start_hub(case)
     hub.files["config.json"] = json.dumps(
         {**json.loads(hub.files["config.json"]), "quantization_config": {"bits": 4}}
@@ -194,12 +201,3 @@ def what_cannot_be_downloaded_is_explained(case):
     harness.wait_until(lambda: hub.asked, 60, run.text)
     run.process.send_signal(signal.SIGINT)
     assert run.wait().status == 130, run.text()
-
-
-main(
-    a_run_records_the_revision_and_resumes_with_it,
-    hosts_without_a_shared_folder_get_model_and_template,
-    a_slurm_job_fine_tunes_from_the_cache,
-    shards_follow_the_index_and_a_silent_hub_is_not_waited_for,
-    what_cannot_be_downloaded_is_explained,
-)

@@ -2,12 +2,14 @@
 
 import json
 import os
-import sys
 
-from support import TESON, main, need, says, turns, write_lines
+import pytest
+import reference
+from preparing import need, says, turns, write_lines
+
+pytestmark = pytest.mark.one_process
 
 torch, datasets = map(need, ("torch", "datasets"))
-sys.path.insert(0, str(TESON.parents[1] / "python"))
 teson = need("teson")
 batches, calling, layout = (
     need(f"teson.models.{name}") for name in ("batches", "calling", "export.batch_layout")
@@ -23,6 +25,14 @@ for number, arguments in enumerate([{"day": 3}, {"ship": "Pinta"}]):
     CHATS[number]["messages"][1]["tool_calls"] = [call]
 PAIRS = [{"prompt": f"{n} + 1 =", "completion": f" {n + 1}"} for n in range(24)]
 TOKENIZED = [{"input_ids": [n, n + 1], "text": "lamp " * 900, **CHATS[n]} for n in range(24)]
+need("peft")
+OPTIONS = {"init_from": "base", "lora": 2, "steps": 2, "batch_size": 2}
+ONE_LANE = {"batch.lanes": 1}
+plain_chats = datasets.Dataset.from_list(CHATS[2:])
+with_text = datasets.Dataset.from_list(
+    [{"input_ids": [*range(9, 12 + n % 3)], "text": f"Lamp {n}."} for n in range(24)]
+)
+without_text = with_text.remove_columns("text")
 
 
 def chats():
@@ -68,7 +78,8 @@ def raises(kind, function, *parts):
     raise AssertionError(f"expected a {kind.__name__}")
 
 
-def records_train_as_their_file_does_and_resume(case):
+@pytest.mark.slow
+def test_records_train_as_their_file_does_and_resume(case):
     os.chdir(case.folder)
 
     def train(folder, data, steps, **more):
@@ -92,7 +103,8 @@ def records_train_as_their_file_does_and_resume(case):
 texts = datasets.Dataset.from_list(TEXTS).with_format("torch")
 
 
-def an_own_module_gets_tokens_unless_it_takes_the_text(case):
+@pytest.mark.slow
+def test_an_own_module_gets_tokens_unless_it_takes_the_text(case):
     os.chdir(case.folder)
     options = {"steps": 2, "batch_size": 2, "debug": True}
     hashes = [
@@ -103,13 +115,14 @@ def an_own_module_gets_tokens_unless_it_takes_the_text(case):
     assert teson.train(Reader, {"batch.lanes": 1}, data=texts, **options)["steps"] == 2
 
 
-def text_beside_tokens_is_dropped_unless_the_collator_reads_it(case):
+@pytest.mark.slow
+def test_text_beside_tokens_is_dropped_unless_the_collator_reads_it(case):
     def first_batch(dataset, collate, module="teson.hf:causal_lm"):
         keys = ["model.loss", "data.function", "data.validation_dataset", "data.dataset_size"]
         ones = ["batch.lanes", "batch.microbatches", "train.evaluate_batches", "train.seed"]
         settings = {**dict.fromkeys(keys), **dict.fromkeys(ones, 1), "batch.sequences": 24}
-        settings |= {"data.dataset": f"__main__:{dataset}", "data.validation_fraction": 0}
-        settings |= {"data.collate": collate and f"__main__:{collate}", "model.module": module}
+        settings |= {"data.dataset": f"{__name__}:{dataset}", "data.validation_fraction": 0}
+        settings |= {"data.collate": collate and f"{__name__}:{collate}", "model.module": module}
         return batches.DatasetBatches(settings).training(0, 0, 0)
 
     batch = first_batch("tokenized", "stack")
@@ -127,9 +140,29 @@ def text_beside_tokens_is_dropped_unless_the_collator_reads_it(case):
     assert layout.signature(raw) != layout.signature({"text": raw["text"][1:]})
 
 
-if __name__ == "__main__":
-    main(
-        records_train_as_their_file_does_and_resume,
-        an_own_module_gets_tokens_unless_it_takes_the_text,
-        text_beside_tokens_is_dropped_unless_the_collator_reads_it,
-    )
+def collate(samples):
+    tokenizer = reference.transformers.AutoTokenizer.from_pretrained("base")
+    tokenizer.pad_token = tokenizer.eos_token
+    return reference.transformers.DataCollatorForLanguageModeling(tokenizer, mlm=False)(samples)
+
+
+@pytest.mark.soak
+def test_lora_trains_on_conversations_as_on_their_file(case):
+    os.chdir(case.folder)
+    reference.save_model(case.folder / "base")
+    options = {**OPTIONS, "sequence_length": 64, "settings": {**ONE_LANE, "train.route": "hooks"}}
+    file = write_lines(case.folder / "chats.jsonl", CHATS[2:])
+    expected = teson.train(data=file, debug=True, **options)["weights_sha256"]
+    for debug in (False, True):
+        assert teson.train(data=plain_chats, debug=debug, **options)["weights_sha256"] == expected
+    options["settings"]["data.dataset"] = f"{__file__}:plain_chats"
+    raises(RuntimeError, lambda: teson.train(run_dir="raw", **options), "messages", "data.corpus")
+
+
+@pytest.mark.soak
+def test_a_leftover_column_does_not_reach_the_collator_of_transformers(case):
+    os.chdir(case.folder)
+    reference.save_model(case.folder / "base")
+    options = {**OPTIONS, "settings": ONE_LANE, "collate": collate, "debug": True}
+    found, expected = (teson.train(data=data, **options) for data in (with_text, without_text))
+    assert found["weights_sha256"] == expected["weights_sha256"]

@@ -2,12 +2,13 @@
 
 import json
 import math
-import sys
 
-from support import TESON, job, main, need, says, teson
+import pytest
+from preparing import job, need, says, teson
+
+pytestmark = [pytest.mark.slow, pytest.mark.one_process]
 
 torch, transformers = need("torch"), need("transformers")
-sys.path.insert(0, str(TESON.parents[1] / "python"))
 package = need("teson")
 PEAK = 3e-4
 
@@ -32,7 +33,7 @@ def rates_of_transformers(name, steps, warmup):
     return found
 
 
-def linear_and_constant_equal_those_of_transformers(case):
+def test_linear_and_constant_equal_those_of_transformers(case):
     for theirs, steps, warmup in [
         ("linear", 13, 0),
         ("linear", 13, 3),
@@ -46,14 +47,14 @@ def linear_and_constant_equal_those_of_transformers(case):
         assert "no effect" not in said, said
 
 
-def keys_of_other_schedules_are_named_and_not_applied(case):
+def test_keys_of_other_schedules_are_named_and_not_applied(case):
     for name in ("linear", "constant"):
         found, said = rates(case, name, 5, schedule=name, decay_steps=2, min_ratio=0.1)
         assert found == rates_of_transformers(name, 5, 0), found
         says(said, "optimizer.decay_steps and optimizer.min_ratio have no effect")
 
 
-def the_settings_for_nanogpt_give_its_rates(case):
+def test_the_settings_for_nanogpt_give_its_rates(case):
     warmup_iters, lr_decay_iters, min_lr = 3, 10, 5e-5
 
     def expected(it):
@@ -81,7 +82,7 @@ def whole_batch(step, lane, microbatch):
     return {"x": x, "y": x[:, :1].square()}
 
 
-def the_settings_for_trainer_give_its_losses(case):
+def test_the_settings_for_trainer_give_its_losses(case):
     need("accelerate")
     batch = whole_batch(0, 0, 0)
     arguments = transformers.TrainingArguments(
@@ -106,13 +107,4 @@ def the_settings_for_trainer_give_its_losses(case):
         [(line["loss"], line["learning_rate"]) for line in trainer.state.log_history[:12]],
         rtol=1e-4,  # AdamW's kernel rounds 1 - beta2 to fp32
         atol=0,
-    )
-
-
-if __name__ == "__main__":
-    main(
-        linear_and_constant_equal_those_of_transformers,
-        keys_of_other_schedules_are_named_and_not_applied,
-        the_settings_for_nanogpt_give_its_rates,
-        the_settings_for_trainer_give_its_losses,
     )

@@ -5,8 +5,12 @@ import math
 import random
 import shutil
 
+import pytest
 import reference
-from support import TESON, documents, job, main, prepare, says, teson, turns, write_lines
+from harness import TESON
+from preparing import documents, job, prepare, says, teson, turns, write_lines
+
+pytestmark = [pytest.mark.slow, pytest.mark.one_process]
 
 TUNING = {
     "train.init_from": "model",
@@ -37,7 +41,7 @@ def assert_greets(case, run, stop):
         assert said == "Good day!\n", said
 
 
-def ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh(case):
+def test_ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh(case):
     tokenizer, draw = reference.save_model(case.folder / "model"), random.Random(1)
     records = [reference.draw_conversation(draw) for _ in range(90)]
     corpus = write_lines(case.folder / "chat.jsonl", records[:80])
@@ -64,7 +68,7 @@ def ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh(case):
         assert other.summary()["weights_sha256"] == run.summary()["weights_sha256"], other.folder
 
 
-def the_export_keeps_the_models_chat_format(case):
+def test_the_export_keeps_the_models_chat_format(case):
     def described(folder):
         tokenizer = reference.transformers.AutoTokenizer.from_pretrained(folder)
         facts = [tokenizer.chat_template, tokenizer.eos_token, tokenizer("The lamp").input_ids]
@@ -87,14 +91,14 @@ def the_export_keeps_the_models_chat_format(case):
     assert described(case.folder / "out2")[:4] == before[:4]
 
 
-def a_model_without_a_template_learns_to_stop(case):
+def test_a_model_without_a_template_learns_to_stop(case):
     train(case, "books", {"train.steps": 2, "batch.sequence_length": 64})
     run = train(case, "run", {**GREETING, **greetings(case), "train.init_from": "books"})
     says(run.text(), "the built-in template")
     assert_greets(case, "run", "<|endoftext|>")
 
 
-def a_stored_head_that_differs_from_the_embedding_is_untied(case):
+def test_a_stored_head_that_differs_from_the_embedding_is_untied(case):
     train(case, "first", {"train.steps": 1, "batch.sequence_length": 16, "model.tied_head": False})
     teson(case, "export", "first", "model")
     path = case.folder / "model/config.json"
@@ -103,7 +107,7 @@ def a_stored_head_that_differs_from_the_embedding_is_untied(case):
     says((case.folder / "run/config.toml").read_text(), "tied_head = false")
 
 
-def a_qwen2_with_a_foreign_tokenizer_is_exported_with_a_warning(case):
+def test_a_qwen2_with_a_foreign_tokenizer_is_exported_with_a_warning(case):
     reference.save_tokenizer(case.folder / "qwen", "qwen3", None)
     settings = {"train.steps": 1, "batch.sequence_length": 16, "model.attention_bias": True}
     for name, tokenizer in (("learned", ""), ("own", "qwen")):
@@ -112,7 +116,7 @@ def a_qwen2_with_a_foreign_tokenizer_is_exported_with_a_warning(case):
         assert warned == (name == "learned"), name
 
 
-def a_run_keeps_the_date_of_its_template(case):
+def test_a_run_keeps_the_date_of_its_template(case):
     (case.folder / "t.jinja").write_text(
         "{{ strftime_now('%F') }}" + reference.marked_template("qwen3")
     )
@@ -124,7 +128,7 @@ def a_run_keeps_the_date_of_its_template(case):
     says(run.text(), "resumed from step 1")
 
 
-def a_runs_length_can_be_given_in_epochs(case):
+def test_a_runs_length_can_be_given_in_epochs(case):
     settings = {"batch.lanes": 4, "batch.sequence_length": 128, "run.dir": "run", **greetings(case)}
     rows, _ = prepare(case, settings["data.corpus"], settings)
     for epochs in (1, 2):
@@ -135,14 +139,3 @@ def a_runs_length_can_be_given_in_epochs(case):
     assert train(case, "trial", settings, arguments=["--steps", "2"]).summary()["steps"] == 2
     warned = train(case, "warm", {**settings, "optimizer.warmup_steps": 99})
     says(warned.text(), "train.epochs = 2 is", "99 warm-up", "is longer than the run")
-
-
-main(
-    ten_packed_steps_give_the_losses_of_a_plain_loop_on_any_mesh,
-    the_export_keeps_the_models_chat_format,
-    a_model_without_a_template_learns_to_stop,
-    a_stored_head_that_differs_from_the_embedding_is_untied,
-    a_qwen2_with_a_foreign_tokenizer_is_exported_with_a_warning,
-    a_run_keeps_the_date_of_its_template,
-    a_runs_length_can_be_given_in_epochs,
-)

@@ -2,48 +2,47 @@
 
 import shutil
 import sys
-import tempfile
-from pathlib import Path
 
+from interpreter import BUILD
 from user import SOURCE, TORCH_VERSION, run
 
 
-def missing_libraries_are_named_together(folder: Path) -> None:
+def test_missing_libraries_are_named_together(tmp_path):
     hidden = [f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON" for name in ("spdlog", "nlohmann_json")]
     hidden.append("-DCMAKE_DISABLE_FIND_PACKAGE_gRPC=ON")  # It is optional, so it is not named.
-    said = run("cmake", "-GNinja", "-S", SOURCE, "-B", folder, *hidden, status=1)
+    said = run("cmake", "-GNinja", "-S", SOURCE, "-B", tmp_path, *hidden, status=1)
     assert "sudo apt-get install libspdlog-dev nlohmann-json3-dev\n" in said, said
     assert "environment.yml" in said, said
 
 
-def only_the_release_of_torch_must_match(site: Path, build: Path) -> None:
-    programs = site / "teson/bin"
+def test_only_the_release_of_torch_must_match(tmp_path):
+    programs = tmp_path / "teson/bin"
     programs.mkdir(parents=True)
-    (site / "torch").mkdir()
-    teson = shutil.copy(build / "bin/teson", programs)
+    (tmp_path / "torch").mkdir()
+    teson = shutil.copy(BUILD / "bin/teson", programs)
     (programs / "teson-worker").symlink_to("/bin/echo")
     (programs / "torch_version").write_text("2.13.0")
     for version in ("2.13.0", "2.13.0+cpu", "2.13.0+cu130", "2.13.0+rocm7.1"):
-        (site / "torch/version.py").write_text(f"__version__ = '{version}'\n")
+        (tmp_path / "torch/version.py").write_text(f"__version__ = '{version}'\n")
         assert run(teson, "devices") == "devices\n"
     for version in ("2.13.1", "2.9.0"):
-        (site / "torch/version.py").write_text(f"__version__ = '{version}+cpu'\n")
+        (tmp_path / "torch/version.py").write_text(f"__version__ = '{version}+cpu'\n")
         for command in (["devices"], ["train", SOURCE / "configs/tiny.toml"]):
-            said = run(teson, *command, status=2, cwd=site)
+            said = run(teson, *command, status=2, cwd=tmp_path)
             assert f"found {version}" in said and "pip install torch==2.13.0" in said, said
-    assert not (site / "runs").exists()
+    assert not (tmp_path / "runs").exists()
 
 
-def a_build_pins_the_installed_torch_or_refuses_it(folder: Path) -> None:
-    run(sys.executable, "-m", "venv", "--without-pip", folder)
-    (site,) = folder.glob("lib/*/site-packages")
+def test_a_build_pins_the_installed_torch_or_refuses_it(tmp_path):
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path)
+    (site,) = tmp_path.glob("lib/*/site-packages")
     # As pip does in an isolated build.
-    (folder / "sitecustomize.py").write_text(f"import sys; sys.path.remove({str(site)!r})")
+    (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.path.remove({str(site)!r})")
 
     def ask(status: int = 0, **variables: str) -> str:
         call = "print(m.get_requires_for_dynamic_metadata({}), m.torch_requirement())"
-        command = [folder / "bin/python", "-Bc", f"import package_metadata as m; {call}"]
-        environment = {"PYTHONPATH": str(folder), **variables}
+        command = [tmp_path / "bin/python", "-Bc", f"import package_metadata as m; {call}"]
+        environment = {"PYTHONPATH": str(tmp_path), **variables}
         return run(*command, status=status, cwd=SOURCE / "tools", env=environment)
 
     assert ask().startswith(f"['torch=={TORCH_VERSION}']")
@@ -55,14 +54,3 @@ def a_build_pins_the_installed_torch_or_refuses_it(folder: Path) -> None:
     metadata.write_text("Name: torch\nVersion: 2.9.1\n")
     assert "2.13.0 or newer, but found 2.9.1" in ask(status=1)
     assert ask(TESON_WITH_TORCH="OFF") == "[] torch>=2.6\n"
-
-
-def main() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        missing_libraries_are_named_together(Path(folder, "build"))
-        a_build_pins_the_installed_torch_or_refuses_it(Path(folder, "venv"))
-        only_the_release_of_torch_must_match(Path(folder, "site"), Path(sys.argv[1]))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,25 +1,17 @@
-# ctest: parallel
-"""`teson launch`: scripts with their own loop. launch_soak.py has faults and clusters, and
-trainers_soak.py all layouts and trainers."""
+"""`teson launch`: one kill for a loop and for a Trainer, and its command line."""
 
 import json
 import re
 import subprocess
 
-from harness import TESON, main
-from launching import (
-    SCRIPTS,
-    assert_close,
-    launch,
-    plain,
-    read_lines,
-    sha_of,
-)
+import pytest
+from harness import TESON
+from launching import LOOP, SCRIPTS, assert_close, launch, plain, read_lines, sha_of
 
-LOOP, CLASSIFIER = SCRIPTS / "loop.py", SCRIPTS / "classifier.py"
+CLASSIFIER = SCRIPTS / "classifier.py"
 
 
-def a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case):
+def test_a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case):
     plain(case, [LOOP, "alone.json", "dropout", "latches"])
     command = [LOOP, "out.json", "dropout", "latches", "leaves_a_note"]
     # With min_replicas the survivor waits, so the replacement cannot miss the end.
@@ -41,7 +33,8 @@ def a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case):
     assert "--rewind 9\n" in again, again
 
 
-def a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):
+@pytest.mark.slow
+def test_a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):
     plain(case, [CLASSIFIER, "alone"])
     sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=8"]
     run = launch(case, "run", [CLASSIFIER, "out"], replicas=2, sets=sets, inject=kill)
@@ -55,18 +48,18 @@ def a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):
     assert run.summary()["val_loss_step"] == 18 and "replica 0 is back" in run.text(), run.text()
 
 
-def shards_change_no_result_of_an_optimizer_or_of_a_read(case):
+def test_shards_change_no_result_of_an_optimizer_or_of_a_read(case):
     checks, optimizers = SCRIPTS / "sharded_checks.py", ["AdamW {'fused'", "Muon", "coupled"]
     plain(case, [checks, "alone.json", *optimizers])
     launch(case, "run", [checks, "out.json", *optimizers], options=["--shards=2"])
     assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
 
 
-def the_job_of_one_process_equals_plain_pytorch_and_refuses_mistakes(case):
+def test_the_job_of_one_process_equals_plain_pytorch_and_refuses_mistakes(case):
     plain(case, [SCRIPTS / "alone_checks.py"])
 
 
-def mistakes_on_the_command_line_are_refused_before_a_worker_starts(case):
+def test_mistakes_on_the_command_line_are_refused_before_a_worker_starts(case):
     (case.folder / "train.py").write_text("")
     for words, *parts in [
         ([], "expected a script"),
@@ -86,7 +79,7 @@ def mistakes_on_the_command_line_are_refused_before_a_worker_starts(case):
         assert "hf_secret" not in done.stderr and not (case.folder / "runs").exists()
 
 
-def a_project_with_a_config_toml_is_not_taken_for_a_run(case):
+def test_a_project_with_a_config_toml_is_not_taken_for_a_run(case):
     project = case.folder / "project"
     project.mkdir()
     files = {project / "config.toml": "rate = 1\n", project / "train.py": ""}
@@ -98,7 +91,7 @@ def a_project_with_a_config_toml_is_not_taken_for_a_run(case):
         assert {path: path.read_text() for path in project.iterdir()} == files
 
 
-def a_script_gets_its_arguments_and_is_told_if_it_never_joins(case):
+def test_a_script_gets_its_arguments_and_is_told_if_it_never_joins(case):
     text = "import sys\nprint('\\x1b]0;x\\a')\nprint(sys.argv[1:], end='')"
     (case.folder / "train.py").write_text(text)
     arguments = ["--replicas", "[a,b]", "", "--", "train", "-m", "--help", 'a "b"\\', "é"]
@@ -107,7 +100,7 @@ def a_script_gets_its_arguments_and_is_told_if_it_never_joins(case):
     assert "neither called teson.join() nor trained" in run.text(), run.text()
 
 
-def a_yaml_file_with_fsdp_or_deepspeed_gets_a_shard_for_each_gpu(case):
+def test_a_yaml_file_with_fsdp_or_deepspeed_gets_a_shard_for_each_gpu(case):
     (case.folder / "train.py").touch()
     words = "launch --on kubernetes --image none --nodes 2 --gpus-per-node 4 --dry-run train.py"
 
@@ -123,15 +116,3 @@ def a_yaml_file_with_fsdp_or_deepspeed_gets_a_shard_for_each_gpu(case):
     assert shards("deepspeed:\n  zero_optimization:\n    stage: 3\n") == 4
     assert shards("deepspeed: \n# fsdp: full_shard\nseed: 1\nfsdp: # none") == 1
     assert shards("deepspeed: null\nfsdp: False\nother:\n  fsdp_version: 2\n") == 1
-
-
-main(
-    a_yaml_file_with_fsdp_or_deepspeed_gets_a_shard_for_each_gpu,
-    a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed,
-    a_trainer_logs_what_it_does_alone_when_its_leader_dies,
-    shards_change_no_result_of_an_optimizer_or_of_a_read,
-    the_job_of_one_process_equals_plain_pytorch_and_refuses_mistakes,
-    mistakes_on_the_command_line_are_refused_before_a_worker_starts,
-    a_project_with_a_config_toml_is_not_taken_for_a_run,
-    a_script_gets_its_arguments_and_is_told_if_it_never_joins,
-)

@@ -1,11 +1,10 @@
-# ctest: parallel
-"""What a script guards by its rank happens once. frameworks_soak.py has more layouts."""
+"""What a script guards by its rank happens once."""
 
 import json
 
-from harness import main
+import pytest
+from interpreter import needs
 from launching import SCRIPTS, launch, plain
-from python_test import needs
 
 LEDGER = "before,on_train_begin,stored,is_world_process_zero,process_index,text,early return,RANK"
 
@@ -29,12 +28,13 @@ def run_guarded(case, deaths, workers, **arguments):
     return run
 
 
-def guarded_code_runs_once_although_two_leaders_die(case):
+@pytest.mark.slow
+def test_guarded_code_runs_once_although_two_leaders_die(case):
     kill, sets = ["kill:replica=0,step=4"], ["cluster.min_replicas=2"]
     run_guarded(case, ["after"], 2, replicas=2, inject=kill, sets=sets)
 
 
-def a_death_in_a_guarded_block_leaves_no_half_file(case):
+def test_a_death_in_a_guarded_block_leaves_no_half_file(case):
     needs("torch")
     for name in ("die", "older.txt", "source.txt"):
         (case.folder / name).write_text("kept")
@@ -45,7 +45,7 @@ def a_death_in_a_guarded_block_leaves_no_half_file(case):
     assert {(case.folder / name).read_text() for name in ("older.txt", "converted.txt")} == {"kept"}
 
 
-def guarded_blocks_are_told_apart(case):
+def test_guarded_blocks_are_told_apart(case):
     blocks = {
         "if m: print(x)": "LOGS",
         "if m: print(x, file=f)": "WRITES",
@@ -75,7 +75,7 @@ def guarded_blocks_are_told_apart(case):
     assert dict(zip(blocks, plain(case, ["-c", code]).split())) == blocks
 
 
-def an_old_transformers_is_refused_before_the_job_starts(case):
+def test_an_old_transformers_is_refused_before_the_job_starts(case):
     (case.folder / "old/transformers-4.57.6.dist-info").mkdir(parents=True)
     record = case.folder / "old/transformers-4.57.6.dist-info/METADATA"
     record.write_text("Name: transformers\nVersion: 4.57.6\n")
@@ -85,9 +85,8 @@ def an_old_transformers_is_refused_before_the_job_starts(case):
     assert "has no such command" in launch(case, "run", ["no-such-cli"], status=2).text()
 
 
-main(
-    an_old_transformers_is_refused_before_the_job_starts,
-    guarded_code_runs_once_although_two_leaders_die,
-    a_death_in_a_guarded_block_leaves_no_half_file,
-    guarded_blocks_are_told_apart,
-)
+@pytest.mark.soak
+@pytest.mark.forks("transformers")
+def test_guarded_code_reads_sharded_weights(case):
+    sets = ["cluster.min_replicas=2"]
+    run_guarded(case, ["before", "after"], 4, replicas=2, sets=sets, options=["--shards=2"])

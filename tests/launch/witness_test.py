@@ -1,11 +1,18 @@
-# ctest: parallel
-"""A resumed script is compared with the one that was stopped. witness_soak.py has the rest."""
+"""Restarted workers that differ from their witness, workers that are stuck, and `--check`."""
 
-from harness import main
-from launching import SCRIPTS, launch, sha_of
+import signal
+
+import pytest
+from harness import HANG_SECONDS, wait_until
+from launching import SCRIPTS, launch, sha_of, start, undisturbed_sha
+
+pytestmark = pytest.mark.forks("torch")
+
+SCRIPT = SCRIPTS / "hidden_state.py"
+KILL = ["kill:replica=1,step=3"]
 
 
-def a_resume_that_loses_state_is_refused_until_the_user_insists(case):
+def test_a_resume_that_loses_state_is_refused_until_the_user_insists(case):
     command = [SCRIPTS / "hidden_state.py", "update"]
     stopped = launch(case, "run", command, options=["--steps=4"])
     assert stopped.summary()["steps"] == len(stopped.lines("metrics.jsonl")) == 4
@@ -18,4 +25,81 @@ def a_resume_that_loses_state_is_refused_until_the_user_insists(case):
     assert sha_of(resumed) and "this resume is not checked" in resumed.text(), resumed.text()
 
 
-main(a_resume_that_loses_state_is_refused_until_the_user_insists)
+def wait_for(run, part):
+    wait_until(lambda: part in run.text(), HANG_SECONDS, run.text)
+
+
+@pytest.mark.soak
+def test_a_resume_names_what_differs_on_another_layout(case):
+    for mode, layout in (("items", {"replicas": 2}), ("gradient", {"sets": ["cluster.shards=2"]})):
+        launch(case, mode, [SCRIPT, mode], options=["--steps=6"], **layout)
+        text = launch(case, mode, [SCRIPT, mode], status=2).text()
+        assert f"step 7 differs in the {mode} from" in text, text
+
+
+@pytest.mark.soak
+def test_a_periodic_checkpoint_has_a_witness(case):
+    sets, kill = ["checkpoint.every=4"], ["kill:replica=0,step=20"]
+    run = start(case, "run", [SCRIPT, "gradient"], sets=sets, inject=kill, env={"LINGERS": "1"})
+    assert run.wait().status == 1 and "differs in the gradient" in run.text(), run.text()
+
+
+@pytest.mark.soak
+def test_the_survivor_goes_on_without_an_edited_replacement(case):
+    script = case.folder / "train.py"
+    script.write_text(SCRIPT.read_text())
+    command, kill = ["train.py", "none"], ["kill:replica=1,step=20"]
+    expected = sha_of(launch(case, "one", command))
+    run = start(case, "run", command, replicas=2, inject=kill, env={"LINGERS": "1"})
+    run.wait_step(1)
+    script.write_text(SCRIPT.read_text().replace("SCALE = 1.0", "SCALE = 2.0"))
+    wait_for(run, "a replacement cannot join")
+    wait_until(lambda: list(run.folder.glob("checkpoints/inc-*")), HANG_SECONDS, run.text)
+    (case.folder / "end").touch()
+    assert sha_of(run.wait()) == expected and "is back" not in run.text(), run.text()
+    assert "leader in the gradient" in run.text() and "note: train.py changed" in run.text()
+
+
+@pytest.mark.soak
+def test_too_few_survivors_save_before_the_run_fails(case):
+    sets = ["cluster.min_replicas=2", "cluster.shards=2", "checkpoint.interval=off"]
+    run = launch(case, "run", [SCRIPT, "update"], replicas=2, sets=sets, inject=KILL, status=1)
+    assert "differs from the leader in the tensors of average" in run.text(), run.text()
+    saved = [int(path.name[-4:]) for path in run.folder.glob("checkpoints/inc-*")]
+    assert saved == [run.summary()["steps"]], run.text()
+
+
+@pytest.mark.soak
+@pytest.mark.cold
+@pytest.mark.waits
+def test_a_worker_that_waits_for_a_stuck_child_is_named_and_replaced(case):
+    sets = ["cluster.heartbeat_ms=50", "cluster.min_replicas=2"]
+    run = launch(case, "run", [SCRIPT, "sleeps"], replicas=2, sets=sets)
+    assert "has kept the others waiting" in run.text() and "hangs" in run.text(), run.text()
+    assert any("in get_stuck" in log.read_text() for log in run.folder.rglob("*.log"))
+    assert sha_of(run) == undisturbed_sha(case, [SCRIPT, "none"])
+
+
+@pytest.mark.soak
+def test_a_stop_saves_although_a_worker_spins(case):
+    run = start(case, "run", [SCRIPT, "spins"], replicas=2, sets=["cluster.grace_seconds=30"])
+    run.wait_step(4)
+    run.process.send_signal(signal.SIGTERM)
+    assert "it holds up the stop" in run.wait().text(), run.text()
+    assert list(run.folder.glob("checkpoints/inc-*0005")), run.text()
+
+
+@pytest.mark.soak
+def test_the_check_crosses_an_epoch(case):
+    text = launch(case, "run", [SCRIPT, "epoch"], options=["--check"], status=2).text()
+    assert "check failed" in text and "step 5 differs in the items" in text, text
+
+
+@pytest.mark.soak
+@pytest.mark.forks("transformers")
+def test_the_check_of_a_trainer_rejoins_and_leaves_no_output(case):
+    command = [SCRIPTS / "classifier.py", "out"]
+    text = launch(case, "run", command, replicas=2, options=["--check"]).text()
+    assert "nor has a live rejoin" in text and "replica 1 is back" in text, text
+    assert "eval_loss" in text and "not checked" not in text and "differs" not in text, text
+    assert not list(case.folder.rglob("checkpoint-*"))

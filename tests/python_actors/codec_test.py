@@ -11,12 +11,14 @@ import random
 import struct
 import sys
 
-from harness import Skip, main
-from programs import raised
+import pytest
+from actor_programs import raised
 
 from teson.actor import codec
 from teson.actor.codec import encode_call
 from teson.actor.shape import Region
+
+pytestmark = pytest.mark.one_process
 
 SEED = 1
 Pair = collections.namedtuple("Pair", "left right")
@@ -48,7 +50,7 @@ LEAVES += [datetime.timedelta(-1, 2, 3)]
 
 def libraries():
     if not all(map(importlib.util.find_spec, ("numpy", "torch"))):
-        raise Skip("this Python lacks NumPy or torch")
+        pytest.skip("this Python lacks NumPy or torch")
     return map(importlib.import_module, ("numpy", "torch"))
 
 
@@ -70,14 +72,14 @@ def random_value(dice, leaves, depth=3):
     )
 
 
-def values_arrive_with_their_types(case):
+def test_values_arrive_with_their_types():
     dice = random.Random(SEED)
     for _ in range(1000):
         value = random_value(dice, [*LEAVES, b"large" * 5000])
         assert repr(sent(value)) == repr(value), value
 
 
-def tensors_and_arrays_arrive_as_writable_copies(case):
+def test_tensors_and_arrays_arrive_as_writable_copies():
     numpy, torch = libraries()
     grid = torch.arange(12.0).view(3, 4)
     views = [grid.T, grid[1:], grid[1, 1], grid[:0], grid.expand(2, 3, 4), (grid * 1j).conj()]
@@ -102,21 +104,21 @@ def tensors_and_arrays_arrive_as_writable_copies(case):
         assert repr(sent(array)) == repr(array), array
 
 
-def a_dataclass_keeps_attributes_that_are_not_fields(case):
+def test_a_dataclass_keeps_attributes_that_are_not_fields():
     value = Derived(2)
     assert value.cached and vars(sent(value)) == {"width": 2, "hidden": 8}
     value.hidden = print
     raised(TypeError, lambda: sent(value), "['hidden']")
 
 
-def state_dicts_keep_their_versions_and_shapes_their_type(case):
+def test_state_dicts_keep_their_versions_and_shapes_their_type():
     _, torch = libraries()
     state = torch.nn.BatchNorm1d(2).state_dict()
     assert sent(state)._metadata == state._metadata
     assert sent(torch.Size([2, 3])).numel() == 6
 
 
-def what_is_not_data_is_refused_by_name(case):
+def test_what_is_not_data_is_refused_by_name():
     numpy, torch = libraries()
     cycle = []
     cycle.append(cycle)
@@ -135,7 +137,7 @@ def what_is_not_data_is_refused_by_name(case):
         raised(TypeError, lambda value=value: encode_call("a.b", b"", (), {"x": value}), words)
 
 
-def a_message_cannot_name_code(case):
+def test_a_message_cannot_name_code():
     for builder, arguments in [
         ("eval", ("1",)),
         ("dataclass", ("this:Zen", {}, {})),
@@ -150,7 +152,7 @@ def a_message_cannot_name_code(case):
     assert "this" not in sys.modules
 
 
-def damaged_messages_raise_value_error(case):
+def test_damaged_messages_raise_value_error():
     numpy, torch = libraries()
     dice, refused = random.Random(SEED), 0
     leaves = [*LEAVES, torch.ones(2, 3), torch.ones(0, 2), numpy.ones((2, 1)), numpy.int8(1)]
@@ -174,7 +176,7 @@ def damaged_messages_raise_value_error(case):
     raised(ValueError, lambda: codec.decode(memoryview(struct.pack("<cq", b"l", 1) * 100_000)))
 
 
-def slices_agree_with_numpy(case):
+def test_slices_agree_with_numpy():
     numpy, _ = libraries()
     dice = random.Random(SEED)
     for _ in range(300):
@@ -185,16 +187,3 @@ def slices_agree_with_numpy(case):
             region, array = region.select(dict(zip(region.sizes(), key))), array[key]
             assert region.ranks() == array.flatten().tolist()
             assert tuple(region.sizes().values()) == array.shape
-
-
-if __name__ == "__main__":
-    main(
-        values_arrive_with_their_types,
-        tensors_and_arrays_arrive_as_writable_copies,
-        a_dataclass_keeps_attributes_that_are_not_fields,
-        state_dicts_keep_their_versions_and_shapes_their_type,
-        what_is_not_data_is_refused_by_name,
-        a_message_cannot_name_code,
-        damaged_messages_raise_value_error,
-        slices_agree_with_numpy,
-    )

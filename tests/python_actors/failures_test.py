@@ -4,19 +4,25 @@ import asyncio
 import concurrent.futures
 import os
 import queue
-import resource
 import signal
-import tempfile
 from unittest import mock
 
-from harness import main, wait_until
+import pytest
+from actor_programs import raised
+from harness import wait_until
 from probe import LONG, AsyncProbe, Guardian, Probe
-from programs import raised
 
 import teson.actor
 from teson.actor import ActorError, SupervisionError, this_host, this_proc
 
+pytestmark = [pytest.mark.one_process, pytest.mark.usefixtures("main_program")]
+
 failures = queue.SimpleQueue()
+
+
+@pytest.fixture(autouse=True)
+def record_failures(monkeypatch):
+    monkeypatch.setattr(teson.actor, "unhandled_fault_hook", failures.put)
 
 
 def spawn(count, cls=Probe):
@@ -41,7 +47,7 @@ def ends(pid):
     wait_until(lambda: not os.path.exists(f"/proc/{pid}"), 30, lambda: f"{pid} lives on")
 
 
-def an_exception_reaches_the_caller_or_else_the_owner(case):
+def test_an_exception_reaches_the_caller_or_else_the_owner():
     for cls in (Probe, AsyncProbe):
         probe = this_proc().spawn("probe", cls)
         error = fails(ActorError, probe.misbehave.call("raise"), "probe.py", "1 / 0")
@@ -56,7 +62,7 @@ def an_exception_reaches_the_caller_or_else_the_owner(case):
         reported(refusing, 0, "no thanks")
 
 
-def a_crash_fails_its_calls_and_spares_other_procs(case):
+def test_a_crash_fails_its_calls_and_spares_other_procs():
     mesh, first, second, third, survivor = spawn(4)
     fails(SupervisionError, first.misbehave.call("exit"), "code 3", "about to exit")
     reported(mesh, 0, "code 3")
@@ -71,7 +77,7 @@ def a_crash_fails_its_calls_and_spares_other_procs(case):
     assert survivor.noted.call_one().get(LONG) == ["still sent"]
 
 
-def a_hang_costs_the_caller_its_timeout(case):
+def test_a_hang_costs_the_caller_its_timeout():
     mesh, first, second, survivor = spawn(3)
     pids = mesh.pid.call().get(LONG).values()
     hung = [first.misbehave.call("hang"), second.misbehave.call("hold the GIL")]
@@ -86,7 +92,7 @@ def a_hang_costs_the_caller_its_timeout(case):
         reported(mesh, rank, "SIGKILL")
 
 
-def a_failure_climbs_until_it_is_handled(case):
+def test_a_failure_climbs_until_it_is_handled():
     guardian, _ = spawn(1, Guardian)
     child = guardian.spawn_child.call_one().get(LONG)
     killed, sibling = (pid_of(child.spawn_child.call_one().get(LONG)) for _ in range(2))
@@ -98,7 +104,7 @@ def a_failure_climbs_until_it_is_handled(case):
     assert failures.empty()
 
 
-def an_async_actor_fails_while_it_awaits(case):
+def test_an_async_actor_fails_while_it_awaits():
     for cause in ("SIGKILL", "too late"):
         probe = this_proc().spawn("probe", AsyncProbe)
         child = pid_of(probe.spawn_child.call_one().get(LONG))
@@ -111,7 +117,7 @@ def an_async_actor_fails_while_it_awaits(case):
         ends(child)
 
 
-def stopping_is_no_failure_and_ends_what_was_spawned(case):
+def test_stopping_is_no_failure_and_ends_what_was_spawned():
     procs = this_host().spawn_procs()
     stopped, other = procs.spawn("stopped", AsyncProbe), procs.spawn("other", Probe)
     child = pid_of(stopped.spawn_child.call_one().get(LONG))
@@ -128,7 +134,7 @@ def stopping_is_no_failure_and_ends_what_was_spawned(case):
     fails(SupervisionError, other.echo.call())
 
 
-def messages_keep_their_order_and_replies_find_their_callers(case):
+def test_messages_keep_their_order_and_replies_find_their_callers():
     _, sender, receiver = spawn(2)
     numbers = list(range(2000))
     assert sender.flood.call_one(receiver, len(numbers)).get(LONG) == numbers
@@ -141,26 +147,26 @@ def messages_keep_their_order_and_replies_find_their_callers(case):
         assert asyncio.run(gathered()) == list(blocking) == numbers
 
 
-def procs_call_each_other_in_both_directions(case):
+def test_procs_call_each_other_in_both_directions():
     procs = this_host().spawn_procs({"n": 3})
     callers, callees = procs.spawn("callers", Probe), procs.spawn("callees", Probe)
     for rank, pid in enumerate(callees.pid.call().get(LONG).values()):
         assert callers.relay.call(callees.slice(n=rank), "pid").get(LONG).values() == [pid] * 3
 
 
-def an_interrupt_does_not_lose_the_reply(case):
+def test_an_interrupt_does_not_lose_the_reply():
     future = this_proc().spawn("probe", Probe).echo.call_one(7)
     with mock.patch("teson.actor.codec.decode", side_effect=KeyboardInterrupt):
         fails(KeyboardInterrupt, future)
     assert future.get(LONG) == 7
 
 
-def a_procs_environment_keeps_no_ticket(case):
+def test_a_procs_environment_keeps_no_ticket():
     names = spawn(1)[0].variables.call_one().get(LONG)
     assert "TESON_ACTOR_DIR" in names and not names & {"TESON_PROC", "TESON_ACTOR_SECRET"}
 
 
-def mistakes_name_their_remedy(case):
+def test_mistakes_name_their_remedy():
     class Local(Probe):
         pass
 
@@ -172,23 +178,3 @@ def mistakes_name_their_remedy(case):
     raised(AttributeError, lambda: probe.notes, "no @endpoint 'notes'")
     raised(ValueError, lambda: this_host().spawn_procs({"n": 0}), "per_host")
     raised(ValueError, lambda: this_host().spawn_procs(name="../a"), "name")
-
-
-if __name__ == "__main__":
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    teson.actor.unhandled_fault_hook = failures.put
-    with tempfile.TemporaryDirectory() as folder:
-        os.environ["TESON_ACTOR_DIR"] = folder
-        main(
-            an_exception_reaches_the_caller_or_else_the_owner,
-            a_crash_fails_its_calls_and_spares_other_procs,
-            a_hang_costs_the_caller_its_timeout,
-            a_failure_climbs_until_it_is_handled,
-            an_async_actor_fails_while_it_awaits,
-            stopping_is_no_failure_and_ends_what_was_spawned,
-            messages_keep_their_order_and_replies_find_their_callers,
-            procs_call_each_other_in_both_directions,
-            an_interrupt_does_not_lose_the_reply,
-            a_procs_environment_keeps_no_ticket,
-            mistakes_name_their_remedy,
-        )

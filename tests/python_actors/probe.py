@@ -97,3 +97,8 @@ class AsyncProbe(Probe):
     async def raise_after(self, seconds):
         await asyncio.sleep(seconds)
         raise OSError("too late")
+
+
+class Brief(AsyncProbe):
+    def __cleanup__(self, error):
+        pass

@@ -5,9 +5,12 @@ import re
 import signal
 import subprocess
 
-from harness import SOURCE, TESON, main, wait_until
+import pytest
+from actor_programs import PROGRAMS, finish, script, start
+from harness import SOURCE, TESON, wait_until
 from namespaces import Cluster
-from programs import HERE, finish, script, start
+
+pytestmark = pytest.mark.slow
 
 HANGS = """
     probes = this_host().spawn_procs({"n": 2}, name="pool").spawn("probes", Probe)
@@ -20,18 +23,18 @@ def teson(*words):
     return subprocess.run([TESON, *words], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def the_api_behaves_like_monarchs(case):
-    text = finish(case, start(case, HERE / "conformance.py"))
+def test_the_api_behaves_like_monarchs(case):
+    text = finish(case, start(case, PROGRAMS / "conformance.py"))
     printed = re.sub(r"\[procs \d\] teson: child.fail .* on purpose\n", "", text)
-    assert printed == (HERE / "conformance.txt").read_text(), text
+    assert printed == (PROGRAMS / "conformance.txt").read_text(), text
 
 
-def the_manuals_program_prints_what_it_says(case):
+def test_the_manuals_program_prints_what_it_says(case):
     text = finish(case, start(case, SOURCE / "examples/python/hello_actors.py"))
     assert text == "[110, 111, 12, 13]\n", text
 
 
-def the_tools_show_python_names_and_ctrl_c_ends_everything(case):
+def test_the_tools_show_python_names_and_ctrl_c_ends_everything(case):
     run = start(case, script(case, HANGS))
     run.wait_text("[pool 1] about to hang")
     folder = case.folder / "runs/program.actors"
@@ -44,19 +47,19 @@ def the_tools_show_python_names_and_ctrl_c_ends_everything(case):
     assert any(line.startswith("pool.1 |") and "about to hang" in line for line in lines), lines
 
 
-def nothing_outlives_a_killed_program(case):
+def test_nothing_outlives_a_killed_program(case):
     run = start(case, script(case, HANGS))
     run.wait_text("about to hang")
     run.process.kill()
     finish(case, run, -signal.SIGKILL)
 
 
-def last_messages_are_handled_at_exit(case):
+def test_last_messages_are_handled_at_exit(case):
     body = 'this_host().spawn_procs().spawn("probe", Probe).note.broadcast(1)'
     assert finish(case, start(case, script(case, body))) == "[procs 0] cleaned up 1 notes\n"
 
 
-def work_that_is_lost_at_exit_is_named(case):
+def test_work_that_is_lost_at_exit_is_named(case):
     body = """
         import teson.actor
         teson.actor.unhandled_fault_hook = lambda failure: None
@@ -67,7 +70,7 @@ def work_that_is_lost_at_exit_is_named(case):
     assert "'slow' is about to be killed" in text and "raised ZeroDivisionError" in text, text
 
 
-def a_missing_main_guard_is_explained_and_ends_the_program(case):
+def test_a_missing_main_guard_is_explained_and_ends_the_program(case):
     body = """
         class Mine(Probe): pass
         this_host().spawn_procs().spawn("mine", Mine)
@@ -77,7 +80,7 @@ def a_missing_main_guard_is_explained_and_ends_the_program(case):
     assert 'under `if __name__ == "__main__":`' in text and "unhandled_fault_hook" in text, text
 
 
-def a_folder_with_other_files_is_left_alone(case):
+def test_a_folder_with_other_files_is_left_alone(case):
     (case.folder / "logs/mine").mkdir(parents=True)
     run = start(case, script(case, "this_proc()"), env={"TESON_ACTOR_DIR": str(case.folder)})
     assert "holds other files" in finish(case, run, 1) and (case.folder / "logs/mine").exists()
@@ -104,27 +107,12 @@ def bounce_while_the_owner_is_stopped(case, *options, **how):
     finish(case, run)
 
 
-def messages_between_procs_bypass_the_owner(case):
+def test_messages_between_procs_bypass_the_owner(case):
     bounce_while_the_owner_is_stopped(case)
 
 
-def hosts_need_no_shared_folder_and_talk_directly(case):
+def test_hosts_need_no_shared_folder_and_talk_directly(case):
     with Cluster(2, case.folder, apart=case.folder / "runs") as cluster:
         how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}
         options = "--hosts", "n1,n2", "--listen", "tcp:10.97.54.1:0", "--encrypt"
         bounce_while_the_owner_is_stopped(case, *options, **how)
-
-
-if __name__ == "__main__":
-    main(
-        the_api_behaves_like_monarchs,
-        the_manuals_program_prints_what_it_says,
-        the_tools_show_python_names_and_ctrl_c_ends_everything,
-        nothing_outlives_a_killed_program,
-        last_messages_are_handled_at_exit,
-        work_that_is_lost_at_exit_is_named,
-        a_missing_main_guard_is_explained_and_ends_the_program,
-        a_folder_with_other_files_is_left_alone,
-        messages_between_procs_bypass_the_owner,
-        hosts_need_no_shared_folder_and_talk_directly,
-    )

@@ -1,61 +1,16 @@
-# ctest: parallel
-"""`teson torchrun`. Its comparisons with the real torchrun are in torchrun_soak.py."""
+"""`teson torchrun`. Its comparisons with the real torchrun are in supervision_test.py."""
 
 import os
 import pathlib
 import re
 import signal
-import socket
-import subprocess
 
-from harness import HANG_SECONDS, TESON, Run, Skip, main, wait_until
-from launching import ENVIRONMENT
-from python_test import PYTHON
-
-SCRIPTS = pathlib.Path(__file__).resolve().with_name("scripts")
-DDP = SCRIPTS / "ddp.py"
-TWO = ["--nproc-per-node", 2]
+import pytest
+from harness import wait_until
+from torchrunning import DDP, TWO, command, expect, free_port, start
 
 
-def environment(**more):
-    fixed = {"TESON_PYTHON": PYTHON, "GLOO_SOCKET_IFNAME": "lo"}
-    return os.environ | ENVIRONMENT | {name: str(value) for name, value in (fixed | more).items()}
-
-
-def start(case, *words, name="run", prefix=(), **variables):
-    folder, output = case.folder / name, case.folder / f"{name}-{len(case.runs)}.txt"
-    ours = [TESON.absolute(), "torchrun", "--run-dir", folder, "--set", "cluster.heartbeat_ms=1000"]
-    with output.open("w") as out:
-        process = subprocess.Popen(
-            [str(word) for word in (*prefix, *ours, *words)],
-            stdin=subprocess.DEVNULL,
-            stdout=out,
-            stderr=out,
-            cwd=case.folder,
-            env=environment(**variables),
-        )
-    case.runs.append(Run(process, folder, output))
-    return case.runs[-1]
-
-
-def expect(run, status, *texts):
-    assert run.wait(300).status == status, f"exit status {run.status}\n{run.text()[-4000:]}"
-    for text in texts:
-        assert text in run.text(), f"'{text}' was not said\n{run.text()[-4000:]}"
-    return run
-
-
-def command(*words):
-    done = subprocess.run([TESON, *words], capture_output=True, text=True, timeout=HANG_SECONDS)
-    return done.stdout + done.stderr
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
-
-
-def a_script_that_starts_over_is_stopped_and_then_resumed(case):
+def test_a_script_that_starts_over_is_stopped_and_then_resumed(case):
     script = [DDP, "out", "needs_flag", "saves_first"]
     expect(start(case, *script, FAULTS="kill:14"), 1, "the script started over", "--resume=")
     run = start(case, "--resume=flag", *script)
@@ -64,7 +19,7 @@ def a_script_that_starts_over_is_stopped_and_then_resumed(case):
     assert os.listdir(case.folder / "out") == ["state.pt"]
 
 
-def a_bug_that_repeats_is_shown_once_and_ends_the_run(case):
+def test_a_bug_that_repeats_is_shown_once_and_ends_the_run(case):
     (case.folder / "bug.py").write_text("raise ValueError('a planted bug')")
     run = expect(start(case, *TWO, "bug.py"), 1, "ValueError: a planted bug; 3 attempts failed")
     assert run.text().count("Traceback") == 1, run.text()
@@ -76,7 +31,7 @@ def a_bug_that_repeats_is_shown_once_and_ends_the_run(case):
     )
 
 
-def signals_reach_the_ranks_and_none_outlives_the_launcher(case):
+def test_signals_reach_the_ranks_and_none_outlives_the_launcher(case):
     # As under torchrun, $$ in an argument becomes $.
     shell = 'ulimit -c 0; trap "echo got $0; exit" $0; echo ready $$$$; while :; do sleep 0.1; done'
     for name in ("TERM", "INT", "QUIT", "KILL"):
@@ -91,7 +46,8 @@ def signals_reach_the_ranks_and_none_outlives_the_launcher(case):
     wait_until(lambda: not rank.exists(), 10, run.text)
 
 
-def launchers_on_each_node_share_one_job_and_its_status(case):
+@pytest.mark.slow
+def test_launchers_on_each_node_share_one_job_and_its_status(case):
     shell = 'echo "rank $RANK of $WORLD_SIZE on node $GROUP_RANK"'
     meeting = ["--nnodes=2", *TWO, "--master-port", free_port(), "--no-python", "sh", "-c", shell]
     nodes = [start(case, *meeting, PET_NODE_RANK=n, SLURMD_NODENAME=f"n{n}") for n in range(2)]
@@ -105,18 +61,18 @@ def launchers_on_each_node_share_one_job_and_its_status(case):
     assert "evidence" not in [line["kind"] for line in nodes[0].lines("events.jsonl")]
 
 
-def groups_restart_alone_and_divide_a_hosts_gpus(case):
+def test_groups_restart_alone_and_divide_a_hosts_gpus(case):
     shell = 'echo "group $0 on $CUDA_VISIBLE_DEVICES"; test $0$TORCHELASTIC_RESTART_COUNT != 10'
     words = ["--replicas=2", "--no-python", "sh", "-c", shell, "${replica_id}"]
     run = start(case, *words, CUDA_VISIBLE_DEVICES="4,6")
     if "built without it" in run.wait(300).text():
-        raise Skip("torchft's lighthouse needs gRPC")
+        pytest.skip("torchft's lighthouse needs gRPC")
     started = re.findall(r"group (\d) on (\d)\n", expect(run, 0).text())
     assert sorted(started) == [("0", "4"), ("1", "6"), ("1", "6")], run.text()
     expect(start(case, *words, name="few", CUDA_VISIBLE_DEVICES="4"), 2, "need 2 GPUs")
 
 
-def what_is_not_supported_is_refused_by_name(case):
+def test_what_is_not_supported_is_refused_by_name(case):
     for option, text in {
         "--nnodes=2:1": "MIN must be at most MAX",
         "--replicas=2 --nnodes=1:2": "MIN:MAX with --replicas",
@@ -131,14 +87,3 @@ def what_is_not_supported_is_refused_by_name(case):
         "missing.py": "there is no script 'missing.py'",
     }.items():
         expect(start(case, *option.split(), DDP), 2, text)
-
-
-if __name__ == "__main__":
-    main(
-        a_script_that_starts_over_is_stopped_and_then_resumed,
-        a_bug_that_repeats_is_shown_once_and_ends_the_run,
-        signals_reach_the_ranks_and_none_outlives_the_launcher,
-        launchers_on_each_node_share_one_job_and_its_status,
-        groups_restart_alone_and_divide_a_hosts_gpus,
-        what_is_not_supported_is_refused_by_name,
-    )

@@ -1,7 +1,7 @@
 """Every private name of another library on which `teson launch` relies, and every patch.
 
 An override whose original has been renamed would silently stop running, so each group of names is
-checked when it is first needed. tests/python_layers_test.py finds names that are missing here.
+checked when it is first needed. tests/tooling/python_layers_test.py finds any that are missing.
 """
 
 from __future__ import annotations

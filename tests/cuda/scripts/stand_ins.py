@@ -10,8 +10,6 @@ import types
 
 import torch
 
-from teson.launch.runtime import process
-
 
 @functools.cache
 def bitsandbytes():
@@ -56,6 +54,8 @@ def autotuned():
 
 def no_replacement():
     """A replacement never gets past this."""
+    from teson.launch.runtime import process  # A fork server does not have the package.
+
     if not getattr(process.current, "is_first_try", True):
         time.sleep(3600)
 

@@ -19,7 +19,7 @@ import teson
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.moe.dispatcher import Dispatcher
 
-sys.path.append(str(pathlib.Path(__file__).parents[2] / "end_to_end"))
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "support/models"))
 import expert_models
 
 job, traffic = teson.join(), collections.Counter()

@@ -11,7 +11,7 @@ import types
 import torch
 from torch.testing._internal.common_modules import module_db
 
-sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "end_to_end"))
+sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "support/models"))
 from module_db_models import RATE, Together, samples_of  # noqa: E402
 
 if "plain" in sys.argv:

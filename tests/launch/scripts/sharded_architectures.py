@@ -1,7 +1,7 @@
 """A script for `teson launch`: takes a step with each architecture, generates, saves and loads.
 
-Arguments: an output folder, and the architectures (default: all). Its results must not depend on
-the number of shards.
+Arguments: an output folder, and the architectures. Its results must not depend on the number of
+shards.
 """
 
 import hashlib
@@ -9,7 +9,8 @@ import json
 import pathlib
 import sys
 
-sys.path.append(str(pathlib.Path(__file__).parents[2] / "fine_tuning"))
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "end_to_end"))
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "support/hugging_face"))
 import tiny_models
 from reference import torch
 
@@ -62,8 +63,6 @@ def note(line):
 
 
 folder.mkdir(exist_ok=True)
-# `teson launch` refuses these in any layout: one keeps a seed in its layers, and the other rescales
-# its weights when it generates.
-for kind in sys.argv[2:] or sorted({*tiny_models.KINDS} - {"reformer", "rwkv"}):
+for kind in sys.argv[2:]:
     line = kind, outcome(kind)
     job.once(lambda line=line: note(line))

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 
-sys.path.insert(0, str(pathlib.Path(__file__).absolute().parents[2] / "end_to_end"))
+sys.path += [str(pathlib.Path(__file__).parents[2] / name) for name in ("support", "end_to_end")]
 import harness
 import s3
 from released_scripts import COMMANDS, RELEASE, STORED_STEPS, cpu_type, launch

@@ -1,0 +1,141 @@
+"""Runs the commands and scripts of the tutorials, as they are written there."""
+
+import json
+import math
+import os
+import re
+
+import pytest
+from harness import SOURCE, TESON
+from interpreter import needs_python, needs_transformers
+from operating import shell
+
+BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
+# Installation has tests of its own; here the programs are built already.
+BUILDING = ("pip install", "python3 -m venv", "make ", "cmake ", "tools/setup", "export PATH")
+
+
+def enter_checkout(case):
+    shell(case, "mkdir build configs")
+    (case.folder / "build/release").symlink_to(TESON.absolute().parents[1])
+    (case.folder / "examples").symlink_to(SOURCE / "examples")
+    for config in SOURCE.glob("configs/*.toml"):
+        (case.folder / "configs" / config.name).write_bytes(config.read_bytes())
+
+
+def follow(case, page, section=None):
+    """Returns all that was printed."""
+    printed, text = "", (SOURCE / page).read_text()
+    if section:
+        text = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    for language, code, command in BLOCK.findall(text):
+        if language == "toml":
+            (case.folder / "my.toml").write_text(code)
+        elif language == "python":
+            printed += shell(case, "python -", code)
+        elif command and not command.startswith(BUILDING):
+            printed += shell(case, command)
+    return printed
+
+
+def summary(case, name):
+    return json.loads((case.folder / "runs" / name / "summary.json").read_text())
+
+
+def test_the_readme_works_outside_a_checkout(case):
+    (case.folder / "examples").symlink_to(SOURCE / "examples")
+    recipe = shell(case, f"make --dry-run -C '{SOURCE}' demo")
+    printed = shell(case, re.search(r"teson launch .*own_loop\.py", recipe, re.DOTALL)[0])
+    printed += follow(case, "docs/quickstart.md", "The built-in trainer")
+    assert "TFLOP/s" in printed and printed.count("step 1000: loss 0.00") == 1, printed
+    assert len(summary(case, "own_loop")["failures"]) == 1
+    assert summary(case, "job")["loss_last"] < summary(case, "job")["unigram_entropy"]
+    assert 'interval = "auto"' in (case.folder / "runs/job/config.toml").read_text()
+    assert "exists already" in shell(case, "teson init", status=2)
+
+
+def test_a_trial_of_two_steps_reports_its_mfu(case):
+    # On one core, the job has two workers and 1,024 tokens a step on any machine.
+    shell(case, f"taskset -c {min(os.sched_getaffinity(0))} teson init")
+    figures = "--set train.flops_per_token=4e6 --set train.peak_tflops=0.5"
+    assert "MFU" in shell(case, f"teson train job.toml --steps 2 {figures}")
+    step = json.loads((case.folder / "runs/job/metrics.jsonl").read_text().splitlines()[1])
+    assert math.isclose(step["learning_rate"], 3e-3 * 2 / 20)
+    assert math.isclose(step["mfu"], 1024 / step["seconds"] * 4e6 / (2 * 0.5e12))
+
+
+def test_the_pages_on_running_work(case):
+    enter_checkout(case)
+    for name in "ab":
+        shell(case, f"teson train configs/tiny.toml --steps 1 --run-dir runs/{name}")
+    follow(case, "docs/running.md")
+    assert "resumed from step 75" in follow(case, "docs/checkpoints.md")
+    follow(case, "docs/configuration.md")
+    assert "peak per worker" in follow(case, "docs/memory.md")
+
+
+@pytest.mark.slow
+def test_the_tutorial_on_spikes_works(case):
+    enter_checkout(case)
+    printed, page = follow(case, "docs/replay.md"), (SOURCE / "docs/replay.md").read_text()
+    assert re.search(r"highest loss\n.*\n.*ships.jsonl' line 4303: ", printed), printed
+    advice = re.search(r"stop the run and give:\n  (.*)", printed)[1]
+    assert f"\n    {advice}\n" in page and "differ at step 58.\n  samples" in printed, printed
+    assert "ships --step 58" in (case.folder / "runs/spiked/report.html").read_text()
+    spiked, skipped = (
+        json.loads((case.folder / run / "metrics.jsonl").read_text().splitlines()[57])["loss"]
+        for run in ("runs/spiked", "runs/ships")
+    )
+    assert skipped < 1 < 1.2 < spiked, (skipped, spiked)
+
+
+@pytest.mark.slow
+def test_the_tutorial_on_own_models_works(case):
+    needs_python()
+    enter_checkout(case)
+    follow(case, "docs/own_model.md")
+    assert summary(case, "mine")["failures_total"] == 1
+    assert summary(case, "cpp")["status"] == "completed"
+
+
+@pytest.mark.slow
+def test_the_tutorial_on_fine_tuning_works(case):
+    """With a tiny model in a folder that has the name of the real one."""
+    needs_transformers()
+    enter_checkout(case)
+    model = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    shell(case, "teson train configs/tiny.toml --steps 2 --set model.context=512")
+    shell(case, f"mkdir HuggingFaceTB && teson export runs/tiny {model}")
+    assert "generated_text" in follow(case, "docs/fine_tuning.md")
+    assert summary(case, "trial")["steps"] == 2
+    assert (case.folder / "my-adapter/adapter_config.json").exists()
+
+
+@pytest.mark.soak
+def test_the_quickstart_works(case):
+    needs_transformers()
+    enter_checkout(case)
+    printed = follow(case, "docs/quickstart.md", "A DDP script")
+    assert "resumed from step 20 (weights and optimizer state match" in printed, printed
+    follow(case, "docs/quickstart.md", "A Trainer script")
+    killed, undisturbed = summary(case, "hf_trainer"), summary(case, "undisturbed")
+    assert (killed["failures_total"], killed["steps_lost"]) == (1, 0), killed
+    assert killed["weights_sha256"] == undisturbed["weights_sha256"]
+
+
+@pytest.mark.soak
+def test_a_converted_loop_trains_as_the_original(case):
+    needs_python()
+    diff = (SOURCE / "docs/converting.md").read_text().split("```diff\n")[1].split("```")[0]
+    original, converted = (
+        "\n".join(line[1:] for line in diff.splitlines() if not line.startswith(other))
+        for other in "+-"
+    )
+    (case.folder / "train.py").write_text(converted)
+    printed = follow(case, "docs/converting.md")
+    assert summary(case, "train")["failures_total"] == 1 and (case.folder / "model.pt").exists()
+    found, expected = (
+        float(re.findall(r"epoch 2: loss (\S+)", output)[-1])
+        for output in (printed, shell(case, "python -", original))
+    )
+    assert math.isclose(found, expected, abs_tol=2e-4), (found, expected)

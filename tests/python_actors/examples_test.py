@@ -1,0 +1,155 @@
+"""The Python actor examples under random kills, on one host and on clusters."""
+
+import contextlib
+import os
+import random
+import re
+import signal
+import subprocess
+import time
+
+import pytest
+from actor_programs import finish, processes, script, start
+from harness import SOURCE, TINY, wait_until
+from kubernetes import Kubernetes
+from namespaces import Cluster, Machines
+from slurm import Slurm
+from sweeps import SEED
+
+pytestmark = pytest.mark.soak
+
+EXAMPLES = SOURCE / "examples/python"
+GRPO = EXAMPLES / "grpo.py"
+dice = random.Random(SEED)
+
+
+def kill_each(case, run, victims, marks):
+    """Kills one process of each kind, in random order, soon after random lines of output."""
+    moments = sorted(dice.sample(range(len(marks)), len(victims)))
+    for victim, moment in zip(dice.sample(victims, len(victims)), moments):
+        wait_until(lambda mark=marks[moment]: mark in run.text(), 300, run.text)
+        time.sleep(dice.uniform(0, 0.1))
+        wait_until(lambda victim=victim: kill_one(case, victim), 60, run.text)
+
+
+def kill_one(case, last_word):
+    pids = [pid for pid, words in processes(case).items() if words[-1:] == [last_word]]
+    with contextlib.suppress(IndexError, ProcessLookupError):
+        os.kill(dice.choice(pids), signal.SIGKILL)
+        return True
+
+
+def rewards_of(text):
+    rewards = list(
+        map(float, dict(re.findall(r"step (\d+): held-out reward (\d\.\d+)", text)).values())
+    )
+    print(f"reward {rewards[0]} -> {rewards[-1]}, {text.count('restarting')} restarts")
+    assert rewards[0] < 0.2 and rewards[-1] > 0.6, rewards
+    return rewards
+
+
+def grpo_with_kills(case, *words, **how):
+    run = start(case, *words, **how)
+    marks = [f"step {step}:" for step in range(0, 70, 10)]
+    kill_each(case, run, ["trainer", "generators", "evaluator"], marks)
+    text = finish(case, run, seconds=300)
+    assert text.count("restarting") == 3, text
+    return rewards_of(text)
+
+
+def test_grpo_learns_on_three_seeds_and_kills_change_nothing(case):
+    curves = [grpo_with_kills(case, GRPO, seed) for seed in "012"]
+    assert curves[0] == rewards_of(finish(case, start(case, GRPO, "0"), seconds=300))
+
+
+def test_grpo_across_network_namespaces(case):
+    with Cluster(2, case.folder, apart=case.folder / "runs") as cluster:
+        how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}
+        grpo_with_kills(case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", GRPO, "1", **how)
+
+
+def test_a_host_that_is_cut_off_fails_its_calls_and_gets_no_new_procs(case):
+    body = """
+        import teson.actor
+        teson.actor.unhandled_fault_hook = print
+        hosts = cluster_hosts()
+        probes = hosts.spawn_procs().spawn("probes", Probe)
+        print("far is", probes.slice(hosts=1).pid.call_one().get())
+        try:
+            probes.slice(hosts=0).relay.call(probes.slice(hosts=1), "misbehave", "hang").get()
+        except ActorError as error:
+            assert type(error.exception) is SupervisionError
+        print(hosts.spawn_procs().spawn("again", Probe).echo.call("here").get().values())
+    """
+    with Cluster(2, case.folder) as cluster:
+        how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}
+        run = start(case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", script(case, body), **how)
+        run.wait_text("about to hang")
+        far = re.search(r"far is (\d+)", run.text())[1]
+        cluster.cut("n1" if far in cluster.processes("n1") else "n2")
+        text = finish(case, run)
+    assert "rank 1 of 'probes' failed" in text and "['here', 'here']" in text, text
+
+
+def test_grpo_under_slurm(case):
+    with Slurm(2, case.folder) as slurm:
+        grpo_with_kills(case, "--nodes=2", GRPO, "2", prefix=slurm.prefix, env=slurm.environment())
+        wait_until(lambda: not slurm.run("squeue", "--noheader"), 60, lambda: "the nodes are kept")
+
+
+def test_a_slurm_allocation_gives_all_its_nodes(case):
+    program = script(case, "print(cluster_hosts().spawn_procs())")
+    with Slurm(3, case.folder) as slurm:
+        prefix = [*slurm.prefix, "salloc", "--nodes=3"]
+        text = finish(case, start(case, program, prefix=prefix, env=slurm.environment()))
+        assert "{'hosts': 3}" in text, text
+
+
+def test_grpo_on_kubernetes(case):
+    with Kubernetes(2, case.folder) as cluster:
+        options = "--on=kubernetes", "--nodes=2", "--image=none", "--limits=cpu=1"
+        run = start(case, *options, GRPO, "1", prefix=cluster.on_near(), env=cluster.environment())
+        rewards_of(finish(case, run, seconds=300))
+
+
+def test_every_checkpoint_is_evaluated_and_kills_change_nothing(case):
+    def results(victims):
+        run = start(case, EXAMPLES / "train_and_evaluate.py")
+        kill_each(case, run, victims, [f"checkpoint {step}:" for step in (20, 40, 60)])
+        text = finish(case, run, seconds=300)
+        assert text.count("restarting:") == victims.count("evaluators"), text
+        return re.findall(r"checkpoint (\d+): accuracy (\d\.\d+)", text)
+
+    found = results(["evaluators", "teson.worker"])
+    print(found)
+    assert [int(step) for step, _ in found] == list(range(20, 201, 20))
+    assert float(found[-1][1]) > 0.9 and found == results([])
+
+
+def test_training_does_not_outlive_its_program(case):
+    body = f"import teson; teson.train('{TINY}', {{'train.steps': 10**6}}, on_step=print)"
+    run = start(case, script(case, body))
+    run.wait_text("'step': 2,")
+    run.process.kill()
+    finish(case, run, -signal.SIGKILL)
+
+
+def test_torchft_groups_are_restarted_and_agree(case):
+    setup = subprocess.run(
+        [SOURCE / "bench/peers/setup", "torchft"], capture_output=True, text=True
+    )
+    if setup.returncode != 0:
+        pytest.skip(setup.stderr)
+    # torchft listens on all interfaces, so it gets a machine that has only loopback.
+    with Machines("alone") as machine:
+        prefix = [*machine.on_near(), "unshare", "-u", "sh", "-c", 'hostname localhost; "$0" "$@"']
+        words = EXAMPLES / "supervised_torchft.py", "--steps=300", "--min-replicas=2"
+        run = start(case, *words, prefix=prefix, env={"TESON_PYTHON": setup.stdout.strip()})
+        kill_each(case, run, ["group0", "group1"], ["step 20:", "step 120:", "step 220:"])
+        text = finish(case, run, seconds=300)
+    lines = re.findall(r"step (\d+): loss (\S+), weights (\S+)", text)
+    recovered = set(re.findall(r"\[(group\d) 0\] recovered at step [1-9]", text))
+    print(f"loss {lines[0][1]} -> {lines[-1][1]}, {text.count('restarting')} restarts")
+    assert recovered == {"group0", "group1"}, text
+    assert len({(step, weights) for step, _, weights in lines}) == 15 < len(lines), lines
+    assert float(lines[-1][1]) < float(lines[0][1]) / 10, lines

@@ -1,0 +1,240 @@
+"""The stored runs and the configurations of each release, in tests/releases, still work."""
+
+import ctypes
+import ctypes.util
+import hashlib
+import json
+import re
+import shutil
+import subprocess
+import tarfile
+
+import pytest
+from harness import SOURCE, TESON
+from interpreter import PYTHON, needs_python, needs_transformers
+from released_runs import RELEASES, assert_same_steps, run, teson
+
+LOAD = """
+import json, sys, modules, teson
+module = getattr(modules, sys.argv[2])()
+state = module.state_dict()
+for tensor in state.values():
+    tensor.zero_()
+assert teson.load(sys.argv[1], module) == int(sys.argv[3])
+print(json.dumps({name: state[name].tolist() for name in state}))
+"""
+COMPARE = """
+import sys, torch
+from safetensors.torch import load_file
+for file in sys.argv[1:]:
+    torch.testing.assert_close(load_file(file), load_file(f"expected/lora/{file}"))
+"""
+
+
+def unpack(case, release):
+    subprocess.run(["tar", "-xzf", RELEASES / release / "run.tar.gz"], cwd=case.folder, check=True)
+    (checkpoint,) = case.folder.glob("run/checkpoints/inc-*")
+    return checkpoint
+
+
+def assert_generates_as_released(case, *model):
+    done = teson(case, "generate", *model, "--prompt", "The keeper", "--top-k=3", "--tokens=12")
+    assert done.stdout == (case.folder / "expected/text").read_text(), done.stdout
+
+
+def use_run(case, release, checkpoint_format):
+    manifest = json.loads((unpack(case, release) / "manifest.json").read_text())
+    assert manifest["checkpoint"]["format"] == checkpoint_format
+    assert_generates_as_released(case, "run")
+    teson(case, "export", "run", "out")
+    assert json.loads((case.folder / "out/tokenizer.json").read_text())["model"]["type"] == "BPE"
+    assert_generates_as_released(case, "out")
+    teson(case, "report", "run")
+    assert '"steps":30,' in (case.folder / "run/report.html").read_text()
+
+    train = ["train", "job.toml", "--run-dir", "run", "--steps", "34"]
+    for more in ([], ["--rewind", "30"]):
+        said = teson(case, *train, "--set", "checkpoint.keep=2", *more).stderr
+        assert "resumed from step 30" in said and "preparing" not in said, said
+        assert_same_steps(case.folder / "run", case.folder / "expected")
+
+
+def test_a_run_of_2ccb38d_generates_exports_reports_and_resumes(case):
+    use_run(case, "2ccb38d", checkpoint_format=1)
+
+
+def test_a_sharded_run_of_8c7a1da_generates_exports_reports_and_resumes(case):
+    use_run(case, "8c7a1da", checkpoint_format=2)
+
+
+def test_a_moved_checkpoint_of_2ccb38d_asks_for_its_tokenizer(case):
+    unpack(case, "2ccb38d").rename(case.folder / "moved")
+    assert "--data" in teson(case, "export", "moved", "out", status=2).stderr
+    assert not (case.folder / "out").exists()
+    assert_generates_as_released(case, "moved", "--data", "run/data")
+
+
+def unpack_d91eebb(case):
+    """A run names its corpus and base model by absolute paths, which become those of `case`."""
+
+    def moved(path):
+        return path.read_text().replace("/tmp/teson-release", str(case.folder.resolve()))
+
+    shutil.copytree(RELEASES / "d91eebb/jobs", case.folder, dirs_exist_ok=True)
+    with tarfile.open(RELEASES / "d91eebb/runs.tar.xz") as archive:
+        archive.extractall(case.folder)
+    for path in case.folder.glob("runs/*/config.toml"):
+        path.write_text(moved(path))
+    for path in case.folder.glob("runs/*/data/corpus.json"):
+        manifest = json.loads(moved(path))
+        assert manifest.pop("checksum") and manifest["version"] == 2
+        compact = json.dumps(manifest, separators=(",", ":"), ensure_ascii=False)
+        manifest["checksum"] = hashlib.sha256(compact.encode()).hexdigest()
+        path.write_text(json.dumps(manifest, indent=1, ensure_ascii=False) + "\n")
+    (path,) = case.folder.glob("runs/lora/checkpoints/*/manifest.json")
+    body = moved(path).encode()[14:-32]
+    xxh3 = ctypes.CDLL(ctypes.util.find_library("xxhash")).XXH3_64bits
+    xxh3.restype, xxh3.argtypes = ctypes.c_uint64, [ctypes.c_char_p, ctypes.c_size_t]
+    path.write_bytes(b'{"checkpoint":%s,"checksum":"%016x"}\n' % (body, xxh3(body, len(body))))
+
+
+def assert_chats_as_d91eebb(case, model, text):
+    done = teson(case, "generate", model, "--chat", "3 + 3?", "--top-k=3", "--tokens=12")
+    assert done.stdout == (case.folder / "expected" / text).read_text(), done.stdout
+
+
+def resume_d91eebb(case, name, is_portable=True):
+    """Returns what the run has said."""
+    folder, expected = case.folder / "runs" / name, case.folder / "expected" / name
+    teson(case, "report", folder)
+    assert '"steps":4,' in (folder / "report.html").read_text()
+    said = teson(case, "train", f"{name}.toml", "--run-dir", folder, "--steps", "8").stderr
+    assert "resumed from step 4" in said and "preparing" not in said, said
+    assert_same_steps(folder, expected)
+    ours, theirs = (json.loads((f / "summary.json").read_text()) for f in (folder, expected))
+    assert not is_portable or abs(ours["val_loss"] - theirs["val_loss"]) < 1e-4, (ours, theirs)
+    return said
+
+
+def test_a_tensor_parallel_run_of_d91eebb_chats_exports_reports_and_resumes(case):
+    unpack_d91eebb(case)
+    folder, exported = "runs/tensor_parallel", case.folder / "expected/tensor_parallel/export"
+    (manifest,) = case.folder.glob(f"{folder}/checkpoints/*/manifest.json")
+    assert json.loads(manifest.read_text())["checkpoint"]["format"] == 3
+    for model in (folder, exported):
+        assert_chats_as_d91eebb(case, model, "tensor_parallel/run.txt")
+    teson(case, "export", folder, "out")
+    for file in ("model.safetensors", "tokenizer.json"):
+        assert (case.folder / "out" / file).read_bytes() == (exported / file).read_bytes(), file
+    resume_d91eebb(case, "tensor_parallel")
+
+
+def test_the_python_interface_of_each_release_is_still_there(case):
+    needs_python()
+    records = sorted(RELEASES.glob("*/python_api.json"))
+    assert len(records) >= 2
+    run(case, PYTHON, RELEASES / "python_api.py", *records)
+
+
+def test_their_configurations_are_accepted(case):
+    configs = sorted(RELEASES.glob("*/configs/*.toml"))
+    assert len(configs) >= 13
+    for config in configs:
+        assert f'name = "{config.stem}"'.replace("_", "-") in teson(
+            case, "config", config
+        ).stdout.replace("_", "-")
+        if config.stem == "tiny":
+            sets = ["train.steps=2", "train.evaluate_every=50"]
+            run = case.train(config.parts[-3], config=config, sets=sets)
+            assert run.summary()["steps"] == 2
+            (warning,) = (line for line in run.text().splitlines() if "evaluate_every" in line)
+            assert "has no effect" in warning and "set checkpoint.every" in warning, warning
+
+
+def load(case, folder, module, step):
+    return json.loads(run(case, PYTHON, "-c", LOAD, folder, module, str(step)).stdout)
+
+
+def load_and_resume(case, name, module, **options):
+    needs_python()
+    unpack_d91eebb(case)
+    expected = (case.folder / "expected" / name / "loaded.json").read_text()
+    assert load(case, f"runs/{name}", module, 4) == json.loads(expected)
+    return resume_d91eebb(case, name, **options)
+
+
+@pytest.mark.soak
+def test_a_compiled_module_loads_and_resumes(case):
+    assert "route:  compiler" in load_and_resume(case, "compiled", "Bigram")
+
+
+@pytest.mark.soak
+def test_a_module_that_hooks_shard_loads_and_resumes(case):
+    """The gradient of a bias before BatchNorm is rounding error, which Adam scales up. So that
+    bias, the running mean and the validation loss depend on the CPU, but nothing else does."""
+    assert "route:  hooks" in load_and_resume(case, "hooks", "Classifier", is_portable=False)
+    versions = "--set=train.version=1", "--set=data.version=1"  # those of the stored run
+    teson(case, "train", "hooks.toml", "--run-dir=whole", "--steps=8", *versions)
+    resumed, whole = (load(case, folder, "Classifier", 8) for folder in ("runs/hooks", "whole"))
+    for name in whole.keys() - {"layers.0.bias", "layers.1.running_mean"}:
+        pairs = zip(*(re.findall(r"[-\d.e]+", str(each[name])) for each in (resumed, whole)))
+        assert max(abs(float(a) - float(b)) for a, b in pairs) < 1e-4, name
+
+
+@pytest.mark.soak
+def test_a_lora_run_chats_exports_and_resumes(case):
+    needs_transformers()
+    unpack_d91eebb(case)
+    assert_chats_as_d91eebb(case, "runs/lora", "lora/run.txt")
+    assert_chats_as_d91eebb(case, "expected/lora/merged", "lora/merged.txt")
+    teson(case, "export", "runs/lora", "export")
+    teson(case, "export", "runs/lora", "merged", "--merge")
+    run(case, PYTHON, "-c", COMPARE, "export/adapter_model.safetensors", "merged/model.safetensors")
+    resume_d91eebb(case, "lora")
+
+
+def copy_examples(case):
+    """As the release had them: release_copies_test.py says where they are kept."""
+    (case.folder / "examples/python").mkdir(parents=True)
+    for line in (RELEASES / "d91eebb/examples/SHA256SUMS").read_text().splitlines():
+        digest, name = line.split()
+        for path in (SOURCE / "examples" / name, *RELEASES.glob(f"*/examples/{name}")):
+            if path.exists() and hashlib.sha256(path.read_bytes()).hexdigest() == digest:
+                shutil.copy(path, case.folder / "examples" / name)
+
+
+@pytest.mark.soak
+def test_its_examples_of_training_work(case):
+    needs_python()
+    copy_examples(case)
+    # Guessing among three classes has a loss of 1.1, and among ten of 2.3.
+    assert float(run(case, PYTHON, "examples/python/one_call.py").stdout.split()[-1]) < 0.5
+    teson(case, "train", "examples/python/digits.toml")
+    assert json.loads((case.folder / "runs/digits/summary.json").read_text())["loss_last"] < 1
+
+
+@pytest.mark.soak
+def test_its_examples_of_actors_work(case):
+    needs_python()
+    copy_examples(case)
+    assert "[110, 111, 12, 13]" in run(case, PYTHON, "examples/python/hello_actors.py").stdout
+    # Guessing is right one time in ten.
+    for name, measure in (("grpo", "held-out reward"), ("train_and_evaluate", "accuracy")):
+        said = run(case, PYTHON, f"examples/python/{name}.py").stdout
+        assert float(re.findall(rf"{measure} (\d\.\d+)", said)[-1]) > 0.6, said
+
+
+@pytest.mark.soak
+def test_a_run_of_an_earlier_release_is_replayed(case):
+    unpack(case, "8c7a1da")
+    done = subprocess.run(
+        [TESON.absolute(), "replay", "run", "--step", "2"],
+        cwd=case.folder,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    # Another CPU has computed the stored steps.
+    assert done.returncode == 0 or "does not give the run's bits" in done.stderr, done.stderr
+    loss = json.loads((case.folder / "run/metrics.jsonl").read_text().splitlines()[1])["loss"]
+    assert f"step 2: loss {loss:.4f}" in done.stdout and "source unknown" in done.stdout, done

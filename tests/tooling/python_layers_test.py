@@ -1,0 +1,113 @@
+"""The Python package has layers, small folders, and no undeclared private name or patch."""
+
+import ast
+import re
+
+import pytest
+from harness import SOURCE
+
+pytestmark = pytest.mark.one_process
+
+PACKAGE = SOURCE / "python/teson"
+# Each may import only those before it. The package's other modules come last.
+LAYERS = """program loss common replay moe storage actor torchrun models hf models.hooks
+models.export prepare launch launch.compat launch.runtime launch.tensor launch.state launch.data
+launch.step launch.job launch.current launch.main_process launch.integrations launch.preflight
+launch.command launch.standby launch.worker""".split()
+NOT_FOR_LAUNCH = ("models", "hf", "prepare")
+FILES_MAX = 20
+PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$)[A-Za-z]\w*")  # not ours, nor a namedtuple's
+
+
+def layer_of(module):
+    found = [each for each in LAYERS if f"{module}.".startswith(f"teson.{each}.")]
+    return LAYERS.index(max(found, key=len)) if found else len(LAYERS)
+
+
+def imports(tree, module):
+    """Yields each imported name in full, with its name in this file."""
+    for node in ast.walk(tree):
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            source = module.split(".")[: -node.level] if getattr(node, "level", 0) else []
+            source += filter(None, [getattr(node, "module", None)])
+            for alias in node.names:
+                yield ".".join([*source, alias.name]), alias.asname or alias.name.split(".")[0]
+
+
+def foreign_private_names(tree, module):
+    """Those that the file does not define. A mixin's members belong to the class that it joins."""
+    own, used = set(), {part for name, _ in imports(tree, module) for part in name.split(".")}
+    for top in tree.body:
+        defined = used if getattr(top, "name", "").endswith("Mixin") else own
+        for node in ast.walk(top):
+            if isinstance(node, ast.FunctionDef) and node is not top:
+                defined.add(node.name)
+            elif isinstance(node, ast.Attribute):
+                (defined if ast.unparse(node.value) == "self" else used).add(node.attr)
+            elif isinstance(node, ast.Compare) and isinstance(node.left, ast.Constant):
+                used.add(str(node.left.value))
+            elif (
+                isinstance(node, ast.Assign) and isinstance(top, ast.ClassDef) and node in top.body
+            ):
+                defined.update(map(ast.unparse, node.targets))
+            elif isinstance(node, ast.keyword):
+                used.add(node.arg or "")
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("attr"):
+                used.update(str(each.value) for each in node.args if isinstance(each, ast.Constant))
+    return set(filter(PRIVATE.fullmatch, used - own))
+
+
+def patches(tree, module):
+    """Yields assignments to attributes of other libraries."""
+    foreign = {here for name, here in imports(tree, module) if not name.startswith("teson")}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            if ast.unparse(node).split(".")[0] in foreign - {"sys"}:
+                yield ast.unparse(node)
+
+
+def faults_of(text, module, declared):
+    tree, is_launch = ast.parse(text), module.startswith("teson.launch.")
+    for name, _ in imports(tree, module):
+        is_barred = is_launch and name.startswith(tuple(f"teson.{n}." for n in NOT_FOR_LAUNCH))
+        if name.startswith("teson.") and (is_barred or layer_of(name) > layer_of(module)):
+            yield f"{module} may not import {name}"
+    if is_launch or module.startswith("teson.moe."):
+        for name in sorted(foreign_private_names(tree, module) - declared):
+            yield f"{module} uses the private name {name}; if it is a library's, see compat.py"
+        for name in patches(tree, module):
+            yield f"{module} patches {name}; do that through compat.py"
+
+
+@pytest.fixture(scope="module")
+def declared():
+    table = ast.walk(ast.parse((PACKAGE / "launch/compat.py").read_bytes()))
+    texts = (str(node.value) for node in table if isinstance(node, ast.Constant))
+    return set(re.findall(r"\w+", " ".join(texts)))
+
+
+def test_planted_faults_are_found(declared):
+    for planted in (
+        "from ..step import runner",
+        "from teson.models import task",
+        "job._runner",
+        "getattr(x, '_new')",
+        "class AMixin:\n def _new(self): pass",
+        "class AMixin:\n _new = print",
+        "'_new' in names",
+        "import torch\ntorch.save = print",
+    ):
+        assert len(list(faults_of(planted, "teson.launch.state.x", declared))) == 1, planted
+
+
+def test_the_package_keeps_to_its_layers(declared):
+    faults, files = [], sorted(PACKAGE.rglob("*.py"))
+    for path in files:
+        module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+        faults += faults_of(path.read_bytes(), module, declared)
+    for folder in sorted({path.parent for path in files}):
+        if len(list(folder.glob("*.py"))) > FILES_MAX:
+            faults.append(f"{folder} has over {FILES_MAX} Python files")
+        if folder.parent == PACKAGE and folder.name not in LAYERS:
+            faults.append(f"{folder} is not in LAYERS")
+    assert files and not faults, "\n".join(faults)

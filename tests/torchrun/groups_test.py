@@ -1,0 +1,186 @@
+"""`teson torchrun` with torchft's groups, and with an elastic number of nodes."""
+
+import os
+import signal
+
+import pytest
+from harness import wait_until
+from namespaces import Cluster
+from torchrunning import (
+    DDP,
+    ENDLESS,
+    LIBRARIES,
+    SCRIPTS,
+    TWO,
+    command,
+    expect,
+    free_port,
+    needs,
+    start,
+    weights,
+    write_titans_data,
+)
+
+pytestmark = pytest.mark.soak
+
+GROUPS = [SCRIPTS / "groups.py", "${replica_id}"]
+
+
+@pytest.fixture
+def torchft(monkeypatch):
+    for name, value in needs("torchft").items():
+        monkeypatch.setenv(name, str(value))
+
+
+def trains_with(run, replicas):
+    """Waits for six further steps with so many groups, and returns the last one's number."""
+    known = len(run.lines("metrics.jsonl"))
+
+    def has_trained():
+        assert run.process.poll() is None, run.text()[-6000:]
+        return [each["replicas"] for each in run.lines("metrics.jsonl")[known:][-6:]] == [
+            replicas
+        ] * 6
+
+    wait_until(has_trained, 300, run.text)
+    return run.lines("metrics.jsonl")[-1]["step"]
+
+
+def events(run, kind):
+    return [event for event in run.lines("events.jsonl") if event["kind"] == kind]
+
+
+def rejoined(run, times):
+    wait_until(lambda: len(events(run, "rejoin")) == times or run.process.poll(), 300, run.text)
+    return trains_with(run, 2)
+
+
+def assert_no_step_was_repeated(run):
+    steps = [line["step"] for line in run.lines("metrics.jsonl")]
+    assert steps == list(range(1, len(steps) + 1)), steps
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_only_the_failed_group_restarts_and_starting_over_is_stopped(case):
+
+    def pid(group):
+        return int((case.folder / f"pid{group}").read_text())
+
+    run = start(case, "--replicas=2", *GROUPS)
+    trains_with(run, 2)
+    survivor = pid(0)
+    os.kill(pid(1), signal.SIGKILL)
+    rejoined(run, 1)
+    assert pid(0) == survivor
+    assert_no_step_was_repeated(run)
+    for each in (pid(0), pid(1)):
+        os.kill(each, signal.SIGKILL)
+    expect(run, 1, "the script started over")
+    run = start(case, "--replicas=2", "--resume=resume", *GROUPS)
+    last = trains_with(run, 2) + 20
+    (case.folder / f"last{last}").touch()
+    first, second = weights(expect(run, 0, "by torchft's count").text())
+    assert first == second and run.summary()["steps"] == last, run.text()
+    expect(start(case, "--replicas=2", DDP, "out", name="ddp"), 2, "uses torchft")
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_a_late_group_does_not_end_the_export_of_another(case):
+    (case.folder / "exporting").touch()
+    (case.folder / "imports.py").write_text(
+        f"import runpy, sys, torchft\nsys.path.append('{SCRIPTS}')\n"
+        f"runpy.run_path('{DDP}', run_name='__main__')"
+    )
+    run = start(case, "--replicas=2", *GROUPS)
+    last = trains_with(run, 2) + 20
+    (case.folder / f"last{last}").touch()
+    wait_until(lambda: len(list(case.folder.glob("done*"))) == 2, 300, run.text)
+    os.kill(int((case.folder / "pid1").read_text()), signal.SIGKILL)
+    wait_until(lambda: "it is behind" in run.text() or run.process.poll(), 300, run.text)
+    (case.folder / "exporting").unlink()
+    assert expect(run, 0, "only 1 of 2 groups").summary()["steps"] == last
+    unused = start(case, "--replicas=2", "imports.py", "out", name="ddp")
+    expect(unused, 2, "uses torchft")
+
+
+def test_groups_leave_bad_hosts_and_a_missing_one_is_not_awaited(case):
+    with Cluster(4, case.folder) as cluster:
+        run = on_cluster(case, cluster, *GROUPS)
+        trains_with(run, 2)
+        drained, unhealthy = (event["host"] for event in events(run, "placed"))
+        command("drain", run.folder, drained)
+        rejoined(run, 1)
+        cluster.say_as_kernel(
+            unhealthy, "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus."
+        )
+        rejoined(run, 2)
+        command("drain", run.folder, unhealthy)
+        command("drain", run.folder, events(run, "action")[-1]["host"])
+        (case.folder / f"last{trains_with(run, 1) + 20}").touch()
+        expect(run, 0, "a drained host", "an unhealthy host", "only 1 of 2 groups")
+    assert_no_step_was_repeated(run)
+
+
+def on_cluster(case, cluster, *words, **variables):
+    options = ["--replicas=2", "--nnodes=1", "--hosts", ",".join(cluster.hosts)]
+    variables |= needs("torchft") | {"TESON_SSH": cluster.ssh, "GLOO_SOCKET_IFNAME": "line"}
+    variables["RES_OPTIONS"] = "attempts:0"  # These hosts have no name server.
+    return start(case, *options, *words, prefix=cluster.on_near(), **variables)
+
+
+def test_torchtitan_loses_a_host_and_its_other_group_trains_on(case):
+    write_titans_data(case)
+    (case.folder / "hold").touch()
+    script = [
+        LIBRARIES,
+        "torchtitan",
+        "out",
+        "--fault_tolerance.enable",
+        "--checkpoint.interval=1000",
+    ]
+    script += ["--fault_tolerance.group_size=2", "--fault_tolerance.replica_id=${replica_id}"]
+    with Cluster(3, case.folder) as cluster:
+        run = on_cluster(case, cluster, *TWO, *script, STEPS=10000, HOLD="hold")
+        trains_with(run, 2)
+        hosts = {event["cause"]: event["host"] for event in events(run, "placed")}
+        cluster.cut(hosts["replicas 0"])
+        cluster.kill(hosts["replicas 0"])
+        step = rejoined(run, 1)
+        run.process.terminate()
+        expect(run, 1, "stopped")
+    assert [failure["replica"] for failure in run.summary()["failures"]] == [0], run.text()
+    assert [event["replica"] for event in events(run, "action")] == [0], run.text()
+    assert_no_step_was_repeated(run)
+    (saved,) = events(run, "checkpoint")
+    assert saved["step"] >= step and os.path.exists(saved["cause"] + "/.metadata"), saved
+
+
+@pytest.mark.forks("torch")
+def test_an_elastic_job_grows_and_shrinks(case):
+    meeting = ["--nnodes=1:3", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}"]
+
+    def node(name):
+        return start(case, *meeting, *ENDLESS, SLURMD_NODENAME=name)
+
+    def resized(nodes, before):
+        run.wait_text(f"runs on {nodes} instead of {before} nodes, with a world size of {nodes}")
+        trains_with(run, 1)
+
+    run = node("a")
+    resized(1, 3)
+    second = node("b")
+    resized(2, 1)
+    third = node("c")
+    resized(3, 2)
+    second.process.kill()
+    resized(2, 3)
+    assert "drained: c" in command("drain", run.folder, "c")
+    resized(1, 2)
+    assert "room for no replica" in command("drain", run.folder, "a")
+    run.process.terminate()
+    expect(run, 1, "stopped")
+    expect(third, 1)
+    resumes = [event["step"] for event in events(run, "resumed")]
+    assert len(resumes) == 4 and 0 < resumes[0] < resumes[1] < resumes[2] < resumes[3], run.text()

@@ -14,7 +14,7 @@ endif()
 
 if(TARGET teson-worker AND TARGET teson_python_actors)
   set(pytest_paths tests)
-elseif(TARGET teson-worker)  # A build with sanitizers has no Python package.
+elseif(TARGET teson-worker)  # A build with sanitizers has no libraries for Python.
   set(pytest_paths tests --ignore=tests/python_actors --ignore=tests/install)
 elseif(TARGET teson_python_actors)
   set(pytest_paths tests/python_actors)

@@ -131,7 +131,7 @@ def run_all(tests: list[Test], jobs: int, folder: Path) -> Iterator[Result]:
 
 
 def list_tests(build: Path, pattern: str) -> list[Test]:
-    command = ["ctest", "--show-only=json-v1", "-L", "soak", "-R", pattern]
+    command = ["ctest", "--show-only=json-v1", "-L", "soak", "-R", f"{pattern}|pytest_collects"]
     tests = []
     for entry in json.loads(subprocess.check_output(command, cwd=build))["tests"]:
         if "command" not in entry:

@@ -33,6 +33,9 @@ jobs:
           path: /ccache
           key: ccache-${{ inputs.torch }}-${{ github.sha }}
           restore-keys: ccache-${{ inputs.torch }}-
+      - uses: mamba-org/setup-micromamba@v2 # for the tests' S3 server and Kubernetes
+        with:
+          init-shell: none
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: echo "$ARGUMENTS" | xargs make
       - uses: actions/upload-artifact@v6

@@ -27,7 +27,7 @@ FAULTS = amount(sampled=72, whole=200)
 SECONDS_PER_FAULT = 18
 HOSTS = STEADY, CRASHING, VANISHING = "steady", "crashing", "vanishing"
 # The increase that is noise, from the second quarter of the run to the last.
-SLACK = {"memory_kb": 1024, "descriptors": 1, "threads": 1, "children": 0.5}
+SLACK = {"memory_kb": 5 * FAULTS, "descriptors": 1, "threads": 1, "children": 0.5}
 CPU_RATIO_MAX, CPU_MS_SLACK = 1.3, 0.5
 SCRIPT = """import os, time, torch, teson
 job = teson.join()

@@ -54,6 +54,7 @@ def test_offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python(ca
     assert "overlap=False" in launch(case, "reads", [LOOP, "large", "reads"], status=2).text()
 
 
+@pytest.mark.alone  # It expects the first GPUs to be free.
 def test_settings_are_the_scripts_but_no_kernel_is_chosen_by_timing(case):
     command = [LOOP, "settings", "autotuned"]
     run = launch(case, "run", command, WAITING, {"nvml_error": 1}, replicas=2)
@@ -62,6 +63,7 @@ def test_settings_are_the_scripts_but_no_kernel_is_chosen_by_timing(case):
     assert "ignoring the script's change" in run.text() and "host memory" not in run.text()
 
 
+@pytest.mark.alone  # It expects the first GPUs to be free.
 def test_a_standby_chooses_its_gpu_after_its_imports(case):
     source = standbys.COMMAND[0].read_text()
     source = source.replace("import teson", "from transformers import Trainer\nimport teson")
@@ -204,6 +206,7 @@ def test_across_network_namespaces(case):
     assert plain_result([LOOP]) in run.text() and "is back" in run.text(), run.text()
 
 
+@pytest.mark.alone  # It expects the first GPUs to be free.
 def test_the_self_test_passes_but_for_the_fused_kernels(case):
     env = environment(gpus=2) | launching.ENVIRONMENT | {"TESON_PYTHON": str(PYTHON)}
     command = [TESON, "devices", "--test"]

@@ -40,6 +40,7 @@ def train(case):
     """A function that launches trainers.py with these features."""
 
     def launch_trainer(name, features, sets=(), env=None, **options):
+        options["controls"] = {"gpus": 16}  # Tests that run side by side share none.
         return launch(case, name, [TRAINERS, *features], sets, env=PATHS | (env or {}), **options)
 
     return launch_trainer
@@ -85,6 +86,7 @@ def test_a_vllm_server_gets_each_steps_weights_from_any_leader(case, features, t
     # Plain TRL's first step has the same rollouts, and the same figures up to rounding.
     env, command = variables() | (plain := Server()).environment, [TRAINERS, *features]
     env["CUDA_VISIBLE_DEVICES"] = "0"
+    env.pop("TESON_TEST_FORKS", None)
     text = subprocess.check_output([PYTHON, *command], env=env, cwd=case.folder, text=True)
     assert plain.rollouts[0] == calm.rollouts[0]
     assert [each[1] for each in plain.rollouts] == [each[1] for each in calm.rollouts]

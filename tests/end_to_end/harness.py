@@ -3,6 +3,7 @@
 A test file calls main(test, …) with functions of one argument, a Case. Each is named after the behaviour it shows; the file
 prints one line a test and exits with 0, 1, or 77 when nothing was tried because the machine lacks a part of what it takes.
 `--list` prints the names; names as arguments run those tests alone. pytest runs the same functions (conftest.py).
+Without pytest, some files need PYTHONPATH=tests/support.
 """
 
 import contextlib

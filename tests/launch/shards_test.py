@@ -121,7 +121,7 @@ def test_compiled_functions_do_what_they_do_under_plain_python(case):
     assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
 
 
-@pytest.mark.forks("transformers")
+@pytest.mark.cold  # Tesón configures Inductor before it is imported.
 def test_a_trainer_that_inductor_compiles_has_one_hash(case):
     command, lanes = [SCRIPTS / "compiled_trainer.py"], ["--lanes=2"]
     one = launch(case, "one", command, options=lanes)

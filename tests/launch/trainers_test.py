@@ -325,6 +325,7 @@ def test_a_replacement_enters_the_second_of_two_trainings(case):
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_every_architecture_has_its_unsharded_results(case):
     script = SCRIPTS / "sharded_architectures.py"
     # `teson launch` refuses these in any layout: one keeps a seed in its layers, and the other
@@ -343,6 +344,7 @@ def test_every_architecture_has_its_unsharded_results(case):
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_every_mixture_of_experts_has_its_unsharded_results(case):
     def is_fused(kind):
         with contextlib.suppress(Exception), torch.device("meta"):

@@ -18,6 +18,7 @@ BF16 = ["train.compute=bf16"]
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_a_tangled_model_has_the_gradient_of_pytorch_when_it_is_sharded(case):
     run = train(case, job("Tangled", shards=2) + ONE_STEP_OF_SGD, apart=True)
     assert_gradient_of_pytorch("Tangled", run)

@@ -233,6 +233,7 @@ def test_the_shipped_llama_jobs_fit_80_gb(case):
         assert found["fits"] and found["device_peak_bytes"] < 75e9, found
 
 
+@pytest.mark.alone  # It expects the first devices to be free.
 def test_the_self_test_passes(case):
     text = teson("devices", "--test", env=environment(count=4))
     print(text)
@@ -276,6 +277,7 @@ def test_the_benchmark_compares_with_fsdp2_on_cpus(case):
     assert sides[:3] == ["teson plan", "Tesón", "FSDP2 + torch.compile"], done
 
 
+@pytest.mark.alone  # It expects the first devices to be free.
 def test_the_benchmark_reads_a_devices_peak_and_survives_its_peer(case):
     # PyTorch does not take the test device for a GPU.
     done, sides = bench(**environment(count=2))

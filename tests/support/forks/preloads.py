@@ -13,8 +13,15 @@ def import_torch():
 
 def import_transformers():
     import_torch()
-    import peft
-    from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaForCausalLM, Trainer
+    import safetensors.torch
+
+    # Tesón patches this function only in the fork, after these libraries have taken it by name.
+    def current_save_file(*arguments, **keywords):
+        return safetensors.torch.save_file(*arguments, **keywords)
+
+    with mock.patch("safetensors.torch.save_file", current_save_file):
+        import peft
+        from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaForCausalLM, Trainer
 
 
 def import_trl():

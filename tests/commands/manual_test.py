@@ -42,6 +42,7 @@ def summary(case, name):
     return json.loads((case.folder / "runs" / name / "summary.json").read_text())
 
 
+@pytest.mark.slow
 def test_the_readme_works_outside_a_checkout(case):
     (case.folder / "examples").symlink_to(SOURCE / "examples")
     recipe = shell(case, f"make --dry-run -C '{SOURCE}' demo")
@@ -64,6 +65,7 @@ def test_a_trial_of_two_steps_reports_its_mfu(case):
     assert math.isclose(step["mfu"], 1024 / step["seconds"] * 4e6 / (2 * 0.5e12))
 
 
+@pytest.mark.soak
 def test_the_pages_on_running_work(case):
     enter_checkout(case)
     for name in "ab":
@@ -89,7 +91,7 @@ def test_the_tutorial_on_spikes_works(case):
     assert skipped < 1 < 1.2 < spiked, (skipped, spiked)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_tutorial_on_own_models_works(case):
     needs_python()
     enter_checkout(case)

@@ -13,7 +13,7 @@ MARKERS = [
         pytest.mark.slow,
         """conversations_test device_test evaluation_test faults_test health_test host_test
         kubernetes_test many_hosts_test own_module_test partition_test plan_test proxy_test
-        python_test resume_test same_bits_test sick_machines_test slurm_test""",
+        python_test resume_test same_bits_test sick_machines_test slurm_test weights_test""",
     ),
     (
         pytest.mark.waits,

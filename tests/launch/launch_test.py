@@ -48,6 +48,8 @@ def test_a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):
     assert run.summary()["val_loss_step"] == 18 and "replica 0 is back" in run.text(), run.text()
 
 
+@pytest.mark.slow
+@pytest.mark.forks("torch")
 def test_shards_change_no_result_of_an_optimizer_or_of_a_read(case):
     checks, optimizers = SCRIPTS / "sharded_checks.py", ["AdamW {'fused'", "Muon", "coupled"]
     plain(case, [checks, "alone.json", *optimizers])

@@ -45,6 +45,7 @@ def copy():
 """
 
 
+@pytest.mark.slow
 def test_generated_scripts_keep_their_bits_or_are_warned(case):
     assert "'same'" in plain(case, [SCRIPTS / "generated.py", 3, 7])
 

@@ -12,6 +12,7 @@ SCRIPT = SCRIPTS / "hidden_state.py"
 KILL = ["kill:replica=1,step=3"]
 
 
+@pytest.mark.slow
 def test_a_resume_that_loses_state_is_refused_until_the_user_insists(case):
     command = [SCRIPTS / "hidden_state.py", "update"]
     stopped = launch(case, "run", command, options=["--steps=4"])

@@ -57,6 +57,7 @@ def assert_says(run, *words):
     assert all(each in run.text() for each in words), run.text()
 
 
+@pytest.mark.slow
 def test_differences_and_changes_of_state_are_found(case):
     run_python(case, MODELS)
 

@@ -33,6 +33,8 @@ OTHERS = (
 ).split()
 
 
+@pytest.mark.slow
+@pytest.mark.forks("torch")
 def test_the_export_refuses_rewrites_and_defers(case):
     needs_python()
     command = [PYTHON, ZOO.with_name("export_cases.py")]
@@ -40,6 +42,8 @@ def test_the_export_refuses_rewrites_and_defers(case):
     subprocess.run(command, cwd=case.folder, env=environment, check=True)
 
 
+@pytest.mark.slow
+@pytest.mark.forks("torch")
 def test_small_models_have_the_gradients_of_pytorch(case):
     runs = {name: one_step(case, name) for name in ("nanogpt", "Convolutional")}
     assert {route_of(run) for run in runs.values()} == {"compiler"}

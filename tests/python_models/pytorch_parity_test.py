@@ -24,6 +24,7 @@ def compare(case, seed):
     assert done.returncode == 0, f"JOB_SEED={seed}\n{done.stderr[-3000:]}"
 
 
+@pytest.mark.slow
 def test_adamw_on_two_replicas_with_a_kill(case):
     compare(case, 0)
 

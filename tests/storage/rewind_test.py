@@ -4,6 +4,7 @@ import math
 import shutil
 import signal
 
+import pytest
 from checkpoint_file import newest
 from harness import APART, ENDLESS, wait_until
 
@@ -49,6 +50,7 @@ def test_a_run_continues_with_another_rate_at_the_right_batch(case):
     assert_rates(later, 4, [0.003, 0.001, 0.001, 0.00075, 0.0005, 0.00025])
 
 
+@pytest.mark.slow
 def test_skipping_by_rewind_equals_a_run_that_skipped_from_the_start(case):
     skip = "data.skip_batches=5-7"
     expected = train(case, 8, skip, name="planned").summary()["weights_sha256"]
@@ -124,6 +126,7 @@ def test_timed_checkpoints_outlive_the_loss_of_every_process(case):
     assert f"resumed from step {saved} " in again.text(), again.text()
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_the_live_state_resumes_with_the_same_bits(case):
     sets = [*ENDLESS, "checkpoint.every=0", "checkpoint.interval=auto"]
     sharded = ["cluster.replicas=1", "cluster.shards=2", "cluster.share=weights"]
@@ -142,6 +145,7 @@ def test_a_checkpoint_of_the_live_state_resumes_with_the_same_bits(case):
     case.assert_same_bits(again, [])
 
 
+@pytest.mark.slow
 def test_a_failure_in_the_first_step_is_after_the_checkpoints_step(case):
     train(case, 5, "checkpoint.every=3")
     for rewind, step in ((3, 3), (None, 5)):

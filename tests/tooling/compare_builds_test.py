@@ -5,6 +5,7 @@ import shlex
 import subprocess
 import sys
 
+import pytest
 from harness import SOURCE, TESON
 
 TOOL = SOURCE / "tools/compare_builds.py"
@@ -27,6 +28,7 @@ def compare(case, old, new, *words):
     return done.returncode, done.stdout.split()[1], results
 
 
+@pytest.mark.slow
 def test_planted_differences_and_failures_are_found(case):
     old = build(case, "old")
     assert compare(case, old, build(case, "new"), "--resume") == (0, "equal", [])

@@ -3,7 +3,7 @@ PRESET ?= release
 JOBS ?= $(shell nproc)
 BUILD = build/$(PRESET)
 CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
-SLOW_TESTS = ^($(shell grep '^[a-z]' tests/slow_tests.txt | paste -sd '|'))
+SLOW_TESTS = ^($(shell grep '^[A-Za-z]' tests/slow_tests.txt | paste -sd '|'))
 # The tests' jobs write no bytecode, so each of their processes would compile the package again.
 COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/python/teson
 # Many tests mostly wait, so one more runs than there are cores. An OpenMP thread that spun would take the core that its peer needs.

@@ -1,5 +1,5 @@
 """Runs clang-tidy over our sources, several at once, and remembers what passed: a file is looked at again only when it, a
-header of ours or the rules have changed.
+header of ours, its flags or the rules have changed. As with ccache, all checkouts share what is remembered, in ~/.cache/teson/tidy.
 
     tools/tidy.py BUILD_FOLDER STATE_FOLDER [-j N] [--only-named] [file…]
 
@@ -20,6 +20,7 @@ import sys
 from compile_commands import compile_commands
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
+PASSED = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache", "teson/tidy")
 TESTS = ("_test", "_fuzz")  # and programs in folders named testing/
 NOT_FOR_TESTS = (
     "-clang-analyzer-*",  # every path of theirs runs under the sanitizers; to follow all takes most of the time
@@ -50,13 +51,17 @@ def plain_command(entry):
     return shlex.join([*kept, "-Wno-deprecated-declarations", "-Wno-c2y-extensions"])
 
 
+def without_root(text):
+    return text.replace(re.escape(str(ROOT)), "").replace(str(ROOT), "").encode()
+
+
 def contents_hash(path, seen=None):
     """Of a file and of every header of ours that it reaches."""
     seen = {} if seen is None else seen
     if path in seen or not path.exists():
         return seen
     text = path.read_text(errors="replace")
-    seen[path] = hashlib.sha256(text.encode()).hexdigest()
+    seen[path] = hashlib.sha256(without_root(text)).hexdigest()
     for name in INCLUDE.findall(text):
         contents_hash(ROOT / name, seen)
         contents_hash((path.parent / name).resolve(), seen)
@@ -66,7 +71,7 @@ def contents_hash(path, seen=None):
 def stamp_of(path, rules):
     digest = hashlib.sha256(rules)
     for name, value in sorted(contents_hash(path).items()):
-        digest.update(f"{name} {value}".encode())
+        digest.update(without_root(f"{name} {value}"))
     return digest.hexdigest()
 
 
@@ -128,23 +133,24 @@ def main():
     files = join_units(arguments.build, state, wanted, entries) if arguments.only_named else wanted
     (state / "compile_commands.json").write_text(json.dumps(entries))
 
-    rules = (ROOT / ".clang-tidy").read_bytes()
+    rules = (ROOT / ".clang-tidy").read_bytes() + pathlib.Path(__file__).read_bytes() + subprocess.check_output([tidy, "--version"])
+    commands = {entry["file"]: entry["command"] for entry in entries}
+    PASSED.mkdir(parents=True, exist_ok=True)
     work = []
     for path in sorted(files or {pathlib.Path(e["file"]) for e in entries}):
-        stamp = state / (hashlib.sha256(str(path).encode()).hexdigest()[:16] + ".passed")
         options = [header_filter(path, wanted), *SHORT_ANALYSIS] if arguments.only_named else []
-        value = stamp_of(path, rules + "".join(options).encode())
-        if not (stamp.exists() and stamp.read_text() == value):
-            work.append((path, options, stamp, value))
+        stamp = PASSED / stamp_of(path, rules + without_root(" ".join([str(path), commands.get(str(path), ""), *options])))
+        if not stamp.exists():
+            work.append((path, options, stamp))
 
     failures = 0
     with concurrent.futures.ThreadPoolExecutor(arguments.j) as pool:
-        futures = {pool.submit(run_one, tidy, state, path, options): (path, stamp, value) for path, options, stamp, value in work}
+        futures = {pool.submit(run_one, tidy, state, path, options): (path, stamp) for path, options, stamp in work}
         for future in concurrent.futures.as_completed(futures):
-            path, stamp, value = futures[future]
+            path, stamp = futures[future]
             code, text = future.result()
             if code == 0:
-                stamp.write_text(value)
+                stamp.touch()
             else:
                 failures += 1
                 print(f"{path.relative_to(ROOT)}\n{text}", flush=True)

@@ -100,7 +100,7 @@ def test_the_tutorial_on_own_models_works(case):
     assert summary(case, "cpp")["status"] == "completed"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_tutorial_on_fine_tuning_works(case):
     """With a tiny model in a folder that has the name of the real one."""
     needs_transformers()

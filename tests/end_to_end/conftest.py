@@ -12,12 +12,18 @@ MARKERS = [
     (
         pytest.mark.slow,
         """conversations_test device_test evaluation_test faults_test health_test host_test
-        kubernetes_test many_hosts_test own_module_test partition_test plan_test proxy_test
-        python_test resume_test same_bits_test sick_machines_test slurm_test weights_test""",
+        kubernetes_test many_hosts_test mistakes_test own_module_test partition_test plan_test
+        proxy_test python_test resume_test same_bits_test sick_machines_test slurm_test
+        weights_test""",
     ),
     (
         pytest.mark.waits,
         "kubernetes_soak slurm_soak sick_machines_soak.the_worker_that_hangs",
+    ),
+    (
+        pytest.mark.forks("torch"),
+        """python_test.state_that_forward python_test.what_a_module python_test.a_function
+        python_test.a_model_that_guesses""",
     ),
     # They compare the speeds of workers, or inject faults by the clock.
     (pytest.mark.alone, "soak. sick_machines_soak.a_slow_worker"),

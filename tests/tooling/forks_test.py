@@ -1,6 +1,7 @@
 """A fork of tests/support/forks behaves like the Python that it stands for."""
 
 import os
+import re
 import signal
 import subprocess
 
@@ -27,7 +28,15 @@ def needs_the_hook(case):
 
 
 @pytest.mark.parametrize(
-    "end", ["", "sys.exit(3)", "sys.exit('no')", "1 / 0", "os.kill(os.getpid(), 9)"]
+    "end",
+    [
+        "",
+        "sys.exit(3)",
+        "sys.exit('no')",
+        "1 / 0",
+        "os.kill(os.getpid(), 9)",
+        "os.kill(os.getpid(), 15)",
+    ],
 )
 def test_a_script_sees_and_leaves_the_same(case, end):
     def outcome():
@@ -53,11 +62,21 @@ def test_forks_have_their_own_seeds_and_two_hash_seeds(case):
     assert [len(set(column)) for column in columns] == [2, 4, 4, 4]
 
 
+def test_blocked_and_ignored_signals_are_those_of_its_own_start(case):
+    def masks(*options):
+        command = ["env", *options, PYTHON, case.folder / "a.py"]
+        return re.findall("Sig(?:Blk|Ign).*", subprocess.check_output(command, text=True))
+
+    (case.folder / "a.py").write_text("print(open('/proc/self/status').read())")
+    for options in (["--block-signal=TERM", "--ignore-signal=HUP"], [], []):
+        assert masks(*options) == masks(*options, "--unset=TESON_TEST_FORKS") != []
+
+
 def test_signals_reach_the_fork_and_it_dies_with_its_stand_in(case):
     (case.folder / "a.py").write_text(
         "import os, signal, time\n"
         "signal.signal(signal.SIGTERM, lambda *_: print('got it'))\n"
-        "print(os.getpid())\ntime.sleep(999)"
+        "print(os.getpid())\nfor _ in range(600): time.sleep(0.1)"
     )
     with subprocess.Popen([PYTHON, case.folder / "a.py"], stdout=subprocess.PIPE) as stand_in:
         fork = int(stand_in.stdout.readline())

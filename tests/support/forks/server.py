@@ -49,8 +49,18 @@ def take_surroundings(request, set_by_imports):
         os.environ["TESON_PROC"] = f"{os.getppid()}:{ticket.partition(':')[2]}"
     sys.path[:] = request["module_path"]
     sys.path_importer_cache.clear()
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def take_signals(request):
+    """The server has inherited those of the stand-in that started it."""
+    for number in signal.valid_signals():
+        if number in request["ignored_signals"]:
+            signal.signal(number, signal.SIG_IGN)
+        elif number == signal.SIGINT:
+            signal.signal(number, signal.default_int_handler)
+        elif signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, request["blocked_signals"])
 
 
 def reseed():
@@ -112,6 +122,7 @@ def monitor(link, set_by_imports):
         os.setpgid(0, 0)
         take_files(request["files"], received)
         take_surroundings(request, set_by_imports)
+        take_signals(request)
         reseed()
         run_to_exit(request["words"])
     os.setpgid(pid, pid)

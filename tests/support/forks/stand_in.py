@@ -12,6 +12,7 @@ import resource
 import signal
 import socket
 import sys
+import threading
 import zlib
 
 # Forks of one server share its addresses and hash seed, so consecutive starts use different ones.
@@ -83,10 +84,17 @@ def start_server(order, address, variables):
         )
 
 
+def pass_signals_on(pid):
+    while True:
+        os.kill(pid, signal.sigwait(signal.valid_signals() - {signal.SIGCHLD}))
+
+
 def run_in_fork(order, words):
     """Returns the fork's exit code, which is negative for a signal."""
     files = [int(n) for n in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{n}")]
     files = list(filter(os.get_inheritable, files))  # The others are Python's own.
+    signals = signal.valid_signals()
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signals)  # for pass_signals_on
     request = {
         "words": words,
         "files": files,
@@ -94,15 +102,14 @@ def run_in_fork(order, words):
         "variables": dict(os.environ),
         "module_path": sys.path,
         "limits": [(limit, resource.getrlimit(limit)) for limit in LIMITS],
+        "blocked_signals": list(blocked),
+        "ignored_signals": [each for each in signals if signal.getsignal(each) == signal.SIG_IGN],
         "cpus": list(os.sched_getaffinity(0)),
     }
     link = connect(order)
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # until they can be passed on
     socket.send_fds(link, [json.dumps(request).encode()], files)
     pid = int(link.recv(32))
-    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
-        signal.signal(number, lambda number, _: os.kill(pid, number))
-    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    threading.Thread(target=pass_signals_on, args=[pid], daemon=True).start()
     return int(link.recv(32))
 
 
@@ -111,6 +118,7 @@ def end_with(code):
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         if -code != signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
         signal.raise_signal(-code)
     os._exit(code)
 

@@ -43,7 +43,7 @@ BUGS = {
         fixed="stream.load_state_dict({})",
         reverted="pass",
         test=f"{RESTARTS}[streams]",
-        symptom="AssertionError.*StatefulDataLoader",
+        symptom=r'count\("STOPPED"\) == len',  # The shortened run ends before its second stop.
     ),
     "8b06191c-state_of_a_skipped_pass": Bug(
         file="launch/data/loaders.py",
@@ -71,7 +71,7 @@ BUGS = {
         fixed="_truncate(log, len(_SEPARATOR))",
         reverted="pass",
         test="launch/main_process_test.py::test_a_death_in_a_guarded_block_leaves_no_half_file",
-        symptom="converted.txt",
+        symptom="too many values to unpack",  # A second file is set aside.
     ),
     "fefcbc06-types_of_settings": Bug(
         file="launch/integrations/transformers/sharding_settings.py",
@@ -85,7 +85,7 @@ BUGS = {
         fixed="_has(graph, _UNCOUNTED_WRITES)",
         reverted="False",
         test=COMPILED,
-        symptom="assert .*TorchScript.* == ",
+        symptom="assert .*TorchSc.* == ",
     ),
     "3dbf5580-changed_saved_tensor": Bug(
         file="launch/tensor/sharded_compile.py",

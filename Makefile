@@ -30,7 +30,7 @@ programs: configure ## builds teson, teson-worker and the Python package alone
 
 demo: ARGS = --replicas 2 --inject kill:replica=0,step=100
 demo: configure ## builds only what a script needs, and trains a small one through a kill
-	@test -e $(BUILD)/python/teson/rank.so || echo "demo: compiling takes about 17 CPU-minutes, so expect $$((17 / $(JOBS) + 2)) minutes with JOBS=$(JOBS)"
+	@test -e $(BUILD)/python/teson/rank.so || echo "demo: compiling takes about 15 CPU-minutes, so expect $$((15 / $(JOBS) + 2)) minutes with JOBS=$(JOBS)"
 	@cmake --build $(BUILD) -j $(JOBS) --target teson teson_python teson_python_actors
 	@$(if $(TESON_TORCH_DIR),,TESON_PYTHON="$(CURDIR)/build/venv/bin/python") $(BUILD)/bin/teson launch --start-anew --set train.device=cpu \
 		$(ARGS) examples/launch/own_loop.py

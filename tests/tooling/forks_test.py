@@ -65,7 +65,9 @@ def test_forks_have_their_own_seeds_and_two_hash_seeds(case):
 def test_blocked_and_ignored_signals_are_those_of_its_own_start(case):
     def masks(*options):
         command = ["env", *options, PYTHON, case.folder / "a.py"]
-        return re.findall("Sig(?:Blk|Ign).*", subprocess.check_output(command, text=True))
+        found = re.findall("Sig(?:Blk|Ign):(.*)", subprocess.check_output(command, text=True))
+        # Signals 32 and 33 belong to glibc, and no program can set them.
+        return [int(mask, 16) & ~(0b11 << 31) for mask in found]
 
     (case.folder / "a.py").write_text("print(open('/proc/self/status').read())")
     for options in (["--block-signal=TERM", "--ignore-signal=HUP"], [], []):

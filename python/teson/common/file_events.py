@@ -1,0 +1,104 @@
+"""Tells listeners just before this process changes a file.
+
+Python's audit events show what any Python code does. Native code raises none, so an adapter for a
+writer such as `torch.save` calls `announce` itself.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Callable
+
+
+class Change(enum.Enum):
+    MAKE_FOLDER = enum.auto()  # which may exist already
+    WRITE = enum.auto()  # creates the file, or truncates it
+    AMEND = enum.auto()  # appends to it, or updates a part
+    REPLACE = enum.auto()  # renames another file or folder to this name
+    REMOVE = enum.auto()
+
+
+@dataclass(frozen=True)
+class FileEvent:
+    change: Change
+    path: str  # absolute, without symbolic links among its folders
+    source: str = ""  # of REPLACE, if it is known
+
+
+_AUDITED = frozenset(("open", "os.mkdir", "os.rename", "os.remove"))
+_listeners: list[Callable[[FileEvent], None]] = []
+_thread = threading.local()
+
+
+def listen(listener: Callable[[FileEvent], None]) -> None:
+    """The listener runs on the thread that makes the change, and is not told of its own changes."""
+    if not _listeners:
+        sys.addaudithook(_audit)
+    _listeners.append(listener)
+
+
+@contextmanager
+def muted() -> Iterator[None]:
+    """Hides this thread's changes from the listeners."""
+    was_muted = getattr(_thread, "is_muted", False)
+    _thread.is_muted = True
+    try:
+        yield
+    finally:
+        _thread.is_muted = was_muted
+
+
+def announce(event: FileEvent) -> None:
+    if getattr(_thread, "is_muted", False) or not _holds_data(event.path):
+        return
+    with muted():
+        for listener in _listeners:
+            listener(event)
+
+
+def _holds_data(path: str) -> bool:
+    """Locks and bytecode are left alone, since other processes use them too."""
+    if path.startswith(("/proc/", "/sys/", "/dev/")):
+        return path.startswith("/dev/shm/")
+    return not path.endswith(".lock") and "/__pycache__" not in path
+
+
+def _resolve(path: Any, folder_descriptor: int) -> str:
+    folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
+    if folder_descriptor >= 0:
+        folder = os.path.join(f"/proc/self/fd/{folder_descriptor}", folder)
+    return os.path.normpath(os.path.join(os.path.realpath(folder), name))
+
+
+def _event_of_open(path: Any, flags: int) -> FileEvent | None:
+    # tempfile opens a folder, with an opener that then creates the file.
+    if isinstance(path, int) or not flags & (os.O_WRONLY | os.O_RDWR) or os.path.isdir(path):
+        return None
+    path = os.path.realpath(os.fsdecode(path))
+    is_new = not flags & os.O_APPEND and not os.path.exists(path)
+    return FileEvent(Change.WRITE if is_new or flags & os.O_TRUNC else Change.AMEND, path)
+
+
+def _audit(name: str, arguments: tuple[Any, ...]) -> None:
+    if name not in _AUDITED:
+        return
+    try:
+        if name == "open":
+            event = _event_of_open(arguments[0], flags=arguments[2])
+        elif name == "os.rename":
+            source, target, source_folder, target_folder = arguments
+            source = _resolve(source, source_folder)
+            event = FileEvent(Change.REPLACE, _resolve(target, target_folder), source)
+        else:
+            change = Change.MAKE_FOLDER if name == "os.mkdir" else Change.REMOVE
+            event = FileEvent(change, _resolve(arguments[0], arguments[-1]))
+    except Exception:  # The call will reject its arguments itself, or Python is shutting down.
+        return
+    if event:
+        announce(event)

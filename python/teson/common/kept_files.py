@@ -1,0 +1,154 @@
+"""Keeps files recoverable while a script replaces or deletes them.
+
+All state is on disk, so any process can put back what a dead one has kept. Large files are kept as
+hard links, which cost no time. Nothing lies beside the originals, since scripts list those folders.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from teson.common.file_events import Change, FileEvent, muted
+
+_SMALL_BYTES_MAX = 1 << 20
+
+
+def files_in(path: str | Path) -> Iterator[Path]:
+    """The file itself, or all files and symbolic links below the folder."""
+    if os.path.islink(path) or os.path.isfile(path):
+        yield Path(path)
+        return
+    with contextlib.suppress(OSError):
+        for name in os.listdir(path):
+            yield from files_in(Path(path, name))
+
+
+def endangered_by(event: FileEvent) -> list[Path]:
+    """The files that would no longer be found under their names."""
+    if event.change in (Change.MAKE_FOLDER, Change.AMEND):
+        return []
+    return [*files_in(event.path), *files_in(event.source)]
+
+
+class KeptFiles:
+    """The first kept version of each file, which several processes may add to.
+
+    `folder/files` holds them under their absolute paths. Those of another file system stay there,
+    in a hidden folder to which a link `folder/files-*` leads.
+    """
+
+    def __init__(self, folder: str | Path) -> None:
+        self.folder = Path(folder).absolute()
+
+    @muted()
+    def keep(self, file: Path, *, is_truncated: bool = False, may_copy: bool = True) -> None:
+        """Call it before the change. Raises OSError if the file cannot be kept.
+
+        `is_truncated`: the file will be written in place, which would change a hard link too.
+        `may_copy`: a large file is copied if its file system has no hard links.
+        """
+        name = file.relative_to("/")
+        status = file.lstat()
+        copies = [store / name for store in self._stores() if os.path.lexists(store / name)]
+        copy = copies[0] if copies else None
+        is_small = status.st_size <= _SMALL_BYTES_MAX
+        if not copy and not is_small:
+            copy = self._link(file)
+        if not copy:
+            if not (is_small or may_copy):
+                raise OSError(f"the file system of '{file}' has no hard links")
+            self._copy(file, self.folder / "files" / name)
+        elif is_truncated and copy.samefile(file) and os.access(file, os.W_OK):
+            file.unlink()
+            file.touch(status.st_mode)
+            file.chmod(status.st_mode)
+
+    @muted()
+    def note_created(self, path: str) -> None:
+        """`restore` will take this new file or folder away."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            (self.folder / f"created-{_short_name(path)}").symlink_to(path)
+
+    @muted()
+    def restore(self, aside: KeptFiles) -> list[Path]:
+        """Undoes the changes, and returns their paths. What is in the way goes to `aside`."""
+        try:
+            lock = (self.folder / "lock").open("w")
+        except FileNotFoundError:
+            return []
+        changed = []
+        with lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            for note in sorted(self.folder.glob("created-*"), key=os.readlink):
+                if os.path.lexists(created := note.readlink()):
+                    aside._take(created)
+                    changed.append(created)
+                note.unlink()
+            for store in self._stores():
+                for copy in files_in(store):
+                    original = "/" / copy.relative_to(store)
+                    aside._take(original)
+                    original.parent.mkdir(parents=True, exist_ok=True)
+                    shutil.move(copy, original)
+                    changed.append(original)
+            self.discard()
+        return changed
+
+    @muted()
+    def discard(self) -> None:
+        for folder in (*self._stores(), self.folder):
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _stores(self) -> list[Path]:
+        with contextlib.suppress(FileNotFoundError):  # Another process may discard it.
+            return [store.resolve() for store in self.folder.glob("files*")]
+        return []
+
+    def _take(self, path: Path) -> None:
+        for file in files_in(path):
+            self.keep(file)
+            file.unlink()
+        shutil.rmtree(path, ignore_errors=True)
+
+    def _copy(self, file: Path, copy: Path) -> None:
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        unfinished = self.folder / f"copying-{os.urandom(8).hex()}"
+        try:
+            shutil.copy2(file, unfinished, follow_symlinks=False)
+            if not os.path.lexists(copy):  # Otherwise its keeper may have changed the file already.
+                unfinished.rename(copy)
+        finally:
+            unfinished.unlink(missing_ok=True)
+
+    def _link(self, file: Path) -> Path | None:
+        """Tries our own folder, and then those of the file's file system, from the top."""
+        own = self.folder / "files"
+        own.mkdir(parents=True, exist_ok=True)
+        hidden = f".teson-kept-{_short_name(self.folder)}"
+        device = file.lstat().st_dev
+        places = [each / hidden for each in reversed(file.parents) if each.stat().st_dev == device]
+        for store in (own, *places):
+            copy = store / file.relative_to("/")
+            try:
+                store.mkdir(mode=0o700, exist_ok=True)
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                with contextlib.suppress(FileExistsError):
+                    os.link(file, copy)
+                    if store != own:
+                        (self.folder / f"files-{_short_name(store)}").symlink_to(store)
+                return copy
+            except OSError:
+                if store != own and not any(files_in(store)):
+                    shutil.rmtree(store, ignore_errors=True)
+        return None
+
+
+def _short_name(path: str | Path) -> str:
+    return hashlib.sha256(os.fsencode(path)).hexdigest()[:16]

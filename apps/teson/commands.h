@@ -66,6 +66,9 @@ void add_prepared_folder(CLI::App& command, std::string& folder);
 /// takes underscores and abbreviations, and leaves all after the script's name to the script.
 Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::string>& words);
 
+/// What --give-up ends with: like no other failure.
+inline constexpr int nobody_came = 3;
+
 /// Runs a host agent for the `teson torchrun` at this address, and returns its job's exit status.
 /// The secret is TESON_JOB_SECRET, or else that of the run's folder.
 int serve_torchrun_job(const std::string& address, const std::filesystem::path& run_dir);

@@ -37,8 +37,6 @@ namespace teson::apps {
 namespace {
 
 constexpr std::chrono::seconds look_interval{1};
-// What --give-up ends with: like no other failure.
-constexpr int nobody_came = 3;
 // A node of `teson torchrun` waits for its controller as long as for torchrun's rendezvous.
 constexpr int job_join_s = 600;
 constexpr int job_lost_s = 60;

@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <array>
 #include <cctype>
+#include <cerrno>
 #include <filesystem>
 #include <map>
 #include <memory>
@@ -11,6 +12,7 @@
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <unistd.h>
 
 #include "apps/teson/session_arguments.h"
 #include "teson/base/hash.h"
@@ -18,6 +20,7 @@
 #include "teson/cluster/torchrun/keeper.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/rendezvous.h"
+#include "teson/data/installed_python.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/summary.h"
 
@@ -32,7 +35,7 @@ constexpr char script_mark = ':';
 
 constexpr auto not_built = "leave it out";
 constexpr auto script_decides = "the script owns its steps and checkpoints";
-constexpr std::array<std::pair<std::string_view, const char*>, 14> refused_options{{
+constexpr std::array<std::pair<std::string_view, const char*>, 13> refused_options{{
     {"min-nodes", "give --nnodes MIN:MAX"},
     {"nodes", "give --nnodes"},
     {"steps", script_decides},
@@ -42,7 +45,6 @@ constexpr std::array<std::pair<std::string_view, const char*>, 14> refused_optio
     {"from-here", "the nodes must share the script's checkpoints; submit from a host that does"},
     {"numa-binding", "wrap the script in numactl, with --no-python"},
     {"virtual-local-rank", not_built},
-    {"signals-to-handle", not_built},
     {"logs-specs", not_built},
     {"event-log-handler", not_built},
     {"duplicate-stdout-filters", not_built},
@@ -165,10 +167,12 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
   }
   if (rendezvous && !rendezvous->is_controller) {
     const job::RunPaths paths{job::run_dir(config)};
+    if (session.dry_run) return ExitStatus::done;
+    const int status = serve_torchrun_job(rendezvous->address.to_string(), paths.dir);
+    // A spare may come after the job has completed.
     const auto summary = job::read_summary(paths.summary());
-    if (session.dry_run || (summary && summary->status == "completed" && !session.start_anew))
-      return ExitStatus::done;
-    return serve_torchrun_job(rendezvous->address.to_string(), paths.dir);
+    const bool is_late = status == nobody_came && summary && summary->status == "completed";
+    return is_late ? ExitStatus::done : status;
   }
   if (rendezvous) {
     hosts.listen = rendezvous->address.to_string();
@@ -178,12 +182,30 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
   return cluster::run_session(config, session);
 }
 
+// This process becomes python/teson/torchrun/launchers.py, and then `teson torchrun`.
+Result<void> translate(const CLI::App& command, const std::vector<std::string>& given) {
+  std::string options;
+  for (const CLI::Option* option : command.get_options()) {
+    for (const std::string& name : option->get_lnames())
+      options += fmt::format("--{}{} ", name, option->get_items_expected_min() > 0 ? "=" : "");
+  }
+  std::vector<std::string> words = data::python_command("teson.torchrun.launchers");
+  words.insert(words.end(), {cluster::program_folder() / "teson", options});
+  words.insert(words.end(), given.begin(), given.end());
+  std::vector<char*> pointers(words.size() + 1);
+  std::ranges::transform(words, pointers.begin(), [](std::string& word) { return word.data(); });
+  ::execvp(pointers.front(), pointers.data());
+  return fail_errno(fmt::format("start '{}' (TESON_PYTHON)", words.front()), errno);
+}
+
 }  // namespace
 
 Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::string>& words) {
   auto word = std::ranges::find_if(words, [](const auto& each) { return !each.starts_with('-'); });
-  if (word == words.end() || *word++ != "torchrun") return {};
   const CLI::App& command = *app.get_subcommand("torchrun");
+  if (word != words.end() && (*word == "accelerate" || *word == "deepspeed"))
+    return translate(command, {word, words.end()});
+  if (word == words.end() || *word++ != "torchrun") return {};
   std::vector<std::string> normal(words.begin(), word);
   while (word != words.end() && word->starts_with('-')) {
     std::string text = *word++;
@@ -234,6 +256,10 @@ void add_torchrun(CLI::App& app, int& status) {
     const auto ended = run_torchrun(*arguments);
     status = ended ? std::min<int>(*ended, ExitStatus::failed) : report(ended.error());
   });
+
+  app.add_subcommand("accelerate",
+                     "`teson accelerate launch …`: the same, with that launcher's options");
+  app.add_subcommand("deepspeed", "`teson deepspeed …`: the same, with that launcher's options");
 
   auto python = std::make_shared<std::string>();
   auto* keeper = app.add_subcommand("keeper", "Internal: a node of `teson torchrun`")->group("");

@@ -8,6 +8,7 @@
 
 #include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::cluster {
@@ -70,7 +71,7 @@ Result<void> refuse_checkpoints_of_another_run(const job::Config& config) {
 
 Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
                                const std::stop_token& stop, checkpoint::Verify what) {
-  if (config.script.torchrun) return {};  // they are the script's own
+  if (!recovery_policy(config).owns_checkpoints) return {};  // they are the script's own
   const checkpoint::Store store = checkpoint_store(config);
   TESON_TRY_VOID(store.remove_abandoned_uploads());
   const auto newest = store.newest_complete(stop, what);

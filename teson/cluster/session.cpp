@@ -16,6 +16,7 @@
 #include "teson/cluster/launchers/scheduler.h"
 #include "teson/cluster/launchers/slurm.h"
 #include "teson/cluster/preflight.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/resolve.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/script_files.h"
@@ -92,7 +93,8 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     return ExitStatus::done;
   }
 
-  const bool resumes = config.script.torchrun ? resolved->is_resumed : has_checkpoint(config);
+  const bool resumes =
+      !recovery_policy(config).owns_checkpoints ? resolved->is_resumed : has_checkpoint(config);
   journal->started(!folder.existed() ? "new" : resumes ? "resumed" : "repeated");
   for (const auto& warning : preflight_warnings(config))
     journal->warning(warning);
@@ -185,7 +187,7 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
       if (target.controller != nullptr) target.controller->on_signal(signal);
     });
   };
-  const Signals signals(on_signal, /*takes_quit=*/config.script.torchrun);
+  const Signals signals(on_signal, /*takes_quit=*/!recovery_policy(config).owns_ranks);
   checkpoint::stop_bucket_requests_with(target.preparation.get_token());
   const job::RunPaths paths{job::run_dir(config)};
   const auto recorded_bytes = bytes_of(paths.metrics());

@@ -9,6 +9,7 @@
 
 #include "teson/base/file.h"
 #include "teson/cluster/installed_torch.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resume.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
@@ -60,7 +61,8 @@ bool is_at_step_limit(const job::Config& config, std::int64_t step) {
 
 std::optional<job::Summary> finished_before(const job::Config& config,
                                             const job::RunFolder& folder) {
-  if (!folder.existed()) return std::nullopt;
+  // Only a script with its own checkpoints knows whether work is left.
+  if (!folder.existed() || !recovery_policy(config).owns_checkpoints) return std::nullopt;
   const auto summary = job::read_summary(folder.paths().summary());
   if (!summary) return std::nullopt;
   // A script that has ended has saved what it wants to keep. At train.steps it only stops.
@@ -98,7 +100,7 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
   job::Summary summary;
   const auto written = journal.finish(end, summary);
   // As under torchrun, standard output has only what the ranks print.
-  if (config.script.torchrun) ::dup2(STDERR_FILENO, STDOUT_FILENO);
+  if (!recovery_policy(config).owns_ranks) ::dup2(STDERR_FILENO, STDOUT_FILENO);
   // After a script's own usage or traceback, an empty summary would only hide it.
   if (!job::is_script(config) || end.kind != job::EndKind::failed || summary.steps > 0)
     fmt::print("{}", job::format_summary(summary));

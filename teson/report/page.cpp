@@ -236,6 +236,7 @@ Json time_of(const Run& run) {
     const auto& failure = timeline.failures[i];
     failures.push_back({{"replica", failure.replica},
                         {"cause", failure.cause},
+                        {"resume", failure.resume},
                         {"step", failure.step},
                         {"at", number(failure.at)},
                         {"back", number(failure.back)},

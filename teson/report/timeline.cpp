@@ -101,6 +101,12 @@ class TimelineReader {
       case EventKind::rejoin:
         away_.erase(replica);
         break;
+      case EventKind::resumed:
+        if (timeline_.failures.size() > first_failure_)
+          timeline_.failures.back().resume = "resumed from step " +
+                                             std::to_string(event.step.value_or(0)) + " (" +
+                                             event.cause + ")";
+        break;
       case EventKind::recovered:
         take_phases(timeline_, first_failure_, event);
         break;

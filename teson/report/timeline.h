@@ -30,6 +30,7 @@ struct Timeline {
     double back = 0;        ///< the end of the session, if nobody came back
     /// As in events.jsonl; detect_ms is set if it was put in on purpose.
     std::optional<double> detect_ms, fence_ms, reconfigure_ms, commit_ms, rejoin_ms;
+    std::string resume{};  ///< how the job went on from a checkpoint, if it had to
   };
   /// So many replicas train from then on.
   struct Presence {

@@ -128,7 +128,7 @@ TORCHRUN_BUGS = {
     "torchrun: the ranks that wait are the suspects": [
         ("teson/cluster/torchrun/stalls.cpp", "lags && !leads", "leads && !lags")],
     "torchrun: a checkpoint is complete with its first file": [
-        ("teson/cluster/torchrun/progress.cpp", "open.writes > 0 || !is_over", "open.writes > 0")],
+        ("teson/cluster/torchrun/saves.cpp", "open.writes > 0 || !is_over", "open.writes > 0")],
 }
 
 

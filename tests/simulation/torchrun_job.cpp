@@ -108,9 +108,9 @@ class TorchrunJob::Node {
     const std::string kind = message["kind"];
     if (kind == "prepare") send({{"kind", "ready"}, {"ranks", 1}, {"address", ""}, {"port", 1}});
     if (kind == "start") start(message);
+    if (kind == "settle" && message["is_last"] == true) send({{"kind", "settled"}});
     if (attempt_ == nullptr) return;
     if (kind == "terminate") return exit(/*is_clean=*/false);
-    if (kind == "verdict" && message["accepted"] == true) busy_until_ = {};
     if (kind == "may_write") write();
     if (kind != "poll" || is_stopped_) return;
     const std::int64_t issued = attempt_->issued[rank_];
@@ -119,7 +119,7 @@ class TorchrunJob::Node {
 
   void start(const nlohmann::json& message) {
     rank_ = message["first_rank"];
-    is_checked_ = message["is_checked"];
+    report("joined", {{"world_size", message["world_size"]}});
     const auto [attempt, is_new] = job_.attempts_.try_emplace(inbox_.order->instance);
     if (is_new) attempt->second = job_.draw_attempt(message["world_size"]);
     attempt_ = &attempt->second;
@@ -150,9 +150,12 @@ class TorchrunJob::Node {
                     {"loss", 1.0},
                     {"seconds", 0.2}});
     const bool saves = rank_ == 0 && step() % steps_per_save == 0;
-    if (saves || (count_ == 1 && is_checked_)) busy_until_ = Instant::max();
+    if (saves) busy_until_ = Instant::max();
     if (saves)
       report("write", {{"stage", 0},
+                       {"kept", std::to_string(count_)},
+                       {"begins", true},
+                       {"waits", true},
                        {"paths", {std::to_string(step())}},
                        {"weights", state_after(step())},
                        {"optimizer", moments_after(step())}});
@@ -161,7 +164,7 @@ class TorchrunJob::Node {
   // The rank may die between two files of a checkpoint.
   void write() {
     if (job_.has_started_over_) job_.faults_.emplace_back("a script that started over has saved");
-    report("written", {});
+    report("written", {{"ends", true}, {"name", std::to_string(step())}});
     if (is_due(step())) return strike();
     job_.checkpoints_.insert(step());
     busy_until_ = {};
@@ -203,6 +206,7 @@ class TorchrunJob::Node {
     exit(/*is_clean=*/false);
   }
   void exit(bool is_clean) {
+    report("left", {});
     report("exited", {{"clean", is_clean}});
     send({{"kind", "ended"}});
     attempt_ = nullptr;
@@ -214,7 +218,7 @@ class TorchrunJob::Node {
   Attempt* attempt_ = nullptr;  // while the rank lives
   int rank_ = 0;
   std::int64_t base_ = 0, count_ = 0;
-  bool is_checked_ = false, is_stopped_ = false;
+  bool is_stopped_ = false;
   Instant busy_until_{};
 };
 

@@ -1,28 +1,40 @@
-"""JSON messages over a socket pair, between the keeper and its node or the node and a rank."""
+"""JSON messages over a socket, between the keeper and its node or the node and a rank."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import signal
 import socket
+import struct
 import threading
 from typing import Any
 
-Message = dict[str, Any]
+from teson.torchrun.messages import Kind, Message
 
-# The inode of a rank's socket, that socket, the file of its start message and its pipe for stacks.
-DESCRIPTORS = "TESON_RANK_DESCRIPTORS"
+# It names the abstract socket at which a launched process and its descendants reach their node.
+NODE_VARIABLE = "TESON_NODE"
 STACK_SIGNAL = signal.SIGRTMIN + 7
+
+
+def pid_of_peer(connection: socket.socket) -> int:
+    """Raises PermissionError for another user's process, since an abstract socket has no mode."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    pid, user, _ = struct.unpack("iII", credentials)
+    if user != os.geteuid():
+        raise PermissionError
+    return int(pid)
 
 
 class Channel:
     def __init__(self, descriptor: int) -> None:
         self.socket = socket.socket(fileno=descriptor)
+        self.socket.setblocking(True)  # whatever default timeout the script has set
         self._lock = threading.RLock()  # A signal handler may save.
         self._rest = b""
 
-    def send(self, kind: str, **fields: Any) -> None:
+    def send(self, kind: Kind, **fields: Any) -> None:
         """The end of the other side shows in `receive`."""
         line = json.dumps({"kind": kind, **fields}, ensure_ascii=False) + "\n"
         with self._lock, contextlib.suppress(ConnectionError):

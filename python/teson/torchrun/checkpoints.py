@@ -1,5 +1,5 @@
-"""Chooses the checkpoint to resume from. It goes by the saves that the controller has recorded,
-newest first, since neither a name nor a time stamp shows that a checkpoint is complete."""
+"""Chooses the checkpoint to resume from. The controller's records of saves go first, since neither
+a name nor a time stamp shows that a checkpoint is complete."""
 
 from __future__ import annotations
 
@@ -7,64 +7,107 @@ import glob
 import os
 import re
 import shlex
-import zipfile
-from pathlib import Path
+from dataclasses import dataclass, field
 
-from teson.torchrun.channel import Message
+from teson.common.kept_files import files_in
+from teson.torchrun.messages import Message
 
-_PATTERN = re.compile(r"(?<!\$)\{([^{}]+)\}")
-
-
-def _has_its_end(path: str) -> bool:
-    """A Trainer, a distributed checkpoint and torch.save each write an index last."""
-    last = (Path(path, name) for name in ("trainer_state.json", ".metadata"))
-    indexes = (file.stat() for file in last if file.is_file())  # perhaps of an earlier save
-    is_indexed = any(each.st_size and each.st_mtime >= _changed(path) for each in indexes)
-    return is_indexed or zipfile.is_zipfile(path)
+_PATTERN = re.compile(r"(?<!\$)\{(#?)([^{}]+)\}")
+_NO_PATTERN = "--resume"  # the choice where the script finds the path itself
+_INDEXES = ("trainer_state.json", ".metadata")  # Their writers end with these files.
+_SIZE_TOLERANCE = 0.01
 
 
-def _changed(path: str) -> float:
-    files = [each for each in (Path(path), *Path(path).rglob("*")) if each.is_file()]
-    return max((file.stat().st_mtime for file in files), default=0)
+class _Candidate:
+    """`saves` are the run's, newest first."""
+
+    def __init__(self, path: str, saves: list[Message]) -> None:
+        self.path = path
+        place = os.path.realpath(path)
+        self._files = {file: file.lstat() for file in files_in(place)}
+        self.size = sum(each.st_size for each in self._files.values())
+        self.changed_ns = max((each.st_mtime_ns for each in self._files.values()), default=0)
+        self.saves = [
+            save
+            for save in saves
+            if any(f"{each}/".startswith(f"{place}/") for each in save["paths"])
+        ]
+
+    def seems_whole(self, previous: _Candidate | None) -> bool:
+        if self.saves and self.saves[0]["complete"]:
+            return True
+        indexes = [status for file, status in self._files.items() if file.name in _INDEXES]
+        if any(save["complete"] for save in self.saves):  # It was being overwritten.
+            return all(each.st_mtime_ns >= self.changed_ns for each in indexes)
+        if self.saves and not self.saves[0]["written"]:
+            return False
+        if previous is None:
+            return True
+        has_all_bytes = self.size >= (1 - _SIZE_TOLERANCE) * previous.size
+        return has_all_bytes and len(self._files) >= len(previous._files)
 
 
-def newest_complete(candidates: list[str], saves: list[Message]) -> str | None:
-    real = {each: os.path.realpath(each) for each in sorted(candidates)}
-    unfinished = set()
-    has_renamed = False
-    for save in saves:
-        has_renamed |= save["complete"] and not any(map(os.path.exists, save["paths"]))
-        for each, place in real.items():
-            inside = [path for path in save["paths"] if f"{path}/".startswith(f"{place}/")]
-            if inside and not save["complete"]:
-                unfinished.add(each)
-            elif inside and each not in unfinished and all(map(os.path.exists, inside)):
-                if not has_renamed:
-                    return each
-    if not any(save["complete"] for save in saves):
-        return None
-    # The script has renamed its complete checkpoints, or replaced them with the newest.
-    whole = [each for each in real if each not in unfinished or _has_its_end(each)]
-    return max(filter(_changed, whole), key=_changed, default=None)
+def usable_checkpoints(paths: list[str], job: Message) -> list[str]:
+    """Those that this run has written, by whatever means, and that seem whole. Newest first."""
+    every = [_Candidate(path, job["saves"]) for path in sorted({*paths} - {*job["rejected"]})]
+    recorded = [each for each in every if each.saves and each.size]
+    recorded.sort(key=lambda each: (each.saves[0]["save"], each.size))
+    since_ns = max([job["run_began_ns"], *(each.changed_ns for each in recorded)])
+    unseen = [each for each in every if not each.saves and each.size and each.changed_ns > since_ns]
+    unseen.sort(key=lambda each: each.changed_ns)
+    whole: list[_Candidate] = []
+    for candidate in recorded + unseen:
+        if candidate.seems_whole(previous=whole[-1] if whole else None):
+            whole.append(candidate)
+    return [each.path for each in reversed(whole)]
 
 
-def resume_arguments(text: str, saves: list[Message]) -> list[str]:
-    """The words of --resume, once there is a checkpoint. LookupError if a pattern matches none."""
+def _number_in(path: str, pattern: str) -> str:
+    """The last number in the part that the pattern's wildcards match."""
+    fixed = re.split(r"[*?\[\]]", pattern)
+    numbers = re.findall("[0-9]+", path.removeprefix(fixed[0]).removesuffix(fixed[-1]))
+    if not numbers:
+        raise ValueError(f"--resume: expected a number for the * of '{pattern}', found '{path}'")
+    return str(int(numbers[-1]))
 
-    def choose(pattern: re.Match[str]) -> str:
-        if found := newest_complete(glob.glob(pattern[1]), saves):
-            return found
-        raise LookupError(f"--resume is left out: no complete checkpoint matches {pattern[0]}")
 
+@dataclass
+class Resume:
+    words: list[str] = field(default_factory=list)
+    chosen: list[str] = field(default_factory=list)
+    has_earlier: bool = False
+    warning: str = ""
+
+
+def resume_arguments(job: Message) -> Resume:
+    """The words of --resume, as soon as there may be a checkpoint."""
     try:
-        words = shlex.split(text)
+        words = shlex.split(job["options"]["resume"])
     except ValueError as error:
         raise ValueError(f"--resume: {error}") from None
-    has_saved = any(save["complete"] for save in saves)
-    earlier = [path for pattern in _PATTERN.findall(text) for path in glob.glob(pattern)]
-    if earlier and not saves:
-        raise LookupError(
-            f"--resume is left out, since this run has not saved '{max(earlier)}'. To go on from "
-            "it, stop now, and name it in the script's own arguments"
-        )
-    return [_PATTERN.sub(choose, word) for word in words if has_saved]
+    patterns = [match[2] for word in words for match in _PATTERN.finditer(word)]
+    if not patterns:
+        is_due = words and job["may_have_saved"] and _NO_PATTERN not in job["rejected"]
+        return Resume(words, chosen=[_NO_PATTERN]) if is_due else Resume()
+
+    found = {pattern: usable_checkpoints(glob.glob(pattern), job) for pattern in patterns}
+    for pattern in (each for each in patterns if not found[each]):
+        if any(save["complete"] for save in job["saves"]):
+            text = f"--resume is left out: no complete checkpoint matches {{{pattern}}}"
+            return Resume(warning=text)
+        if not job["may_have_saved"] and (earlier := glob.glob(pattern)):
+            return Resume(
+                warning=f"--resume is left out, since this run has not saved '{max(earlier)}'. To "
+                "go on from it, stop now, and name it in the script's own arguments"
+            )
+        return Resume()
+
+    def fill(match: re.Match[str]) -> str:
+        path = found[match[2]][0]
+        return _number_in(path, match[2]) if match[1] else path
+
+    return Resume(
+        words=[_PATTERN.sub(fill, word) for word in words],
+        chosen=[paths[0] for paths in found.values()],
+        has_earlier=all(len(paths) > 1 for paths in found.values()),
+    )

@@ -9,7 +9,7 @@ import uuid
 from pathlib import Path
 from string import Template
 
-from teson.torchrun.channel import Message
+from teson.torchrun.messages import Message
 
 _RUN_PATH = "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0], run_name='__main__')"
 _COUNT = "import sys, torch.distributed.run as r; print(r.determine_local_world_size(sys.argv[1]))"
@@ -46,6 +46,8 @@ class Contract:
 
     def command(self, more: list[str]) -> list[str]:
         words = [*self._job["command"], *more]
+        if words[1:2] == ["--"]:  # torchrun's argparse drops it.
+            del words[1]
         macros = {"local_rank": self._local_rank}
         if self._options["replicas"]:
             macros["replica_id"] = self._job["replica"]
@@ -83,22 +85,32 @@ class Contract:
             "TORCHELASTIC_ERROR_FILE": self.folder.absolute() / "error.json",
             "TORCHELASTIC_USE_AGENT_STORE": False,  # Rank 0 hosts the store.
         }
+        if self._options["rank-variables"] != "torchrun":
+            defaults.pop("OMP_NUM_THREADS", None)
+        if self._options["rank-variables"] == "deepspeed":
+            values.update(CROSS_RANK=job["node"], CROSS_SIZE=job["nodes"], LOCAL_SIZE=job["ranks"])
+        if self._options["rank-variables"] == "none":
+            values.clear()
         if self._options["replicas"]:
             values["TORCHFT_LIGHTHOUSE"] = "http://" + job["lighthouse"]
             values["REPLICA_GROUP_ID"] = job["replica"]
             values["NUM_REPLICA_GROUPS"] = self._options["replicas"]
-        if job["shares_host"] and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
-            values["CUDA_VISIBLE_DEVICES"] = self._gpus_of_group()
+        # On ROCm this variable takes precedence, and libraries demand that both agree.
+        is_hip = "HIP_VISIBLE_DEVICES" in os.environ
+        visible = "HIP_VISIBLE_DEVICES" if is_hip else "CUDA_VISIBLE_DEVICES"
+        if job["shares_host"] and os.environ.get(visible) != "":
+            values[visible] = values["CUDA_VISIBLE_DEVICES"] = self._gpus_of_group(visible)
         ours = ("TESON_WORKER_RANK", "TESON_JOB_SECRET")
         inherited = {name: value for name, value in os.environ.items() if name not in ours}
         return defaults | inherited | {name: str(value) for name, value in values.items()}
 
-    def _gpus_of_group(self) -> str:
-        ranks, named = self._job["ranks"], os.environ.get("CUDA_VISIBLE_DEVICES")
+    def _gpus_of_group(self, variable: str) -> str:
+        ranks = self._job["ranks"]
+        named = os.environ.get(variable)
         needed = ranks * int(self._options["replicas"])
         gpus = named.split(",") if named else [str(gpu) for gpu in range(needed)]
         if len(gpus) < needed:
-            raise ValueError(f"the groups need {needed} GPUs, but CUDA_VISIBLE_DEVICES is {named}")
+            raise ValueError(f"the groups need {needed} GPUs, but {variable} is {named}")
         return ",".join(gpus[self._job["replica"] * ranks :][:ranks])
 
     def destinations(self, stream: int) -> tuple[Path | None, str | None]:

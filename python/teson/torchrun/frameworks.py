@@ -4,96 +4,97 @@ Lightning is never asked, since it repeats an epoch's data after a save within i
 from __future__ import annotations
 
 import functools
-import glob
-import importlib
 import inspect
 import os
 import signal
 import threading
 from typing import Any
 
-from teson.torchrun import writes
-from teson.torchrun.channel import Message
-from teson.torchrun.checkpoints import newest_complete
-from teson.torchrun.probe import Probe
+from teson.torchrun import writers
+from teson.torchrun.checkpoints import usable_checkpoints
+from teson.torchrun.link import Claim, Link
+from teson.torchrun.messages import Local, NodeReport, RankReport
+from teson.torchrun.saves import Saves
 
 
-def _begin_stage(probe: Probe) -> list[Message]:
-    """Returns the saves of this call of the training loop, unless --resume takes its place."""
-    probe.stage += 1
-    job = probe.link.job
-    return (
-        [] if job["options"]["resume"] else [s for s in job["saves"] if s["stage"] == probe.stage]
-    )
+def begin_stage(saves: Saves) -> list[str]:
+    """Returns the paths that this call of the training loop has saved in earlier attempts."""
+    saves.stage += 1
+    own = [each for each in saves.link.job["saves"] if each["stage"] == saves.stage]
+    return [path for save in own for path in save["paths"]]
 
 
-def _offer_saves(probe: Probe) -> None:
+def choose(link: Link, candidates: list[str]) -> str | None:
+    """Returns the first one, unless --resume takes the place of this choice."""
+    if not candidates or link.job["options"]["resume"]:
+        return None
+    link.send(NodeReport.CHOSE, paths=candidates[:1], has_earlier=len(candidates) > 1)
+    return candidates[0]
+
+
+def offer_saves(link: Link) -> None:
     """A scheduler may send SIGTERM to every process, and the ranks must live to save."""
 
     def ignore(*_: Any) -> None:
-        if probe.link.is_forked:
+        if link.is_forked:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 
+    link.guarded(link.join, Claim.TRAINS)
     is_main = threading.current_thread() is threading.main_thread()
     if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, ignore)
-        probe.link.send("ignores_sigterm")
-    probe.link.send("can_save")
+        link.send(Local.IGNORES_SIGTERM)
+    link.send(RankReport.CAN_SAVE)
 
 
-def _adapt_trainer(probe: Probe, module: Any) -> None:
-    plain, link = module.Trainer.train, probe.link
-    base: Any = importlib.import_module("transformers.trainer_callback").TrainerCallback
-
-    class SaveOnRequest(base):  # type: ignore[misc]
-        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            control.should_save |= link.should_save()
-
-        def on_save(self, *_: Any, **__: Any) -> None:
-            link.send("saved", step=probe.steps)
-
-    @functools.wraps(plain)
-    def train(self: Any, resume_from_checkpoint: Any = None, *args: Any, **keywords: Any) -> Any:
-        found = glob.glob(os.path.join(glob.escape(str(self.args.output_dir)), "checkpoint-*"))
-        newest = newest_complete(found, _begin_stage(probe))
-        if not getattr(self.args, "save_only_model", False):
-            _offer_saves(probe)
-        self.add_callback(SaveOnRequest)
-        try:
-            return plain(self, newest or resume_from_checkpoint, *args, **keywords)
-        finally:
-            self.remove_callback(SaveOnRequest)
-            link.send("cannot_save")
-
-    module.Trainer.train = train
-
-
-def _adapt_lightning(probe: Probe, module: Any) -> None:
-    plain_fit, plain_save = module.Trainer.fit, module.Trainer.save_checkpoint
+def _adapt_lightning(saves: Saves, module: Any) -> None:
+    plain_fit = module.Trainer.fit
+    plain_save = module.Trainer.save_checkpoint
 
     @functools.wraps(plain_fit)
     def fit(*args: Any, **keywords: Any) -> Any:
-        call, saves = inspect.signature(plain_fit).bind(*args, **keywords), _begin_stage(probe)
-        found = [path for save in saves for path in save["paths"] if path.endswith(".ckpt")]
-        if newest := newest_complete(found, saves):
+        call = inspect.signature(plain_fit).bind(*args, **keywords)
+        found = [path for path in begin_stage(saves) if path.endswith(".ckpt")]
+        if newest := choose(saves.link, usable_checkpoints(found, saves.link.job)):
             call.arguments["ckpt_path"] = newest
         return plain_fit(*call.args, **call.kwargs)
 
     @functools.wraps(plain_save)
     def save_checkpoint(self: Any, filepath: Any, *args: Any, **keywords: Any) -> None:
-        weights_only = args[0] if args else keywords.get("weights_only")
-        end = writes.begin(probe, None if weights_only else filepath)
-        plain_save(self, filepath, *args, **keywords)
-        end()
+        saves.ignores_writes = bool(args[0] if args else keywords.get("weights_only"))
+        try:
+            end = writers.begin(saves, filepath)
+            plain_save(self, filepath, *args, **keywords)
+            end()
+        finally:
+            saves.ignores_writes = False
 
-    module.Trainer.fit, module.Trainer.save_checkpoint = fit, save_checkpoint
+    module.Trainer.fit = fit
+    module.Trainer.save_checkpoint = save_checkpoint
 
 
-def _adapt_titan(probe: Probe, module: Any) -> None:
+def _let_lightning_launch(saves: Saves, module: Any) -> None:
+    """With torchrun's variables for one rank, it would refuse to start its own on more devices."""
+    connector = getattr(module, "_AcceleratorConnector", None) or module._Connector
+    plain = connector._choose_and_init_cluster_environment
+
+    def choose_environment(self: Any) -> Any:
+        if len(self._parallel_devices) > 1 and os.environ.get("WORLD_SIZE") == "1":
+            for name in ("TORCHELASTIC_RUN_ID", "RANK", "LOCAL_RANK", "WORLD_SIZE"):
+                os.environ.pop(name, None)
+        return plain(self)
+
+    connector._choose_and_init_cluster_environment = choose_environment
+
+
+def _adapt_titan(saves: Saves, module: Any) -> None:
     """It finds its newest complete checkpoint by itself."""
-    manager = module.CheckpointManager
-    plain_save, plain_should_save = manager.save, manager._should_save
+    manager = getattr(module, "BaseCheckpointManager", None) or module.CheckpointManager
+    if manager.__module__ != module.__name__:  # an earlier release's name for it
+        return
+    plain_save = manager.save
+    plain_should_save = manager._should_save
     is_offered = is_requested = False
 
     @functools.wraps(plain_save)
@@ -101,30 +102,37 @@ def _adapt_titan(probe: Probe, module: Any) -> None:
         nonlocal is_offered, is_requested
         if not is_offered and plain_should_save(self, 0, True):  # Checkpoints may be disabled.
             is_offered = True
-            _offer_saves(probe)
-        is_requested = probe.link.should_save()
+            offer_saves(saves.link)
+        is_requested = saves.link.should_save()
         result = plain_save(self, *args, **keywords)
         if is_requested:
-            probe.link.send("saved", step=probe.steps)
+            saves.link.send(RankReport.SAVED, step=saves.steps.count)
         return result
 
-    def save_position(*args: Any, **keywords: Any) -> None:
-        """With torchft it saves the data loader at every step, which makes no checkpoint."""
-        probe.ignores_writes = True
-        try:
-            plain_ft_save(*args, **keywords)
-        finally:
-            probe.ignores_writes = False
-
-    plain_ft_save: Any = getattr(manager, "_ft_save", None)
-    manager.save, manager._ft_save = save, save_position
+    manager.save = save
     manager._should_save = lambda *args, **keywords: (
         is_requested or plain_should_save(*args, **keywords)
     )
+    _ignore_titans_positions(saves, module)
 
 
-def _adapt_torchft(probe: Probe, module: Any) -> None:
-    manager, job = module.Manager, probe.link.job
+def _ignore_titans_positions(saves: Saves, module: Any) -> None:
+    """With torchft it saves the data loader at every step, which makes no checkpoint."""
+
+    def save_position(self: Any, plain: Any, *args: Any, **keywords: Any) -> None:
+        saves.ignores_writes = True
+        try:
+            plain(self, *args, **keywords)
+        finally:
+            saves.ignores_writes = False
+
+    for _, manager in inspect.getmembers(module, inspect.isclass):
+        if plain := vars(manager).get("_ft_save"):
+            manager._ft_save = functools.partialmethod(save_position, plain)
+
+
+def _adapt_torchft(saves: Saves, module: Any) -> None:
+    manager, job = module.Manager, saves.link.job
     plain_init, plain_should_commit = manager.__init__, manager.should_commit
 
     @functools.cache
@@ -135,15 +143,15 @@ def _adapt_torchft(probe: Probe, module: Any) -> None:
 
     @functools.wraps(plain_init)
     def init(*args: Any, **keywords: Any) -> None:
-        probe.has_manager = True
+        saves.steps.has_manager = True
         if job["rank"] == 0:
-            probe.guarded(host_store)
+            saves.link.guarded(host_store)
         plain_init(*args, **keywords)
 
     @functools.wraps(plain_should_commit)
     def should_commit(self: Any, *args: Any, **keywords: Any) -> Any:
         if commits := plain_should_commit(self, *args, **keywords):
-            probe.guarded(probe.on_torchft_commit, self.current_step())
+            saves.link.guarded(saves.steps.on_torchft_commit, self.current_step())
         return commits
 
     manager.__init__ = init
@@ -153,8 +161,12 @@ def _adapt_torchft(probe: Probe, module: Any) -> None:
 
 ADAPTERS = {
     "torchft.manager": _adapt_torchft,
-    "transformers.trainer": _adapt_trainer,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,
     "pytorch_lightning.trainer.trainer": _adapt_lightning,
+    "lightning.fabric.connector": _let_lightning_launch,
+    "lightning.pytorch.trainer.connectors.accelerator_connector": _let_lightning_launch,
+    "pytorch_lightning.trainer.connectors.accelerator_connector": _let_lightning_launch,
     "torchtitan.components.checkpoint": _adapt_titan,
+    "torchtitan.components.checkpointer.base": _adapt_titan,
+    "torchtitan.experiments.torchft.checkpoint": _ignore_titans_positions,
 }

@@ -5,22 +5,37 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import enum
+import faulthandler
+import json
 import os
 import signal
+import socket
 import sys
 import threading
 import time
-from typing import Any
+from typing import Any, Callable
 
+from teson.common.file_events import muted
 from teson.program import LIBRARY
-from teson.torchrun.channel import Channel, Message
+from teson.torchrun.channel import STACK_SIGNAL, Channel, pid_of_peer
+from teson.torchrun.messages import Kind, Local, Message, NodeReport, Order, RankReport, Verdict
 
 # A poll reaches the ranks at slightly different times, so only counts that stand still compare.
 _STEADY_SECONDS = 0.02
 _IN_LIBRARY = threading.Lock()
 
 
-def _issued_collectives() -> dict[str, int]:
+class Claim(enum.IntEnum):
+    """The evidence that a process is a rank, and not its launcher or one of its helpers."""
+
+    NONE = 0
+    IMPORTS_TORCH = 1
+    HAS_PROCESS_GROUP = 2
+    TRAINS = 3
+
+
+def issued_collectives() -> dict[str, int]:
     issued = {}
     with contextlib.suppress(KeyError, AttributeError):
         world = sys.modules["torch.distributed.distributed_c10d"]._world
@@ -42,30 +57,46 @@ def _write_native_stack(pipe: int) -> None:
 
 
 class Link:
-    def __init__(self, channel: Channel, job: Message, stacks: int) -> None:
-        self._channel, self.job, self._stacks = channel, job, stacks
-        self.is_forked = False
-        self.accepted = threading.Event()  # the resume
-        self.may_write = threading.Semaphore(0)
-        self._in_torch = threading.Lock()
-        self._agreement = threading.Condition()
-        self._boundaries, self._is_held = 0, False
-        self._save_at: set[int] = set()
-        if not job["is_checked"]:
-            self.accepted.set()
-        os.register_at_fork(after_in_child=lambda: setattr(self, "is_forked", True))
+    """Raises OSError if the node cannot be reached. A fork is silent unless it joins as a rank."""
 
-    def send(self, kind: str, **fields: Any) -> None:
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._has_hook_failed = False
+        self._connect()
+        os.register_at_fork(after_in_child=self._on_fork)
+
+    def send(self, kind: Kind, **fields: Any) -> None:
         if not self.is_forked:
             self._channel.send(kind, **fields)
 
-    def listen(self) -> None:
+    def warn(self, text: str) -> None:
+        """The controller shows each text once."""
+        self.send(NodeReport.WARNING, text=text)
+
+    def guarded(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """An unknown version of a library must cost the check, and not the run."""
+        try:
+            return function(*arguments)
+        except Exception as error:
+            if not self._has_hook_failed:
+                self.warn(f"not checked in full: {function.__name__} raised {error!r}")
+            self._has_hook_failed = True
+
+    def join(self, claim: Claim) -> None:
+        """Of the processes that claim one rank, the node follows that with the strongest claim."""
         if self.is_forked:
+            self._connect()
+        if claim <= self._claim:
             return
-        threading.Thread(target=self._listen, name="teson", daemon=True).start()
-        # A daemon thread that is inside torch when Python finalizes aborts the process.
-        atexit.register(self._in_torch.acquire, timeout=1)
-        self.send("attached", pid=os.getpid())
+        if not self._claim:
+            faulthandler.register(STACK_SIGNAL, self._stacks, all_threads=False)
+            threading.Thread(target=self._listen, name="teson", daemon=True).start()
+            # A daemon thread that is inside torch when Python finalizes aborts the process.
+            atexit.register(self._in_torch.acquire, timeout=1)
+        self._claim = claim
+        if claim > Claim.IMPORTS_TORCH:
+            self._follow_inner_launcher()
+        self.send(RankReport.JOINED, rank=self.rank, world_size=self.world_size, claim=claim)
 
     def should_save(self) -> bool:
         """All ranks call it once between two steps, and all get the same answer."""
@@ -74,33 +105,84 @@ class Link:
             self._boundaries += 1
             return self._boundaries in self._save_at
 
+    def wait_for_verdict(self, seconds: float) -> None:
+        with self._agreement:
+            self._agreement.wait_for(lambda: self.verdict != Verdict.PENDING, seconds)
+
+    def _connect(self) -> None:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(f"\0{self._node}")
+            pid_of_peer(connection)
+            descriptors = socket.recv_fds(connection, 1, 2)[1]
+            if not descriptors:
+                raise ConnectionError
+            self._channel = Channel(connection.detach())
+        job_file, self._stacks = descriptors
+        os.set_inheritable(self._stacks, False)
+        with open(job_file) as file:
+            self.job: Message = json.load(file)
+        self.rank: int = self.job["rank"]
+        self.world_size: int = self.job["world_size"]
+        self.verdict = Verdict(self.job["verdict"])
+        self.is_forked = False
+        self.may_write = threading.Semaphore(0)
+        self._claim = Claim.NONE
+        self._in_torch = threading.Lock()
+        self._agreement = threading.Condition()
+        self._boundaries = 0
+        self._is_held = False
+        self._save_at: set[int] = set()
+
+    def _on_fork(self) -> None:
+        self.is_forked = True
+        with contextlib.suppress(OSError):
+            self._channel.socket.close()  # Otherwise the node would miss the parent's end.
+
+    def _follow_inner_launcher(self) -> None:
+        import torch.distributed as dist
+
+        if dist.is_available() and dist.is_initialized():
+            rank = dist.get_rank()
+            world_size = dist.get_world_size()
+        else:
+            rank = int(os.environ.get("RANK", 0))
+            world_size = int(os.environ.get("WORLD_SIZE", 0))
+        if world_size > self.job["world_size"] and not self.job["options"]["replicas"]:
+            self.rank = rank
+            self.world_size = world_size
+
+    @muted()  # A finalizer that removes a file here would wait for this very thread.
     def _listen(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         with contextlib.suppress(EOFError):
             while True:
                 for message in self._channel.receive():
                     self._answer(message)
-        os.killpg(0, signal.SIGKILL)  # Without its node it might overwrite a successor's files.
+        # Without its node it might overwrite a successor's files.
+        if self._claim > Claim.IMPORTS_TORCH or self.job["is_launched"]:
+            os.killpg(0, signal.SIGKILL)
 
     def _answer(self, message: Message) -> None:
         kind = message["kind"]
-        if kind == "verdict" and message["accepted"]:
-            self.accepted.set()
-        elif kind == "may_write":
+        if kind == Order.VERDICT:
+            with self._agreement:
+                self.verdict = Verdict(message["verdict"])
+                self._agreement.notify_all()
+        elif kind == Order.MAY_WRITE:
             self.may_write.release()
-        elif kind == "poll":
+        elif kind == Order.POLL:
             with self._in_torch:
-                first = _issued_collectives()
+                first = issued_collectives()
                 time.sleep(_STEADY_SECONDS)
-                steady = dict(first.items() & _issued_collectives().items())
-            self.send("collectives", total=sum(first.values()), issued=steady)
-        elif kind == "native_stack":
+                steady = dict(first.items() & issued_collectives().items())
+            self.send(RankReport.COLLECTIVES, total=sum(first.values()), issued=steady)
+        elif kind == Local.NATIVE_STACK:
             threading.Thread(target=_write_native_stack, args=[self._stacks], daemon=True).start()
-        elif kind == "hold":
+        elif kind == Order.HOLD:
             with self._agreement:
                 self._is_held = True
-                self.send("held", boundary=self._boundaries + 1)
-        elif kind == "save_at":
+                self.send(RankReport.HELD, boundary=self._boundaries + 1)
+        elif kind == Order.SAVE_AT:
             with self._agreement:
                 self._is_held = False
                 self._save_at.add(message["boundary"])

@@ -1,55 +1,61 @@
-"""Attaches to a rank before its script runs. It imports no library, since the script may set their
-environment first."""
+"""Attaches to a Python process before its script runs. It imports no library, since the script may
+set their environment first."""
 
 from __future__ import annotations
 
-import faulthandler
 import functools
-import json
 import os
 import sys
 import traceback
-from types import TracebackType
+from types import ModuleType, TracebackType
 
 from teson.common.imports import AfterImport
-from teson.torchrun import frameworks, writes
-from teson.torchrun.channel import DESCRIPTORS, STACK_SIGNAL, Channel
-from teson.torchrun.link import Link
-from teson.torchrun.probe import Probe
+from teson.torchrun import frameworks, hf_trainer, writers
+from teson.torchrun.channel import NODE_VARIABLE
+from teson.torchrun.link import Claim, Link
+from teson.torchrun.messages import Local
+from teson.torchrun.saves import Saves
+from teson.torchrun.steps import Steps
 
 _CAUSE_CHARACTERS_MAX = 300
 
 
-def attach() -> None:
+def attach(site_folder: str) -> None:
     try:
-        inode, socket, start, stacks = json.loads(os.environ.pop(DESCRIPTORS))
-        if os.fstat(socket).st_ino != inode:
-            return
-    except (KeyError, OSError):  # A wrapper has closed them, so nothing is checked.
+        link = Link(os.environ[NODE_VARIABLE])
+    except (KeyError, OSError):  # The node is out of reach, so nothing is checked.
         return
-    for descriptor in (socket, start, stacks):
-        os.set_inheritable(descriptor, False)
-    link = Link(Channel(socket), json.loads(os.pread(start, os.fstat(start).st_size, 0)), stacks)
-    probe = Probe(link)
-
-    def on_torch(torch: object) -> None:
-        faulthandler.register(STACK_SIGNAL, stacks, all_threads=False)
-        link.listen()
-        probe.install(torch)
-        writes.watch_torch(probe, torch)
-
-    adapters = writes.ADAPTERS | frameworks.ADAPTERS
-    AfterImport(
-        {
-            "torch": on_torch,
-            **{
-                name: functools.partial(probe.guarded, adapt, probe)
-                for name, adapt in adapters.items()
-            },
-        }
-    )
-    if link.job["options"]["no-python"] != "1":  # A shell may expect an exception.
+    is_program = link.job["options"]["no-python"] == "1"
+    if not is_program and link.job["ranks"] > 1:  # This is a rank, so its children are not.
+        others = [each for each in os.environ.pop("PYTHONPATH").split(":") if each != site_folder]
+        if others:
+            os.environ["PYTHONPATH"] = ":".join(others)
+    if not is_program and link.job["is_launched"]:  # A parent may expect an exception.
         sys.excepthook = functools.partial(_report, link)
+
+    saves = Saves(link, Steps(link))
+    adapters = {"torch": _adapt_torch, "transformers.trainer": hf_trainer.adapt}
+    adapters |= writers.ADAPTERS | frameworks.ADAPTERS
+    AfterImport(
+        {name: functools.partial(link.guarded, adapt, saves) for name, adapt in adapters.items()}
+    )
+
+
+def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
+    if not saves.link.is_forked:
+        saves.link.join(Claim.IMPORTS_TORCH)
+    saves.steps.install()
+    writers.watch_torch(saves, torch)
+    if torch.distributed.is_available():
+        c10d = torch.distributed.distributed_c10d
+        plain = c10d._update_default_pg
+
+        def update_default_group(group: object) -> None:
+            plain(group)
+            if group is not None:
+                saves.link.guarded(saves.link.join, Claim.HAS_PROCESS_GROUP)
+
+        c10d._update_default_pg = update_default_group
 
 
 def _report(
@@ -60,4 +66,4 @@ def _report(
         return sys.__excepthook__(kind, error, frames)
     cause = f"{kind.__name__}: {error}".splitlines()[0][:_CAUSE_CHARACTERS_MAX]
     text = "".join(traceback.format_exception(kind, error, frames))
-    link.send("raised", cause=cause, traceback=text)
+    link.send(Local.RAISED, cause=cause, traceback=text)

@@ -190,14 +190,14 @@ Result<void> Controller::start() {
   if (job::has_validation(run_.config)) evaluation_.emplace(run_, workers_);
   if (options_.mirror != nullptr) options_.mirror->recorded(run_.journal.committed_before());
   if (run_.config.script.torchrun) {
-    TESON_TRY(torchrun_, torchrun::Supervisor::open(
-                             parts_, workers_, queue_,
-                             {.loaded = std::bind_front(&StepOrder::loaded, &step_order_),
-                              .entered = std::bind_front(&Controller::on_entered, this),
-                              .committed = std::bind_front(&Controller::on_committed, this),
-                              .saved = std::bind_front(&Controller::on_checkpoint, this)}));
+    TESON_TRY(supervisor_, torchrun::Supervisor::open(
+                               parts_, workers_, queue_,
+                               {.loaded = std::bind_front(&StepOrder::loaded, &step_order_),
+                                .entered = std::bind_front(&Controller::on_entered, this),
+                                .committed = std::bind_front(&Controller::on_committed, this),
+                                .saved = std::bind_front(&Controller::on_checkpoint, this)}));
   }
-  if (torchrun_ ? torchrun::uses_torchft(run_.config) : run_.config.cluster.fault_tolerance)
+  if (supervisor_ ? torchrun::uses_torchft(run_.config) : run_.config.cluster.fault_tolerance)
     TESON_TRY_VOID(lighthouse_.start(system, workers_.hosts()));
   order.lighthouse = lighthouse_.address();
   return {};
@@ -238,11 +238,11 @@ Result<void> Controller::start_workers() {
     workers_.order().prefetch_mb = sizes.prefetch_mb;
   }
   const int nodes = hosts ? static_cast<int>(hosts->size()) : 0;
-  if (run_.is_elastic_torchrun()) {
+  if (run_.has_elastic_group()) {
     workers_.set_nodes(run_.elastic_nodes.emplace(nodes));
     parts_.groups.resize(0);  // it was made for all nodes
   }
-  parts_.groups.resize(run_.is_elastic_torchrun() ? 1 : parts_.scaling.first_replicas(nodes));
+  parts_.groups.resize(run_.has_elastic_group() ? 1 : parts_.scaling.first_replicas(nodes));
   parts_.supply.on_first_spawn(nodes);
   const Instant began = now();
   for (Group& group : parts_.groups)
@@ -264,7 +264,7 @@ Result<void> Controller::start_workers() {
 
 Instant Controller::next_deadline() {
   Instant deadline = now() + tick_interval;
-  if (torchrun_) deadline = std::min(deadline, torchrun_->deadline());
+  if (supervisor_) deadline = std::min(deadline, supervisor_->deadline());
   if (parts_.audits.waits_for_spare()) return deadline;  // restarts are due, but held back
   for (const Group& group : parts_.groups)
     deadline = std::min(deadline, group.life.deadline());
@@ -288,7 +288,7 @@ void Controller::tick() {
   bucket_probes_.tick();
   restart_due();
   parts_.migration.tick();
-  if (torchrun_) torchrun_->tick();
+  if (supervisor_) supervisor_->tick();
   if (!parts_.stops.is_stopping()) injector_.inject_due();
   parts_.stops.limit_wait_for_quorum(lighthouse_.replicas_required());
   parts_.stops.look_at_limits();
@@ -342,7 +342,7 @@ void Controller::restart_due() {
   }
   if (const auto restarted = lighthouse_.restart_if_due(now); !restarted)
     return parts_.stops.give_up("starting the lighthouse again: " + restarted.error().message);
-  if (run_.is_elastic_torchrun())
+  if (run_.has_elastic_group())
     workers_.set_nodes(run_.elastic_nodes.emplace(parts_.resizer.elastic_nodes()));
   parts_.restarter.respawn_due(now);
 }
@@ -365,7 +365,7 @@ void Controller::finish() {
     queue_.run_until(now());  // what is to be said of them
   }
   record(step_order_.release(Instant::max()));
-  if (torchrun_) torchrun_->finish();
+  if (supervisor_) supervisor_->finish();
   if (workers_.exist()) (void)parts_.audits.finish_rollback();  // or else the next session does
   parts_.audits.warn_of_unaudited_end();
   parts_.stops.refuse_futile_requeue(parts_.audits.saved_before());
@@ -395,13 +395,13 @@ void Controller::record(const std::vector<job::StepReport>& reports) {
 }
 
 void Controller::on_signal(int signal) {
+  if (supervisor_ && !run_.is_ending) supervisor_->on_signal(signal);
   if (signal == SIGUSR1 || signal == SIGUSR2) {
     run_.journal.checkpoint_wanted();
     return workers_.checkpoint_now();
   }
   if (signal == SIGINT) parts_.stops.forgo_witness();
   if (run_.is_ending) return evaluation_.reset();  // nothing else is waited for
-  if (torchrun_) torchrun_->on_signal(signal);
   parts_.stops.on_signal(signal);
 }
 
@@ -447,7 +447,8 @@ void Controller::on_checkpoint(const job::CheckpointReport& report) {
   checkpoint_timer_.ended(report.step, report.written, now());
   if (report.written) {
     parts_.stops.on_checkpoint_written(report.step);
-    if (workers_.hosts() && !torchrun_) workers_.hosts()->copies().keep_twice(report.text);
+    if (workers_.hosts() && recovery_policy(run_.config).owns_checkpoints)
+      workers_.hosts()->copies().keep_twice(report.text);
     if (evaluation_) evaluation_->add(report.step, report.text);
   }
   parts_.migration.on_checkpoint(report.written);

@@ -98,7 +98,7 @@ class Controller {
   CheckpointTimer checkpoint_timer_{run_.config};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
   std::optional<ProfileCollector> profile_;
-  std::unique_ptr<torchrun::Supervisor> torchrun_;  ///< only for `teson torchrun`
+  std::unique_ptr<torchrun::Supervisor> supervisor_;  ///< only for `teson torchrun`
   LighthouseLink lighthouse_{run_,         folder_,
                              queue_,       parts_.groups,
                              parts_.stops, std::bind_front(&Parts::on_quorum_event, &parts_)};

@@ -10,6 +10,7 @@
 
 #include "teson/base/host_name.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/net/socket.h"
 
 namespace teson::cluster {
@@ -34,7 +35,7 @@ LighthouseLink::LighthouseLink(const RunContext& run, const job::RunFolder& fold
 Result<void> LighthouseLink::start(actor::System& system, const Hosts* hosts) {
   address_ = run_.config.cluster.lighthouse;
   if (address_.empty()) TESON_TRY_VOID(spawn(system, hosts));
-  if (run_.config.script.torchrun) return {};
+  if (!recovery_policy(run_.config).owns_quorum) return {};
   quorum::DeathReporterOptions options;
   TESON_TRY(options.lighthouse, net::Address::parse(address_));
   options.job = run_.config.run.name;
@@ -58,11 +59,12 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
   if (hosts != nullptr) {
     TESON_TRY(const auto address, hosts->free_port());
     address_ = address.to_string();
-  } else if (run_.config.script.torchrun) {
+  } else if (!recovery_policy(run_.config).owns_quorum) {
     TESON_TRY(const auto listener, net::Listener::listen(*net::Address::tcp("127.0.0.1", 0), {}));
     address_ = listener.address().to_string();
   }
-  if (run_.config.script.torchrun) address_.erase(0, address_.find(':') + 1);  // HOST:PORT
+  if (!recovery_policy(run_.config).owns_quorum)
+    address_.erase(0, address_.find(':') + 1);  // HOST:PORT
   actor::ProcOptions options;
   options.name = "lighthouse";
   options.heartbeat = run_.timeouts().ping();
@@ -70,7 +72,7 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
   options.program = program_folder() / "teson";
   options.arguments = [this](const actor::ProcPlace&) -> std::vector<std::string> {
     const job::ClusterSection& cluster = run_.config.cluster;
-    if (run_.config.script.torchrun)
+    if (!recovery_policy(run_.config).owns_quorum)
       return {"--verbose", "lighthouse", "--bind=" + address_,
               fmt::format("--min-replicas={}", replicas_min_),
               "--quorum-id-file=" + (run_.paths.dir / "quorum_id").string()};

@@ -6,6 +6,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/base/world.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/job/model_kind.h"
@@ -22,7 +23,7 @@ constexpr Duration stack_deadline = std::chrono::seconds(15);
 // Their imports would compete with a starting worker's, and a short run has no use for them.
 Result<std::optional<Duration>> standby_delay(const job::Config& config) {
   const std::string given = variable("TESON_STANDBY_SECONDS");
-  if (given == "off" || !job::is_script(config) || config.script.torchrun ||
+  if (given == "off" || !job::is_script(config) || !recovery_policy(config).owns_ranks ||
       !config.cluster.fault_tolerance || World::current() != nullptr)
     return std::nullopt;
   if (given.empty()) return std::chrono::minutes(1);
@@ -46,7 +47,7 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
   const bool is_profiled = order_.profile.has_value();
   TESON_TRY(WorkerProgram worker, wanted_.container ? contained_worker_program(config_, is_profiled)
                                                     : worker_program(config_, is_profiled));
-  const bool is_tuned = !config_.script.torchrun;  // such a script keeps torchrun's environment
+  const bool is_tuned = recovery_policy(config_).owns_ranks;
   if (is_tuned && config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(
         nccl_environment(hosts_ ? &hosts_->address() : nullptr, wanted_.interface));

@@ -5,6 +5,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/recovery_policy.h"
+
 namespace teson::cluster {
 namespace {
 
@@ -36,18 +38,18 @@ void Migration::leave_if_unhealthy(Group& group, Instant now) {
   if (host.empty() || cordon_.drained().contains(host)) return;
   const bool is_order = cordon_.has(host, Cordon::Reason::ordered_out);
   if (!is_order && audits_.is_in_open_tie(host)) return;
-  const bool is_torchrun = run_.config.script.torchrun;
+  const bool moves_in_flight = recovery_policy(run_.config).owns_quorum;
   const auto decision = groups_.history().next_on_sick_host(
       host, is_order, groups_.others_that_train(&group),
-      groups_.in_use() == 1 || is_torchrun ? supply_.has_spare(group, host)
-                                           : run_.workers.can_move(group.replica));
+      groups_.in_use() == 1 || !moves_in_flight ? supply_.has_spare(group, host)
+                                                : run_.workers.can_move(group.replica));
   const bool is_new = std::exchange(stay.why, decision.why) != decision.why;
   if (is_new) run_.journal.decided(group.replica, host, decision);
   if (!run_.acts_on_health()) return;
   if (decision.action != Action::stay && !is_order)
     cordon_.remember(host, "its health check failed");
-  group.must_move = decision.action == Action::move && is_torchrun;
-  if (decision.action == Action::move && !is_torchrun) groups_.respawn(group, Action::move);
+  group.must_move = decision.action == Action::move && !moves_in_flight;
+  if (decision.action == Action::move && moves_in_flight) groups_.respawn(group, Action::move);
   if (decision.action == Action::resume) {
     stay.ends_with_checkpoint = true;
     stay.until = now + move_again;

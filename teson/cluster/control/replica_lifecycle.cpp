@@ -26,7 +26,10 @@ std::vector<ReplicaLifecycle::Command> ReplicaLifecycle::on(const Event& event, 
     was_planned_ = dismissed->is_planned;
     return {Command::kill};
   }
-  if (const auto* progress = std::get_if<Progress>(&event)) {
+  if (const auto* script = std::get_if<ScriptFailed>(&event)) {
+    last_words_ = script->cause;
+    has_script_failed_ = true;
+  } else if (const auto* progress = std::get_if<Progress>(&event)) {
     begun_.insert(progress->shard);
     has_joined_ |= progress->has_joined;
     if (progress->has_joined) has_failed_to_start_ = false;

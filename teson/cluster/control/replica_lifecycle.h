@@ -57,6 +57,11 @@ class ReplicaLifecycle {
     std::string reason;
     bool is_planned = false;
   };
+  /// The ranks that its workers keep have failed, so it restarts. That is no evidence against a
+  /// host, and their supervisor limits such restarts itself.
+  struct ScriptFailed {
+    std::string cause;
+  };
   struct Exited {
     actor::ProcExit exit;
   };
@@ -75,8 +80,8 @@ class ReplicaLifecycle {
     reliability::Action action{};
     Stranded stranded = Stranded::no;
   };
-  using Event =
-      std::variant<Progress, Entered, Failed, Expelled, Dismissed, Exited, Tick, Killed, Scheduled>;
+  using Event = std::variant<Progress, Entered, Failed, Expelled, Dismissed, ScriptFailed, Exited,
+                             Tick, Killed, Scheduled>;
 
   enum class Command : std::uint8_t {
     dump_stacks,     ///< SIGQUIT
@@ -117,6 +122,7 @@ class ReplicaLifecycle {
   const std::string& hang() const { return hang_; }
   bool was_killed() const { return was_killed_; }
   bool was_planned() const { return was_planned_; }
+  bool has_script_failed() const { return has_script_failed_; }
   /// A worker said that it would fail in the same way again.
   bool is_hopeless() const { return is_hopeless_; }
   const Scheduled& next() const { return next_; }
@@ -145,6 +151,7 @@ class ReplicaLifecycle {
   std::string last_words_;
   bool is_hopeless_ = false;
   bool was_planned_ = false;
+  bool has_script_failed_ = false;
   std::optional<actor::ProcExit> exit_;
   int exited_ = 0;
   Scheduled next_{};

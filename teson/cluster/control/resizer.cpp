@@ -11,6 +11,7 @@
 
 #include "teson/base/file.h"
 #include "teson/base/json.h"
+#include "teson/cluster/recovery_policy.h"
 
 namespace teson::cluster {
 namespace {
@@ -70,7 +71,7 @@ int Resizer::first_nodes() {
   if (run_.hosts.count_min == 0 || joined < run_.hosts.count_min) return nodes;
   if (!enough_hosts_since_) enough_hosts_since_ = now();
   if (joined >= nodes || now() < *enough_hosts_since_ + late_hosts_wait) return nodes;
-  if (run_.is_elastic_torchrun()) return joined;
+  if (run_.has_elastic_group()) return joined;
   return std::min(joined, scaling_.nodes_for(scaling_.first_replicas(joined)));
 }
 
@@ -83,7 +84,7 @@ int Resizer::elastic_nodes() const {
 }
 
 int Resizer::nodes_needed() const {
-  if (run_.is_elastic_torchrun()) return run_.hosts.count_min;
+  if (run_.has_elastic_group()) return run_.hosts.count_min;
   const int nodes = scaling_.nodes_for(std::min(groups_.in_use(), scaling_.replicas()));
   if (run_.workers.exist() || run_.hosts.count_min == 0) return nodes;
   return std::min(nodes, run_.hosts.count_min);
@@ -102,7 +103,7 @@ Scaling::Fleet Resizer::fleet() const {
           .is_slurm_job =
               run_.hosts.from_here || (is_scheduled && run_.renewal() != Scheduler::Renewal::grow),
           .unusable = std::move(unusable),
-          .elastic_nodes_min = run_.is_elastic_torchrun() ? run_.hosts.count_min : 0};
+          .elastic_nodes_min = run_.has_elastic_group() ? run_.hosts.count_min : 0};
 }
 
 Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
@@ -111,7 +112,7 @@ Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
     return fail(ErrorKind::invalid, "the job is stopping");
   if (request.what == drain && !run_.workers.exist() && run_.hosts.count > 0)
     return fail(ErrorKind::invalid, "the job is still waiting for its hosts; try again later");
-  if (request.what == scale && run_.config.script.torchrun)
+  if (request.what == scale && !recovery_policy(run_.config).owns_quorum)
     return fail(ErrorKind::invalid,
                 "a job of `teson torchrun` cannot be scaled; stop it, and resume with other "
                 "--nnodes or --replicas");
@@ -179,7 +180,7 @@ std::vector<Scaling::Slot> Resizer::slots() const {
 
 bool Resizer::steer() {
   if (!run_.workers.exist() || stops_.is_stopping() || stops_.has_ended() || audits_.rolls_back() ||
-      !check_scalable(run_.config) || run_.config.script.torchrun)
+      !check_scalable(run_.config) || !recovery_policy(run_.config).owns_quorum)
     return false;
   if (groups_.blame() == Blame::undecided) return false;  // FirstStart judges the first replicas
   if (!scaling_.drained().empty()) {
@@ -241,7 +242,7 @@ bool Resizer::cancel_drains(const std::string& why) {
 }
 
 bool Resizer::forgo(Group& group, const std::string& why) {
-  if (run_.config.script.torchrun) return false;
+  if (!recovery_policy(run_.config).owns_quorum) return false;
   // The survivors of a script may have state that no checkpoint has, so they must not be stopped.
   const bool has_survivors = job::is_script(run_.config) && group.life.entered_epoch() == 0 &&
                              (run_.first_commit || group.is_replacement) && groups_.any_trains();

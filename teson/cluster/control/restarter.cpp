@@ -48,7 +48,8 @@ GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
           .has_spare = supply_.has_spare(group, exit.host),
           .expelled = life.expelled(),
           .step = run_.step,
-          .is_intended = is_injected || group.injected || life.was_planned(),
+          .is_intended =
+              is_injected || group.injected || life.was_planned() || life.has_script_failed(),
           .is_planned = life.was_planned(),
           .is_added = group.is_added && groups_.any_trains(),
           .blame = is_refusal ? Blame::job : groups_.blame(),

@@ -6,6 +6,7 @@
 #include "teson/cluster/control/workers.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/scheduler.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/cluster/timeouts.h"
 
@@ -28,7 +29,9 @@ struct RunContext {
   std::optional<int> elastic_nodes{};  ///< in use at present
 
   /// Whether it has one replica with a worker on each of MIN to MAX nodes.
-  bool is_elastic_torchrun() const { return config.script.torchrun && hosts.count_min > 0; }
+  bool has_elastic_group() const {
+    return !recovery_policy(config).owns_quorum && hosts.count_min > 0;
+  }
   int shards() const { return elastic_nodes.value_or(config.cluster.workers_per_replica()); }
   Timeouts timeouts() const { return Timeouts(config); }
   std::int64_t furthest_step() const { return std::max(step, journal.committed_before()); }

@@ -4,6 +4,7 @@
 #include <chrono>
 
 #include "teson/cluster/control/checkpoint_timer.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/job/model_kind.h"
 
 namespace teson::cluster {
@@ -19,8 +20,8 @@ constexpr Duration exit_time = std::chrono::seconds(10);
 constexpr double gpu_flops = 150e12;
 constexpr double core_flops = 20e9;
 constexpr double unknown_model_seconds = 120;
-// The size of such a script's checkpoint is not known until it has written one.
-constexpr Duration torchrun_grace_min = std::chrono::minutes(10);
+// The size of a script's own checkpoint is not known until it has written one.
+constexpr Duration foreign_checkpoint_grace_min = std::chrono::minutes(10);
 
 Duration from_seconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
@@ -68,13 +69,14 @@ Duration StopBudget::grace() const {
   if (has_fixed_grace(config_)) return configured;
   // A script may be in an evaluation, which counts as a part of its next step.
   const Duration pause = from_seconds(job::is_script(config_) ? longest_step_seconds_ : 0);
-  const Duration least = config_.script.torchrun ? torchrun_grace_min : configured;
+  const Duration least =
+      !recovery_policy(config_).owns_checkpoints ? foreign_checkpoint_grace_min : configured;
   return std::max({least, needed() + pause, notice_ - exit_time});
 }
 
 Duration expected_grace(const job::Config& config) {
   const double configured = config.cluster.grace_seconds;
-  if (config.script.torchrun && !has_fixed_grace(config))
+  if (!recovery_policy(config).owns_checkpoints && !has_fixed_grace(config))
     return from_seconds(unknown_model_seconds);
   // The job may get GPUs in ways that are not seen here, and a step on CPUs can take hours.
   if (has_fixed_grace(config) || config.train.device == job::DeviceKind::automatic)

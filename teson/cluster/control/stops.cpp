@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/signal_name.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resume.h"
 
 namespace teson::cluster {
@@ -83,7 +84,7 @@ Instant Stops::grace_end() {
 }
 
 void Stops::stop_in_time(const std::string& why) {
-  const char* const how = run_.config.script.torchrun
+  const char* const how = !recovery_policy(run_.config).owns_checkpoints
                               ? ": stopping the script"
                               : ": ending at the next step boundary, with a checkpoint";
   if (!is_stopping_) run_.journal.warning(why + how);
@@ -119,7 +120,8 @@ void Stops::on_signal(int signal) {
   if (std::exchange(time_is_over_, false)) is_stopping_ = false;
   if (is_stopping_ && signal == SIGINT)
     return end_at_once(stopped("interrupted twice; the newest checkpoint is older"));
-  if (run_.config.script.torchrun && run_.workers.exist()) return stop_in_time(signal_name(signal));
+  if (!recovery_policy(run_.config).owns_checkpoints && run_.workers.exist())
+    return stop_in_time(signal_name(signal));
   // There is nothing to save, and perhaps nobody who comes to a boundary.
   if (!run_.first_commit) return end_at_once(stopped("before the first step of this session"));
   if (signal != SIGINT) return stop_in_time(signal_name(signal));
@@ -142,7 +144,7 @@ void Stops::look_up_allocation_end() {
 
 void Stops::on_checkpoint_written(std::int64_t step) {
   budget_.checkpoint_written(step, now());
-  script_has_saved_ = run_.config.script.torchrun;
+  script_has_saved_ = !recovery_policy(run_.config).owns_checkpoints;
   // After a slow last checkpoint, the workers still need time to exit.
   if (boundary_deadline_ && step >= run_.step) boundary_deadline_ = grace_end();
   warn_of_short_notice();

@@ -10,6 +10,7 @@
 #include "teson/base/file.h"
 #include "teson/base/random.h"
 #include "teson/base/url.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resume.h"
 #include "teson/cluster/script_files.h"
 #include "teson/data/tokenizer_config.h"
@@ -98,8 +99,8 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
     return {};
   }
   const bool uses_bucket = is_url(config_.checkpoint.dir);
-  if (!uses_bucket && !config_.script.torchrun && config_.cluster.workers_per_replica() > 1 &&
-      machines_wanted_ > config_.cluster.replicas) {
+  if (!uses_bucket && recovery_policy(config_).owns_checkpoints &&
+      config_.cluster.workers_per_replica() > 1 && machines_wanted_ > config_.cluster.replicas) {
     return fail(
         ErrorKind::invalid,
         fmt::format(

@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/rewind.h"
 
 namespace teson::cluster {
@@ -17,7 +18,7 @@ Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
         fmt::format("'{}' holds no run; name a run's directory, such as runs/NAME", dir.string()));
   }
   TESON_TRY(run.config, job::load_config(run.paths.config()));
-  if (run.config.script.torchrun)
+  if (!recovery_policy(run.config).owns_checkpoints)
     return fail(ErrorKind::invalid,
                 "a run of `teson torchrun` cannot be replayed or compared, since its script owns "
                 "the checkpoints and the arithmetic");

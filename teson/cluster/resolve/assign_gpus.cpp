@@ -1,5 +1,6 @@
 #include <fmt/format.h>
 
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/internal/steps.h"
 
 namespace teson::cluster {
@@ -12,7 +13,8 @@ Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request) {
         "none, or --set train.device=cuda");
   }
   config.train.device = job::DeviceKind::cuda;
-  if (config.script.torchrun) return config;  // its one worker on a node starts all ranks there
+  if (!recovery_policy(config).owns_ranks)
+    return config;  // its one worker on a node starts all ranks there
   auto& cluster = config.cluster;
   const int nodes = request.nodes;
   const int gpus = nodes * request.gpus_per_node;

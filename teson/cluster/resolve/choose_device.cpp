@@ -5,6 +5,7 @@
 
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/local_gpus.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/console/output.h"
 #include "teson/job/model_kind.h"
@@ -54,7 +55,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
 }  // namespace
 
 Result<void> choose_device(Draft& draft) {
-  if (draft.config.script.torchrun) return {};  // the script chooses
+  if (!recovery_policy(draft.config).owns_ranks) return {};  // the script chooses
   job::TrainSection& train = draft.config.train;
   HostsWanted& hosts = draft.hosts;
   const bool was_open = train.device == job::DeviceKind::automatic;

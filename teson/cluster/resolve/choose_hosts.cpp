@@ -6,6 +6,7 @@
 #include "teson/base/random.h"
 #include "teson/cluster/control/scaling.h"
 #include "teson/cluster/launchers/slurm.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/console/output.h"
 #include "teson/job/model_kind.h"
@@ -27,7 +28,7 @@ Result<void> use_gpus(Draft& draft) {
   if (gpus == 0 || (!is_asked && is_open && !job::supports(config, job::Feature::default_gpus)))
     return {};
   job::Config wanted = config;
-  if (draft.before && is_open && !config.script.torchrun &&
+  if (draft.before && is_open && recovery_policy(config).owns_ranks &&
       draft.before->train.device != job::DeviceKind::cuda)
     wanted.train.device = job::DeviceKind::cpu;
   const int nodes = std::max(hosts.count, 1);
@@ -66,7 +67,7 @@ Result<void> choose_hosts(Draft& draft) {
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
   if (hosts.count == 0 && slurm_nodes() > (hosts.container ? 0 : 1))
-    hosts.count = config.script.torchrun ? config.cluster.workers() : slurm_nodes();
+    hosts.count = !recovery_policy(config).owns_ranks ? config.cluster.workers() : slurm_nodes();
   if (hosts.count == 0 &&
       (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
     return fail(ErrorKind::invalid,
@@ -102,7 +103,9 @@ Result<void> choose_hosts(Draft& draft) {
 Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check) {
   const job::Config& config = draft.config;
   const HostsWanted& hosts = draft.hosts;
-  if (hosts.count_min == 0 || hosts.count_min == hosts.count || config.script.torchrun) return {};
+  if (hosts.count_min == 0 || hosts.count_min == hosts.count ||
+      !recovery_policy(config).owns_quorum)
+    return {};
   const int replicas =
       Scaling(config, hosts.count, hosts.gpus_per_node).first_replicas(hosts.count_min);
   auto valid = check_scalable(config);

@@ -3,6 +3,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/job/model_kind.h"
 
@@ -46,8 +47,8 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
 Result<void> keep_choices(job::Config& config, const std::optional<job::Config>& before) {
   auto& train = config.train;
   const int pod_gpus = parse_number<int>(variable(pod_gpus_variable)).value_or(0);
-  train.device =
-      presumed_device(config, config.script.torchrun ? std::nullopt : before, pod_gpus > 0);
+  train.device = presumed_device(
+      config, !recovery_policy(config).owns_ranks ? std::nullopt : before, pod_gpus > 0);
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
   if (before && before->train.device == job::DeviceKind::cuda && !train.fused_kernels &&
       !job::is_script(config))

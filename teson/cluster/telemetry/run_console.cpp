@@ -7,6 +7,8 @@
 #include <fmt/ranges.h>
 #include <unistd.h>
 
+#include "teson/cluster/recovery_policy.h"
+
 namespace teson::cluster {
 namespace {
 
@@ -77,7 +79,8 @@ double RunConsole::tokens_left() const {
 
 void RunConsole::draw_progress(const plan::Utilization& utilization, int replicas_alive,
                                int failures, const std::set<int>& coming_back) {
-  if (!summary_.has_steps() || config_.script.torchrun) return;  // such a script draws its own
+  if (!summary_.has_steps() || !recovery_policy(config_).owns_ranks)
+    return;  // such a script draws its own
   const double rate = summary_.recent_tokens_per_s();
   console::Progress progress{.step = summary_.figures().steps,
                              .steps = summary_.figures().steps_planned,

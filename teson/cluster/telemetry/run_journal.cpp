@@ -7,6 +7,7 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/lines.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/job/size_event.h"
 
 namespace teson::cluster {
@@ -169,7 +170,9 @@ job::StepRecord RunJournal::with_derived_metrics(const job::StepReport& report) 
   job::StepRecord step = report.step;
   // A worker times only its last attempt at a step, but the gradients computed before a membership
   // change are kept. A replica that has just joined cannot know when the step began.
-  if (step_start_ && step_start_->epoch != step.epoch) {
+  // After a restart from a checkpoint nothing is kept, and that time counts for the failure.
+  const bool has_restarted = report.incarnation > incarnation_ && summary_.has_steps();
+  if (!has_restarted && step_start_ && step_start_->epoch != step.epoch) {
     const double seconds = to_seconds(report.committed - step_start_->at);
     if (seconds > step.seconds) step.tokens_per_s *= step.seconds / seconds;
     step.seconds = std::max(step.seconds, seconds);
@@ -201,6 +204,8 @@ void RunJournal::committed(const job::StepReport& report) {
   if (step.skipped) {
     warning(fmt::format("step {}: the loss or the gradient is not finite; the step was skipped",
                         step.step));
+  } else if (has_diverged_ && !had_diverged && !recovery_policy(config_).owns_checkpoints) {
+    warning(fmt::format("step {}: the loss is not finite", step.step));
   } else if (has_diverged_ && !had_diverged) {
     warning(
         fmt::format("step {}: the loss and the gradient are not finite. While that lasts, "

@@ -13,6 +13,8 @@ namespace {
 // The second try shows that it repeats, and the third is made on a spare if there is one.
 constexpr std::size_t tries_alike_max = 3;
 
+}  // namespace
+
 bool is_victim(const RankFailure& failure) {
   // NCCL's watchdog aborts the process.
   constexpr std::array signs = {
@@ -22,7 +24,10 @@ bool is_victim(const RankFailure& failure) {
       signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
 }
 
-}  // namespace
+bool is_disk_full(const RankFailure& failure) {
+  return failure.traceback.find("No space left on device") != std::string::npos ||
+         failure.traceback.find("Disk quota exceeded") != std::string::npos;
+}
 
 RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects) {
   if (const auto own = std::ranges::find_if_not(failures, is_victim); own != failures.end())

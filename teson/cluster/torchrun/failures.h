@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <set>
 #include <string>
 #include <vector>
@@ -11,7 +12,12 @@ struct RankFailure {
   int rank = 0;
   std::string cause;  ///< "SIGKILL", "exit code 3", "hang" or "ValueError: …"
   std::string traceback{};
+  std::optional<int> node{};  ///< that has reported it
 };
+
+/// Whether it may only follow from another rank's failure, and so says nothing about its host.
+bool is_victim(const RankFailure& failure);
+bool is_disk_full(const RankFailure& failure);
 
 /// Picks the failure that explains the others, which are in the order of their arrival. A rank
 /// whose collective has failed is a victim: of another failure, or else of a suspect's hang.

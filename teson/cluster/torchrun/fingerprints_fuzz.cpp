@@ -4,12 +4,12 @@
 #include <string_view>
 
 #include "teson/base/lines.h"
-#include "teson/cluster/torchrun/history.h"
+#include "teson/cluster/torchrun/landing.h"
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   teson::cluster::torchrun::History history;
   for (std::string_view text(reinterpret_cast<const char*>(data), size); !text.empty();)
     history.read(teson::take_line(text));
-  if (history.locate({{0, {.before = {1, 1}}}}).step < 0) std::abort();
+  if (locate(history, {{0, {.before = {1, 1}}}}, history.samples_at(0)).step < 0) std::abort();
   return 0;
 }

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 #include <chrono>
+#include <filesystem>
+#include <iterator>
 #include <utility>
 
 #include <fmt/format.h>
@@ -17,8 +19,11 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-constexpr std::size_t saves_offered_max = 64;
+constexpr auto hang_of_all = "hang, like all ranks";
 constexpr Duration blamed_stall_min = std::chrono::seconds(10);
+constexpr Duration unseen_progress_min = std::chrono::minutes(5);
+// Another rank's step may depend on the write that waits for it.
+constexpr Duration write_wait_max = std::chrono::seconds(20);
 
 }  // namespace
 
@@ -26,14 +31,27 @@ int GroupSupervisor::number(const char* name) const {
   return parse_number<int>(option(run_.config, name)).value_or(0);
 }
 
-void GroupSupervisor::tell(int node, const Message& message) {
-  const int worker = replica_ * run_.shards() + node;
-  (void)job_.links->at(worker).cast<&NodeLink::tell>(dump_json(message));
+std::string GroupSupervisor::label() const {
+  return fmt::format("{:08x}-{}", session_ >> 32, attempts_);
 }
 
-void GroupSupervisor::tell_all(const Message& message) {
+bool GroupSupervisor::can_save() const {
+  return !attempt_.savers.empty() && std::ssize(attempt_.savers) == progress_->world_size();
+}
+
+void GroupSupervisor::tell(int node, Order kind, Message fields) {
+  fields["kind"] = enum_name(kind);
+  const int worker = replica_ * run_.shards() + node;
+  (void)job_.links->at(worker).cast<&NodeLink::tell>(dump_json(fields));
+}
+
+void GroupSupervisor::tell_all(Order kind, const Message& fields) {
   for (int node = 0; node < run_.shards(); ++node)
-    tell(node, message);
+    tell(node, kind, fields);
+}
+
+void GroupSupervisor::pass_on(int signal) {
+  if (runs()) tell_all(Order::signal, {{"signal", signal}});
 }
 
 void GroupSupervisor::warn_once(const std::string& text) {
@@ -41,95 +59,133 @@ void GroupSupervisor::warn_once(const std::string& text) {
 }
 
 bool GroupSupervisor::runs() const {
-  return group().is_training() && attempt_.nodes_ended < nodes_;
+  return attempts_ > 0 && group().is_training() && attempt_.nodes_settled < nodes_;
+}
+
+void GroupSupervisor::begin_attempt() {
+  if (!job_.progress.saved.empty()) fallback_.on_new_checkpoint();
+  progress_.emplace(run_, job_.progress, replica_, !fallback_.rejected().empty());
 }
 
 void GroupSupervisor::on_lines(int node, const std::string& lines) {
-  if (attempt_.instance != group().instance) attempt_ = {.instance = group().instance};
+  if (attempt_.instance != group().instance) {
+    attempt_ = {.instance = group().instance};
+    begin_attempt();
+  }
   for (std::string_view rest = lines; !rest.empty();) {
     const auto json = parse_json(take_line(rest));
     if (!json || !json->is_object()) continue;
     JsonFields message(*json);
-    const auto rank = message.optional_whole<int>("rank");
-    if (!rank) on_node_message(node, message.text("kind"), message);
-    if (rank && *rank < attempt_.world_size())
-      on_rank_message(*rank, message.text("kind"), message);
-  }
-}
-
-void GroupSupervisor::on_node_message(int node, const std::string& kind, JsonFields& message) {
-  if (kind == "output") {
-    (void)write_all(message.flag("error") ? STDERR_FILENO : STDOUT_FILENO, message.text("text"),
-                    "the output");
-  } else if (kind == "hello") {
-    Message values;
-    for (const Option& each : options())
-      values[each.name] = option(run_.config, each.name);
-    tell(node, {{"kind", "prepare"}, {"options", values}, {"nodes", parts_.groups.shards()}});
-  } else if (kind == "ready") {
-    attempt_.node_sizes[node] = message.whole<std::uint16_t>("ranks");
-    if (node == 0) attempt_.master_address = message.text("address");
-    if (node == 0) attempt_.master_port = message.whole<int>("port");
-    if (std::ssize(attempt_.node_sizes) == parts_.groups.shards()) start_ranks();
-  } else if (kind == "refused") {
-    on_node_refusal(node, message.text("text"));
-  } else if (kind == "warning") {
-    warn_once(message.text("text"));
-  } else if (kind == "save_wanted") {
-    request_save();
-  } else if (kind == "ended" && ++attempt_.nodes_ended == parts_.groups.shards()) {
-    on_attempt_end();  // a node that is lost never says this, and so gets the blame
-  }
-}
-
-void GroupSupervisor::on_rank_message(int rank, const std::string& kind, JsonFields& message) {
-  const auto count = message.optional_whole<std::int64_t>("step").value_or(0);
-  if (kind == "step" && attempt_.refusal.empty()) {
-    // The others have left torchft's quorum, as to export the result, and so could not heal it.
-    if (const auto own = message.optional_whole<std::int64_t>("torchft_step");
-        own && progress_.awaits_landing() && progress_.has_peers() &&
-        *own < progress_.history().steps.back().step) {
-      attempt_.planned_end = "it is behind a group that still runs";
-      return terminate(SIGKILL);
+    const std::string name = message.text("kind");
+    if (const auto kind = kind_named<NodeReport>(name)) on_node_report(node, *kind, message);
+    const auto kind = kind_named<RankReport>(name);
+    if (!kind) continue;
+    const int rank = message.whole<int>("rank");
+    if (kind == RankReport::joined) attempt_.node_of[rank] = node;
+    // Under an inner launcher, a launched process may have the number of another node's rank.
+    if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
+      on_rank_report(rank, *kind, message);
+    } else if (message.flag("waits")) {
+      tell(node, Order::may_write, {{"rank", rank}});
     }
-    if (const auto landing = progress_.on_step(message)) on_landing(*landing);
-    furthest_step_ = std::max(furthest_step_, progress_.step());
-  } else if (kind == "write") {
-    // The restart of --check must repeat some steps, so no further save may begin.
-    advance_check();
-    if (attempt_.is_killed) return;
-    progress_.on_write(message);
-    tell(attempt_.node_of[rank], {{"kind", "may_write"}, {"rank", rank}});
-  } else if (kind == "written") {
-    progress_.on_written(count);
-  } else if (kind == "saved") {
-    progress_.on_saved(count);
-  } else if (kind == "can_save") {
+  }
+}
+
+void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& message) {
+  switch (kind) {
+    case NodeReport::hello:
+      return prepare(node);
+    case NodeReport::ready:
+      attempt_.node_sizes[node] = message.whole<std::uint16_t>("ranks");
+      if (node == 0) attempt_.master_address = message.text("address");
+      if (node == 0) attempt_.master_port = message.whole<int>("port");
+      if (std::ssize(attempt_.node_sizes) == parts_.groups.shards()) start_ranks();
+      return;
+    case NodeReport::output:
+      return (void)write_all(message.flag("error") ? STDERR_FILENO : STDOUT_FILENO,
+                             message.text("text"), "the output");
+    case NodeReport::warning:
+      return warn_once(message.text("text"));
+    case NodeReport::refused:
+      return on_node_refusal(node, message.text("text"));
+    case NodeReport::chose:
+      if (node == 0) attempt_.choice = {message.texts("paths"), message.flag("has_earlier")};
+      return;
+    case NodeReport::save_wanted:
+      return request_save();
+    case NodeReport::signalled:
+      if (message.whole<int>("signal") == SIGTERM) attempt_.planned_end = "a node is evicted";
+      return;
+    case NodeReport::stacks:
+      return;
+    case NodeReport::failed:
+      return attempt_.failures.push_back(
+          {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node});
+    case NodeReport::exited:
+      if (message.flag("survives"))
+        parts_.cordon.on_unhealthy(parts_.groups.host(group(), node),
+                                   "a rank has survived SIGKILL, and may still hold its GPU");
+      attempt_.has_clean_exits &= message.flag("clean");
+      if (!message.flag("clean")) terminate();
+      return;
+    case NodeReport::ended:  // a node that is lost never says this, and so gets the blame
+      if (++attempt_.nodes_ended == parts_.groups.shards()) on_ranks_end();
+      return;
+    case NodeReport::settled:
+      if (++attempt_.nodes_settled == parts_.groups.shards()) on_attempt_end();
+      return;
+  }
+}
+
+void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& message) {
+  if (kind == RankReport::write) {
+    attempt_.waiting_writes.emplace_back(now(), Write::read(message));
+  } else if (kind == RankReport::can_save) {
     attempt_.savers.insert(rank);
-  } else if (kind == "cannot_save") {
+  } else if (kind == RankReport::cannot_save) {
     attempt_.savers.erase(rank);
-  } else if (kind == "held") {
+  } else if (kind == RankReport::left) {
+    attempt_.savers.erase(rank);
+    attempt_.stalls.on_exit(rank);
+  } else if (kind == RankReport::held) {
     attempt_.held.push_back(message.whole<std::int64_t>("boundary"));
-    if (std::ssize(attempt_.held) < attempt_.world_size()) return;
+    if (std::ssize(attempt_.held) < progress_->world_size()) return;
     const std::int64_t last = std::ranges::max(std::exchange(attempt_.held, {}));
     attempt_.is_holding = false;
-    tell_all({{"kind", "save_at"}, {"boundary", last}});
-  } else if (kind == "collectives") {
+    tell_all(Order::save_at, {{"boundary", last}});
+  } else if (kind == RankReport::collectives) {
     Collectives answer{.total = message.whole<std::uint64_t>("total")};
     for (const auto& each : message.object("issued").items())
       if (each.value().is_number_unsigned())
         answer.issued[each.key()] = each.value().get<std::uint64_t>();
     attempt_.stalls.on_answer(rank, std::move(answer));
-  } else if (kind == "stack") {
+  } else if (kind == RankReport::stack) {
     attempt_.stacks[rank] = message.text("text");
-    if (std::ssize(attempt_.stacks) == attempt_.world_size())
+    if (std::ssize(attempt_.stacks) == progress_->world_size())
       run_.journal.show(parts_.groups.stacks().record(std::exchange(attempt_.stacks, {})));
-  } else if (kind == "failed") {
-    attempt_.failures.push_back({rank, message.text("cause"), message.text("traceback")});
-  } else if (kind == "exited") {
-    attempt_.stalls.on_exit(rank);
-    attempt_.has_clean_exits &= message.flag("clean");
-    if (!message.flag("clean")) terminate();
+  } else {
+    const std::int64_t before = progress_->count();
+    progress_->on_report(rank, kind, message);
+    if (before == progress_->count()) return;
+    if (before == 0) start_limit_.on_first_step(now() - attempt_.began);
+    if (progress_->can_judge() && progress_->is_verdict_due()) judge();
+    furthest_step_ = std::max(furthest_step_, progress_->step());
+    settle(/*is_last=*/false);
+  }
+  answer_writes();
+}
+
+void GroupSupervisor::answer_writes() {
+  for (auto& writes = attempt_.waiting_writes; !writes.empty(); writes.pop_front()) {
+    const auto& [since, write] = writes.front();
+    if (progress_->awaits_verdict() && progress_->is_ahead(write) && now() < since + write_wait_max)
+      return;
+    if (progress_->can_judge() && progress_->is_verdict_due_before(write)) judge();
+    advance_check();  // its restart must repeat some steps, so no further save may begin
+    if (attempt_.is_killed && write.waits) continue;
+    progress_->on_write(write);
+    const int rank = write.save.rank;
+    if (write.waits) tell(attempt_.node_of[rank], Order::may_write, {{"rank", rank}});
   }
 }
 
@@ -140,79 +196,122 @@ void GroupSupervisor::on_node_refusal(int node, const std::string& text) {
   if (!run_.first_commit)
     return parts_.stops.end_at_once({.reason = reason, .users_mistake = true});
   using enum Cordon::Reason;
-  parts_.cordon.add(host, run_.is_elastic_torchrun() ? unhealthy : suspect);
+  parts_.cordon.add(host, run_.has_elastic_group() ? unhealthy : suspect);
   parts_.groups.tell(group(), ReplicaLifecycle::Failed{{ErrorKind::failed, reason}});
   run_.workers.kill(replica_, node, SIGKILL);
 }
 
+void GroupSupervisor::prepare(int node) {
+  Message values;
+  for (const Option& each : options())
+    values[each.name] = option(run_.config, each.name);
+  tell(node, Order::prepare,
+       {{"options", values},
+        {"nodes", parts_.groups.shards()},
+        {"session", session_},
+        {"kept", std::filesystem::absolute(run_.paths.dir / "kept").string()},
+        {"restore", fallback_.to_restore()},
+        {"discard", Message::array()}});
+}
+
 void GroupSupervisor::start_ranks() {
+  int& world_size = attempt_.processes;
   for (const auto& [node, size] : attempt_.node_sizes)
-    attempt_.node_of.insert(attempt_.node_of.end(), static_cast<std::size_t>(size), node);
-  progress_.begin_attempt(attempt_.world_size());
+    world_size += size;
+  progress_->set_world_size(world_size);
+  attempt_.began = now();
+  ++attempts_;
+  fallback_.on_restored();
+  if (progress_->awaits_verdict()) fallback_.on_unchecked_attempt(label());
   if (const int before = std::exchange(nodes_, run_.shards()); before != nodes_)
     run_.journal.warning(fmt::format(
         "the job runs on {} instead of {} nodes, with a world size of {}. Unless the script "
         "compensates, that changes the global batch",
-        nodes_, before, attempt_.world_size()));
-  Message saves = Message::array();
-  const auto& all = progress_.history().saves;
-  for (std::size_t index = all.size(); index > 0 && saves.size() < saves_offered_max; --index)
-    saves.push_back(as_json(all[index - 1], index - 1));
-  Message start{{"kind", "start"},
-                {"command", run_.config.script.command},
-                {"world_size", attempt_.world_size()},
+        nodes_, before, world_size));
+  Message start{{"command", run_.config.script.command},
+                {"world_size", world_size},
                 {"address", attempt_.master_address},
                 {"port", attempt_.master_port},
                 {"interface", run_.hosts.interface},
                 {"replica", replica_},
                 {"lighthouse", job_.workers.order().lighthouse},
                 {"shares_host", run_.hosts.count == 0 && parts_.groups.size() > 1},
-                {"attempt", attempts_++},
-                {"session", session_},
+                {"attempt", attempts_ - 1},
+                {"label", label()},
                 {"logs", run_.paths.logs().string()},
-                {"saves", saves},
-                {"is_checked", progress_.awaits_landing()}};
+                {"saves_in_place", saves_in_place_}};
+  start.update(fallback_.offer(uses_torchft(run_.config)));
   int first_rank = 0;
   for (const auto& [node, size] : attempt_.node_sizes) {
     start["node"] = node;
     start["first_rank"] = std::exchange(first_rank, first_rank + size);
-    tell(node, start);
+    tell(node, Order::start, start);
   }
   job_.progress.reports.entered(
       {.replica = replica_, .instance = attempt_.instance, .epoch = attempts_});
-  if (attempts_ > 1 && !progress_.awaits_landing())
-    warn_once("the restart is not checked, since no optimizer step of all ranks was seen");
 }
 
-void GroupSupervisor::on_landing(const Landing& landing) {
-  const bool is_accepted = !progress_.awaits_landing();
-  tell_all({{"kind", "verdict"}, {"accepted", is_accepted}});
-  if (!is_accepted) {
-    return refuse(fmt::format(
-        "wrong resume: {}. It was stopped after one step. {}; or accept this with "
-        "--resume-check=warn, or begin a new run with --start-anew",
-        landing.text,
-        landing.kind == Landing::Kind::starts_over
-            ? "Name the arguments that make it resume, as in --resume='--resume_from {out/step_*}'"
-            : "Save the model and the optimizer in full precision, and load both on every rank"));
+void GroupSupervisor::judge() {
+  if (attempt_.is_killed) return;
+  const Landing landing = progress_->landing();
+  const bool is_right = landing.kind < Landing::Kind::doubtful;
+  // The others have left torchft's quorum, as to export the result, and so could not heal it.
+  if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step) {
+    attempt_.planned_end = "it is behind a group that still runs";
+    return terminate(SIGKILL);
   }
-  if (check_ == Check::after_restart && landing.kind != Landing::Kind::checked)
+  if (job_.progress.was_completed && landing.step == 0) {
+    attempt_.run_end = {.kind = job::EndKind::completed, .step = history_.steps.back().step};
+    run_.journal.show(
+        "this run's script has ended before, and would start over. To let it: --start-anew");
+    return terminate(SIGKILL);
+  }
+  if ((landing.is_wrong() || landing.is_unknown) && !uses_torchft(run_.config) &&
+      fallback_.on_wrong_state(attempt_.choice)) {
+    attempt_.planned_end = "it goes back to an earlier state";
+    return terminate(SIGKILL);
+  }
+  if (landing.is_wrong() && option(run_.config, "resume-check") == "stop")
+    return refuse(refusal_of(landing));
+  fallback_.on_accepted(/*keeps_files=*/!is_right);
+  progress_->accept(landing);
+  tell_all(Order::verdict, {{"verdict", is_right ? "right" : "doubtful"}});
+  if (!is_right)
+    run_.journal.warning(fmt::format(
+        "this restart may have lost work, so any earlier files that it replaces are kept in '{}'",
+        (run_.paths.dir / "kept" / label()).string()));
+  if (check_ == Check::after_restart &&
+      (landing.kind != Landing::Kind::checked || landing.is_rounded))
     refuse("check failed: " + landing.text);
+}
+
+// Files are put back only when no rank runs any more.
+void GroupSupervisor::settle(bool is_last) {
+  std::vector<std::string> obsolete = progress_->saves().take_obsolete();
+  std::ranges::move(fallback_.take_obsolete(), std::back_inserter(obsolete));
+  if (obsolete.empty() && !is_last) return;
+  tell_all(Order::settle,
+           {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
+            {"discard", obsolete},
+            {"kills", is_last && attempt_.is_terminating},
+            {"is_last", is_last}});
 }
 
 // Each rank names its next step boundary and waits there; all then save at the last of these.
 void GroupSupervisor::request_save() {
-  if (!attempt_.can_save())
+  if (!can_save())
     return warn_once("this script cannot be asked to save, so its own checkpoints count");
-  const std::size_t saves = progress_.saved().size();
+  const std::size_t saves = job_.progress.saved.size();
   if (attempt_.is_holding || std::exchange(attempt_.saves_before_request, saves) == saves) return;
   attempt_.is_holding = true;
-  tell_all({{"kind", "hold"}});
+  tell_all(Order::hold, {});
 }
 
 void GroupSupervisor::tick(bool polls) {
-  if (!runs() || attempt_.is_terminating) progress_.end_attempt();
-  if (!runs()) return;
+  if (!runs() || attempt_.is_terminating) progress_->end();
+  if (!runs() || attempt_.nodes_ended == nodes_) return;
+  answer_writes();
+  job_.coverage.look(*progress_, now() - attempt_.began, !attempt_.node_of.empty());
   if (!attempt_.is_terminating) leave_if_asked();
   advance_check();
   if (!attempt_.is_terminating && attempt_.failures.empty() && polls) poll();
@@ -221,13 +320,19 @@ void GroupSupervisor::tick(bool polls) {
 // A move can wait for the script's next checkpoint, but a stop cannot.
 void GroupSupervisor::leave_if_asked() {
   const bool stops = parts_.stops.is_stopping();
+  // Under torchrun, the launcher of an evicted node passes SIGTERM on, and a handler may save.
+  if (run_.hosts.has_local_agent && !stops && !can_save() && !attempt_.has_eviction_notice) {
+    const std::string host = parts_.cordon.unhealthy_host_of(replica_);
+    attempt_.has_eviction_notice = parts_.cordon.has(host, Cordon::Reason::ordered_out);
+    if (attempt_.has_eviction_notice) pass_on(SIGTERM);
+  }
   const std::string move = stops ? "" : reason_to_move();
   if (!stops && move.empty()) return attempt_.saves_before_leaving.reset();
-  if (progress_.count() > 0 && (stops || !progress_.has_peers())) {
-    if (!attempt_.saves_before_leaving) attempt_.saves_before_leaving = progress_.saved().size();
-    if (progress_.saved().size() == attempt_.saves_before_leaving) {
+  if (progress_->step() > 0 && (stops || !progress_->has_peers())) {
+    if (!attempt_.saves_before_leaving) attempt_.saves_before_leaving = job_.progress.saved.size();
+    if (job_.progress.saved.size() == attempt_.saves_before_leaving) {
       request_save();
-      if (!stops || attempt_.can_save()) return;
+      if (!stops || can_save()) return;
     }
   }
   attempt_.planned_end = move;
@@ -239,103 +344,150 @@ std::string GroupSupervisor::reason_to_move() const {
   const auto is_drained = [&](const std::string& host) { return drained.contains(host); };
   if (!drained.empty() && std::ranges::any_of(parts_.groups.hosts(group()), is_drained))
     return "it leaves a drained host";
-  if (run_.is_elastic_torchrun() && parts_.resizer.elastic_nodes() > nodes_)
+  if (run_.has_elastic_group() && parts_.resizer.elastic_nodes() > nodes_)
     return "it takes in new nodes";
   return group().must_move ? "it leaves an unhealthy host" : "";
 }
 
 void GroupSupervisor::advance_check() {
-  if (check_ == Check::none || attempt_.is_terminating || progress_.count() == 0) return;
-  const auto& saved = progress_.saved();
+  if (check_ == Check::none || attempt_.is_terminating || progress_->count() == 0) return;
+  const auto& saved = job_.progress.saved;
   if (check_ == Check::before_restart) {
-    if (saved.empty() && attempt_.can_save()) request_save();
+    if (saved.empty() && can_save()) request_save();
     if (saved.empty()) return;
-    if (std::cmp_less(progress_.step() - *saved.begin(), History::steps_compared)) return;
+    if (std::cmp_less(progress_->step() - *saved.begin(), History::steps_compared)) return;
     check_ = Check::after_restart;
     attempt_.planned_end = "--check restarts it";
     terminate(SIGKILL);
-  } else if (!progress_.is_comparing()) {
+  } else if (!progress_->is_comparing()) {
     check_ = Check::none;
-    if (progress_.differences().empty()) return run_.journal.show("check passed; training goes on");
+    if (progress_->differences().empty())
+      return run_.journal.show("check passed; training goes on");
     refuse(fmt::format(
         "check failed: the resume changes the {}. Without --check that is only a warning",
-        fmt::join(progress_.differences(), " and the ")));
+        fmt::join(progress_->differences(), " and the ")));
   }
 }
 
 void GroupSupervisor::poll() {
   Stalls& stalls = attempt_.stalls;
-  if (const auto finding = stalls.judge(progress_.count())) {
+  if (const auto finding = stalls.judge(progress_->count())) {
     run_.journal.warning(
         parts_.groups.size() > 1 ? fmt::format("replica {}: {}", replica_, *finding) : *finding);
-    tell_all({{"kind", "stacks"}});
+    tell_all(Order::stacks, {});
   }
-  tell_all({{"kind", "poll"}});
+  tell_all(Order::poll, {});
   const std::chrono::seconds limit(number("hang-timeout"));
-  if (limit.count() == 0 || progress_.count() == 0 || stalls.stalled() < limit) return;
+  if (limit.count() == 0 || stalls.stalled() < limit) return;
+  if (progress_->count() == 0) {
+    if (history_.steps.empty() || stalls.stalled() < start_limit_.limit()) return;
+    start_limit_.on_hang();
+    streak_ = {};
+  }
   attempt_.failures.push_back({stalls.suspects().empty() ? 0 : *stalls.suspects().begin(),
-                               stalls.suspects().empty() ? "hang, like all ranks" : "hang"});
-  tell_all({{"kind", "stacks"}});
+                               stalls.suspects().empty() ? hang_of_all : "hang"});
+  tell_all(Order::stacks, {});
   terminate(SIGKILL);
 }
 
 void GroupSupervisor::refuse(std::string reason) {
-  attempt_.refusal = std::move(reason);
+  attempt_.run_end = {.reason = std::move(reason)};
   terminate(SIGKILL);  // a handler of SIGTERM might save the wrong state
 }
 
 void GroupSupervisor::terminate(int signal) {
-  progress_.end_attempt();
+  progress_->end();
   attempt_.is_killed |= signal == SIGKILL;
   if (!std::exchange(attempt_.is_terminating, true) || signal == SIGKILL)
-    tell_all({{"kind", "terminate"}, {"signal", signal}});
+    tell_all(Order::terminate, {{"signal", signal}});
 }
 
-void GroupSupervisor::on_attempt_end() {
-  Stops& stops = parts_.stops;
-  if (attempt_.has_clean_exits) progress_.on_clean_exit();
+// It decides what follows, which on_attempt_end does once the nodes have settled the files.
+void GroupSupervisor::on_ranks_end() {
+  const bool has_finished = !attempt_.is_terminating && attempt_.failures.empty();
+  // A script that was cut short may still have been warming up.
+  if (progress_->can_judge() &&
+      (has_finished || progress_->landing().kind <= Landing::Kind::unchecked))
+    judge();
+  if (has_finished && progress_->count() == 0) fallback_.on_accepted(/*keeps_files=*/false);
+  if (attempt_.has_clean_exits) progress_->on_clean_exit();
   advance_check();
-  if (!attempt_.refusal.empty()) return stops.end({.reason = attempt_.refusal});
-  if (stops.is_stopping()) return;
-  if (!attempt_.planned_end.empty())
-    return (void)parts_.groups.tell(
-        group(), ReplicaLifecycle::Dismissed{attempt_.planned_end, /*is_planned=*/true});
-  if (!attempt_.failures.empty()) return on_failure();
-  if (check_ != Check::none)
-    return stops.end({.reason = "not checked: --check needs a checkpoint with three optimizer "
-                                "steps after it, but the script has ended"});
-  if (progress_.awaits_landing() && !progress_.history().steps.empty())
-    warn_once("the restart is not checked, since no optimizer step of all ranks was seen");
-  job_.completed.insert(replica_);
+  const bool has_raised = !attempt_.failures.empty() && !attempt_.failures[0].traceback.empty();
+  if (history_.steps.empty() && (has_finished || (attempt_.node_of.empty() && !has_raised)))
+    job_.coverage.on_unseen_steps(!attempt_.node_of.empty());
+  if (!attempt_.run_end && attempt_.planned_end.empty() && !parts_.stops.is_stopping()) {
+    if (!attempt_.failures.empty()) {
+      on_failure();
+    } else if (check_ != Check::none) {
+      refuse(
+          "not checked: --check needs a checkpoint with three optimizer steps after it, but the "
+          "script has ended");
+    } else if (progress_->awaits_verdict() && !history_.steps.empty()) {
+      run_.journal.show("the script has ended without a further step, so its state is not checked");
+    }
+  }
+  if (attempt_.run_end) fallback_.give_up();
+  settle(/*is_last=*/true);
 }
 
 void GroupSupervisor::on_failure() {
   const bool has_hung = attempt_.stalls.stalled() >= blamed_stall_min;
-  const RankFailure first =
-      first_cause(attempt_.failures, has_hung ? attempt_.stalls.suspects() : std::set<int>());
-  const int node = attempt_.node_of[first.rank];
-  const std::string host = parts_.groups.host(group(), node);
-  const std::string cause = fmt::format("rank {} on '{}': {}", first.rank, host, first.cause);
+  const std::set<int> suspects = has_hung ? attempt_.stalls.suspects() : std::set<int>();
+  RankFailure& first = attempt_.first_failure.emplace(first_cause(attempt_.failures, suspects));
+  if (!first.node) first.node = attempt_.node_of[first.rank];
+  const std::string host = parts_.groups.host(group(), *first.node);
+  const bool is_launcher = std::ssize(attempt_.node_of) > attempt_.processes && !has_hung;
+  const std::string who = is_launcher ? "the launcher" : fmt::format("rank {}", first.rank);
+  const std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
   if (job_.said.insert(first.traceback).second) run_.journal.show(first.traceback);
   run_.journal.died(replica_, cause, now());
   const auto give_up = [&](const std::string& why) {
-    const std::string reason = fmt::format("{}; {}. All ranks' output: teson logs {}", cause, why,
-                                           run_.paths.dir.string());
-    progress_.has_peers() ? parts_.stops.give_up(reason) : parts_.stops.end({.reason = reason});
+    attempt_.run_end = {.reason = fmt::format("{}; {}. All ranks' output: teson logs {}", cause,
+                                              why, run_.paths.dir.string())};
   };
   // It may have been writing the result, and nobody is left to heal it.
-  if (!job_.completed.empty() && progress_.count() > 0)
+  if (!job_.completed.empty() && progress_->count() > 0)
     return give_up("another group has finished");
+  if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
+    run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
+  const bool has_failed_to_load = progress_->awaits_verdict() && !first.cause.starts_with("hang") &&
+                                  first.cause != "SIGKILL" && !uses_torchft(run_.config) &&
+                                  (progress_->count() == 0 || progress_->landing().step == 0);
+  if (has_failed_to_load && fallback_.on_failed_start(attempt_.choice)) return;
   if (restarts_++ == number("max-restarts"))
     return give_up(fmt::format("--max-restarts {} is used up", restarts_ - 1));
+  // Without steps to go by, a long attempt or a new checkpoint is progress.
+  const bool has_saved =
+      std::exchange(last_choice_, attempt_.choice.paths) != attempt_.choice.paths;
+  const bool was_long = now() - attempt_.began - attempt_.stalls.stalled() > unseen_progress_min;
+  if (history_.steps.empty() && (has_saved || was_long)) streak_ = {};
   if (streak_.is_hopeless_after(first.cause, furthest_step_))
     return give_up(
-        fmt::format("{} attempts failed without a new step, so the run ends", streak_.length()));
+        fmt::format("{} attempts failed without a new step that we could see, so the run ends",
+                    streak_.length()));
   // The script is the likelier cause, so a spare is preferred, but the host gets no record.
+  if (suspects.empty() && (is_victim(first) || first.cause == hang_of_all)) return;
   failed_hosts_.insert(host);
   if (failed_hosts_.count(host) > 1) parts_.cordon.add(host, Cordon::Reason::suspect);
-  group().injected = true;
-  run_.workers.kill(replica_, node, SIGKILL);
+}
+
+void GroupSupervisor::on_attempt_end() {
+  Stops& stops = parts_.stops;
+  fallback_.on_restored();
+  if (attempt_.run_end && attempt_.first_failure && progress_->has_peers())
+    return stops.give_up(attempt_.run_end->reason);
+  if (attempt_.run_end) return stops.end(*attempt_.run_end);
+  if (stops.is_stopping()) return;
+  if (!attempt_.planned_end.empty()) {
+    parts_.groups.tell(group(),
+                       ReplicaLifecycle::Dismissed{attempt_.planned_end, /*is_planned=*/true});
+  } else if (attempt_.first_failure) {
+    parts_.groups.tell(group(), ReplicaLifecycle::ScriptFailed{attempt_.first_failure->cause});
+    // The records name the host whose worker exits first.
+    run_.workers.kill(replica_, *attempt_.first_failure->node, SIGKILL);
+  } else {
+    job_.completed.insert(replica_);
+  }
 }
 
 }  // namespace teson::cluster::torchrun

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <csignal>
+#include <deque>
 #include <map>
 #include <optional>
 #include <set>
@@ -10,7 +11,9 @@
 #include "teson/base/random.h"
 #include "teson/cluster/control/mesh_workers.h"
 #include "teson/cluster/control/parts.h"
+#include "teson/cluster/torchrun/coverage.h"
 #include "teson/cluster/torchrun/failures.h"
+#include "teson/cluster/torchrun/fallback.h"
 #include "teson/cluster/torchrun/links.h"
 #include "teson/cluster/torchrun/progress.h"
 #include "teson/cluster/torchrun/stalls.h"
@@ -26,21 +29,24 @@ struct SharedJob {
   std::set<std::string> said{};
   std::set<int> completed{};  ///< the groups whose ranks have all succeeded
   int stop_signal = SIGTERM;
+  Coverage coverage{parts.context, progress};
 };
 
 /// Leads each life of one replica group, an attempt, from the start of its ranks to their end.
 class GroupSupervisor {
  public:
-  GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
+  GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) { begin_attempt(); }
 
   /// From a node of the group's present life.
   void on_lines(int node, const std::string& lines);
   void tick(bool polls);
+  /// To the ranks that handle this signal.
+  void pass_on(int signal);
   /// Whether its ranks have been started, and some still run.
   bool runs() const;
   /// Whether they have also made a step.
-  bool has_joined() const { return runs() && progress_.count() > 0; }
-  std::int64_t step() const { return progress_.step(); }
+  bool has_joined() const { return runs() && progress_->count() > 0; }
+  std::int64_t step() const { return progress_->step(); }
 
  private:
   using Message = nlohmann::ordered_json;
@@ -48,7 +54,11 @@ class GroupSupervisor {
   struct Attempt {
     std::uint64_t instance = 0;
     std::map<int, int> node_sizes{};
-    std::vector<int> node_of{};  ///< by rank; empty until the ranks are started
+    std::map<int, int> node_of{};  ///< by rank, for those that have joined
+    int processes = 0;             ///< that the nodes launch
+    Instant began{};
+    Choice choice{};
+    std::deque<std::pair<Instant, Write>> waiting_writes{};
     std::string master_address{};
     int master_port = 0;
     std::set<int> savers{};            ///< ranks whose framework saves on request
@@ -57,29 +67,35 @@ class GroupSupervisor {
     Stalls stalls{};
     std::map<int, std::string> stacks{};
     std::vector<RankFailure> failures{};
-    std::string refusal{};      ///< why the run ends with this attempt
-    std::string planned_end{};  ///< why it is restarted without a failure
+    std::optional<job::RunEnd> run_end{};  ///< if the run ends with this attempt
+    std::string planned_end{};             ///< why it is restarted without a failure
     bool is_holding = false;
     bool is_terminating = false;
     bool is_killed = false;
     bool has_clean_exits = true;
+    bool has_eviction_notice = false;
+    std::optional<RankFailure> first_failure{};  ///< once all nodes have ended
     int nodes_ended = 0;
-
-    int world_size() const { return static_cast<int>(node_of.size()); }
-    bool can_save() const { return !savers.empty() && savers.size() == node_of.size(); }
+    int nodes_settled = 0;
   };
 
   Group& group() const { return parts_.groups[replica_]; }
   int number(const char* name) const;
-  void tell(int node, const Message& message);
-  void tell_all(const Message& message);
+  std::string label() const;
+  bool can_save() const;
+  void tell(int node, Order kind, Message fields);
+  void tell_all(Order kind, const Message& fields);
   void warn_once(const std::string& text);
 
-  void on_node_message(int node, const std::string& kind, JsonFields& message);
-  void on_rank_message(int rank, const std::string& kind, JsonFields& message);
+  void begin_attempt();
+  void on_node_report(int node, NodeReport kind, JsonFields& message);
+  void on_rank_report(int rank, RankReport kind, JsonFields& message);
   void on_node_refusal(int node, const std::string& text);
+  void prepare(int node);
   void start_ranks();
-  void on_landing(const Landing& landing);
+  void answer_writes();
+  void judge();
+  void settle(bool is_last);
   void request_save();
   void leave_if_asked();
   std::string reason_to_move() const;
@@ -87,14 +103,17 @@ class GroupSupervisor {
   void poll();
   void refuse(std::string reason);
   void terminate(int signal = SIGTERM);
-  void on_attempt_end();
+  void on_ranks_end();
   void on_failure();
+  void on_attempt_end();
 
   SharedJob& job_;
   const int replica_;
   Parts& parts_ = job_.parts;
   const RunContext& run_ = parts_.context;
-  Progress progress_{run_, job_.progress, replica_};
+  const History& history_ = job_.progress.history;
+  Fallback fallback_{job_.progress, /*inherits=*/replica_ == 0};
+  std::optional<Progress> progress_;  ///< of the attempt; always set
   const std::uint64_t session_ = entropy64();
   Attempt attempt_;
   int attempts_ = 0;
@@ -102,6 +121,9 @@ class GroupSupervisor {
   int nodes_ = run_.config.cluster.shards;  ///< of the last attempt
   std::int64_t furthest_step_ = 0;
   Streak streak_;
+  std::vector<std::string> last_choice_;
+  StartLimit start_limit_;
+  bool saves_in_place_ = false;
   std::multiset<std::string> failed_hosts_;
   Check check_ = number("check") == 1 ? Check::before_restart : Check::none;
 };

@@ -2,7 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
-#include <optional>
+#include <iterator>
 #include <utility>
 
 #include <fmt/format.h>
@@ -13,31 +13,7 @@ namespace {
 
 // Kernels need not be deterministic, and DDP's first step uses other buckets.
 constexpr double loss_tolerance = 0.01;
-
-// The newest step after which the job had a state that `matches`.
-std::optional<std::int64_t> step_with(const std::vector<Fingerprint>& steps, auto matches) {
-  for (auto each = steps.rbegin(); each != steps.rend(); ++each) {
-    if (matches(each->before)) return each->step - 1;
-    if (matches(each->after)) return each->step;
-  }
-  return std::nullopt;
-}
-
-std::deque<Fingerprint> steps_from(const std::vector<Fingerprint>& steps, std::int64_t step,
-                                   State state) {
-  std::deque<Fingerprint> found;
-  auto each = std::ranges::find_if(steps, [&](const Fingerprint& print) {
-    return print.step - 1 == step && print.before == state;
-  });
-  for (; each != steps.end() && each->step - 1 == step && found.size() < History::steps_compared;
-       ++each, ++step)
-    if (found.empty() || each->layout == found.front().layout) found.push_back(*each);
-  return found;
-}
-
-std::string although(const Save& save) {
-  return fmt::format("although it saved '{}' after step {}", *save.paths.begin(), save.step);
-}
+constexpr std::size_t sampled_steps_max = 128;
 
 }  // namespace
 
@@ -50,7 +26,9 @@ Fingerprint Fingerprint::read(JsonFields& fields) {
           .inputs = digest("inputs"),
           .rates = digest("rates"),
           .random = digest("random"),
-          .loss = fields.real("loss")};
+          .loss = fields.real("loss"),
+          .passes = fields.optional_whole<int>("passes").value_or(0),
+          .has_diverged = fields.flag("has_diverged")};
 }
 
 nlohmann::ordered_json as_json(const Fingerprint& print) {
@@ -63,7 +41,8 @@ nlohmann::ordered_json as_json(const Fingerprint& print) {
           {"inputs", print.inputs},
           {"rates", print.rates},
           {"random", print.random},
-          {"loss", finite_or_null(print.loss)}};
+          {"loss", finite_or_null(print.loss)},
+          {"passes", print.passes}};
 }
 
 Fingerprint sum_of(const std::map<int, Fingerprint>& ranks) {
@@ -77,6 +56,8 @@ Fingerprint sum_of(const std::map<int, Fingerprint>& ranks) {
     for (const auto digest :
          {&Fingerprint::layout, &Fingerprint::inputs, &Fingerprint::rates, &Fingerprint::random})
       sum.*digest += print.*digest;
+    sum.passes = std::max(sum.passes, print.passes);
+    sum.has_diverged |= print.has_diverged;
     if (std::isnan(print.loss)) continue;
     sum.loss += print.loss;
     ++losses;
@@ -87,14 +68,18 @@ Fingerprint sum_of(const std::map<int, Fingerprint>& ranks) {
 
 Save Save::read(JsonFields& fields) {
   const auto paths = fields.texts("paths");
-  if (paths.empty()) fields.wrong("paths", "at least one");
+  const auto content = fields.optional_whole<std::uint8_t>("content");
+  const std::string name = fields.optional_text("name");
   return {
       .step = fields.whole<std::int64_t>("step"),
       .stage = fields.whole<int>("stage"),
       .rank = fields.whole<int>("rank"),
       .state = {fields.whole<std::uint64_t>("weights"), fields.whole<std::uint64_t>("optimizer")},
       .paths = {paths.begin(), paths.end()},
-      .is_complete = fields.flag("complete")};
+      .is_complete = fields.flag("complete"),
+      .is_written = fields.flag("written"),
+      .content = content ? Content{*content} : Content::state,
+      .name = name.empty() && !paths.empty() ? paths.back() : name};
 }
 
 nlohmann::ordered_json as_json(const Save& save, std::size_t index) {
@@ -105,7 +90,17 @@ nlohmann::ordered_json as_json(const Save& save, std::size_t index) {
           {"weights", save.state.weights},
           {"optimizer", save.state.optimizer},
           {"paths", save.paths},
-          {"complete", save.is_complete}};
+          {"complete", save.is_complete},
+          {"written", save.is_written},
+          {"content", save.content},
+          {"name", save.name}};
+}
+
+nlohmann::ordered_json as_json(const Notes& notes) {
+  return {{"began_ns", notes.began_ns},
+          {"unseen_steps", notes.has_unseen_steps},
+          {"unchecked", notes.unchecked},
+          {"unfinished", notes.unfinished}};
 }
 
 void History::read(std::string_view line) {
@@ -114,81 +109,53 @@ void History::read(std::string_view line) {
   JsonFields fields(*json);
   if (const auto index = fields.optional_whole<std::size_t>("save")) {
     Save save = Save::read(fields);
-    if (fields.check())
+    if (fields.check() && !save.paths.empty())
       (*index < saves.size() ? saves[*index] : saves.emplace_back()) = std::move(save);
+  } else if (const auto step = fields.optional_whole<std::int64_t>("sample")) {
+    if (Sample sample = Sample::read(fields); fields.check()) add(*step, std::move(sample));
+  } else if (const auto began_ns = fields.optional_whole<std::int64_t>("began_ns")) {
+    Notes read{*began_ns, fields.flag("unseen_steps"), fields.text("unchecked"),
+               fields.texts("unfinished")};
+    if (fields.check()) notes = std::move(read);
   } else if (const Fingerprint print = Fingerprint::read(fields);
              fields.check() && print.step > 0) {
     steps.push_back(print);
   }
 }
 
-const Save* History::newest_complete_save() const {
-  const auto found =
-      std::find_if(saves.rbegin(), saves.rend(), [](const Save& save) { return save.is_complete; });
+void History::add(std::int64_t step, Sample sample) {
+  if (samples.size() >= sampled_steps_max && !samples.contains(step))
+    samples.erase(std::next(samples.begin()));
+  samples[step].push_back(std::move(sample));
+}
+
+const Samples& History::samples_at(std::int64_t step) const {
+  static const Samples none;
+  return samples.contains(step) ? samples.at(step) : none;
+}
+
+const Save* History::newest_complete_save(Save::Content least) const {
+  const auto found = std::find_if(saves.rbegin(), saves.rend(), [least](const Save& save) {
+    return save.is_complete && save.content >= least;
+  });
   return found == saves.rend() ? nullptr : &*found;
 }
 
-Landing History::locate(const std::map<int, Fingerprint>& ranks) const {
-  using enum Landing::Kind;
-  const Fingerprint first = sum_of(ranks);
-  const State loaded = first.before;
-  const Save* const saved = newest_complete_save();
-  const std::int64_t presumed = saved != nullptr ? saved->step : 0;
-  if (loaded.weights == 0)
-    return {unchecked, presumed, "not checked: its parameters cannot be sampled"};
-  auto whole = step_with(steps, [&](State state) { return state == loaded; });
-  // A warm-up may begin with steps that change nothing.
-  if (whole && loaded == steps.front().before) {
-    if (loaded == steps.back().after)
-      return {unchecked, presumed, "presumably; not checked: the sampled state never changed"};
-    whole = 0;
-  }
-  if (whole > 0)
-    return {checked, *whole, "weights and optimizer state match",
-            steps_from(steps, *whole, loaded)};
-  const auto weights =
-      step_with(steps, [&](State state) { return state.weights == loaded.weights; });
-  if (!whole && weights > 0) {
-    return {wrong_state, *weights,
-            fmt::format("the script loaded the weights of step {}, but {}", *weights,
-                        loaded.optimizer == 0 ? "no optimizer state"
-                                              : "not that step's optimizer state on every rank")};
-  }
-  // An elastic job may be back at an earlier size, with a checkpoint from another one.
-  const bool knows_layout = std::ranges::count(steps, first.layout, &Fingerprint::layout) > 0 &&
-                            std::ranges::all_of(steps, [&](const Fingerprint& print) {
-                              return print.step < presumed - 1 || print.layout == first.layout;
-                            });
-  for (auto save = saves.rbegin(); !whole && save != saves.rend(); ++save) {
-    if (!ranks.contains(save->rank) || ranks.at(save->rank).before != save->state) continue;
-    // Otherwise the other ranks' state is known too, and would have matched.
-    if (!knows_layout || steps.back().step <= save->step)
-      return {unchecked, save->step,
-              fmt::format("rank {}'s state matches; the others are not checked", save->rank)};
-    return {wrong_state, save->step,
-            fmt::format("rank {} loaded the weights of step {}, but another rank did not",
-                        save->rank, save->step)};
-  }
-  if (saved == nullptr) return {unchecked, 0, "not checked: no complete checkpoint was seen"};
-  if (weights) return {starts_over, 0, "the script started over, " + although(*saved)};
-  if (loaded.optimizer == 0 && saved->state.optimizer != 0)
-    return {starts_over, 0,
-            "the script started with other weights and no optimizer state, " + although(*saved)};
-  if (!knows_layout)
-    return {unchecked, presumed,
-            "presumably; not checked: the world size or the parameters have changed"};
-  return {wrong_state, presumed, "the script loaded weights that it had at no earlier step"};
-}
-
-Landing History::locate_torchft(std::int64_t step) const {
-  if (const Save* saved = newest_complete_save(); saved != nullptr && step == 0)
-    return {Landing::Kind::starts_over, 0, "the script started over, " + although(*saved)};
-  return {Landing::Kind::unchecked, step, "by torchft's count; the state is not checked"};
+bool History::begins_stage(std::int64_t after, std::int64_t last) const {
+  const auto is_border = [&](const Fingerprint& earlier, const Fingerprint& later) {
+    const bool is_other = earlier.after.optimizer != 0 || earlier.layout != later.layout ||
+                          later.after.optimizer != 0;
+    return later.step > after && later.step <= last && later.step - 1 == earlier.step &&
+           later.before.optimizer == 0 && is_other;
+  };
+  return std::ranges::adjacent_find(steps, is_border) != steps.end();
 }
 
 std::map<std::string, std::string> History::compare(const Fingerprint& first,
                                                     const Fingerprint& again) const {
   std::map<std::string, std::string> found;
+  // A start may add a pass with a mock batch.
+  if (first.passes > 0 && again.passes != first.passes) return found;
   if (first.inputs != again.inputs) {
     const auto same = std::ranges::find(steps, again.inputs, &Fingerprint::inputs);
     found["data"] =

@@ -2,7 +2,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <deque>
 #include <map>
 #include <set>
 #include <string>
@@ -10,6 +9,7 @@
 #include <vector>
 
 #include "teson/base/json.h"
+#include "teson/cluster/torchrun/samples.h"
 
 namespace teson::cluster::torchrun {
 
@@ -29,35 +29,42 @@ struct Fingerprint {
   std::uint64_t layout = 0;  ///< the world size, and the shapes of the local parameters
   std::uint64_t inputs = 0, rates = 0, random = 0;
   double loss = 0;
+  int passes = 0;  ///< backward passes since the last update; 0: not known
+  bool has_diverged = false;
 
   static Fingerprint read(JsonFields& fields);
 };
 
 /// What the ranks wrote after one step.
 struct Save {
+  /// What the script had exported, as with state_dict().
+  enum class Content : std::uint8_t { unknown, weights, state };
+
   std::int64_t step = 0;
   int stage = 0;                  ///< which call of Trainer.train or Trainer.fit it belongs to
   int rank = 0;                   ///< the first that began; the others may never report this step
   State state{};                  ///< of that rank
   std::set<std::string> paths{};  ///< the first few
   bool is_complete = false;
+  bool is_written = false;  ///< no known writer is at work, but more files may follow
+  Content content = Content::state;
+  std::string name{};  ///< a path that holds weights
 
   static Save read(JsonFields& fields);
 };
 
+/// What a later session must know besides.
+struct Notes {
+  std::int64_t began_ns = 0;      ///< the run's start on the wall clock; older files are foreign
+  bool has_unseen_steps = false;  ///< or may have
+  // Labels of kept files:
+  std::string unchecked{};                ///< of an attempt without a verdict
+  std::vector<std::string> unfinished{};  ///< of saves that are not complete, oldest first
+};
+
 nlohmann::ordered_json as_json(const Fingerprint& print);
 nlohmann::ordered_json as_json(const Save& save, std::size_t index);
-
-/// Where a restarted script has landed.
-struct Landing {
-  enum class Kind : std::uint8_t { checked, unchecked, starts_over, wrong_state };
-  Kind kind = Kind::checked;
-  std::int64_t step = 0;
-  std::string text;
-  std::deque<Fingerprint> repeated{};  ///< the first run of the next steps
-
-  bool is_wrong() const { return kind >= Kind::starts_over; }
-};
+nlohmann::ordered_json as_json(const Notes& notes);
 
 /// All steps and saves of a run in the order of time, repeated ones too. It touches no file.
 struct History {
@@ -66,14 +73,16 @@ struct History {
 
   std::vector<Fingerprint> steps;
   std::vector<Save> saves;
+  std::map<std::int64_t, Samples> samples{};  ///< of step 0, and of the latest steps that have any
+  Notes notes{};
 
   /// Adds a line of fingerprints.jsonl, unless it is damaged.
   void read(std::string_view line);
-  const Save* newest_complete_save() const;
-  /// `ranks`: the first step of an attempt.
-  Landing locate(const std::map<int, Fingerprint>& ranks) const;
-  /// torchft names the step itself. Its groups' states may differ, as with DiLoCo.
-  Landing locate_torchft(std::int64_t step) const;
+  void add(std::int64_t step, Sample sample);
+  const Samples& samples_at(std::int64_t step) const;
+  const Save* newest_complete_save(Save::Content least = Save::Content::weights) const;
+  /// Whether the script turned to a new optimizer in one of the steps in (`after`, `last`].
+  bool begins_stage(std::int64_t after, std::int64_t last) const;
   /// How a repeated step differs from its first run: a sentence with the remedy for each subject.
   std::map<std::string, std::string> compare(const Fingerprint& first,
                                              const Fingerprint& again) const;

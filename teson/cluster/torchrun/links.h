@@ -8,8 +8,7 @@
 #include "teson/actor/actor_ref.h"
 #include "teson/actor/endpoints.h"
 
-// The controller and python/teson/torchrun/ exchange JSON objects, one on each line. Each has a
-// "kind", and a "rank" if it is from one rank or for one.
+// These actors carry the lines of messages.h.
 namespace teson::cluster::torchrun {
 
 /// In the controller.

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <chrono>
 #include <cmath>
-#include <fstream>
 #include <utility>
 
 #include <fmt/format.h>
@@ -14,90 +13,166 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-constexpr std::size_t paths_per_save_max = 16;
 // If some ranks have no optimizer, no step is ever complete.
 constexpr std::size_t incomplete_steps_max = 4096;
+constexpr Duration verdict_wait_max = std::chrono::minutes(2);
+// A gradient scaler finds its scale within 16 skipped steps.
+constexpr int skipped_steps_max = 20;
 
 }  // namespace
 
-Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
-  const auto path = run.paths.dir / "fingerprints.jsonl";
-  TESON_TRY(auto file, job::RecordWriter::open(path));
-  JobProgress progress{.reports = std::move(reports), .file = std::move(file)};
-  std::ifstream lines(path);
-  for (std::string line; std::getline(lines, line);)
-    progress.history.read(line);
-  return progress;
+Instant Progress::Step::began() const {
+  return ended - std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }
 
-void Progress::begin_attempt(int world_size) {
-  attempt_ = {.world_size = world_size};
+Progress::Progress(const RunContext& run, JobProgress& job, int replica, bool expects_older)
+    : run_(run), job_(job), replica_(replica), check_(history_, expects_older) {
+  end();
   if (!has_peers()) job_.saved.clear();
-  if (history_.steps.empty() && !uses_torchft(run_.config)) attempt_.base = 0;
+  if (history_.steps.empty() && !uses_torchft(run_.config)) base_ = 0;
 }
 
-std::optional<Landing> Progress::on_step(JsonFields& message) {
-  const Fingerprint own = Fingerprint::read(message);
-  auto& reported = attempt_.reported;
-  if (reported.size() == incomplete_steps_max && !reported.contains(own.step)) return std::nullopt;
-  reported[own.step][message.whole<int>("rank")] = own;
-  if (std::ssize(reported[own.step]) < attempt_.world_size) return std::nullopt;
-  const auto ranks = std::move(reported.extract(own.step).mapped());
-  const double seconds = message.real("seconds");
-  const auto torchft_step = message.optional_whole<std::int64_t>("torchft_step");
-  std::optional<Landing> landing;
-  if (awaits_landing()) {
-    landing = torchft_step ? history_.locate_torchft(*torchft_step - 1) : history_.locate(ranks);
-    if (landing->is_wrong() && option(run_.config, "resume-check") == "stop") return landing;
-    attempt_.base = landing->step;
-    attempt_.repeated = landing->repeated;
+void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
+  const auto count = offsets_[rank] + message.optional_whole<std::int64_t>("step").value_or(0);
+  if (kind == RankReport::joined) {
+    world_size_ = message.whole<int>("world_size");
+    offsets_[rank] = count_;
+    for (auto& [later, ranks] : reported_)
+      ranks.erase(rank);
+  } else if (kind == RankReport::step) {
+    on_step(rank, count, message);
+  } else if (kind == RankReport::sample) {
+    if (Sample sample = Sample::read(message); message.check()) on_sample(count, std::move(sample));
+  } else if (kind == RankReport::written) {
+    saves_.on_written(count, message.flag("ends"), message.optional_text("name"));
+  } else if (kind == RankReport::moved) {
+    saves_.on_moved(message.text("source"), message.text("target"));
+  } else if (kind == RankReport::saved) {
+    saves_.on_saved(count);
   }
-  if (torchft_step) attempt_.base = *torchft_step - own.step;  // a group may be healed at any time
-  const bool is_first = std::exchange(attempt_.count, own.step) == 0;
-  Fingerprint all = sum_of(ranks);
-  all.step = step();
+  saves_.complete(count_, world_size_);
+}
+
+void Progress::on_write(Write write) {
+  if (!base_) return;
+  const std::int64_t count = offsets_[write.save.rank] + write.save.step;
+  write.save.step = *base_ + count;
+  saves_.on_write(count, write);
+}
+
+void Progress::on_sample(std::int64_t count, Sample sample) {
+  if (base_) {
+    const std::int64_t step = *base_ + count;
+    // Only the run's own states go on record, and never a loaded one.
+    if (step < 0 || (step > 0 && count <= check_.steps_before())) return;
+    job_.record(as_json(sample, step), /*is_durable=*/false);
+    return history_.add(step, std::move(sample));
+  }
+  if (sample.is_saved) held_samples_.emplace(count, sample);
+  check_.on_sample(count, std::move(sample));
+}
+
+void Progress::on_step(int rank, std::int64_t count, JsonFields& message) {
+  if (reported_.size() == incomplete_steps_max && !reported_.contains(count)) return;
+  reported_[count][rank] = Fingerprint::read(message);
+  if (std::ssize(reported_[count]) < world_size_) return;
+  const auto ranks = std::move(reported_.extract(count).mapped());
+  count_ = count;
+  optimizer_ = message.optional_text("by");
+  const Step step{.count = count,
+                  .print = sum_of(ranks),
+                  .rate = message.real("rate"),
+                  .scale = message.optional_real("scale").value_or(1),
+                  .seconds = message.real("seconds"),
+                  .ended = now(),
+                  .torchft_step = message.optional_whole<std::int64_t>("torchft_step")};
+  if (base_) return commit(step);
+  held_.push_back(step);
+  if (!step.torchft_step) check_.on_step(count, ranks);
+}
+
+bool Progress::is_verdict_due() const {
+  if (held_.front().torchft_step || check_.is_settled()) return true;
+  return now() > held_.front().ended + verdict_wait_max && !check_.repeats_stage();
+}
+
+Landing Progress::landing() const {
+  const auto torchft_step = held_.front().torchft_step;
+  return torchft_step ? locate_torchft(history_, *torchft_step - 1) : check_.landing();
+}
+
+void Progress::accept(const Landing& landing) {
+  std::erase_if(held_, [this](const Step& step) { return step.count <= check_.steps_before(); });
+  base_ = landing.step - check_.steps_before();
+  repeated_ = landing.repeated;
+  job_.was_completed = false;
   // A group that joins others holds them up until its verdict, so they are not ahead of it.
-  const bool restarts_job = is_first && (!has_peers() || all.step < history_.steps.back().step);
-  Instant began = now();
+  if (!history_.steps.empty() && (!has_peers() || landing.step + 1 < history_.steps.back().step))
+    announce(landing, held_.front().began());
+  for (const Step& step : std::exchange(held_, {}))
+    commit(step);
+  for (auto& [count, sample] : std::exchange(held_samples_, {}))
+    on_sample(count, std::move(sample));
+}
+
+void Progress::commit(Step step) {
+  Fingerprint& print = step.print;
+  const auto& steps = history_.steps;
+  // Trial steps, as of a warm-up or a search for the learning rate, end where they began.
+  const bool undoes = first_ && job_.saved.empty() && print.before == first_->before &&
+                      print.before != steps.back().after;
+  if (undoes) base_ = first_->step - step.count;
+  if (step.torchft_step) base_ = *step.torchft_step - step.count;  // it may be healed at any time
+  print.step = *base_ + step.count;
+  const bool restarts_job = undoes || (!first_ && (!has_peers() || print.step < steps.back().step));
   if (restarts_job) {
-    began -= std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-    if (landing && !history_.steps.empty()) announce(*landing, began);
-    job_.reports.loaded(all.step - 1);
+    job_.reports.loaded(print.step - 1);
     job_.saved.clear();
     job_.members.clear();
     ++job_.incarnation;
   }
-  if (is_first) job_.stepping.insert(replica_);
-  if (is_first && !history_.steps.empty() && all.layout != history_.steps.back().layout)
-    run_.journal.warning(fmt::format(
-        "the parameters or the world size, now {}, have changed, and perhaps the global batch",
-        attempt_.world_size));
-  if (!attempt_.repeated.empty()) compare(all);
-  if (restarts_job || all.step > history_.steps.back().step)
-    record(as_json(history_.steps.emplace_back(all)), /*is_durable=*/false);
-  commit(all, message.real("rate"), seconds, began);
-  complete_saves();
-  return landing;
+  if (!first_) {
+    first_ = print;
+    job_.stepping.insert(replica_);
+    if (!steps.empty() && print.layout != steps.back().layout && repeated_.empty())
+      run_.journal.warning(fmt::format(
+          "the parameters or the world size, now {}, have changed, and perhaps the global batch",
+          world_size_));
+  }
+  if (!repeated_.empty()) compare(print);
+  if (restarts_job || print.step > steps.back().step)
+    job_.record(as_json(history_.steps.emplace_back(print)), /*is_durable=*/false);
+  report(step, restarts_job ? step.began() : step.ended);
 }
 
-void Progress::commit(const Fingerprint& all, double rate, double seconds, Instant began) {
+void Progress::report(const Step& step, Instant began) {
+  const Fingerprint& print = step.print;
   const std::set<int>& members = job_.stepping;
   if (!members.empty() && std::exchange(job_.members, members) != members)
-    run_.journal.epoch_started(++job_.epoch, {members.begin(), members.end()}, all.step - 1, began);
-  job_.last_step = now();
-  // The norm is not known, but a step that lacks both would count as diverged.
-  const double norm = std::isfinite(all.loss) ? std::nan("") : 0;
+    run_.journal.epoch_started(++job_.epoch, {members.begin(), members.end()}, print.step - 1,
+                               began);
+  job_.last_step = step.ended;
+  job_.has_diverged = print.has_diverged;
+  // A fused optimizer is called even if the scaler skips its update.
+  const bool is_skipped = step.scale != 1 && print.before == print.after && print.layout != 0;
+  steps_without_change_ = is_skipped ? steps_without_change_ + 1 : 0;
+  if (steps_without_change_ == skipped_steps_max)
+    run_.journal.warning(fmt::format("step {}: the gradient scaler has skipped {} steps in a row",
+                                     print.step, skipped_steps_max));
+  // The norm is not known, and a step that lacks the loss too counts as diverged.
+  const double loss = print.has_diverged ? std::nan("") : print.loss / step.scale;
+  const double norm = std::isfinite(loss) || print.has_diverged ? std::nan("") : 0;
   job_.reports.committed({.replica = replica_,
-                          .committed = now(),
+                          .committed = step.ended,
                           .incarnation = job_.incarnation,
-                          .step = {.step = all.step,
-                                   .loss = all.loss,
-                                   .learning_rate = rate,
+                          .step = {.step = print.step,
+                                   .loss = loss,
+                                   .learning_rate = step.rate,
                                    .gradient_norm = norm,
-                                   .seconds = seconds,
+                                   .seconds = step.seconds,
                                    .replicas = static_cast<int>(job_.members.size()),
                                    .epoch = job_.epoch},
-                          .ledger = {.step = all.step, .epoch = job_.epoch}});
+                          .ledger = {.step = print.step, .epoch = job_.epoch}});
 }
 
 void Progress::announce(const Landing& landing, Instant began) {
@@ -105,80 +180,28 @@ void Progress::announce(const Landing& landing, Instant began) {
   std::string cost = fmt::format("{} step{}", lost, lost == 1 ? "" : "s");
   if (job_.last_step) cost += fmt::format(" and {:.1f} s", to_seconds(began - *job_.last_step));
   run_.journal.resumed(landing.step, fmt::format("{}; the restart cost {}", landing.text, cost));
-  if (landing.is_wrong() || landing.step == 0) return;
-  if (const Save* saved = history_.newest_complete_save();
-      saved != nullptr && saved->step > landing.step)
-    run_.journal.warning(fmt::format("the script passed over '{}', which it saved after step {}",
-                                     *saved->paths.begin(), saved->step));
-  if (landing.repeated.empty() && !uses_torchft(run_.config))
+  if (landing.is_rounded)
+    run_.journal.warning("saving or loading rounds the state, so each restart changes the result");
+  if (landing.kind < Landing::Kind::doubtful && repeated_.empty() && !uses_torchft(run_.config))
     run_.journal.warning(
         "data, learning rate and random numbers are not checked, since there is no repeated step "
         "to compare");
 }
 
 void Progress::compare(const Fingerprint& again) {
-  for (const auto& [subject, text] : history_.compare(attempt_.repeated.front(), again)) {
-    if (attempt_.differences.insert(subject).second)
+  for (const auto& [subject, text] : history_.compare(repeated_.front(), again)) {
+    if (differences_.insert(subject).second)
       run_.journal.warning(fmt::format("the resume differs: step {} has {}", again.step, text));
   }
-  attempt_.repeated.pop_front();
-  if (!attempt_.repeated.empty()) return;
+  repeated_.pop_front();
+  if (!repeated_.empty()) return;
   if (again.inputs == 0) {
     run_.journal.warning(
         "data and random numbers are not checked, since no call of the model was seen");
-  } else if (attempt_.differences.empty()) {
+  } else if (differences_.empty()) {
     run_.journal.show(
         fmt::format("data, learning rate and random numbers match up to step {}", again.step));
   }
-}
-
-void Progress::on_write(JsonFields& message) {
-  Save save = Save::read(message);
-  if (awaits_landing() || !message.check()) return;
-  const auto [open, is_new] =
-      attempt_.open_saves.try_emplace(save.step, OpenSave{history_.saves.size()});
-  ++open->second.writes;
-  save.step += *attempt_.base;
-  if (is_new) history_.saves.push_back(save);
-  Save& known = history_.saves[open->second.index];
-  if (is_new ||
-      (known.paths.size() < paths_per_save_max && known.paths.insert(*save.paths.begin()).second))
-    record(as_json(known, open->second.index), /*is_durable=*/true);
-}
-
-void Progress::on_written(std::int64_t count) {
-  if (attempt_.open_saves.contains(count)) --attempt_.open_saves[count].writes;
-  complete_saves();
-}
-
-void Progress::on_saved(std::int64_t count) {
-  ++attempt_.ranks_saved[count];
-  complete_saves();
-}
-
-// More files may follow a write, until every rank has finished another step.
-void Progress::complete_saves(bool has_ended) {
-  std::erase_if(attempt_.open_saves, [&](const auto& entry) {
-    const auto& [count, open] = entry;
-    const bool is_over =
-        has_ended || attempt_.count > count || attempt_.ranks_saved[count] >= attempt_.world_size;
-    if (open.writes > 0 || !is_over) return false;
-    attempt_.ranks_saved.erase(count);
-    Save& save = history_.saves[open.index];
-    save.is_complete = true;
-    record(as_json(save, open.index), /*is_durable=*/true);
-    job_.saved.insert(save.step);
-    job_.reports.saved({.step = save.step, .written = true, .text = *save.paths.begin()});
-    return true;
-  });
-}
-
-void Progress::record(const nlohmann::ordered_json& line, bool is_durable) {
-  auto written = job_.file.write_line(dump_json(line));
-  if (written && is_durable) written = job_.file.sync();
-  if (!written && !std::exchange(job_.has_failed_to_record, true))
-    run_.journal.warning("a later session may not recognize its checkpoint: " +
-                         written.error().message);
 }
 
 }  // namespace teson::cluster::torchrun

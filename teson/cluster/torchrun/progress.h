@@ -4,88 +4,89 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <vector>
 
-#include "teson/cluster/control/run_context.h"
-#include "teson/cluster/torchrun/history.h"
-#include "teson/cluster/torchrun/supervisor.h"
+#include "teson/cluster/torchrun/job_progress.h"
+#include "teson/cluster/torchrun/messages.h"
+#include "teson/cluster/torchrun/resume_check.h"
+#include "teson/cluster/torchrun/saves.h"
 
 namespace teson::cluster::torchrun {
 
-/// What the groups of a job have in common. There are several only with torchft.
-struct JobProgress {
-  static Result<JobProgress> open(const RunContext& run, Reports reports);
-
-  Reports reports;
-  job::RecordWriter file;  ///< fingerprints.jsonl
-  bool has_failed_to_record = false;
-  History history{};
-  std::set<std::int64_t> saved{};  ///< the steps of complete checkpoints since the last resume
-  std::set<int> stepping{};        ///< the groups that have made a step, and still run
-  std::set<int> members{};         ///< those of the present epoch
-  std::uint64_t epoch = 0;
-  std::uint64_t incarnation = 0;  ///< counts the starts from a checkpoint or from nothing
-  std::optional<Instant> last_step{};
-};
-
-/// Turns the reports of one group's ranks into the job's steps and checkpoints, and checks each
-/// resume against fingerprints.jsonl. Ranks count their steps from the start of an attempt.
+/// Turns the reports of one attempt's ranks into the job's steps and checkpoints. After a restart,
+/// it holds the steps back until their landing is accepted, since only that gives their numbers.
 class Progress {
  public:
-  Progress(const RunContext& run, JobProgress& job, int replica)
-      : run_(run), job_(job), replica_(replica) {}
+  /// `expects_older`: as for ResumeCheck.
+  Progress(const RunContext& run, JobProgress& job, int replica, bool expects_older);
 
-  void begin_attempt(int world_size);
-  void end_attempt() { job_.stepping.erase(replica_); }
+  void set_world_size(int world_size) { world_size_ = world_size; }
+  int world_size() const { return world_size_; }
+  /// For joined, step, sample, written, moved and saved.
+  void on_report(int rank, RankReport kind, JsonFields& message);
+  void on_write(Write write);
+  /// All ranks have exited by themselves, so what they wrote is complete.
+  void on_clean_exit() { saves_.complete(count_, world_size_, /*has_ended=*/true); }
+  void end() { job_.stepping.erase(replica_); }
+  OpenSaves& saves() { return saves_; }
+
+  bool awaits_verdict() const { return !base_; }
+  /// Whether there are steps to judge, which the next three need.
+  bool can_judge() const { return !held_.empty(); }
+  bool is_verdict_due() const;
+  bool is_verdict_due_before(const Write& write) const { return check_.is_due_before(write); }
+  Landing landing() const;
+  void accept(const Landing& landing);
+  /// Whether other ranks have yet to report the step that this write follows.
+  bool is_ahead(const Write& write) { return offsets_[write.save.rank] + write.save.step > count_; }
+
   /// Whether another group has the job's state.
   bool has_peers() const { return job_.stepping.size() > job_.stepping.count(replica_); }
-  /// Returns where the attempt has landed, once all ranks have made its first step.
-  std::optional<Landing> on_step(JsonFields& message);
-  /// A rank is about to write, and waits until this has returned.
-  void on_write(JsonFields& message);
-  void on_written(std::int64_t count);
-  /// A rank's framework has finished its checkpoint.
-  void on_saved(std::int64_t count);
-  /// All ranks have exited by themselves, so what they wrote is complete.
-  void on_clean_exit() { complete_saves(/*has_ended=*/true); }
-
-  const History& history() const { return history_; }
-  /// Whether the ranks wait for a verdict after their first step.
-  bool awaits_landing() const { return !attempt_.base; }
   /// The steps that all ranks have made in this attempt, and the job's step after them.
-  std::int64_t count() const { return attempt_.count; }
-  std::int64_t step() const { return attempt_.base.value_or(0) + attempt_.count; }
-  const std::set<std::int64_t>& saved() const { return job_.saved; }
-  bool is_comparing() const { return awaits_landing() || !attempt_.repeated.empty(); }
+  std::int64_t count() const { return count_; }
+  std::int64_t step() const { return base_ ? *base_ + count_ : 0; }
+  /// The class of the optimizer that makes them; empty for a hand-written one.
+  const std::string& optimizer() const { return optimizer_; }
+  bool is_comparing() const { return awaits_verdict() || !repeated_.empty(); }
   /// What has differed in the repeated steps.
-  const std::set<std::string>& differences() const { return attempt_.differences; }
+  const std::set<std::string>& differences() const { return differences_; }
 
  private:
-  struct OpenSave {
-    std::size_t index = 0;  ///< in History::saves
-    int writes = 0;         ///< under way
-  };
-  struct Attempt {
-    int world_size = 0;
-    std::optional<std::int64_t> base{};  ///< the step that it resumed from
+  struct Step {
     std::int64_t count = 0;
-    std::map<std::int64_t, std::map<int, Fingerprint>> reported{};
-    std::map<std::int64_t, OpenSave> open_saves{};
-    std::map<std::int64_t, int> ranks_saved{};
-    std::deque<Fingerprint> repeated{};
-    std::set<std::string> differences{};
+    Fingerprint print{};
+    double rate = 0, scale = 1, seconds = 0;
+    Instant ended{};
+    std::optional<std::int64_t> torchft_step{};
+
+    Instant began() const;
   };
 
-  void commit(const Fingerprint& all, double rate, double seconds, Instant began);
+  void on_step(int rank, std::int64_t count, JsonFields& message);
+  void on_sample(std::int64_t count, Sample sample);
+  void commit(Step step);
+  void report(const Step& step, Instant began);
   void announce(const Landing& landing, Instant began);
   void compare(const Fingerprint& again);
-  void complete_saves(bool has_ended = false);
-  void record(const nlohmann::ordered_json& line, bool is_durable);
 
   const RunContext& run_;
   JobProgress& job_;
   History& history_ = job_.history;
   const int replica_;
-  Attempt attempt_;
+  int world_size_ = 0;
+  std::string optimizer_;
+  std::map<int, std::int64_t> offsets_;  ///< the count at which each rank's process joined
+  std::map<std::int64_t, std::map<int, Fingerprint>> reported_;
+  std::int64_t count_ = 0;
+  std::optional<std::int64_t> base_;  ///< the job's step less the count
+  ResumeCheck check_;
+  std::vector<Step> held_;
+  std::multimap<std::int64_t, Sample> held_samples_;
+  std::optional<Fingerprint> first_;  ///< that was committed
+  int steps_without_change_ = 0;
+  OpenSaves saves_{job_};
+  std::deque<Fingerprint> repeated_;
+  std::set<std::string> differences_;
 };
 
 }  // namespace teson::cluster::torchrun

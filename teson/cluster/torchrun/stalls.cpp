@@ -98,4 +98,8 @@ std::optional<std::string> Stalls::find_straggler(const std::set<int>& late) {
                      name_ranks(stragglers), 100 * worst);
 }
 
+void StartLimit::on_first_step(Duration since_start) {
+  limit_ = std::max(limit_.value_or(std::chrono::seconds(30)), 3 * since_start);
+}
+
 }  // namespace teson::cluster::torchrun

@@ -56,4 +56,16 @@ class Stalls {
   std::set<std::int64_t> window_steps_;
 };
 
+/// How long a restart may stall before its first step, where it loads and compiles.
+class StartLimit {
+ public:
+  void on_first_step(Duration since_start);
+  /// In case it was only slow, the next one gets much longer.
+  void on_hang() { limit_ = 4 * limit(); }
+  Duration limit() const { return limit_.value_or(std::chrono::minutes(30)); }
+
+ private:
+  std::optional<Duration> limit_;
+};
+
 }  // namespace teson::cluster::torchrun

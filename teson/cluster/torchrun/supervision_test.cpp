@@ -5,7 +5,7 @@
 
 #include "teson/cluster/telemetry/stack_groups.h"
 #include "teson/cluster/torchrun/failures.h"
-#include "teson/cluster/torchrun/history.h"
+#include "teson/cluster/torchrun/landing.h"
 #include "teson/cluster/torchrun/stalls.h"
 
 namespace teson::cluster::torchrun {
@@ -50,13 +50,13 @@ TEST(Torchrun, starting_over_is_seen_after_a_first_step_that_changed_nothing) {
   const History history{
       .steps = {{.step = 1, .before = {1}, .after = {1}}, {.step = 2, .before = {1}, .after = {2}}},
       .saves = {{.step = 2, .state = {2}, .paths = {"a"}, .is_complete = true}}};
-  EXPECT_EQ(history.locate({{0, {.before = {1}}}}).kind, Landing::Kind::starts_over);
+  EXPECT_EQ(locate(history, {{0, {.before = {1}}}}).kind, Landing::Kind::starts_over);
 }
 
 TEST(Torchrun, a_save_of_a_step_that_a_dead_rank_never_reported_is_accepted) {
   const History history{.steps = {{.step = 1, .before = {1, 0}, .after = {2, 2}}},
                         .saves = {{.step = 2, .state = {30, 30}, .paths = {"a"}}}};
-  const Landing landing = history.locate({{0, {.before = {30, 30}}}, {1, {.before = {31, 31}}}});
+  const Landing landing = locate(history, {{0, {.before = {30, 30}}}, {1, {.before = {31, 31}}}});
   EXPECT_EQ(landing.kind, Landing::Kind::unchecked);
   EXPECT_EQ(landing.step, 2);
 }
@@ -69,7 +69,7 @@ TEST(Torchrun, a_checkpoint_of_another_size_is_accepted_at_an_earlier_size) {
       .saves = {{.step = 2, .state = {4, 4}, .paths = {"a"}, .is_complete = true}}};
   for (const State first : {State{4, 4}, State{20, 20}})  // replicated, and sharded
     EXPECT_EQ(
-        history.locate({{0, {.before = first, .layout = 1}}, {1, {.before = {9, 9}, .layout = 1}}})
+        locate(history, {{0, {.before = first, .layout = 1}}, {1, {.before = {9, 9}, .layout = 1}}})
             .kind,
         Landing::Kind::unchecked);
 }

@@ -38,7 +38,7 @@ class JobSupervisor final : public Supervisor {
 
   void tick() override;
   Instant deadline() const override { return next_poll_; }
-  void on_signal(int signal) override { job_.stop_signal = signal; }
+  void on_signal(int signal) override;
   void finish() override;
 
  private:
@@ -56,6 +56,15 @@ class JobSupervisor final : public Supervisor {
   std::deque<GroupSupervisor> groups_;
   Instant next_poll_{};
 };
+
+void JobSupervisor::on_signal(int signal) {
+  if (signal != SIGUSR1 && signal != SIGUSR2) {
+    job_.stop_signal = signal;
+    return;
+  }
+  for (GroupSupervisor& group : groups_)
+    group.pass_on(signal);
+}
 
 void JobSupervisor::tick() {
   // At random instants, or the polls might always meet the same phase of a step.

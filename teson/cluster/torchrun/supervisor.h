@@ -37,7 +37,7 @@ class Supervisor {
   virtual void tick() = 0;
   /// When the next tick is due.
   virtual Instant deadline() const = 0;
-  /// The ranks will get this signal when they are stopped.
+  /// SIGUSR1 and SIGUSR2 go to the ranks that handle them, and others to all when they are stopped.
   virtual void on_signal(int signal) = 0;
   /// Tells the launchers on the other nodes how the job has ended.
   virtual void finish() = 0;

@@ -234,7 +234,7 @@ function failureTable() {
     ...all.slice(-failures_max).map(failure => make('tr', {},
       make('td', {}, several ? dot(failure.index) : null, duration(failure.at)),
       make('td', {textContent: failure.replica}),
-      make('td', {className: 'left wide', textContent: failure.cause + (known(failure.detect) ? ' (injected)' : '')}),
+      make('td', {className: 'left wide', textContent: failure.cause + (known(failure.detect) ? ' (injected)' : '') + (failure.resume ? `; ${failure.resume}` : '')}),
       make('td', {textContent: failure.step.toLocaleString('en')}),
       ...phases.map(phase => make('td', {textContent: milliseconds(failure[phase])})))), ...runs.flatMap(quantiles))),
     total > failures_max ? make('p', {className: 'note', textContent: `the newest ${failures_max} of ${total}; all are in events.jsonl`}) : null);

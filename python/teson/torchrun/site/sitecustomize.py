@@ -1,24 +1,21 @@
-"""Python imports this as a rank starts. It attaches the probe, and then leaves no trace in sys.path
-or the environment, so that the script's own subprocesses are left alone."""
+"""Python imports this as it starts. It attaches the hooks, and leaves no trace in sys.path."""
 
-import contextlib
 import importlib
 import os
 import sys
 
 _here = os.path.dirname(__file__)
-_others = [each for each in os.environ.pop("PYTHONPATH", _here).split(":") if each != _here]
-if _others:
-    os.environ["PYTHONPATH"] = ":".join(_others)
 sys.path[:] = [each for each in sys.path if each != _here]
 
 sys.path.insert(0, os.path.normpath(os.path.join(_here, "../../..")))
 try:
-    importlib.import_module("teson.torchrun.rank").attach()
+    if sys.hexversion >= 0x03090000:  # A shell script may also run the system's older Python.
+        importlib.import_module("teson.torchrun.rank").attach(_here)
 finally:
     del sys.path[0]
     # This module has hidden the environment's own.
     _own = sys.modules.pop(__name__)
-    with contextlib.suppress(ModuleNotFoundError):
+    try:
         importlib.import_module(__name__)
-    sys.modules.setdefault(__name__, _own)
+    except ImportError:
+        sys.modules[__name__] = _own

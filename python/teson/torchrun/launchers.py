@@ -1,0 +1,193 @@
+"""Turns `teson accelerate launch …` and `teson deepspeed …` into `teson torchrun …`.
+
+The installed launcher reads its own options and files. Just before it would start the ranks, this
+process becomes `teson torchrun`, with the launcher's choices and environment.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, NoReturn
+from unittest import mock
+
+# We do not start the ranks through DeepSpeed's own code, which implements these.
+_DEEPSPEED_REFUSED = ("autotuning", "bind_cores_to_rank", "elastic_training", "venv_script")
+
+
+def _refuse(text: str) -> NoReturn:
+    print(f"teson: {text}", file=sys.stderr)
+    sys.exit(2)
+
+
+def _literal(words: Iterable[str]) -> list[str]:
+    """torchrun substitutes variables in its arguments, and these launchers do not."""
+    return [word.replace("$", "$$") for word in words]
+
+
+class Translation:
+    """`options` are those of `teson torchrun`. Each that takes a value ends with "="."""
+
+    def __init__(self, program: str, options: list[str]) -> None:
+        self._program = program
+        self._options = options
+        self._given: list[str] = []
+        self._environment = dict(os.environ)
+
+    def accelerate(self, words: list[str]) -> None:
+        from accelerate.commands import launch
+
+        if words[:1] != ["launch"]:
+            _refuse("expected `teson accelerate launch …`; run its other commands without teson")
+        arguments = self._parse(launch.launch_command_parser(), words[1:])
+        plain_deepspeed = launch.prepare_deepspeed_cmd_env
+
+        def one_process(settled: argparse.Namespace) -> NoReturn:
+            if getattr(settled, "mpirun_hostfile", None):
+                _refuse("accelerate's --mpirun_hostfile is not supported; use `teson torchrun`")
+            environment = launch.prepare_simple_launcher_cmd_env(settled)[1]
+            script = _literal([settled.training_script, *settled.training_script_args])
+            self._run(["--rank-variables=none", *_kind_of(settled)], script, environment)
+
+        def prepare_deepspeed(settled: argparse.Namespace) -> Any:
+            command, environment = plain_deepspeed(settled)
+            if command:  # Otherwise it goes through torchrun.
+                os.environ.update(environment)
+                self.deepspeed(command[1:])
+            return command, environment
+
+        def elsewhere(*_: object) -> NoReturn:
+            _refuse("accelerate's launchers for TPUs and SageMaker are not supported")
+
+        launch.simple_launcher = one_process
+        launch.prepare_deepspeed_cmd_env = prepare_deepspeed
+        launch.tpu_launcher = launch.tpu_pod_launcher = launch.sagemaker_launcher = elsewhere
+        with mock.patch("torch.distributed.run.run", self._torchrun):
+            launch.launch_command(arguments)
+
+    def deepspeed(self, words: list[str]) -> None:
+        from deepspeed.launcher import runner
+
+        with mock.patch.object(argparse.ArgumentParser, "parse_args", lambda parser, **_: parser):
+            parser = runner.parse_args()
+        arguments = self._parse(parser, words)
+        for name in _DEEPSPEED_REFUSED:
+            if getattr(arguments, name, None):
+                _refuse(f"deepspeed's --{name} is not supported; leave it out")
+        if not getattr(arguments, "no_ssh", False):  # Tesón reaches the hosts, and finds rank 0.
+            arguments.no_ssh_check = True
+            arguments.master_addr = arguments.master_addr or "127.0.0.1"
+        runner.parse_args = lambda *_: arguments
+        runner.encode_world_info = lambda slots: self._run_deepspeed(arguments, slots)
+        runner.main()
+
+    def _parse(self, parser: argparse.ArgumentParser, words: list[str]) -> argparse.Namespace:
+        """Adds our options to the launcher's, which go first."""
+        for option in self._options:
+            name = option.removesuffix("=")
+            with contextlib.suppress(argparse.ArgumentError):
+                if option == name:
+                    parser.add_argument(name, dest="teson", action="append_const", const=name)
+                else:
+                    parser.add_argument(name, dest="teson", action="append", type=option.__add__)
+        arguments = parser.parse_args(words)
+        self._given += vars(arguments).pop("teson") or []
+        return arguments
+
+    def _torchrun(self, arguments: argparse.Namespace) -> NoReturn:
+        options = []
+        for name, value in vars(arguments).items():
+            option = "--" + name.replace("_", "-")
+            is_default = name == "max_restarts" and not value  # Restarts are what we are for.
+            if option in self._options and value:
+                options.append(option)
+            elif f"{option}=" in self._options and value not in (None, "") and not is_default:
+                options.append(f"{option}={value}")
+        self._run(options, [arguments.training_script, *arguments.training_script_args], os.environ)
+
+    def _run_deepspeed(
+        self, arguments: argparse.Namespace, slots: dict[str, list[int]]
+    ) -> NoReturn:
+        from deepspeed.accelerator import get_accelerator
+        from deepspeed.launcher import runner
+
+        gpus = next(iter(slots.values()))
+        if any(each != gpus for each in slots.values()):
+            _refuse(
+                f"any host must be able to replace another, so give all the same slots: {slots}"
+            )
+        environment = dict(os.environ)
+        get_accelerator().set_visible_devices_envs(environment, gpus)
+        options = [f"--nnodes={len(slots)}", f"--nproc-per-node={len(gpus)}", *_kind_of(arguments)]
+        options += ["--rank-variables=deepspeed", f"--master-port={arguments.master_port}"]
+        if arguments.enable_each_rank_log != "None":
+            options += [f"--log-dir={arguments.enable_each_rank_log}", "--redirects=3"]
+        if getattr(arguments, "no_ssh", False):
+            options += [f"--node-rank={arguments.node_rank}"]
+            options += [f"--master-addr={arguments.master_addr}"]
+        elif len(slots) > 1:
+            has_hosts = any(each.startswith("--hosts=") for each in self._given)
+            if not has_hosts and arguments.launcher != "slurm":
+                options.append(f"--hosts={','.join(slots)}")
+            if getattr(arguments, "ssh_port", None):
+                _refuse("deepspeed's --ssh_port is not supported; set Port in ~/.ssh/config")
+            folders = (os.getcwd(), environment.get("PYTHONPATH"))
+            environment["PYTHONPATH"] = ":".join(filter(None, folders))
+            exported = (*runner.EXPORT_ENVS, *get_accelerator().export_envs())
+            options += [f"--env={name}" for name in environment if name.startswith(exported)]
+            for folder in runner.DEEPSPEED_ENVIRONMENT_PATHS:
+                with contextlib.suppress(FileNotFoundError):
+                    text = Path(folder, runner.DEEPSPEED_ENVIRONMENT_NAME).read_text()
+                    for name, _, value in (
+                        line.partition("=") for line in text.split("\n") if line
+                    ):
+                        environment[name.strip()] = value.strip()
+                        options.append(f"--env={name.strip()}")
+        script = _literal([arguments.user_script, *arguments.user_args])
+        if not arguments.no_local_rank:
+            script.insert(1, "--local_rank=${local_rank}")
+        self._run(options, script, environment)
+
+    def _run(
+        self, options: list[str], script: list[str], environment: Mapping[str, str]
+    ) -> NoReturn:
+        # Other hosts get the launcher's variables too.
+        changed = [
+            name for name, value in environment.items() if self._environment.get(name) != value
+        ]
+        options += [f"--env={name}" for name in changed]
+        sys.stdout.flush()
+        words = [
+            self._program,
+            "torchrun",
+            *options,
+            *self._given,
+            "--",
+            script[0],
+            "--",
+            *script[1:],
+        ]
+        os.execve(self._program, words, environment)
+
+
+def _kind_of(arguments: argparse.Namespace) -> list[str]:
+    flags = {"--module": arguments.module, "--no-python": arguments.no_python}
+    return [name for name, is_set in flags.items() if is_set]
+
+
+def main() -> None:
+    program, options, launcher, *words = sys.argv[1:]
+    sys.argv = [f"teson {launcher}", *words]
+    translation = Translation(program, options.split())
+    try:
+        if launcher == "accelerate":
+            translation.accelerate(words)
+        else:
+            translation.deepspeed(words)
+    except ModuleNotFoundError as error:
+        _refuse(f"{error} in '{sys.executable}'; activate its environment, or set TESON_PYTHON")
+    _refuse(f"this release of {launcher} has started the script without Tesón")

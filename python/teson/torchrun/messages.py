@@ -1,0 +1,79 @@
+"""The kinds of messages. teson/cluster/torchrun/messages.h describes reports and orders."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Any
+
+Message = dict[str, Any]
+
+
+class Kind(str, Enum):
+    """It equals its name in lower case, which is a message's field "kind"."""
+
+    @staticmethod
+    def _generate_next_value_(name: str, *_: Any) -> str:  # type: ignore[override]
+        return name.lower()
+
+
+class NodeReport(Kind):
+    HELLO = auto()
+    READY = auto()
+    OUTPUT = auto()
+    WARNING = auto()
+    REFUSED = auto()
+    CHOSE = auto()
+    SAVE_WANTED = auto()
+    SIGNALLED = auto()
+    STACKS = auto()
+    FAILED = auto()
+    EXITED = auto()
+    ENDED = auto()
+    SETTLED = auto()
+
+
+class RankReport(Kind):
+    JOINED = auto()
+    LEFT = auto()
+    STEP = auto()
+    SAMPLE = auto()
+    WRITE = auto()
+    WRITTEN = auto()
+    MOVED = auto()
+    SAVED = auto()
+    CAN_SAVE = auto()
+    CANNOT_SAVE = auto()
+    HELD = auto()
+    COLLECTIVES = auto()
+    STACK = auto()
+
+
+class Order(Kind):
+    PREPARE = auto()
+    START = auto()
+    SIGNAL = auto()
+    TERMINATE = auto()
+    STACKS = auto()
+    SETTLE = auto()
+    VERDICT = auto()
+    MAY_WRITE = auto()
+    POLL = auto()
+    HOLD = auto()
+    SAVE_AT = auto()
+
+
+class Local(Kind):
+    """Between a node and its ranks."""
+
+    IGNORES_SIGTERM = auto()  # so that it lives to save on request
+    STAGED = auto()  # path: a temporary file, which a kill would leave behind
+    RAISED = auto()  # cause, traceback: of an uncaught exception
+    NATIVE_STACK = auto()  # asks a rank to write it to its pipe for stacks
+
+
+class Verdict(Kind):
+    """On a resume. A rank never hears of a wrong one, since it is killed."""
+
+    PENDING = auto()
+    RIGHT = auto()
+    DOUBTFUL = auto()

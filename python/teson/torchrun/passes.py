@@ -1,0 +1,184 @@
+"""Watches the forward and backward passes between two updates, for their inputs and losses."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Callable
+
+from teson.torchrun import sampling
+from teson.torchrun.link import Link
+from teson.torchrun.messages import Message
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.nn import Module
+
+_INPUT_ELEMENTS = 256
+_LOSSES_MAX = 1024
+# A gradient scaler finds its scale within 16 skipped steps.
+_SKIPPED_STEPS_MAX = 20
+
+
+def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
+    """Keeps a hook out of compiled code and CUDA graphs, and its errors out of the script."""
+    import torch
+
+    def observe(*arguments: Any) -> None:
+        if not is_capturing():
+            link.guarded(function, *arguments)
+
+    return getattr(torch, "_disable_dynamo", lambda plain: plain)(observe)
+
+
+def is_capturing() -> bool:
+    import torch
+
+    return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
+
+
+@dataclass
+class Seen:
+    inputs: list[Tensor] = field(default_factory=list)  # of the first microbatch
+    random: int = 0  # before that
+    losses: list[Tensor] = field(default_factory=list)
+    scale: float = 1  # of the losses
+    backward_passes: int = 0
+    began: float | None = None
+
+
+class Passes:
+    """`on_model` hears of each outermost training call of a module, and returns whether it wants
+    to hear of those after the backward pass too."""
+
+    def __init__(self, link: Link, on_model: Callable[[Module], bool]) -> None:
+        self.seen = Seen()
+        self._link = link
+        self._on_model = on_model
+        self._watches_all_calls = False
+        self._passes_per_update = 0  # the most so far
+        self._passes_since_update = 0
+        self._watch_calls: Callable[[bool], object] = lambda _: None
+
+    def install(self) -> None:
+        import torch
+
+        plain_backward = torch.autograd.backward
+        on_backward = observer(self._link, self._on_backward)
+
+        @functools.wraps(plain_backward)
+        def backward(tensors: Any, *args: Any, **keywords: Any) -> Any:
+            on_backward(tensors)
+            return plain_backward(tensors, *args, **keywords)
+
+        torch.autograd.backward = backward
+        if not self._link.job["options"]["replicas"]:
+            self._hook_calls()
+        scaler = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
+        plain_step = scaler.step
+
+        @functools.wraps(plain_step)
+        def step(scaling: Any, *args: Any, **keywords: Any) -> Any:
+            if not is_capturing():
+                self.seen.scale = scaling.get_scale()
+            result = plain_step(scaling, *args, **keywords)
+            self._forget()  # It may have skipped the update.
+            return result
+
+        scaler.step = step
+
+    def end(self) -> None:
+        """An optimizer has used the gradients."""
+        self._passes_per_update = max(self._passes_per_update, self.seen.backward_passes)
+        self._passes_since_update = 0
+        self._forget()
+
+    def fingerprint(self) -> Message:
+        seen = self.seen
+        loss = sum(map(float, seen.losses))
+        random = self._random_state()
+        return {
+            "inputs": sampling.digest(seen.inputs, self._link.rank, is_ordered=True),
+            "random": random if seen.inputs and random != seen.random else 0,  # if it is used
+            "loss": loss if seen.losses and math.isfinite(loss) else None,
+            "has_diverged": not math.isfinite(loss),
+            "scale": seen.scale,
+            "passes": seen.backward_passes,
+        }
+
+    def _forget(self) -> None:
+        self.seen = Seen()
+        self._watch_calls(True)
+
+    def _hook_calls(self) -> None:
+        """The hook is in place only outside the model, from an update to the next backward pass."""
+        import torch
+
+        module = torch.nn.Module
+        plain_call = module.__call__
+        is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)
+        on_forward = observer(self._link, self._on_forward)
+
+        def watch(is_on: bool) -> bool:
+            is_ours = module.__call__ is (plain_call if is_on else call)  # Tracers patch it too.
+            if is_ours:
+                module.__call__ = call if is_on else plain_call
+            return bool(is_ours)
+
+        def call(model: Module, /, *args: Any, **keywords: Any) -> Any:
+            if is_compiling() or not watch(False):
+                return plain_call(model, *args, **keywords)
+            try:
+                if torch.is_grad_enabled():
+                    on_forward(model, (args, keywords))
+                return plain_call(model, *args, **keywords)
+            finally:
+                if self._watches_all_calls or not self.seen.backward_passes:
+                    watch(True)
+
+        self._watch_calls = watch
+        watch(True)
+        os.register_at_fork(after_in_child=lambda: watch(False))  # data loaders
+
+    def _on_forward(self, model: Module, inputs: object) -> None:
+        import torch
+
+        if torch._C._current_graph_task_id() >= 0:  # A backward pass recomputes its activations.
+            if not self.seen.backward_passes:
+                self._on_backward(None)
+            return
+        tensors = [each for each in sampling.leaves(inputs) if isinstance(each, torch.Tensor)]
+        is_trained = any(each.requires_grad for each in model.parameters())
+        if not is_trained or any(each.grad_fn for each in tensors):
+            return
+        self._watches_all_calls = self._on_model(model)
+        self._watch_calls(False)
+        if not self.seen.backward_passes:
+            self.seen.inputs = sampling.sample(tensors, _INPUT_ELEMENTS)
+            self.seen.random = self._random_state()
+            self.seen.began = time.monotonic()
+
+    def _on_backward(self, loss: object) -> None:
+        import torch
+
+        self._watch_calls(self._watches_all_calls)
+        seen = self.seen
+        seen.began = seen.began or time.monotonic()
+        seen.backward_passes += 1
+        if isinstance(loss, torch.Tensor) and loss.numel() == 1:
+            seen.losses = seen.losses[-_LOSSES_MAX:] + sampling.sample([loss], 1)
+        self._passes_since_update += 1
+        if self._passes_since_update == _SKIPPED_STEPS_MAX * self._passes_per_update:
+            self._link.warn(
+                f"the backward passes of {_SKIPPED_STEPS_MAX} steps led to no update. If a "
+                "gradient scaler keeps skipping them, the loss or the gradient is not finite"
+            )
+
+    def _random_state(self) -> int:
+        import torch
+
+        state = (torch.cuda if torch.cuda.is_initialized() else torch).get_rng_state()
+        return sampling.hash_of(sampling.bytes_of(state), self._link.rank)

@@ -1,0 +1,145 @@
+"""Digests of samples of tensors. Only local shards are read, so no collective ever starts.
+
+Runs store these digests, so a later release must compute the same ones.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from teson.torchrun.messages import Message
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.optim import Optimizer
+
+_ELEMENTS = 32  # of each tensor
+_SPOT_TENSORS = 8
+_SIGNS = 62  # as in samples.cpp
+_ITEMS_MAX = 32  # of each container
+
+
+class Spot(NamedTuple):
+    """Samples of a few parameters and their optimizer state, cheap enough for every step."""
+
+    weights: list[Tensor]
+    optimizer: list[Tensor]
+
+
+def leaves(value: object, depth: int = 4) -> Iterator[object]:
+    if depth > 0 and isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value, key=str)]
+    if depth > 0 and isinstance(value, (list, tuple)):
+        for each in value[:_ITEMS_MAX]:
+            yield from leaves(each, depth - 1)
+    else:
+        yield value
+
+
+def local_shards(values: Iterable[object]) -> Iterator[Tensor]:
+    """Leaves out whatever is no plain tensor with memory."""
+    import torch
+
+    plain_types = (torch.Tensor, torch.nn.Parameter)
+    for value in values:
+        local = getattr(value, "_local_tensor", value)
+        if type(local) not in plain_types or not isinstance(local, torch.Tensor):
+            continue
+        if local.is_meta or local.is_nested or local.layout != torch.strided:
+            continue
+        if local.numel() and local.untyped_storage().size():
+            yield local
+
+
+def _pick(tensor: Tensor, elements: int) -> Tensor:
+    size = tensor.numel()
+    stride = size // elements | 1  # odd, so that it leaves the first column
+    if tensor.requires_grad:
+        tensor = tensor.detach()
+    if tensor.is_contiguous():
+        return tensor.as_strided(((size + stride - 1) // stride,), (stride,))
+    return tensor.reshape(-1)[::stride]
+
+
+def sample(values: Iterable[object], elements: int = _ELEMENTS) -> list[Tensor]:
+    """Copies, one for each device and dtype. Nothing waits for a device until they are digested."""
+    import torch
+
+    parts: dict[object, list[Tensor]] = {}
+    for local in local_shards(values):
+        parts.setdefault((local.device, local.dtype), []).append(_pick(local, elements))
+    return [torch.cat(each) for each in parts.values()]
+
+
+def hash_of(data: bytes, rank: int = 0, size: int = 5) -> int:
+    hashed = hashlib.blake2b(data, digest_size=size, salt=str(rank).encode())
+    return int.from_bytes(hashed.digest(), "little")
+
+
+def bytes_of(tensor: Tensor) -> bytes:
+    """The script's environment may have no NumPy."""
+    return ctypes.string_at(tensor.data_ptr(), tensor.numel() * tensor.element_size())
+
+
+def digest(parts: list[Tensor], rank: int = 0, is_ordered: bool = False) -> int:
+    """Loading may reorder a state's tensors, or move its step counter to another device."""
+    import torch
+
+    if not parts:
+        return 0
+    bits = torch.cat([part.cpu().real.double() for part in parts]).view(torch.int64)
+    return hash_of(bytes_of(bits if is_ordered else bits.sort().values), rank)
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def trained(parameters: list[Tensor]) -> list[Tensor]:
+    """Master weights, such as Megatron's, require no gradient."""
+    return [each for each in parameters if each.requires_grad] or parameters
+
+
+def _state_of(optimizer: Optimizer, parameters: list[Tensor]) -> list[object]:
+    return [value for each in parameters for value in optimizer.state.get(each, {}).values()]
+
+
+def spot_sample(optimizer: Optimizer) -> Spot:
+    every = [each for each in trained(parameters_of(optimizer)) if each.numel()]
+    watched = every[:: len(every) // _SPOT_TENSORS | 1]
+    return Spot(sample(watched), sample(_state_of(optimizer, watched)))
+
+
+def _rounded_digests(parts: list[Tensor]) -> list[int]:
+    """Zeros are left out, since loading may fill in a state that an unused parameter lacked."""
+    import torch
+
+    digests = []
+    for dtype in (torch.float64, torch.float16, torch.bfloat16):
+        rounded = [part.cpu().real.to(dtype) for part in parts]
+        digests.append(digest([part[part != 0] for part in rounded if part.any()]))
+    return digests
+
+
+def full_sample(optimizer: Optimizer, parameters: list[Tensor]) -> Message | None:
+    """Covers each of the parameters. The fields are those of Sample in samples.h."""
+    shards = list(local_shards(parameters))
+    if not shards:
+        return None
+    weights = [_pick(each, _ELEMENTS).cpu().real.double().contiguous() for each in shards]
+    states = local_shards(
+        leaf for each in _state_of(optimizer, parameters) for leaf in leaves(each)
+    )
+    largest = max(shards, key=lambda each: each.numel())
+    signs = (_pick(largest, 2 * _SIGNS)[:_SIGNS].real.float() > 0).tolist()
+    layout = [type(optimizer).__name__, *(tuple(each.shape) for each in shards)]
+    return {
+        "layout": hash_of(repr(layout).encode()),
+        "weights": _rounded_digests(sample(shards)),
+        "optimizer": _rounded_digests(sample(each for each in states if each.ndim)),
+        "parameters": [hash_of(bytes_of(each), size=3) for each in weights],
+        "signs": sum(sign << place for place, sign in enumerate(signs)),
+    }

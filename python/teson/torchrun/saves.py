@@ -1,0 +1,293 @@
+"""Tells the controller what a rank writes between two steps, whichever library writes it.
+
+The files are a *checkpoint* on two kinds of evidence: the script has exported its state, as with
+`state_dict()`, and they have room for its weights. Other files may still be one, so they are
+protected and offered to `--resume` too, but they are no reason to stop a job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import re
+import sys
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Callable
+
+from teson.common import file_events
+from teson.common.file_events import Change, FileEvent
+from teson.common.kept_files import endangered_by, files_in
+from teson.torchrun import sampling
+from teson.torchrun.link import Link
+from teson.torchrun.messages import Message, RankReport, Verdict
+from teson.torchrun.protection import Protection, is_binary
+from teson.torchrun.steps import Steps
+
+_PATHS_MAX = 32  # of one rank and save
+_FOLDERS_MAX = 16
+_ENTRIES_MAX = 1000  # of a folder that is searched
+# Some scripts export their state at every step, to average it or to print the learning rate. So
+# after this many exports without a write, only one in each interval is examined.
+_IDLE_EXPORTS_MAX = 32
+_IDLE_SECONDS = 300
+
+
+class Content(enum.IntEnum):
+    """As Save::Content in history.h."""
+
+    UNKNOWN = 0
+    WEIGHTS = 1
+    STATE = 2
+
+
+@dataclass
+class Save:
+    step: int
+    content: Content = Content.UNKNOWN
+    paths: deque[str] = field(default_factory=lambda: deque(maxlen=_PATHS_MAX))
+    opened: str = ""  # a new file, into which the export may be about to go
+    first_file: str = ""  # since the export
+    reported: set[str] = field(default_factory=set)
+    state: Message | None = None  # once it has been sampled
+    listing: dict[str, float] | None = None  # of the likely folders, at the export
+    is_in_background: bool = False
+    is_checkpoint: bool = False
+    size: int = 0
+    grew_at: float = field(default_factory=time.monotonic)
+
+
+class Saves:
+    def __init__(self, link: Link, steps: Steps) -> None:
+        self.link = link
+        self.steps = steps
+        self.protection = Protection(link)
+        self.stage = 0  # calls of a framework's training loop
+        self.ignores_writes = False
+        self._lock = threading.RLock()
+        self._trainer = threading.current_thread()
+        self._present = Save(step=0)
+        self._exported = self._present  # the newest with a content
+        self._idle_exports = 0
+        self._examined_at = 0.0
+        self._folders = deque([os.getcwd()], maxlen=_FOLDERS_MAX)  # that the script has made
+        self._logs: set[str] = set()  # by _family_of
+        self._last_families: set[str] = set()
+        steps.on_step = self._on_step
+        file_events.listen(lambda event: self.observe(self._on_event, event))
+
+    def observe(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        """Any thread may call one of the other methods through this one."""
+        if self.link.is_forked or sys.is_finalizing():
+            return None
+        with self._lock, file_events.muted():
+            return self.link.guarded(method, *arguments)
+
+    def has_exported(self, content: Content) -> bool:
+        return self._present.content >= content
+
+    def on_export(self, content: Content) -> Save:
+        """The script has taken its weights, or its optimizer's state."""
+        save = self._current(is_export=True)
+        if self.ignores_writes or save.content >= content:
+            return save
+        is_first = not save.content
+        save.content = content if self.steps.has_optimizer_state() else Content.STATE
+        self._exported = save
+        is_worthwhile = (
+            self._idle_exports < _IDLE_EXPORTS_MAX
+            or time.monotonic() > self._examined_at + _IDLE_SECONDS
+        )
+        if save.step and is_first and is_worthwhile:
+            self._idle_exports += 1
+            self._examined_at = time.monotonic()
+            save.listing = self._list_folders()
+            self._sample(save)
+        if save.paths or self.link.verdict == Verdict.PENDING:
+            self._report(save)
+        if is_first and save.opened and _is_open(save.opened):
+            save.first_file = save.opened
+            self.protection.note_created(save.opened, save.step)
+        return save
+
+    def begin_write(self, path: str, has_weights: bool) -> Callable[[], None] | None:
+        """For a writer whose end is known. Call the result if it has succeeded."""
+        save = self.on_export(Content.WEIGHTS) if has_weights else self._current()
+        if not save.step or not save.content or self.ignores_writes:
+            return None
+        if not has_weights and _family_of(path) in self._logs:
+            return None
+        save.paths.append(path)
+        self._report(save, begins=True)
+
+        def end() -> None:
+            self.link.send(RankReport.WRITTEN, step=save.step, ends=True)
+            if has_weights:
+                self._confirm(save, path)
+            else:
+                self._measure(save)
+
+        return end
+
+    def _current(self, is_export: bool = False) -> Save:
+        if threading.current_thread() is self._trainer:
+            self.steps.notice_hand_written_update()
+            return self._present
+        # Another thread writes what the training thread has exported, perhaps some steps ago.
+        is_fresh = time.monotonic() < self._exported.grew_at + _IDLE_SECONDS
+        if self._exported.step and is_fresh and (is_export or not self._exported.is_checkpoint):
+            self._exported.is_in_background = True
+            return self._exported
+        return self._present
+
+    def _on_event(self, event: FileEvent) -> None:
+        is_new = not os.path.lexists(event.path)
+        if event.change == Change.MAKE_FOLDER and event.path not in self._folders:
+            self._folders.append(event.path)
+        if event.change == Change.AMEND:
+            self._logs.add(event.path)
+        if event.change == Change.AMEND or (event.change == Change.MAKE_FOLDER and not is_new):
+            return
+        save = self._current()
+        is_log = self.ignores_writes or _family_of(event.path) in self._logs
+        if not save.step or is_log:
+            if save.content and event.change == Change.REPLACE and is_new:
+                self.protection.note_created(event.path, step=0)
+            return self.protection.before(event, step=0, has_exported=bool(save.content))
+        if save.content and event.change in (Change.WRITE, Change.REPLACE):
+            save.first_file = (
+                event.path if save.first_file in ("", event.source) else save.first_file
+            )
+        if event.source:
+            self._move(save, event.source, event.path)
+        if event.change == Change.REMOVE:
+            self._move(save, event.path, "")
+        elif event.path not in save.paths:
+            save.paths.append(event.path)
+        if save.content or event.change == Change.MAKE_FOLDER or endangered_by(event):
+            self._report(save, replaces="" if is_new else event.path)
+            self.protection.before(event, save.step, has_exported=bool(save.content))
+        if not is_new or event.change == Change.REMOVE:
+            return
+        # A file that is written elsewhere at the same time is no part of the checkpoint.
+        is_beside = os.path.dirname(event.path) == os.path.dirname(save.first_file)
+        if event.change == Change.MAKE_FOLDER or (save.content and is_beside):
+            self.protection.note_created(event.path, save.step)
+        else:
+            save.opened = event.path
+
+    def _move(self, save: Save, source: str, target: str) -> None:
+        moved = [each for each in save.paths if Path(each).is_relative_to(source)]
+        for path in moved:
+            save.paths.remove(path)
+            if target:
+                save.paths.append(target + path.removeprefix(source))
+        if moved or target:
+            self.link.send(RankReport.MOVED, source=source, target=target)
+
+    def _sample(self, save: Save) -> None:
+        if not save.state and threading.current_thread() is self._trainer and save is self._present:
+            save.state = self.steps.state()
+            self.steps.sample_all()
+
+    def _report(self, save: Save, begins: bool = False, replaces: str = "") -> None:
+        """Returns once a likely checkpoint is on record, and a verdict that is due has come."""
+        if not save.step:
+            return
+        paths = [each for each in save.paths if each not in save.reported] if save.content else []
+        if len(save.reported) >= _PATHS_MAX and not begins:
+            paths = []
+        if paths:
+            self._sample(save)
+            save.reported.update(paths)
+        waits = bool(paths) or begins or self.link.verdict == Verdict.PENDING
+        self.link.send(
+            RankReport.WRITE,
+            **(save.state or {"weights": 0, "optimizer": 0}),
+            step=save.step,
+            stage=self.stage,
+            content=save.content,
+            paths=paths,
+            kept=self.protection.label(save.step),
+            begins=begins,
+            replaces=replaces,
+            waits=waits,
+        )
+        if waits:
+            self.link.may_write.acquire()
+
+    def _on_step(self) -> None:
+        with self._lock:
+            ended = self._present
+            self._present = Save(step=self.steps.count + 1)
+            self._trainer = threading.current_thread()
+            if self._exported.step and time.monotonic() < self._exported.grew_at + _IDLE_SECONDS:
+                self._find_unseen_writes(self._exported)
+                self._measure(self._exported)
+            # Small files that are written at every step are logs.
+            families = set() if ended.is_checkpoint else set(map(_family_of, ended.paths))
+            self._logs |= families & self._last_families
+            self._last_families = families
+
+    def _list_folders(self) -> dict[str, float]:
+        """The time of each file's last change, and 0 for each folder."""
+        listing = {}
+        for folder in self._folders:
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                found = [entry for entry, _ in zip(entries, range(_ENTRIES_MAX))]
+                for entry in found if len(found) < _ENTRIES_MAX else []:
+                    listing[entry.path] = 0 if entry.is_dir() else entry.stat().st_mtime
+        return listing
+
+    def _find_unseen_writes(self, save: Save) -> None:
+        """Native code and other processes raise no events here."""
+        before = save.listing
+        save.listing = None
+        if before is None or save.is_checkpoint or save.paths:
+            return
+        for path, changed in self._list_folders().items():
+            is_log = not self._logs.isdisjoint((path, _family_of(path)))
+            if before.get(path) != changed and not is_log and any(map(is_binary, files_in(path))):
+                save.paths.append(path)
+        if save.paths:
+            save.is_in_background = True
+            self._report(save)
+
+    def _measure(self, save: Save) -> None:
+        """What may still be growing must have kept its size since the last step."""
+        if save.is_checkpoint or not save.paths:
+            return
+        try:
+            sizes = {path: _binary_bytes(path) for path in save.paths}
+        except FileNotFoundError:  # Its writer is renaming files.
+            return
+        weights = sum(each.numel() for each in sampling.local_shards(self.steps.parameters()))
+        largest = max(sizes, key=lambda path: (min(sizes[path], weights), len(path)))
+        if sum(sizes.values()) != save.size:
+            save.size = sum(sizes.values())
+            save.grew_at = time.monotonic()
+            if save.is_in_background or os.path.isdir(largest):
+                return
+        if save.size > weights:
+            self._confirm(save, largest)
+
+    def _confirm(self, save: Save, name: str) -> None:
+        save.is_checkpoint = True
+        self._idle_exports = 0
+        self.link.send(RankReport.WRITTEN, step=save.step, name=name)
+
+
+def _is_open(path: str) -> bool:
+    return any(os.path.realpath(each) == path for each in Path("/proc/self/fd").iterdir())
+
+
+def _family_of(path: str) -> str:
+    return re.sub(r"[0-9]+", "0", path)
+
+
+def _binary_bytes(path: str) -> int:
+    return sum(file.stat().st_size for file in files_in(path) if is_binary(file))

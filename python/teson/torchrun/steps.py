@@ -1,0 +1,333 @@
+"""Counts a rank's steps, and reports a fingerprint of each.
+
+An iteration of a script may make several updates: with two optimizers, or with one for each
+parameter group in turn, as DeepSpeed does. We call the parameters of one update a *unit*. The
+updates of the *leading* unit are the steps, and another takes the lead once it is updated more
+often. Nothing is left on the script's objects, which may be pickled or copied.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import struct
+import time
+import weakref
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Callable
+
+from teson.torchrun import sampling
+from teson.torchrun.link import Claim, Link, issued_collectives
+from teson.torchrun.messages import Message, NodeReport, RankReport, Verdict
+from teson.torchrun.passes import Passes, observer
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.nn import Module
+    from torch.optim import Optimizer
+
+_SAMPLED_RANKS_MAX = 64  # Each of their full samples is stored.
+_ROUND_STEPS = 16  # as in resume_check.cpp
+_VERDICT_SECONDS = 600  # Another rank's first step may depend on what follows this one's.
+
+
+@dataclass(eq=False)
+class Unit:
+    optimizer: weakref.ref[Optimizer]
+    parameter_ids: list[int]  # torch cannot swap a tensor that has a weak reference.
+    layout: int
+    number: int = field(default_factory=itertools.count().__next__)
+    is_new: bool = True
+    has_led: bool = False
+    is_wrapper: bool = False  # Its step calls those of other optimizers.
+
+
+@dataclass
+class Update:
+    unit: Unit
+    before: sampling.Spot | None = None  # digested afterwards, so that a GPU is awaited only once
+    sample: Message | None = None  # a full one, also from before the update
+    fingerprint: Message | None = None
+    collectives: int = 0  # issued until its end
+
+
+@dataclass
+class Round:
+    """After a start, a load or a save, each unit is sampled in full before its next update."""
+
+    step: int
+    sampled: set[Unit] = field(default_factory=set)
+    updated_ids: set[int] = field(default_factory=set)
+
+
+class HandWritten:
+    """Stands for the optimizer of a script that has made none of torch's."""
+
+    def __init__(self, model: Module) -> None:
+        self.param_groups = [{"params": list(model.parameters())}]
+        self.state: dict[Tensor, Any] = {}
+
+
+class Steps:
+    def __init__(self, link: Link) -> None:
+        self.count = 0  # in this process
+        self.has_manager = False  # of torchft, which torchtitan imports also if it is off
+        self.on_step: Callable[[], None] = lambda: None  # just before one is reported
+        self._link = link
+        self._passes = Passes(link, self._on_model)
+        # Each optimizer's, by the id of their first parameter.
+        self._units = weakref.WeakKeyDictionary[Any, dict[int, Unit]]()
+        self._lead: Unit | None = None
+        self._update: Update | None = None  # under way
+        self._others: dict[Unit, Update] = {}  # the first of each since the last step
+        self._round = Round(step=0)
+        self._last_state: Message = {}
+        self._last_time: float | None = None
+        self._has_optimizer = False
+        self._hand_written: Any = None
+
+    def install(self) -> None:
+        import torch
+        from torch.optim.optimizer import (
+            register_optimizer_step_post_hook,
+            register_optimizer_step_pre_hook,
+        )
+
+        self._passes.install()
+        before = observer(self._link, self._before_update)
+        after = observer(self._link, self._after_update)
+        plain_init = torch.optim.Optimizer.__init__
+
+        @functools.wraps(plain_init)
+        def init(*args: Any, **keywords: Any) -> None:
+            self._has_optimizer = True
+            self._hand_written = None
+            plain_init(*args, **keywords)
+
+        torch.optim.Optimizer.__init__ = init
+        register_optimizer_step_pre_hook(lambda optimizer, *_: before(optimizer))
+        register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
+        _watch_cuda_graphs(before, after)
+
+    def state(self) -> Message:
+        """The digests of the leading unit's spot sample."""
+        optimizer = self._lead.optimizer() if self._lead else None
+        return self._digests(None if optimizer is None else sampling.spot_sample(optimizer))
+
+    def parameters(self) -> list[Tensor]:
+        """All that have been updated."""
+        return [each for optimizer in self._units for each in _by_id(optimizer).values()]
+
+    def has_optimizer_state(self) -> bool:
+        states = (state for each in self._units for state in each.state.values())
+        return any(value is not None for state in states for value in sampling.leaves(state))
+
+    def sample_all(self) -> None:
+        """Reports the state that the script is saving, and the one with which it will go on."""
+        for optimizer, units in self._units.items():
+            known = _by_id(optimizer)
+            for unit in (each for each in units.values() if not each.is_wrapper):
+                parameters = [known[each] for each in unit.parameter_ids if each in known]
+                sample = self._full_sample(unit, optimizer, parameters)
+                self._send_sample(sample, step=self.count, is_saved=True)
+        self._round = Round(self.count)
+
+    def notice_hand_written_update(self) -> None:
+        update = self._update
+        if self._hand_written and update and self._digests(update.before) != self.state():
+            self._after_update(self._hand_written)
+
+    def on_torchft_commit(self, step: int) -> None:
+        self._link.join(Claim.TRAINS)
+        own = {"torchft_step": step, "rate": None, "by": "torchft"}
+        self._report(self._passes.fingerprint() | own)
+        self._passes.end()
+        if self.count == 1:  # so that it does not run ahead of the group that it joins
+            self._link.wait_for_verdict(_VERDICT_SECONDS)
+
+    def _on_model(self, model: Module) -> bool:
+        if self._has_optimizer:
+            return False
+        self.notice_hand_written_update()
+        if not self._update:
+            self._hand_written = self._hand_written or HandWritten(model)
+            self._update = self._begin_update(self._hand_written)
+        return True
+
+    def _before_update(self, optimizer: Optimizer) -> None:
+        if not self._link.job["options"]["replicas"]:
+            self._update = self._begin_update(optimizer)
+        elif self._unit_of(optimizer, sampling.parameters_of(optimizer)) and not self.has_manager:
+            text = "--replicas needs a script that uses torchft; its groups would each train alone"
+            self._link.send(NodeReport.REFUSED, text=text)
+            self._link.wait_for_verdict(_VERDICT_SECONDS)
+
+    def _begin_update(self, optimizer: Optimizer) -> Update | None:
+        parameters = sampling.parameters_of(optimizer)
+        unit = self._unit_of(optimizer, parameters)
+        if unit is None or unit.is_wrapper:
+            return None
+        update = Update(unit)
+        if self._lead is None or self._lead.optimizer() is None or not self._lead.has_led:
+            self._lead = unit
+        if unit is self._lead or unit.is_new or unit.has_led or unit in self._others:
+            update.before = sampling.spot_sample(optimizer)
+        is_pending = self._link.verdict == Verdict.PENDING
+        if is_pending and unit is self._lead and self._digests(update.before) != self._last_state:
+            self._round = Round(self.count)  # The script may have loaded its checkpoint just now.
+        is_due = self._is_in_round() and unit not in self._round.sampled
+        if is_due or (is_pending and unit.is_new):
+            update.sample = self._full_sample(unit, optimizer, parameters)
+        return update
+
+    def _unit_of(self, optimizer: Optimizer, parameters: list[Tensor]) -> Unit | None:
+        if not parameters:
+            return None
+        unit = self._units.get(optimizer, {}).get(id(parameters[0]))
+        if unit is None:
+            if optimizer is not self._hand_written and self._is_fake(optimizer, parameters):
+                return None
+            self._link.join(Claim.TRAINS)
+            shapes = [tuple(each.shape) for each in sampling.trained(parameters)]
+            layout = sampling.hash_of(repr(shapes).encode(), self._link.rank)
+            unit = Unit(weakref.ref(optimizer), [], layout)
+            self._units.setdefault(optimizer, {})[id(parameters[0])] = unit
+        unit.parameter_ids = list(map(id, parameters))
+        return unit
+
+    def _is_fake(self, optimizer: Optimizer, parameters: list[Tensor]) -> bool:
+        """Libraries step with gradients of zero to create the state that they then load into."""
+        if self._passes.seen.began and any(_rates_of(optimizer)):
+            return False
+        gradients = [each.grad for each in parameters if each.grad is not None]
+        return bool(gradients) and not any(each.any() for each in sampling.local_shards(gradients))
+
+    def _after_update(self, optimizer: Optimizer) -> None:
+        update = self._update
+        self._update = None
+        if update is None or update.unit.optimizer() is not optimizer:
+            for wrapper in self._units.get(optimizer, {}).values():
+                wrapper.is_wrapper = wrapper.is_new
+            return
+        unit = update.unit
+        unit.is_new = False
+        if self._is_in_round() and unit not in self._round.sampled:
+            self._add_to_round(update)
+        if update.before:
+            update.fingerprint = self._fingerprint(unit, optimizer, self._digests(update.before))
+        if unit is not self._lead:
+            self._on_other_update(update)
+        if unit is self._lead and update.fingerprint:
+            unit.has_led = True
+            self._others.clear()
+            self._report(update.fingerprint)
+        self._passes.end()
+
+    def _on_other_update(self, update: Update) -> None:
+        update.collectives = sum(issued_collectives().values())
+        first = self._others.setdefault(update.unit, update)
+        # What one rank trains by itself, as in an evaluation, makes no steps of the job.
+        is_private = self._link.world_size > 1 and 0 < first.collectives == update.collectives
+        if first is update or is_private:
+            return
+        self._lead = update.unit
+        if self._link.verdict == Verdict.PENDING:
+            self._round = Round(self.count)
+            for each in self._others.values():
+                self._add_to_round(each)
+        if first.fingerprint:
+            self._report(first.fingerprint)
+
+    def _is_in_round(self) -> bool:
+        return self.count < self._round.step + _ROUND_STEPS
+
+    def _add_to_round(self, update: Update) -> None:
+        self._round.sampled.add(update.unit)
+        is_shared = not self._round.updated_ids.isdisjoint(update.unit.parameter_ids)
+        self._round.updated_ids.update(update.unit.parameter_ids)
+        self._send_sample(update.sample, step=self._round.step, is_shared=is_shared)
+
+    def _full_sample(
+        self, unit: Unit, optimizer: Optimizer, parameters: list[Tensor]
+    ) -> Message | None:
+        if self._link.rank % math.ceil(self._link.world_size / _SAMPLED_RANKS_MAX):
+            return None
+        sample = self._link.guarded(sampling.full_sample, optimizer, parameters)
+        return {**sample, "unit": unit.number} if sample else None
+
+    def _send_sample(self, sample: Message | None, **fields: Any) -> None:
+        if sample:
+            self._link.send(RankReport.SAMPLE, **sample, **fields)
+
+    def _digests(self, spot: sampling.Spot | None) -> Message:
+        samples = (spot or sampling.Spot([], []))._asdict()
+        return {name: sampling.digest(parts, self._link.rank) for name, parts in samples.items()}
+
+    def _fingerprint(self, unit: Unit, optimizer: Optimizer, before: Message) -> Message:
+        rates = _rates_of(optimizer)
+        return {
+            **self._passes.fingerprint(),
+            **self._digests(sampling.spot_sample(optimizer)),
+            "weights_before": before["weights"],
+            "optimizer_before": before["optimizer"],
+            "layout": unit.layout,
+            "rates": sampling.hash_of(struct.pack(f"{len(rates)}f", *rates), self._link.rank),
+            "rate": rates[0] if math.isfinite(rates[0]) else None,
+            "by": "" if optimizer is self._hand_written else type(optimizer).__name__,
+        }
+
+    def _report(self, fingerprint: Message) -> None:
+        self._link.guarded(self.on_step)
+        self.count += 1
+        now = time.monotonic()
+        seconds = now - (self._last_time or self._passes.seen.began or now)
+        self._last_time = now
+        self._last_state = {name: fingerprint.get(name) for name in sampling.Spot._fields}
+        self._link.send(RankReport.STEP, step=self.count, seconds=seconds, **fingerprint)
+
+
+def _rates_of(optimizer: Optimizer) -> list[float]:
+    return [float(group.get("lr") or 0) for group in optimizer.param_groups]
+
+
+def _by_id(optimizer: Optimizer) -> dict[int, Tensor]:
+    """Between its steps, DeepSpeed takes the parameters out of their groups."""
+    with_state = [each for each in optimizer.state if hasattr(each, "shape")]
+    return {id(each): each for each in (*sampling.parameters_of(optimizer), *with_state)}
+
+
+def _watch_cuda_graphs(before: Callable[..., None], after: Callable[..., None]) -> None:
+    """A replay runs the updates that its graph has captured, but none of their hooks."""
+    import torch
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    graph_type = torch.cuda.CUDAGraph
+    plain_begin = graph_type.capture_begin
+    plain_end = graph_type.capture_end
+    plain_replay = graph_type.replay
+    optimizers = weakref.WeakKeyDictionary[Any, Any]()  # the first that each graph has captured
+    hooks = []
+
+    def capture_begin(graph: Any, *args: Any, **keywords: Any) -> None:
+        plain_begin(graph, *args, **keywords)
+        optimizers.pop(graph, None)
+        hooks.append(
+            register_optimizer_step_post_hook(lambda each, *_: optimizers.setdefault(graph, each))
+        )
+
+    def capture_end(graph: Any) -> None:
+        if hooks:
+            hooks.pop().remove()
+        plain_end(graph)
+
+    def replay(graph: Any) -> None:
+        if graph in optimizers:
+            before(optimizers[graph])
+        plain_replay(graph)
+        if graph in optimizers:
+            after(optimizers[graph])
+
+    graph_type.capture_begin = capture_begin
+    graph_type.capture_end = capture_end
+    graph_type.replay = replay

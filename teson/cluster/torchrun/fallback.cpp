@@ -1,0 +1,117 @@
+#include "teson/cluster/torchrun/fallback.h"
+
+#include <set>
+#include <utility>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+namespace teson::cluster::torchrun {
+namespace {
+
+// One failed start may be the network's fault.
+constexpr int failed_starts_max = 2;
+constexpr std::size_t rejected_checkpoints_max = 2;
+constexpr std::size_t saves_offered_max = 64;
+
+}  // namespace
+
+Fallback::Fallback(JobProgress& job, bool inherits) : job_(job) {
+  if (inherits && !notes_.unchecked.empty()) restore_ = {notes_.unchecked};
+}
+
+nlohmann::ordered_json Fallback::offer(bool uses_torchft) const {
+  const History& history = job_.history;
+  auto saves = nlohmann::ordered_json::array();
+  // Each stage gets its newest complete save, however many have followed.
+  std::set<int> stages;
+  for (std::size_t index = history.saves.size(); index-- > 0;) {
+    const Save& save = history.saves[index];
+    const bool is_newest = save.is_complete && stages.insert(save.stage).second;
+    if (is_newest || saves.size() < saves_offered_max) saves.push_back(as_json(save, index));
+  }
+  // What we have not seen may still have happened. A group of torchft needs no checkpoint.
+  const bool has_trained = !history.steps.empty() || notes_.has_unseen_steps;
+  const char* const without_check = has_trained ? "doubtful" : "right";
+  return {{"saves", saves},
+          {"rejected", rejected_},
+          {"may_have_saved", uses_torchft ? !stages.empty() : has_trained},
+          {"was_completed", job_.was_completed},
+          {"run_began_ns", notes_.began_ns},
+          {"verdict", restore_.empty() ? without_check : "pending"}};
+}
+
+void Fallback::on_unchecked_attempt(const std::string& label) {
+  restore_ = {label};
+  notes_.unchecked = label;
+  job_.record_notes(/*is_durable=*/true);
+}
+
+void Fallback::on_accepted(bool keeps_files) {
+  if (!keeps_files) {
+    obsolete_ = notes_.unfinished;
+    obsolete_.insert(obsolete_.end(), restore_.begin(), restore_.end());
+  }
+  notes_.unfinished.clear();
+  undone_.clear();
+  failed_starts_ = 0;
+  on_restored();
+}
+
+void Fallback::on_restored() {
+  if (std::exchange(restore_, {}).empty()) return;
+  notes_.unchecked.clear();
+  job_.record_notes(/*is_durable=*/true);
+}
+
+std::vector<std::string> Fallback::take_obsolete() {
+  return std::exchange(obsolete_, {});
+}
+
+bool Fallback::on_failed_start(const Choice& choice) {
+  const History& history = job_.history;
+  const bool was_only_a_try =
+      !choice.paths.empty() && history.saves.empty() && history.samples.size() <= 1;
+  if (!was_only_a_try && ++failed_starts_ < failed_starts_max) return false;
+  const bool gives_way = choice.has_earlier ? reject(choice) : on_wrong_state(choice);
+  if (gives_way) failed_starts_ = 0;
+  return gives_way;
+}
+
+bool Fallback::on_wrong_state(const Choice& choice) {
+  const bool has_undone = undo_unfinished_saves();
+  const bool has_rejected = job_.history.newest_complete_save() == nullptr && reject(choice);
+  return has_undone || has_rejected;
+}
+
+bool Fallback::undo_unfinished_saves() {
+  if (notes_.unfinished.empty()) return false;
+  undone_ = std::exchange(notes_.unfinished, {});
+  restore_.insert(restore_.end(), undone_.rbegin(), undone_.rend());
+  const auto& saves = job_.history.saves;
+  const bool is_named = !saves.empty() && !saves.back().is_complete;
+  job_.journal.warning(fmt::format(
+      "a failure interrupted the last save{}, so the next attempt gets the files from before it. "
+      "The incomplete ones move to kept/{}-undone in the run folder",
+      is_named ? fmt::format(", of '{}'", saves.back().name) : "", undone_.back()));
+  return true;
+}
+
+bool Fallback::reject(const Choice& choice) {
+  if (rejected_.size() >= rejected_checkpoints_max * choice.paths.size()) return false;
+  rejected_.insert(rejected_.end(), choice.paths.begin(), choice.paths.end());
+  job_.journal.warning(
+      fmt::format("the script does not resume with '{}', so the next attempt {}", choice.paths[0],
+                  choice.has_earlier ? "gets the checkpoint before it"
+                                     : "starts without it; no complete checkpoint was seen"));
+  return true;
+}
+
+void Fallback::give_up() {
+  if (undone_.empty()) return;
+  job_.journal.warning("that has not helped, so the files of the last save are back in place");
+  for (const std::string& label : std::exchange(undone_, {}))
+    restore_.push_back(label + "-undone");
+}
+
+}  // namespace teson::cluster::torchrun

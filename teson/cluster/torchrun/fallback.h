@@ -1,0 +1,55 @@
+#pragma once
+
+#include <cstddef>
+#include <string>
+#include <vector>
+
+#include "teson/cluster/torchrun/job_progress.h"
+
+namespace teson::cluster::torchrun {
+
+/// The checkpoint that a node has handed to the script. No paths: the script chooses.
+struct Choice {
+  std::vector<std::string> paths{};
+  bool has_earlier = false;
+};
+
+/// Makes sure that an attempt finds a checkpoint that loads. Ranks keep the files that they replace
+/// under labels (python/teson/torchrun/protection.py), and this decides which are put back.
+class Fallback {
+ public:
+  /// `inherits`: it also settles what the last session has left.
+  Fallback(JobProgress& job, bool inherits);
+
+  /// What the attempt with this label changes is undone, unless its resume is accepted.
+  void on_unchecked_attempt(const std::string& label);
+  void on_accepted(bool keeps_files);
+  /// An attempt has failed before its first step. Returns whether the next gets another checkpoint.
+  bool on_failed_start(const Choice& choice);
+  /// Takes back the saves that a failure has interrupted, or a --resume that was only a try.
+  /// Returns whether there was any such thing.
+  bool on_wrong_state(const Choice& choice);
+  /// The earlier checkpoint was no better, so the user gets the files as the script has left them.
+  void give_up();
+  void on_new_checkpoint() { rejected_.clear(); }
+
+  /// The fields of `start` by which a node chooses a checkpoint, and a rank the files to keep.
+  nlohmann::ordered_json offer(bool uses_torchft) const;
+  const std::vector<std::string>& rejected() const { return rejected_; }
+  /// What the nodes must do while no rank runs; `on_restored` once all have.
+  const std::vector<std::string>& to_restore() const { return restore_; }
+  void on_restored();
+  std::vector<std::string> take_obsolete();
+
+ private:
+  bool undo_unfinished_saves();
+  bool reject(const Choice& choice);
+
+  JobProgress& job_;
+  Notes& notes_ = job_.history.notes;
+  std::vector<std::string> restore_, obsolete_, undone_;  ///< labels
+  std::vector<std::string> rejected_;                     ///< paths
+  int failed_starts_ = 0;
+};
+
+}  // namespace teson::cluster::torchrun

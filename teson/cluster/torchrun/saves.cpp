@@ -1,0 +1,129 @@
+#include "teson/cluster/torchrun/saves.h"
+
+#include <algorithm>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "teson/cluster/torchrun/job_progress.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+constexpr std::size_t paths_per_save_max = 32;
+
+}  // namespace
+
+Write Write::read(JsonFields& fields) {
+  return {.save = Save::read(fields),
+          .kept = fields.text("kept"),
+          .replaces = fields.optional_text("replaces"),
+          .begins = fields.flag("begins"),
+          .waits = fields.flag("waits")};
+}
+
+bool is_within(std::string_view path, std::string_view place) {
+  return path.starts_with(place) && (path.size() == place.size() || path[place.size()] == '/');
+}
+
+void OpenSaves::on_write(std::int64_t count, const Write& write) {
+  History& history = job_.history;
+  Open& open = open_[count];
+  if (open.labels.insert(write.kept).second) {
+    history.notes.unfinished.push_back(write.kept);
+    job_.record_notes(/*is_durable=*/false);
+  }
+  bool is_news = write.begins && ++open.writes == 1;
+  if (!open.index) {
+    if (write.save.paths.empty()) return;
+    open.index = history.saves.size();
+    history.saves.push_back(write.save);
+    is_news = true;
+  }
+  Save& save = history.saves[*open.index];
+  is_news |= save.content < write.save.content;
+  save.content = std::max(save.content, write.save.content);
+  for (const std::string& path : write.save.paths)
+    is_news |= save.paths.size() < paths_per_save_max && save.paths.insert(path).second;
+  if (is_news) record(open, /*is_durable=*/true);
+}
+
+void OpenSaves::on_written(std::int64_t count, bool ends, const std::string& name) {
+  if (!open_.contains(count)) return;
+  Open& open = open_[count];
+  bool is_news = ends && open.writes > 0 && --open.writes == 0;
+  if (!open.index) return;
+  if (!name.empty() && !std::exchange(open.holds_weights, true)) {
+    Save& save = job_.history.saves[*open.index];
+    save.name = *save.paths.insert(name).first;
+    is_news = true;
+  }
+  if (is_news) record(open, /*is_durable=*/false);
+}
+
+void OpenSaves::on_moved(const std::string& source, const std::string& target) {
+  const auto moved = [&](const std::string& path) {
+    if (!is_within(path, source)) return path;
+    return target.empty() ? target : target + path.substr(source.size());
+  };
+  for (auto& [count, open] : open_) {
+    if (!open.index) continue;
+    Save& save = job_.history.saves[*open.index];
+    std::set<std::string> paths;
+    for (const std::string& path : save.paths)
+      paths.insert(moved(path));
+    paths.erase("");
+    // A script may have uploaded its checkpoint, so the record stays.
+    if (paths.empty() || paths == save.paths) continue;
+    save.name = paths.contains(moved(save.name)) ? moved(save.name) : *paths.rbegin();
+    save.paths = std::move(paths);
+    record(open, /*is_durable=*/false);
+  }
+}
+
+// More files may follow a write, until every rank has finished another step.
+void OpenSaves::complete(std::int64_t steps, int world_size, bool has_ended) {
+  std::erase_if(open_, [&](const auto& entry) {
+    const auto& [count, open] = entry;
+    const bool is_vouched_for = open.ranks_saved >= world_size || (has_ended && count >= steps);
+    const bool is_over = is_vouched_for || steps > count;
+    if (open.writes > 0 || !is_over) return false;
+    const bool is_complete = open.index && (open.holds_weights || is_vouched_for);
+    const bool may_grow = open.index && !has_ended && count > newest_complete_;
+    if (!is_complete && may_grow) return false;
+    if (is_complete) newest_complete_ = count;
+    close(open, is_complete);
+    return true;
+  });
+}
+
+void OpenSaves::close(const Open& open, bool is_complete) {
+  const bool keeps =
+      is_complete && job_.has_diverged && !std::exchange(has_kept_finite_state_, true);
+  for (const std::string& label : open.labels) {
+    std::erase(job_.history.notes.unfinished, label);
+    job_.record_notes(/*is_durable=*/false);
+    if (keeps) {
+      job_.journal.warning(fmt::format(
+          "the script has saved while its loss is not finite. Any files that this has replaced are "
+          "in kept/{} of the run folder",
+          label));
+    } else {
+      obsolete_.push_back(label);
+    }
+  }
+  if (!is_complete) return;
+  Save& save = job_.history.saves[*open.index];
+  save.is_complete = true;
+  record(open, /*is_durable=*/true);
+  job_.saved.insert(save.step);
+  job_.reports.saved({.step = save.step, .written = true, .text = save.name});
+}
+
+void OpenSaves::record(const Open& open, bool is_durable) {
+  Save& save = job_.history.saves[*open.index];
+  save.is_written = open.writes == 0;
+  job_.record(as_json(save, *open.index), is_durable);
+}
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,67 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "teson/cluster/torchrun/history.h"
+
+namespace teson::cluster::torchrun {
+
+struct JobProgress;
+
+/// A rank is about to change files.
+struct Write {
+  Save save{};             ///< with the paths that it has not reported yet
+  std::string kept{};      ///< the label under which it keeps what it replaces
+  std::string replaces{};  ///< a path that exists, or empty
+  bool begins = false;     ///< a known writer, which will report its end
+  bool waits = false;      ///< for `may_write`
+
+  static Write read(JsonFields& fields);
+};
+
+bool is_within(std::string_view path, std::string_view place);
+
+/// Follows the saves of one attempt until they are complete. A `count` is a number of steps in it.
+class OpenSaves {
+ public:
+  explicit OpenSaves(JobProgress& job) : job_(job) {}
+
+  /// `write.save.step` is the job's step.
+  void on_write(std::int64_t count, const Write& write);
+  void on_written(std::int64_t count, bool ends, const std::string& name);
+  void on_moved(const std::string& source, const std::string& target);
+  /// A rank's framework has finished its checkpoint.
+  void on_saved(std::int64_t count) { ++open_[count].ranks_saved; }
+  /// All ranks have made so many steps. `has_ended`: and then exited by themselves.
+  void complete(std::int64_t steps, int world_size, bool has_ended = false);
+  /// The labels of kept files that are no longer needed.
+  std::vector<std::string> take_obsolete() { return std::exchange(obsolete_, {}); }
+
+ private:
+  struct Open {
+    std::optional<std::size_t> index{};  ///< in History::saves, if it may be a checkpoint
+    std::set<std::string> labels{};
+    int writes = 0;  ///< under way
+    int ranks_saved = 0;
+    bool holds_weights = false;
+  };
+
+  void record(const Open& open, bool is_durable);
+  void close(const Open& open, bool is_complete);
+
+  JobProgress& job_;
+  std::map<std::int64_t, Open> open_;
+  std::int64_t newest_complete_ = 0;
+  bool has_kept_finite_state_ = false;
+  std::vector<std::string> obsolete_;
+};
+
+}  // namespace teson::cluster::torchrun

@@ -4,7 +4,7 @@
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
 root), with the sides taking turns, and then the time that the same kills cost each side. The parts
 named fsdp shard their model, and `rejoin` measures the steps while a replacement catches up.
-The part `torchrun` measures `teson torchrun` instead of `teson launch`.
+The part `torchrun` measures `teson torchrun` instead of `teson launch`, and `hooks` its CPU time.
 """
 
 # The harness has no type annotations.
@@ -34,6 +34,7 @@ SCRIPT = HERE / "peers/pytorch/trainer_script.py"
 PEER, SIMPLE_FSDP, OWN_TORCHRUN = "torchrun", "simple_fsdp", "teson torchrun"
 WARM_STEPS = 2
 REJOIN_STEPS = 20
+SLEEP_SECONDS = 0.3
 KILLS = range(12, 130, 13)  # A prime apart, so that they fall anywhere between two checkpoints.
 MAKE_BASE_MODEL = """
 import sys, transformers
@@ -199,6 +200,22 @@ class Bench:
         rejoin = [line["seconds"] for line in lines[len(alone) : back + 1]]
         return float(max(rejoin) / statistics.median(alone))
 
+    def step_cpu_seconds(self) -> dict[str, list[dict[str, float]]]:
+        """A step's sleep, plus each rank's share of the CPU time of all the job's processes."""
+        ours = [TESON, "torchrun", "--start-anew", f"--run-dir={self.case.folder}/hooks"]
+        launchers = {OWN: ours, PEER: [PYTHON, "-m", "torch.distributed.run"]}
+        words = ["--standalone", "--nproc-per-node=2", HERE / "peers/pytorch/sleeping_steps.py"]
+        words += ["50", str(SLEEP_SECONDS)]
+        env = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "TESON_PYTHON": str(PYTHON)}
+        env["BENCHMARK_PID"] = str(os.getpid())
+        found: dict[str, list[dict[str, float]]] = {side: [] for side in launchers}
+        for side in [*launchers] * self.asked.rounds:
+            done = subprocess.run(
+                [*launchers[side], *words], env=env, capture_output=True, check=True
+            )
+            found[side].append({"seconds": SLEEP_SECONDS + float(done.stdout) / 2})
+        return found
+
     def lost_per_kill(self, side: str, save_steps: int) -> float:
         """The seconds beyond those of undisturbed steps, checkpoints and standbys included."""
         kills, steps = self.asked.kills, self.asked.kills[-1] + self.asked.kills[0] - 2
@@ -224,6 +241,8 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
         found = bench.restarts()
         for name, unit in ((key, "tokens/s"), ("kill_to_step_s", "s")):
             yield figure(name, unit, found, name, PEER, "torchrun")
+    if "hooks" in parts:
+        yield figure("step_cpu_s", "s", bench.step_cpu_seconds(), "seconds", PEER, "torchrun")
     for name in filter(JOBS.get, parts):
         yield from bench.compare(name, JOBS[name])
     if not {"1gbit", "fsdp_1gbit", "rejoin"} & set(parts):
@@ -242,7 +261,7 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "kills", "torchrun", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
+    parts = ["loopback", "kills", "torchrun", "hooks", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round, one interval, two kills")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)

@@ -84,7 +84,8 @@ LedgerCheck RecordTotals::sum_up(Summary& summary) const {
   // Later steps are of a history that was lost.
   const Loss& last = totals_.furthest.step <= summary.steps ? totals_.furthest : totals_.latest;
   if (totals_.first.step <= summary.steps) summary.loss_first = totals_.first.value;
-  if (last.step <= summary.steps) summary.loss_last = last.value;
+  if (last.step > 0 && last.step <= summary.steps)
+    summary.loss_last = last.value.value_or(std::nan(""));
   summary.steps_skipped = count_steps(totals_.skipped, summary.steps);
   LedgerPlan plan = plan_;
   plan.steps = summary.steps;

@@ -25,9 +25,10 @@ def environment(**more):
     return os.environ | ENVIRONMENT | {name: str(value) for name, value in (fixed | more).items()}
 
 
-def start(case, *words, name="run", prefix=(), **variables):
+def start(case, *words, name="run", prefix=(), launcher="torchrun", **variables):
     folder, output = case.folder / name, case.folder / f"{name}-{len(case.runs)}.txt"
-    ours = [TESON.absolute(), "torchrun", "--run-dir", folder, "--set", "cluster.heartbeat_ms=1000"]
+    ours = [TESON.absolute(), *launcher.split(), "--run-dir", folder]
+    ours += ["--set", "cluster.heartbeat_ms=1000"]
     with output.open("w") as out:
         process = subprocess.Popen(
             [str(word) for word in (*prefix, *ours, *words)],

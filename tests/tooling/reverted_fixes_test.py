@@ -28,7 +28,8 @@ SETTINGS = "launch/frameworks_test.py::test_settings_for_torchrun_are_translated
 COMPILED = "launch/shards_test.py::test_compiled_functions_do_what_they_do_under_plain_python"
 SUPERVISION = "torchrun/supervision_test.py::test_"
 SIGTERM = SUPERVISION + "a_save_at_sigterm_is_resumed_and_another_run_keeps_it"
-CHOICE = SUPERVISION + "a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not"
+FILES = "torchrun/files_test.py::test_"
+CHOICE = FILES + "a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not"
 # Each name begins with the commit of the fix.
 BUGS = {
     "861df3c6-workers_resumed_at_the_end_of_an_epoch": Bug(
@@ -95,37 +96,37 @@ BUGS = {
         symptom="the change was not noticed",
     ),
     "88508a09-torchft_is_only_imported": Bug(
-        file="torchrun/probe.py",
+        file="torchrun/steps.py",
         fixed="not self.has_manager",
-        reverted='"torchft.manager" not in sys.modules',
+        reverted='"torchft.manager" not in __import__("sys").modules',
         test="torchrun/groups_test.py::test_a_late_group_does_not_end_the_export_of_another",
         symptom=r"expect\(unused",
     ),
     "17fe7eac-save_at_sigterm": Bug(
-        file="torchrun/node.py",
+        file="torchrun/processes.py",
         fixed="clean=is_clean",
         reverted="clean=code == 0",
         test=SIGTERM,
-        symptom="it has started over",
+        symptom="the save is not complete",
     ),
     "17fe7eac-another_runs_checkpoint": Bug(
-        file="torchrun/writes.py",
-        fixed="_keep_foreign(probe, target)",
-        reverted="pass",
+        file="torchrun/protection.py",
+        fixed='bool(job["options"]["resume"])',
+        reverted="False",
         test=SIGTERM,
-        symptom="'began without --resume' was not said",
+        symptom="'neither wrote nor resumed from' was not said",
     ),
     "17fe7eac-renamed_checkpoint": Bug(
         file="torchrun/checkpoints.py",
-        fixed="if not has_renamed:",
-        reverted="if True:",
+        fixed="recorded + unseen",
+        reverted="recorded",
         test=CHOICE,
         symptom="'best.pt' == 'last.pt'",
     ),
     "17fe7eac-stale_index": Bug(
         file="torchrun/checkpoints.py",
-        fixed=" and each.st_mtime >= _changed(path)",
-        reverted="",
+        fixed="each.st_mtime_ns >= self.changed_ns",
+        reverted="True",
         test=CHOICE,
         symptom="'latest' is None",
     ),

@@ -39,7 +39,7 @@ def assert_same_weights(run, expected):
 
 def test_ranks_get_what_torchrun_gives_them(case):
     echo = SCRIPTS / "echo.py"
-    arguments = ["--nnodes", "--", "[a,b]", "", "train", "-h", "é $$ ${local_rank}"]
+    arguments = ["--", "--nnodes", "--", "[a,b]", "", "train", "-h", "é $$ ${local_rank}"]
     for number, (words, variables) in enumerate(
         [
             (["--nproc_per_node=2", "--role", "a", "-t", "0:3,1:1", echo], {}),
@@ -71,7 +71,14 @@ def test_ranks_get_what_torchrun_gives_them(case):
         known = {
             f"TORCHELASTIC_{n}" for n in ("ERROR_FILE", "USE_AGENT_STORE", "SIGNALS_TO_HANDLE")
         }
-        assert differs == {"ECHO", *known}, (words, differs, ours["console"], theirs["console"])
+        if "--no_python" in words or "--run-path" in words:  # Their children may be the ranks.
+            known.add("PYTHONPATH")
+        assert differs == {"ECHO", "TESON_NODE", *known}, (
+            words,
+            differs,
+            ours["console"],
+            theirs["console"],
+        )
 
 
 def test_the_cases_of_pytorchs_launcher_tests_hold(case):
@@ -202,7 +209,7 @@ def test_mistakes_of_resuming_are_named(case):
         ("no_optimizer", 1, "weights of step 10, but no optimizer state"),
         ("rank_0_optimizer", 1, "optimizer state on every rank"),
         ("rank_0_net", 1, "another rank did not"),
-        ("half", 1, "weights that it had at no earlier step"),
+        ("half", 0, "rounded to 16 bits"),
         ("no_buffer", 0, "step 11 has a loss of"),
         (
             "no_position no_random no_schedule",
@@ -336,30 +343,15 @@ def test_a_save_at_sigterm_is_resumed_and_another_run_keeps_it(case):
     run = start(case, *words, "saves_at_sigterm")
     wait_until(lambda: run.text().count("waiting") == 2, 300, run.text)
     run.process.send_signal(signal.SIGTERM)
-    expect(run, 1)
+    kinds = [event["kind"] for event in expect(run, 1).lines("events.jsonl")]
+    assert "checkpoint" in kinds, "the save is not complete"
     run = start(case, *words, "saves_at_sigterm")
     wait_until(lambda: run.process.poll() is not None or "waiting" in run.text(), 300, run.text)
     assert "waiting" not in run.text(), "it has started over"
     expect(run, 0, f"resumed from step 7 ({MATCHES}")
     saved = (case.folder / "out/state.pt").read_bytes()
-    expect(start(case, *words, name="other"), 0, "began without --resume")
-    assert [path.read_bytes() for path in case.folder.glob("out/.state.pt.of-*")] == [saved]
-
-
-def test_a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not(case):
-    from teson.torchrun.checkpoints import newest_complete
-
-    def chosen(candidates, *saves):
-        records = [{"paths": [os.path.realpath(path)], "complete": done} for path, done in saves]
-        return newest_complete(candidates, records)
-
-    os.chdir(case.folder)
-    os.mkdir("latest")
-    for age, name in enumerate(("best.pt", "last.pt", "latest/.metadata", "latest/0.distcp"), 1):
-        (case.folder / name).write_text("x")
-        os.utime(name, (age, age))
-    assert chosen(["best.pt", "last.pt"], ("last.tmp", True), ("best.pt", True)) == "last.pt"
-    assert chosen(["latest"], ("latest", False), ("latest", True)) is None
+    other = expect(start(case, *words, name="other"), 0, "neither wrote nor resumed from")
+    assert [path.read_bytes() for path in other.folder.rglob("state.pt")] == [saved]
 
 
 def test_hosts_need_not_share_the_run_folder(case):

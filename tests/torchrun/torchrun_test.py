@@ -70,6 +70,8 @@ def test_groups_restart_alone_and_divide_a_hosts_gpus(case):
     started = re.findall(r"group (\d) on (\d)\n", expect(run, 0).text())
     assert sorted(started) == [("0", "4"), ("1", "6"), ("1", "6")], run.text()
     expect(start(case, *words, name="few", CUDA_VISIBLE_DEVICES="4"), 2, "need 2 GPUs")
+    words[-2] = 'echo "group $0 on $HIP_VISIBLE_DEVICES $CUDA_VISIBLE_DEVICES"'
+    expect(start(case, *words, name="amd", HIP_VISIBLE_DEVICES="4,5"), 0, "0 on 4 4", "1 on 5 5")
 
 
 def test_what_is_not_supported_is_refused_by_name(case):

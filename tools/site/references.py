@@ -35,7 +35,7 @@ def as_text(plain: str) -> str:
 
 def commands(page: str) -> str:
     for name, description in entries_of(teson("--help")):
-        if name.startswith("-"):
+        if name.startswith("-") or name in ("accelerate", "deepspeed"):  # Their options are theirs.
             continue
         help_text = teson(name, "--help")
         (usage,) = re.findall(r"^Usage: (.*)", help_text, re.M)

@@ -38,6 +38,7 @@ class Node:
         self._pythons: list[Python] = []
         self._ranks: dict[int, Python] = {}
         self._readers: dict[int, Callable[[], None]] = {_KEEPER: self._obey}
+        self._may_have_exits = False  # Until then, the loop need not look at each process.
         # Polls must pass meanwhile, or all ranks seem hung.
         self._surveys = ThreadPoolExecutor(1)
         self._file_work = ThreadPoolExecutor(1)
@@ -53,7 +54,8 @@ class Node:
         self._controller.send(NodeReport.HELLO)
         while _KEEPER in self._readers:
             self._read_ready(seconds=0.5)
-            self._reap()
+            if self._may_have_exits:
+                self._reap()
 
     def _read_ready(self, seconds: float, obeys: bool = True) -> None:
         poll = select.poll()
@@ -163,6 +165,7 @@ class Node:
             elif kind == Local.STAGED:
                 python.launched.on_staged(message["path"])
             elif kind == Local.RAISED:
+                self._may_have_exits = True
                 python.launched.on_raised(message["cause"], message["traceback"])
             elif kind in (NodeReport.WARNING, NodeReport.REFUSED, NodeReport.CHOSE):
                 self._controller.send(**message)
@@ -198,6 +201,7 @@ class Node:
                     self._controller.send(NodeReport.SIGNALLED, signal=number)
 
     def _terminate(self, number: int) -> None:
+        self._may_have_exits = True
         if number == signal.SIGKILL:
             self._surveys.submit(lambda: None).result()  # The stacks of a hang come first.
         for launched in self._launched:
@@ -245,6 +249,7 @@ class Node:
             self._controller.send(RankReport.STACK, rank=rank, text=text)
 
     def _on_signals(self, numbers: bytes) -> None:
+        self._may_have_exits |= signal.SIGCHLD in numbers and bool(self._launched)
         if signal.SIGQUIT in numbers:
             self._surveys.submit(self._send_stacks, to_keeper=True)
 

@@ -46,6 +46,7 @@ class Seen:
     random: int = 0  # before that
     losses: list[Tensor] = field(default_factory=list)
     scale: float = 1  # of the losses
+    calls: int = 0  # of a model in training mode, before the first backward pass
     backward_passes: int = 0
     began: float | None = None
 
@@ -60,6 +61,7 @@ class Passes:
         self._on_model = on_model
         self._watches_all_calls = False
         self._passes_per_update = 0  # the most so far
+        self._calls_per_update = 0  # likewise
         self._passes_since_update = 0
         self._watch_calls: Callable[[bool], object] = lambda _: None
 
@@ -93,6 +95,7 @@ class Passes:
     def end(self) -> None:
         """An optimizer has used the gradients."""
         self._passes_per_update = max(self._passes_per_update, self.seen.backward_passes)
+        self._calls_per_update = max(self._calls_per_update, self.seen.calls)
         self._passes_since_update = 0
         self._forget()
 
@@ -108,6 +111,11 @@ class Passes:
             "scale": seen.scale,
             "passes": seen.backward_passes,
         }
+
+    def _expects_further_call(self) -> bool:
+        """Putting the hook in place takes long, since Python updates every subclass of Module."""
+        is_only_call = self.seen.calls == self._calls_per_update == 1
+        return self._watches_all_calls or not (self.seen.backward_passes or is_only_call)
 
     def _forget(self) -> None:
         self.seen = Seen()
@@ -136,7 +144,7 @@ class Passes:
                     on_forward(model, (args, keywords))
                 return plain_call(model, *args, **keywords)
             finally:
-                if self._watches_all_calls or not self.seen.backward_passes:
+                if self._expects_further_call():
                     watch(True)
 
         self._watch_calls = watch
@@ -157,6 +165,7 @@ class Passes:
         self._watches_all_calls = self._on_model(model)
         self._watch_calls(False)
         if not self.seen.backward_passes:
+            self.seen.calls += model.training
             self.seen.inputs = sampling.sample(tensors, _INPUT_ELEMENTS)
             self.seen.random = self._random_state()
             self.seen.began = time.monotonic()

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 _SAMPLED_RANKS_MAX = 64  # Each of their full samples is stored.
 _ROUND_STEPS = 16  # as in resume_check.cpp
+# If a script has left its state alone between so many steps, one spot sample a step is enough.
+_STEADY_STEPS = 256
 _VERDICT_SECONDS = 600  # Another rank's first step may depend on what follows this one's.
 
 
@@ -40,13 +42,14 @@ class Unit:
     number: int = field(default_factory=itertools.count().__next__)
     is_new: bool = True
     has_led: bool = False
+    steady_steps: int = 0  # in a row, each of which began with the state that the last one left
     is_wrapper: bool = False  # Its step calls those of other optimizers.
 
 
 @dataclass
 class Update:
     unit: Unit
-    before: sampling.Spot | None = None  # digested afterwards, so that a GPU is awaited only once
+    before: sampling.Spot | None = None  # It is digested later, to wait for a GPU only once.
     sample: Message | None = None  # a full one, also from before the update
     fingerprint: Message | None = None
     collectives: int = 0  # issued until its end
@@ -65,6 +68,7 @@ class HandWritten:
     """Stands for the optimizer of a script that has made none of torch's."""
 
     def __init__(self, model: Module) -> None:
+        self.model = weakref.ref(model)
         self.param_groups = [{"params": list(model.parameters())}]
         self.state: dict[Tensor, Any] = {}
 
@@ -105,7 +109,17 @@ class Steps:
             self._hand_written = None
             plain_init(*args, **keywords)
 
+        plain_load = torch.nn.Module.load_state_dict
+
+        @functools.wraps(plain_load)
+        def load_state_dict(*args: Any, **keywords: Any) -> Any:
+            if self._hand_written:  # What this changes is no update.
+                self._link.guarded(self.notice_hand_written_update)
+                self._update = None
+            return plain_load(*args, **keywords)
+
         torch.optim.Optimizer.__init__ = init
+        torch.nn.Module.load_state_dict = load_state_dict
         register_optimizer_step_pre_hook(lambda optimizer, *_: before(optimizer))
         register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
         _watch_cuda_graphs(before, after)
@@ -150,8 +164,10 @@ class Steps:
         if self._has_optimizer:
             return False
         self.notice_hand_written_update()
+        if not self._hand_written or self._hand_written.model() is None:
+            self._hand_written = HandWritten(model)
+            self._lead = self._update = None
         if not self._update:
-            self._hand_written = self._hand_written or HandWritten(model)
             self._update = self._begin_update(self._hand_written)
         return True
 
@@ -171,9 +187,12 @@ class Steps:
         update = Update(unit)
         if self._lead is None or self._lead.optimizer() is None or not self._lead.has_led:
             self._lead = unit
+        is_pending = self._link.verdict == Verdict.PENDING
+        is_steady = unit is self._lead and unit.steady_steps > _STEADY_STEPS
+        if is_steady and not (is_pending or self._is_in_round() or self._hand_written):
+            return update
         if unit is self._lead or unit.is_new or unit.has_led or unit in self._others:
             update.before = sampling.spot_sample(optimizer)
-        is_pending = self._link.verdict == Verdict.PENDING
         if is_pending and unit is self._lead and self._digests(update.before) != self._last_state:
             self._round = Round(self.count)  # The script may have loaded its checkpoint just now.
         is_due = self._is_in_round() and unit not in self._round.sampled
@@ -193,7 +212,8 @@ class Steps:
             layout = sampling.hash_of(repr(shapes).encode(), self._link.rank)
             unit = Unit(weakref.ref(optimizer), [], layout)
             self._units.setdefault(optimizer, {})[id(parameters[0])] = unit
-        unit.parameter_ids = list(map(id, parameters))
+        if len(unit.parameter_ids) != len(parameters):
+            unit.parameter_ids = list(map(id, parameters))
         return unit
 
     def _is_fake(self, optimizer: Optimizer, parameters: list[Tensor]) -> bool:
@@ -214,8 +234,10 @@ class Steps:
         unit.is_new = False
         if self._is_in_round() and unit not in self._round.sampled:
             self._add_to_round(update)
-        if update.before:
-            update.fingerprint = self._fingerprint(unit, optimizer, self._digests(update.before))
+        if update.before or unit is self._lead:
+            before = self._digests(update.before) if update.before else self._last_state
+            unit.steady_steps = unit.steady_steps + 1 if before == self._last_state else 0
+            update.fingerprint = self._fingerprint(unit, optimizer, before)
         if unit is not self._lead:
             self._on_other_update(update)
         if unit is self._lead and update.fingerprint:

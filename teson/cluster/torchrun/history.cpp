@@ -154,9 +154,8 @@ bool History::begins_stage(std::int64_t after, std::int64_t last) const {
 std::map<std::string, std::string> History::compare(const Fingerprint& first,
                                                     const Fingerprint& again) const {
   std::map<std::string, std::string> found;
-  // A start may add a pass with a mock batch.
-  if (first.passes > 0 && again.passes != first.passes) return found;
-  if (first.inputs != again.inputs) {
+  const bool has_inputs = first.inputs != 0 && again.inputs != 0;
+  if (has_inputs && first.inputs != again.inputs) {
     const auto same = std::ranges::find(steps, again.inputs, &Fingerprint::inputs);
     found["data"] =
         fmt::format("{}. Restore the data loader's position and its random state",
@@ -165,7 +164,7 @@ std::map<std::string, std::string> History::compare(const Fingerprint& first,
   }
   if (first.rates != again.rates)
     found["learning rate"] = "another learning rate than before. Restore the scheduler's state";
-  if (first.random != again.random)
+  if (has_inputs && first.random != again.random)
     found["random numbers"] =
         "other random numbers than before, as for dropout. Restore each rank's RNG state";
   if (found.empty() && first.before == again.before &&

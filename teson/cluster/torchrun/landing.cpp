@@ -80,7 +80,11 @@ Landing Locator::locate() const {
             .is_unknown = !comparison};
   }
   if (is_comparable && comparison->ranks.size() == ranks_.size()) return match(*step, comparison);
-  return by_saving_rank();
+  Landing landing = by_saving_rank();
+  // The script may have changed its state just before it saved, which the other ranks then missed.
+  if (is_comparable && landing.kind == wrong_state)
+    return {doubtful, *step, "the ranks that saved have that state, but some other rank has not"};
+  return landing;
 }
 
 std::optional<Comparison> Locator::compare_at(std::int64_t step) const {

@@ -154,7 +154,8 @@ void Progress::report(const Step& step, Instant began) {
   job_.last_step = step.ended;
   job_.has_diverged = print.has_diverged;
   // A fused optimizer is called even if the scaler skips its update.
-  const bool is_skipped = step.scale != 1 && print.before == print.after && print.layout != 0;
+  const bool is_skipped =
+      step.scale != 1 && print.before.weights == print.after.weights && print.layout != 0;
   steps_without_change_ = is_skipped ? steps_without_change_ + 1 : 0;
   if (steps_without_change_ == skipped_steps_max)
     run_.journal.warning(fmt::format("step {}: the gradient scaler has skipped {} steps in a row",
@@ -189,6 +190,10 @@ void Progress::announce(const Landing& landing, Instant began) {
 }
 
 void Progress::compare(const Fingerprint& again) {
+  // A start may add a pass with a mock batch.
+  const int passes = repeated_.front().passes;
+  if (again.step == first_->step && passes > 0 && again.passes != passes)
+    return repeated_.pop_front();
   for (const auto& [subject, text] : history_.compare(repeated_.front(), again)) {
     if (differences_.insert(subject).second)
       run_.journal.warning(fmt::format("the resume differs: step {} has {}", again.step, text));

@@ -49,8 +49,9 @@ Likeness compare_weights(const Sample& loaded, const Sample& known, const Sample
   if (reset < changed && equality(loaded.weights, known.weights)) return Likeness::rounded;
   if (restored > 0 && 2 * (restored + reset) >= changed) return Likeness::partial_weights;
   const bool is_related = std::popcount(loaded.signs ^ known.signs) <= related_signs_max;
-  return is_related && 2 * reset <= changed ? Likeness::similar_weights
-                                            : Likeness::unloaded_weights;
+  // Rounding alone takes many biases and norms back to their initial values.
+  const bool is_reset = changed > 0 && reset == changed;
+  return is_related && !is_reset ? Likeness::similar_weights : Likeness::unloaded_weights;
 }
 
 Likeness compare_optimizer(const Sample& loaded, const Sample& known) {

@@ -12,6 +12,11 @@ import time
 STEPS_BEGAN = []
 
 
+def rank():
+    """Lightning's own launcher sets no RANK."""
+    return int(os.environ.get("RANK") or os.environ["LOCAL_RANK"])
+
+
 def kill():
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -31,7 +36,7 @@ def strike(step):
         kill()
     if kind == "evaluate" and step == int(at) and os.environ["RANK"] == "0":
         time.sleep(300)
-    if kind == "evaluate" or int(os.environ["RANK"]) != int(os.environ["WORLD_SIZE"]) - 1:
+    if kind == "evaluate" or rank() != int(os.environ["WORLD_SIZE"]) - 1:
         return
     if kind == "slow":
         time.sleep(0.2)
@@ -53,4 +58,4 @@ def strike(step):
 def print_weights(model):
     local = (getattr(p, "_local_tensor", p).detach().numpy().tobytes() for p in model.parameters())
     digest = hashlib.sha256(b"".join(local)).hexdigest()
-    os.write(1, f"weights {os.environ['RANK']} {digest}\n".encode())
+    os.write(1, f"weights {rank()} {digest}\n".encode())

@@ -1,0 +1,61 @@
+"""Public programs from PyPI lose a rank after step 13, and resume from their save of step 10."""
+
+import re
+import shutil
+import subprocess
+
+import pytest
+from harness import SOURCE
+from interpreter import PYTHON
+from torchrunning import BUILD, MATCHES, TWO, expect, needs, start
+
+pytestmark = pytest.mark.soak
+
+PROGRAMS = SOURCE / "tests/torchrun/programs"
+RESUMES = {
+    "litgpt": "--resume=true",
+    "megatron": "",
+    "mmengine": "--resume",
+    "olmo_core": "",
+    "torchtitan": "",
+    "trainer_4_46": "",
+    "ultralytics": "{out/train*/weights/last.pt}",
+}
+
+
+def install(name):
+    """Returns the variables with which the program's own libraries go before the tests'."""
+    frameworks = needs("lightning")["PYTHONPATH"]
+    wanted = PROGRAMS / f"{name}.txt"
+    folder = BUILD / "programs" / name
+    installed = folder / wanted.name
+    if not installed.exists() or installed.read_text() != wanted.read_text():
+        shutil.rmtree(folder, ignore_errors=True)
+        words = [PYTHON, "-m", "pip", "install", "--no-deps", "--no-compile", "--target", folder]
+        if name == "megatron":
+            words += ["--python-version=3.12", "--only-binary=:all:", "--ignore-requires-python"]
+        done = subprocess.run([*words, "-r", wanted], capture_output=True, text=True)
+        if done.returncode:
+            pytest.skip(f"{name} cannot be installed: {done.stderr[-300:]}")
+        shutil.copy(wanted, installed)
+    shared = f":{frameworks}" if name in ("litgpt", "torchtitan") else ""
+    return {"PYTHONPATH": f"{PROGRAMS}:{folder}{shared}", "KILL": 1, "HF_HUB_OFFLINE": 1}
+
+
+@pytest.mark.parametrize("name", RESUMES)
+def test_resumes(case, name):
+    words = [*TWO, f"--resume={RESUMES[name]}", PROGRAMS / f"with_{name}.py"]
+    run = expect(start(case, *words, STRATEGY="ddp", **install(name)), 0)
+    # It loads the moving average of its weights.
+    verdict = "the weights are only near" if name == "ultralytics" else f"{MATCHES};"
+    assert f"resumed from step 10 ({verdict}" in run.text(), run.text()[-6000:]
+    assert run.summary()["steps"] == 25 and "not checked in full" not in run.text()
+
+
+def test_torchtunes_own_launcher_is_followed(case):
+    file = "epoch_{#out/epoch_*}/model-00001-of-00001.safetensors"
+    resume = f"--resume=resume_from_checkpoint=True checkpointer.checkpoint_files=[{file}]"
+    tune = [BUILD / "programs/torchtune/bin/tune", "run", *TWO, "with_torchtune"]
+    words = [resume, "--no-python", *tune, "--config", "llama3_2/1B_full"]
+    run = expect(start(case, *words, **install("torchtune")), 0, "on 2 ranks")
+    assert re.search(rf"resumed from step 10 \({MATCHES};", run.text()), run.text()[-6000:]

@@ -1,0 +1,55 @@
+"""Which checkpoint a Trainer gets."""
+
+import shutil
+import subprocess
+
+import pytest
+from interpreter import PYTHON
+from torchrunning import MATCHES, SCRIPTS, environment, expect, start
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
+
+STAGES = SCRIPTS / "stages.py"
+
+
+def assert_pythons_result(case, *words, **variables):
+    (folder := case.folder / "plain").mkdir()
+    command = [PYTHON, STAGES, *words]
+    subprocess.run(command, cwd=folder, env=environment(**variables), check=True, timeout=300)
+    assert (case.folder / "result").read_text() == (folder / "result").read_text()
+
+
+@pytest.mark.parametrize("words, step", [("two", 15), ("two saved", 15), ("stamped", 10)])
+def test_the_right_checkpoint_is_found(case, words, step):
+    run = expect(start(case, STAGES, *words.split(), KILL=1), 0, f"from step {step} ({MATCHES}")
+    assert "passed over" not in run.text()
+    assert_pythons_result(case, *words.split())
+
+
+def test_a_finished_training_takes_no_further_step(case):
+    expect(start(case, STAGES, "late", KILL=1), 0, "without a further step")
+    assert_pythons_result(case)
+
+
+def test_a_state_that_loading_rounds_is_a_warning(case):
+    expect(start(case, STAGES, "adafactor", KILL=1), 0, "from step 10", "rounded to 16 bits")
+
+
+@pytest.fixture
+def lost_run_folder(case):
+    shutil.rmtree(expect(start(case, "--max-restarts=0", STAGES, KILL=1), 1).folder)
+
+
+@pytest.mark.usefixtures("lost_run_folder")
+def test_it_resumes_without_its_run_folder(case):
+    run = expect(start(case, STAGES), 0, "checkpoint-10', which has the same training arguments")
+    assert run.summary()["steps"] == 22 - 10
+    assert_pythons_result(case)
+
+
+@pytest.mark.usefixtures("lost_run_folder")
+def test_other_arguments_start_over_and_keep_the_checkpoint(case):
+    earlier = (case.folder / "out/main/checkpoint-10/optimizer.pt").read_bytes()
+    run = expect(start(case, STAGES, RATE=0.02), 0, "does not resume from")
+    assert [each.read_bytes() for each in run.folder.rglob("optimizer.pt")] == [earlier]
+    assert_pythons_result(case, RATE=0.02)

@@ -1,0 +1,173 @@
+"""Signals, disks, children and numbers that go wrong around a script of `teson torchrun`."""
+
+import fcntl
+import re
+import signal
+import subprocess
+
+import pytest
+from torchrunning import DDP, MATCHES, SCRIPTS, TWO, expect, free_port, start
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
+
+STRIKE = "    strike(step)\n"
+STEP = "    optimizer.step()\n"
+BEFORE_LOOP = "last = first +"
+
+
+@pytest.fixture
+def edited(case, monkeypatch):
+    """Returns the command of a variant of ddp.py."""
+    monkeypatch.setenv("PYTHONPATH", str(SCRIPTS))
+
+    def edit(changes):
+        text = DDP.read_text()
+        for old, new in changes.items():
+            assert old in text
+            text = text.replace(old, new)
+        (case.folder / "train.py").write_text(text)
+        return ["train.py", "out"]
+
+    return edit
+
+
+def warnings_of(run):
+    return "\n".join(
+        each["cause"] for each in run.lines("events.jsonl") if each["kind"] == "warning"
+    )
+
+
+def test_a_loss_of_nan_is_named_and_the_finite_checkpoint_is_kept(case, edited):
+    copies = "    if step == 12: net.scale.fill_(torch.nan); os.link('out/state.pt', 'finite')\n"
+    run = expect(start(case, *edited({STRIKE: copies})), 0, "to not finite")
+    assert "step 12: the loss is not finite" in warnings_of(run)
+    (kept,) = run.folder.rglob("state.pt")
+    assert kept.read_bytes() == (case.folder / "finite").read_bytes()
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_a_scaler_that_keeps_skipping_is_named(case, edited, is_fused):
+    script = edited(
+        {
+            "1e-2)": f"1e-2, fused={is_fused}); scaler = torch.amp.GradScaler('cpu')",
+            STRIKE: "    if step == 12: net.scale.fill_(torch.nan)\n",
+            "((model(x)": "scaler.scale((model(x)",
+            STEP: "    scaler.step(optimizer); scaler.update()\n",
+        }
+    )
+    run = expect(start(case, *script, "steps=40"), 0)
+    assert "gradient scaler" in warnings_of(run)
+    assert 0.3 < run.summary()["loss_first"] < 0.7  # The mean of sin²(x) is 0.43.
+
+
+def test_updates_within_a_replayed_graph_are_steps(case, edited):
+    """The stand-in's replay runs no hooks, like that of a CUDA graph."""
+    (case.folder / "site").mkdir()
+    graph = (
+        "graph = torch.cuda.CUDAGraph()\n"
+        "graph.capture_begin(); optimizer.step(); graph.capture_end()\n"
+    )
+    stand_in = (
+        "import sys, torch\n"
+        "class Graph:\n"
+        "    def capture_begin(self): torch.cuda.is_initialized = lambda: True\n"
+        "    def capture_end(self): torch.cuda.is_initialized = lambda: False\n"
+        "    def replay(self):\n"
+        "        optimizer = sys.modules['__main__'].optimizer\n"
+        "        type(optimizer).step.__wrapped__(optimizer)\n"
+        "torch.cuda.CUDAGraph = Graph\n"
+        "torch.cuda.is_current_stream_capturing = lambda: True\n"
+        "del sys.modules['sitecustomize']; sys.path.pop(0); import sitecustomize\n"
+    )
+    (case.folder / "site/sitecustomize.py").write_text(stand_in)
+    script = edited({BEFORE_LOOP: graph + BEFORE_LOOP, STEP: "    graph.replay()\n"})
+    shell = ["sh", "-c", 'PYTHONPATH=site:$PYTHONPATH exec "$TESON_PYTHON" "$@"', "sh"]
+    run = start(case, "--no-python", *shell, *script, FAULTS="kill:14")
+    assert expect(run, 0, f"from step 10 ({MATCHES}").summary()["steps"] == 20
+
+
+def test_an_optimizer_of_one_rank_makes_no_steps(case, edited):
+    probe = (
+        "    if step == 7 and rank == 0:\n"
+        "        own = torch.optim.SGD([weight := nn.Parameter(torch.ones(3))], 0.1)\n"
+        "        for _ in range(30): weight.sum().backward(); own.step()\n"
+    )
+    run = start(case, *TWO, *edited({STRIKE: STRIKE + probe}), FAULTS="kill:14")
+    assert expect(run, 0, f"from step 10 ({MATCHES}").summary()["steps"] == 20
+
+
+def test_a_disk_with_room_for_one_checkpoint_is_enough(case, edited):
+    if subprocess.run(["unshare", "-rm", "true"]).returncode:
+        pytest.skip("user namespaces are not allowed here")
+    (case.folder / "out").mkdir()
+    mount = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=2400k none out && "$@"', "sh"]
+    script = edited({"(16, 64)": "(16, 4096)", "(64, 16)": "(4096, 16)"})
+    run = expect(start(case, *script, prefix=mount), 0, "no room for a second checkpoint")
+    assert run.summary()["failures_total"] == 0
+
+
+def handling(name):
+    """The ranks agree to save and exit, and a resumed script runs to its end."""
+    return {
+        BEFORE_LOOP: f"asked = []; signal.signal(signal.{name}, lambda *_: asked.append(1))\n"
+        + BEFORE_LOOP,
+        STRIKE: "    while step == 8 and not first:\n"
+        "        time.sleep(0.1); dist.all_reduce(flag := torch.tensor(len(asked)))\n"
+        "        if flag: rank or save(7); dist.barrier(); sys.exit()\n",
+    }
+
+
+def test_sigusr1_reaches_a_script_that_handles_it(case, edited):
+    words = ["--signals-to-handle=SIGUSR1", *TWO, *edited(handling("SIGUSR1"))]
+    (run := start(case, *words)).wait_step(7, 300)
+    run.process.send_signal(signal.SIGUSR1)
+    expect(run, 0)
+    expect(start(case, *words), 0, f"from step 7 ({MATCHES}")
+
+
+def test_the_sigterm_of_an_evicted_node_reaches_a_handler(case, edited):
+    words = ["--nnodes=2", "--master-port", free_port(), *edited(handling("SIGTERM"))]
+
+    def node(number):
+        return start(case, *words, PET_NODE_RANK=number, SLURMD_NODENAME=f"n{number}")
+
+    run = node(0)
+    evicted = node(1)
+    run.wait_step(7, 300)
+    evicted.process.terminate()
+    spare = node(2)
+    assert expect(run, 0, f"from step 7 ({MATCHES}").summary()["steps"] == 20
+    spare.process.kill()
+    evicted.process.kill()
+
+
+@pytest.mark.waits
+def test_a_hang_while_loading_ends(case, edited):
+    hang = "time.sleep(3600 * (os.environ['TORCHELASTIC_RESTART_COUNT'] == '1') * rank)\n"
+    script = edited({BEFORE_LOOP: hang + BEFORE_LOOP})
+    run = start(case, *TWO, "--hang-timeout=5", *script, FAULTS="kill:14")
+    expect(run, 0, "': hang", f"from step 10 ({MATCHES}")
+
+
+def test_a_detached_child_ends_before_the_restart(case):
+    shell = (
+        "flock -w 5 lock true || exit 3; test $TORCHELASTIC_RESTART_COUNT = 1 && exit; "
+        "setsid flock -F lock sleep 600 & while flock -n lock true; do sleep 0.1; done; exit 1"
+    )
+    expect(start(case, "--max-restarts=1", "--no-python", "sh", "-c", shell), 0)
+    with (case.folder / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_program_that_we_cannot_see_into_is_resumed_while_it_makes_progress(case):
+    shell = "sleep 0.1; echo $1 >> starts; echo x > step_$(($1 + 1)); test 0$1 -eq 4"
+    run = start(case, "--resume={#step_*}", "--no-python", "sh", "-c", shell, "sh")
+    expect(run, 0, "no step was seen")
+    assert (case.folder / "starts").read_text() == "\n1\n2\n3\n4\n"
+
+
+def test_a_restart_is_no_part_of_a_step_and_the_report_has_its_verdict(case, edited):
+    script = edited({BEFORE_LOOP: "time.sleep(10 * bool(first))\n" + BEFORE_LOOP})
+    run = expect(start(case, *script, FAULTS="kill:14"), 0)
+    assert max(each["seconds"] for each in run.lines("metrics.jsonl")[13:]) < 10
+    assert re.search(f"resumed from step 10 .{MATCHES}", (run.folder / "report.html").read_text())

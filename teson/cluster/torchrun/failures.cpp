@@ -24,6 +24,15 @@ bool is_victim(const RankFailure& failure) {
       signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
 }
 
+bool may_be_from_loading(const RankFailure& failure, const std::string& earlier) {
+  const std::string& cause = failure.cause;
+  const bool is_of_machine = cause.starts_with("hang") || cause == "SIGKILL" ||
+                             cause.starts_with("OutOfMemory") || cause.find("CUDA") != cause.npos;
+  // An inner launcher exits alike, whatever has happened.
+  const bool repeats = cause == earlier && !failure.traceback.empty();
+  return !is_of_machine && !is_victim(failure) && !repeats;
+}
+
 bool is_disk_full(const RankFailure& failure) {
   return failure.traceback.find("No space left on device") != std::string::npos ||
          failure.traceback.find("Disk quota exceeded") != std::string::npos;

@@ -17,6 +17,8 @@ struct RankFailure {
 
 /// Whether it may only follow from another rank's failure, and so says nothing about its host.
 bool is_victim(const RankFailure& failure);
+/// Whether a damaged checkpoint could cause it. `earlier` has ended the last attempt that trained.
+bool may_be_from_loading(const RankFailure& failure, const std::string& earlier);
 bool is_disk_full(const RankFailure& failure);
 
 /// Picks the failure that explains the others, which are in the order of their arrival. A rank

@@ -35,7 +35,7 @@ nlohmann::ordered_json Fallback::offer(bool uses_torchft) const {
   const char* const without_check = has_trained ? "doubtful" : "right";
   return {{"saves", saves},
           {"rejected", rejected_},
-          {"may_have_saved", uses_torchft ? !stages.empty() : has_trained},
+          {"may_have_saved", !stages.empty() || (has_trained && !uses_torchft)},
           {"was_completed", job_.was_completed},
           {"run_began_ns", notes_.began_ns},
           {"verdict", restore_.empty() ? without_check : "pending"}};

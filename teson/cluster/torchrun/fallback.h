@@ -35,7 +35,7 @@ class Fallback {
 
   /// The fields of `start` by which a node chooses a checkpoint, and a rank the files to keep.
   nlohmann::ordered_json offer(bool uses_torchft) const;
-  const std::vector<std::string>& rejected() const { return rejected_; }
+  bool has_given_way() const { return !rejected_.empty() || !undone_.empty(); }
   /// What the nodes must do while no rank runs; `on_restored` once all have.
   const std::vector<std::string>& to_restore() const { return restore_; }
   void on_restored();

@@ -63,15 +63,15 @@ bool GroupSupervisor::runs() const {
 }
 
 void GroupSupervisor::begin_attempt() {
-  if (!job_.progress.saved.empty()) fallback_.on_new_checkpoint();
-  progress_.emplace(run_, job_.progress, replica_, !fallback_.rejected().empty());
+  const bool may_have_saved = history_.newest_complete_save() == nullptr &&
+                              attempt_.choice.paths.empty() && progress_->count() > 0;
+  if (may_have_saved || !job_.progress.saved.empty()) fallback_.on_new_checkpoint();
+  attempt_ = {.instance = group().instance};
+  progress_.emplace(run_, job_.progress, replica_, fallback_.has_given_way());
 }
 
 void GroupSupervisor::on_lines(int node, const std::string& lines) {
-  if (attempt_.instance != group().instance) {
-    attempt_ = {.instance = group().instance};
-    begin_attempt();
-  }
+  if (attempt_.instance != group().instance) begin_attempt();
   for (std::string_view rest = lines; !rest.empty();) {
     const auto json = parse_json(take_line(rest));
     if (!json || !json->is_object()) continue;
@@ -81,6 +81,7 @@ void GroupSupervisor::on_lines(int node, const std::string& lines) {
     const auto kind = kind_named<RankReport>(name);
     if (!kind) continue;
     const int rank = message.whole<int>("rank");
+    if (message.flag("is_tentative") && progress_->world_size() > attempt_.processes) continue;
     if (kind == RankReport::joined) attempt_.node_of[rank] = node;
     // Under an inner launcher, a launched process may have the number of another node's rank.
     if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
@@ -210,6 +211,7 @@ void GroupSupervisor::prepare(int node) {
         {"nodes", parts_.groups.shards()},
         {"session", session_},
         {"kept", std::filesystem::absolute(run_.paths.dir / "kept").string()},
+        {"instance", attempt_.instance},
         {"restore", fallback_.to_restore()},
         {"discard", Message::array()}});
 }
@@ -406,11 +408,12 @@ void GroupSupervisor::terminate(int signal) {
 void GroupSupervisor::on_ranks_end() {
   const bool has_finished = !attempt_.is_terminating && attempt_.failures.empty();
   // A script that was cut short may still have been warming up.
-  if (progress_->can_judge() &&
-      (has_finished || progress_->landing().kind <= Landing::Kind::unchecked))
+  if (progress_->can_judge() && (has_finished || progress_->has_overtaken() ||
+                                 progress_->landing().kind <= Landing::Kind::unchecked))
     judge();
   if (has_finished && progress_->count() == 0) fallback_.on_accepted(/*keeps_files=*/false);
-  if (attempt_.has_clean_exits) progress_->on_clean_exit();
+  if (attempt_.has_clean_exits)
+    progress_->on_clean_exit(has_finished ? OpenSaves::Exit::at_end : OpenSaves::Exit::at_signal);
   advance_check();
   const bool has_raised = !attempt_.failures.empty() && !attempt_.failures[0].traceback.empty();
   if (history_.steps.empty() && (has_finished || (attempt_.node_of.empty() && !has_raised)))
@@ -450,8 +453,9 @@ void GroupSupervisor::on_failure() {
     return give_up("another group has finished");
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
     run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
-  const bool has_failed_to_load = progress_->awaits_verdict() && !first.cause.starts_with("hang") &&
-                                  first.cause != "SIGKILL" && !uses_torchft(run_.config) &&
+  if (!progress_->awaits_verdict()) last_training_failure_ = first.cause;
+  const bool has_failed_to_load = progress_->awaits_verdict() && !uses_torchft(run_.config) &&
+                                  may_be_from_loading(first, last_training_failure_) &&
                                   (progress_->count() == 0 || progress_->landing().step == 0);
   if (has_failed_to_load && fallback_.on_failed_start(attempt_.choice)) return;
   if (restarts_++ == number("max-restarts"))

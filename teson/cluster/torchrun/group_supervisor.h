@@ -35,7 +35,7 @@ struct SharedJob {
 /// Leads each life of one replica group, an attempt, from the start of its ranks to their end.
 class GroupSupervisor {
  public:
-  GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) { begin_attempt(); }
+  GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
 
   /// From a node of the group's present life.
   void on_lines(int node, const std::string& lines);
@@ -113,7 +113,8 @@ class GroupSupervisor {
   const RunContext& run_ = parts_.context;
   const History& history_ = job_.progress.history;
   Fallback fallback_{job_.progress, /*inherits=*/replica_ == 0};
-  std::optional<Progress> progress_;  ///< of the attempt; always set
+  /// Of the attempt; always set.
+  std::optional<Progress> progress_{std::in_place, run_, job_.progress, replica_, false};
   const std::uint64_t session_ = entropy64();
   Attempt attempt_;
   int attempts_ = 0;
@@ -122,6 +123,7 @@ class GroupSupervisor {
   std::int64_t furthest_step_ = 0;
   Streak streak_;
   std::vector<std::string> last_choice_;
+  std::string last_training_failure_;
   StartLimit start_limit_;
   bool saves_in_place_ = false;
   std::multiset<std::string> failed_hosts_;

@@ -30,7 +30,7 @@ enum class NodeReport : std::uint8_t {
 
 /// From a rank, so each has a field "rank". A "step" counts from the start of its process.
 enum class RankReport : std::uint8_t {
-  joined,       ///< world_size: a process has become this rank, perhaps under an inner launcher
+  joined,       ///< world_size, is_tentative (it has only imported torch): a process is this rank
   left,         ///< that process has ended
   step,         ///< a Fingerprint, and seconds, rate, scale, has_diverged, by, torchft_step
   sample,       ///< step, and a Sample
@@ -47,7 +47,7 @@ enum class RankReport : std::uint8_t {
 
 /// To a node. Those from `verdict` on go to its ranks.
 enum class Order : std::uint8_t {
-  prepare,    ///< options, nodes, session, kept, and the fields of `settle`
+  prepare,    ///< options, nodes, session, instance, kept, and the fields of `settle`
   start,      ///< see GroupSupervisor::start_ranks
   signal,     ///< signal: for the processes that handle it
   terminate,  ///< signal: for all, and SIGKILL after --shutdown-timeout

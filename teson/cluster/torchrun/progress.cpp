@@ -13,7 +13,8 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-// If some ranks have no optimizer, no step is ever complete.
+// If some ranks have no optimizer, no step is ever complete, and the others' must complete a save.
+constexpr std::int64_t steps_ahead_max = 4;
 constexpr std::size_t incomplete_steps_max = 4096;
 constexpr Duration verdict_wait_max = std::chrono::minutes(2);
 // A gradient scaler finds its scale within 16 skipped steps.
@@ -50,7 +51,7 @@ void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
   } else if (kind == RankReport::saved) {
     saves_.on_saved(count);
   }
-  saves_.complete(count_, world_size_);
+  saves_.complete(count_ > 0 ? count_ : count - steps_ahead_max, world_size_);
 }
 
 void Progress::on_write(Write write) {

@@ -26,7 +26,7 @@ class Progress {
   void on_report(int rank, RankReport kind, JsonFields& message);
   void on_write(Write write);
   /// All ranks have exited by themselves, so what they wrote is complete.
-  void on_clean_exit() { saves_.complete(count_, world_size_, /*has_ended=*/true); }
+  void on_clean_exit(OpenSaves::Exit exit) { saves_.complete(count_, world_size_, exit); }
   void end() { job_.stepping.erase(replica_); }
   OpenSaves& saves() { return saves_; }
 
@@ -37,6 +37,10 @@ class Progress {
   bool is_verdict_due_before(const Write& write) const { return check_.is_due_before(write); }
   Landing landing() const;
   void accept(const Landing& landing);
+  /// Whether this attempt alone has made more steps than the run had.
+  bool has_overtaken() const {
+    return history_.steps.empty() || count_ > history_.steps.back().step;
+  }
   /// Whether other ranks have yet to report the step that this write follows.
   bool is_ahead(const Write& write) { return offsets_[write.save.rank] + write.save.step > count_; }
 

@@ -19,7 +19,8 @@ Write Write::read(JsonFields& fields) {
           .kept = fields.text("kept"),
           .replaces = fields.optional_text("replaces"),
           .begins = fields.flag("begins"),
-          .waits = fields.flag("waits")};
+          .waits = fields.flag("waits"),
+          .is_in_background = fields.flag("background")};
 }
 
 bool is_within(std::string_view path, std::string_view place) {
@@ -33,6 +34,7 @@ void OpenSaves::on_write(std::int64_t count, const Write& write) {
     history.notes.unfinished.push_back(write.kept);
     job_.record_notes(/*is_durable=*/false);
   }
+  open.is_in_background |= write.is_in_background;
   bool is_news = write.begins && ++open.writes == 1;
   if (!open.index) {
     if (write.save.paths.empty()) return;
@@ -82,37 +84,46 @@ void OpenSaves::on_moved(const std::string& source, const std::string& target) {
 }
 
 // More files may follow a write, until every rank has finished another step.
-void OpenSaves::complete(std::int64_t steps, int world_size, bool has_ended) {
+void OpenSaves::complete(std::int64_t steps, int world_size, Exit exit) {
   std::erase_if(open_, [&](const auto& entry) {
     const auto& [count, open] = entry;
-    const bool is_vouched_for = open.ranks_saved >= world_size || (has_ended && count >= steps);
+    const bool is_vouched_for =
+        open.ranks_saved >= world_size || (exit != Exit::none && count >= steps);
     const bool is_over = is_vouched_for || steps > count;
     if (open.writes > 0 || !is_over) return false;
     const bool is_complete = open.index && (open.holds_weights || is_vouched_for);
-    const bool may_grow = open.index && !has_ended && count > newest_complete_;
-    if (!is_complete && may_grow) return false;
-    if (is_complete) newest_complete_ = count;
-    close(open, is_complete);
-    return true;
+    if (is_complete) on_complete(count, open, exit);
+    if (!open.index) release(open.labels);
+    return is_complete || !open.index;
   });
+  // Undoing these would damage a later checkpoint.
+  while (!open_.empty() && (open_.begin()->first < newest_complete_ || exit == Exit::at_end))
+    release(open_.extract(open_.begin()).mapped().labels);
+  if (exit == Exit::at_end) release(std::exchange(lingering_, {}));
 }
 
-void OpenSaves::close(const Open& open, bool is_complete) {
-  const bool keeps =
-      is_complete && job_.has_diverged && !std::exchange(has_kept_finite_state_, true);
-  for (const std::string& label : open.labels) {
+void OpenSaves::release(const std::set<std::string>& labels, bool discards) {
+  for (const std::string& label : labels) {
     std::erase(job_.history.notes.unfinished, label);
     job_.record_notes(/*is_durable=*/false);
-    if (keeps) {
-      job_.journal.warning(fmt::format(
-          "the script has saved while its loss is not finite. Any files that this has replaced are "
-          "in kept/{} of the run folder",
-          label));
-    } else {
-      obsolete_.push_back(label);
-    }
+    if (discards) obsolete_.push_back(label);
   }
-  if (!is_complete) return;
+}
+
+void OpenSaves::on_complete(std::int64_t count, const Open& open, Exit exit) {
+  if (count < newest_complete_) return release(open.labels);
+  if (std::exchange(newest_complete_, count) < count) release(std::exchange(lingering_, {}));
+  if (job_.has_diverged && !std::exchange(has_kept_finite_state_, true)) {
+    release(open.labels, /*discards=*/false);
+    job_.journal.warning(fmt::format(
+        "the script has saved while its loss is not finite. Any files that this has replaced are "
+        "in kept/{} of the run folder",
+        *open.labels.begin()));
+  } else if (open.is_in_background || exit == Exit::at_signal) {
+    lingering_.insert(open.labels.begin(), open.labels.end());
+  } else {
+    release(open.labels);
+  }
   Save& save = job_.history.saves[*open.index];
   save.is_complete = true;
   record(open, /*is_durable=*/true);

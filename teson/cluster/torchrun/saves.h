@@ -23,6 +23,7 @@ struct Write {
   std::string replaces{};  ///< a path that exists, or empty
   bool begins = false;     ///< a known writer, which will report its end
   bool waits = false;      ///< for `may_write`
+  bool is_in_background = false;
 
   static Write read(JsonFields& fields);
 };
@@ -32,6 +33,9 @@ bool is_within(std::string_view path, std::string_view place);
 /// Follows the saves of one attempt until they are complete. A `count` is a number of steps in it.
 class OpenSaves {
  public:
+  /// How all ranks have exited by themselves, if they have.
+  enum class Exit : std::uint8_t { none, at_signal, at_end };
+
   explicit OpenSaves(JobProgress& job) : job_(job) {}
 
   /// `write.save.step` is the job's step.
@@ -40,8 +44,8 @@ class OpenSaves {
   void on_moved(const std::string& source, const std::string& target);
   /// A rank's framework has finished its checkpoint.
   void on_saved(std::int64_t count) { ++open_[count].ranks_saved; }
-  /// All ranks have made so many steps. `has_ended`: and then exited by themselves.
-  void complete(std::int64_t steps, int world_size, bool has_ended = false);
+  /// All ranks have made so many steps.
+  void complete(std::int64_t steps, int world_size, Exit exit = Exit::none);
   /// The labels of kept files that are no longer needed.
   std::vector<std::string> take_obsolete() { return std::exchange(obsolete_, {}); }
 
@@ -52,14 +56,17 @@ class OpenSaves {
     int writes = 0;  ///< under way
     int ranks_saved = 0;
     bool holds_weights = false;
+    bool is_in_background = false;
   };
 
   void record(const Open& open, bool is_durable);
-  void close(const Open& open, bool is_complete);
+  void on_complete(std::int64_t count, const Open& open, Exit exit);
+  void release(const std::set<std::string>& labels, bool discards = true);
 
   JobProgress& job_;
   std::map<std::int64_t, Open> open_;
   std::int64_t newest_complete_ = 0;
+  std::set<std::string> lingering_;  ///< its labels, if we cannot be sure that it was over
   bool has_kept_finite_state_ = false;
   std::vector<std::string> obsolete_;
 };

@@ -5,7 +5,6 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
 
 namespace teson::reliability {
@@ -38,6 +37,25 @@ std::optional<Finding> judge_nvidia_error(const std::string& line) {
   return Finding{true, fmt::format("{} ({})", advice, shown(line))};
 }
 
+bool is_bus_id(const std::string& text) {
+  return text.find(':') != text.rfind(':') &&
+         text.find_first_not_of("0123456789ABCDEFabcdef:.") == std::string::npos;
+}
+
+void judge_amd_gpu(const nlohmann::json& gpu, GpuSurvey& survey) {
+  if (!gpu.contains("gpu") || !gpu.at("gpu").is_number_unsigned()) return;
+  ++survey.gpus;
+  // These are the names of ROCm 5, of 6.0, and of later releases.
+  for (const char* name : {"uncorrectable", "total_uncorrectable", "total_uncorrectable_count"}) {
+    if (!gpu.contains("ecc") || !gpu.at("ecc").contains(name)) continue;
+    const auto& errors = gpu.at("ecc").at(name);  // "N/A" without ECC
+    if (!errors.is_number_unsigned() || errors.get<std::uint64_t>() == 0) continue;
+    survey.findings.push_back({true, fmt::format("a GPU has uncorrectable ECC errors: reset it; if "
+                                                 "they recur, replace it (GPU {})",
+                                                 gpu.at("gpu").get<std::uint64_t>())});
+  }
+}
+
 }  // namespace
 
 GpuSurvey judge_nvidia_answer(std::string_view answer) {
@@ -55,7 +73,7 @@ GpuSurvey judge_nvidia_answer(std::string_view answer) {
     std::getline(fields, gpu, ',');
     std::getline(fields, errors, ',');
     std::getline(fields, is_hot, ',');
-    if (!std::getline(fields, is_braked, ',')) continue;
+    if (!std::getline(fields, is_braked, ',') || !is_bus_id(gpu)) continue;
     ++survey.gpus;
     std::int64_t count = 0;
     if (std::istringstream(errors) >> count && count > 0) {
@@ -80,20 +98,19 @@ GpuSurvey judge_nvidia_answer(std::string_view answer) {
 
 GpuSurvey judge_amd_answer(std::string_view answer) {
   GpuSurvey survey;
-  const auto json = parse_json(answer);
-  if (!json) return survey;
-  // Newer releases wrap the list in an object.
-  const auto& gpus = json->contains("gpu_data") ? json->at("gpu_data") : *json;
-  if (!gpus.is_array()) return survey;
-  for (const auto& gpu : gpus) {
-    if (!gpu.contains("gpu") || !gpu.at("gpu").is_number_unsigned()) continue;
-    ++survey.gpus;
-    if (!gpu.contains("ecc") || !gpu.at("ecc").contains("total_uncorrectable_count")) continue;
-    const auto& errors = gpu.at("ecc").at("total_uncorrectable_count");  // "N/A" without ECC
-    if (!errors.is_number_unsigned() || errors.get<std::uint64_t>() == 0) continue;
-    survey.findings.push_back({true, fmt::format("a GPU has uncorrectable ECC errors: reset it; if "
-                                                 "they recur, replace it (GPU {})",
-                                                 gpu.at("gpu").get<std::uint64_t>())});
+  // Warnings may surround the JSON, of which only the outermost value begins a line.
+  std::istringstream text{std::string(answer)};
+  for (std::string rest; text && survey.gpus == 0; std::getline(text, rest)) {
+    if (text.peek() != '[' && text.peek() != '{') continue;
+    nlohmann::json json;
+    try {
+      text >> json;
+    } catch (const nlohmann::json::exception&) {
+      continue;
+    }
+    judge_amd_gpu(json, survey);  // up to ROCm 6.0, a single GPU is in no list
+    for (const auto& gpu : json.contains("gpu_data") ? json.at("gpu_data") : json)
+      judge_amd_gpu(gpu, survey);
   }
   return survey;
 }

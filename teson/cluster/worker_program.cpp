@@ -120,10 +120,12 @@ std::map<std::string, std::string> nccl_environment(const net::Address* controll
   for (char** entry = environ; *entry != nullptr; ++entry) {
     const std::string name(*entry, std::strcspn(*entry, "="));
     if (name.starts_with("NCCL_") || name.starts_with("RCCL_") || name.starts_with("FI_") ||
-        name == "TESON_HOST_STAGING")
+        name.starts_with("HSA_") || name == "TESON_HOST_STAGING")
       environment[name] = variable(name.c_str());
   }
-  environment["NCCL_COMM_BLOCKING"] = "0";  // a blocking call could not be aborted
+  // Any value overrides all communicators of the process: ours must not block, and vLLM's must.
+  // NCCL takes an empty one as unset, and then ignores that of nccl.conf too.
+  environment["NCCL_COMM_BLOCKING"] = "";
   if (controller == nullptr) {
     environment.emplace("NCCL_SOCKET_IFNAME", "lo");
     return environment;

@@ -30,7 +30,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
 /// the program there, and becomes it.
 WorkerProgram contained_worker_program(const job::Config& config, bool is_profiled = false);
 
-/// What workers on GPUs also get: the user's NCCL_*, RCCL_* and FI_* variables, and the limits that
+/// What workers on GPUs also get: the user's NCCL_*, RCCL_*, HSA_* and FI_*, and the limits that
 /// keep NCCL, which has neither authentication nor TLS, off networks where it is not wanted.
 /// `controller`: the address that other hosts join at; null for a job on this host alone.
 std::map<std::string, std::string> nccl_environment(const net::Address* controller,

@@ -21,6 +21,8 @@ def get_ip():
 
 
 def trainer_init(info):
+    if os.environ.get("NCCL_COMM_BLOCKING") == "0":  # vLLM takes ncclInProgress for an error.
+        raise RuntimeError("NCCL error: NCCL operation in progress")
     store = socket.create_server((info["master_address"], info["master_port"]))
     link = store.accept()[0]
     link.sendall(b"%16d" % os.getpid())

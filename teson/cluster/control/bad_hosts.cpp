@@ -40,7 +40,7 @@ std::map<std::string, BadHosts::Entry> parse_bad_hosts(std::string_view text) {
   return entries;
 }
 
-BadHosts::BadHosts(const job::RunPaths& paths) : file_(paths.dir / "bad_hosts.tsv") {
+BadHosts::BadHosts(const job::RunPaths& paths, const char* name) : file_(paths.dir / name) {
   reload();
 }
 

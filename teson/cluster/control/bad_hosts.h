@@ -23,7 +23,7 @@ class BadHosts {
   };
 
   /// Reads the run's file. Damaged lines are skipped: such a host only gets another chance.
-  explicit BadHosts(const job::RunPaths& paths);
+  explicit BadHosts(const job::RunPaths& paths, const char* name = "bad_hosts.tsv");
 
   /// Forgets hosts whose day is over, or whose lines the user has deleted.
   void reload();

@@ -1,6 +1,11 @@
 #include "teson/cluster/control/cordon.h"
 
+#include <algorithm>
+#include <utility>
+
 #include <fmt/format.h>
+
+#include "teson/cluster/control/node_shortage.h"
 
 namespace teson::cluster {
 
@@ -37,6 +42,15 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
   run_.journal.evidence(host, std::nullopt, evidence);
   if (is_order) hosts_[Reason::ordered_out].insert(host);
   add(host, Reason::unhealthy);
+  if (is_order) return;
+  std::string symptom = evidence;  // without measurements, and numbers of GPUs and hosts
+  std::erase_if(symptom, [](char letter) { return letter >= '0' && letter <= '9'; });
+  auto& alike = hosts_by_symptom_[symptom];
+  if (!alike.insert(host).second || std::ssize(alike) != std::max(run_.hosts.count, 2)) return;
+  run_.journal.warning(fmt::format(
+      "{} hosts fail alike, so suspect the installation or the job rather than the hosts. Run "
+      "`teson doctor` on one of them; `--health observe` uses them regardless",
+      alike.size()));
 }
 
 void Cordon::on_recovered(const std::string& host) {
@@ -49,9 +63,28 @@ void Cordon::on_recovered(const std::string& host) {
 
 void Cordon::remember(const std::string& host, const std::string& why) {
   if (!run_.acts_on_health()) return;
-  if (!bad_hosts_.entries().contains(host)) run_.journal.alert({"host_faulty", why, {host}});
+  if (!bad_hosts_.entries().contains(host)) to_hand_in_[host] = why;
   if (const auto added = bad_hosts_.add(host, run_.furthest_step(), why); !added)
     run_.journal.warning("later sessions will not know of this bad host: " + added.error().message);
+  hand_in();
+}
+
+void Cordon::hand_in() {
+  if (to_hand_in_.empty()) return;
+  const HostCensus all = census();
+  if (all.healthy == 0 || all.healthy < std::ssize(all.bad)) return;
+  handed_in_.reload();
+  const int limit = suspects_max(run_.hosts.count);
+  for (const auto& [host, why] : std::exchange(to_hand_in_, {})) {
+    if (!bad_hosts_.entries().contains(host)) continue;
+    if (std::ssize(handed_in_.entries()) >= limit && !handed_in_.entries().contains(host)) {
+      run_.journal.warning(fmt::format(
+          "host '{}' is not reported as faulty, since {} others were within a day", host, limit));
+      continue;
+    }
+    (void)handed_in_.add(host, run_.furthest_step(), why);  // this session counts it in any case
+    run_.journal.alert({"host_faulty", why, {host}});
+  }
 }
 
 // What else makes a machine seem sick is found again when it joins.

@@ -23,7 +23,10 @@ class Cordon {
   };
 
   Cordon(const RunContext& run, const Scaling& scaling)
-      : run_(run), scaling_(scaling), bad_hosts_(run.paths) {}
+      : run_(run),
+        scaling_(scaling),
+        bad_hosts_(run.paths),
+        handed_in_(run.paths, "handed_in.tsv") {}
 
   void add(const std::string& host, Reason reason);
   void on_drain_changed(const std::string& host);
@@ -41,6 +44,9 @@ class Cordon {
   void on_recovered(const std::string& host);
   /// For later sessions, and for whoever repairs hosts.
   void remember(const std::string& host, const std::string& why);
+  /// Sends `host_faulty` for the hosts that were remembered, once at least half of all hosts are
+  /// healthy. All sessions of a run together hand in at most suspects_max hosts a day.
+  void hand_in();
   /// Adds the hosts that earlier sessions remembered.
   void recall();
   /// At the end: clears the hosts that were blamed for a user's mistake, and excludes the others.
@@ -52,6 +58,9 @@ class Cordon {
   const Scaling& scaling_;
   std::map<Reason, std::set<std::string>> hosts_;
   BadHosts bad_hosts_;
+  BadHosts handed_in_;  ///< an acquittal does not undo a drain, so these stay for their day
+  std::map<std::string, std::string> to_hand_in_;  ///< and why
+  std::map<std::string, std::set<std::string>> hosts_by_symptom_;
 };
 
 }  // namespace teson::cluster

@@ -41,6 +41,32 @@ TEST(CordonTest, later_sessions_avoid_a_bad_host_unless_the_user_was_at_fault) {
   EXPECT_EQ(parts.scheduler.excluded, TestParts::Names{});
 }
 
+TEST(CordonTest, a_rejected_host_is_handed_in_only_once_as_many_others_have_passed) {
+  TestParts parts;
+  parts.workers.joined.clear();
+  for (const char* host : {"a", "b"}) {
+    parts.workers.joined.emplace_back(host);
+    parts.supply.on_rejected(host, "no GPU");
+  }
+  for (const char* host : {"c", "d"}) {
+    EXPECT_EQ(BadHosts(parts.paths, "handed_in.tsv").names(), TestParts::Names{});
+    parts.workers.joined.emplace_back(host);
+    parts.clock.advance(std::chrono::seconds(1));
+    parts.supply.tick();
+  }
+  EXPECT_EQ(BadHosts(parts.paths, "handed_in.tsv").names(), (TestParts::Names{"a", "b"}));
+}
+
+TEST(CordonTest, neither_new_sessions_nor_acquittals_lift_the_limit_on_hosts_handed_in) {
+  TestParts parts({.spares = 18});
+  for (const std::string& host : parts.workers.joined) {
+    Cordon session(parts.run, parts.scaling);
+    session.remember(host, "a false alarm");
+    session.settle(/*users_mistake=*/true);
+  }
+  EXPECT_EQ(BadHosts(parts.paths, "handed_in.tsv").names(), (TestParts::Names{"a", "b", "c"}));
+}
+
 }  // namespace
 
 }  // namespace teson::cluster

@@ -58,6 +58,7 @@ void HostSupply::tick() {
   next_census_ = now() + census_interval;
   if (blame == Blame::host) blame_abandoned_hosts();
   const HostCensus census = cordon_.census();
+  cordon_.hand_in();
   bool is_short = !run_.workers.exist() && census.admitted < resizer_.nodes_needed();
   // The healthy hosts may have room for some of the replicas, though not for all.
   std::size_t room = run_.workers.free_places() / groups_.shards();

@@ -23,20 +23,22 @@ struct HealthArguments {
 
 int run(const HealthArguments& arguments) {
   bool is_sick = false;
+  const char* caveat = "";
   reliability::Examination examination(arguments.folder, std::chrono::hours(arguments.hours));
   auto findings = examination.look();
   for (const auto& more :
        {reliability::NetworkCounters().look(), cluster::examine_gpus(arguments.gpus)})
     findings.insert(findings.end(), more.begin(), more.end());
   if (arguments.test) {
-    if (const auto admitted = cluster::admit_gpus(std::max(arguments.gpus, 1)); !admitted)
-      findings.push_back({true, admitted.error().message});
+    if (const auto finding = cluster::admit_gpus(std::max(arguments.gpus, 1)))
+      findings.push_back(*finding);
   }
   for (const auto& finding : findings) {
     fmt::print("{}: {}\n", finding.is_sick ? "sick" : "note", finding.text);
     is_sick |= finding.is_sick;
+    if (finding.text.starts_with(cluster::gpus_not_checked)) caveat = ", as far as it was checked";
   }
-  if (!is_sick) fmt::print("{} is healthy\n", host_name());
+  if (!is_sick) fmt::print("{} is healthy{}\n", host_name(), caveat);
   return is_sick ? ExitStatus::failed : ExitStatus::done;
 }
 

@@ -4,6 +4,7 @@
 #include <chrono>
 #include <cstdint>
 #include <cstdio>
+#include <cstdlib>
 
 #include <ATen/ops/arange.h>
 #include <ATen/ops/empty.h>
@@ -99,6 +100,13 @@ Result<void> open_nccl() {
   return fail(ErrorKind::failed, fmt::format("{}: {}", api.name(), api.get_error_string(state)));
 }
 
+// A script may bring a torch that can use these GPUs.
+bool is_fault_of_libtorch(const Error& error) {
+  const auto has = [&](const char* part) { return error.message.find(part) != std::string::npos; };
+  return has("needs driver") || has("no kernel image") || has("invalid device function") ||
+         (has("for CPUs only") && std::getenv("TESON_DEVICE_PLUGIN") == nullptr);
+}
+
 // The agent reads the last line.
 int status_of_check(const Result<void>& checked) {
   if (!checked) fmt::print(stderr, "{}\n", checked.error().message);
@@ -108,7 +116,11 @@ int status_of_check(const Result<void>& checked) {
 }  // namespace
 
 int run_admission(const std::string& gpus) {
-  return status_of_check(check_gpus(parse_number<int>(gpus).value_or(1)));
+  const auto checked = check_gpus(parse_number<int>(gpus).value_or(1));
+  if (!checked && is_fault_of_libtorch(checked.error())) return status_of_check(checked);
+  fmt::print("admission: {}\n", checked ? "healthy" : "faulty: " + checked.error().message);
+  std::fflush(stdout);  // a faulty GPU may crash the exit
+  return 0;
 }
 
 int run_open_nccl() {

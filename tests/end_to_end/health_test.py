@@ -59,7 +59,7 @@ def amd_smi_is_asked_too(case):
 
 def a_driver_that_hangs_is_not_waited_for(case):
     text = health(case, "exec sleep 1000")
-    assert "sick: the driver of the GPUs does not answer" in text, text
+    assert "note: GPUs are not checked: 'nvidia-smi' does not answer" in text, text
 
 
 if __name__ == "__main__":

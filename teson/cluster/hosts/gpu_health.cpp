@@ -8,9 +8,11 @@
 #include <fmt/format.h>
 
 #include "teson/base/clock.h"
+#include "teson/base/lines.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
 #include "teson/console/terminal_text.h"
+#include "teson/data/installed_python.h"
 #include "teson/reliability/counters.h"
 
 namespace teson::cluster {
@@ -18,7 +20,7 @@ namespace {
 
 /// An idle driver initializes itself for each query, in up to three seconds a GPU.
 constexpr Duration answer_max = std::chrono::seconds(60);
-constexpr Duration admission_max = std::chrono::minutes(5);
+constexpr Duration admission_max = std::chrono::minutes(2);
 
 /// The exit status and the output in an error of output_of: "'NAME' ended with status 9: TEXT".
 std::pair<int, std::string> status_and_output(const Error& error) {
@@ -31,62 +33,92 @@ std::pair<int, std::string> status_and_output(const Error& error) {
 }
 
 std::string last_line(const std::string& text) {
-  return console::printable(text.substr(text.rfind('\n') + 1));
+  constexpr std::size_t columns = 300;
+  return console::truncate_to_width(console::printable(text.substr(text.rfind('\n') + 1)), columns);
 }
 
-/// Unset if the tool is not installed, or could not say how many GPUs there are.
-std::optional<int> ask(const std::vector<std::string>& command,
-                       reliability::GpuSurvey (*judge)(std::string_view),
-                       std::vector<reliability::Finding>& findings) {
-  const std::string& tool = command.front();
-  const auto answer = output_of(command, "", now() + answer_max);
-  if (!answer && answer.error().kind == ErrorKind::timed_out) {
-    findings.push_back(
-        {true, fmt::format("the driver of the GPUs does not answer {}: reboot", tool)});
-    return std::nullopt;
-  }
-  const auto [status, output] = answer ? std::pair(0, *answer) : status_and_output(answer.error());
-  if (status < 0) return std::nullopt;
-  const reliability::GpuSurvey survey = judge(output);
-  findings.insert(findings.end(), survey.findings.begin(), survey.findings.end());
-  if (status == 0 || !survey.findings.empty()) return survey.gpus;
-  // By its manual these mean loose power cables, an interrupt problem, and a GPU off the bus.
-  const bool is_fault = tool == "nvidia-smi" && (status == 8 || status == 10 || status == 15);
-  findings.push_back(
-      {is_fault, fmt::format("{} exits with status {}: {}", tool, status, last_line(output))});
-  constexpr int unknown_argument = 2;
-  return status == unknown_argument ? std::nullopt : std::optional(survey.gpus);
+reliability::Finding unchecked(const std::string& why) {
+  return {false, std::string(gpus_not_checked) + why};
 }
+
+/// What the vendors' tools have said so far.
+struct ToolAnswers {
+  std::vector<reliability::Finding> findings;
+  std::optional<int> gpus;
+  std::string obstacle;  ///< why an installed tool could not count them
+
+  /// `no_gpus`: how the tool says that there are none.
+  void ask(const std::vector<std::string>& command,
+           reliability::GpuSurvey (*judge)(std::string_view), std::string_view no_gpus) {
+    const std::string& tool = command.front();
+    const auto answer = output_of(command, "", now() + answer_max);
+    if (!answer && answer.error().message.starts_with("start '")) return;  // it is not installed
+    const auto [status, output] =
+        answer ? std::pair(0, *answer) : status_and_output(answer.error());
+    const reliability::GpuSurvey survey = judge(output);
+    findings.insert(findings.end(), survey.findings.begin(), survey.findings.end());
+    if (status == 0 && survey.gpus > 0) {
+      gpus = survey.gpus;
+      obstacle.clear();
+      return;
+    }
+    const std::string said =
+        status < 0 ? last_line(output)
+                   : fmt::format("{} exits with status {}: {}", tool, status, last_line(output));
+    if (!survey.findings.empty()) return;
+    // By its manual these mean loose power cables, an interrupt problem, and a GPU off the bus.
+    if (tool == "nvidia-smi" && (status == 8 || status == 10 || status == 15)) {
+      findings.push_back({true, said});
+    } else if (output.find(no_gpus) != std::string::npos) {
+      findings.push_back({false, said});
+      gpus = 0;
+    } else {
+      obstacle = said;
+    }
+  }
+};
 
 }  // namespace
 
 std::vector<reliability::Finding> examine_gpus(int expected) {
-  std::vector<reliability::Finding> findings;
-  const auto nvidia = ask({"nvidia-smi", fmt::format("--query-gpu={}", reliability::nvidia_fields),
-                           "--format=csv,noheader"},
-                          reliability::judge_nvidia_answer, findings);
-  // It may be installed without its driver, beside NVIDIA's.
-  const auto amd = nvidia.value_or(0) > 0 ? std::nullopt
-                                          : ask({"amd-smi", "metric", "--ecc", "--json"},
-                                                reliability::judge_amd_answer, findings);
-  const int found = nvidia.value_or(0) + amd.value_or(0);
-  if (found >= expected) return findings;
-  if (nvidia || amd) {
-    findings.push_back({true, fmt::format("expected {} GPUs, found {}", expected, found)});
-  } else {
-    findings.push_back({false, "neither nvidia-smi nor amd-smi could count the GPUs"});
+  ToolAnswers answers;
+  answers.ask({"nvidia-smi", fmt::format("--query-gpu={}", reliability::nvidia_fields),
+               "--format=csv,noheader"},
+              reliability::judge_nvidia_answer, "No devices were found");
+  auto& [findings, gpus, obstacle] = answers;
+  // Either may be installed without its driver, beside the other.
+  if (gpus.value_or(0) == 0) {
+    answers.ask({"amd-smi", "metric", "--ecc", "--json"}, reliability::judge_amd_answer,
+                "Unable to detect any GPU devices");
+  }
+  // A scheduler counts MIG instances, and nvidia-smi whole GPUs.
+  if (variable("CUDA_VISIBLE_DEVICES").starts_with("MIG-")) expected = std::min(expected, 1);
+  if (!obstacle.empty()) {
+    findings.push_back(unchecked(obstacle));
+  } else if (gpus && *gpus < expected) {
+    findings.push_back({true, fmt::format("expected {} GPUs, found {}", expected, *gpus)});
+  } else if (!gpus && findings.empty() && expected > 0) {
+    findings.push_back(unchecked("their error counters need nvidia-smi or amd-smi"));
   }
   return findings;
 }
 
-Result<void> admit_gpus(int gpus) {
-  const auto command = worker_command({"admission", std::to_string(gpus)});
-  if (!command) return fail(ErrorKind::unimplemented, command.error().message);
-  const auto answer = output_of(*command, "", now() + admission_max);
-  if (answer) return {};
-  if (answer.error().kind == ErrorKind::timed_out)
-    return fail(ErrorKind::failed, "a GPU hangs in a matmul or a copy");
-  return fail(ErrorKind::failed, last_line(status_and_output(answer.error()).second));
+std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& python) {
+  // It runs as a file, since the package's parent may hold another torch than the script's.
+  const std::string script = data::python_package_parent() / "teson/common/gpu_check.py";
+  const auto answer =
+      python.empty() ? ask_worker({"admission", std::to_string(gpus)}, admission_max)
+                     : output_of({data::choose_python(python), script}, "", now() + admission_max);
+  // Only a verdict counts: a loader, a wrapper or a crash can cause any exit status.
+  const std::string output = answer ? *answer : status_and_output(answer.error()).second;
+  constexpr std::string_view faulty = "admission: faulty: ";
+  for (std::string_view rest = output; !rest.empty();) {
+    const std::string line(take_line(rest));
+    if (line.starts_with("admission: healthy")) return std::nullopt;
+    if (line.starts_with(faulty))
+      return reliability::Finding{true, last_line(line.substr(faulty.size()))};
+  }
+  return unchecked("the admission check gave no verdict: " + last_line(output));
 }
 
 }  // namespace teson::cluster

@@ -1,19 +1,24 @@
 #pragma once
 
+#include <optional>
+#include <string>
+#include <string_view>
 #include <vector>
 
-#include "teson/base/error.h"
 #include "teson/reliability/health.h"
 
 namespace teson::cluster {
+
+/// Begins a finding that says nothing about the host: a checker is missing, hangs or is unreadable.
+inline constexpr std::string_view gpus_not_checked = "GPUs are not checked: ";
 
 /// Asks `nvidia-smi` and `amd-smi`, where they are installed, about this host's GPUs. Fewer than
 /// `expected` is a finding too. It takes seconds, or a minute if a driver hangs.
 std::vector<reliability::Finding> examine_gpus(int expected);
 
-/// The admission check: this host must have so many GPUs, and each must compute a matmul correctly
-/// and have its bandwidth. It takes seconds for each GPU. `unimplemented` if `teson-worker` cannot
-/// run here, as when a model brings its own torch.
-Result<void> admit_gpus(int gpus);
+/// The admission check, which finds nothing on a host that passes. It takes seconds for each GPU.
+/// `teson-worker` checks that there are so many GPUs, and their matmuls and bandwidths. A `python`
+/// checks instead that its own torch computes correctly on those that it sees.
+std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& python = "");
 
 }  // namespace teson::cluster

@@ -66,7 +66,7 @@ class HealthWatch::Observer final : public HealthObserver {
     if (!known_->hosts.empty() && known_->notices.insert(what).second) known_->events.say(what);
   }
   // Only the first of the hosts that agree is named.
-  void fabric(std::uint64_t number, const std::string& what) override {
+  void host_notice(std::uint64_t number, const std::string& what) override {
     const std::lock_guard lock(known_->mutex);
     if (number < known_->hosts.size() && known_->notices.insert(what).second)
       known_->events.say(fmt::format("host '{}': {}", known_->hosts[number].name(), what));
@@ -76,10 +76,11 @@ class HealthWatch::Observer final : public HealthObserver {
   const std::shared_ptr<Known> known_;
 };
 
-HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, bool asks_slurm,
-                         std::vector<std::string> nccl_settings, Events events)
+HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, std::string python,
+                         bool asks_slurm, std::vector<std::string> nccl_settings, Events events)
     : folder_(std::move(folder)),
       gpus_(gpus),
+      python_(std::move(python)),
       nccl_settings_(std::move(nccl_settings)),
       known_(std::make_shared<Known>()),
       observer_(system.host<HealthObserver>("health", std::make_unique<Observer>(known_))) {
@@ -111,7 +112,7 @@ void HealthWatch::add(const actor::Host& host) {
 // An agent that is gone joins again.
 void HealthWatch::examine(std::uint64_t number) {
   (void)known_->agents[number].cast<&MachineHealth::watch>(observer_, number, folder_, gpus_,
-                                                           nccl_settings_);
+                                                           python_, nccl_settings_);
 }
 
 void HealthWatch::ask_slurm() {

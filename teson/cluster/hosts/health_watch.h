@@ -35,9 +35,9 @@ class HealthWatch {
 
   /// `folder`: whose disk must have room, on each machine. `asks_slurm`: they are nodes of SLURM's.
   /// `gpus`: how many each must have. `nccl_settings`: empty unless their GPUs talk to each other.
-  /// The system outlives it.
-  HealthWatch(actor::System& system, std::string folder, int gpus, bool asks_slurm,
-              std::vector<std::string> nccl_settings, Events events);
+  /// `python`: as for admit_gpus. The system outlives it.
+  HealthWatch(actor::System& system, std::string folder, int gpus, std::string python,
+              bool asks_slurm, std::vector<std::string> nccl_settings, Events events);
   ~HealthWatch();
   HealthWatch(const HealthWatch&) = delete;
   HealthWatch& operator=(const HealthWatch&) = delete;
@@ -53,6 +53,7 @@ class HealthWatch {
 
   const std::string folder_;
   const int gpus_;
+  const std::string python_;
   const std::vector<std::string> nccl_settings_;
   /// Shared with the observer, which lives as long as the system.
   const std::shared_ptr<Known> known_;

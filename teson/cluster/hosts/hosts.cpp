@@ -20,6 +20,7 @@
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/timeouts.h"
+#include "teson/cluster/worker_program.h"
 #include "teson/net/own_host.h"
 #include "teson/net/socket.h"
 
@@ -51,7 +52,17 @@ std::string as_if_here(const std::string& agent) {
     if (const char* value = std::getenv(name); value != nullptr && *value != '\0')
       script += fmt::format(" export {}={};", name, shell_word(value));
   }
+  // ROCm's runtime reads these, in the admission check and under `teson torchrun` too.
+  for (const auto& [name, value] : nccl_environment(nullptr))
+    if (name.starts_with("HSA_")) script += fmt::format(" export {}={};", name, shell_word(value));
   return "exec sh -c " + shell_word(fmt::format("{} exec {}", script, agent));
+}
+
+// Such a script does not use our libtorch, so only its own torch can judge the GPUs.
+std::string admission_python(const HostsWanted& wanted, const job::Config& config) {
+  if (!config.script.torchrun) return "";
+  if (wanted.container) return config.model.python;
+  return model_python(config).value_or(config.model.python);
 }
 
 // Its IPv4 address, or else an IPv6 address that is not link-local.
@@ -226,7 +237,8 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
     const int gpus =
         config.train.device == job::DeviceKind::cuda ? std::max(wanted.gpus_per_node, 1) : 0;
     hosts->watch_ = std::make_shared<HealthWatch>(
-        system, folder.paths().dir.string(), gpus, wanted.from_here || slurm_nodes() > 0,
+        system, folder.paths().dir.string(), gpus, admission_python(wanted, config),
+        wanted.from_here || slurm_nodes() > 0,
         gpus > 0 && wanted.count > 1 ? nccl_settings(address, wanted.interface)
                                      : std::vector<std::string>(),
         HealthWatch::Events{examined, events.sick, rejected, events.say, events.recovered});

@@ -18,6 +18,10 @@ namespace {
 constexpr Duration look_interval = std::chrono::seconds(2);
 /// What takes longer than a look at files.
 constexpr Duration gpus_interval = std::chrono::minutes(1);
+/// A tool that hangs in the driver cannot be killed, so each try may leave a process behind.
+constexpr Duration hung_tool_interval = std::chrono::hours(1);
+/// A broken tool may say something else each time.
+constexpr int gpu_notes_max = 8;
 /// What the kernel has said in this time before the first look counts.
 constexpr Duration log_age = std::chrono::hours(24);
 
@@ -43,21 +47,19 @@ void OwnHealth::stop() {
 }
 
 void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-                      const std::string& folder, std::int32_t gpus,
+                      const std::string& folder, std::int32_t gpus, const std::string& python,
                       const std::vector<std::string>& nccl_settings) {
   // A second call starts over, but leaves the GPUs to the workers that they may have by now.
   const bool admits = gpus > 0 && !thread_.joinable();
   stop();
   thread_ = Thread("teson-health", [=, this, run = proc_.actor(observer)] {
-    if (const auto admitted = admits ? admit_gpus(gpus) : Result<void>(); !admitted) {
-      const Error& error = admitted.error();
-      if (error.kind != ErrorKind::unimplemented)
-        return (void)run.cast<&HealthObserver::rejected>(number, error.message);
-      (void)run.cast<&HealthObserver::notice>("GPUs get no admission check: " + error.message);
+    if (const auto finding = admits ? admit_gpus(gpus, python) : std::nullopt) {
+      if (finding->is_sick) return (void)run.cast<&HealthObserver::rejected>(number, finding->text);
+      (void)run.cast<&HealthObserver::host_notice>(number, finding->text);
     }
     if (!nccl_settings.empty()) {
       for (const std::string& line : describe_fabric(nccl_settings))
-        (void)run.cast<&HealthObserver::fabric>(number, line);
+        (void)run.cast<&HealthObserver::host_notice>(number, line);
     }
     std::optional<reliability::Examination> examination;
     if (!look_) examination.emplace(nearest_folder(folder), log_age);
@@ -69,6 +71,7 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
     reliability::NetworkCounters network;
     network.begin_anew();
     std::set<std::string> told;
+    int notes_left = gpu_notes_max;
     Instant look_at_gpus = now();
     for (std::int64_t looks = 0; !ending_; ++looks) {
       std::vector<std::string> reasons;
@@ -81,9 +84,17 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
       if (examination) tell(network.look());
       if (examination && now() >= look_at_gpus) {
         const std::size_t before = reasons.size();
-        tell(examine_gpus(gpus));
-        // Once there is something to tell, nobody asks again: a driver that hangs keeps who does.
-        look_at_gpus = reasons.size() > before ? Instant::max() : now() + gpus_interval;
+        const Instant asked = now();
+        const auto findings = examine_gpus(gpus);
+        tell(findings);
+        for (const auto& finding : findings) {
+          if (gpus > 0 && !finding.is_sick && notes_left > 0 && told.insert(finding.text).second) {
+            --notes_left;
+            (void)run.cast<&HealthObserver::host_notice>(number, finding.text);
+          }
+        }
+        look_at_gpus = now() + (now() - asked < gpus_interval ? gpus_interval : hung_tool_interval);
+        if (reasons.size() > before) look_at_gpus = Instant::max();
       }
       if (leaves_ && told.insert(leaves_text).second) reasons.emplace_back(leaves_text);
       if (looks == 0 || !reasons.empty())

@@ -30,10 +30,10 @@ class HealthObserver {
   virtual void rejected(std::uint64_t number, const std::string& reason) = 0;
   /// A line for the user, such as that a check cannot be made there.
   virtual void notice(const std::string& what) = 0;
-  /// A line of describe_fabric.
-  virtual void fabric(std::uint64_t number, const std::string& what) = 0;
+  /// The same, if it matters which host says so.
+  virtual void host_notice(std::uint64_t number, const std::string& what) = 0;
   using endpoints = actor::Endpoints<&HealthObserver::examined, &HealthObserver::rejected,
-                                     &HealthObserver::notice, &HealthObserver::fabric>;
+                                     &HealthObserver::notice, &HealthObserver::host_notice>;
 };
 
 /// The health of a machine: an actor of its agent (`teson host`).
@@ -41,10 +41,10 @@ class MachineHealth {
  public:
   virtual ~MachineHealth() = default;
   /// Looks now and every few seconds from then on, also at the disk of this folder. Once.
-  /// With `gpus` above 0 the admission check comes first, and then describe_fabric if there are
-  /// `nccl_settings`.
+  /// With `gpus` above 0 admit_gpus comes first, with `python`, and then describe_fabric if there
+  /// are `nccl_settings`.
   virtual void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-                     const std::string& folder, std::int32_t gpus,
+                     const std::string& folder, std::int32_t gpus, const std::string& python,
                      const std::vector<std::string>& nccl_settings) = 0;
   /// Returns its argument, for measuring the network.
   virtual std::string echo(const std::string& bytes) { return bytes; }
@@ -63,7 +63,7 @@ class OwnHealth final : public MachineHealth {
       : proc_(proc), leaves_(leaves), look_(std::move(look)) {}
   ~OwnHealth() override;
   void watch(const actor::ActorRef<HealthObserver>& observer, std::uint64_t number,
-             const std::string& folder, std::int32_t gpus,
+             const std::string& folder, std::int32_t gpus, const std::string& python,
              const std::vector<std::string>& nccl_settings) override;
 
  private:

@@ -1,0 +1,42 @@
+"""The admission check of `teson torchrun`, which runs as a file in the script's Python.
+
+It prints a verdict for teson/cluster/hosts/gpu_health.h only on evidence about the hardware. GPUs
+that are hidden, busy or unknown to this torch are none, since the script may not need them.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+
+import torch
+
+_SIZE = 256
+_HARDWARE_ERROR = re.compile("uncorrectable|launch failure|hardware stack error", re.IGNORECASE)
+
+
+def _wrong_elements(device: str) -> int:
+    """A triangle of ones gives running sums. They are small integers, and exact even in TF32."""
+    left = (torch.arange(_SIZE * _SIZE) % 13).view(_SIZE, _SIZE).float()
+    found = left.to(device) @ torch.ones(_SIZE, _SIZE).triu().to(device)
+    return int((found.cpu() != left.cumsum(1)).sum())
+
+
+def _verdict() -> str:
+    count = torch.cuda.device_count()
+    obstacle = "" if count else f"torch {torch.__version__} of '{sys.executable}' finds no GPU"
+    for gpu in range(count):
+        try:
+            if wrong := _wrong_elements(f"cuda:{gpu}"):
+                return f"faulty: GPU {gpu}: {wrong} elements of a matmul are wrong"
+        except RuntimeError as error:
+            obstacle = f"GPU {gpu}: {error}".splitlines()[0]
+            if _HARDWARE_ERROR.search(obstacle):
+                return f"faulty: {obstacle}"
+    if obstacle:
+        sys.exit(obstacle)
+    return "healthy"
+
+
+if __name__ == "__main__":
+    print("admission:", _verdict(), flush=True)

@@ -38,6 +38,13 @@ string(REGEX REPLACE ".*MAJOR ([0-9]+).*MINOR ([0-9]+).*PATCH ([0-9]+).*" "\\1.\
 if(NOT torch_version OR torch_version VERSION_LESS 2.13)
   message(FATAL_ERROR "libtorch in '${torch_dir}' is of version '${torch_version}'; 2.13 or newer is needed")
 endif()
+# The headers do not tell a pre-release, such as NVIDIA's 2.13.0a0, whose ABI is not the release's.
+if(EXISTS ${torch_dir}/version.py)
+  file(READ ${torch_dir}/version.py torch_version_py)
+  if(torch_version_py MATCHES "__version__ = .${torch_version}((a|b|rc|\\.dev)[^+'\"]*)")
+    string(APPEND torch_version ${CMAKE_MATCH_1})
+  endif()
+endif()
 # A wheel's headers can be older than the objects, which would then be kept.
 if(EXISTS ${CMAKE_BINARY_DIR}/torch_version)
   file(READ ${CMAKE_BINARY_DIR}/torch_version built_for)

@@ -23,14 +23,42 @@ constexpr const char* torch_search =
     "import sys; sys.path = [p for p in sys.path if p]; import importlib.util; "
     "spec = importlib.util.find_spec('torch'); print(spec and spec.origin or '')";
 
+// AMD's own wheels keep ROCm in other packages, from which torch/_rocm_init.py preloads libraries.
+constexpr const char* rocm_search = R"(
+import sys
+sys.path = [*filter(None, sys.path), sys.argv[2]]
+import rocm_sdk, runpy
+def show(preload_shortnames, **_):
+    paths = rocm_sdk.find_libraries(*preload_shortnames)
+    print(*dict.fromkeys(path.parent for path in paths), sep=":")
+rocm_sdk.initialize_process = show
+runpy.run_path(sys.argv[1])["initialize"]()
+)";
+
+// A pre-release keeps its suffix, as in NVIDIA's 2.13.0a0, since its ABI is not the release's.
 // Returns "2.13.0" for `__version__ = '2.13.0+cpu'`, and an empty string if torch is not there.
 std::string torch_release(const std::filesystem::path& torch) {
   const std::string text = read_file(torch / "version.py", version_file_bytes_max).value_or("");
   const std::size_t begin = text.find_first_of("0123456789", text.find("__version__ ="));
   if (begin == std::string::npos) return "";
-  std::string release = text.substr(begin, text.find_first_not_of("0123456789.", begin) - begin);
-  if (release.ends_with('.')) release.pop_back();  // as in 2.14.0.dev1
-  return release;
+  const std::string release = text.substr(begin, text.find_first_of("+'\"", begin) - begin);
+  return release.substr(0, release.find(".post"));
+}
+
+Result<std::string> library_path_of(const std::filesystem::path& torch, bool is_in_rpath) {
+  std::string path = (torch / "lib").string();
+  std::error_code code;
+  if (const auto hook = std::filesystem::canonical(torch / "_rocm_init.py", code); !code) {
+    const auto packages = std::filesystem::canonical(torch, code).parent_path();
+    TESON_TRY(const auto said,
+              output_of({data::choose_python(""), "-c", rocm_search, hook, packages}, "",
+                        now() + torch_search_max));
+    if (!said.empty()) path += ':' + said.substr(said.rfind('\n') + 1);
+  } else if (is_in_rpath) {
+    return "";
+  }
+  const std::string others = variable("LD_LIBRARY_PATH");
+  return others.empty() ? path : path + ':' + others;
 }
 
 }  // namespace
@@ -38,9 +66,11 @@ std::string torch_release(const std::filesystem::path& torch) {
 Result<std::string> torch_library_path() {
   const std::filesystem::path programs = program_folder();
   std::error_code code;
-  if (!std::filesystem::exists(programs / "torch_version", code)) return "";
-  TESON_TRY(const auto wanted, read_file(programs / "torch_version", version_file_bytes_max));
   const auto root = programs.parent_path();
+  // A build folder links to the headers of its torch (cmake/Torch.cmake).
+  if (!std::filesystem::exists(programs / "torch_version", code))
+    return library_path_of(root / "torch_include/ATen/../..", /*is_in_rpath=*/true);
+  TESON_TRY(const auto wanted, read_file(programs / "torch_version", version_file_bytes_max));
   const bool is_archive = std::filesystem::exists(root / "get-torch", code);
   const std::string python = data::installed_python(programs).value_or("python3");
 
@@ -63,10 +93,7 @@ Result<std::string> torch_library_path() {
                     is_archive ? (root / "get-torch").string()
                                : fmt::format("{} -m pip install torch=={}", python, wanted)));
   }
-  if (torch == in_rpath) return "";
-  const std::string path = (torch / "lib").string();
-  const std::string others = variable("LD_LIBRARY_PATH");
-  return others.empty() ? path : path + ':' + others;
+  return library_path_of(torch, torch == in_rpath);
 }
 
 Result<std::vector<std::string>> worker_command(const std::vector<std::string>& arguments) {

@@ -3,6 +3,8 @@
 import shutil
 import sys
 
+import pytest
+from gpu_tools import write_program
 from interpreter import BUILD
 from user import SOURCE, TORCH_VERSION, run
 
@@ -22,15 +24,54 @@ def test_only_the_release_of_torch_must_match(tmp_path):
     teson = shutil.copy(BUILD / "bin/teson", programs)
     (programs / "teson-worker").symlink_to("/bin/echo")
     (programs / "torch_version").write_text("2.13.0")
-    for version in ("2.13.0", "2.13.0+cpu", "2.13.0+cu130", "2.13.0+rocm7.1"):
+    for version in ("2.13.0", "2.13.0+cpu", "2.13.0+cu130", "2.13.0+rocm7.1", "2.13.0.post1"):
         (tmp_path / "torch/version.py").write_text(f"__version__ = '{version}'\n")
         assert run(teson, "devices") == "devices\n"
-    for version in ("2.13.1", "2.9.0"):
+    for version in ("2.13.1", "2.9.0", "2.13.0a0", "2.13.0.dev20260501"):
         (tmp_path / "torch/version.py").write_text(f"__version__ = '{version}+cpu'\n")
         for command in (["devices"], ["train", SOURCE / "configs/tiny.toml"]):
             said = run(teson, *command, status=2, cwd=tmp_path)
             assert f"found {version}" in said and "pip install torch==2.13.0" in said, said
     assert not (tmp_path / "runs").exists()
+
+
+def test_a_build_against_a_prerelease_accepts_it(tmp_path):
+    (tmp_path / "torch").mkdir()
+    (tmp_path / "torch/include").symlink_to((BUILD / "torch_include/ATen").resolve().parent)
+    wanted = (BUILD / "torch_version").read_text() + "a0"
+    (tmp_path / "torch/version.py").write_text(f"__version__ = '{wanted}+8145d63.nv26.06'\n")
+    (tmp_path / "CMakeLists.txt").write_text(
+        "cmake_minimum_required(VERSION 3.25)\nproject(a NONE)\n"
+        f"include({SOURCE}/cmake/Torch.cmake)\n"
+        "file(WRITE teson/bin/torch_version ${torch_version})\n"
+    )
+    run("cmake", "-GNinja", f"-DTESON_TORCH_DIR={tmp_path}/torch", ".", cwd=tmp_path)
+    programs = tmp_path / "teson/bin"
+    assert (programs / "torch_version").read_text() == wanted
+    (programs / "teson-worker").symlink_to("/bin/echo")
+    assert run(shutil.copy(BUILD / "bin/teson", programs), "devices") == "devices\n"
+
+
+@pytest.mark.parametrize("is_packaged", [True, False])
+def test_the_worker_finds_the_libraries_that_amds_wheels_preload(tmp_path, is_packaged):
+    programs = write_program(tmp_path / "teson/bin/teson-worker", "echo $LD_LIBRARY_PATH").parent
+    (tmp_path / "torch/include/ATen").mkdir(parents=True)
+    if is_packaged:
+        (programs / "torch_version").write_text("2.13.0")
+    else:
+        (tmp_path / "teson/torch_include").symlink_to(tmp_path / "torch/include")
+    (tmp_path / "torch/version.py").write_text("__version__ = '2.13.0+rocm7.14.0a20260601'")
+    (tmp_path / "torch/_rocm_init.py").write_text(
+        "def initialize():\n import rocm_sdk\n rocm_sdk.initialize_process("
+        "preload_shortnames=['amdhip64', 'hiprtc', 'rccl'], check_version='7.14.0')"
+    )
+    (tmp_path / "rocm_sdk.py").write_text(
+        "import pathlib\nHOMES = dict(amdhip64='/core', hiprtc='/core', rccl='/gfx94X')\n"
+        "def find_libraries(*names): return [pathlib.Path(HOMES[n], f'lib{n}.so') for n in names]"
+    )
+    env = {"TESON_PYTHON": sys.executable, "LD_LIBRARY_PATH": "/own"}
+    said = run(shutil.copy(BUILD / "bin/teson", programs), "devices", env=env)
+    assert said.strip().split(":")[1:] == ["/core", "/gfx94X", "/own"]
 
 
 def test_a_build_pins_the_installed_torch_or_refuses_it(tmp_path):

@@ -72,7 +72,7 @@ def _open_with_libtorch(wanted: str) -> ctypes.CDLL:
     torch = pathlib.Path(spec.origin).parent if spec and spec.origin else None
     found = runpy.run_path(str(torch / "version.py"))["__version__"] if torch else "none"
     # libtorch has no stable ABI.
-    if torch is None or re.findall(r"\d+", found)[:3] != wanted.split("."):
+    if torch is None or re.split(r"\+|\.post", found)[0] != wanted:
         raise ImportError(
             f"this job needs torch {wanted}, which Tesón was built for, but found {found}. Run "
             f"`{sys.executable} -m pip install torch=={wanted}`, {otherwise}"

@@ -42,6 +42,7 @@ class Server(http.server.HTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.is_random, self.kills, self.first_seconds = is_random, set(kills), first_seconds
         self.is_updating, self.weights, self.cached = False, None, None
+        self.has_stale_error = False
         self.rollouts, self.trainers = [], []  # the weights and prompts of each; process ids
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.environment = {"STAND_IN_PORTS": f"{self.server_port} {free.getsockname()[1]}"}
@@ -75,6 +76,11 @@ class Server(http.server.HTTPServer):
 
         wait_until(connects, HANG_SECONDS, lambda: "the trainer has opened no group")
         self.trainers.append(int(self.link.read(16)))
+        assert not self.has_stale_error
+
+    def collective_rpc(self, method, args):
+        assert (method, args) == ("__getattr__", ["_weight_update_active"])
+        return {"results": [str(self.is_updating)] * 2}
 
     def start_weight_update(self):
         assert not self.is_updating
@@ -88,6 +94,8 @@ class Server(http.server.HTTPServer):
         self.weights = hashlib.sha256(self.link.read(size)).hexdigest()
 
     def finish_weight_update(self):
+        # With tensor parallelism, the second worker's error becomes the answer to the next call.
+        self.has_stale_error |= not self.is_updating
         assert self.is_updating
         self.is_updating = False
 

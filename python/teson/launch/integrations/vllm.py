@@ -65,12 +65,23 @@ def _report_waiting(done: threading.Event) -> None:
 
 def _connect(connect: Any, client: Any, **keywords: Any) -> None:
     if _is_in_rollout and process.current:
-        # A dead leader may have left an update open. Otherwise this fails, so it takes no retries.
-        importlib.import_module("requests").post(f"{client.base_url}/finish_weight_update", json={})
+        if _has_open_update(client):
+            client._finish_weight_update()
         connect(client, **keywords)
         process.current.leader_listeners.append(
             lambda leads: None if leads else client.close_communicator()
         )
+
+
+def _has_open_update(client: Any) -> bool:
+    """Whether a dead leader has left one. Only the server knows, since it may have been restarted.
+
+    Trying to finish one is no way to find out: after an error in its workers, a tensor-parallel
+    server answers the next call with a stale error."""
+    question = {"method": "__getattr__", "args": ["_weight_update_active"]}
+    requests = importlib.import_module("requests")  # The client's own session would retry.
+    answer = requests.post(f"{client.base_url}/collective_rpc", json=question)
+    return bool(answer.ok) and "True" in answer.json()["results"]
 
 
 def _gathered(weights: Iterator[Any], stream: Any) -> Iterator[tuple[str, torch.Tensor]]:

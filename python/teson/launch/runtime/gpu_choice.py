@@ -21,6 +21,7 @@ def show_one_gpu(worker: Process) -> None:
     """Takes the least used GPU. Ties go by rank, so that equal shards sit on the same rail."""
     if worker.settings["train.device"] != "cuda":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        os.environ.pop("HIP_VISIBLE_DEVICES", None)  # It would take precedence.
         return
     import torch
 
@@ -36,10 +37,12 @@ def show_one_gpu(worker: Process) -> None:
     if count:
         visible = os.environ.get(variable) or os.environ.get("CUDA_VISIBLE_DEVICES")
         names = visible.split(",")[:count] if visible else [str(i) for i in range(count)]
+        count = len(names)  # With ROCR_VISIBLE_DEVICES, torch has counted that list instead.
         first = int(os.environ.get("TESON_WORKER_RANK", "0")) % count
         names = names[first:] + names[:first]
         texts = (ctypes.c_char_p * count)(*(name.encode() for name in names))
         os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
+        os.environ["CUDA_VISIBLE_DEVICES"] = os.environ[variable]  # vLLM refuses a difference.
         _keep_choice(worker.pid)
 
 

@@ -1,0 +1,31 @@
+"""The variables by which a worker chooses its AMD GPU. torch's own parser reads them."""
+
+import pytest
+from interpreter import PACKAGE, PYTHON
+from user import run
+
+pytestmark = pytest.mark.soak
+
+CHOOSES = """
+import os, torch, types
+from teson.launch.runtime.gpu_choice import show_one_gpu
+torch.version.hip, torch.cuda._raw_device_count_amdsmi = "7.1", lambda: 8
+torch._C._cuda_init = lambda: None
+library = types.SimpleNamespace(teson_choose_gpu=lambda count, names: count - 1)
+for device, given, expected in [
+    ("cuda", {}, [7]),
+    ("cuda", {"CUDA": "0,1", "ROCR": "0,1"}, [1]),
+    ("cuda", {"CUDA": "0,1", "HIP": "4,5"}, [5]),
+    ("cuda", {"CUDA": "1,2", "ROCR": "0,1,2,3"}, [2]),
+    ("cpu", {"HIP": "4,5"}, []),
+]:
+    os.environ.clear()
+    os.environ.update({f"{name}_VISIBLE_DEVICES": value for name, value in given.items()})
+    show_one_gpu(types.SimpleNamespace(settings={"train.device": device}, library=library, pid=0))
+    assert torch.cuda._parse_visible_devices() == expected, given
+    assert os.getenv("HIP_VISIBLE_DEVICES", "") == os.environ["CUDA_VISIBLE_DEVICES"], given
+"""
+
+
+def test_both_variables_name_one_gpu_as_vllm_demands():
+    run(PYTHON, "-c", CHOOSES, env={"PYTHONPATH": str(PACKAGE)})

@@ -68,7 +68,7 @@ package: programs ## repacks the wheel as an archive that runs on other Linux ma
 check: build ## format, clang-tidy, headers alone, sanitizers: the long check before a change lands
 	@tools/check $(PRESET)
 
-check-cuda: programs ## checks our NCCL declarations, GPU operators and fused kernels against torch for CUDA, and trains on mock GPUs; needs no GPU, but 5 GB of disk
+check-cuda: programs ## checks our NCCL declarations, GPU operators and fused kernels against torch for CUDA and hipRTC, and trains on mock GPUs; needs no GPU, but 5 GB of disk
 	@cmake --build $(BUILD) -j $(JOBS) --target teson_gpu_graphs example_own_model
 	@tools/setup --mock-gpus
 	@$(RUN_SOAK) --only='^mock_'

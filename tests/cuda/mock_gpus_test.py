@@ -243,3 +243,14 @@ def test_the_benchmarks_trainer_runs_launched_and_with_fsdp2(case):
 def test_declarations_operators_and_kernels_fit_the_cuda_build():
     environment()  # It skips the test without that build.
     subprocess.run([SOURCE / "tools/check_cuda", BUILD], check=True)
+
+
+def test_rocm_has_our_functions_and_compiles_our_kernels():
+    if not os.path.exists(f"{os.environ.get('ROCM_PATH', SOURCE / 'build/rocm')}/lib/libhiprtc.so"):
+        pytest.skip("no hipRTC; run make check-cuda, with micromamba or ROCM_PATH")
+    subprocess.run([SOURCE / "tools/check_rocm", BUILD], check=True)
+
+
+def test_a_scripts_own_torch_admits_the_gpus():
+    command = [PYTHON, SOURCE / "python/teson/common/gpu_check.py"]
+    assert subprocess.check_output(command, env=environment(gpus=2)) == b"admission: healthy\n"

@@ -30,7 +30,7 @@ def write_in_order(*names):
 def chosen(resume, *saves, began_ns=0):
     """Each save is a path and whether it is complete, newest first."""
     records = [
-        {"save": -age, "paths": [os.path.realpath(path)], "complete": is_complete, "written": True}
+        dict(save=-age, stage=0, paths=[os.path.realpath(path)], complete=is_complete, written=True)
         for age, (path, is_complete) in enumerate(saves)
     ]
     job = {"saves": records, "rejected": [], "run_began_ns": began_ns, "may_have_saved": True}
@@ -49,6 +49,20 @@ def test_a_save_that_no_step_has_followed_needs_all_its_files():
     assert chosen("--from {#step_*}", *saves) == "--from 10"
     write_in_order("step_020/b")
     assert chosen("--from {#step_*}", *saves) == "--from 20"
+
+
+def test_a_recorded_checkpoint_goes_before_a_newer_one_of_another_run():
+    write_in_order("step_1", "step_9")
+    assert chosen("{step_*}", ("step_1", True)) == "step_1"
+
+
+def test_an_undo_leaves_another_jobs_folder_in_a_shared_parent():
+    kept = KeptFiles("kept")
+    for name in ("all", "all/ours"):
+        kept.note_created(os.path.abspath(name))
+    write_in_order("all/index", "all/ours/a", "all/theirs/a")
+    kept.restore(KeptFiles("aside"))
+    assert os.listdir("all") == ["theirs"]
 
 
 def test_files_from_before_the_run_are_not_chosen():

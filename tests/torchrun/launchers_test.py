@@ -46,7 +46,9 @@ def deepspeed(case):
 def test_ranks_get_what_the_launcher_gives_them(case, deepspeed, launcher, options):
     port = "--master_port" if launcher == "deepspeed" else "--main_process_port"
     words = [*options.split(), f"{port}={free_port()}", SCRIPTS / "echo.py", "a $$ b", "--check"]
+    words += ["--resu"]  # It would abbreviate several of our options.
     variables = deepspeed if launcher == "deepspeed" else {"HF_HOME": "hf"}
+    variables["BASH_FUNC_module%%"] = "() { :; }"
     expect(start(case, *words, launcher=launcher, ECHO="ours", **variables), 0)
     theirs = [PYTHON, "-m", MODULES[launcher], *words]
     given = environment(ECHO="theirs", **variables)

@@ -19,7 +19,9 @@ def assert_pythons_result(case, *words, **variables):
     assert (case.folder / "result").read_text() == (folder / "result").read_text()
 
 
-@pytest.mark.parametrize("words, step", [("two", 15), ("two saved", 15), ("stamped", 10)])
+@pytest.mark.parametrize(
+    "words, step", [("two", 15), ("two saved", 15), ("stamped", 10), ("folds", 20)]
+)
 def test_the_right_checkpoint_is_found(case, words, step):
     run = expect(start(case, STAGES, *words.split(), KILL=1), 0, f"from step {step} ({MATCHES}")
     assert "passed over" not in run.text()

@@ -106,6 +106,47 @@ def test_a_disk_with_room_for_one_checkpoint_is_enough(case, edited):
     assert run.summary()["failures_total"] == 0
 
 
+def test_a_stop_within_a_save_costs_only_that_save(case, edited):
+    torn = (
+        "    if step == 8 and not first:\n"
+        "        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143)); net.state_dict()\n"
+        "        open('out/state.pt', 'wb').write(bytes(9)); print('waiting'); time.sleep(600)\n"
+    )
+    (run := start(case, *(script := edited({STRIKE: torn})))).wait_text("waiting")
+    run.process.terminate()
+    expect(run, 1)
+    expect(start(case, *script), 0, f"from step 5 ({MATCHES}")
+
+
+def test_an_error_after_the_last_save_is_not_blamed_on_it(case, edited):
+    script = edited({"print_weights(net)": "raise ConnectionError('no upload')"})
+    run = expect(start(case, *script), 1, "3 attempts failed")
+    assert len(run.lines("metrics.jsonl")) == 20 and "interrupted" not in run.text()
+
+
+def test_a_caught_error_and_a_dump_of_predictions_leave_the_checkpoints_as_they_are(case, edited):
+    others = (
+        "    if step == 3: optimizer.state_dict(); torch.save(torch.zeros(9999), 'predictions')\n"
+        "    try: step % 5 == 1 and torch.save(net.state_dict(), 'no/backup')\n"
+        "    except RuntimeError: pass\n"
+    )
+    events = expect(start(case, *edited({STRIKE: others})), 0).lines("events.jsonl")
+    assert [each["step"] for each in events if each["kind"] == "checkpoint"] == [5, 10, 15, 20]
+
+
+def test_a_rank_without_steps_does_not_make_old_checkpoints_pile_up(case, edited):
+    count = "time.sleep(3); os.system('find run/kept -name state.pt > kept')\n"
+    script = edited({STEP: "    rank or optimizer.step()\n", "print_weights(net)\n": count})
+    expect(start(case, *TWO, *script, "steps=50"), 0)
+    assert len((case.folder / "kept").read_text().split()) <= 2
+
+
+def test_a_resume_after_many_steps_is_checked(case):
+    """By then, the ranks take only one sample a step."""
+    run = start(case, *TWO, DDP, "out", "steps=320", FAULTS="kill:314")
+    expect(run, 0, f"from step 310 ({MATCHES}", "match up to step 313")
+
+
 def handling(name):
     """The ranks agree to save and exit, and a resumed script runs to its end."""
     return {

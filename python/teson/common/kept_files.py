@@ -45,6 +45,7 @@ class KeptFiles:
 
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder).absolute()
+        self._hidden_name = f".teson-kept-{_short_name(self.folder)}"
 
     @muted()
     def keep(self, file: Path, *, is_truncated: bool = False, may_copy: bool = True) -> None:
@@ -85,11 +86,19 @@ class KeptFiles:
             return []
         changed = []
         with lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            for note in sorted(self.folder.glob("created-*"), key=os.readlink):
-                if os.path.lexists(created := note.readlink()):
-                    aside._take(created)
-                    changed.append(created)
+            with contextlib.suppress(OSError):  # Some file systems have no locks.
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            notes = {note.readlink(): note for note in self.folder.glob("created-*")}
+            shared = {each.parent for each in notes if each.is_dir()}
+            for created in sorted(filter(os.path.lexists, notes), reverse=True):
+                # Other jobs may have made their own folders beside ours.
+                for part in created.iterdir() if created in shared else [created]:
+                    if part == created or not part.is_dir():
+                        aside._take(part)
+                with contextlib.suppress(OSError):
+                    created.rmdir()
+                changed.insert(0, created)
+            for note in notes.values():
                 note.unlink()
             for store in self._stores():
                 for copy in files_in(store):
@@ -103,7 +112,9 @@ class KeptFiles:
 
     @muted()
     def discard(self) -> None:
-        for folder in (*self._stores(), self.folder):
+        # Another host may have removed our links already, but not what is on this one's disks.
+        local = [disk / self._hidden_name for disk in self.folder.parent.glob(".disk-*")]
+        for folder in (*self._stores(), *local, self.folder):
             shutil.rmtree(folder, ignore_errors=True)
 
     def _stores(self) -> list[Path]:
@@ -131,7 +142,7 @@ class KeptFiles:
         """Tries our own folder, and then those of the file's file system, from the top."""
         own = self.folder / "files"
         own.mkdir(parents=True, exist_ok=True)
-        hidden = f".teson-kept-{_short_name(self.folder)}"
+        hidden = self._hidden_name
         device = file.lstat().st_dev
         places = [each / hidden for each in reversed(file.parents) if each.stat().st_dev == device]
         for store in (own, *places):
@@ -143,6 +154,8 @@ class KeptFiles:
                     os.link(file, copy)
                     if store != own:
                         (self.folder / f"files-{_short_name(store)}").symlink_to(store)
+                        disk = store.parent
+                        self.folder.with_name(f".disk-{_short_name(disk)}").symlink_to(disk)
                 return copy
             except OSError:
                 if store != own and not any(files_in(store)):

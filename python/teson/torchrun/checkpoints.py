@@ -47,14 +47,21 @@ class _Candidate:
         return has_all_bytes and len(self._files) >= len(previous._files)
 
 
-def usable_checkpoints(paths: list[str], job: Message) -> list[str]:
-    """Those that this run has written, by whatever means, and that seem whole. Newest first."""
+def usable_checkpoints(paths: list[str], job: Message, stage: int | None = None) -> list[str]:
+    """Those that this run has written, by whatever means, and that seem whole. Newest first.
+
+    With a `stage`, those that another stage has overwritten are left out.
+    """
     every = [_Candidate(path, job["saves"]) for path in sorted({*paths} - {*job["rejected"]})]
     recorded = [each for each in every if each.saves and each.size]
+    recorded = [each for each in recorded if stage in (None, each.saves[0]["stage"])]
     recorded.sort(key=lambda each: (each.saves[0]["save"], each.size))
     since_ns = max([job["run_began_ns"], *(each.changed_ns for each in recorded)])
     unseen = [each for each in every if not each.saves and each.size and each.changed_ns > since_ns]
     unseen.sort(key=lambda each: each.changed_ns)
+    # Another run may have written these, unless another program has renamed our newest one.
+    if recorded and any(map(os.path.exists, job["saves"][0]["paths"])):
+        unseen.clear()
     whole: list[_Candidate] = []
     for candidate in recorded + unseen:
         if candidate.seems_whole(previous=whole[-1] if whole else None):

@@ -56,7 +56,7 @@ def _adapt_lightning(saves: Saves, module: Any) -> None:
     def fit(*args: Any, **keywords: Any) -> Any:
         call = inspect.signature(plain_fit).bind(*args, **keywords)
         found = [path for path in begin_stage(saves) if path.endswith(".ckpt")]
-        if newest := choose(saves.link, usable_checkpoints(found, saves.link.job)):
+        if newest := choose(saves.link, usable_checkpoints(found, saves.link.job, saves.stage)):
             call.arguments["ckpt_path"] = newest
         return plain_fit(*call.args, **call.kwargs)
 
@@ -64,9 +64,8 @@ def _adapt_lightning(saves: Saves, module: Any) -> None:
     def save_checkpoint(self: Any, filepath: Any, *args: Any, **keywords: Any) -> None:
         saves.ignores_writes = bool(args[0] if args else keywords.get("weights_only"))
         try:
-            end = writers.begin(saves, filepath)
-            plain_save(self, filepath, *args, **keywords)
-            end()
+            with writers.writing(saves, filepath):
+                plain_save(self, filepath, *args, **keywords)
         finally:
             saves.ignores_writes = False
 

@@ -72,11 +72,13 @@ def _find_checkpoints(saves: Saves, arguments: TrainingArguments, may_adopt: boo
     link = saves.link
     recorded = {folder for path in begin_stage(saves) for folder in Path(path).parents}
     present = _checkpoints_in(Path(arguments.output_dir))
-    if own := usable_checkpoints([each for each in present if Path(each) in recorded], link.job):
-        return own
-    if link.verdict == Verdict.PENDING:
+    folders = {each.parent for each in recorded if each.name.startswith("checkpoint-")}
+    if Path(arguments.output_dir).resolve() in folders:
+        own = [each for each in present if Path(each) in recorded]
+        if own := usable_checkpoints(own, link.job, saves.stage):
+            return own
+    elif link.verdict == Verdict.PENDING:
         # The folder's name may hold the time, or the script may have skipped a finished stage.
-        folders = {each.parent for each in recorded if each.name.startswith("checkpoint-")}
         found = filter(None, [present, *map(_checkpoints_in, folders)])
         twins = [path for each in found if _is_unfinished_twin(each, arguments) for path in each]
         if own := usable_checkpoints(twins, link.job):

@@ -29,6 +29,11 @@ def _literal(words: Iterable[str]) -> list[str]:
     return [word.replace("$", "$$") for word in words]
 
 
+def _variables_in(text: str) -> dict[str, str]:
+    pairs = (line.partition("=") for line in text.splitlines())
+    return {name.strip(): value.strip() for name, sign, value in pairs if sign}
+
+
 class Translation:
     """`options` are those of `teson torchrun`. Each that takes a value ends with "="."""
 
@@ -37,9 +42,11 @@ class Translation:
         self._options = options
         self._given: list[str] = []
         self._environment = dict(os.environ)
+        self._exported: dict[str, str] = {}  # by Accelerate, to DeepSpeed's other hosts
 
     def accelerate(self, words: list[str]) -> None:
         from accelerate.commands import launch
+        from accelerate.utils import convert_dict_to_env_variables
 
         if words[:1] != ["launch"]:
             _refuse("expected `teson accelerate launch …`; run its other commands without teson")
@@ -57,6 +64,8 @@ class Translation:
             command, environment = plain_deepspeed(settled)
             if command:  # Otherwise it goes through torchrun.
                 os.environ.update(environment)
+                lines = convert_dict_to_env_variables(environment)
+                self._exported = _variables_in("".join(lines))
                 self.deepspeed(command[1:])
             return command, environment
 
@@ -94,7 +103,11 @@ class Translation:
                     parser.add_argument(name, dest="teson", action="append_const", const=name)
                 else:
                     parser.add_argument(name, dest="teson", action="append", type=option.__add__)
-        arguments = parser.parse_args(words)
+        # argparse would take the script's own options for ambiguous abbreviations of ours.
+        expand = parser._get_option_tuples
+        with mock.patch.object(parser, "_get_option_tuples") as abbreviated:
+            abbreviated.side_effect = lambda word: [m for m in expand(word) if m[0].dest != "teson"]
+            arguments = parser.parse_args(words)
         self._given += vars(arguments).pop("teson") or []
         return arguments
 
@@ -113,7 +126,6 @@ class Translation:
         self, arguments: argparse.Namespace, slots: dict[str, list[int]]
     ) -> NoReturn:
         from deepspeed.accelerator import get_accelerator
-        from deepspeed.launcher import runner
 
         gpus = next(iter(slots.values()))
         if any(each != gpus for each in slots.values()):
@@ -135,31 +147,36 @@ class Translation:
                 options.append(f"--hosts={','.join(slots)}")
             if getattr(arguments, "ssh_port", None):
                 _refuse("deepspeed's --ssh_port is not supported; set Port in ~/.ssh/config")
-            folders = (os.getcwd(), environment.get("PYTHONPATH"))
-            environment["PYTHONPATH"] = ":".join(filter(None, folders))
-            exported = (*runner.EXPORT_ENVS, *get_accelerator().export_envs())
-            options += [f"--env={name}" for name in environment if name.startswith(exported)]
-            for folder in runner.DEEPSPEED_ENVIRONMENT_PATHS:
-                with contextlib.suppress(FileNotFoundError):
-                    text = Path(folder, runner.DEEPSPEED_ENVIRONMENT_NAME).read_text()
-                    for name, _, value in (
-                        line.partition("=") for line in text.split("\n") if line
-                    ):
-                        environment[name.strip()] = value.strip()
-                        options.append(f"--env={name.strip()}")
+            self._export_as_deepspeed(environment)
         script = _literal([arguments.user_script, *arguments.user_args])
         if not arguments.no_local_rank:
             script.insert(1, "--local_rank=${local_rank}")
         self._run(options, script, environment)
 
+    def _export_as_deepspeed(self, environment: dict[str, str]) -> None:
+        from deepspeed.accelerator import get_accelerator
+        from deepspeed.launcher import runner
+
+        folders = (os.getcwd(), environment.get("PYTHONPATH"))
+        environment["PYTHONPATH"] = ":".join(filter(None, folders))
+        prefixes = (*runner.EXPORT_ENVS, *get_accelerator().export_envs())
+        exported = {name: value for name, value in environment.items() if name.startswith(prefixes)}
+        for folder in runner.DEEPSPEED_ENVIRONMENT_PATHS:
+            with contextlib.suppress(FileNotFoundError):
+                exported |= _variables_in(
+                    Path(folder, runner.DEEPSPEED_ENVIRONMENT_NAME).read_text()
+                )
+        self._exported = exported | self._exported  # The file may be from an earlier launch.
+        environment |= self._exported
+
     def _run(
         self, options: list[str], script: list[str], environment: Mapping[str, str]
     ) -> NoReturn:
         # Other hosts get the launcher's variables too.
-        changed = [
-            name for name, value in environment.items() if self._environment.get(name) != value
-        ]
-        options += [f"--env={name}" for name in changed]
+        for name, value in environment.items():
+            is_needed = name in self._exported or self._environment.get(name) != value
+            if is_needed and name.isidentifier() and not name.startswith(("TESON_", "SLURM")):
+                options.append(f"--env={name}")
         sys.stdout.flush()
         words = [
             self._program,

@@ -96,7 +96,13 @@ class Link:
         self._claim = claim
         if claim > Claim.IMPORTS_TORCH:
             self._follow_inner_launcher()
-        self.send(RankReport.JOINED, rank=self.rank, world_size=self.world_size, claim=claim)
+        self.send(
+            RankReport.JOINED,
+            rank=self.rank,
+            world_size=self.world_size,
+            claim=claim,
+            is_tentative=claim == Claim.IMPORTS_TORCH,
+        )
 
     def should_save(self) -> bool:
         """All ranks call it once between two steps, and all get the same answer."""

@@ -219,6 +219,12 @@ class Node:
             if message.get("kills"):
                 kill_descendants(self._job)
             for label in message["restore"]:
+                # The first of the nodes that share the folder does it. Locks may be local.
+                claim = f"claim-{self._job['instance']}-{message['kind']}"
+                try:
+                    (kept / label / claim).mkdir()
+                except (FileExistsError, FileNotFoundError):
+                    continue
                 KeptFiles(kept / label).restore(aside=KeptFiles(kept / f"{label}-undone"))
             for label in message["discard"]:
                 KeptFiles(kept / label).discard()

@@ -81,7 +81,11 @@ class Protection:
     def _keep(self, file: Path, step: int, has_exported: bool, is_truncated: bool) -> None:
         job = self._link.job
         status = file.lstat()
-        if self.saves_in_place or not status.st_size or str(file) in self._written:
+        if (
+            self.saves_in_place
+            or (is_truncated and not status.st_size)
+            or str(file) in self._written
+        ):
             return
         if is_truncated and not (step or has_exported or job["was_completed"] or is_binary(file)):
             return  # Logs and settings, which each start writes anew.

@@ -55,6 +55,7 @@ class Save:
     reported: set[str] = field(default_factory=set)
     state: Message | None = None  # once it has been sampled
     listing: dict[str, float] | None = None  # of the likely folders, at the export
+    has_weights: bool = False  # Scripts export an optimizer alone to read its learning rate.
     is_in_background: bool = False
     is_checkpoint: bool = False
     size: int = 0
@@ -93,6 +94,7 @@ class Saves:
     def on_export(self, content: Content) -> Save:
         """The script has taken its weights, or its optimizer's state."""
         save = self._current(is_export=True)
+        save.has_weights |= content == Content.WEIGHTS
         if self.ignores_writes or save.content >= content:
             return save
         is_first = not save.content
@@ -114,8 +116,8 @@ class Saves:
             self.protection.note_created(save.opened, save.step)
         return save
 
-    def begin_write(self, path: str, has_weights: bool) -> Callable[[], None] | None:
-        """For a writer whose end is known. Call the result if it has succeeded."""
+    def begin_write(self, path: str, has_weights: bool) -> Callable[[bool], None] | None:
+        """For a writer whose end is known. Tell the result whether it has succeeded."""
         save = self.on_export(Content.WEIGHTS) if has_weights else self._current()
         if not save.step or not save.content or self.ignores_writes:
             return None
@@ -124,11 +126,11 @@ class Saves:
         save.paths.append(path)
         self._report(save, begins=True)
 
-        def end() -> None:
+        def end(has_succeeded: bool) -> None:
             self.link.send(RankReport.WRITTEN, step=save.step, ends=True)
-            if has_weights:
+            if has_succeeded and has_weights:
                 self._confirm(save, path)
-            else:
+            elif has_succeeded:
                 self._measure(save)
 
         return end
@@ -212,10 +214,12 @@ class Saves:
             stage=self.stage,
             content=save.content,
             paths=paths,
+            name=save.first_file,
             kept=self.protection.label(save.step),
             begins=begins,
             replaces=replaces,
             waits=waits,
+            background=save.is_in_background,
         )
         if waits:
             self.link.may_write.acquire()
@@ -259,7 +263,7 @@ class Saves:
 
     def _measure(self, save: Save) -> None:
         """What may still be growing must have kept its size since the last step."""
-        if save.is_checkpoint or not save.paths:
+        if save.is_checkpoint or not save.paths or not save.has_weights:
             return
         try:
             sizes = {path: _binary_bytes(path) for path in save.paths}

@@ -1,14 +1,15 @@
 """Hooks that add precision to saves.py: when the state is exported, when a write ends, and what
-native code writes. They also make torch.save atomic."""
+native code writes. They also make torch.save and safetensors atomic."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import os
 import shutil
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Callable
 
@@ -21,15 +22,26 @@ from teson.torchrun.saves import Content, Saves
 _can_rename: dict[int, bool] = {}  # by file system
 
 
-def begin(saves: Saves, path: object, has_weights: bool = True) -> Callable[[], None]:
-    """Returns once the controller has recorded the write. Call the result if that has succeeded."""
+def begin(saves: Saves, path: object, has_weights: bool = True) -> Callable[[bool], None]:
+    """Returns once the controller has recorded the write. Tell the result if it has succeeded."""
     end = None
     if isinstance(path, (str, os.PathLike)):
         name = str(path) if "://" in str(path) else os.path.realpath(path)
         end = saves.observe(saves.begin_write, name, has_weights)
     elif has_weights:
         saves.observe(saves.on_export, Content.WEIGHTS)
-    return functools.partial(saves.observe, end) if end else lambda: None
+    return functools.partial(saves.observe, end) if end else lambda _: None
+
+
+@contextlib.contextmanager
+def writing(saves: Saves, path: object, has_weights: bool = True) -> Iterator[None]:
+    end = begin(saves, path, has_weights)
+    try:
+        yield
+    except Exception:  # The script may catch it, and train on.
+        end(False)
+        raise
+    end(True)
 
 
 def _has_weights(saves: Saves, value: object) -> bool:
@@ -62,9 +74,21 @@ def _is_renaming_possible(folder: Path) -> bool:
     return _can_rename[device]
 
 
-def _write_atomically(saves: Saves, target: Path, write: Callable[[Path], None]) -> None:
+def _is_disk_full(staged: Path) -> bool:
+    """Writers do not tell a full disk or quota from other errors."""
+    try:
+        staged.parent.mkdir(exist_ok=True)
+        with staged.open("ab") as file:
+            file.write(os.urandom(1 << 20))
+            os.fsync(file.fileno())
+    except OSError as error:
+        return error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return False
+
+
+def _write_atomically(saves: Saves, target: Path, write: Callable[[Path], None]) -> bool:
     """A kill leaves the old file or the new one. It is staged under its own name, which torch.save
-    stores in it."""
+    stores in it. Returns False if there is no room for both."""
     link = saves.link
     folder = target.with_name(f".{link.job['label']}-{link.rank}-{threading.get_native_id()}")
     staged = folder / target.name
@@ -77,6 +101,11 @@ def _write_atomically(saves: Saves, target: Path, write: Callable[[Path], None])
         with contextlib.suppress(OSError), staged.open("rb") as file:
             os.fsync(file.fileno())
         staged.replace(target)
+        return True
+    except Exception as error:
+        if "No space left" in str(error) or _is_disk_full(staged):
+            return False
+        raise
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -87,13 +116,9 @@ def _write(saves: Saves, target: Path, write: Callable[[Path], None]) -> None:
     with muted():
         is_atomic = os.access(target.parent, os.W_OK) and _is_renaming_possible(target.parent)
         if is_atomic and not protection.saves_in_place:
-            try:
-                return _write_atomically(saves, target, write)
-            except (OSError, RuntimeError) as error:
-                # torch does not tell a full disk or quota from other errors of its stream.
-                if not isinstance(error, OSError) and "inline_container" not in str(error):
-                    raise
-                protection.make_room(target.parent)
+            if _write_atomically(saves, target, write):
+                return
+            protection.make_room(target.parent)
         if is_atomic:
             with contextlib.suppress(OSError):
                 if target.stat().st_nlink > 1:  # A kept version must not be truncated.
@@ -108,16 +133,15 @@ def watch_torch(saves: Saves, torch: Any) -> None:
     def save(obj: Any, f: Any, *args: Any, **keywords: Any) -> None:
         has_weights = bool(saves.observe(_has_weights, saves, obj))
         is_path = isinstance(f, (str, os.PathLike))
-        end = begin(saves, f if is_path else getattr(f, "name", None), has_weights)
         target = Path(os.path.realpath(f)) if is_path else None
-        if target is None or (target.exists() and not target.is_file()):
-            plain(obj, f, *args, **keywords)
-        elif has_weights or saves.has_exported(Content.WEIGHTS) or isinstance(obj, Mapping):
-            _write(saves, target, lambda path: plain(obj, path, *args, **keywords))
-        else:
-            announce(FileEvent(Change.WRITE, str(target)))
-            plain(obj, f, *args, **keywords)
-        end()
+        with writing(saves, f if is_path else getattr(f, "name", None), has_weights):
+            if target is None or (target.exists() and not target.is_file()):
+                plain(obj, f, *args, **keywords)
+            elif has_weights or saves.has_exported(Content.WEIGHTS) or isinstance(obj, Mapping):
+                _write(saves, target, lambda path: plain(obj, path, *args, **keywords))
+            else:
+                announce(FileEvent(Change.WRITE, str(target)))
+                plain(obj, f, *args, **keywords)
 
     def watch_exports(owner: Any, content: Content) -> None:
         plain_state_dict = owner.state_dict
@@ -142,10 +166,12 @@ def _watch_safetensors(saves: Saves, module: Any) -> None:
 
     @functools.wraps(plain)
     def save_file(tensors: Any, filename: Any, *args: Any, **keywords: Any) -> None:
-        end = begin(saves, filename, bool(saves.observe(_has_weights, saves, tensors)))
-        announce(FileEvent(Change.WRITE, os.path.realpath(filename)))
-        plain(tensors, filename, *args, **keywords)
-        end()
+        target = Path(os.path.realpath(filename))
+        with writing(saves, filename, bool(saves.observe(_has_weights, saves, tensors))):
+            if os.path.islink(filename):  # Its releases differ in whether they follow one.
+                plain(tensors, filename, *args, **keywords)
+            else:
+                _write(saves, target, lambda path: plain(tensors, str(path), *args, **keywords))
 
     module.save_file = save_file
 
@@ -168,7 +194,7 @@ def _watch_distributed(saves: Saves, module: Any) -> None:
             def finish(future: Any) -> None:
                 under_way.discard(path)
                 if future is None or future.exception() is None:
-                    end()
+                    end(True)
 
             result = plain(*args, **keywords)
             future = getattr(result, "upload_completion", result)

@@ -19,6 +19,7 @@
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
+#include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/net/own_host.h"
@@ -60,7 +61,7 @@ std::string as_if_here(const std::string& agent) {
 
 // Such a script does not use our libtorch, so only its own torch can judge the GPUs.
 std::string admission_python(const HostsWanted& wanted, const job::Config& config) {
-  if (!config.script.torchrun) return "";
+  if (recovery_policy(config).owns_ranks) return "";
   if (wanted.container) return config.model.python;
   return model_python(config).value_or(config.model.python);
 }

@@ -43,6 +43,7 @@ void OpenSaves::on_write(std::int64_t count, const Write& write) {
     is_news = true;
   }
   Save& save = history.saves[*open.index];
+  if (!open.holds_weights && !write.save.name.empty()) save.name = write.save.name;
   is_news |= save.content < write.save.content;
   save.content = std::max(save.content, write.save.content);
   for (const std::string& path : write.save.paths)

@@ -49,6 +49,8 @@ def train(folder, steps, saves=True):
 torch.manual_seed(0)
 net = Net(8, 8, dtype=dtype)
 rows = [{"x": x} for x in torch.randn(64, 8, dtype=dtype)]
+if "folds" in words:  # The second one overwrites the checkpoints of the first.
+    train("out/main", 10)
 if "two" in words:
     train("out/first", 5, saves="saved" in words)
 train(f"out/{os.getpid() if 'stamped' in words else 'main'}", 22)

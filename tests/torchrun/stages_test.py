@@ -19,13 +19,16 @@ def assert_pythons_result(case, *words, **variables):
     assert (case.folder / "result").read_text() == (folder / "result").read_text()
 
 
-@pytest.mark.parametrize(
-    "words, step", [("two", 15), ("two saved", 15), ("stamped", 10), ("folds", 20)]
-)
+@pytest.mark.parametrize("words, step", [("two", 15), ("two saved", 15), ("stamped", 10)])
 def test_the_right_checkpoint_is_found(case, words, step):
     run = expect(start(case, STAGES, *words.split(), KILL=1), 0, f"from step {step} ({MATCHES}")
     assert "passed over" not in run.text()
     assert_pythons_result(case, *words.split())
+
+
+def test_a_stage_neither_loads_nor_overwrites_the_checkpoint_of_a_later_one(case):
+    run = expect(start(case, STAGES, "folds", KILL=1), 1, "started over", "after step 20")
+    assert MATCHES not in run.text()
 
 
 def test_a_finished_training_takes_no_further_step(case):

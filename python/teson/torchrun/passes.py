@@ -87,7 +87,7 @@ class Passes:
             if not is_capturing():
                 self.seen.scale = scaling.get_scale()
             result = plain_step(scaling, *args, **keywords)
-            self._forget()  # It may have skipped the update.
+            self.reset()  # It may have skipped the update.
             return result
 
         scaler.step = step
@@ -97,7 +97,7 @@ class Passes:
         self._passes_per_update = max(self._passes_per_update, self.seen.backward_passes)
         self._calls_per_update = max(self._calls_per_update, self.seen.calls)
         self._passes_since_update = 0
-        self._forget()
+        self.reset()
 
     def fingerprint(self) -> Message:
         seen = self.seen
@@ -117,7 +117,7 @@ class Passes:
         is_only_call = self.seen.calls == self._calls_per_update == 1
         return self._watches_all_calls or not (self.seen.backward_passes or is_only_call)
 
-    def _forget(self) -> None:
+    def reset(self) -> None:
         self.seen = Seen()
         self._watch_calls(True)
 

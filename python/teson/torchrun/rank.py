@@ -54,6 +54,7 @@ def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
             plain(group)
             if group is not None:
                 saves.link.guarded(saves.link.join, Claim.HAS_PROCESS_GROUP)
+                saves.steps.passes.reset()  # A fork has taken its hook out.
 
         c10d._update_default_pg = update_default_group
 

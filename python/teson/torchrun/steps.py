@@ -79,7 +79,7 @@ class Steps:
         self.has_manager = False  # of torchft, which torchtitan imports also if it is off
         self.on_step: Callable[[], None] = lambda: None  # just before one is reported
         self._link = link
-        self._passes = Passes(link, self._on_model)
+        self.passes = Passes(link, self._on_model)
         # Each optimizer's, by the id of their first parameter.
         self._units = weakref.WeakKeyDictionary[Any, dict[int, Unit]]()
         self._lead: Unit | None = None
@@ -98,7 +98,7 @@ class Steps:
             register_optimizer_step_pre_hook,
         )
 
-        self._passes.install()
+        self.passes.install()
         before = observer(self._link, self._before_update)
         after = observer(self._link, self._after_update)
         plain_init = torch.optim.Optimizer.__init__
@@ -155,8 +155,8 @@ class Steps:
     def on_torchft_commit(self, step: int) -> None:
         self._link.join(Claim.TRAINS)
         own = {"torchft_step": step, "rate": None, "by": "torchft"}
-        self._report(self._passes.fingerprint() | own)
-        self._passes.end()
+        self._report(self.passes.fingerprint() | own)
+        self.passes.end()
         if self.count == 1:  # so that it does not run ahead of the group that it joins
             self._link.wait_for_verdict(_VERDICT_SECONDS)
 
@@ -218,7 +218,7 @@ class Steps:
 
     def _is_fake(self, optimizer: Optimizer, parameters: list[Tensor]) -> bool:
         """Libraries step with gradients of zero to create the state that they then load into."""
-        if self._passes.seen.began and any(_rates_of(optimizer)):
+        if self.passes.seen.began and any(_rates_of(optimizer)):
             return False
         gradients = [each.grad for each in parameters if each.grad is not None]
         return bool(gradients) and not any(each.any() for each in sampling.local_shards(gradients))
@@ -244,7 +244,7 @@ class Steps:
             unit.has_led = True
             self._others.clear()
             self._report(update.fingerprint)
-        self._passes.end()
+        self.passes.end()
 
     def _on_other_update(self, update: Update) -> None:
         update.collectives = sum(issued_collectives().values())
@@ -289,7 +289,7 @@ class Steps:
     def _fingerprint(self, unit: Unit, optimizer: Optimizer, before: Message) -> Message:
         rates = _rates_of(optimizer)
         return {
-            **self._passes.fingerprint(),
+            **self.passes.fingerprint(),
             **self._digests(sampling.spot_sample(optimizer)),
             "weights_before": before["weights"],
             "optimizer_before": before["optimizer"],
@@ -303,7 +303,7 @@ class Steps:
         self._link.guarded(self.on_step)
         self.count += 1
         now = time.monotonic()
-        seconds = now - (self._last_time or self._passes.seen.began or now)
+        seconds = now - (self._last_time or self.passes.seen.began or now)
         self._last_time = now
         self._last_state = {name: fingerprint.get(name) for name in sampling.Spot._fields}
         self._link.send(RankReport.STEP, step=self.count, seconds=seconds, **fingerprint)

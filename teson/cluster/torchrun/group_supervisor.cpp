@@ -313,6 +313,7 @@ void GroupSupervisor::tick(bool polls) {
   if (!runs() || attempt_.is_terminating) progress_->end();
   if (!runs() || attempt_.nodes_ended == nodes_) return;
   answer_writes();
+  settle(/*is_last=*/false);
   job_.coverage.look(*progress_, now() - attempt_.began, !attempt_.node_of.empty());
   if (!attempt_.is_terminating) leave_if_asked();
   advance_check();
@@ -407,9 +408,10 @@ void GroupSupervisor::terminate(int signal) {
 // It decides what follows, which on_attempt_end does once the nodes have settled the files.
 void GroupSupervisor::on_ranks_end() {
   const bool has_finished = !attempt_.is_terminating && attempt_.failures.empty();
+  const bool has_trained = progress_->has_overtaken() && attempt_.choice.paths.empty();
   // A script that was cut short may still have been warming up.
-  if (progress_->can_judge() && (has_finished || progress_->has_overtaken() ||
-                                 progress_->landing().kind <= Landing::Kind::unchecked))
+  if (progress_->can_judge() &&
+      (has_finished || has_trained || progress_->landing().kind <= Landing::Kind::unchecked))
     judge();
   if (has_finished && progress_->count() == 0) fallback_.on_accepted(/*keeps_files=*/false);
   if (attempt_.has_clean_exits)

@@ -117,7 +117,7 @@ bool Locator::knows_layout() const {
 Landing Locator::match(std::int64_t step, const std::optional<Comparison>& comparison) const {
   Landing landing{checked, step, "weights and optimizer state match"};
   if (first_.after.optimizer == 0) landing.text = "weights match, and no optimizer state was seen";
-  if (!comparison) landing.text += " in a few sampled parameters; the others are not checked";
+  if (!comparison) landing.text += " in the few parameters that were sampled";
   landing.has_idle_units = comparison && comparison->has_idle_units;
   landing.is_rounded = comparison && comparison->has(rounded);
   if (landing.is_rounded) landing.text = "the state is that step's, but rounded to 16 bits";

@@ -155,8 +155,9 @@ void Progress::report(const Step& step, Instant began) {
   job_.last_step = step.ended;
   job_.has_diverged = print.has_diverged;
   // A fused optimizer is called even if the scaler skips its update.
+  const bool has_scaler = step.scale != 1 || steps_without_change_ > 0;  // it may shrink past 1
   const bool is_skipped =
-      step.scale != 1 && print.before.weights == print.after.weights && print.layout != 0;
+      has_scaler && print.after.weights != 0 && print.before.weights == print.after.weights;
   steps_without_change_ = is_skipped ? steps_without_change_ + 1 : 0;
   if (steps_without_change_ == skipped_steps_max)
     run_.journal.warning(fmt::format("step {}: the gradient scaler has skipped {} steps in a row",

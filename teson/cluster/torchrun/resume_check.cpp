@@ -76,7 +76,7 @@ bool ResumeCheck::is_settled() const {
 
 bool ResumeCheck::repeats_stage() const {
   const Save* const saved = history_.newest_complete_save();
-  return saved != nullptr && landing_.step < saved->step && !expects_older_ &&
+  return saved != nullptr && landing_.step < saved->step &&
          history_.begins_stage(position(), saved->step + 1);
 }
 

@@ -204,7 +204,11 @@ class Bench:
         """A step's sleep, plus each rank's share of the CPU time of all the job's processes."""
         ours = [TESON, "torchrun", "--start-anew", f"--run-dir={self.case.folder}/hooks"]
         launchers = {OWN: ours, PEER: [PYTHON, "-m", "torch.distributed.run"]}
-        words = ["--standalone", "--nproc-per-node=2", HERE / "peers/pytorch/sleeping_steps.py"]
+        words: list[Any] = [
+            "--standalone",
+            "--nproc-per-node=2",
+            HERE / "peers/pytorch/sleeping_steps.py",
+        ]
         words += ["50", str(SLEEP_SECONDS)]
         env = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "TESON_PYTHON": str(PYTHON)}
         env["BENCHMARK_PID"] = str(os.getpid())

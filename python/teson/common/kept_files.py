@@ -84,7 +84,7 @@ class KeptFiles:
             lock = (self.folder / "lock").open("w")
         except FileNotFoundError:
             return []
-        changed = []
+        changed: list[Path] = []
         with lock:
             with contextlib.suppress(OSError):  # Some file systems have no locks.
                 fcntl.flock(lock, fcntl.LOCK_EX)

@@ -125,6 +125,7 @@ def _ignore_titans_positions(saves: Saves, module: Any) -> None:
         finally:
             saves.ignores_writes = False
 
+    manager: Any
     for _, manager in inspect.getmembers(module, inspect.isclass):
         if plain := vars(manager).get("_ft_save"):
             manager._ft_save = functools.partialmethod(save_position, plain)

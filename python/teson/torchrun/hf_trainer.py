@@ -71,9 +71,10 @@ def _is_of_another_run(checkpoint: str, run: Path) -> bool:
 def _find_checkpoints(saves: Saves, arguments: TrainingArguments, may_adopt: bool) -> list[str]:
     link = saves.link
     recorded = {folder for path in begin_stage(saves) for folder in Path(path).parents}
-    present = _checkpoints_in(Path(arguments.output_dir))
+    output = Path(str(arguments.output_dir)).resolve()
+    present = _checkpoints_in(output)
     folders = {each.parent for each in recorded if each.name.startswith("checkpoint-")}
-    if Path(arguments.output_dir).resolve() in folders:
+    if output in folders:
         own = [each for each in present if Path(each) in recorded]
         if own := usable_checkpoints(own, link.job, saves.stage):
             return own
@@ -118,7 +119,7 @@ def adapt(saves: Saves, module: Any) -> None:
     # Without these, it would take a further step after resuming from its last one.
     empty_epoch = {"_run_epoch": lambda *_, **__: None, "get_batch_samples": lambda *_: ([], None)}
 
-    class Supervised(TrainerCallback):  # type: ignore[misc]
+    class Supervised(TrainerCallback):
         def __init__(self, trainer: object, saved: Message | None) -> None:
             self._trainer = trainer
             self._saved = saved

@@ -4,6 +4,7 @@ The installed launcher reads its own options and files. Just before it would sta
 process becomes `teson torchrun`, with the launcher's choices and environment.
 """
 
+# mypy: disable-error-code="import-untyped, import-not-found"
 from __future__ import annotations
 
 import argparse

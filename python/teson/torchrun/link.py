@@ -65,6 +65,30 @@ class Link:
         self._connect()
         os.register_at_fork(after_in_child=self._on_fork)
 
+    def _connect(self) -> None:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(f"\0{self._node}")
+            pid_of_peer(connection)
+            descriptors = socket.recv_fds(connection, 1, 2)[1]
+            if not descriptors:
+                raise ConnectionError
+            self._channel = Channel(connection.detach())
+        job_file, self._stacks = descriptors
+        os.set_inheritable(self._stacks, False)
+        with open(job_file) as file:
+            self.job: Message = json.load(file)
+        self.rank: int = self.job["rank"]
+        self.world_size: int = self.job["world_size"]
+        self.verdict = Verdict(self.job["verdict"])
+        self.is_forked = False
+        self.may_write = threading.Semaphore(0)
+        self._claim = Claim.NONE
+        self._in_torch = threading.Lock()
+        self._agreement = threading.Condition()
+        self._boundaries = 0
+        self._is_held = False
+        self._save_at: set[int] = set()
+
     def send(self, kind: Kind, **fields: Any) -> None:
         if not self.is_forked:
             self._channel.send(kind, **fields)
@@ -114,30 +138,6 @@ class Link:
     def wait_for_verdict(self, seconds: float) -> None:
         with self._agreement:
             self._agreement.wait_for(lambda: self.verdict != Verdict.PENDING, seconds)
-
-    def _connect(self) -> None:
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(f"\0{self._node}")
-            pid_of_peer(connection)
-            descriptors = socket.recv_fds(connection, 1, 2)[1]
-            if not descriptors:
-                raise ConnectionError
-            self._channel = Channel(connection.detach())
-        job_file, self._stacks = descriptors
-        os.set_inheritable(self._stacks, False)
-        with open(job_file) as file:
-            self.job: Message = json.load(file)
-        self.rank: int = self.job["rank"]
-        self.world_size: int = self.job["world_size"]
-        self.verdict = Verdict(self.job["verdict"])
-        self.is_forked = False
-        self.may_write = threading.Semaphore(0)
-        self._claim = Claim.NONE
-        self._in_torch = threading.Lock()
-        self._agreement = threading.Condition()
-        self._boundaries = 0
-        self._is_held = False
-        self._save_at: set[int] = set()
 
     def _on_fork(self) -> None:
         self.is_forked = True

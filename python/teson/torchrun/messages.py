@@ -12,7 +12,7 @@ class Kind(str, Enum):
     """It equals its name in lower case, which is a message's field "kind"."""
 
     @staticmethod
-    def _generate_next_value_(name: str, *_: Any) -> str:  # type: ignore[override]
+    def _generate_next_value_(name: str, *_: Any) -> str:
         return name.lower()
 
 

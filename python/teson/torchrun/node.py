@@ -172,7 +172,8 @@ class Node:
             elif self._ranks.get(python.rank) is python:
                 python.is_polled &= kind != RankReport.COLLECTIVES
                 python.launched.has_written |= kind == RankReport.WRITE and bool(message["paths"])
-                self._controller.send(**message | {"rank": python.rank})
+                message["rank"] = python.rank
+                self._controller.send(**message)
             elif message.get("waits"):
                 python.channel.send(Order.MAY_WRITE)
 

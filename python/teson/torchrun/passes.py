@@ -1,5 +1,7 @@
 """Watches the forward and backward passes between two updates, for their inputs and losses."""
 
+# It replaces methods of torch, some of whose functions have no annotations.
+# mypy: allow-untyped-calls, disable-error-code="method-assign"
 from __future__ import annotations
 
 import functools
@@ -31,7 +33,7 @@ def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
         if not is_capturing():
             link.guarded(function, *arguments)
 
-    return getattr(torch, "_disable_dynamo", lambda plain: plain)(observe)
+    return torch._disable_dynamo(observe) if hasattr(torch, "_disable_dynamo") else observe
 
 
 def is_capturing() -> bool:

@@ -6,6 +6,7 @@ updates of the *leading* unit are the steps, and another takes the lead once it 
 often. Nothing is left on the script's objects, which may be pickled or copied.
 """
 
+# mypy: disable-error-code="method-assign"
 from __future__ import annotations
 
 import functools
@@ -324,7 +325,7 @@ def _watch_cuda_graphs(before: Callable[..., None], after: Callable[..., None]) 
     import torch
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    graph_type = torch.cuda.CUDAGraph
+    graph_type: Any = torch.cuda.CUDAGraph
     plain_begin = graph_type.capture_begin
     plain_end = graph_type.capture_end
     plain_replay = graph_type.replay

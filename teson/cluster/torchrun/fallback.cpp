@@ -78,8 +78,9 @@ bool Fallback::on_failed_start(const Choice& choice) {
   return gives_way;
 }
 
-bool Fallback::on_wrong_state(const Choice& choice) {
+bool Fallback::on_wrong_state(const Choice& choice, const std::string& refusal) {
   const bool has_undone = undo_unfinished_saves();
+  if (has_undone) refusal_ = refusal;
   const bool has_rejected = job_.history.newest_complete_save() == nullptr && reject(choice);
   return has_undone || has_rejected;
 }
@@ -90,10 +91,11 @@ bool Fallback::undo_unfinished_saves() {
   restore_.insert(restore_.end(), undone_.rbegin(), undone_.rend());
   const auto& saves = job_.history.saves;
   const bool is_named = !saves.empty() && !saves.back().is_complete;
-  job_.journal.warning(fmt::format(
-      "a failure interrupted the last save{}, so the next attempt gets the files from before it. "
-      "The incomplete ones move to kept/{}-undone in the run folder",
-      is_named ? fmt::format(", of '{}'", saves.back().name) : "", undone_.back()));
+  job_.journal.warning(
+      fmt::format("a failure may have interrupted the last save{}, so the next attempt gets the "
+                  "files from before it. "
+                  "Its own move to kept/{}-undone in the run folder",
+                  is_named ? fmt::format(", of '{}'", saves.back().name) : "", undone_.back()));
   return true;
 }
 
@@ -107,8 +109,9 @@ bool Fallback::reject(const Choice& choice) {
   return true;
 }
 
-void Fallback::give_up() {
+void Fallback::give_up(job::RunEnd& end) {
   if (undone_.empty()) return;
+  if (!refusal_.empty()) end.reason = refusal_;
   job_.journal.warning("that has not helped, so the files of the last save are back in place");
   for (const std::string& label : std::exchange(undone_, {}))
     restore_.push_back(label + "-undone");

@@ -27,10 +27,10 @@ class Fallback {
   /// An attempt has failed before its first step. Returns whether the next gets another checkpoint.
   bool on_failed_start(const Choice& choice);
   /// Takes back the saves that a failure has interrupted, or a --resume that was only a try.
-  /// Returns whether there was any such thing.
-  bool on_wrong_state(const Choice& choice);
+  /// Returns whether there was any such thing. `refusal`: the error if that does not help.
+  bool on_wrong_state(const Choice& choice, const std::string& refusal = "");
   /// The earlier checkpoint was no better, so the user gets the files as the script has left them.
-  void give_up();
+  void give_up(job::RunEnd& end);
   void on_new_checkpoint() { rejected_.clear(); }
 
   /// The fields of `start` by which a node chooses a checkpoint, and a rank the files to keep.
@@ -49,6 +49,7 @@ class Fallback {
   Notes& notes_ = job_.history.notes;
   std::vector<std::string> restore_, obsolete_, undone_;  ///< labels
   std::vector<std::string> rejected_;                     ///< paths
+  std::string refusal_;
   int failed_starts_ = 0;
 };
 

@@ -269,7 +269,7 @@ void GroupSupervisor::judge() {
     return terminate(SIGKILL);
   }
   if ((landing.is_wrong() || landing.is_unknown) && !uses_torchft(run_.config) &&
-      fallback_.on_wrong_state(attempt_.choice)) {
+      fallback_.on_wrong_state(attempt_.choice, landing.is_wrong() ? refusal_of(landing) : "")) {
     attempt_.planned_end = "it goes back to an earlier state";
     return terminate(SIGKILL);
   }
@@ -431,7 +431,7 @@ void GroupSupervisor::on_ranks_end() {
       run_.journal.show("the script has ended without a further step, so its state is not checked");
     }
   }
-  if (attempt_.run_end) fallback_.give_up();
+  if (attempt_.run_end) fallback_.give_up(*attempt_.run_end);
   settle(/*is_last=*/true);
 }
 

@@ -38,7 +38,9 @@ void ResumeCheck::on_step(std::int64_t count, const std::map<int, Fingerprint>& 
 // The state also jumps if a script clamps its weights, or turns to another optimizer.
 bool ResumeCheck::replaces_landing(const Landing& next, bool has_optimizer_jumped) const {
   const bool only_repeats = next.step == position();
-  if (next.kind == Landing::Kind::checked) return !only_repeats || landing_.step == 0;
+  const Save* const saved = history_.newest_complete_save();
+  const bool has_caught_up = landing_.step == 0 && saved != nullptr && next.step >= saved->step;
+  if (next.kind == Landing::Kind::checked) return !only_repeats || has_caught_up;
   if (landing_.step > 0) return next.is_wrong() && next.step > position();
   if (next.kind == Landing::Kind::wrong_state) return !only_repeats;
   return has_optimizer_jumped && !only_repeats && !next.is_unknown;

@@ -5,7 +5,7 @@
 
 #include "teson/cluster/telemetry/stack_groups.h"
 #include "teson/cluster/torchrun/failures.h"
-#include "teson/cluster/torchrun/landing.h"
+#include "teson/cluster/torchrun/resume_check.h"
 #include "teson/cluster/torchrun/stalls.h"
 
 namespace teson::cluster::torchrun {
@@ -72,6 +72,39 @@ TEST(Torchrun, a_checkpoint_of_another_size_is_accepted_at_an_earlier_size) {
         locate(history, {{0, {.before = first, .layout = 1}}, {1, {.before = {9, 9}, .layout = 1}}})
             .kind,
         Landing::Kind::unchecked);
+}
+
+// Three steps of a first stage, and three of a second, which saves after step 5.
+History two_stages() {
+  History history{.saves = {{.step = 5, .paths = {"last"}, .is_complete = true, .name = "last"}}};
+  for (std::uint64_t step = 1; step <= 6; ++step)
+    history.steps.push_back({.step = static_cast<std::int64_t>(step),
+                             .before = {step, step % 3 == 1 ? 0 : step},
+                             .after = {step + 1, step + 1}});
+  return history;
+}
+
+TEST(Torchrun, a_repeated_stage_may_save_but_not_replace_a_later_checkpoint) {
+  const History history = two_stages();
+  ResumeCheck check(history, /*expects_older=*/false);
+  for (int count = 1; count <= 3; ++count)
+    check.on_step(count, {{0, history.steps[count - 1]}});
+  EXPECT_FALSE(check.is_due_before({.save = {.paths = {"first"}}, .replaces = "first"}));
+  EXPECT_TRUE(check.is_due_before({.save = {.paths = {"last"}}, .replaces = "last"}));
+  check.on_step(4, {{0, history.steps[5]}});
+  EXPECT_TRUE(check.is_settled());
+  EXPECT_EQ(check.landing().step, 5);
+}
+
+TEST(Torchrun, a_second_stage_that_starts_over_is_due_at_its_first_save) {
+  const History history = two_stages();
+  for (const bool expects_older : {false, true}) {
+    ResumeCheck check(history, expects_older);
+    for (int count = 1; count <= 4; ++count)
+      check.on_step(count, {{0, history.steps[count - 1]}});
+    EXPECT_TRUE(check.is_due_before({.save = {.paths = {"other"}}}));
+    EXPECT_EQ(check.landing().kind, Landing::Kind::starts_over);
+  }
 }
 
 }  // namespace

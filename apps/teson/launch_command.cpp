@@ -15,12 +15,15 @@
 #include "apps/teson/number_range.h"
 #include "apps/teson/session_arguments.h"
 #include "teson/base/file.h"
+#include "teson/base/hash.h"
 #include "teson/cluster/check_script.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/data/installed_python.h"
 #include "teson/data/source_format.h"
 #include "teson/data/text_reader.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/run_folder.h"
+#include "teson/job/summary.h"
 
 namespace teson::apps {
 namespace {
@@ -29,6 +32,7 @@ struct LaunchArguments : SessionArguments {
   std::optional<int> replicas, shards, expert_parallel, lanes;
   bool is_module = false;
   bool check = false;
+  bool accepts_changes = false;
   bool is_nondeterministic = false;
 };
 
@@ -97,6 +101,43 @@ Result<void> check_libraries(const job::Config& config, const cluster::SessionOp
   return fail(ErrorKind::invalid, problem.substr(problem.find(' ', mark) + 1));
 }
 
+// The first argument that names a file of settings, or nothing.
+std::filesystem::path job_file(const std::vector<std::string>& command) {
+  for (const std::string& word : command) {
+    for (const char* suffix : {".yaml", ".yml", ".json", ".toml"}) {
+      if (word.ends_with(suffix)) return word.substr(word.rfind('=') + 1);
+    }
+  }
+  return {};
+}
+
+// The command's name goes to its first job file, and any other gets a run of its own.
+void name_after_job_file(job::Config& config) {
+  const std::string file = job_file(config.script.command);
+  job::Config own = config;
+  own.run.name += fmt::format("-{:08x}", hash64(file) >> 32);
+  const auto first = read_file(job::RunPaths{job::run_dir(config)}.config());
+  const bool is_taken = first && first->find('"' + file) == std::string::npos &&
+                        first->find('=' + file) == std::string::npos;
+  if (std::error_code code; is_taken || std::filesystem::exists(job::run_dir(own), code))
+    config = own;
+}
+
+// No worker starts for a run that has ended, so none would notice the edit.
+void warn_of_late_edit(const job::Config& config) {
+  const auto file = job_file(config.script.command);
+  const auto path = job::RunPaths{job::run_dir(config)}.summary();
+  const auto summary = job::read_summary(path);
+  std::error_code code;
+  if (summary && summary->status == "completed" &&
+      last_write_time(file, code) > last_write_time(path, code)) {
+    fmt::print(stderr,
+               "teson: '{}' was edited after this run had ended, which takes effect only with "
+               "--rewind or --start-anew\n",
+               file.string());
+  }
+}
+
 Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::string> command) {
   if (!command.empty() && command.front() == "--") command.erase(command.begin());
   TESON_TRY_VOID(check_command(command, arguments.is_module));
@@ -119,6 +160,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   }
   if (arguments.lanes) options.emplace_back("lanes=given");
   if (!options.empty()) arguments.overrides.push_back("script.options=" + job::toml_value(options));
+  if (arguments.accepts_changes)
+    arguments.session.hosts.variables.emplace_back("TESON_ACCEPT_CHANGES=1");
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
@@ -132,6 +175,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
       name, job::toml_value(command), arguments.lanes.value_or(1), job::steps_unknown);
   TESON_TRY(auto config, job::parse_config(defaults, "the command line", arguments.overrides));
   if (!arguments.run_dir.empty()) config.run.dir = arguments.run_dir;
+  if (config.run.dir.empty() && config.run.name == name) name_after_job_file(config);
+  warn_of_late_edit(config);
   TESON_TRY_VOID(check_libraries(config, arguments.session));
   return config;
 }
@@ -189,6 +234,9 @@ void add_launch(CLI::App& app, int& status) {
       ->add_flag("--no-deterministic", arguments->is_nondeterministic,
                  "Allow any kernel. No step is lost, but audits and repeatable bits are off")
       ->excludes("--check");
+  command->add_flag("--accept-changes", arguments->accepts_changes,
+                    "Resume with the script's present settings and code, although they differ "
+                    "from the run's");
   command->callback([=, &status] { status = launch(*arguments, command->remaining()); });
 }
 

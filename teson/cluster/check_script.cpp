@@ -23,11 +23,15 @@ constexpr std::int64_t default_steps = 8;
 // One each for the kill, for the witness, and for the replacement's own work.
 constexpr std::int64_t rejoin_steps = 3;
 
-Result<void> run_up_to(job::Config config, const SessionOptions& options, std::int64_t step) {
+// Returns the last step. The script may end sooner, and it stops only between iterations.
+Result<std::int64_t> run_up_to(job::Config config, const SessionOptions& options,
+                               std::int64_t step) {
   config.train.steps = step;
   console::tell(fmt::format("\ncheck: up to step {}\n", step));
   TESON_TRY(const ExitStatus status, run_session(config, options));
-  return status == ExitStatus::done ? Result<void>() : fail(ErrorKind::aborted, "asked to stop");
+  if (status != ExitStatus::done) return fail(ErrorKind::aborted, "asked to stop");
+  TESON_TRY(const auto summary, job::read_summary(job::RunPaths{config.run.dir}.summary()));
+  return summary.steps;
 }
 
 // Returns nothing if the runs are equal.
@@ -52,9 +56,9 @@ Result<std::string> first_difference(const job::RunPaths& plain, const job::RunP
 
 Result<void> compare_runs(job::Config config, SessionOptions options,
                           const std::filesystem::path& folder) {
-  const std::int64_t limit = config.train.steps == job::steps_unknown
-                                 ? default_steps
-                                 : std::max<std::int64_t>(config.train.steps, 2);
+  std::int64_t limit = config.train.steps == job::steps_unknown
+                           ? default_steps
+                           : std::max<std::int64_t>(config.train.steps, 2);
   config.checkpoint.dir.clear();
   job::Config plain = config;
   plain.run.dir = folder / "plain";
@@ -63,26 +67,33 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   SessionOptions alone;
   alone.hosts.gpus_per_node = options.hosts.gpus_per_node;
   alone.keeps_replicas = true;
-  TESON_TRY_VOID(run_up_to(plain, alone, limit));
-  TESON_TRY(const auto summary, job::read_summary(job::RunPaths{plain.run.dir}.summary()));
-  const std::int64_t steps = summary.steps;  // The script may end sooner.
+  TESON_TRY(std::int64_t steps, run_up_to(plain, alone, limit));
+  std::int64_t half = steps / 2;
+  if (steps > limit) {  // An iteration has many steps, and a rejoin takes several iterations.
+    half = steps;
+    limit = steps * (1 + rejoin_steps);
+    alone.start_anew = true;
+    TESON_TRY(steps, run_up_to(plain, alone, limit));
+  }
   if (steps < 2) return fail(ErrorKind::invalid, "--check needs a script of at least two steps");
   config.run.dir = folder / "restarted";
   const auto faults = std::exchange(options.faults, {});
-  TESON_TRY_VOID(run_up_to(config, options, steps / 2));
+  TESON_TRY(half, run_up_to(config, options, half));
+  if (half == steps)
+    return fail(ErrorKind::invalid, "--check has found no iteration to restart at; raise --steps");
   options.faults = faults;
-  const bool rejoins = config.cluster.replicas > 1 && steps / 2 + rejoin_steps <= steps;
+  const bool rejoins = config.cluster.replicas > 1 && half + rejoin_steps <= steps;
   if (rejoins) {
     config.cluster.min_replicas = config.cluster.replicas;  // The others wait for the replacement.
-    options.faults.push_back(fmt::format("kill:replica=1,step={}", steps / 2 + 1));
+    options.faults.push_back(fmt::format("kill:replica=1,step={}", half + 1));
   }
   if (const auto resumed = run_up_to(config, options, limit); !resumed) {
-    if (resumed.error().kind == ErrorKind::aborted) return resumed;
+    if (resumed.error().kind == ErrorKind::aborted) return Failure(resumed.error());
     return fail(ErrorKind::invalid, "check failed: " + resumed.error().message);
   }
   TESON_TRY(const std::string difference, first_difference({plain.run.dir}, {config.run.dir}));
   if (difference.empty()) {
-    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\n", steps / 2,
+    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\n", half,
                rejoins ? ", nor has a live rejoin"
                        : ". A live rejoin was not tried: it takes --replicas 2 and five steps");
     return {};
@@ -91,7 +102,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
               fmt::format("check failed: with a restart after step {}, {}. The script has state "
                           "that is neither in its Trainer nor passed to job.keep(), or depends on "
                           "the time or the process. Both runs are in '{}'",
-                          steps / 2, difference, folder.string()));
+                          half, difference, folder.string()));
 }
 
 }  // namespace

@@ -17,7 +17,16 @@ import pytest
 from baselines import locked
 from harness import SOURCE
 from interpreter import PACKAGE, PYTHON
-from launching import ENVIRONMENT, SCRIPTS, assert_close, launch, plain, sha_of, start
+from launching import (
+    ENVIRONMENT,
+    SCRIPTS,
+    STATE_WARNING,
+    assert_close,
+    launch,
+    plain,
+    sha_of,
+    start,
+)
 from sweeps import sample
 
 pytestmark = pytest.mark.soak
@@ -119,6 +128,7 @@ def check_framework(case, name, command, config):
             differing
         )
         assert ("is back at step" in run.text()) == (layout == "killed"), run.text()
+        assert not STATE_WARNING.search(run.text()), run.text()
         hashes.add(sha_of(run))
     assert len(hashes) == 1
 

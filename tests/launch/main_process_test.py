@@ -39,7 +39,7 @@ def test_a_death_in_a_guarded_block_leaves_no_half_file(case):
     for name in ("die", "older.txt", "source.txt"):
         (case.folder / name).write_text("kept")
     run = launch(case, "run", [SCRIPTS / "prepares.py"])
-    (aside,) = case.folder.glob(".*.interrupted-*")
+    (aside,) = run.folder.glob(f"set_aside/*/files{case.folder.resolve()}/*")
     assert (aside / "rows.txt").read_text() == "first\n" and aside.name in run.text(), run.text()
     assert (case.folder / "data/rows.txt").read_text() == "first\nsecond\n"
     assert {(case.folder / name).read_text() for name in ("older.txt", "converted.txt")} == {"kept"}
@@ -61,7 +61,6 @@ def test_guarded_blocks_are_told_apart(case):
         "if m: wandb.init()": "PREPARES",
         "if not m: dist.barrier()": "BARRIER",
         "if not m: sys.exit()\nsave()": "WRITES",
-        "if not m: sys.exit()\ntrainer.train()": "EVERYWHERE",
         "if m: model.merge_and_unload().save_pretrained(p)": "EVERYWHERE",
         "is_main = rank in (0, -1)": "EVERYWHERE",
         "main(not m)": "EVERYWHERE",

@@ -46,7 +46,7 @@ def copy():
 
 
 @pytest.mark.slow
-def test_generated_scripts_keep_their_bits_or_are_warned(case):
+def test_generated_scripts_keep_their_bits(case):
     assert "'same'" in plain(case, [SCRIPTS / "generated.py", 3, 7])
 
 
@@ -76,11 +76,13 @@ def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
         )
         said = first.text() + launch(case, str(seed), [f"{seed}.py"], options=["--shards=2"]).text()
         is_same = re.search("RESULT .*", plain(case, [f"{seed}.py"]))[0] in said
-        assert generator["verdict"](said, is_same, None) == "same", (seed, said)
+        assert generator["verdict"](said, is_same) == "same", (seed, said)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("kind", ["loops", "streams", "stateful_loaders", "trainers"])
+@pytest.mark.parametrize(
+    "kind", ["loops", "caches", "random_effects", "streams", "stateful_loaders", "trainers"]
+)
 def test_a_restart_restores(case, kind):
     plain(case, [SCRIPTS / "restart_checks.py", kind])
 

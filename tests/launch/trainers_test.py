@@ -16,6 +16,7 @@ from harness import TESON, wait_until
 from launching import (
     LOOP,
     SCRIPTS,
+    STATE_WARNING,
     assert_close,
     epochs_with,
     held,
@@ -100,6 +101,7 @@ def assert_one_result(case, scenarios, command, lines_of, tolerance=1e-5):
     for scenario in scenarios:
         run = scenario(case, command)
         assert sha_of(run) == sha_of(alone), run.text()
+        assert not STATE_WARNING.search(run.text()), run.text()
         assert_close(lines_of(run.folder.name), lines_of("one"), 0)
 
 
@@ -432,6 +434,7 @@ def test_sft_keeps_its_bits_when_a_replica_of_two_shards_is_killed(case):
     )
     assert "replica 0 is back" in run.text() and run.summary()["steps_lost"] == 0, run.text()
     assert sha_of(run) == sha_of(alone)
+    assert not STATE_WARNING.search(run.text()), run.text()
     logged = history(case)("killed")
     assert_close(logged, history(case)("one"), 0)
     losses = [line["loss"] for line in logged if "loss" in line]

@@ -19,11 +19,10 @@ def test_a_resume_that_loses_state_is_refused_until_the_user_insists(case):
     assert stopped.summary()["steps"] == len(stopped.lines("metrics.jsonl")) == 4
     assert (case.folder / "steps.log").read_text().split() == ["1", "2", "3", "4"]
     text = launch(case, "run", command, status=1).text()
-    witness = stopped.folder / "witness/step-4.json"
-    assert "step 5 differs in the tensors of average from" in text and str(witness) in text, text
-    witness.unlink()
-    resumed = launch(case, "run", command)
-    assert sha_of(resumed) and "this resume is not checked" in resumed.text(), resumed.text()
+    assert "step 5 differs in the tensors of average from" in text, text
+    assert "give --accept-changes" in text, text
+    resumed = launch(case, "run", command, options=["--accept-changes"])
+    assert sha_of(resumed) and "Training goes on" in resumed.text(), resumed.text()
 
 
 def wait_for(run, part):

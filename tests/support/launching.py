@@ -4,6 +4,7 @@ import contextlib
 import json
 import math
 import os
+import re
 import signal
 import subprocess
 import time
@@ -17,6 +18,7 @@ ENVIRONMENT = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TE
 ENVIRONMENT["TESON_STANDBY_SECONDS"] = "off"  # `workers` could not tell them apart.
 PATIENT = ["cluster.heartbeat_ms=1000", "cluster.grace_seconds=60"]
 TIMINGS = ("_runtime", "_per_second", "_time")
+STATE_WARNING = re.compile("teson: `|has not restored|has changed from")
 LOOP = SCRIPTS / "loop.py"
 WAITING = ["cluster.min_replicas=2"]  # so that a replacement cannot miss the end
 

@@ -69,8 +69,8 @@ BUGS = {
     ),
     "60694490-a_converted_file_is_set_aside": Bug(
         file="launch/runtime/undo_log.py",
-        fixed="_truncate(log, len(_SEPARATOR))",
-        reverted="pass",
+        fixed="removed not in created and os.path.lexists(removed)",
+        reverted="False",
         test="launch/main_process_test.py::test_a_death_in_a_guarded_block_leaves_no_half_file",
         symptom="too many values to unpack",  # A second file is set aside.
     ),

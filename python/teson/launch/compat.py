@@ -103,7 +103,7 @@ PYTHON = Dependency(
     "Python",
     "3.9 to 3.13",
     {
-        "sys": "_getframe",
+        "sys": "_getframe _current_frames",
         "builtins": "open=",
         "io": "open=",
         "tempfile": "gettempdir=",
@@ -129,7 +129,7 @@ TORCH = Dependency(
         "torch.distributed": "init_process_group=",
         "torch.nn:Module": "self._modules self._parameters self._buffers "
         "self._non_persistent_buffers_set "
-        "self._forward_pre_hooks",
+        "self._forward_pre_hooks self._forward_hooks",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
         "torch.nn.utils.clip_grad": "_get_total_norm=",
@@ -137,6 +137,7 @@ TORCH = Dependency(
         "torch.nn.utils.parametrizations": "_SpectralNorm",
         "torch.utils.data:DataLoader": "__init__= __iter__= self._iterator",
         "torch.utils.data.dataloader:_DatasetKind": "create_fetcher=",
+        "torch.utils.data.dataloader:_BaseDataLoaderIter": "self._num_yielded",
     },
 )
 TORCH_SHARDED = Dependency(
@@ -293,7 +294,7 @@ TRL = Dependency(
         "trl.experimental.sdpo.sdpo_trainer:SDPOTrainer": "self._step self._buffered_inputs",
     },
 )
-# It needs no check: under another name, the changes that this method makes are refused.
+# It needs no check: under another name, this method's changes are ordinary side effects.
 AXOLOTL = Dependency(
     "axolotl", "0.21", {"axolotl.core.trainers.base:AxolotlTrainer": "_accumulate_token_counts"}
 )
@@ -308,3 +309,32 @@ VLLM = Dependency(
         "_get_per_token_logps_and_entropies(batch_size)",
     },
 )
+
+# The census of state (state/census.py) makes these exceptions. Each entry is a module with all
+# below it, or a class, and stands for subclasses too.
+# Such objects serve one process, or are restored in a way of their own. They are not state.
+NOT_WATCHED = frozenset(
+    """_io _thread asyncio concurrent logging multiprocessing queue socket subprocess tempfile
+    threading weakref _weakrefset unittest typing.TypeVar typing._Final dataclasses.Field _csv csv
+    argparse.ArgumentParser aiohttp httpx requests urllib3 fsspec huggingface_hub.hf_api jinja2
+    psutil loguru rich tqdm matplotlib mlflow swanlab tensorboard tensorboardX trackio wandb
+    accelerate torchdata triton trl.generation torch._dynamo torch._inductor torch._ops torch.amp
+    torch.autograd torch.cuda torch.distributed torch.fx torch.jit torch.profiler
+    torch.utils.data.dataloader._BaseDataLoaderIter
+    torch.utils.hooks torch.utils.tensorboard transformers.cache_utils
+    transformers.integrations.integration_utils transformers.tokenization_utils_base
+    transformers.trainer_callback.CallbackHandler transformers.trainer_callback.TrainerControl
+    transformers.trainer_callback.TrainerState transformers.trainer_utils.TrainerMemoryTracker
+    kernels""".split()
+)
+# Their attributes mirror native data, so only their replacement is noticed.
+NOT_ENTERED = frozenset("datasets enum evaluate pandas pathlib pyarrow PIL".split())
+# They install hooks and wrappers whenever they need them, and so also in a restarted worker.
+SETS_ITSELF_UP = frozenset("peft transformers trl torch.utils.checkpoint".split())
+# TRL's trainers only add to these attributes and log them, so they need no trial (side_effects.py).
+TRL_SUMS = "_metrics _stored_metrics _logs _total_train_tokens _current_train_step_time".split()
+
+# These arguments of a Trainer say how long it trains, how often it reports, or what its host has.
+FREE_SETTINGS = """max_steps num_train_epochs num_epochs logging_steps eval_steps save_steps
+save_total_limit output_dir run_name disable_tqdm use_cpu tf32 local_rank dataset_num_proc
+dataloader_num_workers dataloader_pin_memory dataloader_prefetch_factor""".split()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
@@ -10,7 +9,6 @@ import torch
 
 from . import Refusal
 from .runtime.call_site import caller, location
-from .state.unkept import variables_of
 from .step.loop_scope import LoopScope
 from .step.loop_source import LoopSource, read_loop
 from .step.rounds import RoundKind
@@ -49,6 +47,7 @@ class Job:
         Raises:
             Refusal: A trainable parameter is not an ordinary dense tensor.
         """
+        self._runner.share_guarded_block()
         self._runner.shard(module)
         return module
 
@@ -62,6 +61,7 @@ class Job:
         Raises:
             Refusal: An object cannot be restored in place, as a number cannot.
         """
+        self._runner.share_guarded_block()
         self._runner.keep(objects)
 
     def steps(self, iterable: Iterable[T]) -> Iterator[T]:
@@ -74,18 +74,18 @@ class Job:
         Raises:
             Refusal: A restart would lose state, or the data is not that of the checkpoint.
         """
+        self._runner.share_guarded_block()
         if self._runner.is_local:
             return iter(iterable)
         frame = caller()
         key, place = (frame.f_code, frame.f_lineno), location(frame)
         if key not in self._loops:
             self._loops[key] = read_loop(frame, place)
-            _warn_of_carried(self._loops[key], variables_of(frame), place)
         # Under plain `python` nothing restarts, so the script's variables are left alone.
         scope = LoopScope(
             place, frame if self._runner.workers.may_restart else None, self._loops[key]
         )
-        return self._runner.loop(iterable, scope, lambda: variables_of(frame))
+        return self._runner.script.loop(iterable, scope)
 
     def accumulate(
         self, function: Callable[[T], R], items: Iterable[T], *, overlap: bool = True
@@ -147,15 +147,3 @@ class Job:
             Refusal: The value is not data, or `function` changes a sharded parameter.
         """
         return self._runner.once(function)
-
-
-def _warn_of_carried(loop: LoopSource, variables: dict[str, Any], place: str) -> None:
-    # A loader's iterator is restored, also if the loop replaces it when it is exhausted.
-    classes = {name: variables.get(name).__class__.__name__ for name in loop.carried}
-    if names := sorted(name for name in classes if not classes[name].endswith("DataLoaderIter")):
-        print(
-            f"teson: the loop at {place} carries {', '.join(names)} from one iteration to the "
-            "next, which a restart would lose. That is fine for a clock. If the results depend "
-            "on it, use a dict and pass it to job.keep()",
-            file=sys.stderr,
-        )

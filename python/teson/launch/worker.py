@@ -11,6 +11,7 @@ import sys
 import threading
 from typing import Any, Callable, NoReturn
 
+from teson.common import file_events
 from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat, standby
@@ -19,8 +20,10 @@ from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .preflight import package_of
-from .runtime import process, read_only
+from .runtime import process, read_only, undo_log
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
+from .runtime.results import Results
+from .runtime.settings import watch_job_files
 
 # With any of these, accelerate would start a process group of its own.
 _LAUNCHER_VARIABLES = (
@@ -100,7 +103,11 @@ def main() -> None:
             _adapt(worker)
         if worker.replayed_step:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
+        else:
+            worker.results = Results(worker.settings["run_dir"], not worker.is_first_try)
+            file_events.listen(undo_log.note)
         command = worker.settings["script.command"] = _command(worker)
+        watch_job_files(command)
         run(command)
         if os.getpid() == worker.pid:  # and not a child that the script has forked
             _finish()

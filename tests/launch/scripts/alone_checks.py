@@ -19,7 +19,6 @@ import torch
 import teson
 from teson.launch import Refusal, compat, current
 from teson.launch.integrations.files import write_atomically
-from teson.launch.integrations.transformers.changes import AttributeRecorder, apply_changes
 from teson.launch.state.values import ValueWriter, from_bytes
 
 CPU = torch.device("cpu")
@@ -43,7 +42,7 @@ def refusal_of(function, *arguments, kind=Refusal):
 def the_loop_is_that_of_plain_pytorch():
     with contextlib.redirect_stderr(io.StringIO()) as warnings:
         (found, weights), (expected, plain_weights) = run_loop(), run_loop("plain")
-    assert warnings.getvalue().count(" carries unkept_count from one ") == 2, warnings.getvalue()
+    assert "teson:" not in warnings.getvalue(), warnings.getvalue()
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
     torch.testing.assert_close(weights, plain_weights, rtol=0, atol=1e-4)
     # Without batch norm, Muon's bf16 iteration is all that amplifies rounding.
@@ -59,8 +58,6 @@ def generators_that_the_script_neither_seeds_nor_uses_change_nothing():
 
 def mistakes_are_named():
     for option, *parts in [
-        ("unkept_ema", "`ema` changes", "job.keep()"),
-        ("unkept_optimizer", "`optimizers[0]` changes"),
         ("counts_calls", "job.accumulate() at loop.py:", "has changed model.4.calls"),
         ("no_data", "the value of job.accumulate() at loop.py:", "(object) is not data"),
     ]:
@@ -139,7 +136,7 @@ def every_epoch_has_its_own_shuffle_whatever_the_body_draws():
     assert "enumerate(loader)" in refusal_of(lambda: list(enumerate(job.steps(loader))))
 
 
-def what_an_item_does_to_a_module_is_undone_or_refused():
+def what_an_item_does_to_a_module_stays():
     current.runner.cache_clear()
     job, model = teson.join(), torch.nn.Linear(1, 1)
     model.register_buffer("table", torch.zeros(1), persistent=False)
@@ -150,31 +147,9 @@ def what_an_item_does_to_a_module_is_undone_or_refused():
         seen, model.table, model.length = model.length, torch.zeros(length), length
         return seen
 
-    assert job.map(grow, [5, 3]) == [1, 1] and len(model.table) == model.length == 1
-    assert "Linear.length" in refusal_of(job.map, lambda n: setattr(model, "length", n), [2])
+    assert job.map(grow, [5, 3]) == [1, 5] and len(model.table) == model.length == 3
     job.once(lambda: setattr(model, "length", 7))
     assert model.length == 7
-
-
-def a_trainer_may_collect_but_not_read_what_it_collects():
-    def changes_of(change):
-        owner = types.SimpleNamespace(sums={"a": 1.0}, seen=[1], by=collections.defaultdict(list))
-        recording = AttributeRecorder(owner, {})
-        change(owner)
-        for changes in [recording.finish(has_siblings=True)] * 2:
-            apply_changes(owner, changes)
-        return vars(owner)
-
-    def collect(owner):
-        owner.sums["a"] += 2
-        owner.sums["b"] = owner.sums.get("b", 0) + 3
-        owner.seen.append(4)
-        owner.by["c"].append(owner.seen[-1] + 1)
-
-    assert changes_of(collect) == {"sums": {"a": 5, "b": 6}, "seen": [1, 4, 4], "by": {"c": [5, 5]}}
-    assert "`sums`" in refusal_of(changes_of, lambda o: o.sums.update(a=o.sums["a"] / 2 + 1))
-    assert "`seen`" in refusal_of(changes_of, lambda o: o.seen.append(len(o.seen)))
-    assert "`seen`" in refusal_of(changes_of, lambda o: o.seen.append(o.seen[-1]))
 
 
 def a_library_that_lacks_a_declared_name_is_refused():
@@ -221,8 +196,7 @@ mistakes_are_named()
 gradients_and_statistics_are_those_of_a_plain_loop()
 sparse_adam_and_spectral_norm_are_those_of_a_plain_loop()
 every_epoch_has_its_own_shuffle_whatever_the_body_draws()
-what_an_item_does_to_a_module_is_undone_or_refused()
-a_trainer_may_collect_but_not_read_what_it_collects()
+what_an_item_does_to_a_module_stays()
 a_library_that_lacks_a_declared_name_is_refused()
 saving_replaces_only_the_files_of_a_model()
 values_come_back_as_they_were_and_damage_is_an_error()

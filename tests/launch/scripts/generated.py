@@ -192,7 +192,7 @@ STATES = [
     ("seen = []", "seen.append(float(batch.mean())); batch = batch + sum(seen) / 30", "seen"),
     ("centre = torch.zeros(4)", "batch = batch - centre.lerp_(batch.mean(0), 0.2)", "centre"),
 ]
-# The same for what cannot be kept.
+# The same for what job.keep() does not take.
 LOST = [
     ("count = 0", "count += 1; batch = batch + count / 20", "count"),
     ("advance = counter()", "batch = batch + advance() / 20", "advance.count"),
@@ -235,13 +235,10 @@ def generate(seed):
     return HEAD + main, unkept, sorted(choice.sample(range(1, 20), 2))
 
 
-def verdict(text, is_same, unkept):
-    """A script that keeps its state gets its bits and no warning. Any other may get a message."""
-    messages = [line for line in text.splitlines() if "a restart would lose" in line]
-    if unkept and not is_same:
-        return "named" if any(unkept in line for line in messages) else "FAILED"
-    is_quiet = not messages and "has not restored" not in text
-    return "same" if is_same and (unkept or is_quiet) else "FAILED"
+def verdict(text, is_same):
+    """A script gets its bits and no warning, whether or not it keeps such state."""
+    is_quiet = "a restart would lose" not in text and "has not restored" not in text
+    return "same" if is_same and is_quiet and "has changed from" not in text else "FAILED"
 
 
 def main(first, count):
@@ -253,7 +250,7 @@ def main(first, count):
         (script := pathlib.Path(f"{seed}.py").absolute()).write_text(text)
         alone, found = restarted([script], [], is_launched=False), restarted([script], stops)
         is_same = result_of(alone) == result_of(found) != [] and found.count("STOPPED") == 2
-        verdicts.append(verdict(found, is_same, unkept))
+        verdicts.append(verdict(found, is_same))
         if verdicts[-1] == "FAILED":
             print(f"seed {seed}, stops {stops}, unkept {unkept}:\n{alone[-300:]}{found[-900:]}")
     print({name: verdicts.count(name) for name in sorted(set(verdicts))})

@@ -59,7 +59,7 @@ forward = torch.compile(model, backend="aot_eager") if "compile" in options else
 aliases = ema.state_dict() if "aliases" in options else None
 history = {"losses": [], "validation": []}
 job.keep(model=model, history=history)
-job.keep(**({} if "unkept_ema" in options else {"ema": ema}))
+job.keep(ema=ema)
 job.keep(**({} if "unkept_optimizer" in options else {"optimizers": optimizers}))
 
 
@@ -113,14 +113,14 @@ def wait_unless_all_train():
 
 
 history["validation"].append(sum(job.map(evaluate, validation)))
-unkept_count = 0
+os.environ["COUNT"] = ""  # No restart restores the environment.
 if "leaves_a_note" in options:
     note = open(out + ".note", "a")  # noqa: SIM115
     atexit.register(note.write, "left\n")
 for epoch in job.steps(range(int(os.environ.get("EPOCHS", "3")))):
     for batches in job.steps(groups(loader, 4)):
-        step = unkept_count if "unkept_count" in options else len(history["losses"])
-        unkept_count += 1
+        step = len(os.environ["COUNT"] if "unkept_count" in options else history["losses"])
+        os.environ["COUNT"] += "x"
         for group in (group for each in optimizers for group in each.param_groups):
             group["lr"] = 0.01 * (1 + math.cos(step / 6))
         if "own_items" in options and step == 2:

@@ -29,9 +29,10 @@ print("RESULT", [each.tolist() for each in model.parameters()])
 """
 
 
-def after_restarts(code, stops):
+def after_restarts(code, stops, replicas=1):
     (script := pathlib.Path("script.py").absolute()).write_text(LOOP.format(code))
-    alone, found = restarted([script], [], is_launched=False), restarted([script], stops)
+    alone = restarted([script], [], is_launched=False)
+    found = restarted([script], stops, replicas=replicas)
     assert result_of(alone) and found.count("STOPPED") == len(stops), alone + found
     return found, result_of(alone) == result_of(found)
 
@@ -57,7 +58,7 @@ def loops():
         " for n in job.steps(range(3)): step(target)",
         [5],
     )
-    assert not is_same and "step 5 has not restored `target`" in text, text
+    assert is_same and "teson:" not in text, text
     text, is_same = after_restarts(
         "for epoch in range(3):\n"
         " for n in job.steps(range(2)): step(torch.ones(2))\n"
@@ -65,6 +66,42 @@ def loops():
         [],
     )
     assert "add 36 MiB to every later checkpoint" in text, text
+
+
+def caches():
+    """A table grows with the longest input so far, as RoPE's does. A large one is not shared."""
+    code = """
+model.length = 0
+def item(length):
+    if length > model.length:
+        model.length, model.table = length, torch.arange(length * {}.0).view(length, -1) / {}
+    model(model.table[:length, :1].sin()).view(length).sum().backward()
+for n in job.steps(range(9)):
+    job.accumulate(item, [2 + n, 5 + n % 4 * n, 1, 3 + n, 2 * n + 1])
+    optimizer.step(), model.zero_grad()
+"""
+    text, is_same = after_restarts(code.format(1, 1), [5], replicas=2)
+    assert is_same and "teson:" not in text, text
+    text, is_same = after_restarts(code.format(100_000, 1), [5], replicas=2)
+    assert is_same and "`model.table`" in text, text
+    assert after_restarts(code.format(1, "length"), [5])[1]
+    text, _ = after_restarts(code.format(1, "length"), [], replicas=2)
+    assert "Unsupported: a microbatch changes `model.length`, `model.table`" in text, text
+
+
+def random_effects():
+    """A trial must draw the random numbers that the step has drawn."""
+    code = """
+drawn = []
+def item(x):
+    drawn.append(random.random())
+    model(x).sum().backward()
+for n in job.steps(range(9)):
+    job.accumulate(item, torch.ones(3, 1) * sum(drawn))
+    optimizer.step(), model.zero_grad()
+"""
+    text, is_same = after_restarts(code, [5], replicas=2)
+    assert is_same and "teson:" not in text, text
 
 
 def streams():
@@ -125,7 +162,7 @@ def trainers():
         )
         assert found.count("STOPPED") == len(stops) and "teson:" not in found, (kinds, found)
     text = restarted([TRAINER, "global"], [3])
-    assert "`calls['count']` changed by step 1" in text, text
+    assert "CALLS 16" in text and "teson:" not in text, text
 
     folder = pathlib.Path(tempfile.mkdtemp(dir="."))
     session(folder, [TRAINER, "best"], 6)

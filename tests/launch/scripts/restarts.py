@@ -19,6 +19,7 @@ import torch._dynamo  # noqa: F401 (optimizers import it)
 from teson.launch import current
 from teson.launch.integrations.imports import adapt_libraries
 from teson.launch.runtime import process
+from teson.launch.runtime.results import Results
 from teson.launch.state.values import ValueReader, ValueWriter
 from teson.launch.step.rounds import Workers
 
@@ -32,15 +33,18 @@ class FileProcess:
         self.settings = {"run_dir": "run", "script.command": sys.argv, "cluster.shards": 1}
         self.pid, self.leader_listeners, self.end_listeners = os.getpid(), [], set()
         self.output = mock.MagicMock()
+        self.results = Results("run", others_train=STATE.exists())
 
 
 class FileWorkers(Workers):
     may_restart, sharding = True, None
 
-    def __init__(self, stop):
-        """It stops after step `stop`, or without saving after step -`stop`."""
+    def __init__(self, stop, replicas):
+        """It stops after step `stop`, or without saving after step -`stop`. It computes the items
+        of all `replicas`, each as if no other had run here."""
         super().__init__()
         self.stop = stop
+        self.replicas = replicas
 
     def join(self, script):
         self.script = script
@@ -69,7 +73,7 @@ def end():
     os.killpg(0, 9)
 
 
-def session(folder, command, stop=0, is_launched=True):
+def session(folder, command, stop=0, is_launched=True, replicas=1):
     """Returns what the script prints."""
     with tempfile.TemporaryFile("w+") as output:
         sys.stdout.flush()
@@ -82,8 +86,9 @@ def session(folder, command, stop=0, is_launched=True):
                 sys.argv = list(map(str, command))
                 sys.path.insert(0, os.path.dirname(sys.argv[0]))
                 if is_launched:
+                    os.makedirs("run", exist_ok=True)
                     process.current = FileProcess()
-                    current.Quorum = lambda _: FileWorkers(stop)
+                    current.Quorum = lambda _: FileWorkers(stop, replicas)
                     adapt_libraries(0, is_sharded=False)
                 runpy.run_path(sys.argv[0], run_name="__main__")
             except BaseException:
@@ -94,11 +99,11 @@ def session(folder, command, stop=0, is_launched=True):
         return output.read()
 
 
-def restarted(command, stops, is_launched=True):
+def restarted(command, stops, is_launched=True, replicas=1):
     """Runs the script to its end in a new folder, with a restart after each of these steps."""
     folder, text = tempfile.mkdtemp(dir="."), ""
     for stop in (*stops, 0):
-        text += (said := session(folder, command, stop, is_launched))
+        text += (said := session(folder, command, stop, is_launched, replicas))
         if "STOPPED" not in said:
             break
     return text

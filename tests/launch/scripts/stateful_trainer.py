@@ -87,4 +87,5 @@ trainer.optimizer = torch.optim.Adam(weights, 0.1)
 trainer.train(get_last_checkpoint("out") if "resumes" in kinds else None)
 losses = [line.get("eval_loss") for line in trainer.state.log_history]
 found = [each.tolist() for each in (*weights, *callback.average)], losses
+print("CALLS", calls["count"])
 print("RESULT", hashlib.sha256(repr(found).encode()).hexdigest())

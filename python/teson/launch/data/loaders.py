@@ -175,7 +175,6 @@ class LoaderJournal:
         for _, notes in passes.values():
             notes["cursor"] = notes["cursor"] if is_data(notes["cursor"]) else None
         return {
-            "settings": self.pipeline.settings(),
             "count": self._count,
             "is_primed": self.starter.is_primed(),
             "open": open_,
@@ -214,11 +213,8 @@ class LoaderJournal:
         """Returns what `restore` has left different, except for the `named` passes."""
         if self._count != saved["count"] or self.starter.is_kept or self._is_seekable():
             return []
-        self.search()
-        settings = self.pipeline.settings()
-        found = [f"DataLoader.{k}" for k, v in saved["settings"].items() if settings.get(k) != v]
         lost = (n for n in saved["open"] if n not in self._passes and n not in named)
-        return found + ["iter(DataLoader)"] * any(saved["passes"][n].get("is_midway") for n in lost)
+        return ["iter(DataLoader)"] * any(saved["passes"][n].get("is_midway") for n in lost)
 
     def _match(self, saved: Saved) -> dict[int, LoaderPass]:
         """Pairs the saved open passes with those that the script holds here. Having skipped some,

@@ -11,15 +11,13 @@ import numpy
 import torch
 from torch.utils.data import IterableDataset
 
-from teson.launch.state.registry import GENERATORS, load_state, state_of
+from teson.launch.state.registry import GENERATORS, load_state, new_generator, state_of
 from teson.launch.state.values import stamp
 from teson.launch.state.variables import Variable, is_user_object, walk
 
 _VARIABLES_MAX, _FILES_MAX = 400, 1 << 16
 _PARTS = re.compile("Sampler|Collat")
 _NUMBERS = (int, float)
-_NEW: dict[type, Any] = {each: each for each in GENERATORS}
-_NEW[numpy.random.Generator] = numpy.random.default_rng
 
 State = dict[str, tuple[Any, Any]]  # by path: a kind or an index into GENERATORS, and a value
 
@@ -47,8 +45,7 @@ class Pipeline:
         self._variables: dict[str, Variable] = {}
         self._initial: dict[str, Any] = {}
         self._changed: set[str] = set()
-        self._others: list[Variable] = []
-        self._stamps: dict[str, int] = {}  # of all variables, when they were first found
+        self._stamps: dict[str, int] = {}  # of the orders, when they were first found
 
     def search(self, dataset: Any, **parts: Any) -> None:
         """Finds the variables in a loader's parts anew."""
@@ -68,24 +65,11 @@ class Pipeline:
         excluded = () if isinstance(dataset, IterableDataset) else [id(dataset)]
         counters = {v.path: v for v in walk(roots, _VARIABLES_MAX, has_counters, excluded)}
         others = list(walk(roots, _VARIABLES_MAX, has_generators))
-        own = walk(
-            roots,
-            _VARIABLES_MAX,
-            lambda x: has_generators(x) and is_user_object(x),
-            enters_code=False,
-        )
-        self._others = [each for each in own if type(each.value) in (bool, str, *_NUMBERS)]
-        self._stamps = self._stamps or {"": 0} | {v.path: stamp(v.value) for v in self._others}
         self._variables = counters | {v.path: v for v in others if type(v.value) in GENERATORS}
         for path in self._variables.keys() - self._initial.keys():
             self._initial[path] = saved = _saved(self._variables[path], with_orders=True)
             if saved and saved[0] == "order":
                 self._stamps[path] = stamp(self._variables[path].value)
-
-    def settings(self) -> dict[str, int]:
-        """Returns stamps of the changed flags and numbers, since `state` has only some of them."""
-        stamps = ((v.path, stamp(v.read())) for v in self._others if "pid" not in str(v.key))
-        return {path: each for path, each in stamps if each != self._stamps.get(path)}
 
     def state(self, with_orders: bool = False) -> State:
         """Returns a copy of the state. Orders are too long to be copied for each batch."""
@@ -126,7 +110,7 @@ class Pipeline:
                 variable.assign(os.getpid() if kind == "pid" else saved)
             else:
                 if type(value) is not GENERATORS[kind]:  # It is made on first use.
-                    variable.assign(value := _NEW[GENERATORS[kind]]())
+                    variable.assign(value := new_generator(GENERATORS[kind]))
                 load_state(value, saved)
 
     def rewind(self, state: State) -> None:

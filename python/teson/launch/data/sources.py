@@ -144,11 +144,6 @@ class DataSources:
             is_stream and not loader.num_workers and self._needs_loaded_state(loader.dataset)
         )
 
-    def covered(self) -> list[Any]:
-        """Returns the objects whose changes a restart does not lose, or that are only caches."""
-        parts = ((j, name, part) for j in _journals() for name, part in j.parts().items())
-        return [part for each, name, part in parts if name == "dataset" or not each.iterations]
-
     def random_state(self) -> Any:
         """Returns the state of the global generators, and of those that were found last."""
         return randomness.get_state(), self._generators.state()

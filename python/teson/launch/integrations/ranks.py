@@ -34,8 +34,7 @@ class _Guard:
         value = vars(owner).get(self._name, self._original)
         if value is self._original and hasattr(value, "__get__"):
             value = value.__get__(owner)
-        frame = sys._getframe(1)
-        if is_adapted(caller() if frame.f_code.co_name == "__getattribute__" else frame):
+        if is_adapted(sys._getframe(1)):
             return value
         per_host = "local" in self._name
         if inspect.ismethod(value):

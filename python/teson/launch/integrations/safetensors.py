@@ -6,18 +6,18 @@ from typing import Any
 
 from teson.common.mapped_file import write_safetensors
 from teson.launch.compat import SAFETENSORS
-from teson.launch.runtime.read_only import diverted
+from teson.launch.runtime.read_only import write_natively
 from teson.launch.state.values import dense
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 
 def adapt(is_sharded: bool) -> None:
-    """Lets `save_file` take sharded tensors, and keeps a replay from overwriting files."""
+    """Lets `save_file` take sharded tensors, and keeps repeated code from overwriting files."""
     if is_sharded:
         _adapt_to_shards()
     SAFETENSORS.wrap("safetensors.torch:save_file")(
-        lambda save, tensors, filename, *rest, **options: save(
-            tensors, diverted(filename), *rest, **options
+        lambda save, tensors, filename, *rest, **options: write_natively(
+            filename, lambda file: save(tensors, file, *rest, **options)
         )
     )
 

@@ -16,8 +16,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency
 from teson.launch.main_process.guards import plain
-from teson.launch.runtime import process, undo_log
-from teson.launch.runtime.read_only import diverted
+from teson.launch.runtime import process
+from teson.launch.runtime.read_only import write_natively
 
 from .ranks import adapt_distributed
 
@@ -47,7 +47,7 @@ def adapt(seed: int, is_sharded: bool) -> None:
 
 
 def _save(original: Any, obj: Any, f: Any, *others: Any, **keywords: Any) -> None:
-    original(plain(obj), undo_log.noted(diverted(f)), *others, **keywords)
+    write_natively(f, lambda file: original(plain(obj), file, *others, **keywords))
 
 
 def journal_loaders(library: Dependency, path: str, cls: Any) -> None:

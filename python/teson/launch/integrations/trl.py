@@ -48,15 +48,14 @@ def prepare_vllm(trainer: Any) -> None:
 class MetricsMixin(_Base):  # type: ignore[misc]
     """Keeps TRL's running counts right, and lets only the leader write completions."""
 
-    _teson_counters = ("_total_train_tokens", "_current_train_step_time")
-
-    def _teson_apply(self, changes: list[Any]) -> None:
-        super()._teson_apply(changes)
+    def _teson_divide(self, *arguments: Any) -> Any:
+        values = super()._teson_divide(*arguments)
         # TRL has logged its running count of tokens as each item saw it.
         if tokens := getattr(self, "_total_train_tokens", 0):
             for metrics in self._metrics.values():
                 if "num_tokens" in metrics:
                     metrics["num_tokens"] = [tokens]
+        return values
 
     def log(self, *arguments: Any, **keywords: Any) -> None:
         if writes := getattr(self, "log_completions", False):

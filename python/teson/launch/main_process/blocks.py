@@ -1,4 +1,8 @@
-"""Reads the statement that asks for the main process, to find the code that it guards."""
+"""Reads the statement that asks for the main process, to find the code that it guards.
+
+This is a forecast from Python's syntax and libraries' methods, for workers that cannot wait for the
+block. The names of the script's variables play no part. guards.py also watches what the block does.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,14 @@ _LOGGING = re.compile(r"print|.*\.(debug|info|warn|warning|error)(_\w+)?|super(\
 _WRITING = re.compile(r"print|.*\.(write|writelines|write_text|dump)")
 _BARRIER = re.compile(r"(.*\.)?(barrier|wait_for_everyone)")
 _COLLECTIVE = re.compile(
-    r".*([Tt]rainer\w*\.train|job\.(steps|accumulate|keep|shard|map|once)|\.(un)?merge_(adapter|and_unload)"
-    r"|\.load_state_dict|\.resize_token_embeddings|\.[a-z_]*[a-z]_"
-    r"|model\w*\.(to|cpu|half|bfloat16|float))"
+    r".*\.((un)?merge_(adapter|and_unload)|load_state_dict|resize_token_embeddings|[a-z_]*[a-z]_)"
 )
+# These are collective only on such an object.
+_COLLECTIVE_METHODS = {
+    "torch.nn.modules.module.Module": "to cpu half bfloat16 float",
+    "transformers.trainer.Trainer": "train",
+    "teson.launch.job.Job": "steps accumulate keep shard map once",
+}
 _CONFIGURING = re.compile(
     r"(.*\.)?(init|init_trackers|start_run|login|basicConfig|addHandler|add_callback|chdir"
     r"|set(attr|Level|_\w+)|register\w*|(en|dis)able_\w+|(manual_)?seed)"
@@ -49,7 +57,7 @@ class GuardedBlock(NamedTuple):
     reason: str = ""  # why other workers run it too
     catches: bool = False  # It has a `try`.
     folders: tuple[str, ...] = ()  # its calls that make one
-    tracks: bool = False  # It calls W&B.
+    calls: tuple[str, ...] = ()  # also those in its callees
 
 
 def find_block(frame: FrameType) -> tuple[FrameType, GuardedBlock]:
@@ -59,8 +67,24 @@ def find_block(frame: FrameType) -> tuple[FrameType, GuardedBlock]:
         is_inner = code.co_name.startswith("<") and code.co_name not in ("<module>", "<lambda>")
         block = None if is_inner else _block_at(code.co_filename, frame.f_lineno)
         if block or not frame.f_back:
-            return frame, block or GuardedBlock(Kind.EVERYWHERE)
+            return frame, _by_receivers(block or GuardedBlock(Kind.EVERYWHERE), frame)
         frame = frame.f_back
+
+
+def _by_receivers(block: GuardedBlock, frame: FrameType) -> GuardedBlock:
+    """Corrects the forecast by the objects whose methods the block calls."""
+    variables = frame.f_globals | dict(frame.f_locals)
+    for call in block.calls:
+        name, *attributes = call.split(".")
+        receiver = variables.get(name)
+        for attribute in attributes[:-1]:
+            members = getattr(receiver, "__dict__", {})
+            receiver = members.get("_modules", members).get(attribute)
+        for cls in type(receiver).__mro__ if attributes else ():
+            methods = _COLLECTIVE_METHODS.get(f"{cls.__module__}.{cls.__name__}", "")
+            if attributes[-1] in methods.split():
+                return GuardedBlock(Kind.EVERYWHERE, reason=f"all workers must call {call}()")
+    return block
 
 
 @functools.cache
@@ -108,19 +132,18 @@ def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> Gua
     kind = Kind.PREPARES if state else Kind.LOGS if only_logs else Kind.WRITES
     catches = any(isinstance(node, ast.Try) for node in own)
     folders = tuple(ast.unparse(n) for n in own if _called(n).endswith(("makedirs", "mkdir")))
-    return GuardedBlock(
-        kind, lines, "".join(state[:1]), catches, folders, "wandb." in " ".join(calls)
-    )
+    return GuardedBlock(kind, lines, "".join(state[:1]), catches, folders, tuple(calls))
 
 
 def _lasting(own: list[Any], nodes: list[Any], scope: ast.AST, lines: range) -> Iterator[str]:
     """Yields what a block changes for later code. `nodes` has its `own`, and its callees'."""
+    parameters = [node.arg for node in ast.walk(scope) if isinstance(node, ast.arg)]
     for node in nodes:
         mutation = _MUTATING.fullmatch(_called(node))
         if isinstance(node, (ast.Global, ast.Nonlocal)):
             yield from node.names
         elif isinstance(node, ast.Return) and node.value and node in own:
-            yield from {ast.unparse(node.value)} - {"None", "control"}
+            yield from {ast.unparse(node.value)} - {"None", *parameters}
         elif isinstance(node, (ast.Import, ast.ImportFrom)) and node in own:
             names = ((each.asname or each.name).partition(".")[0] for each in node.names)
             yield from (name for name in names if _is_read(name, scope, lines))

@@ -7,21 +7,26 @@ main process changes. Workers then differ only until that statement's block ends
 from __future__ import annotations
 
 import copy
+import functools
 import operator
+import os
 import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from teson.launch import ProcessRole
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
+from teson.launch.runtime.repeats import sparing
 
 from . import turns
 from .blocks import GuardedBlock, Kind, find_block
-from .repeats import sharing_files
+
+if TYPE_CHECKING:
+    from teson.launch.step.runner import StepRunner
 
 _WITH_ZERO = re.compile(r"(?i)rank\S* ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
 _answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
@@ -126,36 +131,65 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     frame, block = find_block(frame)
     if is_adapted(frame) or not process.is_main_thread():
         return True
-    place = location(frame)
-    if block.reason and is_user_file(frame.f_code.co_filename) and place not in _warned:
-        _warned.add(place)
-        print(
-            f"teson: the guard at {place} is true on every worker, since {block.reason}; "
-            "give what must happen only once a guard of its own"
-        )
+    if block.reason:
+        _explain(frame, block.reason)
     if block.kind == Kind.BARRIER and _between_barriers:
         _between_barriers.pop().close()
     elif block.kind == Kind.BARRIER:
         _between_barriers.append(ExitStack())
         _between_barriers[0].enter_context(turns.going_first(per_host))
-    if not block.lines:
-        return True
-    if block.tracks and not has_joined:  # Any worker may be the one that writes to W&B.
-        block = block._replace(kind=Kind.PREPARES)
+    return not block.lines or _enter(frame, block, per_host, runner)
+
+
+def _explain(frame: FrameType, reason: str) -> None:
+    place = location(frame)
+    if is_user_file(frame.f_code.co_filename) and place not in _warned:
+        _warned.add(place)
+        print(
+            f"teson: the guard at {place} is true on every worker, since {reason}; "
+            "give what must happen only once a guard of its own"
+        )
+
+
+def _enter(
+    frame: FrameType, block: GuardedBlock, per_host: bool, runner: StepRunner | None
+) -> bool:
+    """Waits for this worker's turn, and returns whether it is to run the block."""
+    has_joined = runner and runner.script.has_joined
+    others_wait = block.kind != Kind.LOGS and not turns.is_in_loop(runner)
     stack = ExitStack()
     is_main = stack.enter_context(turns.turn(per_host, waits=block.kind != Kind.LOGS))
     for call in () if is_main or has_joined else block.folders:  # Their names may have the time.
         with suppress(Exception):
             eval(call, frame.f_globals, frame.f_locals)
-    if block.kind == Kind.PREPARES:
-        stack.enter_context(sharing_files(is_main))
-    elif runner:
-        from teson.launch.runtime import randomness
 
-        stack.callback(randomness.set_state, randomness.get_state())
-    stack.enter_context(answering(runs := is_main or block.kind == Kind.PREPARES))
+    # The main process leaves this note if it sees the block do what all workers need.
+    note = notes.path_of((location(frame), block.calls), per_session=False)
+    is_repeated = block.kind == Kind.PREPARES or (others_wait and note.exists())
+    if not has_joined and (wandb := sys.modules.get("wandb")):  # Any worker may write to it later.
+        is_repeated |= any(frame.f_globals.get(c.split(".")[0]) is wandb for c in block.calls)
+
+    def have_repeated(reason: str) -> None:
+        _explain(frame, reason)
+        note.parent.mkdir(exist_ok=True)
+        note.touch()
+
+    def share() -> None:
+        have_repeated("it trains")
+        stack.close()
+
+    if is_repeated:
+        existed = functools.cache(lambda path: not is_main and os.path.exists(path))
+        stack.enter_context(sparing(existed, is_guarded=True))
+    elif runner and is_main:
+        from .watching import watching
+
+        stack.enter_context(watching(runner, note, have_repeated if others_wait else None))
+    if runner and others_wait:
+        runner.share_guarded_block = share
+    stack.enter_context(answering(is_main or is_repeated))
     _close_after(frame, block, stack)
-    return runs
+    return is_main or is_repeated
 
 
 def _close_after(frame: FrameType, block: GuardedBlock, stack: ExitStack) -> None:

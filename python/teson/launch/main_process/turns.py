@@ -91,6 +91,11 @@ def on_main(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -
         return function(*arguments, **keywords) if is_main else None
 
 
+def is_in_loop(runner: StepRunner | None) -> bool:
+    """There a guard may follow a clock, so that not all workers come to it, and none can wait."""
+    return runner is not None and len(runner.script.position.frames) > 1 and not runner.is_local
+
+
 def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
     assert process.current is not None
     is_first = process.current.is_first_worker
@@ -98,8 +103,7 @@ def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractCont
         return notes.first(key) if waits else nullcontext(is_first)
     if not runner.is_live or process.current.replayed_step:
         return nullcontext(False)
-    # In the script's loops a guard may follow a clock, so that not all workers come to it.
-    if not waits or (len(runner.script.position.frames) > 1 and not runner.is_local):
+    if not waits or is_in_loop(runner):
         return nullcontext(runner.workers.leads if runner.workers.has_leader else is_first)
     return _on_leader(runner)
 

@@ -44,33 +44,26 @@ def first(key: object) -> Iterator[bool]:
     """Yields True on one worker, and False on the others once that one has left the block. If it
     dies or raises, another takes its place."""
     mark = path_of(key, per_session=True)
+    logs = mark.parents[1] / "interrupted"
+    # An earlier session may have ended within a block.
+    agree("interrupted", lambda: list(map(undo_log.undo, logs.glob("*"))), per_session=True)
     if not (lock := _lock(mark)):
         yield False
         return
     _running.append(mark)
     try:
         with lock:
-            if (moved := undo_log.undo(lock)) is not None:
-                _report_death(moved)
-            with undo_log.recording(lock):
+            undo_log.undo(logs / mark.stem)
+            with undo_log.recording(logs / mark.stem):
                 yield True
             mark.touch()
     finally:
         del _running[-1:]
 
 
-def _report_death(moved: list[str]) -> None:
-    assert process.current is not None
-    with process.current.output.aside():
-        print(
-            "teson: a worker died in a block that the main process runs first or alone. It runs "
-            "again, and the files of native code or of another program may be half written. "
-            f"Set aside: {', '.join(moved[:9]) or 'nothing'}"
-        )
-
-
 def release_waiting() -> None:
     """Lets the others go on early, since this worker is about to wait for them."""
+    undo_log.stop()
     while _running:
         with replacing(_running.pop(), is_shared=True) as mark:
             mark.write(b"early")

@@ -25,6 +25,7 @@ from teson.replay import replayed_step
 from . import native
 from .call_site import is_internal
 from .output import Output
+from .results import Results
 
 # `teson launch --check` ends the first of several epochs after so many iterations.
 CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
@@ -48,6 +49,7 @@ class Process:
         self.memory_advice = ""
         self.may_not_fit = False  # no step has run beside the optimizer's state yet
         self.output = Output(self.library)
+        self.results: Results | None = None  # A replay has none.
         self.started = time.time()
         self.leader_listeners: list[Callable[[bool], None]] = []  # told whether this one leads
         self.end_listeners: set[Callable[[], None]] = set()  # called when all have ended the script
@@ -85,6 +87,11 @@ class Process:
                 trace = trace.tb_next
             traceback.print_exception(type(error), error, trace)
             message = words_of(error)
+        if self.results and self.results.is_repeating and not isinstance(error, Refusal):
+            message += (
+                " (a restart runs the script again from its first line, which then finds the "
+                "files that this run has written so far)"
+            )
         may_pass = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
         is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
         is_mistake |= self.is_following and isinstance(error, _PROGRAM_ERRORS)

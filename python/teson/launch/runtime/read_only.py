@@ -12,9 +12,11 @@ import shutil
 import sys
 from typing import Any, Callable
 
+from teson.common.file_events import Change, FileEvent, announce
 from teson.launch.compat import PYTHON
 
 from .call_site import caller, is_user_file
+from .repeats import is_spared, paths_in
 
 _WRITING = os.O_WRONLY | os.O_RDWR
 _scratch = ""
@@ -50,9 +52,15 @@ def call(function: Callable[[], Any]) -> Any:
         _depth -= 1
 
 
-def diverted(path: Any) -> Any:
-    """Returns where to write what is meant for `path`."""
-    return _copy_of(path) if _is_protected(path) else path
+def write_natively(path: Any, write: Callable[[Any], None]) -> None:
+    """Treats a writer that bypasses Python's `open` like any other."""
+    if is_spared(path):
+        return
+    if _is_protected(path):
+        path = _copy_of(path)
+    elif isinstance(path, (str, os.PathLike)):
+        announce(FileEvent(Change.WRITE, os.path.realpath(path)))
+    write(path)
 
 
 def _is_protected(path: Any) -> bool:
@@ -88,12 +96,7 @@ def _open_descriptor(original: Any, path: Any, flags: int, *others: Any, **keywo
 
 
 def _change(original: Any, *arguments: Any, **keywords: Any) -> None:
-    if folder := keywords.get("dir_fd"):
-        arguments = (
-            os.path.join(f"/proc/self/fd/{folder}", os.fsdecode(arguments[0])),
-            *arguments[1:],
-        )
-    if not any(map(_is_protected, (*arguments, *keywords.values()))):
+    if not any(map(_is_protected, paths_in(arguments, keywords))):
         original(*arguments, **keywords)
 
 

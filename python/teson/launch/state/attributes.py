@@ -35,16 +35,6 @@ def _is_helper(value: Any) -> bool:
     return hasattr(value, "__dict__") and is_user_object(value) and type(value) is not Namespace
 
 
-def is_metric(value: Any) -> bool:
-    """Whether it is a running metric. One that is a module is kept as a module."""
-    has_methods = all(hasattr(type(value), name) for name in ("update", "compute", "reset"))
-    return has_methods and not callable(value)
-
-
-def _has_metrics(value: Any) -> bool:
-    return is_metric(value) or isinstance(value, dict) and any(map(_has_metrics, value.values()))
-
-
 def _entries(owner: Any) -> Any:
     return getattr(owner, "__dict__", owner if isinstance(owner, dict) else {})
 
@@ -58,7 +48,7 @@ def attributes_of(owner: Any, depth: int = 1) -> Attributes:
             found[name] = "data", value
         elif isinstance(value, GENERATORS) or hasattr(type(value), "load_state_dict"):
             found[name] = "state", state_of(value)
-        elif _has_metrics(value) or depth < _DEPTH_MAX and _is_helper(value):
+        elif depth < _DEPTH_MAX and _is_helper(value):
             found[name] = "helper", attributes_of(value, depth + 1)
     return found
 

@@ -1,9 +1,11 @@
-"""An item runs on one worker only, so what it does to the kept modules is undone there. Where that
-is well defined, the changes travel with its value, and are then made on all workers."""
+"""An item runs on one worker only, so what it does to the kept weights is undone there. Where that
+is well defined, the changes travel with its value, and are then made on all workers.
+
+step/side_effects.py does the same for attributes and all other objects.
+"""
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -12,32 +14,13 @@ import torch
 from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
-from teson.launch import Refusal
+from teson.launch import Unsupported
 
 from .model_index import persistent_buffers
 from .registry import StateRegistry
 from .values import stamp
 
 Changes = dict[str, Any]
-_NUMBERS = (int, float)
-
-
-def _are_same(variables: dict[str, Any], before: dict[str, Any]) -> bool:
-    same_keys = len(variables) == len(before)
-    return same_keys and all(map(operator.is_, variables.values(), before.values()))
-
-
-def _undo_attributes(variables: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
-    """Returns the numbers and tensors that have changed. A cache, such as RoPE's table for the
-    longest sequence so far, would make results depend on a worker's earlier items."""
-    changed = {}
-    for key, value in list(variables.items()):
-        old = before.get(key)
-        is_number = type(value) in _NUMBERS and (type(old) not in _NUMBERS or value != old)
-        if is_number or (isinstance(value, torch.Tensor) and value is not old):
-            changed[key] = variables.pop(key)
-            variables.update({key: old} if key in before else {})
-    return changed
 
 
 def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
@@ -57,15 +40,16 @@ def power_iteration_vectors(modules: Iterable[Any]) -> Iterator[tuple[torch.nn.M
 
 
 class ItemIsolation:
-    """Isolates the items of one round. Only that of a `once` may change parameters and settings."""
+    """Isolates the items of one round. Only that of a `once` may change weights."""
 
     def __init__(
         self, registry: StateRegistry, call: str, may_write: bool, compares: bool = False
     ) -> None:
         """`compares`: whether to find writes to buffers through `.data`, by reading them."""
-        self._call, self._may_write = call, may_write
+        self._call = call
+        self._may_write = may_write
         index = registry.index()
-        self._modules, self._latches = index.modules, registry.latches
+        self._modules = index.modules
         self._norms: list[Any] = [
             module
             for module in self._modules
@@ -80,19 +64,19 @@ class ItemIsolation:
         ]
 
     def _refuse(self, name: str) -> None:
-        raise Refusal(
-            f"an item of {self._call} has changed {name} on one worker only; return what the "
-            "change needs, and make it after the call"
+        raise Unsupported(
+            f"a microbatch of {self._call} has changed {name} on one worker only; make that "
+            "change between steps"
         )
 
     @contextmanager
     def item(self) -> Iterator[Changes]:
         """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
-        modules = [(dict(vars(module)), dict(module._buffers)) for module in self._modules]
         tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
         orders = [list(module._parameters.keys()) for module in self._modules]
         modes = [module.training for module in self._modules]
         norms = [{key: each.clone() for key, each in persistent_buffers(n)} for n in self._norms]
+        # "numbers" is empty, but part of what stored witnesses have hashed.
         changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
@@ -101,22 +85,6 @@ class ItemIsolation:
             if module.training != mode:
                 module.training = mode
             _restore_order(module._parameters, order)
-        for index, (module, (variables, buffers)) in enumerate(zip(self._modules, modules)):
-            if _are_same(vars(module), variables) and _are_same(module._buffers, buffers):
-                continue
-            for key, value in vars(module).items():
-                if isinstance(value, (bool, str)) and value is not variables.get(key):
-                    self._latches.setdefault(module, set()).add(key)
-            replaced = _undo_attributes(module._buffers, buffers)
-            changed = _undo_attributes(vars(module), variables)
-            is_cache = replaced or any(type(value) not in _NUMBERS for value in changed.values())
-            # A size that a module infers from its first input is one too.
-            is_cache = is_cache or all(variables.get(k, 0) is None and "dim" in k for k in changed)
-            lasting = (replaced.keys() & buffers.keys()) - module._non_persistent_buffers_set
-            if changed and not is_cache and self._may_write:
-                changes["numbers"][index] = changed
-            elif names := lasting or (not is_cache and changed.keys() & variables.keys()):
-                self._refuse(f"{type(module).__name__}.{min(names)}")
         for index, (norm, old) in enumerate(zip(self._norms, norms)):
             if not all(torch.equal(getattr(norm, key), each) for key, each in old.items()):
                 changes["statistics"][index] = {key: getattr(norm, key).clone() for key in old}
@@ -145,8 +113,6 @@ class ItemIsolation:
         """Makes the changes of all items, as one process would have."""
         tensors = list(self._names)
         for changes in by_item:
-            for index, numbers in changes["numbers"].items():
-                vars(self._modules[index]).update(numbers)
             for index, value in changes["tensors"].items():
                 tensors[index].copy_(value)
             for index, is_trained in changes["trainable"].items():

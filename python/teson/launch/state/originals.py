@@ -9,10 +9,6 @@ from typing import Any
 import numpy
 import torch
 
-from teson.launch import Refusal
-
-from .values import ValueWriter, is_data, restore, stamp
-
 _DEPTH_MAX = 12  # A container may contain itself.
 _Path = tuple[Any, ...]
 
@@ -47,39 +43,6 @@ class OriginalTensors:
             for key, item in saved.items():
                 saved[key] = self.fill(item, places, (*path, key))
         return saved
-
-
-class OriginalAttributes:
-    """The data in an object's attributes, of which only what the script has changed is saved."""
-
-    def __init__(self, attributes: dict[str, Any]) -> None:
-        self._stamps = {name: stamp(value) for name, value in attributes.items()}
-        self._tensors = OriginalTensors()
-        self._tensors.note(attributes)
-
-    def changes(self, attributes: dict[str, Any]) -> Any:
-        """Returns what `restored` takes, or None if nothing has changed."""
-        changed = {
-            name: value
-            for name, value in attributes.items()
-            if stamp(value) != self._stamps.get(name) and _is_plain(value)
-        }
-        return (changed, self._tensors.locate(changed)) if changed else None
-
-    def restored(self, attributes: dict[str, Any], changes: Any) -> dict[str, Any]:
-        """Returns the attributes to assign."""
-        saved = self._tensors.fill(*changes) if changes else {}
-        return {name: restore(attributes.get(name), value) for name, value in saved.items()}
-
-
-def _is_plain(value: Any) -> bool:
-    """Whether it is data that can be saved, and no activation."""
-    try:
-        ValueWriter(value, "an attribute")
-    except Refusal:
-        return False
-    tensors = (each for _, each in _tensors_in(value))
-    return is_data(value) and not any(getattr(each, "requires_grad", False) for each in tensors)
 
 
 def _filled(original: Any, saved: Any) -> Any:

@@ -18,11 +18,20 @@ from teson.launch import Refusal
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .model_index import ModelIndex, tensors_of
-from .originals import OriginalAttributes, OriginalTensors
-from .values import TensorSlot, ValueReader, ValueWriter, checksums, dense, digest, restore, sampled
+from .originals import OriginalTensors
+from .values import (
+    TensorSlot,
+    ValueReader,
+    ValueWriter,
+    checksums,
+    dense,
+    digest,
+    restore,
+    sampled,
+)
 
 _EXTRA = "_extra_state"
-_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
+_WRAPPED_MAX = 64
 _DIGEST_PARTS = 8  # ShardedState::digest_parts
 GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 
@@ -30,9 +39,14 @@ GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.rand
 class UncomparedState:
     """State that may differ between workers, since it has timings. The leader's is saved."""
 
-    def owners(self) -> list[Any]:
-        """Returns the objects whose attributes it saves."""
+    def owners(self) -> list[tuple[str, object]]:
+        """Returns the objects whose attributes it saves, with their names."""
         return []
+
+
+def new_generator(cls: type) -> object:
+    """Makes an instance of one of the GENERATORS."""
+    return numpy.random.default_rng() if cls is numpy.random.Generator else cls()
 
 
 def state_of(kept: Any) -> Any:
@@ -94,12 +108,12 @@ def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, 
     return settings
 
 
-def _attributes_of(module: torch.nn.Module, latches: Container[str] = ()) -> dict[str, Any]:
-    """Returns what neither its `state_dict` nor its settings have, such as a temperature."""
-    buffers = module._buffers.items()
-    found = {key: each for key, each in buffers if key in module._non_persistent_buffers_set}
-    others = (item for item in vars(module).items() if type(item[1]) not in (bool, int, float))
-    return found | {k: v for k, v in others if k not in _OF_EVERY_MODULE and k not in latches}
+def load_changed(attributes: dict[str, Any], changes: Any) -> None:
+    """Restores the attributes that release 0.3 has saved. The census saves them now."""
+    originals = OriginalTensors()
+    originals.note(attributes)
+    for name, value in originals.fill(*changes).items() if changes else ():
+        attributes[name] = restore(attributes.get(name), value)
 
 
 def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
@@ -120,13 +134,13 @@ class StateRegistry:
         self._prepare = prepare
         self.objects: dict[str, Any] = {}
         self.loaders: dict[str, Any] = {}  # of torchdata, which their journals save
+        # A trainer is not kept outside its training, but its evaluations have side effects too.
+        self.evaluating: list[tuple[str, object]] = []
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
         self.latches = weakref.WeakKeyDictionary()
         self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
         self._originals: dict[str, OriginalTensors] = {}
-        self._attributes: weakref.WeakKeyDictionary[torch.nn.Module, OriginalAttributes]
-        self._attributes = weakref.WeakKeyDictionary()
         self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
         self._index: ModelIndex | None = None
         self._loops = 0
@@ -159,9 +173,6 @@ class StateRegistry:
         self._prepare(kept)
         self._originals[name] = OriginalTensors()
         self.note_originals()
-        for module in kept.modules() if isinstance(kept, torch.nn.Module) else ():
-            if module not in self._attributes:
-                self._attributes[module] = OriginalAttributes(_attributes_of(module))
         if is_initial and isinstance(kept, torch.nn.Module):
             frozen = {key: p for key, p in kept.named_parameters() if not p.requires_grad}
             self._constants[name] = dict(zip(frozen, checksums(frozen.values())))
@@ -173,6 +184,24 @@ class StateRegistry:
 
     def of_type(self, kind: Any) -> dict[str, Any]:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
+
+    def parts(self) -> dict[int, object]:
+        """Returns by id the kept objects other than modules, and the objects with a `state_dict`
+        that they wrap, as a SequentialLR does."""
+        found: dict[int, object] = {}
+        pending = list(self.objects.values())
+        for each in pending:
+            if id(each) in found or isinstance(each, (torch.nn.Module, UncomparedState)):
+                continue
+            found[id(each)] = each
+            attributes = dict(getattr(each, "__dict__", {}))
+            if isinstance(each, torch.optim.lr_scheduler.LRScheduler):
+                attributes.pop("optimizer", None)
+            for value in attributes.values():
+                value = list(value.values()) if type(value) is dict else value
+                members = value[:_WRAPPED_MAX] if type(value) in (list, tuple) else [value]
+                pending += (part for part in members if hasattr(type(part), "state_dict"))
+        return found
 
     @contextmanager
     def in_loop(self) -> Iterator[None]:
@@ -199,6 +228,16 @@ class StateRegistry:
     def tensors(self) -> dict[torch.Tensor, str]:
         """Parameters and buffers with their names, each once."""
         return self.index().names
+
+    def latest_tensors(self) -> dict[torch.Tensor, str]:
+        """Works like `tensors`, but trusts the index of the running round."""
+        return (self._index or self.index()).names
+
+    def advice(self) -> str:
+        """Returns how this kind of script has its state saved, for the end of a message."""
+        if self.of_type(UncomparedState):
+            return "hold it as data in an attribute of the Trainer or of a callback"
+        return "pass it to job.keep(), as data in a dict or as an object with a state_dict()"
 
     def trainable(self) -> dict[torch.Tensor, str]:
         """Returns the tensors that require a gradient, with their names."""
@@ -270,14 +309,7 @@ class StateRegistry:
         for name, kept in self.objects.items():
             if isinstance(kept, torch.optim.Optimizer):
                 structure[name] = [list(map(names.get, g["params"])) for g in kept.param_groups]
-            elif isinstance(kept, torch.nn.Module):
-                known = ((path, m) for path, m in kept.named_modules() if m in self._attributes)
-                changes = (
-                    (path, self._attributes[m].changes(_attributes_of(m, self.latches.get(m, ()))))
-                    for path, m in known
-                )
-                structure[name] = {path: each for path, each in changes if each}
-            elif not isinstance(kept, torch.Tensor):
+            elif not isinstance(kept, (torch.nn.Module, torch.Tensor)):
                 structure[name] = self._originals[name].locate(states[name])
         return structure
 
@@ -296,19 +328,17 @@ class StateRegistry:
         for name, kept in self.objects.items():
             details = source.load(structure.get(name, {}))
             if isinstance(kept, torch.nn.Module):
-                self._load_attributes(kept, details)
+                for path, changes in details.items():
+                    module = kept.get_submodule(path)
+                    values = vars(module) | module._buffers
+                    load_changed(values, changes)
+                    for key in changes[0]:
+                        setattr(module, key, values[key])
             elif isinstance(kept, torch.optim.Optimizer):
                 self._regroup(kept, details)
                 load_state(kept, _read_state(kept, states[name], source))
             elif name not in weights:
                 load_state(kept, self._originals[name].fill(source.load(states[name]), details))
-
-    def _load_attributes(self, root: torch.nn.Module, changes: dict[str, Any]) -> None:
-        for path, module in root.named_modules():
-            if path in changes and module in self._attributes:
-                values = self._attributes[module].restored(_attributes_of(module), changes[path])
-                for key, value in values.items():
-                    (module._buffers if key in module._buffers else vars(module))[key] = value
 
     def _regroup(self, optimizer: torch.optim.Optimizer, groups: list[list[str]]) -> None:
         """Repeats changes of the parameter groups that the script made in skipped iterations."""

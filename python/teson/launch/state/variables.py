@@ -11,12 +11,12 @@ import functools
 import itertools
 import sys
 import types
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Callable, NamedTuple
 
 from teson.launch.runtime.call_site import is_user_file
 
-_ATOMS = (type(None), bool, int, float, str, bytes)
+ATOMS = (type(None), bool, int, float, str, bytes)
 _ELEMENTS_MAX = 16  # that are visited in one container
 
 
@@ -54,11 +54,15 @@ class Variable(NamedTuple):
             self.owner[self.key] = value
 
 
-def is_user_object(value: Any) -> bool:
+def is_user_class(cls: type) -> bool:
+    """Whether the script, or one of its own modules, defines the class."""
+    module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    return is_user_file(module.get("__file__"))
+
+
+def is_user_object(value: object) -> bool:
     """Whether it is a namespace, or an instance of one of the script's own classes."""
-    module = getattr(sys.modules.get(type(value).__module__), "__dict__", {})
-    is_namespace = type(value) in (types.SimpleNamespace, argparse.Namespace)
-    return is_namespace or is_user_file(module.get("__file__"))
+    return type(value) in (types.SimpleNamespace, argparse.Namespace) or is_user_class(type(value))
 
 
 def frame_variables(frame: types.FrameType) -> list[Variable]:
@@ -81,19 +85,17 @@ def walk(
     opens: Callable[[Any], bool] = is_user_object,
     excluded: Iterable[int] = (),
     enters_code: bool = True,
-    hidden: Container[str] = (),
 ) -> Iterator[Variable]:
     """Yields up to `limit` variables, breadth first, except for objects with `excluded` ids.
 
-    It enters containers, objects for which `opens` is true, and the script's own code. The
-    roots with `hidden` names are left out, also where that code refers to them."""
+    It enters containers, objects for which `opens` is true, and the script's own code."""
     roots, excluded, entered = list(roots), set(excluded), set()
     known = {(each.key, id(each.value)) for each in roots}
-    pending = collections.deque(each for each in roots if each.path not in hidden)
+    pending = collections.deque(roots)
     while pending and (limit := limit - 1) >= 0:
         variable = pending.popleft()
         path, value = variable[:2]
-        if type(value) in _ATOMS:
+        if type(value) in ATOMS:
             yield variable
         elif id(value) not in excluded:
             yield variable
@@ -128,12 +130,12 @@ def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Varia
     # isinstance would ask a lazy proxy for its class, and so wake it.
     if issubclass(type(value), dict):
         for key, item in list(itertools.islice(dict.items(value), 4 * _ELEMENTS_MAX)):
-            if type(key) in _ATOMS:
+            if type(key) in ATOMS:
                 yield Variable(f"{path}[{key!r}]", item, value, key)
     elif type(value) in (list, tuple):
         owner = value if type(value) is list else None if variable.owner is None else variable
         for key, item in enumerate(value[:_ELEMENTS_MAX]):
-            if len(value) == 1 or type(item) not in _ATOMS:
+            if len(value) == 1 or type(item) not in ATOMS:
                 yield Variable(f"{path}[{key}]", item, owner, key)
     elif type(value).__dictoffset__ and not issubclass(type(value), (type, types.ModuleType)):
         yield from _named(path, vars(value), vars(value)) if opens(value) else ()

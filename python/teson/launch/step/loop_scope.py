@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from teson.launch import Refusal
-from teson.launch.state.lost_state import Stamps
 from teson.launch.state.originals import OriginalTensors
 from teson.launch.state.values import ValueWriter, from_bytes, is_data, leaves_of, restore
 from teson.launch.state.variables import Variable, frame_variables
@@ -24,8 +23,10 @@ class LoopScope:
     """`place` names the loop in messages. Without a `frame`, it has no variables."""
 
     def __init__(self, place: str, frame: FrameType | None, source: LoopSource | None = None):
-        self.place, self._frame, self.source = place, frame, source or LoopSource()
-        self.stamps: Stamps | None = None  # of the unsaved variables, when it last looked
+        self.place = place
+        self.frame = frame
+        self.source = source or LoopSource()
+        self.has_inner_loops = False
         self._originals = OriginalTensors()
         self._originals.note({name: each.value for name, each in self._results().items()})
 
@@ -35,7 +36,7 @@ class LoopScope:
 
     def variables(self) -> list[Variable]:
         """Returns them with their present values."""
-        return frame_variables(self._frame) if self._frame else []
+        return frame_variables(self.frame) if self.frame else []
 
     def save_results(self, kept: list[Any]) -> dict[str, bytes]:
         """Returns the small values that the finished loop leaves to the code after it. A flag is
@@ -56,6 +57,6 @@ class LoopScope:
         """Gives them to a worker that skips the loop."""
         present = self._results()
         for name, data in results.items():
-            variable = present.get(name) or Variable(name, None, self._frame, name)
+            variable = present.get(name) or Variable(name, None, self.frame, name)
             value = self._originals.fill(*from_bytes(data, device))[name]
             variable.assign(restore(variable.value, value))

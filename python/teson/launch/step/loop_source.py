@@ -17,7 +17,6 @@ _MUTATING = ("append", "extend", "add", "update", "setdefault")
 class LoopSource(NamedTuple):
     """The variables around a loop, by what its body does with them."""
 
-    carried: frozenset[str] = frozenset()  # It reads them first, so they are surely state.
     temporaries: frozenset[str] = frozenset()  # It always assigns them first.
     results: frozenset[str] = frozenset()  # The code after the loop reads them.
     unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them at all.
@@ -52,7 +51,7 @@ def read_loop(frame: FrameType, place: str) -> LoopSource:
 def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     body = [loop.target, *loop.body]
     uses = [use for node in body for use in uses_of(node)]
-    stored, first_is_store = {name for name, stores in uses if stores}, dict(reversed(uses))
+    stored = {name for name, stores in uses if stores}
     functions = {n.name: _free_names(n) for n in ast.walk(tree) if isinstance(n, ast.FunctionDef)}
     changed = set(stored)
     for node in ast.walk(loop):
@@ -63,7 +62,6 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     after = {node for node in names if node.lineno > (loop.end_lineno or 0)}
     later, earlier = {node.id for node in after}, {node.id for node in names - after}
     return LoopSource(
-        frozenset(name for name in stored if not first_is_store[name]),
         frozenset(stored - set(_read_first(body, set(), functions))),
         frozenset(changed & later),
         frozenset(later.difference(earlier, *functions.values())),

@@ -144,7 +144,9 @@ class LoopPosition:
                 self.frames[depth:], frame.top = [frame], sources.random_state()
                 at_top(found[1])
                 yield found[1]
-                if found[0] + 1 == CHECKED_EPOCH_STEPS and depth == 2:
+                # A check must reach the second iteration of the outermost loop.
+                is_enough = scope.has_inner_loops or found[0] + 1 == CHECKED_EPOCH_STEPS
+                if CHECKED_EPOCH_STEPS and depth > 1 and is_enough:
                     if self.frames[1].index == 0 and self.frames[1].length != 1:
                         break
         finally:
@@ -157,8 +159,8 @@ class LoopPosition:
 
 def took_another_path(how: str) -> Refusal:
     return Refusal(
-        f"the script does not do what it did before its state was saved: {how}. Pass all that its "
-        "course depends on to job.keep(); if it or its data has changed, use --start-anew"
+        f"the script does not do what it did before its state was saved: {how}. Its course depends "
+        "on state that a restart loses, or it or its data has changed; then use --start-anew"
     )
 
 

@@ -6,7 +6,8 @@ import ctypes
 import os
 import random
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Callable
@@ -15,7 +16,7 @@ import torch
 
 from teson.common.devices import open_device, tensor_at
 from teson.launch import Refusal
-from teson.launch.runtime import native, notes
+from teson.launch.runtime import native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.process import (
     Process,
@@ -46,7 +47,9 @@ class Quorum(Workers):
     may_restart = True
 
     def __init__(self, process: Process) -> None:
-        self._process, self._library = process, process.library
+        self._process = process
+        self._library = process.library
+        self._named = set()
         notes.release_waiting()
         self.device = open_device(self._library.teson_script_open_device().decode())
         self.replicas = process.settings["cluster.replicas"]
@@ -86,6 +89,7 @@ class Quorum(Workers):
         self._barrier()
         self._process.end_startup()
         self._script = script
+        self._settings = dict(settings.current)  # A restart has not read any later file by now.
         callbacks = (kind(self._guarded(name)) for name, kind in native.CALLBACKS.items())
         self._callbacks = native.Script(*callbacks)
         arithmetic = f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}"
@@ -108,12 +112,29 @@ class Quorum(Workers):
         if edits := describe_edits(self._sources, saved.skeleton.get("sources", {})):
             self._library.teson_script_note(f" (note: {edits})".encode(errors="replace"))
             self._witness.warnings.append(edits)
+        self._compare_settings(saved.skeleton.get("settings", {}))
         if self._process.is_following:  # The native side checks it against the leader.
             self._flush_warnings(speaks=True)
         elif self.replayed_step is None:
             self._witness.check(self.step, lambda own: group.barrier(own)[0] if group else own)
         self._process.output.is_replaying = True
         return saved
+
+    def _compare_settings(self, saved: settings.Settings) -> None:
+        """Raises Refusal if one has changed, unless that is free or the user has accepted it."""
+        changes = settings.changes(saved, self._settings)
+        text = "; ".join(changes.values())
+        is_resume = not self._process.is_following
+        is_accepted = is_resume and "TESON_ACCEPT_CHANGES" in os.environ
+        if not is_accepted and not all(map(settings.is_free, changes)):
+            raise Refusal(
+                f"{text}. Undo that, resume the run with --accept-changes, or begin again with "
+                "--start-anew"
+            )
+        self.applies_edits = is_accepted or (is_resume and bool(changes))
+        if self.applies_edits:
+            self._witness.doubt = "the run takes the changes"
+            self._witness.warnings += changes.values()
 
     def boundary(self, rounds: int) -> None:
         self._barrier()
@@ -205,6 +226,12 @@ class Quorum(Workers):
             with self._process.output.aside():
                 super().warn(text)
 
+    @contextmanager
+    def repeating(self) -> Iterator[None]:
+        with self._process.output.item(is_audit=True):
+            yield
+        self._barrier()
+
     def report_validation_loss(self, loss: float) -> None:
         self._library.teson_script_validation_loss(loss)
 
@@ -294,7 +321,7 @@ class Quorum(Workers):
 
     def _packed(self) -> ValueWriter:
         self._witness.record(self.step, writes=self._process.shard == 0)
-        state = self._script.save() | {"sources": self._sources}
+        state = self._script.save() | {"sources": self._sources, "settings": self._settings}
         packed = ValueWriter(state, "the kept state", keeps_shards=True)
         if self.sharding:
             self.sharding.group.expect_equal(packed.sharded_sizes())

@@ -6,13 +6,20 @@ import dataclasses
 import enum
 import sys
 from collections.abc import Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Callable, NamedTuple, Protocol
 
 import torch
 
+from teson.launch.state.census import listed
 from teson.launch.state.values import ValueReader, digest, on_host
 
 LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
+
+
+def is_power_of_two(number: int) -> bool:
+    """Costly checks run at such counts, and at 0, so that their share of a run keeps falling."""
+    return number & (number - 1) == 0
 
 
 class RoundKind(enum.IntEnum):
@@ -84,6 +91,7 @@ class Workers:
 
     may_restart = False
     has_leader = True  # The workers choose one in their first round.
+    applies_edits = False  # The script's settings take the place of the saved ones.
     rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # that `teson replay` explains
 
@@ -95,6 +103,7 @@ class Workers:
         self.router_bias_rate = 0.0
         self.step = 0
         self.leads = True
+        self._named: set[str] = set()
 
     def join(self, script: Script) -> ValueReader | None:
         return None
@@ -119,6 +128,16 @@ class Workers:
     def warn(self, text: str) -> None:
         """Shows a warning that the other workers may not have."""
         print(f"teson: {text}", file=sys.stderr)
+
+    def warn_once(self, names: list[str], problem: str) -> None:
+        """Lets the leader warn of those variables that it has not named yet."""
+        if self.leads and (new := [name for name in names if name not in self._named]):
+            self._named.update(new)
+            self.warn(f"{listed(new)} {problem}")
+
+    def repeating(self) -> AbstractContextManager[None]:
+        """Surrounds items that are computed again, whose output is not shown."""
+        return nullcontext()
 
     def end(self) -> None:
         pass

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Callable, TypeVar
@@ -16,13 +16,11 @@ from teson.launch import Refusal, Unsupported
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
-from teson.launch.state.isolation import ItemIsolation
-from teson.launch.state.registry import StateRegistry
-from teson.launch.state.unkept import UnkeptState, parts_of
+from teson.launch.state.isolation import Changes, ItemIsolation
+from teson.launch.state.registry import StateRegistry, UncomparedState
 from teson.launch.state.values import ValueWriter, digest, from_bytes
 
 from .expert_routing import layers_for
-from .loop_scope import LoopScope
 from .position import took_another_path
 from .rounds import Item, Round, RoundKind, Workers
 from .script_state import ScriptState
@@ -40,9 +38,10 @@ class StepRunner:
         self.workers, self.sharding = workers, sharding
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
-        self._unkept = UnkeptState(self.registry)
         self._is_local = self._is_replicated = self._is_checked = self._defers = False
         self.is_in_item = False  # No other worker runs this code.
+        # Ends a guarded block's isolation, so that the workers that wait for it run it too.
+        self.share_guarded_block: Callable[[], None] = _do_nothing
         self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
 
     @property
@@ -93,36 +92,51 @@ class StepRunner:
             self.registry.add(name, kept, is_initial=self.workers.step == 0)
         self._is_checked = False
 
-    def loop(
-        self, iterable: Iterable[T], scope: LoopScope, variables: Callable[[], dict[str, Any]]
-    ) -> Iterator[T]:
-        """Iterates, and lets the job be saved, stopped and joined before each iteration. Modules
-        and optimizers among the `variables` are refused if they change but are not kept."""
-        return self.script.loop(
-            iterable, scope, lambda: self._unkept.look(variables, self.workers.step)
-        )
-
     def step(
         self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None
     ) -> list[T]:
         """Runs a round that adds the items' gradients to `.grad`, and returns their values."""
+        number = self.workers.step  # A trial repeats items after the step has been counted.
 
         def run_item(index: int) -> T:
-            with self.locally(index):
+            with self.locally(index, step=number):
                 return function(index)
 
         claims = _claims(RoundKind.accumulate)
-        parts = self.registry, self.workers, self.sharding
-        step = TrainingStep(claims["call"], run_item, items, overlap and self._may_overlap, *parts)
+        step = TrainingStep(
+            call=self._describe(claims),
+            function=run_item,
+            items=items,
+            may_overlap=overlap and self._may_overlap,
+            registry=self.registry,
+            workers=self.workers,
+            sharding=self.sharding,
+            effects=self.script.surroundings.side_effects(
+                RoundKind.accumulate, claims["call"], len(items)
+            ),
+        )
         if not self._is_checked:
             self.registry.check()
             self._is_checked = True
         claims["the trainable parameters"] = digest(step.gradients.layout())
-        work = step.compute, step.take_gradient, step.gradients.elements, steps_left, step.repeat
-        results = self.script.run(Round(RoundKind.accumulate, claims, items, *work))
+        round_ = Round(
+            kind=RoundKind.accumulate,
+            claims=claims,
+            items=items,
+            compute=step.compute,
+            take_gradient=step.take_gradient,
+            elements=step.gradients.elements,
+            steps_left=steps_left,
+            repeat=step.repeat,
+        )
+        results = self.script.run(round_)
         if overlap:
             self._may_overlap = step.gradients.may_overlap
         return step.finish(results)
+
+    def _describe(self, claims: dict[str, Any]) -> str:
+        """Names a round in messages. A Trainer's script has no `job`."""
+        return "the Trainer" if self.registry.of_type(UncomparedState) else str(claims["call"])
 
     def divide(
         self,
@@ -138,20 +152,30 @@ class StepRunner:
             return [function(index) for index in range(len(items))]
         claims: dict[str, Any] = {"call": name} if name else _claims(kind)
         watched = self.registry if isolates else StateRegistry()
-        isolation = ItemIsolation(watched, claims["call"], may_write=kind == RoundKind.once)
+        call = self._describe(claims)
+        isolation = ItemIsolation(watched, call, may_write=kind == RoundKind.once)
+        effects = self.script.surroundings.side_effects(kind, claims["call"], len(items))
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)
 
         def run_item(item: Item) -> bytes:
-            with self.locally(key, item.number), isolation.item() as changes:
-                value = function(item.number)
-            return ValueWriter((value, changes), f"the value of {claims['call']}").to_bytes()
+            with effects.item(item.number) if isolates else nullcontext(Changes()) as report:
+                with self.locally(key, item.number), isolation.item() as changes:
+                    value = function(item.number)
+            return ValueWriter((value, changes | report), f"the value of {call}").to_bytes()
+
+        def observe(number: int) -> object:
+            result = compute(Item(number, ranks=self.workers.shards))
+            found = digest(from_bytes(result, self.workers.device)[0])
+            return self.sharding.group.barrier(found) if self.sharding else found
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
         serialized = self.script.run(Round(kind, claims, items, compute))
-        results = [from_bytes(each, self.workers.device) for each in serialized]
-        isolation.merge([changes for _, changes in results])
-        return [value for value, _ in results]
+        values, by_item = zip(*(from_bytes(each, self.workers.device) for each in serialized))
+        effects.finish(list(by_item), None if self.script.position.target else observe)
+        isolation.merge(list(by_item))
+        self.script.surroundings.release()
+        return list(values)
 
     def once(self, function: Callable[[], T], name: str = "") -> T:
         """Calls `function` on the leader, and returns its value on all workers."""
@@ -159,9 +183,9 @@ class StepRunner:
             function = partial(read_only.call, function)
         return self.divide(RoundKind.once, lambda _: function(), [None], name)[0]
 
-    def from_leader(self, value: T) -> T:
+    def from_leader(self, value: T, name: str = "") -> T:
         """A cheaper `once` that only returns the leader's `value`."""
-        return self.divide(RoundKind.once, lambda _: value, [None], isolates=False)[0]
+        return self.divide(RoundKind.once, lambda _: value, [None], name, isolates=False)[0]
 
     def broadcast(self, value: T) -> T:
         """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""
@@ -182,17 +206,22 @@ class StepRunner:
                 yield
         finally:
             self._is_local, self._is_replicated, self._defers = before
+            self.share_guarded_block = _do_nothing
 
     @contextmanager
-    def locally(self, *key: object, replicated: bool = False) -> Iterator[None]:
+    def locally(
+        self, *key: object, replicated: bool = False, step: int | None = None
+    ) -> Iterator[None]:
         """Surrounds an item, or a callback that is `replicated` on all workers. Its random numbers
         depend only on the script's seed, the step and `key`."""
         before = self._is_local, self._is_replicated, self.is_in_item
         self.is_in_item |= not replicated
         self._is_local, self._is_replicated = True, before[1] if before[0] else replicated
         sharding = self.sharding if replicated and not before[0] else None
+        if step is None:
+            step = self.workers.step
         try:
-            with randomness.seeded(torch.initial_seed(), self.workers.step, *key):
+            with randomness.seeded(torch.initial_seed(), step, *key):
                 with sharding.diverging() if sharding else nullcontext():
                     yield
         finally:
@@ -216,7 +245,7 @@ class StepRunner:
                 "the script steps an optimizer outside the loop of transformers.Trainer, and has "
                 "not called job.accumulate(), so each worker would do all the work alone"
             )
-        if len(self.script.position.frames) > 1 and id(optimizer) not in parts_of(self.registry):
+        if len(self.script.position.frames) > 1 and id(optimizer) not in self.registry.parts():
             raise Refusal(
                 f"the script steps a {type(optimizer).__name__} whose state a restart would lose; "
                 "pass it to job.keep() before the loop"
@@ -227,6 +256,10 @@ class StepRunner:
         if self.script.position.target:
             raise took_another_path("it has ended before the saved step")
         self.workers.end()
+
+
+def _do_nothing() -> None:
+    pass
 
 
 def _claims(kind: RoundKind) -> dict[str, Any]:

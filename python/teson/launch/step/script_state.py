@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from typing import Any, Callable, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
-from teson.launch.runtime import randomness
+from teson.launch.runtime import process, randomness
 from teson.launch.state.registry import StateRegistry, tensor_digests
 from teson.launch.state.values import ValueReader, digest
 from teson.launch.tensor.sharded_tensor import owner_of
@@ -19,7 +19,7 @@ from .rounds import Round, RoundKind, Workers
 from .surroundings import Surroundings
 
 T = TypeVar("T")
-_FORMAT = 2
+_FORMAT = 3
 _LOGGED_BYTES_WARNING = 32 << 20
 
 
@@ -67,7 +67,15 @@ class ScriptState:
                 LoopFrame(**each) for each in saved.load(saved.skeleton["frames"])
             ]
             self._found = saved.load(saved.skeleton.get("surroundings"))
-            self.surroundings.sources.seek(self._found and self._found["sources"])
+            if self._found:
+                self.surroundings.seek(self._found)
+        else:
+            self._go_live()
+
+    def _go_live(self) -> None:
+        self._saved = self.position.target = None
+        if process.current and process.current.results:
+            process.current.results.go_live()
 
     def was_saved_without(self, name: str) -> bool:
         """Whether this worker is to load a state of format 1 that has no object of this name."""
@@ -81,6 +89,11 @@ class ScriptState:
         """The state that a kept object is about to get, or None."""
         self.join()
         return self._saved and self._saved.load(self._saved.skeleton["kept"].get(name))
+
+    def load_early(self, part: object) -> None:
+        """Restores what the script has changed in an object that is needed on the way."""
+        if self._found:
+            self.surroundings.load_within(self._found, part)
 
     def retire(self, name: str, as_name: str) -> None:
         """Calls StateRegistry.retire, and loads the module if this worker skipped its training."""
@@ -117,9 +130,10 @@ class ScriptState:
         return self._workers.broadcast(round_)
 
     def loop(
-        self, iterable: Iterable[T], scope: LoopScope, look: Callable[[], None] | None
+        self, iterable: Iterable[T], scope: LoopScope, only_encloses: bool = False
     ) -> Iterator[T]:
-        """`look` is called at each top. Without it, the loop only encloses others."""
+        """Iterates, and lets the job be saved, stopped and joined before each iteration, unless
+        the loop `only_encloses` others."""
         self.join()
         is_outermost, first_step = len(self.position.frames) == 1, self._workers.step
         was_replaying = self._saved is not None
@@ -128,8 +142,7 @@ class ScriptState:
             target = self.position.target
             if target and len(target) == len(self.position.frames):
                 self._load(value, scope)
-            if look and not self._saved:
-                look()
+            if not only_encloses and not self._saved:
                 self.surroundings.watch()
                 self._value = value
                 self._workers.boundary(self._rounds + self._broadcasts)
@@ -157,11 +170,11 @@ class ScriptState:
         sources.seek(None)
         self._registry.load(state["kept"], state.get("structure", {}), self._saved)
         if found:
-            self.surroundings.check(found, failed)
+            self.surroundings.load(found, failed)
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:], self._rounds = self.position.target, state["rounds"]
         self._broadcasts = state.get("broadcasts", 0)
-        self._saved = self.position.target = None
+        self._go_live()
 
     def save(self) -> Any:
         kept = self._registry.save()

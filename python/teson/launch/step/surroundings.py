@@ -8,36 +8,71 @@ from contextlib import contextmanager
 from typing import Any
 
 from teson.launch.data.sources import DataSources, Progress
-from teson.launch.state.lost_state import LostState, Stamps
+from teson.launch.state.census import Census, listed, script_roots
+from teson.launch.state.constants import Constants
+from teson.launch.state.found_state import Found, FoundState
+from teson.launch.state.holders import Change
 from teson.launch.state.registry import StateRegistry
 
 from .loop_scope import LoopScope
-from .rounds import Workers
+from .rounds import RoundKind, Workers, is_power_of_two
+from .side_effects import Findings, SideEffects
 
+_EDITS_SHOWN = 5
 _TIME_SHARE = 0.002  # of the run, for looking at unsaved variables
 
 
 class Surroundings:
-    """Data sources are restored, and other variables are watched."""
+    """The script's data sources, and the census of all else that it can reach."""
 
     def __init__(self, workers: Workers, registry: StateRegistry, progress: Progress) -> None:
-        self._workers, self._registry = workers, registry
-        self.sources = DataSources(registry, progress)
-        self._lost = LostState(registry, self.sources.covered, workers.warn)
-        self._scopes: list[LoopScope] = []
-        self._initial: Stamps = {}  # at the first loop, up to which all workers run the same code
+        self._workers = workers
+        self._registry = registry
+        self._scopes: list[LoopScope] = []  # of the running loops that have variables
         self._next_look = 0.0
+        self.sources = DataSources(registry, progress)
+        self.census = Census(self._roots, registry)
+        self.constants = Constants(self.census)
+        self.findings = Findings()
+        self._found = FoundState(self.census, registry)
+
+    def _roots(self) -> dict[str, Any]:
+        return script_roots(self._registry, [scope.frame for scope in self._scopes])
 
     @contextmanager
     def entering(self, scope: LoopScope, iterable: Iterable[Any]) -> Iterator[Iterable[Any]]:
         """Surrounds a loop, and yields what it is to iterate over."""
+        iterable = self.sources.adopt(scope.variables(), scope.source.temporaries, iterable)
+        if not scope.frame:
+            yield iterable
+            return
         self._scopes.append(scope)
+        self.census.temporaries |= scope.source.temporaries
+        if len(self._scopes) == 1:
+            self._found.enter_outermost_loop()
+            self.constants.note()
+        else:
+            self._scopes[-2].has_inner_loops = True
+            self._found.enter_inner_loop()
         try:
-            iterable = self.sources.adopt(scope.variables(), scope.source.temporaries, iterable)
-            self._initial = self._initial or self._lost.stamps(scope.variables(), ())
             yield iterable
         finally:
+            if len(self._scopes) == 1:
+                self._update(is_thorough=True)
+                self._found.leave_outermost_loop()
             self._scopes.remove(scope)
+            self.release()
+
+    def side_effects(self, kind: RoundKind, call: str, count: int) -> SideEffects:
+        """Returns those of a round that is about to begin."""
+        return SideEffects(
+            self.census, self._registry, self._workers, self.findings, kind, call, count
+        )
+
+    def release(self) -> None:
+        """Outside loops, the census lets go of the objects, since the script may free a model."""
+        if not self._scopes:
+            self.census.close()
 
     def save_exit(self, scope: LoopScope) -> Any:
         """Returns what the code after a finished loop needs on a worker that skips the loop."""
@@ -46,38 +81,86 @@ class Surroundings:
 
     def load_exit(self, scope: LoopScope, saved: Any) -> None:
         """Restores a result of `save_exit`."""
-        if saved[0]:
-            self.sources.set_random_state(saved[0])
-        scope.load_results(saved[1], self._workers.device)
+        random_state, results = saved
+        if random_state:
+            self.sources.set_random_state(random_state)
+        scope.load_results(results, self._workers.device)
 
     def watch(self) -> None:
-        """Looks for changes of unsaved variables, at as many iterations as is cheap."""
-        step, start = self._workers.step, time.monotonic()
-        is_due = start >= self._next_look or step & (step - 1) == 0
-        if self._workers.leads and (is_due or self._scopes[-1].stamps is None):
+        """At the top of an iteration: names what cannot be saved, as often as that is cheap."""
+        if not self._scopes:
+            return
+        start = time.monotonic()
+        # Shards must look together, since a `state_dict` may read their tensors.
+        is_cheap = start >= self._next_look and self._workers.shards == 1
+        is_due = is_cheap or is_power_of_two(self._workers.step)
+        if self._workers.leads and is_due:
             self._look()
             self._next_look = start + (time.monotonic() - start) / _TIME_SHARE
+        elif self._scopes[-1].has_inner_loops:
+            self._update(is_thorough=False)  # Later changes are those that a restart repeats.
 
-    def _look(self) -> Stamps:
+    def _update(self, is_thorough: bool) -> None:
+        """Updates the census between two iterations, where the loop's temporaries are unused."""
+        self.census.update(is_thorough)
         scope = self._scopes[-1]
-        now = self._lost.stamps(scope.variables(), scope.source.temporaries)
-        if scope.stamps and self._workers.leads:
-            self._lost.report_changes(scope.stamps, now, scope.source.carried, self._workers.step)
-        scope.stamps = now
-        return now
+        assert scope.frame is not None
+        holders = self.census.holders
+        if variables := holders.get(id(scope.frame)) or holders.get(id(scope.frame.f_globals)):
+            unused = scope.source.temporaries & variables.changes.keys()
+            variables.changes.update(dict.fromkeys(unused, Change.UNUSED))
+
+    def _look(self) -> Found:
+        self._update(is_thorough=True)
+        found = self._found.save()
+        self._workers.warn_once(
+            found.lost,
+            f"changed by step {self._workers.step}, but a restart would lose that. If the results "
+            f"depend on it, {self._registry.advice()}",
+        )
+        return found
 
     def save(self) -> dict[str, Any]:
-        """Returns the data sources, and stamps of the unsaved variables that have changed."""
-        stamps = {path: x for path, x in self._look().items() if x != self._initial.get(path)}
-        return {"sources": self.sources.save(self._scopes[-1].variables()), "unsaved": stamps}
+        """Returns the data sources, and what the census has found."""
+        found = self._look()
+        self._workers.warn_once(
+            self._found.cut_short(),
+            "is too long to be watched in full. Changes inside its later entries are not saved",
+        )
+        return {
+            "sources": self.sources.save(self._scopes[-1].variables()),
+            "census": vars(found),
+            "constants": self.constants.save(),
+            "effects": (self.findings.rules, self.findings.next_trials),
+        }
 
-    def check(self, saved: dict[str, Any], failed: list[str]) -> None:
-        """Names the variables that differ from the `saved` ones, and the sources that `failed`."""
-        # Temporaries of an outer loop may be assigned only after the inner one.
-        later = {name for scope in self._scopes for name in scope.source.temporaries}
-        for path, now in self._look().items():
-            is_pending = path in later and now == self._initial.get(path)
-            is_unused = is_pending or path in self._scopes[-1].source.unrelated
-            if saved["unsaved"].get(path, now) != now and not is_unused:
-                failed.append(path)
-        self._lost.report_lost(failed, self._workers.step)
+    def seek(self, saved: dict[str, Any]) -> None:
+        """Names the result of `save` that this worker is on its way to."""
+        self.sources.seek(saved["sources"])
+        self.findings.rules, self.findings.next_trials = saved.get("effects", ({}, {}))
+
+    def load(self, saved: dict[str, Any], failed: list[str]) -> None:
+        """Restores what the census had found. Names what differs, and the sources that `failed`."""
+        if "census" in saved:  # Earlier releases had none.
+            failed += self._found.load(Found(**saved["census"]))
+            applies = self._workers.applies_edits
+            if edits := self.constants.settle(set(saved["constants"]), applies):
+                ending = (
+                    ""
+                    if applies
+                    else ". The run keeps its values, unless you give --accept-changes"
+                )
+                self._workers.warn("; ".join(edits[:_EDITS_SHOWN]) + ending)
+        unrelated = self._scopes[-1].source.unrelated
+        if failed := [name for name in failed if name not in unrelated]:
+            self._workers.warn(
+                f"the restart at step {self._workers.step} has not restored {listed(failed)}. If "
+                "the results depend on it, they will differ from those of an undisturbed run; "
+                f"{self._registry.advice()}"
+            )
+
+    def load_within(self, saved: dict[str, Any], part: object) -> None:
+        """Restores only what one object holds, ahead of `load`."""
+        if "census" in saved:
+            self._found.load(Found(**saved["census"]), within=part)
+            self.release()

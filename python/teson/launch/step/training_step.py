@@ -17,7 +17,7 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import Refusal
-from teson.launch.state.isolation import ItemIsolation
+from teson.launch.state.isolation import Changes, ItemIsolation
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import (
     ValueWriter,
@@ -33,9 +33,10 @@ from teson.moe import routing
 from . import findings, gpu_memory
 from .expert_routing import ExpertRouting
 from .gradients import FlatGradients
-from .rounds import Item, RoundKind, StepMetrics, Workers
+from .rounds import Item, RoundKind, StepMetrics, Workers, is_power_of_two
 from .sharded_gradients import ShardedGradients
 from .sharding import ParameterSharding
+from .side_effects import SideEffects
 from .sparse_gradients import SparseGradients
 
 
@@ -51,17 +52,24 @@ class TrainingStep:
         registry: StateRegistry,
         workers: Workers,
         sharding: ParameterSharding | None,
+        effects: SideEffects,
     ) -> None:
         """`call` names the step in messages. `function` takes the index of one of the `items`."""
-        self._call, self._function, self._items = call, function, items
-        self._registry, self._workers, self._sharding = registry, workers, sharding
-        compares = workers.replicas * workers.shards > 1 and workers.step & (workers.step - 1) == 0
+        self._call = call
+        self._function = function
+        self._items = items
+        self._registry = registry
+        self._workers = workers
+        self._sharding = sharding
+        self._effects = effects
+        compares = workers.replicas * workers.shards > 1 and is_power_of_two(workers.step)
         self._isolation = ItemIsolation(registry, call, may_write=False, compares=compares)
         self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
         self._is_explained = workers.replayed_step == workers.step + 1
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
         self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
         self._values: list[Any] = []
+        self._changes: list[Changes] = []
         self._take_later: Callable[[], None] | None = None
         gpu_memory.give_back()
         workers.check_memory(registry.tensors(), len(items), self.gradients.elements)
@@ -114,22 +122,34 @@ class TrainingStep:
             found.append(self.gradients.checksums(item.gradient))
         return [name for name in found[0] if found[0][name] != found[1][name]]
 
+    def _observe(self, number: int) -> object:
+        """Computes an item outside the round, and returns checksums of its gradient."""
+        # A GPU has no room for another gradient, so the step's sum waits in host memory.
+        flat = self._total if self._take_later else torch.empty_like(self._total)
+        total = flat.cpu()
+        self.compute(Item(number, flat, is_first=True, ranks=self._workers.shards))
+        found = self.gradients.checksums(flat)
+        flat.copy_(total)
+        return found
+
     def _run(self, item: Item) -> bytes:
         routed = routing.Routing(self._experts.layers)
-        with self._isolation.item() as changes:
+        with self._effects.item(item.number) as effects, self._isolation.item() as changes:
             with self.gradients.collecting(item) as unused, routed.counting():
                 value = self._function(item.number)
                 rows = self._sparse.indices()
                 if self._is_explained:
                     trainable = self._registry.trainable()
                     findings.of_item(item.number, len(self._items), _loss([value]), trainable)
-        result = value, changes, unused, routed.totals() if self._experts.layers else None, rows
+        totals = routed.totals() if self._experts.layers else None
+        result = value, changes | effects, unused, totals, rows
         return ValueWriter(result, f"the value of {self._call}").to_bytes()
 
     def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
         """Takes the summed gradient and the results of all items, wherever they were computed."""
         decoded = (from_bytes(result, self._workers.device) for result in results)
-        self._values, changes, unused, routed, rows = map(list, zip(*decoded))
+        self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
+        self._total = total
         # The step loop lends its buffer once it has logged the sum and audited the step.
         borrows = total.is_cuda and self._workers.may_restart
 
@@ -141,7 +161,7 @@ class TrainingStep:
             self._take_later = take
         else:
             take()
-        self._isolation.merge(changes)
+        self._isolation.merge(self._changes)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
         squares = self.gradients.squares(total)
@@ -158,6 +178,8 @@ class TrainingStep:
 
     def finish(self, results: list[bytes]) -> list[Any]:
         """Returns the items' values, once the step is committed and audited."""
+        self._is_explained = False
+        self._effects.finish(self._changes, self._observe)
         if self._take_later:
             self._take_later()
             self._take_later = None

@@ -18,11 +18,17 @@ from teson.launch.state.values import digest, from_bytes
 from .rounds import Round, RoundKind
 
 _FORMAT = 1  # It changes whenever a digest does.
+_EFFECTS = b"is_cumulative"  # marks a result with side effects: see side_effects.py
 _FILES_MAX = 100
 _NONE_BYTES_MAX = 4096  # A longer value is not None.
 _CALL, _VALUES, _UPDATE = "the calls of the job", "the values", "update"
 
 Observation = dict[str, Any]
+
+
+def _without_effects(result: bytes) -> object:
+    """The form in which an item reports its side effects depends on the number of workers."""
+    return from_bytes(result, torch.device("cpu"))[0] if _EFFECTS in result else result
 
 
 class Witness:
@@ -39,7 +45,7 @@ class Witness:
         self._seen: list[Observation] | None = None  # since then, while it is active
         self._expected: list[Observation] | None = None
         self._writes = self._has_stepped = False
-        self._doubt = ""  # why a difference need not be the script's fault
+        self.doubt = ""  # why a difference need not be the script's fault
         self._latest: dict[object, tuple[int, bytes]] = {}  # step and value, by call of `once`
         self.warnings: list[str] = []  # for the leader to print
 
@@ -57,6 +63,7 @@ class Witness:
         self._seen, self._expected = [], None
         if writes:
             with contextlib.suppress(OSError):
+                self._folder.mkdir(exist_ok=True)
                 by_age = sorted(self._folder.glob("*"), key=lambda path: path.stat().st_mtime)
                 for path in (self._path, *by_age[:-_FILES_MAX]):
                     path.unlink(missing_ok=True)
@@ -72,9 +79,9 @@ class Witness:
             return
         self._seen, self._expected = [], expected
         if arithmetic != self._arithmetic:
-            self._doubt = f"that ran on {arithmetic}"
+            self.doubt = f"that ran on {arithmetic}"
         elif not self._process.settings["cluster.audit_cost"]:
-            self._doubt = "cluster.audit_cost is 0"
+            self.doubt = "cluster.audit_cost is 0"
 
     def _read(self) -> tuple[str, list[Observation]]:
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
@@ -111,10 +118,14 @@ class Witness:
 
     def after(self, round_: Round, values: list[bytes], step: int) -> None:
         self._latest.pop(round_.claims["call"], None)
-        if round_.kind == RoundKind.once and len(values[0]) <= _NONE_BYTES_MAX:
+        if (
+            round_.kind == RoundKind.once
+            and len(values[0]) <= _NONE_BYTES_MAX
+            and _EFFECTS not in values[0]
+        ):
             self._latest[round_.claims["call"]] = step, values[0]
         if self.is_active:
-            self._observe({_VALUES: digest(values)})
+            self._observe({_VALUES: digest(list(map(_without_effects, values)))})
         if round_.steps_left == 0:
             self.close()
 
@@ -146,20 +157,20 @@ class Witness:
         if not is_deterministic():  # Only the calls and their items must repeat.
             different = [name for name in different if name in (_CALL, "the items")]
         if different == [_VALUES]:
-            self._doubt = self._doubt or "an item has returned another value, as a clock does"
+            self.doubt = self.doubt or "an item has returned another value, as a clock does"
         elif different:
             self.close()
             self._report(_CALL if _CALL in different else ", ".join(different))
 
     def _report(self, what: str) -> None:
         text = f"step {self._step + 1} differs in {what} from the run that saved the checkpoint"
-        if self._doubt:
-            self.warnings.append(f"{text}. Training goes on, since {self._doubt}")
+        if self.doubt:
+            self.warnings.append(f"{text}. Training goes on, since {self.doubt}")
             return
         self._process.fail(
             Refusal(
-                f"{text}. The script probably has state that a restart loses: pass that to "
-                f"job.keep(). To go on regardless, as after a deliberate change, delete "
-                f"'{self._path}' and run the same command"
+                f"{text}. The script probably has state that a restart loses, which an "
+                "earlier warning may name. To go on regardless, as after a deliberate change, give "
+                "--accept-changes"
             )
         )

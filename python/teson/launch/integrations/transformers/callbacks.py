@@ -136,7 +136,6 @@ class JobCallbackHandler(CallbackHandler):
         return control
 
     def _report(self, call: Callable[[], Any], state: Any, control: Any, details: Any) -> None:
-        groups = getattr(self.optimizer, "param_groups", [])
         first_line, has_run_here = max(len(state.log_history) - 1, 0), False
 
         def report() -> dict[str, Any]:
@@ -155,7 +154,6 @@ class JobCallbackHandler(CallbackHandler):
                 "details": as_data(details),
                 "callbacks": changed,
                 "runs": self.trackers.runs,
-                "rates": [group.get("lr") for group in groups],
             }
 
         result = current.runner().once(report)
@@ -166,8 +164,6 @@ class JobCallbackHandler(CallbackHandler):
         for name, value in details.items():
             restore(value, result["details"][name])
         self.load_own_state(result["callbacks"])
-        for group, rate in zip(groups, result["rates"]):
-            group["lr"] = rate
 
     def own_callbacks(self) -> list[Any]:
         return [each for each in self.callbacks if not is_tracker(each)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import os
 import pathlib
 import re
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files, trl
 from teson.launch.main_process.turns import on_main
-from teson.launch.runtime import process
+from teson.launch.runtime import process, settings
 from teson.launch.step.loop_scope import LoopScope
 
 from .batch import scale_batch, settle_batch
@@ -61,26 +62,29 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
 
         runner, run = current.runner(), self._teson
         output: Any = None
+        runner.share_guarded_block()
         if runner.is_local:
             raise Refusal("all workers must call Trainer.train(); take it out of its guard or item")
         if not self.optimizer and not self.optimizer_cls_and_kwargs:
             _check_optim(getattr(self.args.optim, "value", self.args.optim))
         JobCallbackHandler.adopt(self.callback_handler)
         keep_master_weights(self.args, self.model)
+        for name, value in vars(self.args).items():  # A string may hold the time.
+            if isinstance(value, (int, float, enum.Enum)) and not name.startswith("_"):
+                settings.current[f"the Trainer's {name}"] = str(value)
         run.keep_modules()
         runner.script.join()
         follow_output_dir(self.args, runner.broadcast(os.fspath(self.args.output_dir)))
         settle_batch(self)
-        for _ in runner.script.loop([None], LoopScope("Trainer.train()", None), None):
+        for _ in runner.script.loop([None], LoopScope("Trainer.train()", None), only_encloses=True):
             run.begin()
             resume = None if run.saved else starting_point(self.args, resume_from_checkpoint)
             output = super().train(resume, *others, **keywords)
             run.steps.close()
         run.end()
         # A worker that enters in a later training has skipped this one.
-        values, state = runner.once(
-            lambda: (output and tuple(output), run.history()), "Trainer.train()"
-        )
+        own = output and tuple(output), run.history()
+        values, state = runner.from_leader(own, name="Trainer.train()")
         self.state.__dict__.update(state)
         return TrainOutput(*values)
 

@@ -5,22 +5,22 @@ from __future__ import annotations
 import collections
 import itertools
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
+from teson.actor.names import stored_as
 from teson.launch import current
+from teson.launch.compat import FREE_SETTINGS
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
 from teson.launch.state.model_index import tensors_of
-from teson.launch.state.originals import OriginalAttributes
-from teson.launch.state.registry import UncomparedState
+from teson.launch.state.registry import UncomparedState, load_changed
 from teson.launch.state.values import as_data
 from teson.launch.state.variables import Variable, walk
 from teson.launch.step.loop_scope import LoopScope
 
-from .changes import AttributeRecorder
 from .checkpoints import check_best_model
 from .data import (
     EvaluationWindows,
@@ -37,6 +37,15 @@ _VARIABLES_MAX = 2000
 _trainings = itertools.count(1)
 
 
+@stored_as("teson.launch.trainer_changes:Change")
+class DeferredCall(NamedTuple):
+    """A call of a trainer's method within an item, which all workers make after the round."""
+
+    path: tuple[str]  # the method's name
+    operation: str  # "call"; earlier releases have stored others too
+    operand: object
+
+
 class TrainerRun(UncomparedState):
     """Tesón's state for one trainer, which has it as `_teson`."""
 
@@ -49,14 +58,13 @@ class TrainerRun(UncomparedState):
         self.epoch_random: randomness.State = ()
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
         self._dataset: SeededDataset | None = None
-        self._settings: list[tuple[dict[str, Any], OriginalAttributes]] = []
         self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
         self.counters: list[dict[str, int]] = []  # of TRL, as each microbatch is to see them
         self.flops_per_token = -1, 0  # with the step in which they were counted
         self.losses: collections.deque[Any] = collections.deque()
         # Of an item, an evaluation and a checkpoint, while there is one.
-        self.recording: AttributeRecorder | None = None
+        self.calls: list[DeferredCall] | None = None
         self.logs: list[dict[str, Any]] = []
         self.windows: EvaluationWindows | None = None
         self.preprocess: Any = None
@@ -86,8 +94,9 @@ class TrainerRun(UncomparedState):
                     names.setdefault(value, path)
         return {name: value for value, name in names.items()}
 
-    def owners(self) -> list[Any]:
-        return [self._trainer, *self._trainer.callback_handler.callbacks]
+    def owners(self) -> list[tuple[str, object]]:
+        callbacks = self._trainer.callback_handler.own_callbacks()
+        return [(_NAME, self._trainer), *((type(each).__name__, each) for each in callbacks)]
 
     def keep_modules(self) -> None:
         self._keep(**self._modules())
@@ -97,9 +106,6 @@ class TrainerRun(UncomparedState):
         if _NAME in self._names:
             return
         self.keep_modules()  # model_init and callbacks may have made some by now
-        settings = trainer.args, getattr(trainer.model, "config", None)
-        attributes = (getattr(each, "__dict__", {}) for each in settings)
-        self._settings = [(each, OriginalAttributes(each)) for each in attributes]
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         self._keep(optimizer=optimizer, scheduler=trainer.lr_scheduler, **{_NAME: self})
         if (scaler := trainer.accelerator.scaler) is not None:
@@ -114,7 +120,7 @@ class TrainerRun(UncomparedState):
             while True:
                 yield self.microbatches
 
-        self.steps = runner.loop(batches(), LoopScope("Trainer.train()", caller()), self._modules)
+        self.steps = runner.script.loop(batches(), LoopScope("Trainer.train()", caller()))
 
     def begin_epoch(self, loader: Any, epoch: int) -> Any:
         """Returns the loader to use. On a new worker, it is as the others' was at this point."""
@@ -122,6 +128,8 @@ class TrainerRun(UncomparedState):
         loader = seed_batches(loader, epoch, is_joining=bool(self.saved))
         self._dataset = seeded_dataset(loader)
         if self.saved:
+            if self._dataset is not None:  # A callback may have chosen other samples.
+                current.runner().script.load_early(self._dataset._teson_parts()[0])
             if self._dataset is not None and self.saved.get("data_has_state"):
                 self._dataset.has_state.fill_(1)
                 loader = RereadLoader(loader, None)
@@ -145,7 +153,9 @@ class TrainerRun(UncomparedState):
                 runner.script.retire(name, f"{name} of training {number}")
             else:
                 del runner.registry.objects[name]
-        self._names, self.lookahead = [], None
+        runner.script.surroundings.constants.forget()
+        self._names = []
+        self.lookahead = None
 
     def history(self) -> dict[str, Any]:
         return dict(as_data(vars(self._trainer.state)))
@@ -159,11 +169,7 @@ class TrainerRun(UncomparedState):
             "epoch_random": self.epoch_random,
             "sources": self._epoch_sources,
             "data_has_state": self._dataset is not None and bool(self._dataset.has_state),
-            "settings": [original.changes(each) for each, original in self._settings],
             "attributes": attributes_of(self._trainer),
-            "state_aliases": [
-                k for k, v in vars(self._trainer).items() if v is self._trainer.state
-            ],
             "epoch_start": handler.epoch_start,
             "state": self.history(),
             "control": vars(self._trainer.control),
@@ -175,11 +181,13 @@ class TrainerRun(UncomparedState):
         trainer, self.saved = self._trainer, None
         load_attributes(trainer, state["attributes"])
         vars(trainer).update(dict.fromkeys(state.get("state_aliases", ()), trainer.state))
-        vars(trainer.state).update(state["state"])
+        given = FREE_SETTINGS if current.runner().workers.applies_edits else ()
+        vars(trainer.state).update({k: v for k, v in state["state"].items() if k not in given})
         follow_output_dir(trainer.args, state.get("output_dir", ""))
         check_best_model(trainer, is_final=False)
-        for (settings, original), changes in zip(self._settings, state.get("settings", ())):
-            settings.update(original.restored(settings, changes))
+        settings = trainer.args, getattr(trainer.model, "config", None)
+        for owner, changes in zip(settings, state.get("settings", ())):
+            load_changed(getattr(owner, "__dict__", {}), changes)
         vars(trainer.control).update(state["control"])
         trainer.callback_handler.load_own_state(state["callbacks"])
         trainer.callback_handler.trackers.runs = state["runs"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Callable
 
@@ -12,10 +13,9 @@ from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import files
 from teson.launch.step.rounds import RoundKind
 
-from .changes import AttributeChange, AttributeRecorder, apply_changes, plain
 from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
 from .losses import mirrored
-from .state import TrainerRun
+from .state import DeferredCall, TrainerRun
 
 _Base: Any = Any if TYPE_CHECKING else object
 
@@ -34,9 +34,9 @@ def _after_items(name: str, *keys: str) -> Callable[..., Any]:
     """For a method that tallies the `keys` of a dict: all workers call it, in the items' order."""
 
     def method(self: Any, values: dict[str, Any]) -> None:
-        if recording := self._teson.recording:
+        if self._teson.calls is not None:
             needed = {key: values[key] for key in keys or values if key in values}
-            recording.calls.append(AttributeChange((name,), "call", needed))
+            self._teson.calls.append(DeferredCall((name,), "call", needed))
         else:
             getattr(super(DistributedStepMixin, self), name)(values)
 
@@ -48,24 +48,19 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
     libraries' trainers override the members that begin with `_teson_`."""
 
     preprocess_logits_for_metrics: Any
-    _teson_counters: tuple[str, ...] = ()  # attributes that items add to, and read only to log them
 
     save_model = _on_leader("save_model")
     save_metrics = _on_leader("save_metrics")
     save_state = _on_leader("save_state")
     create_model_card = _on_leader("create_model_card")
     push_to_hub = _on_leader("push_to_hub")
-    # Of sentence-transformers and axolotl. If one is renamed, its changes are refused.
+    # Of sentence-transformers and axolotl. If one is renamed, it is a side effect like any other.
     track_loss_components = _after_items("track_loss_components")
     _accumulate_token_counts = _after_items("_accumulate_token_counts", "labels", "input_ids")
 
-    def __getattribute__(self, name: str) -> Any:
-        variables = object.__getattribute__(self, "__dict__")
-        if name == "_teson":
-            return variables.get(name) or variables.setdefault(name, TrainerRun(self))
-        if "_teson" in variables and variables["_teson"].recording:
-            variables["_teson"].recording.reads[name] += 1
-        return super().__getattribute__(name)
+    @functools.cached_property
+    def _teson(self) -> TrainerRun:
+        return TrainerRun(self)
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> None:
         raise Refusal("`teson launch` does not support hyperparameter_search(); launch each trial")
@@ -165,10 +160,6 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         """Returns attributes to set while microbatch `number` runs."""
         return {}
 
-    def _teson_apply(self, changes: list[Any]) -> None:
-        """Makes one item's changes to the trainer's attributes on this worker."""
-        apply_changes(self, changes)
-
     def _teson_divide(
         self, kind: RoundKind, function: Callable[[int], Any], items: list[Any]
     ) -> list[Any]:
@@ -179,22 +170,26 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
 
         def recorded(number: int) -> dict[str, Any]:
             scratch = self._teson_scratch(number) if kind == RoundKind.accumulate else {}
-            run.recording, run.logs = AttributeRecorder(self, scratch), []
-            value = function(number)
-            recording, run.recording = run.recording, None
-            return {
-                "loss": value,
-                "changes": recording.finish(len(items) > 1, self._teson_counters),
-                "logs": plain(run.logs),
-            }
+            outside = {name: getattr(self, name) for name in scratch}
+            self.__dict__.update(scratch)
+            run.calls = []
+            run.logs = []
+            result = {"loss": function(number), "changes": run.calls, "logs": run.logs}
+            run.calls = None
+            self.__dict__.update(outside)
+            return result
 
         if kind == RoundKind.accumulate:
             left = self.state.max_steps - self.state.global_step - 1
             results = runner.step(recorded, items, overlap=True, steps_left=left)
         else:
+            runner.registry.evaluating = [("trainer", self)]
             results = runner.divide(kind, recorded, items)
+            runner.registry.evaluating = []
         for result in results:
-            self._teson_apply(result["changes"])
+            for call in result["changes"]:
+                if call.operation == "call":
+                    getattr(self, call.path[0])(call.operand)
             for logs in result["logs"]:
                 self.log(logs)
         return [result["loss"] for result in results]
@@ -222,7 +217,7 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
     def prediction_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
         run, step = self._teson, super().prediction_step
         windows = run.windows
-        if windows is None or run.recording or not windows.window:
+        if windows is None or run.calls is not None or not windows.window:
             return step(model, inputs, *others, **keywords)
 
         def predict(number: int) -> Any:
@@ -242,8 +237,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
 
     def log(self, logs: dict[str, Any], *others: Any, **keywords: Any) -> None:
         runner, run = current.runner(), self._teson
-        if run.recording:
-            run.logs.append(logs)
+        if run.calls is not None:
+            run.logs.append(dict(logs))
             return
         super().log(logs, *others, **keywords)
         if isinstance(logs.get("eval_loss"), float) and not runner.script.position.target:
@@ -257,4 +252,4 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             save(*arguments, **keywords)
             return {k: v for k, v in vars(self.state).items() if k.endswith("_checkpoint")}
 
-        vars(self.state).update(files.on_leader(save_and_tell) or {})
+        self.state.__dict__.update(files.on_leader(save_and_tell) or {})

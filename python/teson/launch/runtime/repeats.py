@@ -1,0 +1,81 @@
+"""Keeps code that only runs again from touching the files of its first run.
+
+That is a guarded block which the other workers repeat, and all that a restarted worker runs on its
+way to the saved step. Such changes are left out. Undoing them later would not do, since other
+workers are using the files meanwhile.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from typing import IO, Any, Callable
+
+from teson.launch.compat import PYTHON
+
+_CHANGES = "remove unlink rmdir mkdir link symlink rename replace".split()
+_shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
+_rules: list[Callable[[str], bool]] = []
+
+
+def is_spared(file: Any) -> bool:
+    """Whether the running code must leave this file or folder as it is."""
+    is_path = isinstance(file, (str, os.PathLike))
+    return is_path and any(rule(os.path.realpath(file)) for rule in _rules)
+
+
+def paths_in(arguments: Any, keywords: dict[str, Any]) -> list[object]:
+    """Returns the arguments of a function of `os` that may be paths."""
+    if folder := keywords.get("dir_fd"):
+        return [os.path.join(f"/proc/self/fd/{folder}", os.fsdecode(arguments[0]))]
+    return [*arguments, *keywords.values()]
+
+
+@contextmanager
+def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
+    """Surrounds such code, and spares the paths for which `rule` is true.
+
+    Those that it leaves open are appended to from then on. If it `is_guarded`, that holds for all
+    its files, since any worker may become the main one."""
+
+    def open_file(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: Any) -> Any:
+        if isinstance(file, int) or "opener" in keywords or not set(mode) & set("wax"):
+            return original(file, mode, *others, **keywords)
+        is_diverted = is_spared(file)
+        target = (os.devnull, mode.replace("x", "w")) if is_diverted else (file, mode)
+        stream = original(*target, *others, **keywords)
+        if is_diverted or is_guarded:
+            _shared[stream] = os.path.abspath(file)
+        return stream
+
+    def change(original: Any, *arguments: Any, **keywords: Any) -> None:
+        is_link = original.__name__ in ("link", "symlink")  # which leaves its source alone
+        if not any(map(is_spared, paths_in(arguments[is_link:], keywords))):
+            # The main process may have removed it.
+            with suppress(FileNotFoundError) if is_guarded else nullcontext():
+                original(*arguments, **keywords)
+        elif original.__name__ in ("rename", "replace"):
+            with suppress(OSError):
+                os.remove(arguments[0])  # a temporary file, unless it is spared too
+
+    with ExitStack() as stack:
+        _redirect_shared(rule)
+        stack.callback(_redirect_shared, is_spared)
+        _rules.append(rule)
+        stack.callback(_rules.remove, rule)
+        for path in ("builtins:open", "io:open"):
+            stack.enter_context(PYTHON.wrapping(path, open_file))
+        for path in ("shutil:rmtree", *(f"os:{name}" for name in _CHANGES)):
+            stack.enter_context(PYTHON.wrapping(path, change))
+        yield
+
+
+def _redirect_shared(rule: Callable[[str], bool]) -> None:
+    for stream, name in _shared.items():
+        if not stream.closed and os.path.exists(name):
+            stream.flush()
+            descriptor = os.open(os.devnull if rule(name) else name, os.O_RDWR | os.O_APPEND)
+            os.dup2(descriptor, stream.fileno(), inheritable=False)
+            os.close(descriptor)

@@ -1,0 +1,58 @@
+"""Lists the files that a run writes once it trains, so that a restart leaves them alone."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from teson.common import file_events
+
+from .repeats import sparing
+
+
+class Results:
+    """The list is a file in the run's folder, to which all workers append."""
+
+    def __init__(self, run_dir: str, others_train: bool) -> None:
+        self._run_dir = Path(run_dir).resolve()
+        self._list = self._run_dir / "notes/results"
+        self._written: set[str] = set()  # by this process
+        self._is_live = False
+        self._protection = ExitStack()
+        # Each save leaves a witness. Without any, the run begins again and rewrites its files.
+        self.is_repeating = others_train or (self._run_dir / "witness").exists()
+        if self.is_repeating:
+            self._protection.enter_context(sparing(self._has_results, is_guarded=False))
+        file_events.listen(self._note)
+
+    def go_live(self) -> None:
+        """From here on, the script does what the run has not done before."""
+        self._protection.close()
+        self.is_repeating = False
+        self._is_live = True
+        # Of the files from before the training, only those that are still open get results.
+        self._written &= set(map(os.path.realpath, Path("/proc/self/fd").iterdir()))
+        for path in list(self._written):
+            self._add(path)
+
+    def _note(self, event: file_events.FileEvent) -> None:
+        is_new = event.path not in self._written and self._run_dir not in Path(event.path).parents
+        is_idle = event.change == file_events.Change.MAKE_FOLDER and os.path.exists(event.path)
+        if is_new and not is_idle:
+            self._written.add(event.path)
+            if self._is_live:
+                self._add(event.path)
+
+    def _add(self, path: str) -> None:
+        with suppress(OSError):  # A full disk must not fail a write to another.
+            self._list.parent.mkdir(exist_ok=True)
+            with self._list.open("ab") as file:
+                file.write(os.fsencode(f"\0{path}/\0"))
+
+    def _has_results(self, path: str) -> bool:
+        """Whether it is a result, holds one, or lies in a folder that is one."""
+        if path in self._written or not (os.path.exists(path) and self._list.exists()):
+            return False
+        names = os.fsdecode(self._list.read_bytes())
+        return f"\0{path}/" in names or any(f"\0{each}/\0" in names for each in Path(path).parents)

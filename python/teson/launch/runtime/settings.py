@@ -1,0 +1,68 @@
+"""A run's settings: what its job files hold, and the arguments of its first Trainer."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import pathlib
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from teson.launch import compat
+
+from .repeats import is_spared
+
+Settings = dict[str, str]  # by a name such as "job.yaml: learning_rate"
+current: Settings = {}
+
+_FILE_BYTES_MAX = 64 << 10  # A larger one is data.
+_YAML = "yaml", "safe_load"
+_PARSERS = {
+    ".json": ("json", "loads"),
+    ".toml": ("tomllib", "loads"),
+    ".yaml": _YAML,
+    ".yml": _YAML,
+}
+
+
+def watch_job_files(command: list[str]) -> None:
+    """Adds a file that an argument names to the `current` settings, when the script reads it."""
+    unread = {os.path.abspath(word.rpartition("=")[2]) for word in command[1:]}
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open":
+            return
+        with contextlib.suppress(Exception):  # It is no such file, or not for us to parse.
+            unread.remove(os.path.abspath(arguments[0]))
+            file = pathlib.Path(arguments[0])
+            module, function = _PARSERS[file.suffix]
+            is_input = "r" in arguments[1] and not is_spared(file)
+            if is_input and file.stat().st_size <= _FILE_BYTES_MAX:
+                parse = getattr(importlib.import_module(module), function)
+                current.update(_flattened(f"{file.name}: ", parse(file.read_text())))
+
+    sys.addaudithook(audit)
+
+
+def _flattened(prefix: str, table: dict[str, object]) -> Iterator[tuple[str, str]]:
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from _flattened(f"{prefix}{key}.", value)
+        elif not str(key).lower().endswith(("token", "key", "password", "secret")):  # never stored
+            yield f"{prefix}{key}", str(value)
+
+
+def changes(saved: Settings, own: Settings) -> Settings:
+    """Returns a phrase with both values for each setting that differs."""
+    return {
+        name: f"{name} has changed from {value} to {own[name]}"
+        for name, value in saved.items()
+        if own.get(name, value) != value
+    }
+
+
+def is_free(name: str) -> bool:
+    """Whether a resume may change this setting without --accept-changes."""
+    return name.rpartition(" ")[2] in compat.FREE_SETTINGS

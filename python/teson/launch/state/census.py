@@ -1,0 +1,259 @@
+"""The census: all that a script can reach, in libraries' objects too, and what of it has changed.
+
+It walks once. After that it compares each object with a shallow record, and walks only what is
+new. Checkpoints, the side effects of items and guarded blocks all learn of changes from it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Collection, Hashable, Iterable
+from types import FrameType
+from typing import Any, Callable
+
+import torch
+
+from teson.launch.runtime.call_site import caller, is_adapted, is_user_file
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+from .holders import (
+    LONG,
+    Array,
+    Attributes,
+    Change,
+    Holder,
+    Path,
+    Table,
+    are_identical,
+    different_entries,
+    kind_of,
+)
+from .registry import StateRegistry, UncomparedState
+from .variables import ATOMS, is_user_object
+
+HOLDERS_MAX = 300_000
+_NAMES_SHOWN = 5
+
+Place = tuple[Holder, Hashable]  # an entry of a holder
+
+
+class Census:
+    """A tree of holders. An object keeps the path by which it was first found, while that lasts.
+
+    It keeps the objects alive until the next `update`, so `close` it when it is not needed."""
+
+    def __init__(
+        self, roots: Callable[[], dict[str, Any]], registry: StateRegistry | None = None
+    ) -> None:
+        """The weights and optimizer state of the `registry` are left to that."""
+        self._find_roots = roots
+        self._registry = registry or StateRegistry()
+        # Paths avoid these variables where they can, since a restarted worker may lack them.
+        self.temporaries: set[str] = set()
+        self.holders: dict[int, Holder] = {}  # by the id of their object
+        self.close()
+
+    def close(self) -> None:
+        """Lets go of all objects. The next `update` walks anew."""
+        for holder in self.holders.values():
+            holder.children = {}  # Without cycles, they are freed at once.
+        self._root = Table({})
+        self._weights: Collection[torch.Tensor] = ()
+        self._weight_memory: set[object] = set()
+        self._awake: dict[int, Holder] = {}  # those that every comparison asks
+        self._idle: dict[int, Collection[object]] = {}  # views of those that have never changed
+        self._idle_values: list[object] = []
+        self.holders = {}
+
+    def changed(self, is_thorough: bool) -> list[Holder]:
+        """Returns the holders that may differ from their records.
+
+        Only a thorough comparison reads tensors, and long containers that have never changed."""
+        # One pass over the values of all idle holders is several times faster than asking each.
+        if not are_identical(self._read_idle(), self._idle_values):
+            for number in list(self._idle):
+                if self.holders[number].has_changed(is_thorough=False):
+                    self._wake(self.holders[number])
+            self._idle_values = self._read_idle()
+        holders = self.holders if is_thorough else self._awake
+        return [each for each in holders.values() if each.has_changed(is_thorough)]
+
+    def _read_idle(self) -> list[object]:
+        return list(itertools.chain.from_iterable(filter(None, self._idle.values())))
+
+    def _wake(self, holder: Holder) -> None:
+        self._idle.pop(id(holder.value), None)
+        self._awake[id(holder.value)] = holder
+
+    def update(self, is_thorough: bool = True) -> list[Place]:
+        """Brings all records up to date, and returns the places that have changed."""
+        self._root.value = self._find_roots()
+        self._root.record()
+        return self.accept(self.changed(is_thorough), is_thorough)
+
+    def accept(self, changed: list[Holder], is_thorough: bool = False) -> list[Place]:
+        """Works like `update`, for holders that are known to have changed."""
+        places: list[Place] = []
+        for holder in changed:
+            keys = holder.differences()
+            members = holder.members()
+            holder.is_dormant = False
+            holder.record()
+            keys |= different_entries(members, holder.members())
+            holder.changes.update(dict.fromkeys(keys, Change.STATE))
+            places += ((holder, key) for key in keys)
+            self._wake(holder)
+        for holder in self._relink([self._root, *changed]):
+            if is_thorough and type(holder) is Array:
+                holder.has_changed(is_thorough)  # The first reading is its reference.
+        return [(holder, key) for holder, key in places if holder.parent]
+
+    def find(self, path: Path) -> Holder:
+        """Returns the holder at another worker's path. Raises KeyError if there is none."""
+        holder: Holder = self._root
+        for key in path:
+            holder = holder.children.get(key) or self.holders[id(holder.members()[key])]
+        return holder
+
+    def inside(self, value: object) -> set[Holder]:
+        """Returns the holders that an object refers to, other than through global variables."""
+        found: set[Holder] = set()
+        pending = [value]
+        for each in pending:
+            holder = self.holders.get(id(each))
+            if holder and holder not in found and not holder.is_namespace:
+                found.add(holder)
+                pending += holder.members().values()
+        return found
+
+    def _relink(self, changed: list[Holder]) -> list[Holder]:
+        """Makes the tree follow the records of these holders. Returns all that it has visited."""
+        loose: dict[int, Holder] = {}
+        for holder in changed:
+            members = holder.members()
+            for key, child in list(holder.children.items()):
+                if members.get(key) is not child.value:
+                    self._detach(holder.children.pop(key), loose)
+
+        # What has lost its parent may still be reachable through another holder.
+        referrers = {number for each in loose.values() for number in each.referrers}
+        pending = [self.holders[number] for number in referrers if number in self.holders]
+        pending += (each for each in changed if id(each.value) not in loose)
+        self._note_weights()
+        self._walk(pending, loose, self.temporaries)
+        return pending + self._walk([each for each in pending if each.is_namespace], loose, ())
+
+    def _walk(
+        self, pending: list[Holder], loose: dict[int, Holder], hidden: Collection[str]
+    ) -> list[Holder]:
+        optimizers = self._registry.of_type(torch.optim.Optimizer).values()
+        skipped = {id(getattr(each, "state", None)) for each in optimizers}
+        for parent in pending:  # It grows, which makes the walk breadth first.
+            for key, value in parent.members().items():
+                if (
+                    type(value) in ATOMS
+                    or id(value) in skipped
+                    or (parent.is_namespace and key in hidden)
+                ):
+                    continue
+                if known := self.holders.get(id(value)):
+                    known.referrers.add(id(parent.value))
+                elif len(self.holders) < HOLDERS_MAX:
+                    child = loose.get(id(value)) or self._make(value, parent)
+                    self._attach(child, parent, key)
+                    pending.append(child)
+        return pending
+
+    def _note_weights(self) -> None:
+        weights = self._registry.latest_tensors()
+        if weights is not self._weights:
+            self._weights = weights
+            self._weight_memory = set(map(memory_of, weights))
+
+    def _make(self, value: object, parent: Holder) -> Holder:
+        kind = kind_of(value)
+        if kind is Array and memory_of(value) in self._weight_memory:
+            kind = Holder
+        is_library = parent.parent and kind is Attributes and not is_user_object(value)
+        if is_library and any(
+            issubclass(type(x), threading.Thread) for x in getattr(value, "__dict__", {}).values()
+        ):
+            kind = Holder  # It is a client or a tracker, which changes in the background.
+        is_in_bulk = parent.is_dormant or parent.size() > LONG
+        holder = kind(value, is_in_bulk and not issubclass(type(value), torch.nn.Module))
+        holder.record()
+        return holder
+
+    def _attach(self, holder: Holder, parent: Holder, key: Hashable) -> None:
+        holder.parent = parent
+        holder.key = key
+        parent.children[key] = self.holders[id(holder.value)] = holder
+        if holder.is_dormant or type(holder) is Holder:
+            return
+        if holder.view is None or holder.size() > LONG or self._idle_values:
+            self._wake(holder)
+        else:
+            self._idle[id(holder.value)] = holder.view
+
+    def _detach(self, top: Holder, loose: dict[int, Holder]) -> None:
+        pending = [top]
+        for holder in pending:
+            pending += holder.children.values()
+            holder.children = {}
+            holder.parent = None
+            loose[id(holder.value)] = self.holders.pop(id(holder.value))
+            self._awake.pop(id(holder.value), None)
+            self._idle.pop(id(holder.value), None)
+
+
+def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> dict[str, Any]:
+    """Returns the kept objects, and the variables of the script's running functions and of
+    `frames`, under names that are the same on all workers."""
+    found: list[tuple[str, object]] = []
+    for name, kept in registry.objects.items():
+        found += kept.owners() if isinstance(kept, UncomparedState) else [(name, kept)]
+    found += registry.evaluating
+
+    stack: list[FrameType] = []
+    for frame, _ in traceback.walk_stack(caller()):
+        if frame.f_globals.get("__name__") == "runpy":  # which has started the script
+            break
+        if is_user_file(frame.f_code.co_filename) or (frame in frames and not is_adapted(frame)):
+            stack.insert(0, frame)
+    for frame in stack:
+        found.append((os.path.basename(frame.f_code.co_filename), frame.f_globals))
+        if frame.f_locals is not frame.f_globals:
+            found.append((f"{frame.f_code.co_name}()", frame))
+
+    roots = {}
+    for name, value in found:
+        while name in roots:
+            name += "'"
+        roots[name] = value
+    return roots
+
+
+def runs_in_threads() -> bool:
+    """Whether another thread is in the script's own code, and so may change its variables."""
+    others = (top for top in sys._current_frames().values() if top.f_globals is not globals())
+    frames = (frame for top in others for frame, _ in traceback.walk_stack(top))
+    return any(is_user_file(frame.f_code.co_filename) for frame in frames)
+
+
+def memory_of(value: Any) -> object:
+    """Returns what a tensor has in common with its views, or the id of anything else."""
+    if type(value) is ShardedTensor:
+        return id(value.backing)
+    is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
+    return (is_dense and value.untyped_storage().data_ptr()) or id(value)
+
+
+def listed(names: Iterable[str]) -> str:
+    """Returns the first few names for a message."""
+    names = list(dict.fromkeys(names))
+    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
+    return ", ".join(f"`{name}`" for name in names[:_NAMES_SHOWN]) + more

@@ -1,0 +1,62 @@
+"""Finds edited numbers in the kept objects, which loading a checkpoint would overwrite."""
+
+from __future__ import annotations
+
+from .census import Census, Place
+from .found_state import is_clock
+from .values import digest
+
+
+class Constants:
+    """A *constant* is a number that the run has never changed, such as a weight decay."""
+
+    def __init__(self, census: Census) -> None:
+        self._census = census
+        self._first: dict[str, float] = {}  # by name
+
+    def _numbers(self) -> dict[str, Place]:
+        found = {}
+        pending = [
+            each for each in self._census.find(()).children.values() if not each.is_namespace
+        ]
+        for holder in pending:
+            pending += (each for each in holder.children.values() if not each.is_dormant)
+            for key, value in holder.members().items():
+                if type(value) in (int, float):
+                    found[holder.name(key)] = holder, key
+        return found
+
+    def note(self) -> None:
+        """Remembers the values that the script has given, as it enters a loop."""
+        for name, (holder, key) in self._numbers().items():
+            self._first.setdefault(name, holder.get(key))
+
+    def forget(self) -> None:
+        """The next training has other objects under the same names."""
+        self._first.clear()
+
+    def save(self) -> list[int]:
+        """Returns checksums of the constants' names, of which a large model has thousands."""
+        return [
+            digest(name)
+            for name, (holder, key) in self._numbers().items()
+            if holder.get(key) == self._first.get(name)
+        ]
+
+    def settle(self, constants: set[int], applies: bool) -> list[str]:
+        """After a load, returns a phrase for each of the saved `constants` to which the script
+        gives another value. If it `applies` them, those values replace the loaded ones."""
+        edits = []
+        for name, (holder, key) in self._numbers().items():
+            saved = holder.get(key)
+            given = self._first.get(name, saved)
+            if given == saved or is_clock(given) or digest(name) not in constants:
+                continue
+            edits.append(f"{name} has changed from {saved} to {given}")
+            if not applies:
+                self._first[name] = saved
+                continue
+            holder.assign(key, given)
+            if key == "initial_lr" and saved:  # A scheduler has derived the present rate from it.
+                holder.assign("lr", holder.get("lr") * given / saved)
+        return edits

@@ -1,0 +1,258 @@
+"""Saves what the census has seen change and no kept object holds, or else names it."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import os
+import time
+from collections.abc import Hashable, Iterator
+from typing import Any
+
+import numpy
+import torch
+
+from teson.launch import Refusal
+
+from .census import HOLDERS_MAX, Census, memory_of
+from .holders import (
+    LONG,
+    MEMBERS_MAX,
+    MISSING,
+    WHOLE,
+    Array,
+    Change,
+    Cursor,
+    Elements,
+    Entries,
+    Holder,
+    Path,
+    RandomGenerator,
+    Table,
+    different_entries,
+)
+from .packing import NotData, Packed, Packer, TooLarge, Unpacker
+from .registry import GENERATORS, StateRegistry, UncomparedState, state_of
+from .values import digest, is_data, leaves_of, stamp
+from .variables import ATOMS, is_user_object
+
+_SAVED_BYTES_MAX = 256 << 20
+_CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
+_NUMERIC = (int, float, torch.Tensor, numpy.ndarray)
+
+Entry = tuple[str, Path, Hashable, Packed]  # a name, a holder, its key, and the value or stamp
+
+
+@dataclasses.dataclass
+class Found:
+    """What a checkpoint holds of the census."""
+
+    values: list[Entry]
+    stamps: list[Entry]  # of what a restarted worker makes itself
+    lost: list[str]
+    process: int
+
+
+class FoundState:
+    """Follows the census through the script's loops."""
+
+    def __init__(self, census: Census, registry: StateRegistry) -> None:
+        self._census = census
+        self._registry = registry
+        # The census is closed between outermost loops. These carry its findings to the next.
+        self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
+        # Each has its id, its stamp, and the entries of a list or dict.
+        self._first_variables: dict[tuple[Path, Hashable], tuple[int, int, Entries]] = {}
+
+    def _variables(self) -> Iterator[tuple[Holder, Hashable, Any]]:
+        for holder in self._census.find(()).children.values():
+            if holder.is_namespace:
+                yield from ((holder, *pair) for pair in holder.members().items())
+
+    def enter_outermost_loop(self) -> None:
+        """Takes the census, and marks what has changed since the script's first loop."""
+        self._census.update()
+        is_first = not self._first_variables
+        for holder, key, value in self._variables():
+            inside = self._census.holders.get(id(value)) if type(value) in (list, dict) else None
+            members = inside.members() if inside else {}
+            entries = {k: v if type(v) in ATOMS else id(v) for k, v in members.items()}
+            place = holder.path(), key
+            if is_first:
+                self._first_variables[place] = id(value), _stamp(value), entries
+                continue
+            first_id, first_stamp, first_entries = self._first_variables.get(place, (0, 0, {}))
+            if inside and first_id == id(value):  # It may collect the results of skipped stages.
+                new = different_entries(first_entries, entries)
+                if new and is_data([members.get(each) for each in new]):
+                    keys = [WHOLE, *new] if type(value) is list else new
+                    inside.changes = dict.fromkeys(keys, Change.STATE)
+            elif first_stamp != _stamp(value):
+                holder.changes[key] = Change.REBUILT
+        for path, changes in self._earlier_changes.items():
+            with contextlib.suppress(KeyError):
+                self._census.find(path).changes |= changes
+
+    def enter_inner_loop(self) -> None:
+        """A restarted worker repeats the code since the top of the enclosing loop."""
+        known = set(self._census.find(()).children.values())
+        places = self._census.update(is_thorough=False)
+        places += ((holder, key) for holder, key, _ in self._variables() if holder not in known)
+        for holder, key in places:
+            is_number = type(holder.get(key)) in _NUMERIC and key in holder.changes
+            if holder.has_attributes and not is_number:
+                holder.changes[key] = Change.REBUILT
+
+    def leave_outermost_loop(self) -> None:
+        """Later checkpoints must hold this loop's changes too, since a restart skips it."""
+        self._earlier_changes = collections.defaultdict(dict)
+        for _, path, key, _ in self.save().values:
+            changes = self._census.find(path).changes if key == WHOLE else {key: Change.STATE}
+            self._earlier_changes[path] |= changes
+
+    def save(self) -> Found:
+        """Returns the changes up to the census's last update."""
+        packer = Packer(self._census, _SAVED_BYTES_MAX, Holder.is_original)
+        found = Found(values=[], stamps=[], lost=[], process=os.getpid())
+        packed = {}
+        with_objects = set()
+        for holder, key, value in self._unkept_changes():
+            name = holder.name(key)
+            if holder.changes[key] == Change.REBUILT:
+                if holder.is_namespace or is_user_object(holder.value):
+                    found.stamps.append((name, holder.path(), key, _stamp(value)))
+                continue
+            try:
+                packed[holder, key] = packer.entry(holder, key, value)
+            except TooLarge:
+                if holder.parent and holder.parent.key == "_parameters":
+                    raise Refusal(
+                        f"`{name}` changes from step to step, but a restart would lose it; pass "
+                        "its module to job.keep(), or make that an attribute of the Trainer"
+                    ) from None
+                found.lost.append(name)
+            except NotData as error:
+                with_objects.add(holder)
+                if not error.is_harmless:
+                    found.lost.append(name)
+
+        for (holder, key), value in packed.items():
+            # A flag may say that this process has set up something that is not saved.
+            entry = holder.name(key), holder.path(), key
+            is_doubtful = holder.is_namespace or found.lost or holder in with_objects
+            if type(value) is bool and is_doubtful:
+                found.stamps.append((*entry, _stamp(value)))
+            else:
+                found.values.append((*entry, value))
+        return found
+
+    def _unkept_changes(self) -> Iterator[tuple[Holder, Hashable, Any]]:
+        kept = self._kept_objects()
+        modules = set(map(id, self._registry.modules()))
+        for holder in self._census.holders.values():
+            if not holder.changes or not holder.is_original() or memory_of(holder.value) in kept:
+                continue
+            is_whole = type(holder) is Elements and WHOLE in holder.changes
+            for key in [WHOLE] if is_whole else holder.changes:
+                value = holder.value if type(holder) in (Array, Cursor) else holder.get(key)
+                is_kept = memory_of(value) in kept and not holder.is_namespace
+                if id(holder.value) in modules:  # The registry has its numbers.
+                    is_activation = getattr(value, "grad_fn", None) is not None
+                    is_kept |= is_activation or type(value) in (bool, int, float)
+                if holder.changes[key] != Change.UNUSED and not (is_kept and is_data(value)):
+                    yield holder, key, value
+
+    def _kept_objects(self) -> set[object]:
+        """Returns the `memory_of` each object that the registry puts into a checkpoint."""
+        found: set[object] = set(map(memory_of, self._registry.tensors()))
+        pending = list(map(state_of, self._registry.of_type(UncomparedState).values()))
+        for number in self._registry.parts():
+            if holder := self._census.holders.get(number):
+                found.add(number)  # Its `state_dict` is taken to be complete.
+                pending += holder.members().values()
+        for value in pending:
+            is_part = dataclasses.is_dataclass(type(value)) or isinstance(
+                value, (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
+            )
+            if not is_part or memory_of(value) in found:
+                continue
+            found.add(memory_of(value))
+            if holder := self._census.holders.get(id(value)):
+                pending += holder.members().values()
+            elif isinstance(value, (dict, list, tuple)):
+                pending += value.values() if isinstance(value, dict) else value
+        return found
+
+    def load(self, found: Found, within: object = None) -> list[str]:
+        """Restores the values, and returns the names of all that is not as it was saved.
+
+        With `within`, it restores only what that object holds, other than generators."""
+        for holder, key in self._census.update():  # Loading the kept state has replaced these.
+            holder.changes.pop(key)
+        inside = self._census.inside(within)
+        unpacker = Unpacker(self._census)
+        failed = list(found.lost)
+        values = []
+        for name, path, key, packed in found.values:
+            try:
+                holder = self._census.find(path)
+                if within is not None and (holder not in inside or type(holder) is RandomGenerator):
+                    continue
+                if (packed, holder.get(key)) == (found.process, os.getpid()):
+                    continue  # transformers' collators note which process has seeded them.
+                values.append((name, holder, key, unpacker.entry(holder, packed)))
+            except KeyError:
+                failed.append(name)
+        for name, holder, key, value in values:
+            try:
+                if id(value) in self._census.holders or not _is_equal(holder, key, value):
+                    holder.assign(key, value)
+            except Exception:
+                failed.append(name)  # An edited script has another kind of object there.
+
+        self._census.update()
+        for _, holder, key, _ in values:
+            holder.changes[key] = Change.STATE
+        for name, path, key, expected in found.stamps:
+            with contextlib.suppress(KeyError):
+                value = self._census.find(path).get(key)
+                if value is not MISSING and _stamp(value) != expected:
+                    failed.append(name)
+        return failed
+
+    def cut_short(self) -> list[str]:
+        """Returns the names of the containers that the census has not entered fully."""
+        holders = list(self._census.holders.values())
+        long = (each for each in holders if each.size() > MEMBERS_MAX and not each.changes)
+        names = [each.name() for each in long if each.children and not each.is_dormant]
+        return names + [each.name() for each in holders[HOLDERS_MAX - 1 :]]
+
+
+def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:
+    """An equal value stays in place, since a running generator may refer to it."""
+    present = holder.get(key)
+    if not isinstance(holder, Table) or type(present) is not type(value):
+        return False
+    if type(value) in GENERATORS:
+        return digest(state_of(present)) == digest(state_of(value))
+    is_comparable = is_data(value) and set not in map(type, leaves_of(value))
+    return is_comparable and digest(present) == digest(value)
+
+
+def _stamp(value: Any) -> int:
+    """Returns a quick digest of a value that another process can compare with."""
+    if type(value) in _NUMERIC + ATOMS:
+        return 0 if is_clock(value) else stamp(value)
+    parts = getattr(value, "__dict__", {}) if is_user_object(value) else value
+    parts = list(parts.values()) if type(parts) is dict else parts
+    if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
+        return digest(type(value).__name__)
+    return digest([len(parts), *(_stamp(x) for x in parts[:LONG] if type(x) in _NUMERIC)])
+
+
+def is_clock(value: Any) -> bool:
+    """Whether it is a time within this process's life, as scripts take to measure their speed."""
+    if type(value) is int and 1e10 < value < 1e19:  # nanoseconds
+        value /= 1e9
+    return type(value) is float and any(start - 60 <= value <= now() for now, start in _CLOCKS)

@@ -1,0 +1,470 @@
+"""The kinds of object that can hold state: how each is read, compared and written.
+
+None of this calls a property or a `__getattr__` of the script's, which could have effects.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import enum
+import functools
+import itertools
+import operator
+import types
+import zlib
+from collections.abc import Collection, Hashable, Iterator
+from typing import Any
+
+import numpy
+import torch
+
+from teson.launch import compat
+from teson.launch.runtime.call_site import is_user_file
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+from .registry import GENERATORS, load_state, state_of
+from .values import digest, stamp
+from .variables import ATOMS, Variable, is_user_class
+
+Path = tuple[Hashable, ...]  # the keys that lead from the census's roots to a value
+Entries = dict[Any, Any]
+
+MISSING: Any = object()  # the value of a key that is absent
+WHOLE = ""  # the key under which a list, set, tensor or generator changes as a whole
+LONG = 64  # A container with more entries is probably a data set, and is rarely compared.
+MEMBERS_MAX = 1024  # Of a container with more entries, only the first LONG are entered.
+_COPIED_BYTES_MAX = 1 << 20
+_HASHED_BYTES_MAX = 64 << 20
+_MODULE_TABLES = {"_modules", "_parameters", "_buffers", "_forward_hooks", "_forward_pre_hooks"}
+_MODULE_INTERNALS = vars(torch.nn.Module()).keys() - _MODULE_TABLES
+
+
+class Change(enum.Enum):
+    """What a restarted worker needs of an entry that has changed."""
+
+    STATE = enum.auto()  # its value
+    REBUILT = enum.auto()  # a check, since it repeats the code that has made the value
+    UNUSED = enum.auto()  # nothing
+
+
+class Holder:
+    """An object in the census, with a shallow record of its entries.
+
+    This base class stands for an object whose inside is not watched."""
+
+    has_attributes = False  # Its keys are names, and not subscripts.
+    is_namespace = False  # It is a frame, or the globals of a module.
+    view: Collection[object] | None = None  # its present values, if they are cheap to follow
+
+    def __init__(self, value: Any, is_dormant: bool = False) -> None:
+        self.value = value
+        self.is_dormant = is_dormant  # Only thorough comparisons look at it.
+        self.recorded: Entries = {}
+        self.changes: dict[Hashable, Change] = {}  # since the census has found it
+        # Of the holders that refer to it, the first is its parent.
+        self.parent: Holder | None = None
+        self.key: Hashable = None
+        self.children: dict[Hashable, Holder] = {}
+        self.referrers: set[int] = set()
+
+    def record(self) -> None:
+        """Takes the present entries as those to compare with."""
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        """Whether there may be `differences`. This runs for each microbatch, so it is quick."""
+        return False
+
+    def differences(self) -> Entries:
+        """Returns the present values of the entries that differ from the record."""
+        return {WHOLE: self.value}
+
+    def members(self) -> Entries:
+        """Returns what the census enters next, as it was recorded."""
+        return {}
+
+    def size(self) -> int:
+        """Returns the number of entries of a container, and 0 for anything else."""
+        return 0
+
+    def get(self, key: Any) -> Any:
+        """Returns a recorded entry, or MISSING."""
+        return self.recorded.get(key, MISSING)
+
+    def assign(self, key: Any, value: Any) -> None:
+        """Changes the object, but not the record. MISSING deletes the entry."""
+        raise TypeError("it cannot be written")
+
+    def lineage(self) -> Iterator[tuple[Holder, Hashable]]:
+        """Yields each holder on the way up to the roots, with the key that leads down."""
+        holder = self
+        while holder.parent:
+            yield holder.parent, holder.key
+            holder = holder.parent
+
+    def path(self) -> Path:
+        return tuple(key for _, key in self.lineage())[::-1]
+
+    def owner(self) -> Holder:
+        """Returns the nearest object or namespace, of which a container or tensor is a part."""
+        return self if self.has_attributes or not self.parent else self.parent.owner()
+
+    def is_original(self) -> bool:
+        """Whether a restarted worker has this object at the same path."""
+        changes = (parent.changes.get(key) for parent, key in self.lineage())
+        return all(change in (None, Change.REBUILT) for change in changes)
+
+    def name(self, key: Hashable = WHOLE) -> str:
+        """Returns an entry as the user would write it."""
+        if self.is_namespace or not self.parent:
+            return str(key)
+        own = self.parent.name(self.key)
+        if key in (WHOLE, "cell_contents", "_modules", "_buffers", "_parameters"):
+            return own
+        if self.has_attributes or self.key in _MODULE_TABLES:
+            return f"{own}.{key}"
+        return f"{own}[{key!r}]" if type(key) in ATOMS else f"{own}[...]"
+
+
+def are_identical(left: Collection[object], right: Collection[object]) -> bool:
+    return len(left) == len(right) and all(map(operator.is_, left, right))
+
+
+def different_entries(old: Entries, new: Entries) -> Entries:
+    """Returns what turns `old` into `new`. Numbers and strings are compared by their values."""
+    found = {key: MISSING for key in old if key not in new}
+    for key, value in new.items():
+        before = old.get(key, MISSING)
+        if before is not value and not (type(before) is type(value) in ATOMS and before == value):
+            found[key] = value
+    return found
+
+
+class Table(Holder):
+    """A dict."""
+
+    def read(self) -> Entries:
+        return dict(dict.items(self.value))
+
+    def record(self) -> None:
+        self.recorded = self.read()
+        if type(self) is Table:
+            self.view = dict.values(self.value)
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        size = dict.__len__(self.value)
+        if size > LONG and not is_thorough and not self.changes:
+            return size != len(self.recorded)
+        has_values = are_identical(dict.values(self.value), self.recorded.values())
+        return not (has_values and are_identical(dict.keys(self.value), self.recorded))
+
+    def differences(self) -> Entries:
+        return different_entries(self.recorded, self.read())
+
+    def members(self) -> Entries:
+        if self.size() > MEMBERS_MAX:
+            return dict(itertools.islice(self.recorded.items(), LONG))
+        return self.recorded
+
+    def size(self) -> int:
+        return 0 if self.has_attributes else len(self.recorded)
+
+    def assign(self, key: Any, value: Any) -> None:
+        base: Any = dict
+        if isinstance(self.value, collections.OrderedDict):
+            base = collections.OrderedDict
+        if value is MISSING:
+            base.pop(self.value, key, None)
+        else:
+            base.__setitem__(self.value, key, value)
+
+
+class Attributes(Table):
+    """An object, a class, a function or the cell of a closure."""
+
+    has_attributes = True
+
+    def __init__(self, value: Any, is_dormant: bool) -> None:
+        super().__init__(value, is_dormant)
+        self._slots = slots_of(type(value))
+        self._variables: Entries = {}
+        self.is_namespace = type(value) is dict
+        with contextlib.suppress(AttributeError, TypeError):
+            self._variables = (
+                value if self.is_namespace else object.__getattribute__(value, "__dict__")
+            )
+
+        if not self._slots:
+            self.view = self._variables.values()
+
+    def read(self) -> Entries:
+        entries = dict(self._variables)
+        for name, slot in self._slots.items():
+            with contextlib.suppress(AttributeError, ValueError):  # It is empty.
+                entries[name] = slot.__get__(self.value)
+        return entries
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        present = self.read() if self._slots else self._variables
+        return not are_identical(present.values(), self.recorded.values())
+
+    def differences(self) -> Entries:
+        return self._watched(super().differences())
+
+    def members(self) -> Entries:
+        return self._watched(self.recorded) | _implied_by(self.value)
+
+    def _watched(self, entries: Entries) -> Entries:
+        internals = _MODULE_INTERNALS if issubclass(type(self.value), torch.nn.Module) else ()
+        return {
+            name: value
+            for name, value in entries.items()
+            if name not in internals and not str(name).startswith(("__", "_teson"))
+        }
+
+    def assign(self, key: Any, value: Any) -> None:
+        is_class = issubclass(type(self.value), type)
+        if is_class or key in self._slots:
+            base: Any = type if is_class else object
+            base.__setattr__(self.value, key, value)
+            if value is MISSING:
+                base.__delattr__(self.value, key)
+        elif value is MISSING:
+            self._variables.pop(key, None)
+        else:
+            self._variables[key] = value
+
+
+class Locals(Table):
+    """The variables of a running function."""
+
+    has_attributes = is_namespace = True
+
+    def read(self) -> Entries:
+        return dict(self.value.f_locals)
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        return bool(self.differences())
+
+    def assign(self, key: Any, value: Any) -> None:
+        if value is not MISSING:
+            Variable(key, None, self.value, key).assign(value)
+
+
+class Elements(Holder):
+    """A list, tuple, deque or set. As a WHOLE, its value is a list."""
+
+    def record(self) -> None:
+        self._elements = list(self.value)
+        self.view = self.value
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        if len(self.value) > LONG and not is_thorough and not self.changes:
+            return len(self.value) != len(self._elements)
+        return not are_identical(self.value, self._elements)
+
+    def differences(self) -> Entries:
+        old = self._elements
+        new = list(self.value)
+        if isinstance(self.value, list) and len(old) == len(new):
+            indices = list(itertools.compress(itertools.count(), map(operator.is_not, old, new)))
+            if len(indices) <= MEMBERS_MAX:
+                return {index: new[index] for index in indices}
+        # What has been added is shown after all the old elements, as in a list.
+        if isinstance(self.value, set) and self.value.issuperset(old):
+            new = old + list(self.value.difference(old))
+        elif getattr(self.value, "maxlen", None) == len(new):
+            starts = range(len(old) + 1)
+            dropped = next(n for n in starts if all(map(operator.is_, old[n:], new)))
+            new = old[:dropped] + new
+        return {WHOLE: new}
+
+    def members(self) -> Entries:
+        if isinstance(self.value, set):  # Its order differs between processes.
+            return {}
+        return dict(enumerate(self._elements[: LONG if self.size() > MEMBERS_MAX else None]))
+
+    def size(self) -> int:
+        return len(self._elements)
+
+    def get(self, key: Any) -> Any:
+        if key == WHOLE:
+            return self._elements
+        return self._elements[key] if key < self.size() else MISSING
+
+    def assign(self, key: Any, value: Any) -> None:
+        if key != WHOLE:
+            self.value[key] = value
+            return
+        self.value.clear()
+        fill = self.value.update if isinstance(self.value, set) else self.value.extend
+        fill(value)
+
+
+class Array(Holder):
+    """A tensor or a NumPy array. Only a small one has a record of its elements."""
+
+    _is_written_quietly = False  # as through `.data`, which no version counts
+
+    def record(self) -> None:
+        self._mark = self._quick_mark()
+        self._stamp: int | None = None
+        self.recorded = self.differences() if self._is_small() else {}
+        if self._is_written_quietly:
+            self._stamp = self._read_elements()
+
+    def _is_small(self) -> bool:
+        is_plain = type(self.value) in (torch.Tensor, numpy.ndarray)
+        return is_plain and not self.is_dormant and self.value.nbytes <= _COPIED_BYTES_MAX
+
+    def _quick_mark(self) -> object:
+        if type(self.value) is ShardedTensor:
+            return self.value.backing.version
+        if type(self.value) is numpy.ndarray:
+            return self.value.size <= MEMBERS_MAX and self.value.tobytes()
+        return self.value.is_inference() or self.value._version
+
+    def _read_elements(self) -> int:
+        if type(self.value) is not numpy.ndarray:
+            return 0 if self.is_dormant else stamp(self.value)
+        if self.value.nbytes > (_COPIED_BYTES_MAX if self.changes else _HASHED_BYTES_MAX):
+            return stamp(self.value)
+        return zlib.crc32(self.value.tobytes())
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        if self._mark != self._quick_mark():
+            return True
+        if not is_thorough and not self._is_written_quietly:
+            return False  # Reading a GPU's tensor would make the host wait.
+        present = self._read_elements()
+        if self._stamp is None:
+            self._stamp = present
+        self._is_written_quietly |= present != self._stamp
+        return present != self._stamp
+
+    def differences(self) -> Entries:
+        value = self.value
+        if self._is_small():
+            value = value.copy() if type(value) is numpy.ndarray else value.detach().clone()
+        return {WHOLE: value}
+
+    def assign(self, key: Any, value: Any) -> None:
+        if value is MISSING or value is self.value:
+            return
+        if type(self.value) is numpy.ndarray:
+            self.value[...] = value
+        elif self.value.shape != value.shape or 0 in self.value.stride():
+            self.value.data = value.clone()
+        else:
+            with torch.inference_mode(self.value.is_inference()):
+                self.value.detach().copy_(value)
+
+
+class RandomGenerator(Holder):
+    """A random number generator."""
+
+    def record(self) -> None:
+        self.recorded = self.differences()
+        self._digest = digest(self.recorded)
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        return digest(self.differences()) != self._digest
+
+    def differences(self) -> Entries:
+        return {WHOLE: state_of(self.value)}
+
+    def assign(self, key: Any, value: Any) -> None:
+        load_state(self.value, value)
+
+
+class Cursor(Holder):
+    """An iterator, whose progress can be seen but not set."""
+
+    def _position(self) -> object:
+        variables = getattr(self.value, "__dict__", {})
+        if "tape" in variables:  # See data/tape.py.
+            return variables["tape"].calls
+        return variables.get("_num_yielded", operator.length_hint(self.value, 0))
+
+    def record(self) -> None:
+        self._recorded_position = self._position()
+
+    def has_changed(self, is_thorough: bool) -> bool:
+        return self._position() != self._recorded_position
+
+
+def is_declared(value: Any, declared: frozenset[str]) -> bool:
+    """Whether an object or a function belongs to one of compat.py's exceptions."""
+    if type(value) is functools.partial:
+        return is_declared(value.func, declared)
+    if type(value) in (types.FunctionType, types.MethodType):
+        return _is_within(str(value.__module__), declared)
+    bases = type(value).__mro__
+    return any(_is_within(f"{cls.__module__}.{cls.__name__}", declared) for cls in bases)
+
+
+@functools.cache
+def _is_within(name: str, declared: frozenset[str]) -> bool:
+    return name in declared or ("." in name and _is_within(name.rpartition(".")[0], declared))
+
+
+def is_unwatched(value: Any) -> bool:
+    """Whether it is one of Tesón's own objects, or is declared not to be state."""
+    cls = type(value)
+    if issubclass(cls, torch.nn.Module) or cls is ShardedTensor:
+        return False
+    is_ours = str(cls.__module__).startswith("teson.")
+    return is_ours or is_declared(value, compat.NOT_WATCHED)
+
+
+def kind_of(value: Any) -> type[Holder]:
+    """Returns the class of holder for a value."""
+    cls = type(value)
+    if cls is dict and "__builtins__" in value:
+        return Attributes
+    if issubclass(cls, dict):
+        return Table
+    if issubclass(cls, (list, tuple, set, collections.deque)):
+        return Elements
+    if cls in (torch.Tensor, torch.nn.Parameter, ShardedTensor):
+        is_dense = value.layout == torch.strided and not value.is_nested
+        return Array if is_dense else Holder
+    if cls is numpy.ndarray:
+        return Array
+    if cls in GENERATORS:
+        return RandomGenerator
+    if cls is types.FrameType:
+        return Locals
+    if issubclass(cls, type):
+        return Attributes if is_user_class(value) else Holder
+    if hasattr(cls, "__next__") and (cls.__module__ == "builtins" or is_unwatched(value)):
+        return Cursor
+    if is_unwatched(value) or is_declared(value, compat.NOT_ENTERED):
+        return Holder
+    if issubclass(cls, types.ModuleType):
+        is_own = is_user_file(object.__getattribute__(value, "__dict__").get("__file__"))
+        return Attributes if is_own else Holder
+    return Attributes
+
+
+def slots_of(cls: type) -> dict[str, Any]:
+    if cls is types.CellType:
+        return {"cell_contents": vars(cls)["cell_contents"]}
+    bases = (vars(base) for base in cls.__mro__ if "__slots__" in vars(base))
+    members = (pair for variables in bases for pair in variables.items())
+    return {name: each for name, each in members if type(each) is types.MemberDescriptorType}
+
+
+def _implied_by(value: Any) -> Entries:
+    """Returns what an object refers to, other than by its attributes."""
+    cls = type(value)
+    if cls is types.MethodType:
+        return {"__self__": value.__self__, "__func__": value.__func__}
+    if cls is functools.partial:
+        return {"func": value.func, "args": value.args, "keywords": value.keywords}
+    if cls is not types.FunctionType:
+        return {"__class__": cls}
+    found = dict(zip(value.__code__.co_freevars, value.__closure__ or ()))
+    if is_user_file(value.__code__.co_filename):
+        found.update(__globals__=value.__globals__, __defaults__=value.__defaults__)
+    return found

@@ -1,0 +1,91 @@
+"""Ways to combine what several items have made of one value, each starting from the `old` one.
+
+No rule is assumed for a variable. step/side_effects.py finds those that give one process's result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Iterable
+from typing import Any, Callable
+
+import numpy
+import torch
+
+from .holders import MISSING
+from .values import digest
+
+_ARRAYS = (torch.Tensor, numpy.ndarray, numpy.generic)
+_ROUNDINGS = 64  # by which a sum of differences may miss a running sum
+_TOLERANCE_MAX = 0.02
+
+
+def _choose(condition: Any, first: Any, second: Any) -> Any:
+    if isinstance(condition, torch.Tensor):
+        return torch.where(condition, first, second)
+    if isinstance(condition, numpy.ndarray):
+        return numpy.where(condition, first, second)
+    return first if condition else second
+
+
+def _add(old: Any, merged: Any, new: Any) -> Any:
+    if isinstance(new, dict):
+        before = old if isinstance(old, dict) else {}
+        total = merged.copy()
+        for key, item in new.items():
+            total[key] = _add(before.get(key), merged[key], item) if key in merged else item
+        return total
+    if old is MISSING or old is None:
+        return merged + new
+    return merged + (new[len(old) :] if isinstance(old, list) else new - old)
+
+
+# Each takes the old value, the result so far, and the next item's value. The names are stored.
+RULES: dict[str, Callable[[Any, Any, Any], Any]] = {
+    "last item": lambda old, merged, new: new,
+    "last change": lambda old, merged, new: new,
+    "sum": _add,
+    "by element": lambda old, merged, new: _choose(new != old, new, merged),
+    "maximum": lambda old, merged, new: _choose(new > merged, new, merged),
+    "minimum": lambda old, merged, new: _choose(new < merged, new, merged),
+    "largest": lambda old, merged, new: max(merged, new, key=torch.numel),  # as a table of RoPE
+}
+
+
+def predictions(rules: Iterable[str], old: Any, by_item: list[Any]) -> dict[str, Any]:
+    """Returns the result of each rule that applies. An item that has changed nothing has `old`."""
+    changed = [each for each in by_item if each is not old] or [old]
+    found = {}
+    for name in rules:
+        values = by_item if name == "last item" else changed
+        with (
+            contextlib.suppress(AttributeError, TypeError, ValueError, RuntimeError),
+            torch.no_grad(),
+        ):
+            found[name] = functools.reduce(functools.partial(RULES[name], old), values)
+    return found
+
+
+def are_close(left: Any, right: Any) -> bool:
+    """Whether two values are equal, but for the rounding of sums."""
+    if left is right or type(left) is not type(right):
+        return left is right
+    if isinstance(left, float):
+        return math.isclose(left, right) or repr(left) == repr(right)
+    if isinstance(left, _ARRAYS):
+        left, right = (torch.as_tensor(each).detach() for each in (left, right))
+        is_alike = (left.shape, left.dtype) == (right.shape, right.dtype)
+        if not (is_alike and left.is_floating_point() and left.numel()):
+            return digest(left) == digest(right)
+        tolerance = min(_ROUNDINGS * torch.finfo(left.dtype).eps, _TOLERANCE_MAX)
+        scale = float(right.nan_to_num(0, 0, 0).abs().max())
+        return torch.allclose(left, right, rtol=0, atol=tolerance * scale, equal_nan=True)
+    if isinstance(left, (list, tuple)):
+        return len(left) == len(right) and all(map(are_close, left, right))
+    if isinstance(left, dict):
+        return are_close(list(left.items()), list(right.items()))
+    if hasattr(left, "__dict__"):
+        return digest(vars(left)) == digest(vars(right))
+    return left == right if isinstance(left, set) else digest(left) == digest(right)

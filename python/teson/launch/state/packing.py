@@ -1,0 +1,196 @@
+"""Turns the values that the census finds into data for another worker, and back.
+
+An object that the other worker has too is sent as its path, so that aliases stay aliases. An
+instance of a plain Python class is sent as its attributes. No constructor runs, and no import.
+"""
+
+from __future__ import annotations
+
+import collections
+import operator
+import pathlib
+import sys
+import types
+from collections.abc import Hashable
+from typing import Any, Callable
+
+import numpy
+import torch
+
+from teson.launch import compat
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+from .census import Census
+from .holders import (
+    MISSING,
+    WHOLE,
+    Array,
+    Attributes,
+    Cursor,
+    Elements,
+    Holder,
+    is_declared,
+    is_unwatched,
+    kind_of,
+    slots_of,
+)
+from .registry import GENERATORS, load_state, new_generator, state_of
+from .values import leaves_of
+from .variables import ATOMS
+
+Packed = Any  # an atom, or a tuple of a kind, a number that its aliases share, and its parts
+
+_ENTRY_BYTES = 64  # what an element of a container counts as, since it is slow to serialize
+_SEQUENCES = (list, tuple, set, frozenset, collections.deque)
+_TABLES = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
+_CLASSES: dict[str, type] = {cls.__name__: cls for cls in (*_SEQUENCES, *_TABLES)}
+_LEAVES = (numpy.number, numpy.bool_, torch.dtype, torch.Size, pathlib.PosixPath, range)
+
+
+class NotData(Exception):
+    """A part of the value cannot be sent."""
+
+    def __init__(self, part: object) -> None:
+        is_code = callable(part) and not hasattr(part, "state_dict")
+        is_setup = is_code and is_declared(part, compat.SETS_ITSELF_UP)
+        self.is_harmless = is_setup or is_unwatched(part) or type(part) is types.ModuleType
+
+
+class TooLarge(Exception):
+    """The value is sharded, or exceeds what is left of the packer's budget."""
+
+
+class Packer:
+    """Packs values of up to `bytes_max` in all. Their tensors are not copied."""
+
+    def __init__(self, census: Census, bytes_max: int, is_shared: Callable[[Holder], bool]) -> None:
+        """`is_shared` tells whether the receiver has a holder's object at the same path."""
+        self._census = census
+        self._bytes_left = bytes_max
+        self._is_shared = is_shared
+        self._numbers: dict[int, int] = {}
+
+    def entry(self, holder: Holder, key: Hashable, value: Any) -> Packed:
+        """Packs a value for a holder's key. Raises NotData or TooLarge."""
+        if type(holder) is Cursor or leaves_of((holder.path(), key)):
+            raise NotData(value)
+        bytes_left = self._bytes_left
+        try:
+            if type(holder) is Array:
+                return "leaf", None, self._leaf(value)
+            old = holder.get(key)
+            is_longer = type(holder) is Elements and key == WHOLE and len(value) > len(old)
+            if is_longer and all(map(operator.is_, old, value)):
+                return "appended", None, self._pack(value[len(old) :], is_temporary=True)
+            return self._pack(value)
+        except (NotData, TooLarge, RecursionError) as error:
+            self._bytes_left = bytes_left
+            raise NotData(value) if isinstance(error, RecursionError) else error from None
+
+    def _spend(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise TooLarge
+
+    def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
+        cls = type(value)
+        if cls in ATOMS:
+            return value
+        if value is MISSING:
+            return "missing", None
+        if cls is torch.device:
+            return "device", None, str(value)
+        if issubclass(cls, type) and _class_named(value.__module__, value.__name__) is value:
+            return "class", None, value.__module__, value.__name__
+        holder = self._census.holders.get(id(value))
+        is_constant = issubclass(cls, (tuple, *_LEAVES))
+        if holder and not is_constant and self._is_shared(holder) and not leaves_of(holder.path()):
+            return "path", None, holder.path()
+
+        number = None if is_temporary else self._numbers.setdefault(id(value), len(self._numbers))
+        if cls in _SEQUENCES:
+            self._spend(_ENTRY_BYTES * len(value))
+            bound = [value.maxlen] if cls is collections.deque else []
+            return "sequence", number, cls.__name__, list(map(self._pack, value)), *bound
+        if cls in _TABLES:
+            self._spend(_ENTRY_BYTES * len(value))
+            pairs = [(self._pack(key), self._pack(item)) for key, item in value.items()]
+            factory = [self._pack(value.default_factory)] if cls is collections.defaultdict else []
+            return "table", number, cls.__name__, pairs, *factory
+        if cls in GENERATORS:
+            return "generator", number, GENERATORS.index(cls), state_of(value)
+        if _is_record(cls) and kind_of(value) is Attributes:
+            return "instance", number, self._pack(cls), self._pack(vars(value))
+        return "leaf", number, self._leaf(value, may_be_trained=False)
+
+    def _leaf(self, value: Any, may_be_trained: bool = True) -> Any:
+        cls = type(value)
+        if cls is ShardedTensor:
+            raise TooLarge
+        is_tensor = cls is torch.Tensor or (may_be_trained and cls is torch.nn.Parameter)
+        if is_tensor and value.layout == torch.strided and not (value.is_meta or value.is_nested):
+            self._spend(value.nbytes)
+            return value.detach()
+        if cls is numpy.ndarray and value.dtype.kind in "biufc":
+            self._spend(value.nbytes)
+        elif not issubclass(cls, _LEAVES):
+            raise NotData(value)
+        return value
+
+
+class Unpacker:
+    """Reverses one Packer. Unpack all values before assigning any, since they may hold paths."""
+
+    def __init__(self, census: Census) -> None:
+        self._census = census
+        self._made: dict[int, object] = {}
+
+    def entry(self, holder: Holder, packed: Packed) -> Any:
+        """Raises KeyError if the value refers to an object that this worker lacks."""
+        if type(packed) is tuple and packed[0] == "appended":
+            return holder.get(WHOLE) + self._unpack(packed[2])
+        return self._unpack(packed)
+
+    def _unpack(self, packed: Packed) -> Any:
+        if type(packed) is not tuple:
+            return packed
+        kind, number, *parts = packed
+        value = self._build(kind, *parts)
+        return value if number is None else self._made.setdefault(number, value)
+
+    def _build(self, kind: str, head: Any = MISSING, body: Any = None, *options: Any) -> Any:
+        if kind == "device":
+            return torch.device(head)
+        if kind == "class":
+            return _class_named(head, body)
+        if kind == "path":
+            return self._census.find(head).value
+        if kind == "sequence":
+            return _CLASSES[head](map(self._unpack, body), *options)
+        if kind == "table":
+            entries = {self._unpack(key): self._unpack(item) for key, item in body}
+            return _CLASSES[head](*map(self._unpack, options), entries)
+        if kind == "generator":
+            generator = new_generator(GENERATORS[head])
+            load_state(generator, body)
+            return generator
+        if kind == "instance":
+            cls = self._unpack(head)
+            if not isinstance(cls, type) or not _is_record(cls):
+                raise KeyError(cls)
+            instance: object = cls.__new__(cls)  # type: ignore[call-overload]
+            vars(instance).update(self._unpack(body))
+            return instance
+        return head
+
+
+def _class_named(module: str, name: str) -> Any:
+    found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    is_known = found in (int, float, *_CLASSES.values())
+    return found if is_known or (isinstance(found, type) and _is_record(found)) else None
+
+
+def _is_record(cls: Any) -> bool:
+    """Whether the attributes of such an object are all that there is to it."""
+    has_more = slots_of(cls) or hasattr(cls, "__del__") or hasattr(cls, "__setstate__")
+    return cls is types.SimpleNamespace or (cls.__new__ is object.__new__ and not has_more)

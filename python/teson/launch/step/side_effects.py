@@ -1,0 +1,347 @@
+"""Gives all workers what a round's items have done to the script's objects.
+
+An item's changes are undone on its worker, travel with its value, and are made everywhere after
+the round. A single worker lets each item see the earlier ones' changes, as plain Python does.
+
+Several workers cannot, so they hold a *trial*: each computes the round's first items in order.
+If that changes a result, the items depend on each other, and the script is refused. Otherwise it
+shows by which rule each variable's changes combine. Trials recur at growing intervals, and whenever
+a new variable changes or the rules that have fitted so far disagree.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+from collections.abc import Hashable, Iterator
+from typing import Any, Callable
+
+import torch
+
+from teson.launch import Unsupported, compat
+from teson.launch.runtime.process import is_deterministic
+from teson.launch.state.census import Census, Place, listed, runs_in_threads
+from teson.launch.state.holders import (
+    LONG,
+    MISSING,
+    WHOLE,
+    Array,
+    Change,
+    Cursor,
+    Elements,
+    Holder,
+    Path,
+    is_declared,
+)
+from teson.launch.state.isolation import Changes
+from teson.launch.state.merging import RULES, are_close, predictions
+from teson.launch.state.packing import NotData, Packed, Packer, TooLarge, Unpacker
+from teson.launch.state.registry import StateRegistry
+from teson.launch.state.variables import is_user_object
+
+from .rounds import RoundKind, Workers, is_power_of_two
+
+_ITEM_BYTES_MAX = 1 << 20  # Anything larger is probably an activation.
+_ONCE_BYTES_MAX = 64 << 20
+_TRIAL_SPACING = 8  # Each periodic trial comes after so many times the steps of the last.
+_TRIAL_ITEMS = 4  # unless these leave a rule open
+_FAR_AHEAD = 1_000_003  # A counter that is advanced by so much passes its thresholds.
+_TOO_LARGE = ("too large",)  # in the place of a packed value
+
+Effect = tuple[Path, Hashable, Packed]  # a holder, its key, and the new value
+Observe = Callable[[int], object]  # computes an item again, and returns a digest of its result
+Values = dict[Place, Any]
+
+
+class Findings:
+    """What a worker has learnt of the script's side effects."""
+
+    def __init__(self) -> None:
+        # All workers have the same of these two, and checkpoints hold them.
+        self.rules: dict[Path, list[str]] = {}
+        self.next_trials: dict[str, int] = {}  # steps, by kind of round
+
+        self.rounds = collections.Counter[str]()  # by call
+        self.set_up = set[str]()  # what has stayed on this worker
+        self.has_threads = False
+
+
+@dataclasses.dataclass
+class SideEffects:
+    """The side effects of one round of `count` items, which `call` names."""
+
+    census: Census
+    registry: StateRegistry
+    workers: Workers
+    findings: Findings
+    kind: RoundKind
+    call: str
+    count: int
+
+    def __post_init__(self) -> None:
+        self._is_alone = self.workers.replicas * self.workers.shards == 1
+        self._runs_in_order = self._is_alone
+        self._is_thorough: bool | None = None  # until the census is up to date
+        self._next = 0  # the item that may continue from `_latest`
+        self._latest: Values = {}
+        self._by_item: Values = {}  # each changed place's values
+        self._labels: dict[Place, Path] = {}  # its key in `Findings.rules`
+        self._final: Values | None = None  # after all items, if they have run in order here
+
+    @contextlib.contextmanager
+    def item(self, number: int) -> Iterator[Changes]:
+        """Surrounds an item. Afterwards, the dict that it yields has its share for `finish`."""
+        report: Changes = {}
+        if not self.workers.may_restart:  # Under plain `python`, the effects just happen.
+            yield report
+            return
+        if self._is_thorough is None:
+            self.findings.rounds[self.call] += 1
+            self._is_thorough = is_power_of_two(self.findings.rounds[self.call])
+            self.census.update(self._is_thorough)
+        is_in_order = number == 0 or (self._runs_in_order and number == self._next)
+        inherited = self._latest if number and is_in_order else {}
+        _assign(inherited)
+        self.findings.has_threads |= runs_in_threads()
+        yield report
+
+        effects = self._take_back(self.census.changed(self._is_thorough))
+        self._next = number + 1 if is_in_order else 0
+        if self._next == self.count:
+            self._final = self._latest
+        if effects or inherited:
+            report.update(effects=effects, is_cumulative=is_in_order)
+
+    def _take_back(self, changed: list[Holder]) -> list[Effect]:
+        """Undoes an item's changes and returns them, except for those that must stay."""
+        values = {(each, key): new for each in changed for key, new in each.differences().items()}
+        bytes_max = _ONCE_BYTES_MAX if self.kind == RoundKind.once else _ITEM_BYTES_MAX
+        packer = Packer(self.census, bytes_max, is_shared=lambda _: True)
+        packed: Values = {}
+        objects: dict[Place, bool] = {}  # what is not data, and whether it is harmless
+        for place, value in values.items():
+            try:
+                packed[place] = packer.entry(*place, value)
+            except TooLarge:
+                packed[place] = _TOO_LARGE
+            except NotData as error:
+                objects[place] = error.is_harmless and type(place[0]) is not Cursor
+
+        staying = self._staying(values, objects)
+        self._latest = {place: new for place, new in values.items() if place not in staying}
+        effects = [(holder.path(), key, packed[holder, key]) for holder, key in self._latest]
+        _assign({place: _old(place) for place in self._latest})
+        setups = [
+            each for each in staying if objects.get(each) or self._is_setup(*each, values[each])
+        ]
+        if not self._is_alone:
+            unshared = [place for place in staying if place not in setups]
+            self._warn(unshared, "changed on one worker only, and cannot be shared with the others")
+        self.census.accept(changed, bool(self._is_thorough))
+        for holder, key in setups:
+            holder.changes[key] = Change.UNUSED
+        return effects
+
+    def _staying(self, values: Values, objects: dict[Place, bool]) -> list[Place]:
+        """Returns the changes that cannot be undone, and those that belong with them."""
+        with_objects = {holder for holder, _ in objects}
+        flags = {place for place, value in values.items() if type(value) in (bool, str)}
+        with_data = {holder.owner() for holder, _ in values.keys() - flags}
+
+        def stays(holder: Holder, key: Hashable) -> bool:
+            # A trainer's counters have nothing to do with a loss that it makes on first use.
+            if (holder, key) in objects or (holder in with_objects and holder.key != "trainer"):
+                return True
+            if type(holder) is Array and not holder.recorded:
+                return self.count > 1
+            if self.findings.has_threads and holder.path()[0] not in self.registry.objects:
+                return True
+            # A flag may say that this process has set something up, such as a hook.
+            is_latch = holder.is_namespace or isinstance(holder.value, torch.nn.Module)
+            is_lone = is_latch and holder not in with_data
+            return (holder, key) in flags and bool(objects or is_lone)
+
+        return [place for place in values if stays(*place)]
+
+    def _is_setup(self, holder: Holder, key: Hashable, value: object) -> bool:
+        """Whether a library has made this change for the first time, as each worker's will."""
+        if isinstance(holder.value, torch.nn.Module) and type(value) in (bool, str):
+            self.registry.latches.setdefault(holder.value, set()).add(str(key))
+        is_first = holder.name(key) not in self.findings.set_up
+        self.findings.set_up.add(holder.name(key))
+        owner = holder.owner()
+        return is_first and not owner.is_namespace and not is_user_object(owner.value)
+
+    def finish(self, reports: list[Changes], observe: Observe | None) -> None:
+        """Makes the changes of all items. Raises Unsupported if they depend on each other.
+
+        A worker that only passes the round on its way to a saved position does not `observe`."""
+        if not any("effects" in each for each in reports):
+            return
+        is_complete = reports[-1].get("is_cumulative")
+        if is_complete and self._final is not None:
+            _assign(self._final)
+            return
+        if self._is_thorough is None:
+            self.census.update(is_thorough=False)
+        dropped = self._unpack(reports)
+        merged = self._merge(None if is_complete else observe)
+        if observe:
+            self.workers.warn_once(
+                dropped,
+                "changed in a microbatch or on the leader, but is too large to be shared, or "
+                "unknown to the other workers. Later code may see its old value",
+            )
+        _assign(merged)
+
+    def _unpack(self, reports: list[Changes]) -> list[str]:
+        """Reads the items' changes, and returns the names of those that have not arrived."""
+        cumulative = [n for n, each in enumerate(reports) if each.get("is_cumulative")]
+        dropped = []
+        incomplete = set()
+        for number in range(max(cumulative, default=0), self.count):
+            unpacker = Unpacker(self.census)
+            for path, key, packed in reports[number].get("effects", ()):
+                try:
+                    holder = self.census.find(path)
+                    old = holder.get(key)
+                    # The entries of a growing or long table share their rules.
+                    is_added = old is MISSING and type(key) is not str
+                    is_one_of_many = is_added or holder.size() > LONG
+                    self._labels[holder, key] = *path, None if is_one_of_many else key
+                    if packed == _TOO_LARGE:
+                        dropped.append(holder.name(key))
+                        incomplete.add(holder.owner())
+                    else:
+                        new = unpacker.entry(holder, packed)
+                        self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
+                except KeyError:
+                    dropped.append(".".join(map(str, (*path, key))))
+        for place in list(self._by_item):  # The length of a module's table goes with the table.
+            if _is_of_module(place) and place[0].owner() in incomplete:
+                del self._by_item[place]
+        return dropped
+
+    def _merge(self, observe: Observe | None) -> Values:
+        """Without `observe`, it holds no trial and learns nothing."""
+        by_place = self._by_item
+        labels = self._labels
+        rules = self.findings.rules if observe else dict(self.findings.rules)
+        rules.update({label: ["sum"] for place, label in labels.items() if _is_trl_sum(*place)})
+        doubtful = [place for place in labels if not _is_trl_sum(*place)]
+        is_due = self.workers.step >= self.findings.next_trials.get(self.kind.name, 0)
+        for label in labels.values():
+            is_due |= label not in rules
+            rules.setdefault(label, list(RULES))
+
+        def options(place: Place, count: int = self.count) -> dict[str, Any]:
+            return predictions(rules[labels[place]], _old(place), by_place[place][:count])
+
+        def is_open(place: Place) -> bool:
+            results = list(options(place).values())
+            return not all(_agree(place, results[0], other) for other in results)
+
+        merged: Values = {}
+        for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}) if doubtful else ():
+            if not observe or not (is_due or any(map(is_open, by_place))):
+                break
+            observed = self._hold_trial(observe, count, doubtful)
+            for place in by_place.keys() & doubtful:
+                right = observed.get(place, _old(place))
+                results = options(place, count)
+                rules[labels[place]] = [k for k in results if _agree(place, results[k], right)]
+            self._advance_counters(observe, [p for p in doubtful if rules[labels[p]] == ["sum"]])
+            # These change only when one item follows another.
+            self._report_unmerged([p for p in observed if p not in labels and not _is_trl_sum(*p)])
+            # No rule makes an object that the first item creates and the others fill.
+            is_due = any(_old(place) is MISSING and not options(place) for place in by_place)
+            if count == self.count:
+                merged = {place: observed.get(place, _old(place)) for place in by_place}
+
+        for place, values in by_place.items():
+            if results := options(place):
+                merged[place] = next(iter(results.values()))
+            elif place not in merged:
+                self._report_unmerged([place] if observe else [])
+                # A list gets all that was appended, and anything else its last change.
+                rule = "sum" if type(place[0]) is Elements and place[1] == WHOLE else "last change"
+                merged[place] = predictions([rule], _old(place), values)[rule]
+        return merged
+
+    def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> Values:
+        """Returns the changes that the first `count` items make when they run in order."""
+        step = self.workers.step
+        self.findings.next_trials[self.kind.name] = _TRIAL_SPACING * (step - 1)
+        with self.workers.repeating():
+            self._runs_in_order = True
+            in_order = [observe(number) for number in range(count)]
+            observed = self._latest
+            self._runs_in_order = False
+            for number in sorted({1, count - 1}):
+                alone = observe(number)
+                # A result that does not even repeat, as with a clock, proves nothing.
+                if alone != in_order[number] and alone == observe(number):
+                    raise _dependence(places, f"in step {step} that changes a later one's result")
+        return observed
+
+    def _advance_counters(self, observe: Observe, sums: list[Place]) -> None:
+        """Finds a counter that will change a result only later, as at the end of a warm-up."""
+        ahead = {place: _old(place) + _FAR_AHEAD for place in sums if type(_old(place)) is int}
+        if ahead:
+            with self.workers.repeating():
+                present = observe(0)
+                _assign(ahead)  # It is undone with the item's own changes.
+                if observe(0) != present == observe(0):
+                    raise _dependence(list(ahead), "its result depends on that count")
+
+    def _report_unmerged(self, places: list[Place]) -> None:
+        of_model = list(filter(_is_of_module, places))
+        if of_model and is_deterministic():
+            raise _dependence(of_model, "the next one builds on that")
+        self._warn(
+            places,
+            "will differ from plain Python's value, since microbatches run side by side and each "
+            "builds on the last one's change. Only sums, extremes, appends and assignments are "
+            "merged. If the training depends on it, use one worker or `teson torchrun`",
+        )
+
+    def _warn(self, places: list[Place], problem: str) -> None:
+        self.workers.warn_once([holder.name(key) for holder, key in places], problem)
+
+
+def _dependence(places: list[Place], consequence: str) -> Unsupported:
+    names = listed(holder.name(key) for holder, key in places)
+    return Unsupported(
+        f"a microbatch changes {names}, and {consequence}. Several workers compute microbatches "
+        "side by side, so make that change between steps, or use one worker"
+    )
+
+
+def _is_trl_sum(holder: Holder, key: Hashable) -> bool:
+    places = [(holder, key), *holder.lineage()]
+    owners = (owner.value for owner, name in places if name in compat.TRL_SUMS)
+    return any(is_declared(each, frozenset(["trl"])) for each in owners)
+
+
+def _is_of_module(place: Place) -> bool:
+    return isinstance(place[0].owner().value, torch.nn.Module)
+
+
+def _old(place: Place) -> Any:
+    holder, key = place
+    return holder.get(key)
+
+
+def _assign(values: Values) -> None:
+    for (holder, key), value in values.items():
+        holder.assign(key, value)
+
+
+def _agree(place: Place, left: Any, right: Any) -> bool:
+    container = place[0].value
+    if isinstance(container, set):
+        return set(left) == set(right)
+    if isinstance(container, collections.deque) and (bound := container.maxlen):
+        return are_close(left[-bound:], right[-bound:])
+    return are_close(left, right)

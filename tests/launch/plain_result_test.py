@@ -1,0 +1,133 @@
+"""`teson launch` gives plain Python's result, or says why not."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+from harness import TESON
+from interpreter import PYTHON
+from launching import ENVIRONMENT, SCRIPTS, WAITING, assert_close, launch, plain
+from sweeps import SEED, amount
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
+
+RESEARCH = SCRIPTS / "research.py"
+LOOP = """
+import torch, teson
+job, model = teson.join(), torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+job.keep(model=model, optimizer=optimizer)
+def step():
+    job.accumulate(lambda x: model(x).square().mean().backward(), torch.randn(2, 4))
+    optimizer.step(), optimizer.zero_grad()
+"""
+
+
+def result_in(text):
+    return [json.loads(line) for line in re.findall(r"^RESULT (.*)", text, re.M)]
+
+
+def plain_result(case, command):
+    result = result_in(plain(case, command))
+    shutil.rmtree(case.folder / "out")
+    return result
+
+
+def test_generated_trainers(case):
+    for first in range(SEED, SEED + amount(sampled=50, whole=300), 50):
+        print(plain(case, [SCRIPTS / "generated_trainers.py", first, 50]), flush=True)
+
+
+def test_every_tuner_of_peft(case):
+    print(plain(case, [SCRIPTS / "peft_tuners.py"]))
+
+
+def test_a_replacement_in_the_second_fold_keeps_files_sums_and_guarded_changes(case):
+    command = [RESEARCH, "folds", "steers", "guards"]
+    expected = plain_result(case, command)
+    kill = ["kill:replica=0,step=11"]
+    text = launch(case, "run", command, replicas=2, sets=WAITING, inject=kill).text()
+    assert_close(result_in(text), expected)
+    assert "is back" in text and "teson: `" not in text and "not restored" not in text, text
+
+
+def test_a_resume_on_shards_keeps_files_and_sums(case):
+    command = [RESEARCH, "folds", "steers"]
+    expected = plain_result(case, command)
+    launch(case, "run", command, options=["--steps=11"])
+    assert_close(result_in(launch(case, "run", command, options=["--shards=2"]).text()), expected)
+
+
+def test_a_count_that_will_change_the_loss_is_refused_at_once(case):
+    text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2, status=1).text()
+    assert "`meter.count`" in text and "`teson torchrun --nproc-per-node 2" in text, text
+
+
+def test_an_error_over_the_runs_own_files_is_explained(case):
+    launch(case, "run", [RESEARCH, "refuses"], options=["--steps=3"])
+    text = launch(case, "run", [RESEARCH, "refuses"], status=2).text()
+    assert "folder is in use" in text and "a restart runs the script again" in text, text
+
+
+def test_edited_settings_are_named_and_applied_or_refused(case):
+    def edit(**settings):
+        settings["lr_scheduler_type"] = "constant"
+        (case.folder / "job.json").write_text(json.dumps(settings))
+
+    command = [RESEARCH, "job.json"]
+    edit(learning_rate=0.01, max_steps=12)
+    expected = plain_result(case, command)
+    edit(learning_rate=0.01, max_steps=8)
+    launch(case, "run", command, options=["--steps=3"])
+    edit(learning_rate=0.01, max_steps=12)
+    text = launch(case, "run", command).text()
+    assert "job.json: max_steps has changed from 8 to 12" in text, text
+    assert_close(result_in(text), expected)
+
+    edit(learning_rate=0.002, max_steps=12)
+    assert "'job.json' was edited after this run had ended" in launch(case, "run", command).text()
+    text = launch(case, "run", command, options=["--rewind=3"], status=2).text()
+    assert "learning_rate has changed from 0.01 to 0.002" in text, text
+    run = launch(case, "run", command, options=["--accept-changes"])
+    rates = [line["learning_rate"] for line in run.lines("metrics.jsonl")]
+    assert rates[-9:] == pytest.approx([0.002] * 9), run.text()
+
+
+@pytest.mark.forks("torch")
+def test_another_job_file_is_another_run(case):
+    (case.folder / "a.py").write_text(LOOP + "for _ in job.steps(range(2)): step()")
+    for name in ("one.yaml", "two.yaml", "one.yaml", "two.yaml"):
+        words = [TESON.absolute(), "launch", f"--set=model.python={PYTHON}", "a.py", name]
+        subprocess.run(words, cwd=case.folder, env=os.environ | ENVIRONMENT, check=True)
+    assert len(list(case.folder.glob("runs/*/summary.json"))) == 2
+
+
+@pytest.mark.forks("torch")
+def test_half_a_file_is_set_aside_in_the_next_session(case):
+    (case.folder / "die").write_text("once")
+    command = [SCRIPTS / "prepares.py"]
+    launch(case, "run", command, sets=["cluster.restarts_max=0"], status=1)
+    launch(case, "run", command)
+    assert (case.folder / "data/rows.txt").read_text() == "first\nsecond\n"
+
+
+@pytest.mark.forks("torch")
+def test_the_check_takes_iterations_of_many_steps(case):
+    loops = "for _ in job.steps(range(5)):\n for _ in range(16): step()"
+    (case.folder / "a.py").write_text(LOOP + loops)
+    text = launch(case, "run", ["a.py"], replicas=2, options=["--check"]).text()
+    assert "after step 16 has changed no bit, nor has a live rejoin" in text, text
+
+
+@pytest.mark.forks("torch")
+def test_the_check_crosses_the_outermost_of_three_loops(case):
+    loops = (
+        "for rollout in job.steps(range(3)):\n print('rollout', rollout)\n"
+        " for _ in job.steps(range(9)):\n  for _ in job.steps(range(9)): step()"
+    )
+    (case.folder / "a.py").write_text(LOOP + loops)
+    text = launch(case, "run", ["a.py"], options=["--check"]).text()
+    assert "rollout 1" in text and "check passed" in text, text

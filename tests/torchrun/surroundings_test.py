@@ -38,7 +38,7 @@ def warnings_of(run):
 
 
 def test_a_loss_of_nan_is_named_and_the_finite_checkpoint_is_kept(case, edited):
-    copies = "    if step == 12: net.scale.fill_(torch.nan); os.link('out/state.pt', 'finite')\n"
+    copies = "    if step == 12: net.scale.fill_(torch.nan); os.system('cp out/state.pt finite')\n"
     run = expect(start(case, *edited({STRIKE: copies})), 0, "to not finite")
     assert "step 12: the loss is not finite" in warnings_of(run)
     (kept,) = run.folder.rglob("state.pt")
@@ -145,6 +145,31 @@ def test_a_resume_after_many_steps_is_checked(case):
     """By then, the ranks take only one sample a step."""
     run = start(case, *TWO, DDP, "out", "steps=320", FAULTS="kill:314")
     expect(run, 0, f"from step 310 ({MATCHES}", "match up to step 313")
+
+
+def test_open_handles_and_hard_links_see_a_save(case, edited):
+    aliases = (
+        "    if step == 7: held = open('out/state.pt', 'rb')\n"
+        "    if step == 12: assert torch.load(held)['step'] == 10; held.close()\n"
+        "    if step == 12: os.link('out/state.pt', 'link')\n"
+        "    if step == 17: assert torch.load('link')['step'] == 15\n"
+    )
+    run = start(case, "--max-restarts=0", "--resume={typo/*}", *edited({STRIKE: aliases}))
+    expect(run, 0, "nothing matches {typo/*}")
+
+
+def test_exported_weights_are_no_reason_to_stop(case, edited):
+    script = edited({STRIKE: STRIKE + "    torch.save(net.state_dict(), 'best')\n"})
+    expect(start(case, *script, FAULTS="kill:4"), 0, "from step 0", "may have lost work")
+
+
+def test_a_fold_may_begin_again_from_the_initial_weights(case, edited):
+    second_fold = (
+        "    if step == 11: net.load_state_dict(initial); optimizer.state.clear()\n" + STRIKE
+    )
+    initial = "initial = {name: each.clone() for name, each in net.state_dict().items()}\n"
+    script = edited({"def save(": initial + "def save(", STRIKE: second_fold})
+    assert expect(start(case, *script, FAULTS="kill:14"), 0, "step 10").summary()["steps"] == 20
 
 
 def handling(name):

@@ -86,6 +86,7 @@ def test_what_is_not_supported_is_refused_by_name(case):
         "--master=1": "--master is ambiguous",
         "--set=train.seed=2": "does not support this key",
         "--resume='": "--resume: No closing quotation",
+        "--resume={out": "lacks a closing brace",
         "missing.py": "there is no script 'missing.py'",
     }.items():
         expect(start(case, *option.split(), DDP), 2, text)

@@ -78,6 +78,23 @@ def _number_in(path: str, pattern: str) -> str:
     return str(int(numbers[-1]))
 
 
+def _parse(text: str) -> tuple[list[str], list[str]]:
+    """Returns the words of --resume, and the patterns in them."""
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise ValueError(f"--resume: {error}") from None
+    for word in (each for each in words if each.count("{") > each.count("}")):
+        raise ValueError(f"--resume: '{word}' lacks a closing brace; quote a pattern with spaces")
+    return words, [match[2] for word in words for match in _PATTERN.finditer(word)]
+
+
+def unmatched_patterns(job: Message) -> list[str]:
+    patterns = _parse(job["options"]["resume"])[1]
+    folder = glob.escape(job["folder"])  # The script may have left it.
+    return [each for each in patterns if not glob.glob(os.path.join(folder, each))]
+
+
 @dataclass
 class Resume:
     words: list[str] = field(default_factory=list)
@@ -88,11 +105,7 @@ class Resume:
 
 def resume_arguments(job: Message) -> Resume:
     """The words of --resume, as soon as there may be a checkpoint."""
-    try:
-        words = shlex.split(job["options"]["resume"])
-    except ValueError as error:
-        raise ValueError(f"--resume: {error}") from None
-    patterns = [match[2] for word in words for match in _PATTERN.finditer(word)]
+    words, patterns = _parse(job["options"]["resume"])
     if not patterns:
         is_due = words and job["may_have_saved"] and _NO_PATTERN not in job["rejected"]
         return Resume(words, chosen=[_NO_PATTERN]) if is_due else Resume()

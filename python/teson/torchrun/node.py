@@ -126,6 +126,7 @@ class Node:
 
     def _start(self) -> None:
         job = self._job
+        job["folder"] = os.getcwd()
         job["attempt_began_ns"] = time.time_ns()
         if "1" not in (job["options"]["module"], job["options"]["no-python"]):
             script = current_script(job["command"][0], os.path.dirname(job["logs"]))

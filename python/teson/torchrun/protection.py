@@ -7,6 +7,7 @@ discard them.
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import stat
 from collections.abc import Iterator
@@ -25,6 +26,19 @@ def is_binary(file: Path) -> bool:
     return False
 
 
+def is_open(path: str) -> bool:
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{descriptor}") == path:
+                return True
+    return False
+
+
+def has_aliases(file: Path) -> bool:
+    """Open handles and hard links see a write only if it goes to this very file."""
+    return file.exists() and (file.stat().st_nlink > 1 or is_open(str(file)))
+
+
 class Protection:
     def __init__(self, link: Link) -> None:
         job = link.job
@@ -36,7 +50,7 @@ class Protection:
         self._written: set[str] = set()  # in that save
 
     def label(self, step: int) -> str:
-        return f"{self._link.job['label']}-step-{step}"
+        return f"{self._link.job['label']}-{step}"
 
     def before(self, event: FileEvent, step: int, has_exported: bool) -> None:
         """`step`: of the save that this change belongs to, or 0."""
@@ -89,6 +103,8 @@ class Protection:
             return
         if is_truncated and not (step or has_exported or job["was_completed"] or is_binary(file)):
             return  # Logs and settings, which each start writes anew.
+        if is_truncated and has_aliases(file):
+            return
         is_of_save = step and self._link.verdict != Verdict.PENDING
         if status.st_mtime_ns < job["run_began_ns"]:
             if not (self.keeps_foreign_files and (step or has_exported) and is_binary(file)):

@@ -23,9 +23,10 @@ from teson.common import file_events
 from teson.common.file_events import Change, FileEvent
 from teson.common.kept_files import endangered_by, files_in
 from teson.torchrun import sampling
+from teson.torchrun.checkpoints import unmatched_patterns
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Message, RankReport, Verdict
-from teson.torchrun.protection import Protection, is_binary
+from teson.torchrun.protection import Protection, is_binary, is_open
 from teson.torchrun.steps import Steps
 
 _PATHS_MAX = 32  # of one rank and save
@@ -111,7 +112,7 @@ class Saves:
             self._sample(save)
         if save.paths or self.link.verdict == Verdict.PENDING:
             self._report(save)
-        if is_first and save.opened and _is_open(save.opened):
+        if is_first and save.opened and is_open(save.opened):
             save.first_file = save.opened
             self.protection.note_created(save.opened, save.step)
         return save
@@ -175,9 +176,10 @@ class Saves:
             self.protection.before(event, save.step, has_exported=bool(save.content))
         if not is_new or event.change == Change.REMOVE:
             return
-        # A file that is written elsewhere at the same time is no part of the checkpoint.
-        is_beside = os.path.dirname(event.path) == os.path.dirname(save.first_file)
-        if event.change == Change.MAKE_FOLDER or (save.content and is_beside):
+        # Other files that are written at the same time may have nothing to do with the checkpoint.
+        folder, name = os.path.split(event.path)
+        is_sibling = folder == os.path.dirname(save.first_file) and re.search("[0-9]", name)
+        if event.change == Change.MAKE_FOLDER or event.path == save.first_file or is_sibling:
             self.protection.note_created(event.path, save.step)
         else:
             save.opened = event.path
@@ -232,6 +234,9 @@ class Saves:
             if self._exported.step and time.monotonic() < self._exported.grew_at + _IDLE_SECONDS:
                 self._find_unseen_writes(self._exported)
                 self._measure(self._exported)
+            if ended.is_checkpoint and ended.content == Content.STATE:
+                for pattern in unmatched_patterns(self.link.job):
+                    self.link.warn(f"the script has saved, but nothing matches {{{pattern}}} yet")
             # Small files that are written at every step are logs.
             families = set() if ended.is_checkpoint else set(map(_family_of, ended.paths))
             self._logs |= families & self._last_families
@@ -283,10 +288,6 @@ class Saves:
         save.is_checkpoint = True
         self._idle_exports = 0
         self.link.send(RankReport.WRITTEN, step=save.step, name=name)
-
-
-def _is_open(path: str) -> bool:
-    return any(os.path.realpath(each) == path for each in Path("/proc/self/fd").iterdir())
 
 
 def _family_of(path: str) -> str:

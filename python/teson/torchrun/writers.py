@@ -17,6 +17,7 @@ from teson.common.file_events import Change, FileEvent, announce, muted
 from teson.torchrun import sampling
 from teson.torchrun.messages import Local
 from teson.torchrun.passes import observer
+from teson.torchrun.protection import has_aliases
 from teson.torchrun.saves import Content, Saves
 
 _can_rename: dict[int, bool] = {}  # by file system
@@ -112,6 +113,9 @@ def _write_atomically(saves: Saves, target: Path, write: Callable[[Path], None])
 
 def _write(saves: Saves, target: Path, write: Callable[[Path], None]) -> None:
     protection = saves.protection
+    if has_aliases(target):
+        announce(FileEvent(Change.WRITE, str(target)))
+        return write(target)
     announce(FileEvent(Change.REPLACE, str(target)))
     with muted():
         is_atomic = os.access(target.parent, os.W_OK) and _is_renaming_possible(target.parent)

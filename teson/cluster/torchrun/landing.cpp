@@ -183,6 +183,14 @@ Landing Locator::without_optimizer(std::int64_t step) const {
 }
 
 Landing Locator::from_the_start() const {
+  // Each fold of a cross-validation may begin alike, and the script may skip the finished ones.
+  const bool begins_next_stage = std::ranges::any_of(steps_, [&](const Fingerprint& print) {
+    const bool has_its_data =
+        print.inputs == first_.inputs || steps_.front().inputs != first_.inputs;
+    return print.step - 1 == presumed_ && print.before == loaded_ && has_its_data;
+  });
+  if (saved_ != nullptr && begins_next_stage)
+    return {doubtful, presumed_, "presumably; the next stage began with the initial state"};
   if (saved_ != nullptr) return {starts_over, 0, started_over(*saved_)};
   return {.kind = doubtful,
           .text = "no complete checkpoint was seen",

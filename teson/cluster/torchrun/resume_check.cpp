@@ -66,7 +66,7 @@ Landing ResumeCheck::landing() const {
   // A stop would save no work if the checkpoint cannot be resumed, or ends a stage.
   const std::int64_t saved = history_.newest_complete_save()->step;
   const bool is_export = history_.newest_complete_save(Save::Content::state) == nullptr;
-  if (position() >= saved && (is_export || history_.begins_stage(saved, saved + 1)))
+  if (is_export || (position() >= saved && history_.begins_stage(saved, saved + 1)))
     landing.kind = Landing::Kind::doubtful;
   return landing;
 }

@@ -273,8 +273,11 @@ void TorchrunJob::run() {
 
 void TorchrunJob::check_blame() {
   std::vector<std::string> blamed;
-  for (const job::FailureRow& row : summary_.failures)
-    if (row.cause != "it takes in new nodes") blamed.push_back(row.cause);
+  for (const job::FailureRow& row : summary_.failures) {
+    // A script that starts over after a torn save gets one more try, with the earlier files.
+    const bool is_retry = has_started_over_ && row.cause == "it goes back to an earlier state";
+    if (row.cause != "it takes in new nodes" && !is_retry) blamed.push_back(row.cause);
+  }
   const auto names = [](const std::string& found, const std::string& cause) {
     return found.find(cause) != std::string::npos;
   };

@@ -54,7 +54,8 @@ void OpenSaves::on_write(std::int64_t count, const Write& write) {
 void OpenSaves::on_written(std::int64_t count, bool ends, const std::string& name) {
   if (!open_.contains(count)) return;
   Open& open = open_[count];
-  bool is_news = ends && open.writes > 0 && --open.writes == 0;
+  if (ends && open.writes > 0) --open.writes;
+  bool is_news = ends && open.writes == 0;
   if (!open.index) return;
   if (!name.empty() && !std::exchange(open.holds_weights, true)) {
     Save& save = job_.history.saves[*open.index];

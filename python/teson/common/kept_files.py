@@ -71,11 +71,19 @@ class KeptFiles:
             file.chmod(status.st_mode)
 
     @muted()
-    def note_created(self, path: str) -> None:
-        """`restore` will take this new file or folder away."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileExistsError):
+    def note_created(self, path: str, *, makes_folder: bool = True) -> None:
+        """`restore` will take this new file or folder away, if our own folder exists."""
+        if makes_folder:
+            self.folder.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError, FileNotFoundError):
             (self.folder / f"created-{_short_name(path)}").symlink_to(path)
+
+    @muted()
+    def forget_created(self) -> None:
+        """Lets the new files stand. Other threads and processes may do so at the same time."""
+        with contextlib.suppress(FileNotFoundError):
+            for note in self.folder.glob("created-*"):
+                note.unlink(missing_ok=True)
 
     @muted()
     def restore(self, aside: KeptFiles) -> list[Path]:

@@ -121,7 +121,7 @@ TORCH = Dependency(
     "torch",
     "2.8 to 2.13",
     {
-        "torch": "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_zero_ save=",
+        "torch": "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_zero_ save= load=",
         "torch:Tensor": "_version",
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
@@ -278,7 +278,7 @@ _LOGGED = "log_metric= log_metrics= log_param= log_params= log_artifact= log_art
 MLFLOW = Dependency("mlflow", "3.19", {"mlflow": f"start_run= {_LOGGED} log_text= log_table="})
 PEFT = Dependency("peft", "0.18 to 0.22", {"peft.peft_model:PeftModel": _SAVING})
 SAFETENSORS = Dependency(
-    "safetensors", "0.8", {"safetensors.torch": "save_file= _is_complete= _TYPES"}
+    "safetensors", "0.8", {"safetensors.torch": "save_file= load_file= _is_complete= _TYPES"}
 )
 _ROLLOUTS = "_generate_single_turn _calculate_rewards _prepare_inputs self._step self._metrics"
 TRL = Dependency(
@@ -326,6 +326,10 @@ NOT_WATCHED = frozenset(
     transformers.trainer_callback.CallbackHandler transformers.trainer_callback.TrainerControl
     transformers.trainer_callback.TrainerState transformers.trainer_utils.TrainerMemoryTracker
     kernels""".split()
+    # These hold credentials, which must not reach a checkpoint.
+    + """os._Environ http urllib ssl httpcore grpc aiobotocore boto3 botocore azure msal google.auth
+    google.cloud google.oauth2 authlib oauthlib hvac kubernetes anthropic openai clearml comet_ml
+    neptune huggingface_hub.inference""".split()
 )
 # Their attributes mirror native data, so only their replacement is noticed.
 NOT_ENTERED = frozenset("datasets enum evaluate pandas pathlib pyarrow PIL".split())

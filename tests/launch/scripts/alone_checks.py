@@ -11,14 +11,19 @@ import random
 import runpy
 import sys
 import types
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from unittest import mock
 
 import numpy
 import torch
 
 import teson
+from teson.common import file_events
 from teson.launch import Refusal, compat, current
 from teson.launch.integrations.files import write_atomically
+from teson.launch.runtime import settings, undo_log
+from teson.launch.state.census import Census
+from teson.launch.state.packing import Unpacker
 from teson.launch.state.values import ValueWriter, from_bytes
 
 CPU = torch.device("cpu")
@@ -190,6 +195,59 @@ def values_come_back_as_they_were_and_damage_is_an_error():
         assert len(damaged) > len(data) - 50
 
 
+def secrets_are_neither_settings_nor_state():
+    job = {
+        "secrets": {"hf": "FAKE"},
+        "api_keys": ["FAKE"],
+        "judges": [{"api_key": "FAKE", "top_k": 3}],
+        "headers": {"Authorization": "FAKE"},
+        "uri": "https://user:FAKE@host/a?sig=FAKE",
+        "words": ["--api-key", "FAKE", "HF_TOKEN=FAKE"],
+        "max_tokens": 5,
+    }
+    assert dict(settings._flattened("", job)) == {
+        "judges": "[{'top_k': 3}]",
+        "uri": "https://***@host/a?***",
+        "words": "['--api-key', '***', 'HF_TOKEN=***']",
+        "max_tokens": "5",
+    }
+    census = Census(lambda: {"environment": os.environ})
+    census.update()
+    with mock.patch.dict(os.environ, FAKE_TOKEN="FAKE"):
+        assert not census.update()
+
+
+def only_known_classes_of_data_are_unpacked():
+    reached = [json.JSONDecoder, ThreadPoolExecutor, contextlib.ContextDecorator]
+    census = Census(lambda: {"classes": reached})
+    census.update()
+    built = []
+    for cls in (*reached, json.JSONEncoder):
+        for head in (("class", None, cls.__module__, cls.__name__), ("path", None, ("classes", 2))):
+            packed = "instance", None, head, ("table", None, "dict", [])
+            with contextlib.suppress(KeyError):
+                built.append(type(Unpacker(census).entry(census.find(()), packed)))
+    assert built == [json.JSONDecoder], built
+
+
+def the_undo_log_bears_threads_and_ends_for_forks():
+    file_events.listen(undo_log.note)
+    log = pathlib.Path("notes/interrupted/block").absolute()
+    files = [pathlib.Path(f"old{number}") for number in range(300)]
+    for file in files:
+        file.touch()
+    with ProcessPoolExecutor(1) as forks:
+        with undo_log.recording(log), ThreadPoolExecutor(8) as threads:
+            forks.submit(os.mkdir, "early").result()
+            assert os.listdir(log)
+            list(threads.map(os.remove, files))
+        forks.submit(os.mkdir, "late").result()
+    assert not log.exists()
+
+
+secrets_are_neither_settings_nor_state()
+only_known_classes_of_data_are_unpacked()
+the_undo_log_bears_threads_and_ends_for_forks()
 the_loop_is_that_of_plain_pytorch()
 generators_that_the_script_neither_seeds_nor_uses_change_nothing()
 mistakes_are_named()

@@ -89,6 +89,78 @@ for n in job.steps(range(9)):
     assert "Unsupported: a microbatch changes `model.length`, `model.table`" in text, text
 
 
+ITEMS = """
+for n in job.steps(range(4)):
+    job.accumulate(item, torch.ones(5, 1) * n)
+    optimizer.step(), model.zero_grad()
+"""
+
+
+def helpers_caches():
+    """A length is undone with its large table, and a meter beside them is not."""
+    code = """
+class Masks: size = 0
+masks, size, seen = Masks(), 0, []
+def item(x):
+    global size, table
+    if size < 600: size, table = 600, torch.ones(600, 600)
+    if masks.size < 600: masks.size, masks.table = 600, torch.ones(600, 600)
+    seen.append(x.item())
+    (model(x) * table[0, 0] * masks.table[0, 0]).backward()"""
+    text, is_same = after_restarts(code + ITEMS + "print('RESULT', seen)", [2], replicas=2)
+    assert is_same and "`masks.size`" in text, text
+
+
+def indices():
+    code = """
+log, k, calls = torch.zeros(99), 0, 0
+def item(x):
+    global k, calls
+    log[k] = 1; k += 1; calls += 1
+    (model(x) * {}).backward()"""
+    text, is_same = after_restarts(code.format(1) + ITEMS, [], replicas=2)
+    assert is_same, text
+    text, _ = after_restarts(code.format("(calls < 99)") + ITEMS, [], replicas=2)
+    assert "changes `calls`, and its result depends on that count" in text, text
+
+
+def activations():
+    """Only the one from before the step stays beside the newest, for an audit."""
+    code = """
+import gc, weakref
+gc.disable()
+alive = weakref.WeakSet()
+def item(x):
+    model.attention = torch.ones(600, 600)
+    alive.add(model.attention)
+    assert len(alive) <= 1 + bool(n)
+    model(x).backward()"""
+    text, is_same = after_restarts(code + ITEMS, [])
+    assert is_same, text
+
+
+def files():
+    code = """
+import numpy, os, safetensors.torch as st
+log = open("log", "a"); log.write("start"); log.flush(); os.fsync(log.fileno())
+mapped = numpy.memmap("mapped", mode="w+", shape=9)
+for fold in range(3):
+    torch.save(rows[:2] + fold, "a"), st.save_file(dict(x=rows[:2] * fold), "b")
+    numpy.save("c.npy", fold), numpy.save("new.npy", fold), os.replace("new.npy", "d")
+    x = torch.load("a", mmap=True) + st.load_file("b")["x"]
+    x += int(numpy.load("c.npy") + numpy.load("d"))
+    for n in job.steps(range(3)):
+        step(x)
+        mapped[3 * fold + n] = 1
+    os.system(f"touch bias{fold}")  # as if another worker had been faster
+    torch.save(model[1].bias, f"bias{fold}")
+    if fold == 0: trained = torch.load("bias0").item()
+print("RESULT", trained, open("log").read(), open("mapped", "rb").read())
+"""
+    text, is_same = after_restarts(code, [4, -7])
+    assert is_same and "teson:" not in text, text
+
+
 def random_effects():
     """A trial must draw the random numbers that the step has drawn."""
     code = """

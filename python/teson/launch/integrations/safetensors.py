@@ -6,6 +6,7 @@ from typing import Any
 
 from teson.common.mapped_file import write_safetensors
 from teson.launch.compat import SAFETENSORS
+from teson.launch.runtime import private_copies
 from teson.launch.runtime.read_only import write_natively
 from teson.launch.state.values import dense
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -18,6 +19,11 @@ def adapt(is_sharded: bool) -> None:
     SAFETENSORS.wrap("safetensors.torch:save_file")(
         lambda save, tensors, filename, *rest, **options: write_natively(
             filename, lambda file: save(tensors, file, *rest, **options)
+        )
+    )
+    SAFETENSORS.wrap("safetensors.torch:load_file")(
+        lambda load, filename, *rest, **options: load(
+            private_copies.find(filename) or filename, *rest, **options
         )
     )
 

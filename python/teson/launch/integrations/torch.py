@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency
 from teson.launch.main_process.guards import plain
-from teson.launch.runtime import process
+from teson.launch.runtime import private_copies, process
 from teson.launch.runtime.read_only import write_natively
 
 from .ranks import adapt_distributed
@@ -41,6 +41,7 @@ def adapt(seed: int, is_sharded: bool) -> None:
     )
     journal_loaders(TORCH, "torch.utils.data:DataLoader", torch.utils.data.DataLoader)
     TORCH.wrap("torch:save")(_save)
+    TORCH.wrap("torch:load")(_load)
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
@@ -48,6 +49,11 @@ def adapt(seed: int, is_sharded: bool) -> None:
 
 def _save(original: Any, obj: Any, f: Any, *others: Any, **keywords: Any) -> None:
     write_natively(f, lambda file: original(plain(obj), file, *others, **keywords))
+
+
+def _load(original: Any, f: Any, *others: Any, **keywords: Any) -> Any:
+    """With `mmap`, it bypasses Python's `open`."""
+    return original(private_copies.find(f) or f, *others, **keywords)
 
 
 def journal_loaders(library: Dependency, path: str, cls: Any) -> None:

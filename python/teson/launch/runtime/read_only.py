@@ -15,6 +15,7 @@ from typing import Any, Callable
 from teson.common.file_events import Change, FileEvent, announce
 from teson.launch.compat import PYTHON
 
+from . import private_copies
 from .call_site import caller, is_user_file
 from .repeats import is_spared, paths_in
 
@@ -55,6 +56,8 @@ def call(function: Callable[[], Any]) -> Any:
 def write_natively(path: Any, write: Callable[[Any], None]) -> None:
     """Treats a writer that bypasses Python's `open` like any other."""
     if is_spared(path):
+        if copy := private_copies.make(path):
+            write(copy)
         return
     if _is_protected(path):
         path = _copy_of(path)

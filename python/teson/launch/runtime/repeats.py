@@ -8,12 +8,17 @@ workers are using the files meanwhile.
 from __future__ import annotations
 
 import os
+import shutil
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import IO, Any, Callable
 
+from teson.common.file_events import muted
 from teson.launch.compat import PYTHON
+
+from . import private_copies
+from .call_site import caller
 
 _CHANGES = "remove unlink rmdir mkdir link symlink rename replace".split()
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
@@ -41,11 +46,19 @@ def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
     its files, since any worker may become the main one."""
 
     def open_file(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: Any) -> Any:
-        if isinstance(file, int) or "opener" in keywords or not set(mode) & set("wax"):
+        if isinstance(file, int) or keywords.get("opener"):
             return original(file, mode, *others, **keywords)
+        if not set(mode) & set("wax"):
+            return original(private_copies.find(file) or file, mode, *others, **keywords)
         is_diverted = is_spared(file)
-        target = (os.devnull, mode.replace("x", "w")) if is_diverted else (file, mode)
-        stream = original(*target, *others, **keywords)
+        if is_diverted and caller().f_globals.get("__name__", "").endswith("core.memmap"):
+            # A mapping cannot be redirected later, so NumPy gets the real file, untruncated.
+            return original(file, "r+b")
+        if is_diverted:
+            mode = mode.replace("x", "w")
+            keywords["opener"] = private_copies.open_descriptor
+        with muted() if is_diverted else nullcontext():
+            stream = original(file, mode, *others, **keywords)
         if is_diverted or is_guarded:
             _shared[stream] = os.path.abspath(file)
         return stream
@@ -58,6 +71,7 @@ def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
                 original(*arguments, **keywords)
         elif original.__name__ in ("rename", "replace"):
             with suppress(OSError):
+                _copy_privately(*paths_in(arguments, keywords)[:2])
                 os.remove(arguments[0])  # a temporary file, unless it is spared too
 
     with ExitStack() as stack:
@@ -72,10 +86,16 @@ def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
         yield
 
 
+def _copy_privately(source: Any, target: Any) -> None:
+    if os.path.isfile(source) and is_spared(target) and private_copies.make(target):
+        shutil.copyfile(source, target)  # Its `open` is diverted.
+
+
 def _redirect_shared(rule: Callable[[str], bool]) -> None:
     for stream, name in _shared.items():
         if not stream.closed and os.path.exists(name):
             stream.flush()
-            descriptor = os.open(os.devnull if rule(name) else name, os.O_RDWR | os.O_APPEND)
+            opener = private_copies.open_descriptor if rule(name) else os.open
+            descriptor = opener(name, os.O_RDWR | os.O_APPEND)
             os.dup2(descriptor, stream.fileno(), inheritable=False)
             os.close(descriptor)

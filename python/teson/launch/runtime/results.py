@@ -8,7 +8,10 @@ from pathlib import Path
 
 from teson.common import file_events
 
+from . import private_copies
 from .repeats import sparing
+
+_REWRITTEN = "rewritten:"  # before a path in the list
 
 
 class Results:
@@ -18,11 +21,14 @@ class Results:
         self._run_dir = Path(run_dir).resolve()
         self._list = self._run_dir / "notes/results"
         self._written: set[str] = set()  # by this process
+        self._touched: set[str] = set()  # also before the training, or in vain
+        self._rewritten: set[str] = set()
         self._is_live = False
         self._protection = ExitStack()
         # Each save leaves a witness. Without any, the run begins again and rewrites its files.
         self.is_repeating = others_train or (self._run_dir / "witness").exists()
         if self.is_repeating:
+            self._protection.enter_context(private_copies.keeping(self._is_rewritten))
             self._protection.enter_context(sparing(self._has_results, is_guarded=False))
         file_events.listen(self._note)
 
@@ -37,7 +43,16 @@ class Results:
             self._add(path)
 
     def _note(self, event: file_events.FileEvent) -> None:
-        is_new = event.path not in self._written and self._run_dir not in Path(event.path).parents
+        if self._run_dir in Path(event.path).parents:
+            return
+        loses_data = event.change != file_events.Change.AMEND and os.path.isfile(event.path)
+        # Another worker's version of the same write does not count.
+        is_second = event.path in self._touched and event.path not in self._rewritten
+        self._touched.add(event.path)
+        if self._is_live and loses_data and is_second:
+            self._rewritten.add(event.path)
+            self._add(_REWRITTEN + event.path)
+        is_new = event.path not in self._written
         is_idle = event.change == file_events.Change.MAKE_FOLDER and os.path.exists(event.path)
         if is_new and not is_idle:
             self._written.add(event.path)
@@ -49,6 +64,12 @@ class Results:
             self._list.parent.mkdir(exist_ok=True)
             with self._list.open("ab") as file:
                 file.write(os.fsencode(f"\0{path}/\0"))
+
+    def _is_rewritten(self, path: str) -> bool:
+        """It is asked for each write that is diverted."""
+        self._touched.add(path)
+        entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
+        return self._list.exists() and entry in self._list.read_bytes()
 
     def _has_results(self, path: str) -> bool:
         """Whether it is a result, holds one, or lies in a folder that is one."""

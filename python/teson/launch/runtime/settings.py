@@ -6,6 +6,7 @@ import contextlib
 import importlib
 import os
 import pathlib
+import re
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -25,6 +26,15 @@ _PARSERS = {
     ".yaml": _YAML,
     ".yml": _YAML,
 }
+_SECRET_NAME = re.compile(
+    r"(?i)secret|passw|passphrase|credential|webhook|(api|access|private).?key"
+    r"|(token|key|auth|authorization|cookie|header|pwd|dsn)s?$"
+)
+# These are a URL's user and query, an HTTP credential, and the value of an option or variable.
+_SECRET_TEXT = re.compile(
+    r"(?i)(://)\S*(?=@)|(\?)\w[\w-]*=\S*"
+    r"|(bearer |(?:token|key|password|secret)=|-(?:token|key|password|secret)[', ]+)[^\s']+"
+)
 
 
 def watch_job_files(command: list[str]) -> None:
@@ -47,11 +57,25 @@ def watch_job_files(command: list[str]) -> None:
 
 
 def _flattened(prefix: str, table: dict[str, object]) -> Iterator[tuple[str, str]]:
-    for key, value in table.items():
+    for key, value in _without_secrets(table).items():
         if isinstance(value, dict):
             yield from _flattened(f"{prefix}{key}.", value)
-        elif not str(key).lower().endswith(("token", "key", "password", "secret")):  # never stored
-            yield f"{prefix}{key}", str(value)
+        else:
+            yield f"{prefix}{key}", _SECRET_TEXT.sub(r"\1\2\3***", str(value))
+
+
+def _without_secrets(value: Any) -> Any:
+    """Settings are stored and printed, and a rotated secret must not stop a resume."""
+    if isinstance(value, list):
+        return list(map(_without_secrets, value))
+    if isinstance(value, dict):
+        return {k: _without_secrets(v) for k, v in value.items() if not _is_secret(str(k), v)}
+    return value
+
+
+def _is_secret(name: str, value: object) -> bool:
+    is_count = name.endswith("s") and isinstance(value, (int, float))  # as `max_new_tokens` is
+    return not is_count and bool(_SECRET_NAME.search(name))
 
 
 def changes(saved: Settings, own: Settings) -> Settings:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from teson.common import file_events
@@ -44,13 +44,22 @@ def recording(folder: Path) -> Iterator[None]:
         yield
     finally:
         _logs.pop(log, None)
-        log.discard()
+        _end(log)
 
 
 def stop() -> None:
     """Lets the files of the running blocks stand, since other workers may use them from now on."""
     while _logs:
-        _logs.popitem()[0].discard()
+        _end(_logs.popitem()[0])
+
+
+@file_events.muted()
+def _end(log: KeptFiles) -> None:
+    """Threads and forked processes add to the log while its folder exists, so that goes at once."""
+    with suppress(OSError):
+        ended = log.folder.rename(log.folder.parent.with_name(f"ended-{os.urandom(4).hex()}"))
+        KeptFiles(ended).discard()
+    log.discard()
 
 
 def note(event: FileEvent) -> None:
@@ -58,8 +67,7 @@ def note(event: FileEvent) -> None:
     removed = event.path if event.change == Change.REMOVE else event.source
     for log, created in list(_logs.items())[-1:]:
         if removed not in created and os.path.lexists(removed):
-            log.discard()  # What was made from it cannot be made again.
-            log.folder.mkdir()
+            log.forget_created()  # What was made from it cannot be made again.
         elif not removed and not os.path.lexists(event.path):
             created.add(event.path)
-            log.note_created(event.path)
+            log.note_created(event.path, makes_folder=False)

@@ -2,11 +2,15 @@
 
 An object that the other worker has too is sent as its path, so that aliases stay aliases. An
 instance of a plain Python class is sent as its attributes. No constructor runs, and no import.
+Both sides check the class with `_is_record`, since no code may come from the wire.
 """
 
 from __future__ import annotations
 
 import collections
+import dataclasses
+import functools
+import inspect
 import operator
 import pathlib
 import sys
@@ -36,7 +40,7 @@ from .holders import (
 )
 from .registry import GENERATORS, load_state, new_generator, state_of
 from .values import leaves_of
-from .variables import ATOMS
+from .variables import ATOMS, is_user_object
 
 Packed = Any  # an atom, or a tuple of a kind, a number that its aliases share, and its parts
 
@@ -44,6 +48,7 @@ _ENTRY_BYTES = 64  # what an element of a container counts as, since it is slow 
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _TABLES = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
 _CLASSES: dict[str, type] = {cls.__name__: cls for cls in (*_SEQUENCES, *_TABLES)}
+_FACTORIES = (int, float, *_CLASSES.values())
 _LEAVES = (numpy.number, numpy.bool_, torch.dtype, torch.Size, pathlib.PosixPath, range)
 
 
@@ -66,6 +71,7 @@ class Packer:
     def __init__(self, census: Census, bytes_max: int, is_shared: Callable[[Holder], bool]) -> None:
         """`is_shared` tells whether the receiver has a holder's object at the same path."""
         self._census = census
+        self._is_record = functools.cache(functools.partial(_is_record, census))
         self._bytes_left = bytes_max
         self._is_shared = is_shared
         self._numbers: dict[int, int] = {}
@@ -93,15 +99,16 @@ class Packer:
             raise TooLarge
 
     def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
-        cls = type(value)
+        cls: Any = type(value)
         if cls in ATOMS:
             return value
         if value is MISSING:
             return "missing", None
         if cls is torch.device:
             return "device", None, str(value)
-        if issubclass(cls, type) and _class_named(value.__module__, value.__name__) is value:
-            return "class", None, value.__module__, value.__name__
+        if issubclass(cls, type) and _named(value.__module__, value.__name__) is value:
+            if value in _FACTORIES or self._is_record(value):
+                return "class", None, value.__module__, value.__name__
         holder = self._census.holders.get(id(value))
         is_constant = issubclass(cls, (tuple, *_LEAVES))
         if holder and not is_constant and self._is_shared(holder) and not leaves_of(holder.path()):
@@ -119,7 +126,7 @@ class Packer:
             return "table", number, cls.__name__, pairs, *factory
         if cls in GENERATORS:
             return "generator", number, GENERATORS.index(cls), state_of(value)
-        if _is_record(cls) and kind_of(value) is Attributes:
+        if self._is_record(cls):
             return "instance", number, self._pack(cls), self._pack(vars(value))
         return "leaf", number, self._leaf(value, may_be_trained=False)
 
@@ -143,6 +150,7 @@ class Unpacker:
 
     def __init__(self, census: Census) -> None:
         self._census = census
+        self._is_record = functools.cache(functools.partial(_is_record, census))
         self._made: dict[int, object] = {}
 
     def entry(self, holder: Holder, packed: Packed) -> Any:
@@ -162,7 +170,10 @@ class Unpacker:
         if kind == "device":
             return torch.device(head)
         if kind == "class":
-            return _class_named(head, body)
+            cls = _named(head, body)
+            if not isinstance(cls, type) or not (cls in _FACTORIES or self._is_record(cls)):
+                raise KeyError(body)
+            return cls
         if kind == "path":
             return self._census.find(head).value
         if kind == "sequence":
@@ -176,7 +187,7 @@ class Unpacker:
             return generator
         if kind == "instance":
             cls = self._unpack(head)
-            if not isinstance(cls, type) or not _is_record(cls):
+            if not isinstance(cls, type) or not self._is_record(cls):
                 raise KeyError(cls)
             instance: object = cls.__new__(cls)  # type: ignore[call-overload]
             vars(instance).update(self._unpack(body))
@@ -184,13 +195,22 @@ class Unpacker:
         return head
 
 
-def _class_named(module: str, name: str) -> Any:
-    found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    is_known = found in (int, float, *_CLASSES.values())
-    return found if is_known or (isinstance(found, type) and _is_record(found)) else None
+def _named(module: str, name: str) -> Any:
+    return getattr(sys.modules.get(module), "__dict__", {}).get(name)
 
 
-def _is_record(cls: Any) -> bool:
-    """Whether the attributes of such an object are all that there is to it."""
+def _is_record(census: Census, cls: Any) -> bool:
+    """Whether such an object is only its attributes, and is data that this script may hold."""
+    if cls is types.SimpleNamespace:
+        return True
     has_more = slots_of(cls) or hasattr(cls, "__del__") or hasattr(cls, "__setstate__")
-    return cls is types.SimpleNamespace or (cls.__new__ is object.__new__ and not has_more)
+    is_plain = cls.__new__ is object.__new__ and cls.__dictoffset__ and not inspect.isabstract(cls)
+    if has_more or not is_plain:
+        return False
+    blank = object.__new__(cls)
+    if callable(blank) or kind_of(blank) is not Attributes:
+        return False
+    if is_user_object(blank) or dataclasses.is_dataclass(cls) or id(cls) in census.holders:
+        return True
+    values = (holder.value for holder in census.holders.values())
+    return any(type(x) is collections.defaultdict and x.default_factory is cls for x in values)

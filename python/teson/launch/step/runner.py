@@ -161,7 +161,9 @@ class StepRunner:
         def run_item(item: Item) -> bytes:
             with effects.item(item.number) if isolates else nullcontext(Changes()) as report:
                 with self.locally(key, item.number), isolation.item() as changes:
-                    value = function(item.number)
+                    value = None
+                    with effects.calling():
+                        value = function(item.number)
             return ValueWriter((value, changes | report), f"the value of {call}").to_bytes()
 
         def observe(number: int) -> object:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import types
 from collections.abc import Hashable, Iterator
 from typing import Any, Callable
 
@@ -88,6 +89,8 @@ class SideEffects:
         self._by_item: Values = {}  # each changed place's values
         self._labels: dict[Place, Path] = {}  # its key in `Findings.rules`
         self._final: Values | None = None  # after all items, if they have run in order here
+        self._dropped: list[Place] = []  # whose values have not arrived
+        self._is_ahead = False  # Counters are advanced, and the item has not failed for it.
 
     @contextlib.contextmanager
     def item(self, number: int) -> Iterator[Changes]:
@@ -101,8 +104,10 @@ class SideEffects:
             self._is_thorough = is_power_of_two(self.findings.rounds[self.call])
             self.census.update(self._is_thorough)
         is_in_order = number == 0 or (self._runs_in_order and number == self._next)
-        inherited = self._latest if number and is_in_order else {}
-        _assign(inherited)
+        inherits = bool(number and is_in_order and self._latest)
+        if inherits:
+            _assign(self._latest)
+        self._latest = {}  # What the item replaces is freed at once.
         self.findings.has_threads |= runs_in_threads()
         yield report
 
@@ -110,8 +115,18 @@ class SideEffects:
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
             self._final = self._latest
-        if effects or inherited:
+        if effects or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
+
+    @contextlib.contextmanager
+    def calling(self) -> Iterator[None]:
+        """Surrounds the script's function, which may fail on a count that we have made up."""
+        try:
+            yield
+        except Exception:
+            if not self._is_ahead:
+                raise
+            self._is_ahead = False
 
     def _take_back(self, changed: list[Holder]) -> list[Effect]:
         """Undoes an item's changes and returns them, except for those that must stay."""
@@ -177,8 +192,14 @@ class SideEffects:
         """Makes the changes of all items. Raises Unsupported if they depend on each other.
 
         A worker that only passes the round on its way to a saved position does not `observe`."""
-        if not any("effects" in each for each in reports):
-            return
+        if any("effects" in each for each in reports):
+            self._apply(reports, observe)
+        # A round is part of a reference cycle, and must not keep activations until a collection.
+        self._latest = {}
+        self._by_item = {}
+        self._final = None
+
+    def _apply(self, reports: list[Changes], observe: Observe | None) -> None:
         is_complete = reports[-1].get("is_cumulative")
         if is_complete and self._final is not None:
             _assign(self._final)
@@ -187,11 +208,15 @@ class SideEffects:
             self.census.update(is_thorough=False)
         dropped = self._unpack(reports)
         merged = self._merge(None if is_complete else observe)
+        for holder, key in list(filter(self._goes_with_dropped, merged)):
+            del merged[holder, key]
+            dropped.append(holder.name(key))
         if observe:
             self.workers.warn_once(
                 dropped,
                 "changed in a microbatch or on the leader, but is too large to be shared, or "
-                "unknown to the other workers. Later code may see its old value",
+                "unknown to the other workers, or has changed together with such a value. Later "
+                "code may see its old value",
             )
         _assign(merged)
 
@@ -199,7 +224,6 @@ class SideEffects:
         """Reads the items' changes, and returns the names of those that have not arrived."""
         cumulative = [n for n, each in enumerate(reports) if each.get("is_cumulative")]
         dropped = []
-        incomplete = set()
         for number in range(max(cumulative, default=0), self.count):
             unpacker = Unpacker(self.census)
             for path, key, packed in reports[number].get("effects", ()):
@@ -212,16 +236,30 @@ class SideEffects:
                     self._labels[holder, key] = *path, None if is_one_of_many else key
                     if packed == _TOO_LARGE:
                         dropped.append(holder.name(key))
-                        incomplete.add(holder.owner())
+                        self._dropped.append((holder, key))
                     else:
                         new = unpacker.entry(holder, packed)
                         self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
                 except KeyError:
                     dropped.append(".".join(map(str, (*path, key))))
+        incomplete = {holder.owner() for holder, _ in self._dropped}
         for place in list(self._by_item):  # The length of a module's table goes with the table.
             if _is_of_module(place) and place[0].owner() in incomplete:
                 del self._by_item[place]
         return dropped
+
+    def _goes_with_dropped(self, place: Place) -> bool:
+        """Whether a change may describe one that was dropped, as a length describes its table."""
+        holder = place[0]
+        keys = [key for other, key in self._dropped if _scope(other) is _scope(holder)]
+        if not keys or _is_trl_sum(*place):
+            return False
+        if self.kind == RoundKind.once:  # The leader keeps its changes, and kept state must agree.
+            return holder.path()[0] not in self.registry.objects
+        # A meter goes on, unless it may be the index of a growing collection.
+        is_sum = self.findings.rules.get(self._labels[place]) == ["sum"]
+        is_growing = any(type(key) is not str or key == WHOLE for key in keys)
+        return not is_sum or is_growing or isinstance(holder.value, set)
 
     def _merge(self, observe: Observe | None) -> Values:
         """Without `observe`, it holds no trial and learns nothing."""
@@ -288,12 +326,20 @@ class SideEffects:
     def _advance_counters(self, observe: Observe, sums: list[Place]) -> None:
         """Finds a counter that will change a result only later, as at the end of a warm-up."""
         ahead = {place: _old(place) + _FAR_AHEAD for place in sums if type(_old(place)) is int}
-        if ahead:
-            with self.workers.repeating():
-                present = observe(0)
-                _assign(ahead)  # It is undone with the item's own changes.
-                if observe(0) != present == observe(0):
-                    raise _dependence(list(ahead), "its result depends on that count")
+        if not ahead:
+            return
+        with self.workers.repeating():
+            present = observe(0)
+            _assign(ahead)  # It is undone with the item's own changes.
+            self._is_ahead = True
+            later = observe(0)
+            has_failed = not self._is_ahead
+            self._is_ahead = False
+            if not has_failed and later != present == observe(0):
+                raise _dependence(list(ahead), "its result depends on that count")
+        if has_failed and len(ahead) > 1:  # An index must not hide another counter's threshold.
+            for place in ahead:
+                self._advance_counters(observe, [place])
 
     def _report_unmerged(self, places: list[Place]) -> None:
         of_model = list(filter(_is_of_module, places))
@@ -322,6 +368,12 @@ def _is_trl_sum(holder: Holder, key: Hashable) -> bool:
     places = [(holder, key), *holder.lineage()]
     owners = (owner.value for owner, name in places if name in compat.TRL_SUMS)
     return any(is_declared(each, frozenset(["trl"])) for each in owners)
+
+
+def _scope(holder: Holder) -> Holder | None:
+    """Returns the object, namespace or closure whose variables belong together."""
+    owner = holder.owner()
+    return owner.parent if type(owner.value) is types.CellType else owner
 
 
 def _is_of_module(place: Place) -> bool:

@@ -136,7 +136,9 @@ class TrainingStep:
         routed = routing.Routing(self._experts.layers)
         with self._effects.item(item.number) as effects, self._isolation.item() as changes:
             with self.gradients.collecting(item) as unused, routed.counting():
-                value = self._function(item.number)
+                value = None
+                with self._effects.calling():
+                    value = self._function(item.number)
                 rows = self._sparse.indices()
                 if self._is_explained:
                     trainable = self._registry.trainable()

@@ -94,7 +94,7 @@ bool Fallback::undo_unfinished_saves() {
   job_.journal.warning(
       fmt::format("a failure may have interrupted the last save{}, so the next attempt gets the "
                   "files from before it. "
-                  "Its own move to kept/{}-undone in the run folder",
+                  "Its own files move to kept/{}-undone in the run folder",
                   is_named ? fmt::format(", of '{}'", saves.back().name) : "", undone_.back()));
   return true;
 }

@@ -91,7 +91,8 @@ bool ResumeCheck::is_due_before(const Write& write) const {
   }
   // Native code may write without a further report, so then the export must do.
   const bool saves =
-      write.save.content != Save::Content::unknown && (!write.save.paths.empty() || has_saved_here);
+      write.save.content != Save::Content::unknown &&
+      (!write.save.paths.empty() || has_saved_here || landing_.kind == Landing::Kind::wrong_state);
   return saves && !repeats_stage();
 }
 

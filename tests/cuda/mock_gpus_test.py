@@ -135,7 +135,7 @@ def one_rank(case, side, ranks, *command):
 def test_llama_8b_on_shards_beside_fsdp2(case):
     def count(side, shards):
         text = one_rank(case, side, shards, SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp")
-        peak, counts = re.search(r"PEAK 5 (\S+).*\nCOUNTS (.*)", text).groups()
+        peak, counts = re.search(r"PEAK 6 (\S+).*\nCOUNTS (.*)", text).groups()
         print(f"{side} on {shards}: {peak} GB, {counts}")
         pairs = (each.split("=") for each in counts.split())
         return {"peak": 1e9 * float(peak)} | {name: float(value) for name, value in pairs}

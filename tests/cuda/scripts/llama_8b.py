@@ -35,7 +35,9 @@ with torch.device("cuda"):
 model.activation_checkpointing_enable()
 options = dict(per_device_train_batch_size=1, save_strategy="no", disable_tqdm=True)
 options["fsdp"] = "fsdp" in sys.argv or None
-arguments = hf.TrainingArguments("out", bf16=True, max_steps=5, **options)
+# The census reads tensors around steps 1, 2, 4 and so on, so the sixth is the first ordinary one.
+steps = 6 if "fsdp" in sys.argv else 5
+arguments = hf.TrainingArguments("out", bf16=True, max_steps=steps, **options)
 ids = torch.arange(int(sys.argv[2]))
 data = [dict(input_ids=ids, labels=ids)] * 1024
 hf.Trainer(model, arguments, train_dataset=data, callbacks=[Peaks]).train()

@@ -118,8 +118,10 @@ class Protection:
             labels = [self.label(step)] if is_of_save else []
             if status.st_mtime_ns < job["attempt_began_ns"] and self._link.verdict != Verdict.RIGHT:
                 labels.insert(0, job["label"])
+        if not labels:
+            return
         disk = shutil.disk_usage(file.parent)
-        if labels and stat.S_ISREG(status.st_mode) and disk.free < status.st_size < disk.total:
+        if stat.S_ISREG(status.st_mode) and disk.free < status.st_size < disk.total:
             return self.make_room(file.parent)
         for label in labels:
             self._kept(label).keep(

@@ -89,8 +89,8 @@ class Saves:
         with self._lock, file_events.muted():
             return self.link.guarded(method, *arguments)
 
-    def has_exported(self, content: Content) -> bool:
-        return self._present.content >= content
+    def has_exported(self) -> bool:
+        return bool(self._present.content)
 
     def on_export(self, content: Content) -> Save:
         """The script has taken its weights, or its optimizer's state."""
@@ -161,10 +161,9 @@ class Saves:
             if save.content and event.change == Change.REPLACE and is_new:
                 self.protection.note_created(event.path, step=0)
             return self.protection.before(event, step=0, has_exported=bool(save.content))
-        if save.content and event.change in (Change.WRITE, Change.REPLACE):
-            save.first_file = (
-                event.path if save.first_file in ("", event.source) else save.first_file
-            )
+        is_first = save.first_file in ("", event.source)
+        if save.content and is_first and event.change in (Change.WRITE, Change.REPLACE):
+            save.first_file = event.path
         if event.source:
             self._move(save, event.source, event.path)
         if event.change == Change.REMOVE:

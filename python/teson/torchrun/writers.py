@@ -141,7 +141,7 @@ def watch_torch(saves: Saves, torch: Any) -> None:
         with writing(saves, f if is_path else getattr(f, "name", None), has_weights):
             if target is None or (target.exists() and not target.is_file()):
                 plain(obj, f, *args, **keywords)
-            elif has_weights or saves.has_exported(Content.WEIGHTS) or isinstance(obj, Mapping):
+            elif has_weights or saves.has_exported() or isinstance(obj, Mapping):
                 _write(saves, target, lambda path: plain(obj, path, *args, **keywords))
             else:
                 announce(FileEvent(Change.WRITE, str(target)))

@@ -31,9 +31,13 @@ std::array<void*, 48> frames;
 std::atomic<int> frame_count;
 sighandler_t python_handler = SIG_DFL;
 
+bool has_python() {
+  return python_handler != SIG_DFL && python_handler != SIG_IGN;
+}
+
 // The process goes on afterwards, so whatever allocates is left to the thread that asks.
 void capture_frames(int signal) {
-  if (python_handler != SIG_DFL && python_handler != SIG_IGN) python_handler(signal);
+  if (has_python()) python_handler(signal);
   frame_count = ::backtrace(frames.data(), frames.size());
 }
 
@@ -59,11 +63,15 @@ std::string main_thread_stack() {
   ::backtrace(frames.data(), 1);  // its first call loads a library
   if (const auto old = std::signal(signal, capture_frames); old != capture_frames)
     python_handler = old;
-  frame_count = 0;
   ::lseek(file, 0, SEEK_SET);
-  ::syscall(SYS_tgkill, ::getpid(), ::getpid(), signal);
-  for (const Instant limit = now() + signal_wait; frame_count == 0; sleep_for(signal_wait / 1000))
-    if (now() > limit) return "";
+  // faulthandler writes nothing while it is writing another stack, as at SIGQUIT.
+  const Instant limit = now() + signal_wait;
+  do {
+    frame_count = 0;
+    ::syscall(SYS_tgkill, ::getpid(), ::getpid(), signal);
+    for (const Instant due = now() + signal_wait; frame_count == 0; sleep_for(signal_wait / 1000))
+      if (now() > due) return "";
+  } while (has_python() && ::lseek(file, 0, SEEK_CUR) == 0 && now() < limit);
   std::string python(std::max<off_t>(::lseek(file, 0, SEEK_CUR), 0), '\0'), text;
   (void)!::pread(file, python.data(), python.size(), 0);
   for (std::string_view rest = python; !rest.empty();)

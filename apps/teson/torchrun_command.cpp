@@ -2,6 +2,7 @@
 #include <array>
 #include <cctype>
 #include <cerrno>
+#include <cstdlib>
 #include <filesystem>
 #include <map>
 #include <memory>
@@ -165,6 +166,8 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
   if (hosts.names.empty() && hosts.listen.empty() && !session.pods) {
     TESON_TRY(rendezvous, torchrun::find_rendezvous(config));
   }
+  // This launcher's agent passes it on to its node.
+  if (rendezvous) ::setenv("TESON_NODE_RANK", arguments.values["node-rank"].c_str(), 1);
   if (rendezvous && !rendezvous->is_controller) {
     const job::RunPaths paths{job::run_dir(config)};
     if (session.dry_run) return ExitStatus::done;

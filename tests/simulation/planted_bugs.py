@@ -120,6 +120,10 @@ SCRIPT_BUGS = {
 }
 
 TORCHRUN_BUGS = {
+    "torchrun: both hosts of a failed pair are blamed": [
+        ("teson/cluster/torchrun/pairing.cpp", "std::ranges::count_if(rates_.at(node), is_good) >= 2", "!rates_.at(node).empty()")],
+    "torchrun: a rank that evaluates alone is ended as hung": [
+        ("teson/cluster/torchrun/stalls.cpp", " && !places.contains(Collectives::Stuck::no)", "")],
     "torchrun: the first rank that reports is blamed": [
         ("teson/cluster/torchrun/failures.cpp", "std::ranges::find_if_not(failures, is_victim)", "failures.begin()")],
     "torchrun: a rank is blamed before a lost host is noticed": [

@@ -109,12 +109,27 @@ class TorchrunJob::Node {
     if (kind == "prepare") send({{"kind", "ready"}, {"ranks", 1}, {"address", ""}, {"port", 1}});
     if (kind == "start") start(message);
     if (kind == "settle" && message["is_last"] == true) send({{"kind", "settled"}});
+    if (kind == "begin_tests" || kind == "test") test(message);
     if (attempt_ == nullptr) return;
     if (kind == "terminate") return exit(/*is_clean=*/false);
     if (kind == "may_write") write();
     if (kind != "poll" || is_stopped_) return;
     const std::int64_t issued = attempt_->issued[rank_];
-    report("collectives", {{"total", issued}, {"issued", {{"world", issued}}}});
+    report("collectives",
+           {{"total", issued}, {"issued", {{"world", issued}}}, {"stuck", is_evaluating_ ? 0 : 2}});
+  }
+
+  // Each node's port is its host. The first of a pair is not told its partner, who fails for both.
+  void test(const nlohmann::json& message) {
+    const int host = job_.scheduler_.process().host;
+    const bool fails = message.contains("port") &&
+                       (job_.cut_host_ == host || job_.cut_host_ == message["port"].get<int>());
+    sleep_for(sim::draw(job_.random_, 5s));
+    send({{"kind", "tested"},
+          {"round", message["round"]},
+          {"port", host},
+          {"world_size", 1},
+          {"rate", fails ? 0 : 1000 + job_.random_.below(2000)}});
   }
 
   void start(const nlohmann::json& message) {
@@ -132,10 +147,11 @@ class TorchrunJob::Node {
   }
 
   void train() {
+    is_evaluating_ = false;
     if (step() == last_torchrun_step) return exit(/*is_clean=*/true);
     if (is_due(step() + 1) && attempt_->strike != Strike::torn_save) return strike();
     attempt_->issued[rank_] = count_ + 1;
-    if (std::ranges::min(attempt_->issued) <= count_) {
+    if (std::ranges::min(attempt_->issued) <= count_ || attempt_->blocked == count_ + 1) {
       if (now() >= attempt_->breaks_at) fail("RuntimeError: Connection closed by peer");
       return;
     }
@@ -183,7 +199,9 @@ class TorchrunJob::Node {
         fmt::format("step {}: {}{}\n", std::exchange(attempt_->step, 0), who, enum_name(kind));
     busy_until_ = kind == evaluate ? now() + 5min : Instant::max();
     is_stopped_ = kind == stop;
+    is_evaluating_ = kind == evaluate;
     if (kind == evaluate) return;
+    if (kind == deadlock || kind == cut_link) return block(kind == cut_link);
     attempt_->breaks_at = now();
     if (kind == sleep || kind == stop) {
       attempt_->breaks_at += 70s;  // the script's collective timeout
@@ -199,6 +217,17 @@ class TorchrunJob::Node {
       sleep_for(sim::draw(job_.random_, 1s));  // so that victims may be heard first
       fail(cause);
     }
+  }
+
+  // All ranks issue the same collective, which has no timeout.
+  void block(bool cuts_link) {
+    attempt_->issued[rank_] = count_ + 1;
+    attempt_->blocked = count_ + 1;
+    if (!cuts_link || attempt_->issued.size() < 3)
+      return (void)job_.causes_.emplace_back("hang of all ranks");
+    job_.cut_host_ = job_.scheduler_.process().host;
+    job_.faulty_hosts_.insert(fmt::format("host{}", *job_.cut_host_));
+    job_.causes_.push_back(fmt::format("faulty host 'host{}'", *job_.cut_host_));
   }
 
   void fail(const std::string& cause) {
@@ -219,6 +248,7 @@ class TorchrunJob::Node {
   int rank_ = 0;
   std::int64_t base_ = 0, count_ = 0;
   bool is_stopped_ = false;
+  bool is_evaluating_ = false;
   Instant busy_until_{};
 };
 
@@ -235,7 +265,8 @@ TorchrunJob::TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed,
 // A strike follows a new step, and keeps clear of the planned restarts that follow a checkpoint.
 TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
   sizes_.push_back(world_size);
-  const auto strike = static_cast<Strike>(random_.below(7));
+  cut_host_.reset();
+  const auto strike = static_cast<Strike>(random_.below(9));
   const auto saves = furthest_step_ / steps_per_save + 2 + static_cast<int>(random_.below(2));
   const bool is_in_save = strike == Strike::torn_save;
   return {.issued = std::vector<std::int64_t>(world_size),
@@ -276,7 +307,8 @@ void TorchrunJob::check_blame() {
   for (const job::FailureRow& row : summary_.failures) {
     // A script that starts over after a torn save gets one more try, with the earlier files.
     const bool is_retry = has_started_over_ && row.cause == "it goes back to an earlier state";
-    if (row.cause != "it takes in new nodes" && !is_retry) blamed.push_back(row.cause);
+    const bool is_move = !faulty_hosts_.empty() && row.cause == "it leaves an unhealthy host";
+    if (row.cause != "it takes in new nodes" && !is_retry && !is_move) blamed.push_back(row.cause);
   }
   const auto names = [](const std::string& found, const std::string& cause) {
     return found.find(cause) != std::string::npos;
@@ -290,7 +322,9 @@ void TorchrunJob::check_events() {
   std::vector announced{nodes_};
   constexpr std::string_view announcement = "the job runs on ";
   for (const job::EventRecord& event : events) {
-    if (event.kind == job::EventKind::evidence || event.cause.starts_with("the resume differs"))
+    const bool is_faulty = faulty_hosts_.contains(event.host);
+    if ((event.kind == job::EventKind::evidence && !is_faulty) ||
+        event.cause.starts_with("the resume differs"))
       faults_.push_back("a false alarm: " + event.cause);
     if (event.cause.starts_with(announcement))
       announced.push_back(std::stoi(event.cause.substr(announcement.size())));

@@ -31,7 +31,17 @@ class TorchrunJob {
 
  private:
   class Node;
-  enum class Strike : std::uint8_t { kill, torn_save, raise, sleep, stop, lose_host, evaluate };
+  enum class Strike : std::uint8_t {
+    kill,
+    torn_save,
+    raise,
+    sleep,
+    stop,
+    lose_host,
+    evaluate,
+    deadlock,
+    cut_link
+  };
   /// What the ranks of an attempt share, in place of a network.
   struct Attempt {
     std::vector<std::int64_t> issued;  ///< collectives, by rank
@@ -39,6 +49,7 @@ class TorchrunJob {
     int target = 0;
     std::int64_t step = 0;               ///< of the strike
     Instant breaks_at = Instant::max();  ///< from then on, collectives fail
+    std::int64_t blocked = 0;            ///< the number of a collective that never ends
   };
 
   void run_controller();
@@ -55,6 +66,8 @@ class TorchrunJob {
   std::optional<sim::Cluster> cluster_;
   std::map<int, Instant> boots_;  ///< by host, while it is down
   std::optional<int> doomed_host_;
+  std::optional<int> cut_host_;  ///< whose link fails until the next attempt
+  std::set<std::string> faulty_hosts_;
   std::map<std::uint64_t, Attempt> attempts_;
   std::set<std::int64_t> checkpoints_;  ///< that are whole
   std::int64_t furthest_step_ = 0;

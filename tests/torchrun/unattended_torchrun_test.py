@@ -74,6 +74,8 @@ def test_pods_run_a_script_of_two_files_with_a_secret(case):
         cluster.kubectl("delete", "pod", cluster.pods(job, 1)[0]["metadata"]["name"], "--now")
         wait_until(lambda: events(run, "resumed"), 240, cluster.logs)
         assert "weights and optimizer state match" in events(run, "resumed")[0]["cause"]
+        # These pods share their node's ports, so a node has room for only one controller.
+        cluster.kubectl("cordon", cluster.pods(job, 0)[0]["spec"]["nodeName"])
         second = expect(submit("second", 1, "other", "steps=3"), 0)
         assert second.step() == 3 and job not in second.text(), second.text()
         run.wait_step(run.step() + 1)

@@ -22,17 +22,27 @@ def _wrong_elements(device: str) -> int:
     return int((found.cpu() != left.cumsum(1)).sum())
 
 
+def fault_of(gpu: int) -> str:
+    """Empty for a healthy GPU. Raises RuntimeError if it cannot be checked."""
+    try:
+        wrong = _wrong_elements(f"cuda:{gpu}")
+    except RuntimeError as error:
+        text = f"GPU {gpu}: {error}".splitlines()[0]
+        if _HARDWARE_ERROR.search(text):
+            return text
+        raise RuntimeError(text) from error
+    return f"GPU {gpu}: {wrong} elements of a matmul are wrong" if wrong else ""
+
+
 def _verdict() -> str:
     count = torch.cuda.device_count()
     obstacle = "" if count else f"torch {torch.__version__} of '{sys.executable}' finds no GPU"
     for gpu in range(count):
         try:
-            if wrong := _wrong_elements(f"cuda:{gpu}"):
-                return f"faulty: GPU {gpu}: {wrong} elements of a matmul are wrong"
+            if fault := fault_of(gpu):
+                return f"faulty: {fault}"
         except RuntimeError as error:
-            obstacle = f"GPU {gpu}: {error}".splitlines()[0]
-            if _HARDWARE_ERROR.search(obstacle):
-                return f"faulty: {obstacle}"
+            obstacle = str(error)
     if obstacle:
         sys.exit(obstacle)
     return "healthy"

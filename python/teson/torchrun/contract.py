@@ -100,7 +100,7 @@ class Contract:
         visible = "HIP_VISIBLE_DEVICES" if is_hip else "CUDA_VISIBLE_DEVICES"
         if job["shares_host"] and os.environ.get(visible) != "":
             values[visible] = values["CUDA_VISIBLE_DEVICES"] = self._gpus_of_group(visible)
-        ours = ("TESON_WORKER_RANK", "TESON_JOB_SECRET")
+        ours = ("TESON_WORKER_RANK", "TESON_NODE_RANK", "TESON_JOB_SECRET")
         inherited = {name: value for name, value in os.environ.items() if name not in ours}
         return defaults | inherited | {name: str(value) for name, value in values.items()}
 

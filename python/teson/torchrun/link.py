@@ -11,18 +11,30 @@ import json
 import os
 import signal
 import socket
-import sys
 import threading
 import time
+from pathlib import Path
 from typing import Any, Callable
 
 from teson.common.file_events import muted
 from teson.program import LIBRARY
+from teson.torchrun import collectives
 from teson.torchrun.channel import STACK_SIGNAL, Channel, pid_of_peer
-from teson.torchrun.messages import Kind, Local, Message, NodeReport, Order, RankReport, Verdict
+from teson.torchrun.messages import (
+    Kind,
+    Local,
+    Message,
+    NodeReport,
+    Order,
+    RankReport,
+    Stuck,
+    Verdict,
+)
 
 # A poll reaches the ranks at slightly different times, so only counts that stand still compare.
 _STEADY_SECONDS = 0.02
+_STALL_SECONDS = 5  # after which polls read the flight recorder
+_SETUP_SECONDS = 10
 _IN_LIBRARY = threading.Lock()
 
 
@@ -35,31 +47,11 @@ class Claim(enum.IntEnum):
     TRAINS = 3
 
 
-def issued_collectives() -> dict[str, int]:
-    issued = {}
-    with contextlib.suppress(KeyError, AttributeError):
-        world = sys.modules["torch.distributed.distributed_c10d"]._world
-        for group, ranks in list(world.pg_group_ranks.items()):
-            with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # It does not count.
-                name = f"{world.pg_names[group]}/{next(iter(ranks), 0)}"
-                issued[name] = group._get_sequence_number_for_group()
-    return issued
-
-
-def _write_native_stack(pipe: int) -> None:
-    """The library enters the script's process only now, and may not load beside its libraries."""
-    text = b""
-    with _IN_LIBRARY, contextlib.suppress(OSError):
-        function = ctypes.CDLL(str(LIBRARY)).teson_main_thread_stack
-        function.restype = ctypes.c_char_p
-        text = function()
-    os.write(pipe, text + b"\n")
-
-
 class Link:
     """Raises OSError if the node cannot be reached. A fork is silent unless it joins as a rank."""
 
     def __init__(self, node: str) -> None:
+        self.find_stuck: Callable[[], Stuck] = lambda: Stuck.NO
         self._node = node
         self._has_hook_failed = False
         self._connect()
@@ -85,6 +77,9 @@ class Link:
         self._claim = Claim.NONE
         self._in_torch = threading.Lock()
         self._agreement = threading.Condition()
+        self._total = 0  # of collectives, at the last poll
+        self._total_since = time.monotonic()
+        self._setup_due = 0.0
         self._boundaries = 0
         self._is_held = False
         self._save_at: set[int] = set()
@@ -127,6 +122,15 @@ class Link:
             claim=claim,
             is_tentative=claim == Claim.IMPORTS_TORCH,
         )
+        self._setup_due = 0
+        self.send_setup()
+
+    def send_setup(self) -> None:
+        """Only now and then, since little but the GPU's free memory changes."""
+        if time.monotonic() >= self._setup_due:
+            self._setup_due = time.monotonic() + _SETUP_SECONDS
+            if setup := self.guarded(collectives.describe_setup):
+                self.send(Local.SETUP, **setup)
 
     def should_save(self) -> bool:
         """All ranks call it once between two steps, and all get the same answer."""
@@ -168,6 +172,35 @@ class Link:
         if self._claim > Claim.IMPORTS_TORCH or self.job["is_launched"]:
             os.killpg(0, signal.SIGKILL)
 
+    def _poll(self) -> Message:
+        first = collectives.issued_collectives()
+        time.sleep(_STEADY_SECONDS)
+        steady = dict(first.items() & collectives.issued_collectives().items())
+        if self._total != sum(first.values()):
+            self._total = sum(first.values())
+            self._total_since = time.monotonic()
+        stuck = self.find_stuck()
+        if time.monotonic() > self._total_since + _STALL_SECONDS:
+            # A host runs ahead of its GPU, and may wait for it anywhere.
+            entries = collectives.unfinished_collectives("nccl")
+            steady |= collectives.started_collectives(entries)
+            if stuck and any("barrier" not in each["profiling_name"] for each in entries):
+                stuck = Stuck.IN_PASS
+        return {"total": self._total, "issued": steady, "stuck": stuck}
+
+    @muted()
+    def _write_native_stack(self) -> None:
+        """Our library enters the process only now, and may not load beside the script's."""
+        frames = b""
+        with _IN_LIBRARY, contextlib.suppress(OSError):
+            function = ctypes.CDLL(str(LIBRARY)).teson_main_thread_stack
+            function.restype = ctypes.c_char_p
+            frames = function()
+        with self._in_torch:
+            rank = self.job["replica"] * self.world_size + self.rank
+            text = self.guarded(collectives.save_flight_records, Path(self.job["logs"]), rank)
+        os.write(self._stacks, (text or "").encode() + frames + b"\n")
+
     def _answer(self, message: Message) -> None:
         kind = message["kind"]
         if kind == Order.VERDICT:
@@ -178,12 +211,10 @@ class Link:
             self.may_write.release()
         elif kind == Order.POLL:
             with self._in_torch:
-                first = issued_collectives()
-                time.sleep(_STEADY_SECONDS)
-                steady = dict(first.items() & issued_collectives().items())
-            self.send(RankReport.COLLECTIVES, total=sum(first.values()), issued=steady)
+                answer = self.guarded(self._poll)
+            self.send(RankReport.COLLECTIVES, **(answer or {}))
         elif kind == Local.NATIVE_STACK:
-            threading.Thread(target=_write_native_stack, args=[self._stacks], daemon=True).start()
+            threading.Thread(target=self._write_native_stack, daemon=True).start()
         elif kind == Order.HOLD:
             with self._agreement:
                 self._is_held = True

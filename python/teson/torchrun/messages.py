@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from typing import Any
 
 Message = dict[str, Any]
@@ -29,6 +29,7 @@ class NodeReport(Kind):
     FAILED = auto()
     EXITED = auto()
     ENDED = auto()
+    TESTED = auto()
     SETTLED = auto()
 
 
@@ -54,6 +55,9 @@ class Order(Kind):
     SIGNAL = auto()
     TERMINATE = auto()
     STACKS = auto()
+    BEGIN_TESTS = auto()
+    TEST = auto()
+    END_TESTS = auto()
     SETTLE = auto()
     VERDICT = auto()
     MAY_WRITE = auto()
@@ -68,6 +72,7 @@ class Local(Kind):
     IGNORES_SIGTERM = auto()  # so that it lives to save on request
     STAGED = auto()  # path: a temporary file, which a kill would leave behind
     RAISED = auto()  # cause, traceback: of an uncaught exception
+    SETUP = auto()  # the fields of collectives.describe_setup
     NATIVE_STACK = auto()  # asks a rank to write it to its pipe for stacks
 
 
@@ -77,3 +82,11 @@ class Verdict(Kind):
     PENDING = auto()
     RIGHT = auto()
     DOUBTFUL = auto()
+
+
+class Stuck(IntEnum):
+    """As Collectives::Stuck in stalls.h."""
+
+    NO = 0
+    IN_STEP = 1
+    IN_PASS = 2

@@ -21,7 +21,7 @@ from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import resume_arguments
 from teson.torchrun.contract import local_world_size
 from teson.torchrun.messages import Local, Message, NodeReport, Order, RankReport
-from teson.torchrun.processes import Launched, Python, handles, kill_descendants
+from teson.torchrun.processes import Checker, Launched, Python, handles, kill_descendants
 
 _STACK_SECONDS = 0.5
 _NATIVE_STACK_SECONDS = 10
@@ -34,6 +34,7 @@ class Node:
         self._controller = Channel(_KEEPER)
         self._address = address
         self._job: Message = {}
+        self._checker = Checker(self._controller, self._job, address)
         self._launched: list[Launched] = []
         self._pythons: list[Python] = []
         self._ranks: dict[int, Python] = {}
@@ -53,7 +54,7 @@ class Node:
         self._readers[signals] = lambda: self._on_signals(os.read(signals, 256))
         self._controller.send(NodeReport.HELLO)
         while _KEEPER in self._readers:
-            self._read_ready(seconds=0.5)
+            self._read_ready(seconds=0.5 if self._may_have_exits else 60)
             if self._may_have_exits:
                 self._reap()
 
@@ -96,6 +97,8 @@ class Node:
                 self._terminate(message["signal"])
             elif kind == Order.STACKS:
                 self._surveys.submit(self._send_stacks, to_keeper=False)
+            elif kind in (Order.BEGIN_TESTS, Order.TEST, Order.END_TESTS):
+                self._checker.obey(message)
             elif kind == Order.SETTLE:
                 self._file_work.submit(self._settle, message)
             elif kind == Order.VERDICT:
@@ -120,8 +123,13 @@ class Node:
         if self._job["nodes"] == 1 and options["standalone"] != "1" and not options["replicas"]:
             address = options["master-addr"] or address
             port = int(options["master-port"] or 0) or port
+        given = os.environ.get("TESON_NODE_RANK")
         self._controller.send(
-            NodeReport.READY, ranks=self._job["ranks"], address=address, port=port
+            NodeReport.READY,
+            node_rank=int(given) if given else None,
+            ranks=self._job["ranks"],
+            address=address,
+            port=port,
         )
 
     def _start(self) -> None:
@@ -163,6 +171,9 @@ class Node:
                 self._join(python, message)
             if kind == Local.IGNORES_SIGTERM:
                 python.ignores_sigterm = True
+            elif kind == Local.SETUP:
+                if self._ranks.get(python.rank) is python:
+                    self._checker.setups[python.rank] = message
             elif kind == Local.STAGED:
                 python.launched.on_staged(message["path"])
             elif kind == Local.RAISED:

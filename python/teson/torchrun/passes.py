@@ -7,13 +7,16 @@ from __future__ import annotations
 import functools
 import math
 import os
+import sys
+import threading
 import time
+import traceback
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Callable
 
 from teson.torchrun import sampling
 from teson.torchrun.link import Link
-from teson.torchrun.messages import Message
+from teson.torchrun.messages import Message, Stuck
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -23,6 +26,7 @@ _INPUT_ELEMENTS = 256
 _LOSSES_MAX = 1024
 # A gradient scaler finds its scale within 16 skipped steps.
 _SKIPPED_STEPS_MAX = 20
+_MODULES_OF_PASSES = {"torch.nn.modules.module", "torch.autograd", "torch.optim.optimizer"}
 
 
 def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
@@ -66,6 +70,8 @@ class Passes:
         self._calls_per_update = 0  # likewise
         self._passes_since_update = 0
         self._watch_calls: Callable[[bool], object] = lambda _: None
+        self._place: object = None  # of the main thread, at the last poll
+        link.find_stuck = self._find_stuck
 
     def install(self) -> None:
         import torch
@@ -113,6 +119,20 @@ class Passes:
             "scale": seen.scale,
             "passes": seen.backward_passes,
         }
+
+    def _find_stuck(self) -> Stuck:
+        """On the link's thread. A rank that compiles, or does other long work in Python, moves."""
+        seen = self.seen
+        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        if frame is None or not (seen.calls or seen.backward_passes):
+            return Stuck.NO
+        place = (frame.f_code, seen.began, seen.backward_passes)
+        if place != self._place:
+            self._place = place
+            return Stuck.NO
+        modules = {each.f_globals.get("__name__") for each, _ in traceback.walk_stack(frame)}
+        is_update_due = seen.backward_passes == self._passes_per_update > 0
+        return Stuck.IN_PASS if is_update_due or modules & _MODULES_OF_PASSES else Stuck.IN_STEP
 
     def _expects_further_call(self) -> bool:
         """Putting the hook in place takes long, since Python updates every subclass of Module."""

@@ -18,6 +18,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from teson.torchrun.channel import NODE_VARIABLE, STACK_SIGNAL, Channel, pid_of_peer
@@ -34,13 +35,13 @@ def _socket_prefix(job: Message) -> str:
     return f"teson-{job['session']:016x}-"
 
 
-def kill_descendants(job: Message) -> None:
+def kill_descendants(job: Message, only: str = "") -> None:
     """Ends what the group's attempts have left on this host, even in sessions of their own.
 
     They are known by an inherited variable. A batch job that the script has submitted has it too,
-    but is in another cgroup.
+    but is in another cgroup. `only` is how its value goes on.
     """
-    mark = f"{NODE_VARIABLE}={_socket_prefix(job)}".encode()
+    mark = f"{NODE_VARIABLE}={_socket_prefix(job)}{only}".encode()
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             is_ours = mark in (process / "environ").read_bytes()
@@ -111,6 +112,57 @@ class Python:
         with contextlib.suppress(OSError):
             return self._stacks.recv(1 << 16).decode(errors="replace").splitlines()
         return []
+
+
+class Checker:
+    """Runs common/link_check.py as the node's ranks were set up, and relays its tests."""
+
+    _MARK = "tests"
+
+    def __init__(self, controller: Channel, job: Message, address: str) -> None:
+        self.setups: dict[int, Message] = {}  # by rank
+        self._controller = controller
+        self._job = job
+        self._address = address
+        self._channel: Channel
+        self._thread = ThreadPoolExecutor(1)
+
+    def obey(self, order: Message) -> None:
+        if order["kind"] != Order.TEST:
+            # The children of ranks that have ended may still hold GPU memory.
+            kill_descendants(self._job, only=self._MARK if order.get("is_live", True) else "")
+        if order["kind"] != Order.END_TESTS:
+            self._thread.submit(self._test, order, dict(self.setups))
+
+    def _test(self, order: Message, setups: dict[int, Message]) -> None:
+        answers: list[Message] = []
+        try:
+            if order["kind"] == Order.BEGIN_TESTS:
+                self._start([setups[rank] for rank in sorted(setups)], order["is_live"])
+            self._channel.send(**order)
+            while not answers:
+                answers = self._channel.receive()
+        except (OSError, ValueError, EOFError) as error:
+            answers = [{"error": str(error) or "the checker has ended; see `teson logs`"}]
+        self._controller.send(NodeReport.TESTED, round=order["round"], **answers[0])
+
+    def _start(self, setups: list[Message], is_live: bool) -> None:
+        setups = [each for each in setups if each["backend"]] or setups  # not an inner launcher's
+        if not setups:
+            raise ValueError("no rank has imported torch")
+        if is_live and not all(each["has_room"] for each in setups):
+            raise ValueError("its GPUs have no memory to spare while it trains")
+        program = Path(__file__).parents[1] / "common/link_check.py"
+        mark = {NODE_VARIABLE: _socket_prefix(self._job) + self._MARK}
+        ours, theirs = socket.socketpair()
+        self._channel = Channel(ours.detach())
+        with theirs:
+            subprocess.Popen(
+                [setups[0]["python"], program, self._address],
+                env=setups[0]["environment"] | mark,
+                stdin=theirs.fileno(),
+            )
+        self._channel.send(Local.SETUP, setups=setups)
 
 
 class Launched:

@@ -21,6 +21,8 @@ from teson.torchrun.messages import Verdict
 
 def is_binary(file: Path) -> bool:
     """Every common format of tensors has a zero byte near its start."""
+    if not os.path.isfile(file):  # A link may lead to a pipe, which would block.
+        return False
     with contextlib.suppress(OSError), file.open("rb") as stream:
         return b"\0" in stream.read(1024)
     return False

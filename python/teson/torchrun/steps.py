@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Callable
 
 from teson.torchrun import sampling
-from teson.torchrun.link import Claim, Link, issued_collectives
+from teson.torchrun.collectives import issued_collectives
+from teson.torchrun.link import Claim, Link
 from teson.torchrun.messages import Message, NodeReport, RankReport, Verdict
 from teson.torchrun.passes import Passes, observer
 
@@ -308,6 +309,7 @@ class Steps:
         self._last_time = now
         self._last_state = {name: fingerprint.get(name) for name in sampling.Spot._fields}
         self._link.send(RankReport.STEP, step=self.count, seconds=seconds, **fingerprint)
+        self._link.send_setup()
 
 
 def _rates_of(optimizer: Optimizer) -> list[float]:

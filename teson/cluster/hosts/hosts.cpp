@@ -53,9 +53,11 @@ std::string as_if_here(const std::string& agent) {
     if (const char* value = std::getenv(name); value != nullptr && *value != '\0')
       script += fmt::format(" export {}={};", name, shell_word(value));
   }
-  // ROCm's runtime reads these, in the admission check and under `teson torchrun` too.
-  for (const auto& [name, value] : nccl_environment(nullptr))
-    if (name.starts_with("HSA_")) script += fmt::format(" export {}={};", name, shell_word(value));
+  // The admission check and the ranks of `teson torchrun` need the user's settings too.
+  for (const auto& [name, value] : nccl_environment(nullptr)) {
+    if (const char* own = std::getenv(name.c_str()))
+      script += fmt::format(" export {}={};", name, shell_word(own));
+  }
   return "exec sh -c " + shell_word(fmt::format("{} exec {}", script, agent));
 }
 
@@ -64,6 +66,13 @@ std::string admission_python(const HostsWanted& wanted, const job::Config& confi
   if (recovery_policy(config).owns_ranks) return "";
   if (wanted.container) return config.model.python;
   return model_python(config).value_or(config.model.python);
+}
+
+// 0: others may come at any time.
+int expected_hosts(const HostsWanted& wanted) {
+  const bool is_under_srun = wanted.has_local_agent && slurm_nodes() >= wanted.count;
+  return wanted.uses_allocation() || is_under_srun ? slurm_nodes()
+                                                   : static_cast<int>(wanted.names.size());
 }
 
 // Its IPv4 address, or else an IPv6 address that is not link-local.
@@ -221,9 +230,8 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts, wanted.keeps,
                                                   wanted.count, events.say);
-  const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
-      wanted.uses_allocation() ? slurm_nodes() : static_cast<int>(wanted.names.size()),
-      Timeouts(config).quorum.long_wait());
+  const auto roster = hosts->roster_ =
+      std::make_shared<HostRoster>(expected_hosts(wanted), Timeouts(config).quorum.long_wait());
   // Each machine is used once it was looked at, and has what workers read.
   const auto examined = [roster, copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
     roster->settle(host.name(), HostRoster::State::admitted);

@@ -19,7 +19,7 @@ bool is_victim(const RankFailure& failure) {
   // NCCL's watchdog aborts the process.
   constexpr std::array signs = {
       "DistBackendError", "DistNetworkError", "DistStoreError", "gloo/", "NCCL",
-      "by peer",          "SIGABRT"};
+      "by peer",          "pair closure",     "SIGABRT"};
   return std::ranges::any_of(
       signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
 }

@@ -4,9 +4,13 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace teson::cluster::torchrun {
+
+/// The cause of a hang without a suspect, whose rank says nothing.
+inline constexpr std::string_view hang_of_all = "hang of all ranks";
 
 struct RankFailure {
   int rank = 0;

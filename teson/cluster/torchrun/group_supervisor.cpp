@@ -12,15 +12,11 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
-#include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
-#include "teson/cluster/torchrun/options.h"
 
 namespace teson::cluster::torchrun {
 namespace {
 
-constexpr auto hang_of_all = "hang, like all ranks";
-constexpr Duration blamed_stall_min = std::chrono::seconds(10);
 constexpr Duration unseen_progress_min = std::chrono::minutes(5);
 // Another rank's step may depend on the write that waits for it.
 constexpr Duration write_wait_max = std::chrono::seconds(20);
@@ -39,19 +35,8 @@ bool GroupSupervisor::can_save() const {
   return !attempt_.savers.empty() && std::ssize(attempt_.savers) == progress_->world_size();
 }
 
-void GroupSupervisor::tell(int node, Order kind, Message fields) {
-  fields["kind"] = enum_name(kind);
-  const int worker = replica_ * run_.shards() + node;
-  (void)job_.links->at(worker).cast<&NodeLink::tell>(dump_json(fields));
-}
-
-void GroupSupervisor::tell_all(Order kind, const Message& fields) {
-  for (int node = 0; node < run_.shards(); ++node)
-    tell(node, kind, fields);
-}
-
 void GroupSupervisor::pass_on(int signal) {
-  if (runs()) tell_all(Order::signal, {{"signal", signal}});
+  if (runs()) nodes_.tell_all(Order::signal, {{"signal", signal}});
 }
 
 void GroupSupervisor::warn_once(const std::string& text) {
@@ -59,7 +44,7 @@ void GroupSupervisor::warn_once(const std::string& text) {
 }
 
 bool GroupSupervisor::runs() const {
-  return attempts_ > 0 && group().is_training() && attempt_.nodes_settled < nodes_;
+  return attempts_ > 0 && group().is_training() && attempt_.nodes_settled < size_;
 }
 
 void GroupSupervisor::begin_attempt() {
@@ -67,28 +52,25 @@ void GroupSupervisor::begin_attempt() {
                               attempt_.choice.paths.empty() && progress_->count() > 0;
   if (may_have_saved || !job_.progress.saved.empty()) fallback_.on_new_checkpoint();
   attempt_ = {.instance = group().instance};
+  nodes_.begin_attempt();
+  diagnosis_.reset();
   progress_.emplace(run_, job_.progress, replica_, fallback_.has_given_way());
 }
 
-void GroupSupervisor::on_lines(int node, const std::string& lines) {
+void GroupSupervisor::on_message(int node, JsonFields& message) {
   if (attempt_.instance != group().instance) begin_attempt();
-  for (std::string_view rest = lines; !rest.empty();) {
-    const auto json = parse_json(take_line(rest));
-    if (!json || !json->is_object()) continue;
-    JsonFields message(*json);
-    const std::string name = message.text("kind");
-    if (const auto kind = kind_named<NodeReport>(name)) on_node_report(node, *kind, message);
-    const auto kind = kind_named<RankReport>(name);
-    if (!kind) continue;
-    const int rank = message.whole<int>("rank");
-    if (message.flag("is_tentative") && progress_->world_size() > attempt_.processes) continue;
-    if (kind == RankReport::joined) attempt_.node_of[rank] = node;
-    // Under an inner launcher, a launched process may have the number of another node's rank.
-    if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
-      on_rank_report(rank, *kind, message);
-    } else if (message.flag("waits")) {
-      tell(node, Order::may_write, {{"rank", rank}});
-    }
+  const std::string name = message.text("kind");
+  if (const auto kind = kind_named<NodeReport>(name)) on_node_report(node, *kind, message);
+  const auto kind = kind_named<RankReport>(name);
+  if (!kind) return;
+  const int rank = message.whole<int>("rank");
+  if (message.flag("is_tentative") && progress_->world_size() > attempt_.processes) return;
+  if (kind == RankReport::joined) attempt_.node_of[rank] = node;
+  // Under an inner launcher, a launched process may have the number of another node's rank.
+  if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
+    on_rank_report(rank, *kind, message);
+  } else if (message.flag("waits")) {
+    nodes_.tell(node, Order::may_write, {{"rank", rank}});
   }
 }
 
@@ -97,10 +79,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::hello:
       return prepare(node);
     case NodeReport::ready:
-      attempt_.node_sizes[node] = message.whole<std::uint16_t>("ranks");
-      if (node == 0) attempt_.master_address = message.text("address");
-      if (node == 0) attempt_.master_port = message.whole<int>("port");
-      if (std::ssize(attempt_.node_sizes) == parts_.groups.shards()) start_ranks();
+      if (nodes_.on_ready(node, message)) start_ranks();
       return;
     case NodeReport::output:
       return (void)write_all(message.flag("error") ? STDERR_FILENO : STDOUT_FILENO,
@@ -110,7 +89,8 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::refused:
       return on_node_refusal(node, message.text("text"));
     case NodeReport::chose:
-      if (node == 0) attempt_.choice = {message.texts("paths"), message.flag("has_earlier")};
+      if (nodes_.node_rank(node) == 0)
+        attempt_.choice = {message.texts("paths"), message.flag("has_earlier")};
       return;
     case NodeReport::save_wanted:
       return request_save();
@@ -124,13 +104,16 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
           {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node});
     case NodeReport::exited:
       if (message.flag("survives"))
-        parts_.cordon.on_unhealthy(parts_.groups.host(group(), node),
+        parts_.cordon.on_unhealthy(nodes_.host(node),
                                    "a rank has survived SIGKILL, and may still hold its GPU");
       attempt_.has_clean_exits &= message.flag("clean");
       if (!message.flag("clean")) terminate();
       return;
     case NodeReport::ended:  // a node that is lost never says this, and so gets the blame
       if (++attempt_.nodes_ended == parts_.groups.shards()) on_ranks_end();
+      return;
+    case NodeReport::tested:
+      if (diagnosis_) diagnosis_->on_tested(node, message);
       return;
     case NodeReport::settled:
       if (++attempt_.nodes_settled == parts_.groups.shards()) on_attempt_end();
@@ -153,13 +136,9 @@ void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& mess
     if (std::ssize(attempt_.held) < progress_->world_size()) return;
     const std::int64_t last = std::ranges::max(std::exchange(attempt_.held, {}));
     attempt_.is_holding = false;
-    tell_all(Order::save_at, {{"boundary", last}});
+    nodes_.tell_all(Order::save_at, {{"boundary", last}});
   } else if (kind == RankReport::collectives) {
-    Collectives answer{.total = message.whole<std::uint64_t>("total")};
-    for (const auto& each : message.object("issued").items())
-      if (each.value().is_number_unsigned())
-        answer.issued[each.key()] = each.value().get<std::uint64_t>();
-    attempt_.stalls.on_answer(rank, std::move(answer));
+    attempt_.stalls.on_answer(rank, Collectives::read(message));
   } else if (kind == RankReport::stack) {
     attempt_.stacks[rank] = message.text("text");
     if (std::ssize(attempt_.stacks) == progress_->world_size())
@@ -168,12 +147,19 @@ void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& mess
     const std::int64_t before = progress_->count();
     progress_->on_report(rank, kind, message);
     if (before == progress_->count()) return;
-    if (before == 0) start_limit_.on_first_step(now() - attempt_.began);
-    if (progress_->can_judge() && progress_->is_verdict_due()) judge();
-    furthest_step_ = std::max(furthest_step_, progress_->step());
-    settle(/*is_last=*/false);
+    if (before == 0) hang_limit_.on_first_step(now() - attempt_.began);
+    on_step(message.real("seconds"));
   }
   answer_writes();
+}
+
+void GroupSupervisor::on_step(double seconds) {
+  if (progress_->can_judge() && progress_->is_verdict_due()) judge();
+  furthest_step_ = std::max(furthest_step_, progress_->step());
+  settle(/*is_last=*/false);
+  // It takes three nodes to compare their links.
+  if (const auto factor = slowdown_.on_step(seconds); factor && size_ > 2 && !diagnosis_)
+    diagnose(fmt::format("steps take {:.1f} times as long as before", *factor));
 }
 
 void GroupSupervisor::answer_writes() {
@@ -186,13 +172,13 @@ void GroupSupervisor::answer_writes() {
     if (attempt_.is_killed && write.waits) continue;
     progress_->on_write(write);
     const int rank = write.save.rank;
-    if (write.waits) tell(attempt_.node_of[rank], Order::may_write, {{"rank", rank}});
+    if (write.waits) nodes_.tell(attempt_.node_of[rank], Order::may_write, {{"rank", rank}});
   }
 }
 
 // Once the job has trained, the host is at fault: a spare may lack a mount or a GPU.
 void GroupSupervisor::on_node_refusal(int node, const std::string& text) {
-  const std::string host = parts_.groups.host(group(), node);
+  const std::string host = nodes_.host(node);
   const std::string reason = fmt::format("on '{}': {}", host, text);
   if (!run_.first_commit)
     return parts_.stops.end_at_once({.reason = reason, .users_mistake = true});
@@ -206,34 +192,30 @@ void GroupSupervisor::prepare(int node) {
   Message values;
   for (const Option& each : options())
     values[each.name] = option(run_.config, each.name);
-  tell(node, Order::prepare,
-       {{"options", values},
-        {"nodes", parts_.groups.shards()},
-        {"session", session_},
-        {"kept", std::filesystem::absolute(run_.paths.dir / "kept").string()},
-        {"instance", attempt_.instance},
-        {"restore", fallback_.to_restore()},
-        {"discard", Message::array()}});
+  nodes_.tell(node, Order::prepare,
+              {{"options", values},
+               {"nodes", parts_.groups.shards()},
+               {"session", session_},
+               {"kept", std::filesystem::absolute(run_.paths.dir / "kept").string()},
+               {"instance", attempt_.instance},
+               {"restore", fallback_.to_restore()},
+               {"discard", Message::array()}});
 }
 
 void GroupSupervisor::start_ranks() {
-  int& world_size = attempt_.processes;
-  for (const auto& [node, size] : attempt_.node_sizes)
-    world_size += size;
+  const int world_size = attempt_.processes = nodes_.processes();
   progress_->set_world_size(world_size);
   attempt_.began = now();
   ++attempts_;
   fallback_.on_restored();
   if (progress_->awaits_verdict()) fallback_.on_unchecked_attempt(label());
-  if (const int before = std::exchange(nodes_, run_.shards()); before != nodes_)
+  if (const int before = std::exchange(size_, run_.shards()); before != size_)
     run_.journal.warning(fmt::format(
         "the job runs on {} instead of {} nodes, with a world size of {}. Unless the script "
         "compensates, that changes the global batch",
-        nodes_, before, world_size));
+        size_, before, world_size));
   Message start{{"command", run_.config.script.command},
                 {"world_size", world_size},
-                {"address", attempt_.master_address},
-                {"port", attempt_.master_port},
                 {"interface", run_.hosts.interface},
                 {"replica", replica_},
                 {"lighthouse", job_.workers.order().lighthouse},
@@ -243,12 +225,7 @@ void GroupSupervisor::start_ranks() {
                 {"logs", run_.paths.logs().string()},
                 {"saves_in_place", saves_in_place_}};
   start.update(fallback_.offer(uses_torchft(run_.config)));
-  int first_rank = 0;
-  for (const auto& [node, size] : attempt_.node_sizes) {
-    start["node"] = node;
-    start["first_rank"] = std::exchange(first_rank, first_rank + size);
-    tell(node, Order::start, start);
-  }
+  nodes_.start(std::move(start));
   job_.progress.reports.entered(
       {.replica = replica_, .instance = attempt_.instance, .epoch = attempts_});
 }
@@ -277,7 +254,7 @@ void GroupSupervisor::judge() {
     return refuse(refusal_of(landing));
   fallback_.on_accepted(/*keeps_files=*/!is_right);
   progress_->accept(landing);
-  tell_all(Order::verdict, {{"verdict", is_right ? "right" : "doubtful"}});
+  nodes_.tell_all(Order::verdict, {{"verdict", is_right ? "right" : "doubtful"}});
   if (!is_right)
     run_.journal.warning(fmt::format(
         "this restart may have lost work, so any earlier files that it replaces are kept in '{}'",
@@ -292,11 +269,11 @@ void GroupSupervisor::settle(bool is_last) {
   std::vector<std::string> obsolete = progress_->saves().take_obsolete();
   std::ranges::move(fallback_.take_obsolete(), std::back_inserter(obsolete));
   if (obsolete.empty() && !is_last) return;
-  tell_all(Order::settle,
-           {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
-            {"discard", obsolete},
-            {"kills", is_last && attempt_.is_terminating},
-            {"is_last", is_last}});
+  nodes_.tell_all(Order::settle,
+                  {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
+                   {"discard", obsolete},
+                   {"kills", is_last && attempt_.is_terminating},
+                   {"is_last", is_last}});
 }
 
 // Each rank names its next step boundary and waits there; all then save at the last of these.
@@ -306,18 +283,24 @@ void GroupSupervisor::request_save() {
   const std::size_t saves = job_.progress.saved.size();
   if (attempt_.is_holding || std::exchange(attempt_.saves_before_request, saves) == saves) return;
   attempt_.is_holding = true;
-  tell_all(Order::hold, {});
+  nodes_.tell_all(Order::hold, {});
 }
 
 void GroupSupervisor::tick(bool polls) {
   if (!runs() || attempt_.is_terminating) progress_->end();
-  if (!runs() || attempt_.nodes_ended == nodes_) return;
+  if (!runs()) return;
+  if (diagnosis_ && diagnosis_->tick()) {
+    if (attempt_.nodes_ended == size_) decide();
+    diagnosis_.reset();
+  }
+  if (attempt_.nodes_ended == size_) return;
   answer_writes();
   settle(/*is_last=*/false);
   job_.coverage.look(*progress_, now() - attempt_.began, !attempt_.node_of.empty());
   if (!attempt_.is_terminating) leave_if_asked();
   advance_check();
-  if (!attempt_.is_terminating && attempt_.failures.empty() && polls) poll();
+  if (!attempt_.is_terminating && attempt_.failures.empty() && polls && attempt_.stalls.tick())
+    poll();
 }
 
 // A move can wait for the script's next checkpoint, but a stop cannot.
@@ -347,7 +330,7 @@ std::string GroupSupervisor::reason_to_move() const {
   const auto is_drained = [&](const std::string& host) { return drained.contains(host); };
   if (!drained.empty() && std::ranges::any_of(parts_.groups.hosts(group()), is_drained))
     return "it leaves a drained host";
-  if (run_.has_elastic_group() && parts_.resizer.elastic_nodes() > nodes_)
+  if (run_.has_elastic_group() && parts_.resizer.elastic_nodes() > size_)
     return "it takes in new nodes";
   return group().must_move ? "it leaves an unhealthy host" : "";
 }
@@ -377,20 +360,28 @@ void GroupSupervisor::poll() {
   if (const auto finding = stalls.judge(progress_->count())) {
     run_.journal.warning(
         parts_.groups.size() > 1 ? fmt::format("replica {}: {}", replica_, *finding) : *finding);
-    tell_all(Order::stacks, {});
+    nodes_.tell_all(Order::stacks, {});
   }
-  tell_all(Order::poll, {});
-  const std::chrono::seconds limit(number("hang-timeout"));
-  if (limit.count() == 0 || stalls.stalled() < limit) return;
-  if (progress_->count() == 0) {
-    if (history_.steps.empty() || stalls.stalled() < start_limit_.limit()) return;
-    start_limit_.on_hang();
-    streak_ = {};
-  }
-  attempt_.failures.push_back({stalls.suspects().empty() ? 0 : *stalls.suspects().begin(),
-                               stalls.suspects().empty() ? hang_of_all : "hang"});
-  tell_all(Order::stacks, {});
+  nodes_.tell_all(Order::poll, {});
+  if (history_.steps.empty()) return;
+  const auto hang = progress_->count() == 0 ? hang_limit_.judge_start(stalls)
+                                            : hang_limit_.judge_training(stalls, furthest_step_);
+  if (hang == HangLimit::Hang::none) return;
+  if (hang == HangLimit::Hang::within_step)
+    run_.journal.warning(fmt::format(
+        "no rank has moved within a step for {:.0f} s. If that is normal, give --hang-timeout 0",
+        to_seconds(stalls.stuck())));
+  attempt_.may_be_slow = hang != HangLimit::Hang::by_option;
+  attempt_.failures.push_back(stalls.suspects().empty()
+                                  ? RankFailure{0, std::string(hang_of_all)}
+                                  : RankFailure{*stalls.suspects().begin(), "hang"});
+  nodes_.tell_all(Order::stacks, {});
   terminate(SIGKILL);
+}
+
+void GroupSupervisor::diagnose(const std::string& occasion) {
+  if (run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore && !attempt_.node_of.empty())
+    diagnosis_.emplace(parts_, nodes_, occasion, /*is_live=*/attempt_.nodes_ended < size_);
 }
 
 void GroupSupervisor::refuse(std::string reason) {
@@ -402,11 +393,31 @@ void GroupSupervisor::terminate(int signal) {
   progress_->end();
   attempt_.is_killed |= signal == SIGKILL;
   if (!std::exchange(attempt_.is_terminating, true) || signal == SIGKILL)
-    tell_all(Order::terminate, {{"signal", signal}});
+    nodes_.tell_all(Order::terminate, {{"signal", signal}});
 }
 
-// It decides what follows, which on_attempt_end does once the nodes have settled the files.
+RankFailure GroupSupervisor::first_failure() const {
+  return first_cause(attempt_.failures, attempt_.stalls.lasting_suspects());
+}
+
+// Whatever its words, an error that ends a long wait within a step may be a timeout.
+bool GroupSupervisor::has_hidden_cause() const {
+  const RankFailure first = first_failure();
+  return first.cause.starts_with("hang") || is_victim(first) ||
+         attempt_.stalls.stuck() >= Stalls::lasting_min;
+}
+
 void GroupSupervisor::on_ranks_end() {
+  diagnosis_.reset();
+  const bool is_expected =
+      attempt_.run_end || !attempt_.planned_end.empty() || parts_.stops.is_stopping();
+  if (!is_expected && !attempt_.failures.empty() && has_hidden_cause())
+    diagnose("the ranks have hung, or a collective has failed");
+  if (!diagnosis_) decide();
+}
+
+// What follows, which on_attempt_end does once the nodes have settled the files.
+void GroupSupervisor::decide() {
   const bool has_finished = !attempt_.is_terminating && attempt_.failures.empty();
   const bool has_trained = progress_->has_overtaken() && attempt_.choice.paths.empty();
   // A script that was cut short may still have been warming up.
@@ -436,14 +447,16 @@ void GroupSupervisor::on_ranks_end() {
 }
 
 void GroupSupervisor::on_failure() {
-  const bool has_hung = attempt_.stalls.stalled() >= blamed_stall_min;
-  const std::set<int> suspects = has_hung ? attempt_.stalls.suspects() : std::set<int>();
-  RankFailure& first = attempt_.first_failure.emplace(first_cause(attempt_.failures, suspects));
-  if (!first.node) first.node = attempt_.node_of[first.rank];
-  const std::string host = parts_.groups.host(group(), *first.node);
-  const bool is_launcher = std::ssize(attempt_.node_of) > attempt_.processes && !has_hung;
+  const auto culprit = diagnosis_ ? diagnosis_->culprit() : std::nullopt;
+  const bool has_suspects = !attempt_.stalls.lasting_suspects().empty();
+  RankFailure& first = attempt_.first_failure.emplace(first_failure());
+  first.node = culprit.value_or(first.node.value_or(attempt_.node_of[first.rank]));
+  const std::string host = nodes_.host(*first.node);
+  const bool is_launcher = std::ssize(attempt_.node_of) > attempt_.processes && !has_suspects;
   const std::string who = is_launcher ? "the launcher" : fmt::format("rank {}", first.rank);
-  const std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
+  std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
+  if (first.cause == hang_of_all) cause = hang_of_all;
+  if (culprit) cause = fmt::format("faulty host '{}': {}", host, first.cause);
   if (job_.said.insert(first.traceback).second) run_.journal.show(first.traceback);
   run_.journal.died(replica_, cause, now());
   const auto give_up = [&](const std::string& why) {
@@ -467,12 +480,13 @@ void GroupSupervisor::on_failure() {
       std::exchange(last_choice_, attempt_.choice.paths) != attempt_.choice.paths;
   const bool was_long = now() - attempt_.began - attempt_.stalls.stalled() > unseen_progress_min;
   if (history_.steps.empty() && (has_saved || was_long)) streak_ = {};
+  if (attempt_.may_be_slow && !culprit) streak_ = {};
   if (streak_.is_hopeless_after(first.cause, furthest_step_))
     return give_up(
         fmt::format("{} attempts failed without a new step that we could see, so the run ends",
                     streak_.length()));
   // The script is the likelier cause, so a spare is preferred, but the host gets no record.
-  if (suspects.empty() && (is_victim(first) || first.cause == hang_of_all)) return;
+  if (!has_suspects && has_hidden_cause()) return;
   failed_hosts_.insert(host);
   if (failed_hosts_.count(host) > 1) parts_.cordon.add(host, Cordon::Reason::suspect);
 }

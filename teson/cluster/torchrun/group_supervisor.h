@@ -9,28 +9,16 @@
 #include <vector>
 
 #include "teson/base/random.h"
-#include "teson/cluster/control/mesh_workers.h"
-#include "teson/cluster/control/parts.h"
-#include "teson/cluster/torchrun/coverage.h"
+#include "teson/cluster/torchrun/diagnosis.h"
 #include "teson/cluster/torchrun/failures.h"
 #include "teson/cluster/torchrun/fallback.h"
-#include "teson/cluster/torchrun/links.h"
+#include "teson/cluster/torchrun/options.h"
+#include "teson/cluster/torchrun/pace.h"
 #include "teson/cluster/torchrun/progress.h"
+#include "teson/cluster/torchrun/shared_job.h"
 #include "teson/cluster/torchrun/stalls.h"
 
 namespace teson::cluster::torchrun {
-
-/// What the supervisors of a job's groups share.
-struct SharedJob {
-  Parts& parts;
-  MeshWorkers& workers;
-  JobProgress progress;
-  std::optional<actor::ActorMesh<NodeLink>> links{};
-  std::set<std::string> said{};
-  std::set<int> completed{};  ///< the groups whose ranks have all succeeded
-  int stop_signal = SIGTERM;
-  Coverage coverage{parts.context, progress};
-};
 
 /// Leads each life of one replica group, an attempt, from the start of its ranks to their end.
 class GroupSupervisor {
@@ -38,7 +26,7 @@ class GroupSupervisor {
   GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
 
   /// From a node of the group's present life.
-  void on_lines(int node, const std::string& lines);
+  void on_message(int node, JsonFields& message);
   void tick(bool polls);
   /// To the ranks that handle this signal.
   void pass_on(int signal);
@@ -47,20 +35,18 @@ class GroupSupervisor {
   /// Whether they have also made a step.
   bool has_joined() const { return runs() && progress_->count() > 0; }
   std::int64_t step() const { return progress_->step(); }
+  const Nodes& nodes() const { return nodes_; }
 
  private:
   using Message = nlohmann::ordered_json;
   enum class Check : std::uint8_t { none, before_restart, after_restart };
   struct Attempt {
     std::uint64_t instance = 0;
-    std::map<int, int> node_sizes{};
     std::map<int, int> node_of{};  ///< by rank, for those that have joined
     int processes = 0;             ///< that the nodes launch
     Instant began{};
     Choice choice{};
     std::deque<std::pair<Instant, Write>> waiting_writes{};
-    std::string master_address{};
-    int master_port = 0;
     std::set<int> savers{};            ///< ranks whose framework saves on request
     std::vector<std::int64_t> held{};  ///< the boundary at which each waits for that request
     std::optional<std::size_t> saves_before_request{}, saves_before_leaving{};
@@ -72,6 +58,7 @@ class GroupSupervisor {
     bool is_holding = false;
     bool is_terminating = false;
     bool is_killed = false;
+    bool may_be_slow = false;  ///< it was ended for a hang, by a limit that we chose
     bool has_clean_exits = true;
     bool has_eviction_notice = false;
     std::optional<RankFailure> first_failure{};  ///< once all nodes have ended
@@ -83,8 +70,6 @@ class GroupSupervisor {
   int number(const char* name) const;
   std::string label() const;
   bool can_save() const;
-  void tell(int node, Order kind, Message fields);
-  void tell_all(Order kind, const Message& fields);
   void warn_once(const std::string& text);
 
   void begin_attempt();
@@ -101,9 +86,15 @@ class GroupSupervisor {
   std::string reason_to_move() const;
   void advance_check();
   void poll();
+  void diagnose(const std::string& occasion);
+  void on_step(double seconds);
   void refuse(std::string reason);
   void terminate(int signal = SIGTERM);
   void on_ranks_end();
+  void decide();
+  RankFailure first_failure() const;
+  /// Whether a GPU or a link of any host could have caused it.
+  bool has_hidden_cause() const;
   void on_failure();
   void on_attempt_end();
 
@@ -116,15 +107,18 @@ class GroupSupervisor {
   /// Of the attempt; always set.
   std::optional<Progress> progress_{std::in_place, run_, job_.progress, replica_, false};
   const std::uint64_t session_ = entropy64();
+  Nodes nodes_{job_, replica_};
   Attempt attempt_;
+  std::optional<Diagnosis> diagnosis_;  ///< under way
   int attempts_ = 0;
-  int restarts_ = 0;                        ///< after failures of ranks
-  int nodes_ = run_.config.cluster.shards;  ///< of the last attempt
+  int restarts_ = 0;                       ///< after failures of ranks
+  int size_ = run_.config.cluster.shards;  ///< the nodes of the last attempt
   std::int64_t furthest_step_ = 0;
   Streak streak_;
   std::vector<std::string> last_choice_;
   std::string last_training_failure_;
-  StartLimit start_limit_;
+  HangLimit hang_limit_{hang_timeout(run_.config)};
+  Slowdown slowdown_;
   bool saves_in_place_ = false;
   std::multiset<std::string> failed_hosts_;
   Check check_ = number("check") == 1 ? Check::before_restart : Check::none;

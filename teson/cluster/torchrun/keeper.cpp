@@ -28,6 +28,9 @@
 namespace teson::cluster::torchrun {
 namespace {
 
+// The controller's own output may be blocked for long, as by a pager.
+constexpr Duration reply_wait_max = std::chrono::hours(24);
+
 // What the keeper's actors share with its main thread.
 struct Relay {
   Fd socket;
@@ -159,7 +162,7 @@ Result<void> run_keeper(const std::string& python) {
   command.push_back(host);
   TESON_TRY(const pid_t node_pid, start_child(command, {.input = theirs.get()}));
   theirs.reset();
-  pass_lines(relay, node_pid, proc->actor(*relay.observer));
+  pass_lines(relay, node_pid, proc->actor(*relay.observer).within(reply_wait_max));
   return proc->stopping() ? Result<void>() : wait_child(node_pid, python);
 }
 

@@ -14,7 +14,7 @@ namespace teson::cluster::torchrun {
 /// From a node, in the order of an attempt.
 enum class NodeReport : std::uint8_t {
   hello,
-  ready,        ///< ranks, address, port: it answers `prepare`
+  ready,        ///< ranks, address, port, node_rank: it answers `prepare`
   output,       ///< text, error: for standard output, or standard error
   warning,      ///< text: each is shown once
   refused,      ///< text: the job cannot run there
@@ -25,6 +25,7 @@ enum class NodeReport : std::uint8_t {
   failed,       ///< rank, cause, traceback: of a launched process
   exited,       ///< clean, survives: a launched process is over, or has outlived SIGKILL
   ended,        ///< all are over
+  tested,       ///< round, the fields of `test` for itself alone, and rate, fault or error
   settled,      ///< it answers the last `settle`
 };
 
@@ -41,7 +42,7 @@ enum class RankReport : std::uint8_t {
   can_save,     ///< its framework saves on request
   cannot_save,  ///< it no longer does
   held,         ///< boundary: it answers `hold`
-  collectives,  ///< total, issued: it answers `poll`
+  collectives,  ///< total, issued, stuck (Collectives::Stuck): it answers `poll`
   stack,        ///< text: it answers `stacks`
 };
 
@@ -52,6 +53,9 @@ enum class Order : std::uint8_t {
   signal,     ///< signal: for the processes that handle it
   terminate,  ///< signal: for all, and SIGKILL after --shutdown-timeout
   stacks,
+  begin_tests,  ///< round, is_live: start the checker, and test this node alone
+  test,         ///< round, address, port, backend, first_rank, world_size: with another node
+  end_tests,
   settle,     ///< restore, discard: labels of kept files; kills: all descendants; is_last
   verdict,    ///< verdict: "right" or "doubtful"
   may_write,  ///< rank: it answers a `write` that waits

@@ -6,6 +6,7 @@
 #include <regex.h>
 
 #include "teson/base/check.h"
+#include "teson/base/parse_number.h"
 
 namespace teson::cluster::torchrun {
 
@@ -30,9 +31,9 @@ std::span<const Option> options() {
        "After a wrong resume: stop, or warn. off puts no hooks into the script"},
       {"check", "", nullptr, "",
        "Restart once, just after the first checkpoint, and train on only if nothing differs"},
-      {"hang-timeout", "0", number, "seconds",
-       "Restart after so many seconds without a step or a collective; 0 leaves that to the "
-       "script's own timeout"},
+      {"hang-timeout", "auto", "auto|[0-9]{1,9}", "seconds, or auto",
+       "Restart after so many seconds without a step or a collective. auto ends only hangs within "
+       "a step, and 0 leaves all to the script's own timeout"},
       {"module", "", nullptr, "", "SCRIPT is a module, as with python -m"},
       {"no-python", "", nullptr, "", "SCRIPT is a program"},
       {"run-path", "", nullptr, "", "Run SCRIPT with runpy.run_path"},
@@ -51,7 +52,7 @@ std::span<const Option> options() {
        "endpoint's host (c10d)"},
       {"rdzv-endpoint", "", any, "", "HOST:PORT at which the nodes' launchers meet"},
       {"rdzv-id", "none", any, "", "TORCHELASTIC_RUN_ID"},
-      {"node-rank", "", number, "a number", "See --rdzv-backend"},
+      {"node-rank", "", number, "a number", "This node's rank; see also --rdzv-backend"},
       {"master-addr", "", any, "", "The host of the endpoint; on one node, MASTER_ADDR"},
       {"master-port", "", "[0-9]{1,5}", "a port", "Its port; on one node, MASTER_PORT"},
       {"signals-to-handle", "", any, "", ""},
@@ -84,6 +85,13 @@ std::string option(const job::Config& config, std::string_view name) {
   const auto found = std::ranges::find(all, name, &Option::name);
   TESON_CHECK(found != all.end());
   return found->fallback;
+}
+
+std::optional<Duration> hang_timeout(const job::Config& config) {
+  const auto seconds = parse_number<int>(option(config, "hang-timeout"));
+  // A group of torchft waits for the others within its step.
+  if (!seconds && !uses_torchft(config)) return std::nullopt;
+  return std::chrono::seconds(seconds.value_or(0));
 }
 
 }  // namespace teson::cluster::torchrun

@@ -1,9 +1,11 @@
 #pragma once
 
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
 
+#include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 
@@ -28,5 +30,8 @@ std::string option(const job::Config& config, std::string_view name);
 inline bool uses_torchft(const job::Config& config) {
   return !option(config, "replicas").empty();
 }
+
+/// As HangLimit takes it.
+std::optional<Duration> hang_timeout(const job::Config& config);
 
 }  // namespace teson::cluster::torchrun

@@ -1,25 +1,29 @@
 #include "teson/cluster/torchrun/stalls.h"
 
 #include <algorithm>
+#include <unordered_map>
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "teson/cluster/telemetry/stack_groups.h"
 
 namespace teson::cluster::torchrun {
 namespace {
 
+constexpr int ranks_per_tick = 1024;
+constexpr int ticks_while_well = 4;
 constexpr int suspect_polls = 4;
-constexpr int hang_polls = 40;
+constexpr int hang_ticks = 40;
 // Before the first step, and without a suspect, ranks are most often loading or compiling.
-constexpr int quiet_polls = 600;
+constexpr int quiet_ticks = 600;
 constexpr int window_polls_min = 40;
 constexpr std::size_t window_steps_min = 10;
 constexpr double straggler_share = 0.3;
 
 std::set<int> holding_up(const std::map<int, Collectives>& answers) {
-  std::map<std::string, std::set<std::uint64_t>> counts;
+  std::unordered_map<std::string_view, std::set<std::uint64_t>> counts;
   for (const auto& [rank, answer] : answers) {
     for (const auto& [group, count] : answer.issued)
       counts[group].insert(count);
@@ -28,15 +32,40 @@ std::set<int> holding_up(const std::map<int, Collectives>& answers) {
   for (const auto& [rank, answer] : answers) {
     bool lags = false, leads = false;
     for (const auto& [group, count] : answer.issued) {
-      lags |= count < *counts[group].rbegin();
-      leads |= count > *counts[group].begin();
+      const auto& all = counts[group];
+      lags |= count < *all.rbegin();
+      leads |= count > *all.begin();
     }
     if (lags && !leads) late.insert(rank);
   }
   return late;
 }
 
+bool are_stuck(const std::map<int, Collectives>& answers) {
+  std::set<Collectives::Stuck> places;
+  for (const auto& [rank, answer] : answers)
+    places.insert(answer.stuck);
+  return places.contains(Collectives::Stuck::in_pass) && !places.contains(Collectives::Stuck::no);
+}
+
 }  // namespace
+
+Collectives Collectives::read(JsonFields& fields) {
+  Collectives answer{.total = fields.whole<std::uint64_t>("total"),
+                     .stuck = Stuck{fields.whole<std::uint8_t>("stuck")}};
+  for (const auto& each : fields.object("issued").items())
+    if (each.value().is_number_unsigned())
+      answer.issued[each.key()] = each.value().get<std::uint64_t>();
+  return answer;
+}
+
+bool Stalls::tick() {
+  return ++ticks_ >= std::ssize(ranks_) / ranks_per_tick + (is_well_ ? ticks_while_well : 1);
+}
+
+std::set<int> Stalls::lasting_suspects() const {
+  return stalled() >= lasting_min ? suspects_ : std::set<int>();
+}
 
 void Stalls::on_exit(int rank) {
   ranks_.erase(rank);
@@ -54,16 +83,25 @@ std::optional<std::string> Stalls::judge(std::int64_t steps) {
     if (rank.silent_polls >= suspect_polls) silent.insert(number);
   }
   const std::set<int> late = holding_up(answers);
+  const int ticks = std::exchange(ticks_, 0);
+  is_well_ = has_moved && late.empty();
+  if (!has_moved && are_stuck(answers)) {
+    stuck_ticks_ += ticks;
+  } else if (has_moved || !answers.empty()) {
+    longest_stuck_ = std::max(longest_stuck_, stuck());
+    stuck_ticks_ = 0;
+  }
+  idle_ticks_ += ticks;
   if (has_moved || ranks_.empty()) {
-    if (std::exchange(has_reported_, false)) harmless_polls_[suspects_] = idle_polls_;
-    idle_polls_ = 0;
+    if (std::exchange(has_reported_, false)) harmless_ticks_[suspects_] = idle_ticks_;
+    idle_ticks_ = 0;
     suspects_.clear();
-  } else if (++idle_polls_ >= suspect_polls) {
+  } else if (idle_ticks_ >= suspect_polls) {
     suspects_ = silent.empty() ? late : silent;
   }
-  int limit = steps == 0 || suspects_.empty() ? quiet_polls : hang_polls;
-  if (harmless_polls_.contains(suspects_)) limit = std::max(limit, 2 * harmless_polls_[suspects_]);
-  if (idle_polls_ < limit || std::exchange(has_reported_, true))
+  int limit = steps == 0 || suspects_.empty() ? quiet_ticks : hang_ticks;
+  if (harmless_ticks_.contains(suspects_)) limit = std::max(limit, 2 * harmless_ticks_[suspects_]);
+  if (idle_ticks_ < limit || std::exchange(has_reported_, true))
     return steps > 0 ? find_straggler(late) : std::nullopt;
   const std::string who = suspects_.empty() ? "no rank is behind the others"
                           : silent.empty()  ? "the others wait for " + name_ranks(suspects_)
@@ -96,10 +134,6 @@ std::optional<std::string> Stalls::find_straggler(const std::set<int>& late) {
   if (stragglers.empty()) return std::nullopt;
   return fmt::format("straggler: the others wait for {} about {:.0f}% of the time",
                      name_ranks(stragglers), 100 * worst);
-}
-
-void StartLimit::on_first_step(Duration since_start) {
-  limit_ = std::max(limit_.value_or(std::chrono::seconds(30)), 3 * since_start);
 }
 
 }  // namespace teson::cluster::torchrun

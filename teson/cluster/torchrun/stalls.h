@@ -8,32 +8,51 @@
 #include <string>
 
 #include "teson/base/clock.h"
+#include "teson/base/json.h"
 
 namespace teson::cluster::torchrun {
 
 /// A rank's answer to a poll.
 struct Collectives {
+  /// Where it has stayed since the last poll, in one function.
+  enum class Stuck : std::uint8_t {
+    no,
+    in_step,  ///< after a forward pass for training, which need not lead to an update
+    in_pass,  ///< and it is in a pass or the update, or it waits for one of their collectives
+  };
+
   std::uint64_t total = 0;
   /// How many it has issued in each process group, if that number stood still for a moment.
   std::map<std::string, std::uint64_t> issued;
+  Stuck stuck = Stuck::no;
+
+  static Collectives read(JsonFields& fields);
 };
 
 /// Finds the ranks that hold up an attempt: those that are silent, or that lag in some process
 /// group and lead in none. They are only suspects, since a rank that evaluates alone looks the
-/// same. It counts time in polls, so a controller that was suspended sees no hang.
+/// same. It counts time in ticks, so a controller that was suspended sees no hang.
 class Stalls {
  public:
-  static constexpr Duration poll_interval = std::chrono::milliseconds(500);  ///< on average
+  static constexpr Duration tick_interval = std::chrono::milliseconds(500);  ///< on average
+  static constexpr Duration lasting_min = std::chrono::seconds(10);
 
   void on_answer(int rank, Collectives answer) { answers_[rank] = std::move(answer); }
   void on_exit(int rank);
+  /// Returns whether the next poll is due. They are rarer while all is well, and in large jobs.
+  bool tick();
   /// Ends a poll, and returns a finding if there is a new one. `steps`: made in this attempt.
   std::optional<std::string> judge(std::int64_t steps);
 
   /// The time without a step or a collective.
-  Duration stalled() const { return idle_polls_ * poll_interval; }
+  Duration stalled() const { return idle_ticks_ * tick_interval; }
+  /// The part of it in which all ranks that answer were within a step, and the longest that ended.
+  Duration stuck() const { return stuck_ticks_ * tick_interval; }
+  Duration longest_stuck() const { return longest_stuck_; }
   /// Of the present stall; empty while the job moves.
   const std::set<int>& suspects() const { return suspects_; }
+  /// The same, if it is long enough to explain a failure.
+  std::set<int> lasting_suspects() const;
 
  private:
   struct Rank {
@@ -48,24 +67,16 @@ class Stalls {
   std::map<int, Collectives> answers_;
   std::map<int, Rank> ranks_;
   std::int64_t steps_ = 0;
-  int idle_polls_ = 0;
+  int ticks_ = 0;  ///< since the last poll
+  bool is_well_ = false;
+  int idle_ticks_ = 0;
+  int stuck_ticks_ = 0;
+  Duration longest_stuck_{};
   std::set<int> suspects_;
   bool has_reported_ = false;
-  std::map<std::set<int>, int> harmless_polls_;  ///< of the longest stall that ended, by suspects
+  std::map<std::set<int>, int> harmless_ticks_;  ///< of the longest stall that ended, by suspects
   int window_polls_ = 0;
   std::set<std::int64_t> window_steps_;
-};
-
-/// How long a restart may stall before its first step, where it loads and compiles.
-class StartLimit {
- public:
-  void on_first_step(Duration since_start);
-  /// In case it was only slow, the next one gets much longer.
-  void on_hang() { limit_ = 4 * limit(); }
-  Duration limit() const { return limit_.value_or(std::chrono::minutes(30)); }
-
- private:
-  std::optional<Duration> limit_;
 };
 
 }  // namespace teson::cluster::torchrun

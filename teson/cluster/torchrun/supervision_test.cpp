@@ -38,6 +38,7 @@ TEST(Torchrun, a_pause_that_has_ended_before_is_not_reported_again) {
     stalls.on_answer(0, {.issued = {{"shards", 8}}});
     stalls.on_answer(1, {.issued = {{"shards", 7}, {"copies", 4}}});
     stalls.on_answer(2, {.issued = {{"copies", 3}}});
+    ASSERT_TRUE(stalls.tick());
     if (const auto found = stalls.judge(1 + poll / 600)) findings.push_back(*found);
   }
   EXPECT_EQ(findings,

@@ -6,23 +6,62 @@
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
+#include "teson/base/lines.h"
 #include "teson/cluster/torchrun/group_supervisor.h"
 
 namespace teson::cluster::torchrun {
 namespace {
 
 constexpr Duration farewell_max = std::chrono::seconds(2);
+constexpr int backlog_pieces_max = 64;  // of up to 64 KB
 
-class Listener final : public NodeObserver {
+// Counts the pieces that wait for the controller's thread. Threads: any.
+class Backlog {
  public:
-  using Handler = std::function<void(std::uint64_t, std::int32_t, const std::string&)>;
-  explicit Listener(Handler handler) : handler_(std::move(handler)) {}
-  void heard(std::uint64_t instance, std::int32_t node, const std::string& lines) override {
-    handler_(instance, node, lines);
+  // Waits for room, and returns false once it is closed.
+  bool add() {
+    std::unique_lock lock(mutex_);
+    changed_.wait(lock, [this] { return is_closed_ || pieces_ < backlog_pieces_max; });
+    ++pieces_;
+    return !is_closed_;
+  }
+  void remove() {
+    const std::lock_guard lock(mutex_);
+    --pieces_;
+    changed_.notify_one();
+  }
+  void close() {
+    const std::lock_guard lock(mutex_);
+    is_closed_ = true;
+    changed_.notify_one();
   }
 
  private:
+  Mutex mutex_;
+  Condition changed_;
+  int pieces_ = 0;
+  bool is_closed_ = false;
+};
+
+using Messages = std::shared_ptr<std::vector<nlohmann::json>>;
+
+// It parses on its own thread. Each keeper awaits its reply, so a full backlog holds up the nodes.
+class Listener final : public NodeObserver {
+ public:
+  using Handler = std::function<void(std::uint64_t, std::int32_t, const Messages&)>;
+  Listener(std::shared_ptr<Backlog> backlog, Handler handler)
+      : backlog_(std::move(backlog)), handler_(std::move(handler)) {}
+  void heard(std::uint64_t instance, std::int32_t node, const std::string& lines) override {
+    const auto messages = std::make_shared<Messages::element_type>();
+    for (std::string_view rest = lines; !rest.empty();)
+      if (auto json = parse_json(take_line(rest))) messages->push_back(std::move(*json));
+    if (backlog_->add()) handler_(instance, node, messages);
+  }
+
+ private:
+  std::shared_ptr<Backlog> backlog_;
   Handler handler_;
 };
 
@@ -31,10 +70,13 @@ class JobSupervisor final : public Supervisor {
   JobSupervisor(Parts& parts, MeshWorkers& workers, EventQueue& queue, JobProgress progress)
       : job_{.parts = parts, .workers = workers, .progress = std::move(progress)},
         listener_(workers.system().host<NodeObserver>(
-            "nodes", std::make_unique<Listener>(queue.relay(&JobSupervisor::on_lines, this)))) {
+            "nodes",
+            std::make_unique<Listener>(backlog_, queue.relay(&JobSupervisor::on_messages, this)))) {
     for (int replica = 0; replica < run_.config.cluster.replicas; ++replica)
       groups_.emplace_back(job_, replica);
+    parts_.groups.stacks().ask_with([this] { return ask_for_stacks(); });
   }
+  ~JobSupervisor() override { backlog_->close(); }
 
   void tick() override;
   Instant deadline() const override { return next_poll_; }
@@ -42,20 +84,39 @@ class JobSupervisor final : public Supervisor {
   void finish() override;
 
  private:
-  void on_lines(std::uint64_t instance, int node, const std::string& lines) {
-    const Group* const group = parts_.groups.find(instance);
-    if (group != nullptr && !parts_.stops.has_ended())
-      groups_[group->replica].on_lines(node, lines);
-  }
+  void on_messages(std::uint64_t instance, int node, const Messages& messages);
+  StackSurvey::Calls ask_for_stacks();
   void end_if_complete();
 
   SharedJob job_;
   Parts& parts_ = job_.parts;
   const RunContext& run_ = parts_.context;
+  const std::shared_ptr<Backlog> backlog_ = std::make_shared<Backlog>();
   const actor::ActorRef<NodeObserver> listener_;
   std::deque<GroupSupervisor> groups_;
   Instant next_poll_{};
 };
+
+void JobSupervisor::on_messages(std::uint64_t instance, int node, const Messages& messages) {
+  backlog_->remove();
+  const Group* const group = parts_.groups.find(instance);
+  if (group == nullptr || parts_.stops.has_ended()) return;
+  for (const nlohmann::json& json : *messages) {
+    JsonFields message(json);
+    groups_[group->replica].on_message(node, message);
+  }
+}
+
+// The survey counts the ranks in the order of these calls.
+StackSurvey::Calls JobSupervisor::ask_for_stacks() {
+  StackSurvey::Calls ranked;
+  for (auto& [worker, call] : job_.workers.ask_for_stacks()) {
+    const int node = worker % run_.shards();
+    const int rank = groups_[worker / run_.shards()].nodes().node_rank(node);
+    ranked.emplace(worker - node + rank, std::move(call));
+  }
+  return ranked;
+}
 
 void JobSupervisor::on_signal(int signal) {
   if (signal != SIGUSR1 && signal != SIGUSR2) {
@@ -70,7 +131,7 @@ void JobSupervisor::tick() {
   // At random instants, or the polls might always meet the same phase of a step.
   const bool polls = now() >= next_poll_;
   if (polls)
-    next_poll_ = now() + Stalls::poll_interval * static_cast<int>(50 + entropy64() % 101) / 100;
+    next_poll_ = now() + Stalls::tick_interval * static_cast<int>(50 + entropy64() % 101) / 100;
   if (!job_.workers.exist() || parts_.stops.has_ended()) return;
   if (!job_.links) job_.links = job_.workers.mesh().spawn<NodeLink>("node", listener_);
   for (GroupSupervisor& group : groups_)

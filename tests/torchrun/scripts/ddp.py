@@ -52,8 +52,12 @@ last = first + int(words["further"]) if "further" in words else int(words.get("s
 for step in range(first + 1, last + 1):
     position = step - first if "no_position" in words else step
     x = torch.randn(32, 16, generator=torch.Generator().manual_seed(position * 64 + rank))
-    strike(step)
-    ((model(x) - x.sin()).square().mean() * net.scale).backward()
+    if "strikes_within_step" not in words:
+        strike(step)
+    loss = (model(x) - x.sin()).square().mean() * net.scale
+    if "strikes_within_step" in words:
+        strike(step)
+    loss.backward()
     optimizer.step()
     schedule.step()
     optimizer.zero_grad()

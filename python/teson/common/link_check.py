@@ -1,0 +1,131 @@
+"""Tests a node's GPUs, and its link to another node. It runs as a file in the script's Python.
+
+Its standard input is a socket with one JSON object a line. The first lists the setups of the
+node's ranks. Each later one is an order `test` of teson/cluster/torchrun/messages.h, and is
+answered. A test forks a process for each rank, so one that hangs does not spoil the next.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import socket
+import sys
+import time
+from multiprocessing.connection import Connection
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from gpu_check import fault_of  # type: ignore[import-not-found]
+
+_ALONE_SECONDS = 120
+_PAIR_SECONDS = 20  # and five times what the node has needed alone
+_EXIT_SECONDS = 2
+_REPEATS = 8
+_ELEMENTS = {"gloo": 1 << 20, "nccl": 1 << 25}
+
+Fields = dict[str, Any]
+
+
+def _measure(setup: Fields, order: Fields, local_rank: int) -> Fields:
+    backend = order["backend"]
+    gpu = setup["gpu"]
+    if gpu is None and backend == "nccl":
+        gpu = local_rank % torch.cuda.device_count()
+    if gpu is not None:
+        torch.cuda.set_device(gpu)
+        if fault := fault_of(gpu):
+            return {"fault": fault}
+
+    rank = order["first_rank"] + local_rank
+    size = order["world_size"]
+    store = dist.TCPStore(order["address"], order["port"], size, is_master=rank == 0)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size)
+    values = torch.empty(_ELEMENTS[backend], device="cuda" if backend == "nccl" else "cpu")
+    seconds = []
+    for _ in range(_REPEATS):
+        began = time.monotonic()
+        dist.all_reduce(values.fill_(1))
+        values[0].item()  # waits for the GPU
+        seconds.append(time.monotonic() - began)
+        if values.ne(size).any():
+            return {"fault": "an all-reduce gives wrong sums"}
+    # Other work can only slow a repetition down.
+    return {"rate": values.numel() * values.element_size() / min(seconds)}
+
+
+def _run_rank(setup: Fields, order: Fields, local_rank: int, results: Connection) -> None:
+    os.environ.update(setup["environment"])
+    torch.set_num_threads(1)
+    try:
+        result = _measure(setup, order, local_rank)
+    except Exception as error:
+        result = {"error": f"{type(error).__name__}: {error}".splitlines()[0]}
+    results.send(result)
+    if "rate" in result:
+        dist.barrier()  # The other node may still be receiving.
+
+
+def _test(setups: list[Fields], order: Fields, seconds: float) -> Fields:
+    """Returns the first fault or error of any rank, or else a rate in bytes per second."""
+    context = multiprocessing.get_context("fork")
+    results, sender = context.Pipe(duplex=False)
+    ranks = [
+        context.Process(target=_run_rank, args=(setup, order, local_rank, sender))
+        for local_rank, setup in enumerate(setups)
+    ]
+    for rank in ranks:
+        rank.start()
+    deadline = time.monotonic() + seconds
+    for _ in ranks:
+        result = {"fault": f"the test hangs for {seconds:.0f} s"}
+        if results.poll(max(0, deadline - time.monotonic())):
+            result = results.recv()
+        elif any(rank.exitcode for rank in ranks):
+            result = {"error": "the test has crashed"}
+        if "rate" not in result:
+            break
+    ranks[0].join(_EXIT_SECONDS)
+    for rank in ranks:
+        rank.kill()
+    for rank in ranks:
+        rank.join(_EXIT_SECONDS)
+    return result
+
+
+def _backend_of(setup: Fields) -> str:
+    """Ranks that have failed to connect have none yet. CUDA must not start before the forks."""
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    backend = setup["backend"] or "nccl,gloo"
+    if "nccl" in backend and torch.cuda.is_available():
+        return "nccl"
+    return "gloo" if "gloo" in backend else backend
+
+
+def main(address: str) -> None:
+    node = socket.socket(fileno=os.dup(0))
+    lines = map(json.loads, node.makefile())
+    setups = next(lines)["setups"]
+    # It reserves the port for the store, which also sets SO_REUSEADDR.
+    port = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    port.bind((address, 0))
+    port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    own = {
+        "address": address,
+        "port": port.getsockname()[1],
+        "backend": _backend_of(setups[0]),
+        "first_rank": 0,
+        "world_size": len(setups),
+    }
+    pair_seconds = None
+    for order in lines:
+        began = time.monotonic()
+        result = _test(setups, own | order, pair_seconds or _ALONE_SECONDS)
+        pair_seconds = pair_seconds or _PAIR_SECONDS + 5 * (time.monotonic() - began)
+        node.sendall(json.dumps(own | result).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

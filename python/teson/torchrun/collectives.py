@@ -1,0 +1,93 @@
+"""What a rank can tell about its collectives, also from another thread while the script hangs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import sys
+from pathlib import Path
+
+from teson.torchrun.messages import Message
+
+# The functions that dump torch's flight recorders, by backend.
+_RECORDERS = {"nccl": "_dump_nccl_trace", "gloo": "_dump_fr_trace"}
+_TEST_BYTES = 4 << 30  # ample for the CUDA context and the buffers of common/link_check.py
+
+
+def issued_collectives() -> dict[str, int]:
+    """By process group. NCCL counts a collective when the host enqueues it."""
+    issued = {}
+    with contextlib.suppress(KeyError, AttributeError):
+        world = sys.modules["torch.distributed.distributed_c10d"]._world
+        for group, ranks in list(world.pg_group_ranks.items()):
+            with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # It does not count.
+                name = f"{world.pg_names[group]}/{next(iter(ranks), 0)}"
+                issued[name] = group._get_sequence_number_for_group()
+    return issued
+
+
+def _dump(backend: str, **options: bool) -> bytes:
+    """An empty record if this torch has no such recorder, or one without these options."""
+    with contextlib.suppress(KeyError, AttributeError, TypeError, RuntimeError):
+        native = sys.modules["torch"]._C._distributed_c10d
+        return bytes(getattr(native, _RECORDERS[backend])(**options))
+    return pickle.dumps({})
+
+
+def unfinished_collectives(backend: str) -> list[Message]:
+    """The flight recorder's entry for the first one of each process group."""
+    record = pickle.loads(_dump(backend, includeStackTraces=False, onlyActive=True))
+    first: dict[str, Message] = {}
+    for entry in record.get("entries", []):
+        if not entry["retired"]:
+            first.setdefault(entry["process_group"][0], entry)
+    return list(first.values())
+
+
+def started_collectives(entries: list[Message]) -> dict[str, int]:
+    """1 for each that the GPU has started, which torch knows only with TORCH_NCCL_ENABLE_TIMING."""
+    return {
+        f"{each['process_group'][0]}#{each['collective_seq_id']}": int(each["state"] == "started")
+        for each in entries
+        if not each["is_p2p"]
+    }
+
+
+def save_flight_records(logs: Path, rank: int) -> str:
+    """Writes them as torchfrtrace reads them, and returns a line for each unfinished collective."""
+    text = ""
+    for backend in _RECORDERS:
+        for entry in unfinished_collectives(backend):
+            text += "unfinished: {profiling_name} #{collective_seq_id}".format_map(entry)
+            text += " of {process_group[1]}, {state}\n".format_map(entry)
+        record = _dump(backend)
+        if pickle.loads(record).get("entries"):
+            folder = logs / f"flight-{backend}"
+            with contextlib.suppress(OSError):
+                folder.mkdir(exist_ok=True)
+                (folder / f"rank_{rank}").write_bytes(record)
+    return text
+
+
+def describe_setup() -> Message:
+    """What a test needs to communicate as this rank does. Only for the thread that trains."""
+    import torch
+    import torch.distributed as dist
+
+    gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+    has_room = gpu is None
+    # Asking about a GPU on which the script has nothing would make a context there.
+    if gpu is not None and torch.cuda.memory_reserved():
+        may_grow = torch.cuda.max_memory_reserved() - torch.cuda.memory_reserved()
+        has_room = torch.cuda.mem_get_info()[0] - may_grow > _TEST_BYTES
+    else:
+        gpu = None
+    has_group = dist.is_available() and dist.is_initialized()
+    return {
+        "python": sys.executable,
+        "environment": dict(os.environ),
+        "backend": dist.get_backend_config() if has_group else "",
+        "gpu": gpu,
+        "has_room": has_room,
+    }

@@ -1,0 +1,58 @@
+#pragma once
+
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "teson/cluster/control/parts.h"
+#include "teson/cluster/torchrun/nodes.h"
+#include "teson/cluster/torchrun/pairing.h"
+
+namespace teson::cluster::torchrun {
+
+/// Looks for the hosts that hold up a job, when its ranks do not tell. Each node tests its own
+/// GPUs, and then the nodes test their links in pairs (python/teson/common/link_check.py). A host
+/// that fails where the others pass becomes unhealthy.
+class Diagnosis {
+ public:
+  /// Begins at once. `occasion` completes "…, so the hosts are tested". `is_live`: the ranks still
+  /// train, so a node whose GPUs have little memory to spare takes no part.
+  Diagnosis(Parts& parts, const Nodes& nodes, const std::string& occasion, bool is_live);
+
+  void on_tested(int node, JsonFields& message);
+  /// Returns whether it is over, after which it must not be called again. A stop ends it early.
+  bool tick();
+  /// The first node that it has found faulty.
+  std::optional<int> culprit() const { return culprit_; }
+
+ private:
+  struct Tested {
+    double rate = 0;      ///< 0 unless it has passed
+    std::string fault{};  ///< a wrong result, a hardware error or a hang
+    std::string error = "it does not answer";
+    // With which the node leads a pair:
+    std::string address{};
+    int port = 0;
+    std::string backend{};
+    int ranks = 0;
+  };
+  void begin_round();
+  void test(Pairing::Pair pair);
+  void conclude();
+  void blame(int node, const std::string& evidence);
+
+  Parts& parts_;
+  const Nodes& nodes_;
+  std::uint64_t round_ = 0;  ///< random, since an abandoned round may still be answered
+  Instant deadline_{};
+  std::set<int> awaited_;
+  std::vector<Tested> alone_;
+  std::map<int, Tested> paired_;      ///< each node's latest
+  std::vector<Pairing::Pair> pairs_;  ///< empty in the first round
+  Pairing pairing_;
+  std::optional<int> culprit_;
+};
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,48 @@
+#include "teson/cluster/torchrun/pace.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace teson::cluster::torchrun {
+
+void HangLimit::on_first_step(Duration since_start) {
+  start_limit_ = std::max(start_limit_.value_or(std::chrono::seconds(30)), 3 * since_start);
+}
+
+bool HangLimit::is_past_given(const Stalls& stalls) const {
+  return given_ > Duration::zero() && stalls.stalled() >= given_;
+}
+
+HangLimit::Hang HangLimit::judge_start(const Stalls& stalls) {
+  const Duration limit = start_limit_.value_or(std::chrono::minutes(30));
+  if (!is_past_given(stalls) || stalls.stalled() < limit) return Hang::none;
+  start_limit_ = 4 * limit;
+  return Hang::at_start;
+}
+
+HangLimit::Hang HangLimit::judge_training(const Stalls& stalls, std::int64_t furthest_step) {
+  if (given_) return is_past_given(stalls) ? Hang::by_option : Hang::none;
+  if (std::exchange(step_, furthest_step) != furthest_step) factor_ = 1;
+  step_limit_ = std::max(step_limit_, 3 * stalls.longest_stuck());
+  if (stalls.stuck() < factor_ * step_limit_) return Hang::none;
+  factor_ *= 2;
+  return Hang::within_step;
+}
+
+std::optional<double> Slowdown::on_step(double seconds) {
+  constexpr std::size_t window = 9;
+  recent_.push_back(seconds);
+  if (recent_.size() < window) return std::nullopt;
+  // The median passes over evaluations and saves.
+  auto sorted = recent_;
+  std::ranges::sort(sorted);
+  const double median = sorted[window / 2];
+  recent_.pop_front();
+  usual_ = std::min(usual_, median);
+  slow_seconds_ = median > 2 * usual_ ? slow_seconds_ + median : 0;
+  if (slow_seconds_ < patience_seconds_) return std::nullopt;
+  patience_seconds_ *= 2;
+  return median / std::exchange(usual_, median);
+}
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,27 @@
+#pragma once
+
+#include <csignal>
+#include <optional>
+#include <set>
+#include <string>
+
+#include "teson/cluster/control/mesh_workers.h"
+#include "teson/cluster/control/parts.h"
+#include "teson/cluster/torchrun/coverage.h"
+#include "teson/cluster/torchrun/links.h"
+
+namespace teson::cluster::torchrun {
+
+/// What the supervisors of a job's groups share.
+struct SharedJob {
+  Parts& parts;
+  MeshWorkers& workers;
+  JobProgress progress;
+  std::optional<actor::ActorMesh<NodeLink>> links{};
+  std::set<std::string> said{};
+  std::set<int> completed{};  ///< the groups whose ranks have all succeeded
+  int stop_signal = SIGTERM;
+  Coverage coverage{parts.context, progress};
+};
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,149 @@
+"""Which host gets which ranks under `teson torchrun`, and which one is blamed for a hang."""
+
+import os
+import pickle
+import re
+import subprocess
+import time
+
+import pytest
+from harness import TESON, wait_until
+from namespaces import NOBODY, Cluster, ip
+from sweeps import sample
+from torchrunning import (
+    DDP,
+    MATCHES,
+    SCRIPTS,
+    TWO,
+    command,
+    environment,
+    expect,
+    free_port,
+    start,
+)
+
+pytestmark = [pytest.mark.soak, pytest.mark.waits]
+
+ASYNCHRONOUS = SCRIPTS / "asynchronous.py"
+# The rank whose host has the fault, the fault, and the script's timeout.
+TRIALS = [
+    (3, "drops", 1800),
+    (0, "20mbit", 1800),
+    (1, "drops", 30),
+    (5, "10mbit", 1800),
+    (0, "drops", 30),
+    (2, "20mbit", 1800),
+    (5, "drops", 30),
+    (4, "5mbit", 1800),
+    (2, "drops", 30),
+    (1, "10mbit", 1800),
+]
+
+
+def start_with_a_spare(case, cluster, *words, **variables):
+    options = [f"--nnodes={len(cluster.hosts) - 1}", "--hosts", ",".join(cluster.hosts)]
+    variables |= {"TESON_SSH": cluster.ssh, "GLOO_SOCKET_IFNAME": "line", "OMP_NUM_THREADS": 1}
+    variables["RES_OPTIONS"] = "attempts:0"  # These hosts have no name server.
+    return start(case, *options, *words, prefix=cluster.on_near(), **variables)
+
+
+def hosts_by_rank(run, attempt):
+    found = re.findall(rf"attempt {attempt}: rank (\d) is on (\w+)", run.text())
+    return [host for _, host in sorted(found)]
+
+
+def blamed(run):
+    return [event["host"] for event in run.lines("events.jsonl") if event["kind"] == "evidence"]
+
+
+def drop_training_traffic(cluster, host):
+    """What it sends to the controller still arrives."""
+    for number, _ in enumerate(cluster.hosts, start=2):
+        address = [f"10.97.54.{number}", "lladdr", NOBODY, "dev", "line", "nud", "permanent"]
+        ip("-n", cluster.prefix + host, "neighbour", "replace", *address)
+
+
+@pytest.mark.parametrize(
+    ("rank", "fault", "timeout"), sample(TRIALS[::2], 1) + sample(TRIALS[1::2], 1)
+)
+def test_the_host_with_the_bad_link_is_replaced(case, rank, fault, timeout):
+    (case.folder / "hold").touch()
+    with Cluster(7, case.folder) as cluster:
+        run = start_with_a_spare(case, cluster, ASYNCHRONOUS, timeout)
+        run.wait_step(14, 600)
+        hosts = hosts_by_rank(run, 0)
+        assert hosts == sorted(hosts) and len(hosts) == 6, run.text()
+        bad = hosts[rank]
+        if fault == "drops":
+            drop_training_traffic(cluster, bad)
+        else:
+            cluster.limit(fault, [bad])
+        (case.folder / "hold").unlink()
+        wait_until(lambda: "failed after" in run.text() or blamed(run), 600, run.text)
+        assert blamed(run) == [bad], run.text()
+        expect(run.wait(600), 0, "resumed from step")
+    print(run.text())
+    (hosts[rank],) = set(cluster.hosts) - set(hosts)
+    assert hosts_by_rank(run, 1) == hosts and blamed(run) == [bad], run.text()
+    assert "the others wait for" not in run.text().replace("straggler: the others", "")
+
+
+def test_a_deadlock_in_the_script_costs_no_host(case):
+    with Cluster(4, case.folder) as cluster:
+        run = start_with_a_spare(case, cluster, "--hang-timeout=15", ASYNCHRONOUS, 1800, "deadlock")
+        expect(run.wait(900), 0)
+    assert run.text().count("all hosts pass their tests") == 2, run.text()
+    assert [each["cause"] for each in run.summary()["failures"]] == ["hang of all ranks"] * 2
+    assert hosts_by_rank(run, 0) == hosts_by_rank(run, 2) and not blamed(run), run.text()
+
+
+def test_the_flight_recorder_names_a_hung_gpu(case):
+    run = start(case, *TWO, "--hang-timeout=30", ASYNCHRONOUS, 1800, "hung_gpu")
+    unfinished = "unfinished: nccl:all_reduce #29 of default_pg, scheduled"
+    expect(run, 0, "the others wait for rank 1", unfinished)
+    entries = pickle.loads((run.folder / "logs/flight-gloo/rank_1").read_bytes())["entries"]
+    assert [each["profiling_name"] for each in entries].count("gloo:all_reduce") == 2 * 14
+
+
+@pytest.mark.forks("torch")
+def test_a_hang_within_a_step_ends_by_default(case):
+    run = start(case, *TWO, DDP, "out", "strikes_within_step", FAULTS="sleep:7")
+    expect(run.wait(600), 0, MATCHES, "rank 1 on", "unfinished: gloo:all_reduce")
+    assert re.search(r"no rank has moved within a step for 12[01] s", run.text()), run.text()
+
+
+def test_ranks_follow_node_rank_and_a_spare_takes_the_vacant_one(case):
+    meeting = ["--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+    say = "echo attempt $TORCHELASTIC_RESTART_COUNT: rank $RANK is on $SLURMD_NODENAME"
+    script = ["--no-python", "sh", "-c", f"{say}; [ $RANK = 2 ] || exec sleep 600"]
+
+    def node(rank, name):
+        launcher = start(case, *meeting, f"--node-rank={rank}", *script, SLURMD_NODENAME=name)
+        wait_until(lambda: f"host {name}" in command("ps", launcher.folder), 60, launcher.text)
+        return launcher
+
+    run = node(0, "d")
+    node(2, "b")
+    lost = node(1, "c")
+    wait_until(lambda: hosts_by_rank(run, 0) == ["d", "c", "b"], 60, run.text)
+    wait_until(lambda: "rank 2:\n  has exited" in command("stacks", run.folder), 60, run.text)
+    node(3, "a")
+    lost.process.kill()
+    wait_until(lambda: hosts_by_rank(run, 1) == ["d", "a", "b"], 60, run.text)
+    run.process.terminate()
+    for each in case.runs:
+        each.wait()
+
+
+def test_a_blocked_controller_holds_up_the_ranks_and_loses_no_output(case):
+    megabytes = 40
+    line = "head -c 999999 /dev/zero | tr '\\0' x; echo"
+    script = f"for n in $(seq {megabytes}); do {line}; echo >> written; done"
+    words = [TESON.absolute(), "torchrun", "--no-python", "sh", "-c", script]
+    written = case.folder / "written"
+    with subprocess.Popen(words, cwd=case.folder, env=environment(), stdout=subprocess.PIPE) as job:
+        wait_until(written.exists, 60, lambda: "nothing is written")
+        time.sleep(10)
+        before = os.path.getsize(written)
+        assert len(job.stdout.read()) == megabytes * 10**6
+    assert before <= 10 and job.returncode == 0

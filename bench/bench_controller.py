@@ -67,7 +67,8 @@ def measure(teson: str, nodes: int, folder: Path) -> None:
             time.sleep(0.1)
         threads = Path(f"/proc/{job.pid}/task").iterdir()
         cpu = {int(at.name): int((at / "schedstat").read_text().split()[0]) / 1e9 for at in threads}
-        return {"wall": time.time(), "its thread": cpu[job.pid], "all threads": sum(cpu.values())}
+        own = cpu.pop(job.pid)
+        return {"wall": time.time(), "its thread": own, "the busiest other": max(cpu.values())}
 
     try:
         before = seconds_until(5)

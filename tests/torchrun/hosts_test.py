@@ -107,7 +107,7 @@ def test_the_flight_recorder_names_a_hung_gpu(case):
 
 @pytest.mark.forks("torch")
 def test_a_hang_within_a_step_ends_by_default(case):
-    run = start(case, *TWO, DDP, "out", "strikes_within_step", FAULTS="sleep:7")
+    run = start(case, *TWO, DDP, "out", "hangs_in_forward")
     expect(run.wait(600), 0, MATCHES, "rank 1 on", "unfinished: gloo:all_reduce")
     assert re.search(r"no rank has moved within a step for 12[01] s", run.text()), run.text()
 

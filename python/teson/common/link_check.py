@@ -7,6 +7,7 @@ answered. A test forks a process for each rank, so one that hangs does not spoil
 
 from __future__ import annotations
 
+import contextlib
 import json
 import multiprocessing
 import os
@@ -65,7 +66,8 @@ def _run_rank(setup: Fields, order: Fields, local_rank: int, results: Connection
         result = {"error": f"{type(error).__name__}: {error}".splitlines()[0]}
     results.send(result)
     if "rate" in result:
-        dist.barrier()  # The other node may still be receiving.
+        with contextlib.suppress(RuntimeError):
+            dist.barrier()  # The other node may still be receiving.
 
 
 def _test(setups: list[Fields], order: Fields, seconds: float) -> Fields:
@@ -79,11 +81,17 @@ def _test(setups: list[Fields], order: Fields, seconds: float) -> Fields:
     for rank in ranks:
         rank.start()
     deadline = time.monotonic() + seconds
+
+    def has_crashed() -> bool:
+        return any(rank.exitcode for rank in ranks)
+
     for _ in ranks:
+        while not (results.poll(1) or has_crashed() or time.monotonic() > deadline):
+            pass
         result = {"fault": f"the test hangs for {seconds:.0f} s"}
-        if results.poll(max(0, deadline - time.monotonic())):
+        if results.poll():
             result = results.recv()
-        elif any(rank.exitcode for rank in ranks):
+        elif has_crashed():
             result = {"error": "the test has crashed"}
         if "rate" not in result:
             break
@@ -97,9 +105,9 @@ def _test(setups: list[Fields], order: Fields, seconds: float) -> Fields:
 
 def _backend_of(setup: Fields) -> str:
     """Ranks that have failed to connect have none yet. CUDA must not start before the forks."""
-    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    has_driver = os.path.exists("/dev/nvidiactl") or os.path.exists("/dev/kfd")
     backend = setup["backend"] or "nccl,gloo"
-    if "nccl" in backend and torch.cuda.is_available():
+    if "nccl" in backend and dist.is_nccl_available() and has_driver:
         return "nccl"
     return "gloo" if "gloo" in backend else backend
 

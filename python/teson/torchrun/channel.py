@@ -16,6 +16,7 @@ from teson.torchrun.messages import Kind, Message
 # It names the abstract socket at which a launched process and its descendants reach their node.
 NODE_VARIABLE = "TESON_NODE"
 STACK_SIGNAL = signal.SIGRTMIN + 7
+_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False)
 
 
 def pid_of_peer(connection: socket.socket) -> int:
@@ -36,17 +37,17 @@ class Channel:
 
     def send(self, kind: Kind, **fields: Any) -> None:
         """The end of the other side shows in `receive`."""
-        line = json.dumps({"kind": kind, **fields}, ensure_ascii=False) + "\n"
+        line = _ENCODER.encode({"kind": kind, **fields}) + "\n"
         with self._lock, contextlib.suppress(ConnectionError):
             self.socket.sendall(line.encode(errors="replace"), socket.MSG_NOSIGNAL)
 
     def receive(self) -> list[Message]:
         """Reads once, and returns the messages that are whole. Raises EOFError at the end."""
         try:
-            piece = self.socket.recv(1 << 20)
+            piece = self.socket.recv(1 << 16)
         except ConnectionError:
             piece = b""
         if not piece:
             raise EOFError
         *lines, self._rest = (self._rest + piece).split(b"\n")
-        return [json.loads(line) for line in lines]
+        return [json.loads(line.decode()) for line in lines]

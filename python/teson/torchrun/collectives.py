@@ -6,13 +6,15 @@ import contextlib
 import os
 import pickle
 import sys
+import time
 from pathlib import Path
 
 from teson.torchrun.messages import Message
 
 # The functions that dump torch's flight recorders, by backend.
 _RECORDERS = {"nccl": "_dump_nccl_trace", "gloo": "_dump_fr_trace"}
-_TEST_BYTES = 4 << 30  # ample for the CUDA context and the buffers of common/link_check.py
+_RECORDER_SECONDS = 30
+_TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/link_check.py
 
 
 def issued_collectives() -> dict[str, int]:
@@ -37,21 +39,45 @@ def _dump(backend: str, **options: bool) -> bytes:
 
 def unfinished_collectives(backend: str) -> list[Message]:
     """The flight recorder's entry for the first one of each process group."""
-    record = pickle.loads(_dump(backend, includeStackTraces=False, onlyActive=True))
+    record = pickle.loads(_dump(backend, includeStackTraces=False))
     first: dict[str, Message] = {}
     for entry in record.get("entries", []):
-        if not entry["retired"]:
-            first.setdefault(entry["process_group"][0], entry)
+        group = entry["process_group"][0]
+        first.setdefault(group, entry)
+        # NCCL finishes them in order, and never retires the parts of a coalesced collective.
+        if entry["retired"] and (backend == "nccl" or first[group] is entry):
+            del first[group]
     return list(first.values())
 
 
-def started_collectives(entries: list[Message]) -> dict[str, int]:
-    """1 for each that the GPU has started, which torch knows only with TORCH_NCCL_ENABLE_TIMING."""
-    return {
-        f"{each['process_group'][0]}#{each['collective_seq_id']}": int(each["state"] == "started")
-        for each in entries
-        if not each["is_p2p"]
-    }
+class GpuQueue:
+    """The collectives that a stuck rank's GPU has yet to finish.
+
+    Reading NCCL's recorder queries CUDA events, so that is done rarely, and never once a CUDA graph
+    may have captured some.
+    """
+
+    def __init__(self) -> None:
+        self.has_graphs = False
+        self._entries: list[Message] = []
+        self._due = 0.0
+
+    def update(self, is_stuck: bool) -> None:
+        if not is_stuck or self.has_graphs:
+            self._entries = []
+        elif time.monotonic() > self._due:
+            self._due = time.monotonic() + _RECORDER_SECONDS
+            self._entries = unfinished_collectives("nccl")
+
+    def has_work(self) -> bool:
+        """Besides a barrier, which is an all-reduce of one element."""
+        return any(each["input_sizes"] != [[1]] for each in self._entries)
+
+    def started(self) -> dict[str, int]:
+        """1 for each that has started, which torch knows only with TORCH_NCCL_ENABLE_TIMING."""
+        name = "{process_group[0]}#{collective_seq_id}".format_map
+        entries = [each for each in self._entries if not each["is_p2p"]]
+        return {name(each): int(each["state"] == "started") for each in entries}
 
 
 def save_flight_records(logs: Path, rank: int) -> str:

@@ -33,7 +33,6 @@ from teson.torchrun.messages import (
 
 # A poll reaches the ranks at slightly different times, so only counts that stand still compare.
 _STEADY_SECONDS = 0.02
-_STALL_SECONDS = 5  # after which polls read the flight recorder
 _SETUP_SECONDS = 10
 _IN_LIBRARY = threading.Lock()
 
@@ -51,7 +50,8 @@ class Link:
     """Raises OSError if the node cannot be reached. A fork is silent unless it joins as a rank."""
 
     def __init__(self, node: str) -> None:
-        self.find_stuck: Callable[[], Stuck] = lambda: Stuck.NO
+        self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
+        self.gpu_queue = collectives.GpuQueue()
         self._node = node
         self._has_hook_failed = False
         self._connect()
@@ -77,8 +77,6 @@ class Link:
         self._claim = Claim.NONE
         self._in_torch = threading.Lock()
         self._agreement = threading.Condition()
-        self._total = 0  # of collectives, at the last poll
-        self._total_since = time.monotonic()
         self._setup_due = 0.0
         self._boundaries = 0
         self._is_held = False
@@ -176,27 +174,23 @@ class Link:
         first = collectives.issued_collectives()
         time.sleep(_STEADY_SECONDS)
         steady = dict(first.items() & collectives.issued_collectives().items())
-        if self._total != sum(first.values()):
-            self._total = sum(first.values())
-            self._total_since = time.monotonic()
-        stuck = self.find_stuck()
-        if time.monotonic() > self._total_since + _STALL_SECONDS:
-            # A host runs ahead of its GPU, and may wait for it anywhere.
-            entries = collectives.unfinished_collectives("nccl")
-            steady |= collectives.started_collectives(entries)
-            if stuck and any("barrier" not in each["profiling_name"] for each in entries):
-                stuck = Stuck.IN_PASS
-        return {"total": self._total, "issued": steady, "stuck": stuck}
+        total = sum(first.values())
+        stuck = self.find_stuck(total)
+        self.gpu_queue.update(is_stuck=stuck != Stuck.NO)
+        if self.gpu_queue.has_work():  # A host runs ahead of its GPU, and may wait for it anywhere.
+            stuck = Stuck.IN_PASS
+        return {"total": total, "issued": steady | self.gpu_queue.started(), "stuck": stuck}
 
     @muted()
-    def _write_native_stack(self) -> None:
+    def _write_native_stack(self, has_records: bool) -> None:
         """Our library enters the process only now, and may not load beside the script's."""
         frames = b""
         with _IN_LIBRARY, contextlib.suppress(OSError):
             function = ctypes.CDLL(str(LIBRARY)).teson_main_thread_stack
             function.restype = ctypes.c_char_p
             frames = function()
-        with self._in_torch:
+        text = None
+        if has_records:
             rank = self.job["replica"] * self.world_size + self.rank
             text = self.guarded(collectives.save_flight_records, Path(self.job["logs"]), rank)
         os.write(self._stacks, (text or "").encode() + frames + b"\n")
@@ -214,7 +208,9 @@ class Link:
                 answer = self.guarded(self._poll)
             self.send(RankReport.COLLECTIVES, **(answer or {}))
         elif kind == Local.NATIVE_STACK:
-            threading.Thread(target=self._write_native_stack, daemon=True).start()
+            threading.Thread(
+                target=self._write_native_stack, args=[message["records"]], daemon=True
+            ).start()
         elif kind == Order.HOLD:
             with self._agreement:
                 self._is_held = True

@@ -73,7 +73,9 @@ class Local(Kind):
     STAGED = auto()  # path: a temporary file, which a kill would leave behind
     RAISED = auto()  # cause, traceback: of an uncaught exception
     SETUP = auto()  # the fields of collectives.describe_setup
-    NATIVE_STACK = auto()  # asks a rank to write it to its pipe for stacks
+    NATIVE_STACK = (
+        auto()
+    )  # records: as in STACKS. It asks a rank to write it to its pipe for stacks
 
 
 class Verdict(Kind):

@@ -96,7 +96,7 @@ class Node:
             elif kind == Order.TERMINATE:
                 self._terminate(message["signal"])
             elif kind == Order.STACKS:
-                self._surveys.submit(self._send_stacks, to_keeper=False)
+                self._surveys.submit(self._send_stacks, has_records="records" in message)
             elif kind in (Order.BEGIN_TESTS, Order.TEST, Order.END_TESTS):
                 self._checker.obey(message)
             elif kind == Order.SETTLE:
@@ -248,7 +248,7 @@ class Node:
             if message.get("is_last"):
                 self._controller.send(NodeReport.SETTLED)
 
-    def _send_stacks(self, to_keeper: bool) -> None:
+    def _send_stacks(self, to_keeper: bool = False, has_records: bool = False) -> None:
         ranks = dict(self._ranks)
         texts = {
             each.rank: "has exited" if each.has_ended else "has not imported torch"
@@ -259,7 +259,7 @@ class Node:
             python.ask_for_stack()
         time.sleep(_STACK_SECONDS)
         for python in ranks.values():
-            python.ask_for_native_stack()
+            python.ask_for_native_stack(has_records)
         deadline = time.monotonic() + _NATIVE_STACK_SECONDS
         texts |= {rank: python.read_stack(deadline) for rank, python in ranks.items()}
         if to_keeper:

@@ -26,6 +26,8 @@ _INPUT_ELEMENTS = 256
 _LOSSES_MAX = 1024
 # A gradient scaler finds its scale within 16 skipped steps.
 _SKIPPED_STEPS_MAX = 20
+_STUCK_SECONDS = 2
+_STEADY_UPDATES = 64
 _MODULES_OF_PASSES = {"torch.nn.modules.module", "torch.autograd", "torch.optim.optimizer"}
 
 
@@ -53,8 +55,10 @@ class Seen:
     losses: list[Tensor] = field(default_factory=list)
     scale: float = 1  # of the losses
     calls: int = 0  # of a model in training mode, before the first backward pass
+    model_class: type | None = None
     backward_passes: int = 0
     began: float | None = None
+    replayed_at: float | None = None  # a CUDA graph, which may hold whole passes
 
 
 class Passes:
@@ -70,7 +74,11 @@ class Passes:
         self._calls_per_update = 0  # likewise
         self._passes_since_update = 0
         self._watch_calls: Callable[[bool], object] = lambda _: None
-        self._place: object = None  # of the main thread, at the last poll
+        self._model_class: type | None = None
+        self._steady_updates = 0  # in a row, each after one call of that class
+        self._progress: object = None  # at the last poll
+        self._progress_at = 0.0
+        self._function: object = None  # in which the main thread was then
         link.find_stuck = self._find_stuck
 
     def install(self) -> None:
@@ -105,6 +113,11 @@ class Passes:
         self._passes_per_update = max(self._passes_per_update, self.seen.backward_passes)
         self._calls_per_update = max(self._calls_per_update, self.seen.calls)
         self._passes_since_update = 0
+        is_steady = self.seen.model_class is self._model_class and self._calls_per_update == 1
+        if not is_steady and self._steady_class():
+            self._watch_calls(False)  # The hook goes back to Module.
+        self._steady_updates = self._steady_updates + 1 if is_steady else 0
+        self._model_class = self.seen.model_class
         self.reset()
 
     def fingerprint(self) -> Message:
@@ -120,28 +133,40 @@ class Passes:
             "passes": seen.backward_passes,
         }
 
-    def _find_stuck(self) -> Stuck:
+    def _find_stuck(self, collectives: int) -> Stuck:
         """On the link's thread. A rank that compiles, or does other long work in Python, moves."""
         seen = self.seen
-        frame = sys._current_frames().get(threading.main_thread().ident or 0)
-        if frame is None or not (seen.calls or seen.backward_passes):
+        progress = (collectives, seen.began, seen.backward_passes, seen.replayed_at)
+        if progress != self._progress or not (
+            seen.calls or seen.backward_passes or seen.replayed_at
+        ):
+            self._progress = progress
+            self._progress_at = time.monotonic()
+        if time.monotonic() < self._progress_at + _STUCK_SECONDS:
             return Stuck.NO
-        place = (frame.f_code, seen.began, seen.backward_passes)
-        if place != self._place:
-            self._place = place
+        frame = sys._current_frames()[threading.main_thread().ident or 0]
+        if frame.f_code is not self._function:
+            self._function = frame.f_code
             return Stuck.NO
         modules = {each.f_globals.get("__name__") for each, _ in traceback.walk_stack(frame)}
         is_update_due = seen.backward_passes == self._passes_per_update > 0
         return Stuck.IN_PASS if is_update_due or modules & _MODULES_OF_PASSES else Stuck.IN_STEP
 
     def _expects_further_call(self) -> bool:
-        """Putting the hook in place takes long, since Python updates every subclass of Module."""
         is_only_call = self.seen.calls == self._calls_per_update == 1
         return self._watches_all_calls or not (self.seen.backward_passes or is_only_call)
 
     def reset(self) -> None:
         self.seen = Seen()
         self._watch_calls(True)
+
+    def _steady_class(self) -> type | None:
+        """Hooking Module takes long, since Python updates all its subclasses, so a class such as
+        DDP takes its place. The script's own classes may be pickled by value, and never do."""
+        found = self._model_class
+        if not found or self._steady_updates < _STEADY_UPDATES or self._watches_all_calls:
+            return None
+        return found if found.__module__.startswith("torch.") else None
 
     def _hook_calls(self) -> None:
         """The hook is in place only outside the model, from an update to the next backward pass."""
@@ -152,11 +177,23 @@ class Passes:
         is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)
         on_forward = observer(self._link, self._on_forward)
 
+        hooked: Any = module
+
         def watch(is_on: bool) -> bool:
-            is_ours = module.__call__ is (plain_call if is_on else call)  # Tracers patch it too.
-            if is_ours:
-                module.__call__ = call if is_on else plain_call
-            return bool(is_ours)
+            """Tracers patch the method too, and some classes have their own."""
+            nonlocal hooked
+            if (hooked.__call__ is call) == is_on:
+                return False
+            if is_on and module.__call__ is plain_call:
+                hooked = self._steady_class() or module
+                if hooked.__call__ is not plain_call or "__call__" in vars(hooked):
+                    hooked = module
+                hooked.__call__ = call
+            elif not is_on and hooked is module:
+                module.__call__ = plain_call
+            elif not is_on:
+                del hooked.__call__
+            return True
 
         def call(model: Module, /, *args: Any, **keywords: Any) -> Any:
             if is_compiling() or not watch(False):
@@ -164,7 +201,8 @@ class Passes:
             try:
                 if torch.is_grad_enabled():
                     on_forward(model, (args, keywords))
-                return plain_call(model, *args, **keywords)
+                inner = plain_call if hooked is module else module.__call__
+                return inner(model, *args, **keywords)
             finally:
                 if self._expects_further_call():
                     watch(True)
@@ -187,6 +225,7 @@ class Passes:
         self._watches_all_calls = self._on_model(model)
         self._watch_calls(False)
         if not self.seen.backward_passes:
+            self.seen.model_class = type(model)
             self.seen.calls += model.training
             self.seen.inputs = sampling.sample(tensors, _INPUT_ELEMENTS)
             self.seen.random = self._random_state()

@@ -96,10 +96,10 @@ class Python:
         if handles(self.pid, STACK_SIGNAL):
             self.kill(STACK_SIGNAL)
 
-    def ask_for_native_stack(self) -> None:
+    def ask_for_native_stack(self, has_records: bool) -> None:
         self._frames = [line for line in self._read_frames() if line.startswith("  ")]
         if self._frames:
-            self.channel.send(Local.NATIVE_STACK)
+            self.channel.send(Local.NATIVE_STACK, records=has_records)
 
     def read_stack(self, deadline: float) -> str:
         lines = self._frames and self._frames + self._read_frames(deadline)

@@ -124,7 +124,7 @@ class Steps:
         torch.nn.Module.load_state_dict = load_state_dict
         register_optimizer_step_pre_hook(lambda optimizer, *_: before(optimizer))
         register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
-        _watch_cuda_graphs(before, after)
+        _watch_cuda_graphs(self._link, self.passes, before, after)
 
     def state(self) -> Message:
         """The digests of the leading unit's spot sample."""
@@ -322,7 +322,9 @@ def _by_id(optimizer: Optimizer) -> dict[int, Tensor]:
     return {id(each): each for each in (*sampling.parameters_of(optimizer), *with_state)}
 
 
-def _watch_cuda_graphs(before: Callable[..., None], after: Callable[..., None]) -> None:
+def _watch_cuda_graphs(
+    link: Link, passes: Passes, before: Callable[..., None], after: Callable[..., None]
+) -> None:
     """A replay runs the updates that its graph has captured, but none of their hooks."""
     import torch
     from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -335,6 +337,7 @@ def _watch_cuda_graphs(before: Callable[..., None], after: Callable[..., None]) 
     hooks = []
 
     def capture_begin(graph: Any, *args: Any, **keywords: Any) -> None:
+        link.gpu_queue.has_graphs = True
         plain_begin(graph, *args, **keywords)
         optimizers.pop(graph, None)
         hooks.append(
@@ -349,6 +352,7 @@ def _watch_cuda_graphs(before: Callable[..., None], after: Callable[..., None]) 
     def replay(graph: Any) -> None:
         if graph in optimizers:
             before(optimizers[graph])
+        passes.seen.replayed_at = time.monotonic()
         plain_replay(graph)
         if graph in optimizers:
             after(optimizers[graph])

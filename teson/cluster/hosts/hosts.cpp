@@ -53,10 +53,10 @@ std::string as_if_here(const std::string& agent) {
     if (const char* value = std::getenv(name); value != nullptr && *value != '\0')
       script += fmt::format(" export {}={};", name, shell_word(value));
   }
-  // The admission check and the ranks of `teson torchrun` need the user's settings too.
+  // The admission check and the ranks of `teson torchrun` need these too. A host's own come first.
   for (const auto& [name, value] : nccl_environment(nullptr)) {
     if (const char* own = std::getenv(name.c_str()))
-      script += fmt::format(" export {}={};", name, shell_word(own));
+      script += fmt::format(" [ \"${0}\" ] || export {0}={1};", name, shell_word(own));
   }
   return "exec sh -c " + shell_word(fmt::format("{} exec {}", script, agent));
 }

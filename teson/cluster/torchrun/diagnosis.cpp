@@ -17,7 +17,7 @@ constexpr Duration test_round_max = std::chrono::minutes(5);
 }  // namespace
 
 Diagnosis::Diagnosis(Parts& parts, const Nodes& nodes, const std::string& occasion, bool is_live)
-    : parts_(parts), nodes_(nodes), alone_(parts.groups.shards()) {
+    : parts_(parts), nodes_(nodes), is_live_(is_live), alone_(parts.groups.shards()) {
   parts_.context.journal.warning(occasion + ", so the hosts are tested");
   begin_round();
   for (int node = 0; node < std::ssize(alone_); ++node)
@@ -87,15 +87,15 @@ void Diagnosis::conclude() {
     if (problem.empty())
       problem = fmt::format("it reaches {:.1f} MB/s, where others reach {:.1f}",
                             pairing_.best(node) / 1e6, pairing_.typical() / 1e6);
-    // Without ranks, it is the checker itself that has failed.
-    const bool has_failed = is_paired ? last.ranks > 0 : !last.fault.empty();
-    if (has_failed && is_paired && pairing_.is_bad(node)) {
-      blame(node, "in all-reduces with two healthy hosts, " + problem);
-    } else if (has_failed && !is_paired && 2 * passed >= std::ssize(alone_)) {
-      blame(node, "by itself, " + problem);
+    const bool stands_out = is_paired ? pairing_.is_bad(node) : 2 * passed >= std::ssize(alone_);
+    // An error may be the checker's own, or a lack of memory.
+    const bool is_evidence = last.error.empty() && (is_paired || !is_live_);
+    if (stands_out && is_evidence) {
+      blame(node,
+            (is_paired ? "in all-reduces with two healthy hosts, " : "by itself, ") + problem);
     } else {
-      // So few cannot be compared, but the next attempt will tell, on a spare.
-      if (has_failed && alone_.size() <= 2)
+      // The next attempt will tell, on a spare. Two hosts are too few for one to stand out.
+      if (!is_live_ && (stands_out || (is_evidence && alone_.size() <= 2)))
         parts_.cordon.add(nodes_.host(node), Cordon::Reason::suspect);
       if (doubts++ == 0) first_doubt = fmt::format("'{}': {}", nodes_.host(node), problem);
     }

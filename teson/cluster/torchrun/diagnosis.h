@@ -45,6 +45,7 @@ class Diagnosis {
 
   Parts& parts_;
   const Nodes& nodes_;
+  const bool is_live_;
   std::uint64_t round_ = 0;  ///< random, since an abandoned round may still be answered
   Instant deadline_{};
   std::set<int> awaited_;

@@ -18,6 +18,7 @@ namespace teson::cluster::torchrun {
 namespace {
 
 constexpr Duration unseen_progress_min = std::chrono::minutes(5);
+constexpr Duration slow_step_max = std::chrono::minutes(30);
 // Another rank's step may depend on the write that waits for it.
 constexpr Duration write_wait_max = std::chrono::seconds(20);
 
@@ -147,7 +148,7 @@ void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& mess
     const std::int64_t before = progress_->count();
     progress_->on_report(rank, kind, message);
     if (before == progress_->count()) return;
-    if (before == 0) hang_limit_.on_first_step(now() - attempt_.began);
+    if (before == 0) hang_limit_.on_first_step(now() - attempt_.began, message.real("seconds"));
     on_step(message.real("seconds"));
   }
   answer_writes();
@@ -157,8 +158,9 @@ void GroupSupervisor::on_step(double seconds) {
   if (progress_->can_judge() && progress_->is_verdict_due()) judge();
   furthest_step_ = std::max(furthest_step_, progress_->step());
   settle(/*is_last=*/false);
-  // It takes three nodes to compare their links.
-  if (const auto factor = slowdown_.on_step(seconds); factor && size_ > 2 && !diagnosis_)
+  // It takes three nodes to compare their links, and a spare to make that worth its disturbance.
+  const auto factor = slowdown_.on_step(seconds);
+  if (factor && size_ > 2 && !diagnosis_ && parts_.supply.has_spare(group(), nodes_.host(0)))
     diagnose(fmt::format("steps take {:.1f} times as long as before", *factor));
 }
 
@@ -209,6 +211,7 @@ void GroupSupervisor::start_ranks() {
   ++attempts_;
   fallback_.on_restored();
   if (progress_->awaits_verdict()) fallback_.on_unchecked_attempt(label());
+  if (size_ != run_.shards()) slowdown_ = {};
   if (const int before = std::exchange(size_, run_.shards()); before != size_)
     run_.journal.warning(fmt::format(
         "the job runs on {} instead of {} nodes, with a world size of {}. Unless the script "
@@ -364,19 +367,26 @@ void GroupSupervisor::poll() {
   }
   nodes_.tell_all(Order::poll, {});
   if (history_.steps.empty()) return;
-  const auto hang = progress_->count() == 0 ? hang_limit_.judge_start(stalls)
-                                            : hang_limit_.judge_training(stalls, furthest_step_);
+  const auto hang = progress_->count() == 0
+                        ? hang_limit_.judge_start(stalls)
+                        : hang_limit_.judge_training(stalls, furthest_step_, cost_of_restart());
   if (hang == HangLimit::Hang::none) return;
   if (hang == HangLimit::Hang::within_step)
     run_.journal.warning(fmt::format(
         "no rank has moved within a step for {:.0f} s. If that is normal, give --hang-timeout 0",
         to_seconds(stalls.stuck())));
-  attempt_.may_be_slow = hang != HangLimit::Hang::by_option;
+  attempt_.may_be_slow = hang != HangLimit::Hang::by_option && stalls.stuck() < slow_step_max;
   attempt_.failures.push_back(stalls.suspects().empty()
                                   ? RankFailure{0, std::string(hang_of_all)}
                                   : RankFailure{*stalls.suspects().begin(), "hang"});
-  nodes_.tell_all(Order::stacks, {});
+  nodes_.tell_all(Order::stacks, {{"records", true}});
   terminate(SIGKILL);
+}
+
+Duration GroupSupervisor::cost_of_restart() const {
+  if (restarts_ == number("max-restarts")) return Duration::max();
+  if (history_.newest_complete_save(Save::Content::state) != nullptr) return {};
+  return now() - attempt_.began - attempt_.stalls.stalled();
 }
 
 void GroupSupervisor::diagnose(const std::string& occasion) {
@@ -412,7 +422,7 @@ void GroupSupervisor::on_ranks_end() {
   const bool is_expected =
       attempt_.run_end || !attempt_.planned_end.empty() || parts_.stops.is_stopping();
   if (!is_expected && !attempt_.failures.empty() && has_hidden_cause())
-    diagnose("the ranks have hung, or a collective has failed");
+    diagnose(fmt::format("the job has failed ({})", first_failure().cause));
   if (!diagnosis_) decide();
 }
 

@@ -86,6 +86,7 @@ class GroupSupervisor {
   std::string reason_to_move() const;
   void advance_check();
   void poll();
+  Duration cost_of_restart() const;
   void diagnose(const std::string& occasion);
   void on_step(double seconds);
   void refuse(std::string reason);

@@ -52,7 +52,7 @@ enum class Order : std::uint8_t {
   start,      ///< see GroupSupervisor::start_ranks
   signal,     ///< signal: for the processes that handle it
   terminate,  ///< signal: for all, and SIGKILL after --shutdown-timeout
-  stacks,
+  stacks,  ///< records: also read and save the flight recorders, which is safe only before a kill
   begin_tests,  ///< round, is_live: start the checker, and test this node alone
   test,         ///< round, address, port, backend, first_rank, world_size: with another node
   end_tests,

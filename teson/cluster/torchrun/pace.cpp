@@ -1,11 +1,14 @@
 #include "teson/cluster/torchrun/pace.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 namespace teson::cluster::torchrun {
 
-void HangLimit::on_first_step(Duration since_start) {
+void HangLimit::on_first_step(Duration since_start, double step_seconds) {
+  step_limit_ =
+      std::max<Duration>(step_limit_, std::chrono::seconds(std::lround(3 * step_seconds)));
   start_limit_ = std::max(start_limit_.value_or(std::chrono::seconds(30)), 3 * since_start);
 }
 
@@ -20,11 +23,12 @@ HangLimit::Hang HangLimit::judge_start(const Stalls& stalls) {
   return Hang::at_start;
 }
 
-HangLimit::Hang HangLimit::judge_training(const Stalls& stalls, std::int64_t furthest_step) {
+HangLimit::Hang HangLimit::judge_training(const Stalls& stalls, std::int64_t furthest_step,
+                                          Duration at_stake) {
   if (given_) return is_past_given(stalls) ? Hang::by_option : Hang::none;
   if (std::exchange(step_, furthest_step) != furthest_step) factor_ = 1;
   step_limit_ = std::max(step_limit_, 3 * stalls.longest_stuck());
-  if (stalls.stuck() < factor_ * step_limit_) return Hang::none;
+  if (stalls.stuck() < std::max(factor_ * step_limit_, at_stake)) return Hang::none;
   factor_ *= 2;
   return Hang::within_step;
 }

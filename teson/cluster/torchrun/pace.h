@@ -20,10 +20,11 @@ class HangLimit {
   /// `given`: --hang-timeout, of which zero means never. Unset: only within a step.
   explicit HangLimit(std::optional<Duration> given) : given_(given) {}
 
-  void on_first_step(Duration since_start);
+  void on_first_step(Duration since_start, double step_seconds);
   /// For a restart that has yet to make a step, and may be loading or compiling.
   Hang judge_start(const Stalls& stalls);
-  Hang judge_training(const Stalls& stalls, std::int64_t furthest_step);
+  /// `at_stake`: what a wrong guess would cost, and so the least that it waits.
+  Hang judge_training(const Stalls& stalls, std::int64_t furthest_step, Duration at_stake = {});
 
  private:
   bool is_past_given(const Stalls& stalls) const;

@@ -58,11 +58,14 @@ class Listener final : public NodeObserver {
     for (std::string_view rest = lines; !rest.empty();)
       if (auto json = parse_json(take_line(rest))) messages->push_back(std::move(*json));
     if (backlog_->add()) handler_(instance, node, messages);
+    recent_.push_back(messages);
+    if (std::ssize(recent_) / 2 > backlog_pieces_max) recent_.pop_front();
   }
 
  private:
   std::shared_ptr<Backlog> backlog_;
   Handler handler_;
+  std::deque<Messages> recent_;  // so that this thread frees them too
 };
 
 class JobSupervisor final : public Supervisor {

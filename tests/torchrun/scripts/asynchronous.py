@@ -33,9 +33,11 @@ if os.path.exists("state.pt"):
 def dump_nccl_trace(**_):
     """As torch 2.13 with TORCH_NCCL_ENABLE_TIMING, if the last rank's GPU hangs in a kernel."""
     entry = {"process_group": ("0", "default_pg"), "collective_seq_id": 29, "is_p2p": False}
-    entry |= {"profiling_name": "nccl:all_reduce", "retired": False}
+    entry |= {"profiling_name": "nccl:all_reduce", "retired": False, "input_sizes": [[512]]}
     entry["state"] = "scheduled" if rank == dist.get_world_size() - 1 else "started"
-    return pickle.dumps({"entries": [entry]})
+    # The parts of a coalesced collective are never retired, but only the whole.
+    part = entry | {"collective_seq_id": 28, "state": "scheduled"}
+    return pickle.dumps({"entries": [part, part | {"retired": True}, entry]})
 
 
 for step in range(first + 1, max(first, 15) + 4 if attempt else 10**6):

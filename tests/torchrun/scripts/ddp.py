@@ -48,16 +48,14 @@ if "saves_at_sigterm" in words and rank == 0:
     torch.save({}, f"{out}/no_extension")
 if "saves_first" in words and rank == 0:
     save(first)
+if "hangs_in_forward" in words and rank == 1 and not first:
+    net.register_forward_hook(lambda *_: time.sleep(3600 * (step == 7)))
 last = first + int(words["further"]) if "further" in words else int(words.get("steps", 20))
 for step in range(first + 1, last + 1):
     position = step - first if "no_position" in words else step
     x = torch.randn(32, 16, generator=torch.Generator().manual_seed(position * 64 + rank))
-    if "strikes_within_step" not in words:
-        strike(step)
-    loss = (model(x) - x.sin()).square().mean() * net.scale
-    if "strikes_within_step" in words:
-        strike(step)
-    loss.backward()
+    strike(step)
+    ((model(x) - x.sin()).square().mean() * net.scale).backward()
     optimizer.step()
     schedule.step()
     optimizer.zero_grad()

@@ -30,7 +30,7 @@ from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import gpu_memory
-from .rounds import Item, Round, Script, Workers
+from .rounds import Item, Round, Script, T, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
 
@@ -116,7 +116,7 @@ class Quorum(Workers):
         if self._process.is_following:  # The native side checks it against the leader.
             self._flush_warnings(speaks=True)
         elif self.replayed_step is None:
-            self._witness.check(self.step, lambda own: group.barrier(own)[0] if group else own)
+            self._witness.check(self.step, lambda own: self.of_shards(own)[0])
         self._process.output.is_replaying = True
         return saved
 
@@ -189,6 +189,9 @@ class Quorum(Workers):
     def broadcast(self, round_: Round) -> bytes:
         self._barrier()
         return self._run(round_, [0])[0]
+
+    def of_shards(self, value: T) -> list[T]:
+        return self.sharding.group.barrier(value) if self.sharding else [value]
 
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
         self._round, count, left = round_, len(round_.items), round_.steps_left

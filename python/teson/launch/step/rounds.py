@@ -7,13 +7,14 @@ import enum
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Callable, NamedTuple, Protocol
+from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 
 import torch
 
 from teson.launch.state.census import listed
 from teson.launch.state.values import ValueReader, digest, on_host
 
+T = TypeVar("T")
 LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
 
 
@@ -121,6 +122,10 @@ class Workers:
     def broadcast(self, round_: Round) -> bytes:
         """Runs a round of one item that is neither logged nor part of a witness."""
         return round_.compute(Item(0))
+
+    def of_shards(self, value: T) -> list[T]:
+        """Returns the `value`, which is JSON, of each worker of this replica. All must call it."""
+        return [value]
 
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""

@@ -169,7 +169,7 @@ class StepRunner:
         def observe(number: int) -> object:
             result = compute(Item(number, ranks=self.workers.shards))
             found = digest(from_bytes(result, self.workers.device)[0])
-            return self.sharding.group.barrier(found) if self.sharding else found
+            return self.workers.of_shards(found)
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
         serialized = self.script.run(Round(kind, claims, items, compute))

@@ -7,6 +7,9 @@ Several workers cannot, so they hold a *trial*: each computes the round's first 
 If that changes a result, the items depend on each other, and the script is refused. Otherwise it
 shows by which rule each variable's changes combine. Trials recur at growing intervals, and whenever
 a new variable changes or the rules that have fitted so far disagree.
+
+The shards of a replica compute a trial together, although their variables may differ, as timers and
+counts of local work do. So they agree on each decision to compute an item.
 """
 
 from __future__ import annotations
@@ -281,8 +284,9 @@ class SideEffects:
             return not all(_agree(place, results[0], other) for other in results)
 
         merged: Values = {}
-        for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}) if doubtful else ():
-            if not observe or not (is_due or any(map(is_open, by_place))):
+        for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}):
+            wants_trial = bool(doubtful) and (is_due or any(map(is_open, by_place)))
+            if not observe or not any(self.workers.of_shards(wants_trial)):
                 break
             observed = self._hold_trial(observe, count, doubtful)
             for place in by_place.keys() & doubtful:
@@ -326,20 +330,21 @@ class SideEffects:
     def _advance_counters(self, observe: Observe, sums: list[Place]) -> None:
         """Finds a counter that will change a result only later, as at the end of a warm-up."""
         ahead = {place: _old(place) + _FAR_AHEAD for place in sums if type(_old(place)) is int}
-        if not ahead:
+        most = max(self.workers.of_shards(len(ahead)))
+        if not most:
             return
         with self.workers.repeating():
             present = observe(0)
             _assign(ahead)  # It is undone with the item's own changes.
             self._is_ahead = True
             later = observe(0)
-            has_failed = not self._is_ahead
+            has_failed = not all(self.workers.of_shards(self._is_ahead))
             self._is_ahead = False
             if not has_failed and later != present == observe(0):
                 raise _dependence(list(ahead), "its result depends on that count")
-        if has_failed and len(ahead) > 1:  # An index must not hide another counter's threshold.
-            for place in ahead:
-                self._advance_counters(observe, [place])
+        if has_failed and most > 1:  # An index must not hide another counter's threshold.
+            for index in range(most):
+                self._advance_counters(observe, list(ahead)[index : index + 1])
 
     def _report_unmerged(self, places: list[Place]) -> None:
         of_model = list(filter(_is_of_module, places))

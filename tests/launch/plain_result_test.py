@@ -97,6 +97,17 @@ def test_edited_settings_are_named_and_applied_or_refused(case):
 
 
 @pytest.mark.forks("torch")
+def test_steps_in_a_section_of_the_job_file_can_be_raised(case):
+    code = "import json\nsteps = json.load(open('job.json'))['training']['max_steps']\n"
+    (case.folder / "a.py").write_text(code + LOOP + "for _ in job.steps(range(steps)): step()")
+    for steps, options in ((4, ["--steps=2"]), (6, [])):
+        (case.folder / "job.json").write_text(json.dumps({"training": {"max_steps": steps}}))
+        run = launch(case, "run", ["a.py", "job.json"], options=options)
+    assert "training.max_steps has changed from 4 to 6" in run.text(), run.text()
+    assert run.summary()["steps"] == 6
+
+
+@pytest.mark.forks("torch")
 def test_another_job_file_is_another_run(case):
     (case.folder / "a.py").write_text(LOOP + "for _ in job.steps(range(2)): step()")
     for name in ("one.yaml", "two.yaml", "one.yaml", "two.yaml"):

@@ -88,5 +88,5 @@ def changes(saved: Settings, own: Settings) -> Settings:
 
 
 def is_free(name: str) -> bool:
-    """Whether a resume may change this setting without --accept-changes."""
-    return name.rpartition(" ")[2] in compat.FREE_SETTINGS
+    """Whether a resume may change this setting without --accept-changes, at any depth of a file."""
+    return re.split("[ .]", name)[-1] in compat.FREE_SETTINGS

@@ -139,6 +139,35 @@ def item(x):
     assert is_same, text
 
 
+def credentials():
+    """A restart fetches its own token, and restores the other strings."""
+    code = """
+import pathlib, types
+class Client:
+    token, expiry = None, 0
+    def call(self):
+        if self.expiry < time.time():
+            self.token, self.expiry = {}, time.time() + 3600
+        assert self.token
+client, phase = Client(), "warm-up"
+for epoch in job.steps(range(2)):
+    {}
+    for n in job.steps(range(2)):
+        {}
+        if n == 1: phase = f"phase {{epoch}}"
+        step(rows[:2] * len(phase))
+state = pathlib.Path("state")
+print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
+"""
+    for parts in (
+        ("'x7Kq' * 5", "", "client.call()"),
+        ("dict(a=types.SimpleNamespace(b='Bearer ' + 'x7Kq' * 5))", "", "client.call()"),
+        ("(b'x7Kq' * 5, 1)", "job.once(client.call)", ""),
+    ):
+        text, is_same = after_restarts(code.format(*parts), [1, 2], replicas=2)
+        assert is_same and "`client.token`" in text, text
+
+
 def files():
     code = """
 import numpy, os, safetensors.torch as st

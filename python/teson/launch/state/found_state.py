@@ -32,7 +32,7 @@ from .holders import (
     Table,
     different_entries,
 )
-from .packing import NotData, Packed, Packer, TooLarge, Unpacker
+from .packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from .registry import GENERATORS, StateRegistry, UncomparedState, state_of
 from .values import digest, is_data, leaves_of, stamp
 from .variables import ATOMS, is_user_object
@@ -117,6 +117,7 @@ class FoundState:
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
         packed = {}
         with_objects = set()
+        private = set()  # the scopes of credentials
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
             if holder.changes[key] == Change.REBUILT:
@@ -132,6 +133,9 @@ class FoundState:
                         "its module to job.keep(), or make that an attribute of the Trainer"
                     ) from None
                 found.lost.append(name)
+            except Credential:
+                private.add(holder.scope())
+                found.lost.append(name)
             except NotData as error:
                 with_objects.add(holder)
                 if not error.is_harmless:
@@ -141,7 +145,10 @@ class FoundState:
             # A flag may say that this process has set up something that is not saved.
             entry = holder.name(key), holder.path(), key
             is_doubtful = holder.is_namespace or found.lost or holder in with_objects
-            if type(value) is bool and is_doubtful:
+            if holder.scope() in private:
+                # With a token's time of expiry, a restart would not fetch a new token.
+                found.lost.append(holder.name(key))
+            elif type(value) is bool and is_doubtful:
                 found.stamps.append((*entry, _stamp(value)))
             else:
                 found.values.append((*entry, value))

@@ -109,6 +109,11 @@ class Holder:
         """Returns the nearest object or namespace, of which a container or tensor is a part."""
         return self if self.has_attributes or not self.parent else self.parent.owner()
 
+    def scope(self) -> Holder | None:
+        """Returns the object, namespace or closure whose variables belong together."""
+        owner = self.owner()
+        return owner.parent if type(owner.value) is types.CellType else owner
+
     def is_original(self) -> bool:
         """Whether a restarted worker has this object at the same path."""
         changes = (parent.changes.get(key) for parent, key in self.lineage())

@@ -12,7 +12,9 @@ import dataclasses
 import functools
 import inspect
 import operator
+import os
 import pathlib
+import re
 import sys
 import types
 from collections.abc import Hashable
@@ -50,6 +52,8 @@ _TABLES = (dict, collections.OrderedDict, collections.Counter, collections.defau
 _CLASSES: dict[str, type] = {cls.__name__: cls for cls in (*_SEQUENCES, *_TABLES)}
 _FACTORIES = (int, float, *_CLASSES.values())
 _LEAVES = (numpy.number, numpy.bool_, torch.dtype, torch.Size, pathlib.PosixPath, range)
+# Tokens and keys have a long word that is neither prose nor a name in snake case.
+_OPAQUE_WORD = re.compile(r"(?a)(?=[a-z_]*[A-Z\d])\w[\w+=-]{15}")
 
 
 class NotData(Exception):
@@ -59,6 +63,10 @@ class NotData(Exception):
         is_code = callable(part) and not hasattr(part, "state_dict")
         is_setup = is_code and is_declared(part, compat.SETS_ITSELF_UP)
         self.is_harmless = is_setup or is_unwatched(part) or type(part) is types.ModuleType
+
+
+class Credential(NotData):
+    """The value may hold a secret, which must not leave this process."""
 
 
 class TooLarge(Exception):
@@ -88,10 +96,26 @@ class Packer:
             is_longer = type(holder) is Elements and key == WHOLE and len(value) > len(old)
             if is_longer and all(map(operator.is_, old, value)):
                 return "appended", None, self._pack(value[len(old) :], is_temporary=True)
-            return self._pack(value)
+            packed = self._pack(value)
+            # A kept object's own entries are saved and compared in any case.
+            is_kept = len(holder.path()) == 1 and not holder.is_namespace
+            if not is_kept and self._has_credential(value):
+                raise Credential(value)
+            return packed
         except (NotData, TooLarge, RecursionError) as error:
             self._bytes_left = bytes_left
             raise NotData(value) if isinstance(error, RecursionError) else error from None
+
+    def _has_credential(self, value: Any) -> bool:
+        """Lists, sets and the keys of dicts are not searched, since they hold samples and IDs."""
+        if type(value) in (str, bytes):
+            text = os.fsdecode(value)
+            folder = os.path.dirname(text).rstrip("/")
+            return bool(_OPAQUE_WORD.search(text)) and not os.path.exists(folder or text)
+        if id(value) not in self._numbers:  # It is a number, or is sent as its path.
+            return False
+        parts = value if isinstance(value, (dict, tuple)) else getattr(value, "__dict__", ())
+        return any(map(self._has_credential, parts.values() if isinstance(parts, dict) else parts))
 
     def _spend(self, size: int) -> None:
         self._bytes_left -= size

@@ -17,7 +17,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
-import types
 from collections.abc import Hashable, Iterator
 from typing import Any, Callable
 
@@ -40,7 +39,7 @@ from teson.launch.state.holders import (
 )
 from teson.launch.state.isolation import Changes
 from teson.launch.state.merging import RULES, are_close, predictions
-from teson.launch.state.packing import NotData, Packed, Packer, TooLarge, Unpacker
+from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.variables import is_user_object
 
@@ -138,15 +137,20 @@ class SideEffects:
         packer = Packer(self.census, bytes_max, is_shared=lambda _: True)
         packed: Values = {}
         objects: dict[Place, bool] = {}  # what is not data, and whether it is harmless
+        private = set()  # the scopes of credentials, with their times of expiry
         for place, value in values.items():
             try:
                 packed[place] = packer.entry(*place, value)
             except TooLarge:
                 packed[place] = _TOO_LARGE
+            except Credential:
+                objects[place] = False
+                private.add(place[0].scope())
             except NotData as error:
                 objects[place] = error.is_harmless and type(place[0]) is not Cursor
 
         staying = self._staying(values, objects)
+        staying += (each for each in values if each[0].scope() in private and not _is_trl_sum(*each))
         self._latest = {place: new for place, new in values.items() if place not in staying}
         effects = [(holder.path(), key, packed[holder, key]) for holder, key in self._latest]
         _assign({place: _old(place) for place in self._latest})
@@ -254,7 +258,7 @@ class SideEffects:
     def _goes_with_dropped(self, place: Place) -> bool:
         """Whether a change may describe one that was dropped, as a length describes its table."""
         holder = place[0]
-        keys = [key for other, key in self._dropped if _scope(other) is _scope(holder)]
+        keys = [key for other, key in self._dropped if other.scope() is holder.scope()]
         if not keys or _is_trl_sum(*place):
             return False
         if self.kind == RoundKind.once:  # The leader keeps its changes, and kept state must agree.
@@ -373,12 +377,6 @@ def _is_trl_sum(holder: Holder, key: Hashable) -> bool:
     places = [(holder, key), *holder.lineage()]
     owners = (owner.value for owner, name in places if name in compat.TRL_SUMS)
     return any(is_declared(each, frozenset(["trl"])) for each in owners)
-
-
-def _scope(holder: Holder) -> Holder | None:
-    """Returns the object, namespace or closure whose variables belong together."""
-    owner = holder.owner()
-    return owner.parent if type(owner.value) is types.CellType else owner
 
 
 def _is_of_module(place: Place) -> bool:

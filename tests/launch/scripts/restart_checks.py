@@ -168,6 +168,29 @@ print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
         assert is_same and "`client.token`" in text, text
 
 
+def repeated_items():
+    """A trial repeats no write to an input, a large tensor or a log."""
+    code = """
+import logging
+logging.basicConfig(filename="c", format="%(message)s", force=True)
+log, counts, total, calls = open("a", "w"), torch.zeros(1 << 19), 0.0, 0
+def item(batch):
+    global total, calls
+    x = batch.pop("x").mul_(2)
+    total += x[0].item(); calls += 1; counts[0] += 1
+    with open("b", "a") as file:
+        print(x[0], file=log), print(x[0], file=file), logging.warning(x[0])
+    model(x[:1]).backward()
+for n in job.steps(range(9)):
+    job.accumulate(item, [dict(x=torch.full([1 << 19], n + k / 4)) for k in range(5)])
+    optimizer.step(), model.zero_grad()
+log.close()
+print("RESULT", total, calls, counts[0], [open(name).read() for name in "abc"])
+"""
+    text, is_same = after_restarts(code, [], replicas=2)
+    assert is_same and "RESULT 405.0 45 tensor(45.)" in text, text
+
+
 def files():
     code = """
 import numpy, os, safetensors.torch as st

@@ -112,7 +112,7 @@ class StepRunner:
             workers=self.workers,
             sharding=self.sharding,
             effects=self.script.surroundings.side_effects(
-                RoundKind.accumulate, claims["call"], len(items)
+                RoundKind.accumulate, claims["call"], items
             ),
         )
         if not self._is_checked:
@@ -154,7 +154,7 @@ class StepRunner:
         watched = self.registry if isolates else StateRegistry()
         call = self._describe(claims)
         isolation = ItemIsolation(watched, call, may_write=kind == RoundKind.once)
-        effects = self.script.surroundings.side_effects(kind, claims["call"], len(items))
+        effects = self.script.surroundings.side_effects(kind, claims["call"], items)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)
 

@@ -41,8 +41,10 @@ from teson.launch.state.isolation import Changes
 from teson.launch.state.merging import RULES, are_close, predictions
 from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.registry import StateRegistry
+from teson.launch.state.values import change_marker
 from teson.launch.state.variables import is_user_object
 
+from .repetition import Backup, without_logs
 from .rounds import RoundKind, Workers, is_power_of_two
 
 _ITEM_BYTES_MAX = 1 << 20  # Anything larger is probably an activation.
@@ -68,11 +70,12 @@ class Findings:
         self.rounds = collections.Counter[str]()  # by call
         self.set_up = set[str]()  # what has stayed on this worker
         self.has_threads = False
+        self.changes_inputs = False
 
 
 @dataclasses.dataclass
 class SideEffects:
-    """The side effects of one round of `count` items, which `call` names."""
+    """The side effects of one round, which `call` names."""
 
     census: Census
     registry: StateRegistry
@@ -80,9 +83,10 @@ class SideEffects:
     findings: Findings
     kind: RoundKind
     call: str
-    count: int
+    items: list[Any]
 
     def __post_init__(self) -> None:
+        self.count = len(self.items)
         self._is_alone = self.workers.replicas * self.workers.shards == 1
         self._runs_in_order = self._is_alone
         self._is_thorough: bool | None = None  # until the census is up to date
@@ -93,6 +97,8 @@ class SideEffects:
         self._final: Values | None = None  # after all items, if they have run in order here
         self._dropped: list[Place] = []  # whose values have not arrived
         self._is_ahead = False  # Counters are advanced, and the item has not failed for it.
+        self._inputs: dict[int, Backup] = {}  # of the items that have changed theirs
+        self._written: set[Holder] = set()  # large tensors, of which the census has no copy
 
     @contextlib.contextmanager
     def item(self, number: int) -> Iterator[Changes]:
@@ -111,7 +117,8 @@ class SideEffects:
             _assign(self._latest)
         self._latest = {}  # What the item replaces is freed at once.
         self.findings.has_threads |= runs_in_threads()
-        yield report
+        with self._with_original_input(number):
+            yield report
 
         effects = self._take_back(self.census.changed(self._is_thorough))
         self._next = number + 1 if is_in_order else 0
@@ -119,6 +126,32 @@ class SideEffects:
             self._final = self._latest
         if effects or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
+
+    @contextlib.contextmanager
+    def _with_original_input(self, number: int) -> Iterator[None]:
+        """An item that changes its input in place gets the original when it runs again."""
+        if number in self._inputs:
+            self._inputs[number].restore()
+        if self._is_alone or not (self._is_thorough or self.findings.changes_inputs):
+            yield
+            return
+        backup = Backup(self.items[number])
+        before = change_marker(self.items[number], held=[])  # The backup holds its tensors.
+        yield
+        if change_marker(self.items[number], held=[]) != before:
+            self.findings.changes_inputs = True
+            self._inputs[number] = backup
+
+    @contextlib.contextmanager
+    def _repeating(self) -> Iterator[None]:
+        """Surrounds the items of a trial, which must leave no trace in tensors and logs."""
+        backup = Backup([each.value for each in self._written])
+        # Another thread's lines would be lost.
+        logs = without_logs(each.value for each in self.census.holders.values())
+        with self.workers.repeating():
+            with contextlib.nullcontext() if self.findings.has_threads else logs:
+                yield
+        backup.restore()
 
     @contextlib.contextmanager
     def calling(self) -> Iterator[None]:
@@ -176,6 +209,7 @@ class SideEffects:
             if (holder, key) in objects or (holder in with_objects and holder.key != "trainer"):
                 return True
             if type(holder) is Array and not holder.recorded:
+                self._written.add(holder)
                 return self.count > 1
             if self.findings.has_threads and holder.path()[0] not in self.registry.objects:
                 return True
@@ -205,6 +239,7 @@ class SideEffects:
         self._latest = {}
         self._by_item = {}
         self._final = None
+        self._inputs = {}
 
     def _apply(self, reports: list[Changes], observe: Observe | None) -> None:
         is_complete = reports[-1].get("is_cumulative")
@@ -319,7 +354,7 @@ class SideEffects:
         """Returns the changes that the first `count` items make when they run in order."""
         step = self.workers.step
         self.findings.next_trials[self.kind.name] = _TRIAL_SPACING * (step - 1)
-        with self.workers.repeating():
+        with self._repeating():
             self._runs_in_order = True
             in_order = [observe(number) for number in range(count)]
             observed = self._latest
@@ -337,7 +372,7 @@ class SideEffects:
         most = max(self.workers.of_shards(len(ahead)))
         if not most:
             return
-        with self.workers.repeating():
+        with self._repeating():
             present = observe(0)
             _assign(ahead)  # It is undone with the item's own changes.
             self._is_ahead = True

@@ -63,10 +63,10 @@ class Surroundings:
             self._scopes.remove(scope)
             self.release()
 
-    def side_effects(self, kind: RoundKind, call: str, count: int) -> SideEffects:
+    def side_effects(self, kind: RoundKind, call: str, items: list[Any]) -> SideEffects:
         """Returns those of a round that is about to begin."""
         return SideEffects(
-            self.census, self._registry, self._workers, self.findings, kind, call, count
+            self.census, self._registry, self._workers, self.findings, kind, call, items
         )
 
     def release(self) -> None:

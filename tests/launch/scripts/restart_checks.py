@@ -125,7 +125,7 @@ def item(x):
 
 
 def activations():
-    """Only the one from before the step stays beside the newest, for an audit."""
+    """A replaced one is freed at once, and a memory of the last item survives a restart."""
     code = """
 import gc, weakref
 gc.disable()
@@ -133,10 +133,18 @@ alive = weakref.WeakSet()
 def item(x):
     model.attention = torch.ones(600, 600)
     alive.add(model.attention)
-    assert len(alive) <= 1 + bool(n)
+    assert len(alive) == 1
     model(x).backward()"""
-    text, is_same = after_restarts(code + ITEMS, [])
-    assert is_same, text
+    for replicas in (1, 2):
+        text, is_same = after_restarts(code + ITEMS, [], replicas)
+        assert is_same, text
+    code = """
+model.memory = torch.zeros(600, 600)
+def item(x):
+    if x != 2: model.memory = model.memory / 2 + x
+    model(model.memory[0, :1]).backward()"""
+    text, is_same = after_restarts(code + ITEMS, [3])
+    assert is_same and "teson:" not in text, text
 
 
 def credentials():

@@ -68,6 +68,7 @@ class Census:
         self._idle: dict[int, Collection[object]] = {}  # views of those that have never changed
         self._idle_values: list[object] = []
         self.holders = {}
+        self.unrecorded: set[Place] = set()  # See `release_values`.
 
     def changed(self, is_thorough: bool) -> list[Holder]:
         """Returns the holders that may differ from their records.
@@ -111,6 +112,16 @@ class Census:
             if is_thorough and type(holder) is Array:
                 holder.has_changed(is_thorough)  # The first reading is its reference.
         return [(holder, key) for holder, key in places if holder.parent]
+
+    def release_values(self) -> None:
+        """Records None for the `unrecorded` places, so that a value is freed once it is replaced."""
+        self.unrecorded = {place for place in self.unrecorded if place[0].parent}
+        values = [(holder, key, holder.get(key)) for holder, key in self.unrecorded]
+        for holder, key, _ in values:
+            holder.assign(key, None)
+        self.accept([holder for holder, _, _ in values])
+        for holder, key, value in values:
+            holder.assign(key, value)
 
     def find(self, path: Path) -> Holder:
         """Returns the holder at another worker's path. Raises KeyError if there is none."""

@@ -35,6 +35,7 @@ from teson.launch.state.holders import (
     Elements,
     Holder,
     Path,
+    Table,
     is_declared,
 )
 from teson.launch.state.isolation import Changes
@@ -99,6 +100,7 @@ class SideEffects:
         self._is_ahead = False  # Counters are advanced, and the item has not failed for it.
         self._inputs: dict[int, Backup] = {}  # of the items that have changed theirs
         self._written: set[Holder] = set()  # large tensors, of which the census has no copy
+        self._activations: set[Place] = set()  # where a single worker has put large values
 
     @contextlib.contextmanager
     def item(self, number: int) -> Iterator[Changes]:
@@ -113,6 +115,8 @@ class SideEffects:
             self.census.update(self._is_thorough)
         is_in_order = number == 0 or (self._runs_in_order and number == self._next)
         inherits = bool(number and is_in_order and self._latest)
+        if self.census.unrecorded:
+            self.census.release_values()
         if inherits:
             _assign(self._latest)
         self._latest = {}  # What the item replaces is freed at once.
@@ -176,6 +180,8 @@ class SideEffects:
                 packed[place] = packer.entry(*place, value)
             except TooLarge:
                 packed[place] = _TOO_LARGE
+                if self._is_alone and isinstance(place[0], Table):
+                    self._activations.add(place)
             except Credential:
                 objects[place] = False
                 private.add(place[0].scope())
@@ -205,6 +211,8 @@ class SideEffects:
         with_data = {holder.owner() for holder, _ in values.keys() - flags}
 
         def stays(holder: Holder, key: Hashable) -> bool:
+            if (holder, key) in self.census.unrecorded:
+                return True
             # A trainer's counters have nothing to do with a loss that it makes on first use.
             if (holder, key) in objects or (holder in with_objects and holder.key != "trainer"):
                 return True
@@ -245,7 +253,11 @@ class SideEffects:
         is_complete = reports[-1].get("is_cumulative")
         if is_complete and self._final is not None:
             _assign(self._final)
+            # After its first step, a single worker repeats no item, and needs no old values.
+            if self.kind == RoundKind.accumulate:
+                self.census.unrecorded |= self._activations
             return
+        self.census.unrecorded.clear()  # The run may have grown.
         if self._is_thorough is None:
             self.census.update(is_thorough=False)
         dropped = self._unpack(reports)

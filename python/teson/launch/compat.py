@@ -335,6 +335,9 @@ NOT_WATCHED = frozenset(
 NOT_ENTERED = frozenset("datasets enum evaluate pandas pathlib pyarrow PIL".split())
 # They install hooks and wrappers whenever they need them, and so also in a restarted worker.
 SETS_ITSELF_UP = frozenset("peft transformers trl torch.utils.checkpoint".split())
+# Their modules with an empty `state_dict` derive their buffers from the longest input so far, as
+# dynamic RoPE does. Each rank has its own under DDP, and each microbatch does on several workers.
+POSITION_TABLES = frozenset("transformers.models transformers_modules".split())
 # TRL's trainers only add to these attributes and log them, so they need no trial (side_effects.py).
 TRL_SUMS = "_metrics _stored_metrics _logs _total_train_tokens _current_train_step_time".split()
 

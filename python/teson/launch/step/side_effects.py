@@ -124,7 +124,10 @@ class SideEffects:
         with self._with_original_input(number):
             yield report
 
-        effects = self._take_back(self.census.changed(self._is_thorough))
+        changed = self.census.changed(self._is_thorough)
+        if not self._is_alone and (tables := _undo_tables(changed)):
+            report.update(tables=tables, is_cumulative=False)
+        effects = self._take_back(changed)
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
             self._final = self._latest
@@ -241,6 +244,11 @@ class SideEffects:
         """Makes the changes of all items. Raises Unsupported if they depend on each other.
 
         A worker that only passes the round on its way to a saved position does not `observe`."""
+        self.workers.warn_once(
+            [name for each in reports for name in each.get("tables", ())],
+            "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
+            "RoPE scaling, only one worker gives plain Python's result",
+        )
         if any("effects" in each for each in reports):
             self._apply(reports, observe)
         # A round is part of a reference cycle, and must not keep activations until a collection.
@@ -410,6 +418,20 @@ class SideEffects:
 
     def _warn(self, places: list[Place], problem: str) -> None:
         self.workers.warn_once([holder.name(key) for holder, key in places], problem)
+
+
+def _undo_tables(changed: list[Holder]) -> list[str]:
+    """Resets each module of compat.POSITION_TABLES that has replaced a buffer, and names it."""
+    names = []
+    for buffers in changed:
+        owner = buffers.owner()
+        if buffers.key != "_buffers" or not is_declared(owner.value, compat.POSITION_TABLES):
+            continue
+        if not owner.value.state_dict():
+            names.append(owner.name())
+            for holder in (buffers, owner):
+                _assign({(holder, key): holder.get(key) for key in holder.differences()})
+    return names
 
 
 def _dependence(places: list[Place], consequence: str) -> Unsupported:

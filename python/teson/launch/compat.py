@@ -117,6 +117,7 @@ PYTHON = Dependency(
         "threading": "_shutdown",
     },
 )
+NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 TORCH = Dependency(
     "torch",
     "2.8 to 2.13",

@@ -227,18 +227,20 @@ def files():
 import numpy, os, safetensors.torch as st
 log = open("log", "a"); log.write("start"); log.flush(); os.fsync(log.fileno())
 mapped = numpy.memmap("mapped", mode="w+", shape=9)
+table = numpy.lib.format.open_memmap("table.npy", "w+", shape=(9,))[1:]
+mapped[:] = table[:] = 7
 for fold in range(3):
     torch.save(rows[:2] + fold, "a"), st.save_file(dict(x=rows[:2] * fold), "b")
     numpy.save("c.npy", fold), numpy.save("new.npy", fold), os.replace("new.npy", "d")
     x = torch.load("a", mmap=True) + st.load_file("b")["x"]
     x += int(numpy.load("c.npy") + numpy.load("d"))
     for n in job.steps(range(3)):
-        step(x)
-        mapped[3 * fold + n] = 1
+        step(x + torch.load("a") + int(numpy.load("d")))
+        mapped[3 * fold + n] = table[fold] = 1
     os.system(f"touch bias{fold}")  # as if another worker had been faster
     torch.save(model[1].bias, f"bias{fold}")
     if fold == 0: trained = torch.load("bias0").item()
-print("RESULT", trained, open("log").read(), open("mapped", "rb").read())
+print("RESULT", trained, open("log").read(), open("mapped", "rb").read(), numpy.load("table.npy"))
 """
     text, is_same = after_restarts(code, [4, -7])
     assert is_same and "teson:" not in text, text

@@ -28,6 +28,7 @@ STATE = pathlib.Path("state")
 
 class FileProcess:
     replayed_step, is_first_worker, started = None, True, 0
+    is_following = False
 
     def __init__(self):
         self.settings = {"run_dir": "run", "script.command": sys.argv, "cluster.shards": 1}

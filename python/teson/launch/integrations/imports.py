@@ -19,6 +19,7 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
 
     random.seed(seed)
     hooks = {
+        "numpy": adapter("numpy.adapt"),
         "numpy.random": lambda module: module.seed(seed & 0xFFFFFFFF),
         "torch": adapter("torch.adapt", seed, is_sharded),
         "torch._dynamo": adapter("dynamo.adapt", is_sharded),

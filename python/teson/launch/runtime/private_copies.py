@@ -1,20 +1,25 @@
 """Lets a restart read back what it writes to a spared file, if the run has rewritten that file.
 
 The real file may then hold a later stage's data. One that was written only once is better than a
-copy, which a restart may have made from untrained weights.
+copy, which a restart may have made from untrained weights. For the same reason, a copy replaces the
+real file only if the checkpoint shows that the file had the copy's contents at the saved step.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import tempfile
+import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Callable
 
 from teson.common.file_events import muted
 
+_SAMPLES = 16
+_SAMPLE_BYTES = 16 << 10
 _copies: dict[str, str] = {}  # by real path
 _rules: list[Callable[[str], bool]] = []
 
@@ -35,7 +40,33 @@ def keeping(is_rewritten: Callable[[str], bool]) -> Iterator[None]:
 def find(file: Any) -> str | None:
     """Returns the path of this file's copy, if it has one."""
     is_path = isinstance(file, (str, os.PathLike))
-    return _copies.get(os.path.realpath(file)) if _copies and is_path else None
+    copy = _copies.get(os.path.realpath(file)) if _copies and is_path else None
+    # A loader's forked worker outlives the copies.
+    return copy if copy and os.path.exists(copy) else None
+
+
+def checksum(path: str) -> int | None:
+    """Returns that of a file's size and of blocks from its start to its end, or None."""
+    with suppress(OSError):
+        if os.path.isfile(path):
+            with io.FileIO(path) as file:  # `open` would read the copy.
+                found = size = os.path.getsize(path)
+                for number in range(_SAMPLES + 1):
+                    file.seek(max(size - _SAMPLE_BYTES, 0) * number // _SAMPLES)
+                    found = zlib.crc32(file.read(_SAMPLE_BYTES), found)
+            return found
+    return None
+
+
+@muted()
+def publish(saved: dict[str, int | None]) -> None:
+    """Takes back the files that the run has rewritten since they had the `saved` checksums."""
+    for path, copy in _copies.items():
+        if saved.get(path) and checksum(path) != saved[path] == checksum(copy):
+            # Other workers may be writing the same bytes, or have the file mapped.
+            with open(copy, "rb") as source, io.BufferedWriter(io.FileIO(path, "r+")) as target:
+                shutil.copyfileobj(source, target)
+                target.truncate()
 
 
 @muted()

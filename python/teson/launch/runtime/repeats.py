@@ -17,8 +17,7 @@ from typing import IO, Any, Callable
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON
 
-from . import private_copies
-from .call_site import caller
+from . import mappings, private_copies
 
 _CHANGES = "remove unlink rmdir mkdir link symlink rename replace".split()
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
@@ -51,9 +50,6 @@ def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
         if not set(mode) & set("wax"):
             return original(private_copies.find(file) or file, mode, *others, **keywords)
         is_diverted = is_spared(file)
-        if is_diverted and caller().f_globals.get("__name__", "").endswith("core.memmap"):
-            # A mapping cannot be redirected later, so NumPy gets the real file, untruncated.
-            return original(file, "r+b")
         if is_diverted:
             mode = mode.replace("x", "w")
             keywords["opener"] = private_copies.open_descriptor
@@ -77,6 +73,7 @@ def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
     with ExitStack() as stack:
         _redirect_shared(rule)
         stack.callback(_redirect_shared, is_spared)
+        stack.callback(mappings.attach, is_spared)
         _rules.append(rule)
         stack.callback(_rules.remove, rule)
         for path in ("builtins:open", "io:open"):

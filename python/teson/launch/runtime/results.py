@@ -12,6 +12,7 @@ from . import private_copies
 from .repeats import sparing
 
 _REWRITTEN = "rewritten:"  # before a path in the list
+_CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first.
 
 
 class Results:
@@ -21,7 +22,7 @@ class Results:
         self._run_dir = Path(run_dir).resolve()
         self._list = self._run_dir / "notes/results"
         self._written: set[str] = set()  # by this process
-        self._touched: set[str] = set()  # also before the training, or in vain
+        self._touched: dict[str, None] = {}  # in order; also before the training, or in vain
         self._rewritten: set[str] = set()
         self._is_live = False
         self._protection = ExitStack()
@@ -31,6 +32,11 @@ class Results:
             self._protection.enter_context(private_copies.keeping(self._is_rewritten))
             self._protection.enter_context(sparing(self._has_results, is_guarded=False))
         file_events.listen(self._note)
+
+    def checksums(self) -> dict[str, int | None]:
+        """Returns those of the script's files, which a checkpoint holds for `publish`."""
+        paths = list(self._touched)[:_CHECKSUMS_MAX]
+        return {path: private_copies.checksum(path) for path in paths}
 
     def go_live(self) -> None:
         """From here on, the script does what the run has not done before."""
@@ -48,7 +54,7 @@ class Results:
         loses_data = event.change != file_events.Change.AMEND and os.path.isfile(event.path)
         # Another worker's version of the same write does not count.
         is_second = event.path in self._touched and event.path not in self._rewritten
-        self._touched.add(event.path)
+        self._touched[event.path] = None
         if self._is_live and loses_data and is_second:
             self._rewritten.add(event.path)
             self._add(_REWRITTEN + event.path)
@@ -67,7 +73,7 @@ class Results:
 
     def _is_rewritten(self, path: str) -> bool:
         """It is asked for each write that is diverted."""
-        self._touched.add(path)
+        self._touched[path] = None
         entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
         return self._list.exists() and entry in self._list.read_bytes()
 

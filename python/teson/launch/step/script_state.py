@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from teson.launch.runtime import process, randomness
+from teson.launch.runtime import private_copies, process, randomness
 from teson.launch.state.registry import StateRegistry, tensor_digests
 from teson.launch.state.values import ValueReader, digest
 from teson.launch.tensor.sharded_tensor import owner_of
@@ -174,10 +174,13 @@ class ScriptState:
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:], self._rounds = self.position.target, state["rounds"]
         self._broadcasts = state.get("broadcasts", 0)
+        if process.current and not process.current.is_following:  # The others may be further on.
+            private_copies.publish(state.get("files", {}))
         self._go_live()
 
     def save(self) -> Any:
         kept = self._registry.save()
+        results = process.current and process.current.results
         return {
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
@@ -188,6 +191,7 @@ class ScriptState:
             "slices_matrices": True,
             "value": digest(self._value),
             "random": randomness.get_state(),
+            "files": results.checksums() if results else {},
             "kept": kept,
             "structure": self._registry.save_structure(kept),
             "surroundings": self.surroundings.save(),

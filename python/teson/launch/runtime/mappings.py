@@ -1,0 +1,53 @@
+"""Keeps code that only runs again from writing to a spared file through `numpy.memmap`.
+
+The script holds on to such an array, so its pages are exchanged at the same address: they are
+private while the file is spared, and the file's own afterwards.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import weakref
+from typing import TYPE_CHECKING, Any, Callable
+
+if TYPE_CHECKING:
+    from numpy import memmap
+
+_MAP_FIXED = 0x10  # Python's mmap does not export it.
+_private: weakref.WeakValueDictionary[int, memmap[Any, Any]] = weakref.WeakValueDictionary()
+
+
+def detach(array: memmap[Any, Any], is_diverted: bool) -> None:
+    """Makes a new array's pages private, unless it `is_diverted` to another file already."""
+    _private[id(array)] = array
+    if not is_diverted:
+        _map(array, mmap.MAP_PRIVATE)
+
+
+def attach(is_spared: Callable[[object], bool]) -> None:
+    """Gives the real file to each array whose file is no longer spared."""
+    for number, array in list(_private.items()):
+        if not is_spared(array.filename):
+            _map(_private.pop(number), mmap.MAP_SHARED)
+
+
+def _map(array: Any, sharing: int) -> None:
+    if array.base.closed:
+        return
+    lead = array.offset % mmap.ALLOCATIONGRANULARITY
+    end = array.offset + array.nbytes
+    with open(os.open(array.filename, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
+        if os.path.getsize(array.filename) < end:  # A later stage has made a smaller one.
+            file.truncate(end)
+        result = ctypes.CDLL(None).mmap(
+            ctypes.c_void_p(array.ctypes.data - lead),
+            ctypes.c_size_t(len(array.base)),
+            mmap.PROT_READ | mmap.PROT_WRITE,
+            sharing | _MAP_FIXED,
+            file.fileno(),
+            ctypes.c_long(array.offset - lead),
+        )
+    if result == -1:
+        raise OSError(f"cannot map '{array.filename}' again")

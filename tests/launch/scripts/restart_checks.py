@@ -195,7 +195,7 @@ print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
         ("dict(a=types.SimpleNamespace(b='Bearer ' + 'x7Kq' * 5))", "", "client.call()"),
         ("(b'x7Kq' * 5, 1)", "job.once(client.call)", ""),
     ):
-        text, is_same = after_restarts(code.format(*parts), [1, 2], replicas=2)
+        text, is_same = after_restarts(code.format(*parts), [1, 2])
         assert is_same and "`client.token`" in text, text
 
 

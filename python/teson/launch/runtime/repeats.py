@@ -48,7 +48,9 @@ def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
         if isinstance(file, int) or keywords.get("opener"):
             return original(file, mode, *others, **keywords)
         if not set(mode) & set("wax"):
-            return original(private_copies.find(file) or file, mode, *others, **keywords)
+            # A file that is opened for an update stays spared.
+            with muted() if "+" in mode and is_spared(file) else nullcontext():
+                return original(private_copies.find(file) or file, mode, *others, **keywords)
         is_diverted = is_spared(file)
         if is_diverted:
             mode = mode.replace("x", "w")

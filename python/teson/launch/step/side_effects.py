@@ -377,7 +377,8 @@ class SideEffects:
         with self._repeating():
             self._runs_in_order = True
             in_order = [observe(number) for number in range(count)]
-            observed = self._latest
+            # Activations must not outlive their item.
+            observed = {p: new for p, new in self._latest.items() if p not in self._dropped}
             self._runs_in_order = False
             for number in sorted({1, count - 1}):
                 alone = observe(number)

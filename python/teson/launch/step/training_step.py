@@ -163,7 +163,6 @@ class TrainingStep:
             self._take_later = take
         else:
             take()
-        self._isolation.merge(self._changes)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
         squares = self.gradients.squares(total)
@@ -182,6 +181,7 @@ class TrainingStep:
         """Returns the items' values, once the step is committed and audited."""
         self._is_explained = False
         self._effects.finish(self._changes, self._observe)
+        self._isolation.merge(self._changes)  # A trial needs the buffers that the step began with.
         if self._take_later:
             self._take_later()
             self._take_later = None

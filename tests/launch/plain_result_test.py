@@ -61,6 +61,29 @@ def test_a_resume_on_shards_keeps_files_and_sums(case):
     assert_close(result_in(launch(case, "run", command, options=["--shards=2"]).text()), expected)
 
 
+@pytest.mark.forks("torch")
+@pytest.mark.parametrize("layout", ["--replicas=2", "--shards=2"])
+def test_a_meter_that_only_the_main_process_resets(case, layout):
+    (case.folder / "meters.py").write_text(
+        "import torch\nclass Meter:\n"
+        " def reset(self): self.count, self.total = 0, torch.zeros(())\n"
+        " def __call__(self, *_): self.count += 1; self.total += 0.5\n"
+    )
+    code = """
+import meters, os
+(meter := meters.Meter()).reset()
+model.register_forward_hook(meter)
+for n in job.steps(range(12)):
+    step()
+    if int(os.environ.get("RANK", 0)) == 0 and n % 3 == 2:
+        print("RESULT", [meter.count, meter.total.item()])
+        meter.reset()
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    text = launch(case, "run", ["a.py"], replicas=None, options=[layout]).text()
+    assert result_in(text) == [[6, 3.0]] * 4 and "teson: `" not in text, text
+
+
 def test_a_count_that_will_change_the_loss_is_refused_at_once(case):
     text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2, status=1).text()
     assert "`meter.count`" in text and "`teson torchrun --nproc-per-node 2" in text, text

@@ -55,7 +55,8 @@ _TRIAL_ITEMS = 4  # unless these leave a rule open
 _FAR_AHEAD = 1_000_003  # A counter that is advanced by so much passes its thresholds.
 _TOO_LARGE = ("too large",)  # in the place of a packed value
 
-Effect = tuple[Path, Hashable, Packed]  # a holder, its key, and the new value
+# It has a holder, its key, the new value, and the old one if that is a scalar.
+Effect = tuple[Path, Hashable, Packed, Any]
 Observe = Callable[[int], object]  # computes an item again, and returns a digest of its result
 Values = dict[Place, Any]
 
@@ -194,7 +195,10 @@ class SideEffects:
         staying = self._staying(values, objects)
         staying += (each for each in values if each[0].scope() in private and not _is_trl_sum(*each))
         self._latest = {place: new for place, new in values.items() if place not in staying}
-        effects = [(holder.path(), key, packed[holder, key]) for holder, key in self._latest]
+        effects = [
+            (holder.path(), key, packed[holder, key], _scalar(holder.get(key)))
+            for holder, key in self._latest
+        ]
         _assign({place: _old(place) for place in self._latest})
         setups = [
             each for each in staying if objects.get(each) or self._is_setup(*each, values[each])
@@ -288,7 +292,7 @@ class SideEffects:
         dropped = []
         for number in range(max(cumulative, default=0), self.count):
             unpacker = Unpacker(self.census)
-            for path, key, packed in reports[number].get("effects", ()):
+            for path, key, packed, start in reports[number].get("effects", ()):
                 try:
                     holder = self.census.find(path)
                     old = holder.get(key)
@@ -301,6 +305,10 @@ class SideEffects:
                         self._dropped.append((holder, key))
                     else:
                         new = unpacker.entry(holder, packed)
+                        if self.findings.rules.get(self._labels[holder, key]) == ["sum"]:
+                            # The workers' sums differ if only the main process resets its own.
+                            with contextlib.suppress(TypeError):
+                                new = new + (_scalar(old) - start)
                         self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
                 except KeyError:
                     dropped.append(".".join(map(str, (*path, key))))
@@ -456,6 +464,13 @@ def _is_of_module(place: Place) -> bool:
 def _old(place: Place) -> Any:
     holder, key = place
     return holder.get(key)
+
+
+def _scalar(value: Any) -> Any:
+    """Returns a number or a floating-point tensor without dimensions, and None for all else."""
+    if type(value) is torch.Tensor and value.ndim == 0 and value.is_floating_point():
+        return value.detach()
+    return value if type(value) in (int, float) else None
 
 
 def _assign(values: Values) -> None:

@@ -229,9 +229,12 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             return loss, logits, labels
 
         if not windows.results:
+            # The census looks during the round, and must find the trainer as the script made it.
+            self.preprocess_logits_for_metrics = run.preprocess
             windows.results = self._teson_divide(
                 RoundKind.map, predict, [batch for batch, _ in windows.window]
             )
+            self.preprocess_logits_for_metrics = None
             windows.set_last(windows.window[0][1])
         return windows.results.pop(0)
 

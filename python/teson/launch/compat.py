@@ -69,7 +69,8 @@ class Dependency(NamedTuple):
     def _target(self, path: str) -> tuple[Any, str]:
         owner, _, name = path.rpartition("." if "." in path.partition(":")[2] else ":")
         if owner.endswith(".self"):
-            owner, name = owner.removesuffix(".self"), f"self.{name}"
+            owner = owner.removesuffix(".self")
+            name = f"self.{name}"
         assert f"{name}=" in self.names[owner].split(), f"declare the patch of {path}"
         return self._find(owner, name), name.removeprefix("self.")
 

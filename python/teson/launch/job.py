@@ -78,7 +78,8 @@ class Job:
         if self._runner.is_local:
             return iter(iterable)
         frame = caller()
-        key, place = (frame.f_code, frame.f_lineno), location(frame)
+        key = (frame.f_code, frame.f_lineno)
+        place = location(frame)
         if key not in self._loops:
             self._loops[key] = read_loop(frame, place)
         # Under plain `python` nothing restarts, so the script's variables are left alone.
@@ -104,7 +105,8 @@ class Job:
             Refusal: The call is outside `steps`, there are too few items for the replicas, an item
                 changes a kept module, or a value is not data.
         """
-        runner, items = self._runner, list(items)
+        runner = self._runner
+        items = list(items)
         if runner.is_local or not items:
             return [function(item) for item in items]
         position = runner.script.position

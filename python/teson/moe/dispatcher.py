@@ -43,7 +43,9 @@ class Dispatcher(abc.ABC):
     """One for each rank. The route says how they negotiate, and where weights and gradients lie."""
 
     def __init__(self, rank: int, shards: int, degree: int) -> None:
-        self.rank, self.shards, self.degree = rank, shards, degree
+        self.rank = rank
+        self.shards = shards
+        self.degree = degree
         self.group = self._group_of(rank)
         # This rank's slice of each lane's gradient in the running pass, by weight and rank.
         self.gradients: dict[torch.Tensor, dict[int, torch.Tensor]] = {}
@@ -82,7 +84,8 @@ class Dispatcher(abc.ABC):
         return None
 
     def compute_for(self, layer: Any) -> experts.Compute | None:
-        number, weights = self.number_of(layer), experts.weights_of(layer)
+        number = self.number_of(layer)
+        weights = experts.weights_of(layer)
         if number is None:
             return None
 
@@ -91,7 +94,8 @@ class Dispatcher(abc.ABC):
             counts = [end - begin for begin, end in zip(borders, borders[1:])]
             is_mixed = torch.is_autocast_enabled(rows.device.type)
             autocast = str(torch.get_autocast_dtype(rows.device.type)) if is_mixed else None
-            request, rows = Request(number, counts, autocast), rows.to(weights[0].dtype)
+            request = Request(number, counts, autocast)
+            rows = rows.to(weights[0].dtype)
             outputs: torch.Tensor = _AllToAll.apply(self, request, rows, *weights)  # type: ignore[no-untyped-call]
             return outputs
 
@@ -110,7 +114,8 @@ class Dispatcher(abc.ABC):
     ) -> None:
         """A collective of the replica. `tensors` and `result` belong to this rank's request."""
         requests = {rank: Request(*note) for rank, note in enumerate(notes) if note}
-        there, back = Transfers(), Transfers()
+        there = Transfers()
+        back = Transfers()
         slices = self._gather(requests, there)
         moves_weights = there.count > 0
         for peer in self.group if self.rank in requests else ():
@@ -150,7 +155,8 @@ class Dispatcher(abc.ABC):
     ) -> None:
         """Plans to add the groups' sums along the lane tree. `summed` is this rank's slice of its
         group's, and `out` gets this rank's shard of all. Only the first `lanes` ranks count."""
-        ranges, own_slice = self._ranges(weight), self.slice_of(weight, self.rank)
+        ranges = self._ranges(weight)
+        own_slice = self.slice_of(weight, self.rank)
         for owner, stored in enumerate(ranges if self.group.start < lanes else ()):
             if owner != self.rank and (part := _overlap(own_slice, stored)):
                 transfers.send(_cut(summed, own_slice, part), owner)
@@ -181,7 +187,8 @@ class Dispatcher(abc.ABC):
         return slice(sum(request.counts[:first]), sum(request.counts[: first + count]))
 
     def _receive(self, request: Request, peer: int, transfers: Transfers) -> list[torch.Tensor]:
-        layer, rows = self._layer(request.layer), self._rows(request, self.rank)
+        layer = self._layer(request.layer)
+        rows = self._rows(request, self.rank)
         up = experts.weights_of(layer)[0]
         shape = rows.stop - rows.start, up.size(1 if layer.is_transposed else 2)
         return [
@@ -206,7 +213,8 @@ class Dispatcher(abc.ABC):
     def _gather_slice(
         self, weight: torch.Tensor, readers: set[int], transfers: Transfers
     ) -> torch.Tensor | None:
-        ranges, wanted = self._ranges(weight), self.slice_of(weight, self.rank)
+        ranges = self._ranges(weight)
+        wanted = self.slice_of(weight, self.rank)
         stored = ranges[self.rank]
         own = (
             self._own(weight)
@@ -231,7 +239,8 @@ class Dispatcher(abc.ABC):
     def _answer(
         self, request: Request, peer: int, weights: list[torch.Tensor], tensors: list[torch.Tensor]
     ) -> torch.Tensor:
-        layer, rows = self._layer(request.layer), tensors[0]
+        layer = self._layer(request.layer)
+        rows = tensors[0]
         if not len(rows):
             return rows
         first = self.rank % self.degree * len(weights[0])
@@ -248,7 +257,8 @@ class Dispatcher(abc.ABC):
                 answer, *gradients = torch.autograd.grad(outputs, inputs, tensors[1])
         trained = itertools.compress(experts.weights_of(layer), request.trained)
         for weight, gradient in zip(trained, gradients):
-            by_lane, flat = self.gradients.setdefault(weight, {}), gradient.flatten()
+            by_lane = self.gradients.setdefault(weight, {})
+            flat = gradient.flatten()
             by_lane[peer] = by_lane[peer].add_(flat) if peer in by_lane else flat
         return answer
 
@@ -273,13 +283,16 @@ class _AllToAll(torch.autograd.Function):
     def forward(
         ctx: Any, dispatcher: Dispatcher, request: Request, rows: torch.Tensor, *weights: Any
     ) -> torch.Tensor:
-        ctx.dispatcher, ctx.request, ctx.weights = dispatcher, request, weights
+        ctx.dispatcher = dispatcher
+        ctx.request = request
+        ctx.weights = weights
         ctx.save_for_backward(rows)
         return dispatcher.exchange(request, rows)
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
-        dispatcher, (rows,) = ctx.dispatcher, ctx.saved_tensors
+        dispatcher = ctx.dispatcher
+        (rows,) = ctx.saved_tensors
         if torch.is_grad_enabled():
             raise RuntimeError("cluster.expert_parallel does not support create_graph=True")
         # torch.autograd.grad may want the tokens' gradient alone.

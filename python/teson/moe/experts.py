@@ -75,7 +75,8 @@ def take_degree(layers: dict[str, Any], degree: int, shards: int) -> None:
     if "offs" not in list(inspect.signature(library()._grouped_linear).parameters)[:3]:
         raise InputError(f"{key} does not work with this version of transformers; install 5.27")
     for name, layer in layers.items():
-        implementation, weights = layer.config._experts_implementation, weights_of(layer)
+        implementation = layer.config._experts_implementation
+        weights = weights_of(layer)
         if implementation not in _GROUPED:
             raise InputError(
                 f'{key} needs experts_implementation="grouped_mm", but {name} has '
@@ -107,7 +108,8 @@ def _fits(layers: Iterable[Any], degree: int) -> bool:
 @functools.cache
 def enter_library() -> None:
     """From now on `current` hears of every call of a layer."""
-    moe, grouped_linear = library(), library()._grouped_linear
+    moe = library()
+    grouped_linear = library()._grouped_linear
     find = moe.ALL_EXPERTS_FUNCTIONS.get_interface
 
     def get_interface(implementation: str, default: Forward) -> Forward:
@@ -122,7 +124,8 @@ def enter_library() -> None:
             return grouped_linear(input, weight, *others, **keywords)
         return weight(input, others[0])
 
-    moe.ALL_EXPERTS_FUNCTIONS.get_interface, moe._grouped_linear = get_interface, linear
+    moe.ALL_EXPERTS_FUNCTIONS.get_interface = get_interface
+    moe._grouped_linear = linear
 
 
 def _call(forward: Forward, is_grouped: bool, layer: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -141,10 +144,12 @@ class _StandIn:
     """A layer whose up projection is all of `compute`. So the library still sorts the tokens and
     weighs the results, with the bits that it gives without us."""
 
-    has_gate, has_bias = True, False
+    has_gate = True
+    has_bias = False
 
     def __init__(self, layer: Any, compute: Compute) -> None:
-        self._layer, self.gate_up_proj = layer, compute
+        self._layer = layer
+        self.gate_up_proj = compute
         self.down_proj = self._apply_gate = lambda rows, *_: rows
 
     def __getattr__(self, name: str) -> Any:
@@ -169,10 +174,12 @@ def apply_experts(
         )
         return result
 
-    activate, hidden = layer._apply_gate if layer.has_gate else layer.act_fn, project(rows, 0)
+    activate = layer._apply_gate if layer.has_gate else layer.act_fn
+    hidden = project(rows, 0)
     if rows.is_cuda:
         return project(activate(hidden), 1)
     # A CPU rounds the tail of a vector loop differently, so each row keeps its place among all.
-    before, after = sum(counts[:first]), sum(counts[first + len(own) :])
+    before = sum(counts[:first])
+    after = sum(counts[first + len(own) :])
     padded = torch.nn.functional.pad(hidden, (0, 0, before, after))
     return project(activate(padded)[before : before + len(rows)], 1)

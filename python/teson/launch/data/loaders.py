@@ -35,8 +35,11 @@ class LoaderPass(TapedIterator):
     """What `iter(loader)` returns. The first call on its tape is that `iter`."""
 
     def __init__(self, journal: LoaderJournal, number: int, saved: Saved | None) -> None:
-        self.journal, self.number, self.loader = journal, number, journal.loader()
-        self.tape, self._seeking = Tape(journal.pipeline), iter(())
+        self.journal = journal
+        self.number = number
+        self.loader = journal.loader()
+        self.tape = Tape(journal.pipeline)
+        self._seeking = iter(())
         self._has_begun = number == 1 and journal.starter.has_begun_early()
         journal.search()
         if saved:
@@ -87,7 +90,8 @@ class LoaderPass(TapedIterator):
         yield batch
 
     def _restart(self, cursor: Any) -> None:
-        starter, workers = self.journal.starter, self.notes["workers"]
+        starter = self.journal.starter
+        workers = self.notes["workers"]
         starter.load_cursor(cursor)
         starter.restart_workers(None if cursor else workers)
         self.journal.pipeline.rewind(self.notes["pipeline"])
@@ -106,7 +110,8 @@ class LoaderJournal:
         self.key, self.iterations = f"{kind} {_made[kind]}", place[:-1]  # those that enclose it
         journals[self.key] = vars(loader)["_teson_journal"] = self
         self.loader: Callable[[], Any] = weakref.ref(loader)
-        self.pipeline, self.starter = Pipeline(), PassStarter(self.loader, iterate)
+        self.pipeline = Pipeline()
+        self.starter = PassStarter(self.loader, iterate)
         self._count = 0
         self._passes: weakref.WeakValueDictionary[int, LoaderPass] = weakref.WeakValueDictionary()
         self._latest: tuple[Tape, Saved] | None = None
@@ -196,12 +201,14 @@ class LoaderJournal:
         if count > self._count:
             if self._count + 1 not in saved["open"] and not saved.get("is_primed", True):
                 self.starter.unprime()  # That was for a pass which this worker skips.
-            self._count, self._latest = count, None
+            self._count = count
+            self._latest = None
         self.starter.first_random = goal["first_random"]
         for number, held in sorted(self._match(saved).items()):
             self.resume(number, saved, goal, held)
         is_behind = not (self._latest and self._latest[0].recorded_calls)
-        self._interrupted, self._may_reread = None, not reads_kept_state
+        self._interrupted = None
+        self._may_reread = not reads_kept_state
         if is_behind and saved["kept"] and count == goal["count"]:
             self._interrupted = saved
         elif is_behind and self.loader().persistent_workers and count + 1 not in goal["passes"]:
@@ -219,7 +226,8 @@ class LoaderJournal:
     def _match(self, saved: Saved) -> dict[int, LoaderPass]:
         """Pairs the saved open passes with those that the script holds here. Having skipped some,
         this worker has numbered them differently, or holds one that the others have replaced."""
-        own, matched = dict(self._passes), dict[int, LoaderPass]()
+        own = dict(self._passes)
+        matched = dict[int, LoaderPass]()
         rules: list[Callable[[int, LoaderPass], object]] = [
             lambda number, held: held.tape.recorded_calls and held.number == number,
             lambda number, held: held.notes["place"] == saved["passes"][number]["place"],

@@ -20,17 +20,20 @@ class WorkerProbe:
     With `states` from `collect`, the workers take these over as they begin their second pass."""
 
     def __init__(self, loader: Any, states: list[bytes] | None, has_cursor: bool) -> None:
-        self._initialize, self._count = loader.worker_init_fn, loader.num_workers
+        self._initialize = loader.worker_init_fn
+        self._count = loader.num_workers
         # A full pipe must not block a report, since torchdata's `iter` waits for the workers.
         self._queue = (loader.multiprocessing_context or torch.multiprocessing).Queue()
-        self._states, self._has_cursor = states, has_cursor
+        self._states = states
+        self._has_cursor = has_cursor
 
     def collect(self) -> list[bytes]:
         """Waits for the reports. If a worker dies, torch's handler of SIGCHLD ends the wait."""
         return [state for _, state in sorted(self._queue.get() for _ in range(self._count))]
 
     def __call__(self, worker: int) -> None:
-        pipeline, is_first = Pipeline(), True
+        pipeline = Pipeline()
+        is_first = True
 
         @TORCH.wrap("torch.utils.data.dataloader:_DatasetKind.create_fetcher")
         def begin_pass(create: Any, kind: int, dataset: Any, batches: bool, *others: Any) -> Any:

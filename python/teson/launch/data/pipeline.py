@@ -15,7 +15,8 @@ from teson.launch.state.registry import GENERATORS, load_state, new_generator, s
 from teson.launch.state.values import stamp
 from teson.launch.state.variables import Variable, is_user_object, walk
 
-_VARIABLES_MAX, _FILES_MAX = 400, 1 << 16
+_VARIABLES_MAX = 400
+_FILES_MAX = 1 << 16
 _PARTS = re.compile("Sampler|Collat")
 _NUMBERS = (int, float)
 
@@ -97,7 +98,8 @@ class Pipeline:
             if kind == "order" and are_equal(state[path], _saved(variable, with_orders=True)):
                 continue  # A running pass may hold it.
             if kind == "order":
-                is_tensor, is_list = isinstance(value, torch.Tensor), type(value) is list
+                is_tensor = isinstance(value, torch.Tensor)
+                is_list = type(value) is list
                 order = (
                     torch.tensor(saved)
                     if is_tensor

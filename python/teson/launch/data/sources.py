@@ -19,7 +19,8 @@ from teson.launch.state.variables import Variable, is_user_object, uses_of, walk
 from .loaders import LoaderJournal, LoaderPass, journals
 from .tape import Tape, TapedIterator
 
-_VARIABLES_MAX, _USES_MAX = 4000, 400
+_VARIABLES_MAX = 4000
+_USES_MAX = 400
 _OBSERVED_CALLS_MAX = 64  # between two calls of the job
 # Returns the number of rounds so far, and the script's place in its loops.
 Progress = Callable[[], tuple[int, tuple[int, ...]]]
@@ -47,7 +48,8 @@ class _FoundIterator(TapedIterator):
     def __init__(self, source: Iterator[Any], tape: Tape, progress: Progress) -> None:
         super().__init__(source, tape)
         self.depth = 0  # Others with a lower one call it.
-        self._progress, self._since = progress, (progress(), 0)
+        self._progress = progress
+        self._since = (progress(), 0)
         self.last_stamp: Callable[[], int] = lambda: 0
 
     def __next__(self) -> Any:
@@ -70,7 +72,8 @@ class DataSources:
     """All loaders, and the iterators and random number generators around the script's loops."""
 
     def __init__(self, registry: StateRegistry, progress: Progress) -> None:
-        self._registry, self._progress = registry, progress
+        self._registry = registry
+        self._progress = progress
         self._generators = _Generators()
         self._temporaries: frozenset[str] = frozenset()  # names that the latest loop assigns
         self._goal: dict[str, Any] = {}  # the journals at the position that this worker seeks
@@ -155,7 +158,9 @@ class DataSources:
 
     def save(self, roots: list[Variable]) -> dict[str, Any]:
         """Returns where all loaders are, and all sources in these variables."""
-        iterators, passes, lost = {}, {}, []
+        iterators = {}
+        passes = {}
+        lost = []
         for path, value, *_ in self._search(roots):
             if issubclass(type(value), TapedIterator) and not value.tape.is_repeatable:
                 lost.append(path)
@@ -185,9 +190,11 @@ class DataSources:
         return failed + [each.path for each in found if each.path in saved["lost"]]
 
     def _restore_loaders(self, found: list[Variable], saved: dict[str, Any]) -> list[str]:
-        failed, states = [], saved["loaders"]
+        failed = []
+        states = saved["loaders"]
         for journal in (each for each in _journals() if each.key in states):
-            state, loader = states[journal.key], journal.loader()
+            state = states[journal.key]
+            loader = journal.loader()
             named = {path: n for path, (key, n) in saved["passes"].items() if key == journal.key}
             variables = [each for each in found if each.path in named]
             if named and not variables and all(map(str.isidentifier, named)):

@@ -16,7 +16,8 @@ class PassStarter:
 
     def __init__(self, loader: Callable[[], Any], iterate: Callable[[Any], Any]) -> None:
         """`loader` is a weak reference, and `iterate` the loader's original `__iter__`."""
-        self._loader, self._iterate = loader, iterate
+        self._loader = loader
+        self._iterate = iterate
         self.is_kept = self._has_cursor = False
         self.worker_states: list[bytes] | None = None  # at the start of the latest pass
         self.first_random: randomness.State | None = None  # from which the workers got seeds
@@ -52,17 +53,23 @@ class PassStarter:
 
     def start(self, states: list[bytes] | None = None) -> Any:
         """Returns the loader's own iterator. New persistent workers get `states`."""
-        loader, has_cursor, self._has_cursor = self._loader(), self._has_cursor, False
+        loader = self._loader()
+        has_cursor = self._has_cursor
+        self._has_cursor = False
         note_pass(loader.dataset, has_cursor)
         if not loader.persistent_workers:
             return self._iterate(loader)
         if loader._iterator is not None:  # It has no probe if `state_dict` has made it.
-            probe, iterator = self._probes.get(loader._iterator), self._iterate(loader)
+            probe = self._probes.get(loader._iterator)
+            iterator = self._iterate(loader)
             self.worker_states = probe.collect() if probe else None
             return iterator
-        self.first_random, self.worker_states = randomness.get_state(), None
-        initialize, probe = loader.worker_init_fn, WorkerProbe(loader, states, has_cursor)
-        loader.worker_init_fn, loaded = probe, vars(loader).get("next_iter_state") or {}
+        self.first_random = randomness.get_state()
+        self.worker_states = None
+        initialize = loader.worker_init_fn
+        probe = WorkerProbe(loader, states, has_cursor)
+        loader.worker_init_fn = probe
+        loaded = vars(loader).get("next_iter_state") or {}
         try:
             self._probes[iterator := self._iterate(loader)] = probe
             if loaded.get("_iterator_finished"):  # torchdata has begun the workers' second pass.
@@ -73,7 +80,8 @@ class PassStarter:
 
     def restart_workers(self, states: list[bytes] | None) -> None:
         """Makes the next pass begin with new workers, which have `states` if any are given."""
-        self._loader()._iterator, self._loader()._initial_iter_for_state_dict = None, False
+        self._loader()._iterator = None
+        self._loader()._initial_iter_for_state_dict = False
         if states:
             self.start_as_at_first(states)
 

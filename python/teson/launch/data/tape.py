@@ -12,7 +12,8 @@ from teson.launch.runtime import randomness
 from .pipeline import are_equal
 
 T = TypeVar("T")
-_FIRST_ENTRIES, _ENTRIES_MAX = 8, 64
+_FIRST_ENTRIES = 8
+_ENTRIES_MAX = 64
 
 
 class Stateful(Protocol):
@@ -50,11 +51,13 @@ class Tape:
             return function()
         self.calls += 1
         self._end_skimming()
-        outer, is_repeated = randomness.get_state(), self.calls <= self.recorded_calls
+        outer = randomness.get_state()
+        is_repeated = self.calls <= self.recorded_calls
         if is_repeated:
             _set_generators(self._left)
             self.prepare(self.calls)
-        before, shared = randomness.get_state() if is_repeated else outer, self._shared.state()
+        before = randomness.get_state() if is_repeated else outer
+        shared = self._shared.state()
         try:
             return function()
         finally:
@@ -64,7 +67,8 @@ class Tape:
                 _set_generators({i: each for i, each in enumerate(outer) if i not in drawn})
             else:
                 self._record(drawn, shared)
-            self._left, self._left_shared = {i: after[i] for i in drawn}, self._shared.state()
+            self._left = {i: after[i] for i in drawn}
+            self._left_shared = self._shared.state()
 
     def skim(self, function: Callable[[], T]) -> T:
         """Makes a call that follows the previous one closely, at a fraction of the cost."""
@@ -72,7 +76,8 @@ class Tape:
         if self.calls <= self.recorded_calls:
             self.prepare(self.calls)
         elif not self._has_skimmed:
-            self._latest, self._has_skimmed = {self.calls: self._everything()}, True
+            self._latest = {self.calls: self._everything()}
+            self._has_skimmed = True
         return function()
 
     def pause(self) -> None:
@@ -84,7 +89,9 @@ class Tape:
 
     def _end_skimming(self) -> None:
         if self._has_skimmed:
-            self._has_skimmed, self._left, now = False, {}, self._everything()
+            self._has_skimmed = False
+            self._left = {}
+            now = self._everything()
             self._entries |= {n: old for n, old in self._latest.items() if not are_equal(old, now)}
 
     def _record(self, drawn: dict[int, Any], shared: dict[str, Any]) -> None:
@@ -116,7 +123,8 @@ class TapedIterator:
     """Takes the place of an iterator of the script's, and passes for it."""
 
     def __init__(self, source: Iterator[Any], tape: Tape) -> None:
-        self.source, self.tape = source, tape
+        self.source = source
+        self.tape = tape
 
     def fetch(self) -> Any:
         """Returns the source's next value."""

@@ -65,7 +65,8 @@ def _trace(original: Any, builder: Any, value: Any) -> Any:
         return original(builder, value)
     stand_ins = vars(builder.tx.output).setdefault("teson_stand_ins", {})
     if value not in stand_ins:
-        size, device = value.backing.size, value.device
+        size = value.backing.size
+        device = value.device
         storage: Any = torch._C._construct_storage_from_data_pointer(0, device, size)
         with torch._C._DisableFuncTorch():  # Dynamo enters the transforms that it traces.
             empty = torch.empty(0, dtype=value.dtype, device=device)

@@ -23,7 +23,8 @@ class _Guard:
     """Replaces a property, method or field. The library itself still sees the plain value."""
 
     def __init__(self, name: str, original: Any) -> None:
-        self._name, self._original = name, original
+        self._name = name
+        self._original = original
 
     def __set__(self, owner: Any, value: Any) -> None:
         vars(owner)[self._name] = value.real if isinstance(value, Rank) else value

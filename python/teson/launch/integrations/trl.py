@@ -72,7 +72,8 @@ class BufferedMixin(_Base):  # type: ignore[misc]
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         name = "_buffer_step" if hasattr(self, "_buffer_step") else "_step"
         counts_later = not hasattr(self, "_fill_buffer")  # in training_step
-        prepared, self._teson.counters = [], []
+        prepared = []
+        self._teson.counters = []
         for batch in batches:
             prepared.append(super()._prepare_inputs(batch))
             self._teson.counters.append({name: (after := getattr(self, name))})

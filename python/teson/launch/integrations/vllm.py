@@ -42,7 +42,8 @@ def rollout(trainer: Any) -> Iterator[None]:
     """Surrounds the leader's generation. A new leader first sends its weights, since the server may
     have those of any step."""
     global _is_in_rollout
-    generation, done = trainer.vllm_generation, threading.Event()
+    generation = trainer.vllm_generation
+    done = threading.Event()
     _is_in_rollout = current.runner().is_in_item and current.runner().workers.leads
     threading.Thread(target=_report_waiting, args=(done,), daemon=True).start()
     try:

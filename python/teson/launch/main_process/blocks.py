@@ -161,7 +161,8 @@ def _assigned(node: Any) -> str:
 
 def _is_read(name: str, scope: Any, lines: range) -> bool:
     """Whether the code after `lines`, the next iteration or another function may read it."""
-    uses, pending = [], list(ast.iter_child_nodes(scope))
+    uses = []
+    pending = list(ast.iter_child_nodes(scope))
     for node in pending:
         if getattr(node, "lineno", 0) in lines:
             continue

@@ -193,7 +193,8 @@ def _enter(
 
 
 def _close_after(frame: FrameType, block: GuardedBlock, stack: ExitStack) -> None:
-    outer, raised = (sys.gettrace(), frame.f_trace), None
+    outer = (sys.gettrace(), frame.f_trace)
+    raised = None
 
     def follow(_: FrameType, event: str, argument: Any) -> None:
         nonlocal raised

@@ -9,7 +9,8 @@ from __future__ import annotations
 import ctypes
 
 _libc = ctypes.CDLL(None)
-_M_MMAP_THRESHOLD, _M_MMAP_MAX = -3, -4
+_M_MMAP_THRESHOLD = -3
+_M_MMAP_MAX = -4
 _LARGE_BYTES = 32 << 20
 
 
@@ -23,7 +24,8 @@ class HeapTrimmer:
     """Returns freed activations, four times at most, while a gradient of `size` bytes arrives."""
 
     def __init__(self, size: int) -> None:
-        self._interval, self._arrived = max(size // 4, _LARGE_BYTES), 0
+        self._interval = max(size // 4, _LARGE_BYTES)
+        self._arrived = 0
 
     def add(self, size: int) -> None:
         self._arrived += size

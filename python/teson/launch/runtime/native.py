@@ -111,4 +111,5 @@ def declare(library: ctypes.CDLL) -> None:
         "validation_loss": (None, c_double),
     }.items():
         function = getattr(library, f"teson_script_{name}")
-        function.restype, function.argtypes = result, arguments
+        function.restype = result
+        function.argtypes = arguments

@@ -88,7 +88,8 @@ def _lock(result: pathlib.Path) -> Any:
     """Returns the locked file, or None as soon as `result` exists."""
     path = result.with_suffix(".lock")
     path.parent.mkdir(parents=True, exist_ok=True)
-    file, is_locked = path.open("a+b", buffering=0), False
+    file = path.open("a+b", buffering=0)
+    is_locked = False
     while not result.exists():
         if is_locked:
             return file

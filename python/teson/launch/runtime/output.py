@@ -22,7 +22,8 @@ _HELD_MAX = 1000
 
 class Output:
     def __init__(self, library: ctypes.CDLL) -> None:
-        self._library, self._speaks = library, False
+        self._library = library
+        self._speaks = False
         self._process = os.getpid()
         self._place = [0, 0, 0]  # job::PrintedLine::Place
         self._held: collections.deque[tuple[list[int], bool, bytes]]
@@ -56,7 +57,9 @@ class Output:
     @contextmanager
     def aside(self) -> Iterator[None]:
         """Surrounds lines that only this worker prints, and that are shown in any case."""
-        before, self.is_replaying, self._in_item = (self.is_replaying, self._in_item), False, True
+        before = (self.is_replaying, self._in_item)
+        self.is_replaying = False
+        self._in_item = True
         try:
             yield
         finally:
@@ -81,7 +84,9 @@ class Output:
 
 class _Tee:
     def __init__(self, stream: TextIO, output: Output, is_error: bool) -> None:
-        self._stream, self._output, self._is_error = stream, output, is_error
+        self._stream = stream
+        self._output = output
+        self._is_error = is_error
         self._open_line = ""
 
     def write(self, text: str) -> int:

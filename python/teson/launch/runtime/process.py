@@ -58,9 +58,12 @@ class Process:
 
     def attach(self) -> None:
         """Waits for the run's settings and this worker's place in it."""
-        replica, shard, others_train = ctypes.c_int(), ctypes.c_int(), ctypes.c_bool()
+        replica = ctypes.c_int()
+        shard = ctypes.c_int()
+        others_train = ctypes.c_bool()
         self.settings = json.loads(self.library.teson_script_attach(replica, shard, others_train))
-        self.shard, self.started = shard.value, time.time()
+        self.shard = shard.value
+        self.started = time.time()
         self.replayed_step = replayed_step(self.settings)
         self.may_not_fit = self.is_first_try = not others_train.value
         self.is_first_worker = self.is_first_try and replica.value == self.shard == 0

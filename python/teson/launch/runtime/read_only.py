@@ -86,7 +86,8 @@ def _copy_of(path: Any) -> str:
 
 def _open(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: Any) -> Any:
     if _is_protected(file) and (set(mode) & set("wax+") or not os.path.exists(file)):
-        source, file = file, _copy_of(file)
+        source = file
+        file = _copy_of(file)
         if "+" in mode and os.path.isfile(source) and not os.path.exists(file):
             shutil.copyfile(source, file)
     return original(file, mode, *others, **keywords)
@@ -94,7 +95,8 @@ def _open(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: A
 
 def _open_descriptor(original: Any, path: Any, flags: int, *others: Any, **keywords: Any) -> Any:
     if flags & _WRITING and _is_protected(path):
-        path, flags = _copy_of(path), flags | os.O_CREAT
+        path = _copy_of(path)
+        flags = flags | os.O_CREAT
     return original(path, flags, *others, **keywords)
 
 

@@ -126,7 +126,8 @@ class ItemIsolation:
 
 def _add_statistics(norm: Any, old: dict[str, torch.Tensor], new: dict[str, torch.Tensor]) -> None:
     """An item has turned `old` into `new`. Earlier items have changed `norm` since."""
-    before, tracked = int(old["num_batches_tracked"]), int(norm.num_batches_tracked)
+    before = int(old["num_batches_tracked"])
+    tracked = int(norm.num_batches_tracked)
     passes = int(new["num_batches_tracked"]) - before
     for key in ("running_mean", "running_var"):
         buffer = getattr(norm, key)

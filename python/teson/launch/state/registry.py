@@ -79,7 +79,8 @@ def load_state(kept: Any, state: Any) -> None:
     if isinstance(kept, torch.optim.Optimizer) and "state" in state:
         # load_state_dict has rounded fp32 state to the dtype of a bf16 parameter.
         for index, parameter in _parameters_of(kept).items():
-            saved, live = state["state"].get(index), kept.state.get(parameter)
+            saved = state["state"].get(index)
+            live = kept.state.get(parameter)
             if isinstance(saved, dict) and live:  # bitsandbytes saves under other keys.
                 live.update({key: saved[key] for key in saved.keys() & live.keys()})
             elif saved is not None:
@@ -169,7 +170,8 @@ class StateRegistry:
             )
         if self.objects.get(name) is kept:
             return
-        self.objects[name], self._constants[name] = kept, {}
+        self.objects[name] = kept
+        self._constants[name] = {}
         self._prepare(kept)
         self._originals[name] = OriginalTensors()
         self.note_originals()
@@ -210,10 +212,12 @@ class StateRegistry:
         try:
             yield
         finally:
-            self._loops, self._index = self._loops - 1, None
+            self._loops -= 1
+            self._index = None
 
     def index(self) -> ModelIndex:
-        roots, index = self.of_type((torch.nn.Module, torch.Tensor)), self._index
+        roots = self.of_type((torch.nn.Module, torch.Tensor))
+        index = self._index
         if index is None or not index.is_current(roots):
             index = ModelIndex(roots)
         self._index = index if self._loops else None
@@ -256,7 +260,8 @@ class StateRegistry:
 
     def check(self) -> None:
         """Raises Refusal if some state is not data, or an optimizer trains what is not kept."""
-        weights, tensors = self._weights(), self.tensors()
+        weights = self._weights()
+        tensors = self.tensors()
         for name, kept in self.objects.items():
             if name not in weights:
                 ValueWriter(state_of(kept), f"the state of {name}")
@@ -287,7 +292,8 @@ class StateRegistry:
         return sha.hexdigest()
 
     def save(self) -> dict[str, Any]:
-        changed, states = self._changed_weights(), {}
+        changed = self._changed_weights()
+        states = {}
         for name, kept in self.objects.items():
             if name not in changed:
                 states[name] = state_of(kept)
@@ -391,7 +397,8 @@ class StateRegistry:
             if kept is not None and all(kept is not each for each in self.objects.values()):
                 found[name] = StateRegistry()
                 found[name].latches = self.latches
-                found[name].objects[name], found[name]._constants[name] = kept, constants
+                found[name].objects[name] = kept
+                found[name]._constants[name] = constants
         return found
 
 

@@ -30,7 +30,9 @@ Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 _LENGTH_BYTES = 8
 _PINNED_BYTES_MAX = 1 << 20
 _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
-_LONG, _SAMPLE, _STAMPED_ELEMENTS = 1024, 32, 1 << 14
+_LONG = 1024
+_SAMPLE = 32
+_STAMPED_ELEMENTS = 1 << 14
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
 
@@ -190,7 +192,8 @@ class ValueWriter:
             return leaf
         slot = TensorSlot(self.size, leaf.dtype, tuple(leaf.shape), leaf.device.type != "cpu")
         if isinstance(leaf, ShardedTensor) and leaf.is_local and self._ends is not None:
-            owners, local = leaf.backing.owners, leaf.local()
+            owners = leaf.backing.owners
+            local = leaf.local()
             self._owned += [] if local is None else [local]
             for owner in owners:
                 self._ends[owner] -= leaf.nbytes // len(owners)
@@ -232,7 +235,10 @@ class ValueReader:
     def __init__(
         self, read: Read, sizes: list[int], device: torch.device, group: ShardGroup | None = None
     ) -> None:
-        self._read, self._sizes, self._device, self._group = read, sizes, device, group
+        self._read = read
+        self._sizes = sizes
+        self._device = device
+        self._group = group
         # It was saved on another number of shards, or with another degree of expert parallelism.
         self.has_other_owners = len(sizes) != (group.size if group else 1)
         self._part = group.rank if group and not self.has_other_owners else 0
@@ -263,7 +269,8 @@ class ValueReader:
             slices = self._slices(slot, like.nbytes)
         except (TypeError, RuntimeError, ZeroDivisionError) as error:
             raise ValueError(f"no tensor: {slot}") from error
-        device, owner = self._device if slot.on_device else torch.device("cpu"), slot.owner
+        device = self._device if slot.on_device else torch.device("cpu")
+        owner = slot.owner
         if self.has_other_owners and wanted is not None and (slot.shape or owner is not None):
             owner = wanted
         if self._group is None or owner is None:
@@ -271,7 +278,8 @@ class ValueReader:
             is_queued = device.type == "cuda" and like.nbytes < _SMALL_BYTES
             return self._values(slices, like, 0).to(device, non_blocking=is_queued)
         owners = tuple(each % self._group.size for each in ranks_of(owner))
-        count, rows = len(owners), (slot.shape or (1,))[0]
+        count = len(owners)
+        rows = (slot.shape or (1,))[0]
         if len(set(owners)) < count or rows % count or like.nbytes % (8 * count):
             owners = owners[:1]
         values = None
@@ -299,7 +307,8 @@ class ValueReader:
         """Reads from byte `first` of the whole tensor on."""
         reads = []
         for index, (part, offset, size) in enumerate(slices):
-            begin, end = max(first, index * size), min(first + like.nbytes, (index + 1) * size)
+            begin = max(first, index * size)
+            end = min(first + like.nbytes, (index + 1) * size)
             if begin < end:
                 self._check(part, offset, size)
                 reads.append((part, offset + begin - index * size, begin - first, end - begin))
@@ -322,7 +331,8 @@ def from_bytes(data: bytes, device: torch.device) -> Any:
 @functools.cache
 def _hash_function() -> Any:
     function = ctypes.CDLL(str(LIBRARY)).teson_hash
-    function.argtypes, function.restype = [ctypes.c_void_p, ctypes.c_size_t], ctypes.c_uint64
+    function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
+    function.restype = ctypes.c_uint64
     return function
 
 
@@ -364,7 +374,8 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     for index, tensor in enumerate(tensors):
         local: torch.Tensor | None = tensor
         if isinstance(tensor, ShardedTensor) and tensor.is_local:
-            owned[index], local = tensor, tensor.local()
+            owned[index] = tensor
+            local = tensor.local()
         sums.append(0 if local is None else _checksum(local))
     on_device = [i for i, each in enumerate(sums) if not getattr(each, "is_cpu", True)]
     if on_device:  # One copy for all of them, since each makes the host wait.

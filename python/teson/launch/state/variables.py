@@ -89,7 +89,9 @@ def walk(
     """Yields up to `limit` variables, breadth first, except for objects with `excluded` ids.
 
     It enters containers, objects for which `opens` is true, and the script's own code."""
-    roots, excluded, entered = list(roots), set(excluded), set()
+    roots = list(roots)
+    excluded = set(excluded)
+    entered = set()
     known = {(each.key, id(each.value)) for each in roots}
     pending = collections.deque(roots)
     while pending and (limit := limit - 1) >= 0:

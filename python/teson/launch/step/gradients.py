@@ -66,7 +66,8 @@ def _norms_of_pieces(vectors: list[torch.Tensor]) -> Sequence[torch.Tensor]:
 
 def _on_first_owner(sliced: Any) -> list[torch.Tensor]:
     """Returns its elements there, and nothing elsewhere. All shards call it."""
-    group, first = sliced.backing.group, sliced.backing.owners[0]
+    group = sliced.backing.group
+    first = sliced.backing.owners[0]
     found = group.fetch([sliced.part] if group.rank == first else ())
     return [data.view(sliced.dtype) for data in found.values()]
 
@@ -88,7 +89,8 @@ class FlatGradients:
     def __init__(self, names: dict[torch.Tensor, str], may_overlap: bool | None) -> None:
         """`may_overlap` is None while that is not known."""
         self.may_overlap = may_overlap
-        self._parameters, self._names = list(names), list(names.values())
+        self._parameters = list(names)
+        self._names = list(names.values())
         for parameter, name in names.items():
             if parameter.dtype not in (torch.float32, torch.bfloat16, torch.float16):
                 raise Refusal(
@@ -122,7 +124,8 @@ class FlatGradients:
         return before
 
     def _view(self, flat: torch.Tensor, index: int) -> torch.Tensor:
-        shape, offset = self._shapes[index], self._offsets[index]
+        shape = self._shapes[index]
+        offset = self._offsets[index]
         return flat.as_strided(shape, row_major(shape, flat.dtype).stride(), offset)
 
     @torch.no_grad()
@@ -151,7 +154,8 @@ class FlatGradients:
     def collecting(self, item: Item) -> Iterator[list[int]]:
         """Surrounds an item, and leaves `.grad` as it was, since an audit follows its step's sum.
         Afterwards, the list has the parameters that got no gradient."""
-        flat, listener = item.gradient, item.listener if self.may_overlap else None
+        flat = item.gradient
+        listener = item.listener if self.may_overlap else None
         assert flat is not None
         seen: dict[int, tuple[torch.Tensor, int]] = {}
         unused: list[int] = []
@@ -178,7 +182,8 @@ class FlatGradients:
                 waiting_elements += parameter.numel()
                 if waiting_elements >= _STORED_ELEMENTS:
                     self._store(item, flat, final := waiting.copy())
-                    waiting[:], waiting_elements = [], 0
+                    waiting[:] = []
+                    waiting_elements = 0
             seen[index] = parameter.grad, parameter.grad._version
             if listener:
                 for each in final:

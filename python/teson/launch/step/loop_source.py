@@ -60,7 +60,8 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
             changed.add(ast.unparse(node).replace("[", ".").partition(".")[0])
     names = {node for node in ast.walk(scope) if isinstance(node, ast.Name)}
     after = {node for node in names if node.lineno > (loop.end_lineno or 0)}
-    later, earlier = {node.id for node in after}, {node.id for node in names - after}
+    later = {node.id for node in after}
+    earlier = {node.id for node in names - after}
     return LoopSource(
         frozenset(stored - set(_read_first(body, set(), functions))),
         frozenset(changed & later),

@@ -64,7 +64,8 @@ class _RandomStream:
     def next(self, values: Iterator[T]) -> T | None:
         body = randomness.get_state()
         randomness.set_state(self._state)
-        value, self._state = next(values, None), randomness.get_state()
+        value = next(values, None)
+        self._state = randomness.get_state()
         randomness.set_state(body)
         # Only what it has drawn from seeds the body: the script may have left the rest unseeded.
         if drawn := [new for old, new in zip(self._unused, map(digest, self._state)) if old != new]:
@@ -82,13 +83,15 @@ class LoopPosition:
     the rounds on its way from the target's frames."""
 
     def __init__(self, registry: StateRegistry, surroundings: Surroundings) -> None:
-        self._registry, self._surroundings = registry, surroundings
+        self._registry = registry
+        self._surroundings = surroundings
         self.frames = [LoopFrame()]
         self.target: list[LoopFrame] | None = None
 
     def replay(self, kind: RoundKind, call: str) -> list[bytes]:
         assert self.target is not None
-        logged, done = self.target[len(self.frames) - 1].rounds, len(self.frames[-1].rounds)
+        logged = self.target[len(self.frames) - 1].rounds
+        done = len(self.frames[-1].rounds)
         if done >= len(logged) or logged[done][0] != kind:
             raise took_another_path(f"it did not reach {call} then")
         return logged[done][1]
@@ -100,7 +103,8 @@ class LoopPosition:
 
     def iterations_left(self) -> int | None:
         """Counts the innermost iterations still to come, if all loops have a length."""
-        left, per_iteration = 0, 1
+        left = 0
+        per_iteration = 1
         for frame in reversed(self.frames[1:]):
             if frame.length is None:
                 return None
@@ -114,9 +118,11 @@ class LoopPosition:
         """An iterable that draws random numbers, as a shuffling loader does, takes the global
         stream for itself until the loop ends, and the body gets another. So its values do not
         depend on the iterations that a new worker skips."""
-        depth, sources = len(self.frames), self._surroundings.sources
+        depth = len(self.frames)
+        sources = self._surroundings.sources
         self.frames[-1].loops += 1
-        number, first = self.frames[-1].loops, 0
+        number = self.frames[-1].loops
+        first = 0
         generators = self._registry.of_type(GENERATORS)
         entry = randomness.get_state(), {name: state_of(each) for name, each in generators.items()}
         if self.target:
@@ -125,7 +131,9 @@ class LoopPosition:
                 if saved := self.target[depth - 1].exits.get(number):
                     self._surroundings.load_exit(scope, saved)
                 return
-            first, entry, found_at_entry = goal.index, goal.entry, goal.sources
+            first = goal.index
+            entry = goal.entry
+            found_at_entry = goal.sources
             if found_at_entry:
                 sources.restore(scope.variables(), found_at_entry)
             for name in generators.keys() & entry[1].keys():
@@ -133,7 +141,8 @@ class LoopPosition:
         else:
             found_at_entry = sources.save(scope.variables())
         length = _length(iterable)
-        values, stream = _skipping(iterable, first), _RandomStream(entry[0])
+        values = _skipping(iterable, first)
+        stream = _RandomStream(entry[0])
         try:
             while (
                 found := next(values, None) if isinstance(iterable, _FIXED) else stream.next(values)
@@ -141,7 +150,8 @@ class LoopPosition:
                 if self.target and self.target[depth].top:
                     sources.set_random_state(self.target[depth].top)
                 frame = LoopFrame(number, found[0], length, entry, sources=found_at_entry)
-                self.frames[depth:], frame.top = [frame], sources.random_state()
+                self.frames[depth:] = [frame]
+                frame.top = sources.random_state()
                 at_top(found[1])
                 yield found[1]
                 # A check must reach the second iteration of the outermost loop.

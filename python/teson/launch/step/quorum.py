@@ -142,7 +142,8 @@ class Quorum(Workers):
         if self.rehearses:
             self._end_rehearsal_if_over()
             return
-        self._rounds, self._process.output.is_replaying = rounds, False
+        self._rounds = rounds
+        self._process.output.is_replaying = False
         if self.leads:
             self._flush_warnings(speaks=True)
         self._library.teson_script_boundary()
@@ -194,7 +195,9 @@ class Quorum(Workers):
         return self.sharding.group.barrier(value) if self.sharding else [value]
 
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
-        self._round, count, left = round_, len(round_.items), round_.steps_left
+        self._round = round_
+        count = len(round_.items)
+        left = round_.steps_left
         items = (ctypes.c_uint64 * count)(*digests)
         self.has_leader = True
         planned = 0 if left is None else self.step + 1 + left
@@ -253,14 +256,17 @@ class Quorum(Workers):
     def _update(self) -> None:
         status = native.WorkerStatus()
         self._library.teson_script_standing(status)
-        self.step, self.leads = status.step, status.leads
-        self._process.is_following, self.rehearses = status.follows, status.rehearses
+        self.step = status.step
+        self.leads = status.leads
+        self._process.is_following = status.follows
+        self.rehearses = status.rehearses
         self._process.output.move_on(status.incarnation, self._rounds, self.leads)
         for listener in self._process.leader_listeners if self.has_leader else ():
             listener(self.leads and not self.rehearses)
 
     def _values(self) -> list[bytes]:
-        values, size = [], ctypes.c_size_t()
+        values = []
+        size = ctypes.c_size_t()
         for index in range(len(self._round.items)):
             address = self._library.teson_script_value(index, size)
             values.append((ctypes.c_char * size.value).from_address(address).raw)
@@ -310,7 +316,8 @@ class Quorum(Workers):
 
     def _on_take_gradient(self, address: int, metrics: Any) -> None:
         assert self._round.take_gradient is not None
-        self._process.may_not_fit, self._process.is_first_try = self._process.is_first_try, False
+        self._process.may_not_fit = self._process.is_first_try
+        self._process.is_first_try = False
         metrics[0] = native.StepMetrics(
             *self._round.take_gradient(self._flat(address), self._values())
         )

@@ -35,7 +35,8 @@ class StepRunner:
     gives all of them all results. The functions that compute items take an item's index."""
 
     def __init__(self, workers: Workers, sharding: ParameterSharding | None = None) -> None:
-        self.workers, self.sharding = workers, sharding
+        self.workers = workers
+        self.sharding = sharding
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
         self._is_local = self._is_replicated = self._is_checked = self._defers = False
@@ -202,7 +203,9 @@ class StepRunner:
     def alone(self, is_main: bool) -> Iterator[None]:
         """Surrounds a guarded block. It may read sharded weights, and saves only if `is_main`."""
         before = self._is_local, self._is_replicated, self._defers
-        self._is_local, self._is_replicated, self._defers = True, not is_main, True
+        self._is_local = True
+        self._is_replicated = not is_main
+        self._defers = True
         try:
             with self.sharding.group.reading() if self.sharding else nullcontext():
                 yield
@@ -218,7 +221,8 @@ class StepRunner:
         depend only on the script's seed, the step and `key`."""
         before = self._is_local, self._is_replicated, self.is_in_item
         self.is_in_item |= not replicated
-        self._is_local, self._is_replicated = True, before[1] if before[0] else replicated
+        self._is_local = True
+        self._is_replicated = before[1] if before[0] else replicated
         sharding = self.sharding if replicated and not before[0] else None
         if step is None:
             step = self.workers.step
@@ -231,7 +235,8 @@ class StepRunner:
 
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
-        replicas, shards = self.workers.replicas, self.workers.shards
+        replicas = self.workers.replicas
+        shards = self.workers.shards
         problem = f"{replicas * shards} workers need as many microbatches in a step, but {found}"
         if count <= (replicas - 1) * shards:
             raise Refusal(problem)
@@ -267,5 +272,6 @@ def _do_nothing() -> None:
 def _claims(kind: RoundKind) -> dict[str, Any]:
     """Returns what the workers compare to know that they have reached the same call."""
     frame = caller()
-    call, file = f"job.{kind.name}() at {location(frame)}", frame.f_code.co_filename.split("/")[-1]
+    call = f"job.{kind.name}() at {location(frame)}"
+    file = frame.f_code.co_filename.split("/")[-1]
     return {"call": call, "the file": file, "the code": source_line(frame)}

@@ -28,7 +28,8 @@ class ScriptState:
     they wait for this one. If they are ahead, it fast-forwards the script to their position."""
 
     def __init__(self, workers: Workers, registry: StateRegistry) -> None:
-        self._workers, self._registry = workers, registry
+        self._workers = workers
+        self._registry = registry
         self.surroundings = Surroundings(
             workers, registry, lambda: (self._rounds, self.position.place())
         )
@@ -111,7 +112,8 @@ class ScriptState:
                 digests, self._tensors = self._registry.fingerprint(self._workers.step)
                 round_.claims |= {f"the state of {name}": each for name, each in digests.items()}
             values = self._workers.run(round_)
-            self._rounds, self._tensors = self._rounds + 1, None
+            self._rounds = self._rounds + 1
+            self._tensors = None
         self.position.frames[-1].log(round_.kind, values)
         frame = self.position.frames[0]
         if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
@@ -135,7 +137,8 @@ class ScriptState:
         """Iterates, and lets the job be saved, stopped and joined before each iteration, unless
         the loop `only_encloses` others."""
         self.join()
-        is_outermost, first_step = len(self.position.frames) == 1, self._workers.step
+        is_outermost = len(self.position.frames) == 1
+        first_step = self._workers.step
         was_replaying = self._saved is not None
 
         def at_top(value: T) -> None:
@@ -165,14 +168,17 @@ class ScriptState:
         state = self._saved.skeleton
         if digest(value) != state["value"]:
             raise took_another_path(f"the loop at {scope.place} yields other data")
-        sources, found, self._found = self.surroundings.sources, self._found, None
+        sources = self.surroundings.sources
+        found = self._found
+        self._found = None
         failed = sources.restore(scope.variables(), found["sources"]) if found else []
         sources.seek(None)
         self._registry.load(state["kept"], state.get("structure", {}), self._saved)
         if found:
             self.surroundings.load(found, failed)
         randomness.set_state(self._saved.load(state["random"]))
-        self.position.frames[:], self._rounds = self.position.target, state["rounds"]
+        self.position.frames[:] = self.position.target
+        self._rounds = state["rounds"]
         self._broadcasts = state.get("broadcasts", 0)
         if process.current and not process.current.is_following:  # The others may be further on.
             private_copies.publish(state.get("files", {}))

@@ -40,18 +40,22 @@ class ShardedGradients(FlatGradients):
         group: ShardGroup,
         dispatcher: ShardedDispatcher,
     ) -> None:
-        self._group, self._dispatcher = group, dispatcher
+        self._group = group
+        self._dispatcher = dispatcher
         self._experts = dispatcher.sliced_weights()
         super().__init__(names, overlaps)
 
     def _shape_here(self, parameter: Any) -> torch.Size:
-        storage, shape = parameter.backing, parameter.shape
+        storage = parameter.backing
+        shape = parameter.shape
         if storage.data is None:
             return torch.Size([0])
         return torch.Size(shape if len(storage.owners) == 1 else parameter.local().shape)
 
     def _summed(self, total: torch.Tensor, index: int, convert: Convert | None) -> torch.Tensor:
-        parameter, storage, data = self._parameters[index], self._storage(index), None
+        parameter = self._parameters[index]
+        storage = self._storage(index)
+        data = None
         if storage.data is not None:
             own = super()._summed(total, index, convert)
             if convert:
@@ -73,7 +77,9 @@ class ShardedGradients(FlatGradients):
     def begin_wave(self, item: Item, window: int) -> None:
         """Starts a reduce-scatter into `item.gradient`. Workers without an item call it too."""
         assert item.gradient is not None
-        self._item, self._flat, self._window = item, item.gradient, window
+        self._item = item
+        self._flat = item.gradient
+        self._window = window
         self._own: dict[int, torch.Tensor] = {}  # that have not been sent
         self._news: list[tuple[int, bool]] = []  # and whether it is Remote
         self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
@@ -129,7 +135,9 @@ class ShardedGradients(FlatGradients):
 
     def offer(self) -> list[tuple[int, bool]]:
         """Returns the gradients that have become ready here since the last negotiation."""
-        news, self._news, self._new_elements = self._news, [], 0
+        news = self._news
+        self._news = []
+        self._new_elements = 0
         return news
 
     def is_complete(self) -> bool:
@@ -143,14 +151,17 @@ class ShardedGradients(FlatGradients):
 
     def abandon(self) -> None:
         """Drops the rest of this wave's gradients, since it will be computed again."""
-        self._is_abandoned, self._own = True, {}
+        self._is_abandoned = True
+        self._own = {}
 
     @torch.no_grad()
     def plan(self, offers: list[Any], are_done: list[bool], transfers: Transfers) -> None:
         """Adds the transfers of each gradient that all workers have offered or gone without."""
-        relayed, self._relayed = self._relayed, {}
+        relayed = self._relayed
+        self._relayed = {}
         for index, piece in relayed.items():
-            out, lanes = self._view(self._flat, index).view(-1), self._item.ranks
+            out = self._view(self._flat, index).view(-1)
+            lanes = self._item.ranks
             self._dispatcher.reduce(self._parameters[index], piece, lanes, out, transfers)
             transfers.afterwards.append(partial(self._finish, index))
         for rank, indices in enumerate(offers):
@@ -168,9 +179,12 @@ class ShardedGradients(FlatGradients):
 
     def _add_dense(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
         """Adds up a parameter's gradients on its owner, or each slice's on that slice's."""
-        rank, parameter = self._group.rank, self._parameters[index]
-        owners, whole = self._storage(index).owners, self._own.pop(index, None)
-        count, device = parameter.numel() // len(owners), self._flat.device
+        rank = self._group.rank
+        parameter = self._parameters[index]
+        owners = self._storage(index).owners
+        whole = self._own.pop(index, None)
+        count = parameter.numel() // len(owners)
+        device = self._flat.device
         is_spare = whole is not None and _may_overwrite(whole)
         slices: Any = [whole] * len(owners)
         if whole is not None and len(owners) > 1:
@@ -198,11 +212,11 @@ class ShardedGradients(FlatGradients):
 
     def _add_experts(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
         """Each worker of a group adds up its slice of the group's gradients of experts."""
-        rank, parameter, group = self._group.rank, self._parameters[index], self._dispatcher.group
-        count, computed = (
-            parameter.numel() // len(group),
-            self._dispatcher.gradients.pop(parameter, {}),
-        )
+        rank = self._group.rank
+        parameter = self._parameters[index]
+        group = self._dispatcher.group
+        count = parameter.numel() // len(group)
+        computed = self._dispatcher.gradients.pop(parameter, {})
         own = self._own.pop(index, None)
         # If this item has gathered the experts, it has their whole gradient.
         pieces = () if own is None or holders[rank] else torch.split(own, count)

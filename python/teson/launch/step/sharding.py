@@ -47,7 +47,8 @@ class ParameterSharding:
 
     def __init__(self, group: ShardGroup, window_mb: float | None, degree: int) -> None:
         """`degree`: of expert parallelism."""
-        self.group, self.dispatcher = group, ShardedDispatcher(group, degree)
+        self.group = group
+        self.dispatcher = ShardedDispatcher(group, degree)
         self._model_elements = 0  # of the largest module that has been placed
         self._prefetcher = WeightPrefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
@@ -144,7 +145,8 @@ class ParameterSharding:
         for parameter, name in kept.items():
             if not isinstance(parameter, ShardedTensor):
                 continue
-            source, parameter.backing.source = parameter.backing.source, None
+            source = parameter.backing.source
+            parameter.backing.source = None
             if source is None or parameter.backing.data is not None or source.expired():  # type: ignore[no-untyped-call]
                 continue
             gc.collect()
@@ -172,7 +174,8 @@ class ParameterSharding:
 
     def _move(self, owners: dict[ShardedStorage, Owner]) -> None:
         while owners:
-            batch, elements = {}, 0
+            batch = {}
+            elements = 0
             while owners and elements < _MOVED_ELEMENTS_MAX:
                 storage, owner = owners.popitem()
                 batch[storage] = owner
@@ -184,7 +187,8 @@ class ParameterSharding:
             ]
             arrived = self.group.fetch(own)
             for storage, owner in batch.items():
-                storage.owner, storage.data = owner, arrived.get(StorageRef(storage.number))
+                storage.owner = owner
+                storage.data = arrived.get(StorageRef(storage.number))
                 if len(storage.owners) > 1 and storage.data is not None:
                     storage.data = storage.own_slice(storage.data).clone()
 
@@ -258,7 +262,8 @@ def _memory_of(tensor: torch.Tensor) -> object:
 
 def _slices_of(parameter: ShardedTensor, total: int, shards: int) -> int:
     """A matrix that would overload its owner is cut into equal blocks of rows."""
-    count, elements = 1, parameter.numel()
+    count = 1
+    elements = parameter.numel()
     is_matrix = parameter.ndim == 2 and parameter.is_contiguous()
     if is_matrix and parameter.nbytes == parameter.backing.size and elements >= SLICED_ELEMENTS_MIN:
         while elements * shards > _IMBALANCE_MAX * total * count:

@@ -75,7 +75,8 @@ class TrainingStep:
         workers.check_memory(registry.tensors(), len(items), self.gradients.elements)
 
     def _make_gradients(self, may_overlap: bool | None) -> FlatGradients:
-        trainable, sharding = self._registry.trainable(), self._sharding
+        trainable = self._registry.trainable()
+        sharding = self._sharding
         if not any(parameter.numel() for parameter in trainable):
             raise Refusal(
                 f"{self._call} has no parameter to train; call job.keep(model=model) first"
@@ -100,7 +101,8 @@ class TrainingStep:
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
-        is_unchanged, passes = _watch(self._items[item.number]), count()
+        is_unchanged = _watch(self._items[item.number])
+        passes = count()
 
         def run(item: Item) -> bytes:
             if next(passes) and not is_unchanged():

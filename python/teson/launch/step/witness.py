@@ -21,7 +21,9 @@ _FORMAT = 1  # It changes whenever a digest does.
 _EFFECTS = b"is_cumulative"  # marks a result with side effects: see side_effects.py
 _FILES_MAX = 100
 _NONE_BYTES_MAX = 4096  # A longer value is not None.
-_CALL, _VALUES, _UPDATE = "the calls of the job", "the values", "update"
+_CALL = "the calls of the job"
+_VALUES = "the values"
+_UPDATE = "update"
 
 Observation = dict[str, Any]
 
@@ -39,7 +41,9 @@ class Witness:
     def __init__(
         self, process: Process, arithmetic: str, fingerprint: Callable[[], dict[str, int]]
     ) -> None:
-        self._process, self._arithmetic, self._fingerprint = process, arithmetic, fingerprint
+        self._process = process
+        self._arithmetic = arithmetic
+        self._fingerprint = fingerprint
         self._folder = pathlib.Path(process.settings["run_dir"], "witness")
         self._step = 0  # of the save
         self._seen: list[Observation] | None = None  # since then, while it is active
@@ -59,8 +63,11 @@ class Witness:
 
     def record(self, step: int, writes: bool) -> None:
         """Starts a witness for the state that is being saved after `step`."""
-        self._step, self._writes, self._has_stepped = step, writes, False
-        self._seen, self._expected = [], None
+        self._step = step
+        self._writes = writes
+        self._has_stepped = False
+        self._seen = []
+        self._expected = None
         if writes:
             with contextlib.suppress(OSError):
                 self._folder.mkdir(exist_ok=True)
@@ -77,7 +84,8 @@ class Witness:
                 f"the checkpoint of step {step} has no witness, so this resume is not checked"
             )
             return
-        self._seen, self._expected = [], expected
+        self._seen = []
+        self._expected = expected
         if arithmetic != self._arithmetic:
             self.doubt = f"that ran on {arithmetic}"
         elif not self._process.settings["cluster.audit_cost"]:

@@ -23,7 +23,8 @@ class WeightPrefetcher:
     """
 
     def __init__(self, group: ShardGroup, window_mb: float | None) -> None:
-        self._group, self._window_mb = group, window_mb
+        self._group = group
+        self._window_mb = window_mb
         self._forecasts: dict[object, dict[tuple[_Read, _Read], _Read]] = {}
         self._next: dict[tuple[_Read, _Read], _Read] = {}
         self._last: tuple[_Read, _Read] = None, None
@@ -38,7 +39,8 @@ class WeightPrefetcher:
         self._room = size - sum(map(len, self._resident.values()))
 
     def begin_item(self, kind: object, model_elements: int) -> None:
-        self._next, self._last = self._forecasts.setdefault(kind, {}), (None, None)
+        self._next = self._forecasts.setdefault(kind, {})
+        self._last = (None, None)
         if len(self._next) > _FORECASTS_MAX:
             self._next.clear()
         if self._window_mb is not None:
@@ -48,8 +50,10 @@ class WeightPrefetcher:
 
     def forget(self) -> None:
         """Drops the gathered weights, since they may be about to change."""
-        self._held, self._arriving = {}, set()
-        self._resident, self._room = {}, 0
+        self._held = {}
+        self._arriving = set()
+        self._resident = {}
+        self._room = 0
 
     def read(self, part: StorageRef) -> torch.Tensor:
         if part in self._resident:
@@ -71,7 +75,9 @@ class WeightPrefetcher:
         """Keeps what is expected soon, and asks for the next window."""
         kept: dict[StorageRef, torch.Tensor] = {}
         missing: dict[StorageRef, None] = {}
-        state, seen, room = self._last, set(), self.window
+        state = self._last
+        seen = set()
+        room = self.window
         while state[1] is not None and state not in seen:
             seen.add(state)
             part = state[1][0]
@@ -85,7 +91,8 @@ class WeightPrefetcher:
                 missing[part] = None
                 room -= storage.elements
             state = state[1], self._next.get(state)
-        self._held, self._arriving = kept, set(missing)
+        self._held = kept
+        self._arriving = set(missing)
         if missing:
             kept |= self._group.request(list(missing))
         else:

@@ -44,7 +44,8 @@ class Schedule:
         self.is_left = False  # A worker has taken another path, so this pass has no gradient.
         self._recorded: list[tuple[Request, Agreement]] = []
         self._recording: list[tuple[Request, Agreement]] = []
-        self._repeats, self._repeats_min = 0, repeats_min
+        self._repeats = 0
+        self._repeats_min = repeats_min
 
     @property
     def is_steady(self) -> bool:

@@ -46,8 +46,12 @@ class ShardedStorage:
     def __init__(
         self, group: ShardGroup, owner: Owner, like: torch.Tensor, device: torch.device, data: Any
     ) -> None:
-        self.group, self.owner, self.device, self.data = group, owner, device, data
-        self.size, self.elements = like.nbytes, like.numel()
+        self.group = group
+        self.owner = owner
+        self.device = device
+        self.data = data
+        self.size = like.nbytes
+        self.elements = like.numel()
         self.placed_among = 0  # elements of the module in which it has been balanced
         self.is_replaced = False  # Its parameter has another by now.
         self.source: StorageWeakRef | None = None  # the ordinary memory that it has come from
@@ -89,12 +93,14 @@ class ShardGroup:
 
     def __init__(self, native: ctypes.CDLL, rank: int, size: int, check: Callable[[], None]):
         """`check` raises if the calling thread or process cannot communicate."""
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.storages: weakref.WeakValueDictionary[int, ShardedStorage]
         self.storages = weakref.WeakValueDictionary()
         self._wave: Wave | None = None
         self._may_diverge = False
-        self._native, self._check = native, check
+        self._native = native
+        self._check = check
         self._made = 0
         self._running: Transfers | None = None
 
@@ -205,7 +211,8 @@ class ShardGroup:
     def finish(self) -> None:
         """Waits for the transfers that were started last. During a training pass only the device
         waits, so the host runs ahead of it, and negotiates while it computes."""
-        transfers, self._running = self._running, None
+        transfers = self._running
+        self._running = None
         if transfers is not None:
             is_training = bool(self._wave and self._wave.reduction)
             self._native.teson_script_wait_for_transfers(is_training)
@@ -291,7 +298,8 @@ class ShardGroup:
 
     def _parse(self, name: str) -> tuple[StorageRef, int]:
         words = name.split()
-        owner, cast = int(words[0]), tuple(getattr(torch, word) for word in words[5:])
+        owner = int(words[0])
+        cast = tuple(getattr(torch, word) for word in words[5:])
         part = StorageRef(int(words[1]), cast, int(words[2]))
         if self.rank == owner and (part.number not in self.storages or self._name(part) != name):
             raise Refusal(SHARDS_DIVERGED)

@@ -60,7 +60,8 @@ class ShardedDispatcher(Dispatcher):
     def dispatching(self, takes_gradients: bool) -> Iterator[None]:
         """Sends tokens to their experts during a wave. Unless its reduce-scatter `takes_gradients`
         that other workers have computed, trained experts are gathered instead."""
-        self._takes_gradients, experts.current.dispatcher = takes_gradients, self
+        self._takes_gradients = takes_gradients
+        experts.current.dispatcher = self
         yield
         experts.current.dispatcher = None
 

@@ -65,7 +65,8 @@ class ShardedTensor(torch.Tensor):
             device=storage.device,
         )
         torch._C._set_throw_on_mutable_data_ptr(tensor)
-        tensor.backing, tensor._cast = storage, cast
+        tensor.backing = storage
+        tensor._cast = cast
         return tensor
 
     @staticmethod
@@ -74,7 +75,9 @@ class ShardedTensor(torch.Tensor):
     ) -> ShardedTensor:
         """Only an owner needs `values`: its slice, if there are several. It takes over their
         memory if that is laid out alike."""
-        like, data, owners = on_meta(torch.empty_like, like), None, ranks_of(owner)
+        like = on_meta(torch.empty_like, like)
+        data = None
+        owners = ranks_of(owner)
         own = like if len(owners) == 1 else like.chunk(len(owners))[0]
         if group.rank in owners:
             assert (values.shape, values.dtype) == (own.shape, own.dtype)
@@ -134,9 +137,11 @@ class ShardedTensor(torch.Tensor):
         if other.backing is not self.backing and self.backing.group.in_wave:
             raise Refusal(WRITTEN_IN_ITEM)
         other.backing.placed_among = max(other.backing.placed_among, self.backing.placed_among)
-        self.backing.is_replaced, other.backing.is_replaced = True, False
+        self.backing.is_replaced = True
+        other.backing.is_replaced = False
         torch.Tensor.data.__set__(self, other)  # type: ignore[attr-defined]
-        self.backing, self._cast = other.backing, other._cast
+        self.backing = other.backing
+        self._cast = other._cast
 
     data = property(torch.Tensor.data.__get__, _become)  # type: ignore[attr-defined]
 
@@ -319,7 +324,8 @@ def _norms(func: Any, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
     """Returns ordinary tensors, for which each owner sends one vector."""
     vectors = []
     for args in batches:
-        first, owner = args[0][0], args[0][0].backing.owners[0]
+        first = args[0][0]
+        owner = args[0][0].backing.owners[0]
         like = row_major((len(args[0]),), on_meta(func, [first], *args[1:], **kwargs)[0].dtype)
         norms = _run_on(owner, func, args, kwargs, args[0])
         vectors.append(_result_on(owner, like, {}, first, norms and torch.stack(norms)))
@@ -328,8 +334,10 @@ def _norms(func: Any, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
 
 
 def _compute(func: Any, args: Any, kwargs: Any) -> Any:
-    tensors, written = tensors_in((args, kwargs)), _written(func, args, kwargs)
-    sharded, targets = _sharded(tensors), _sharded(written)
+    tensors = tensors_in((args, kwargs))
+    written = _written(func, args, kwargs)
+    sharded = _sharded(tensors)
+    targets = _sharded(written)
     group = sharded[0].backing.group
     if group.in_wave:
         return _compute_in_item(func, args, kwargs, sharded, targets)
@@ -390,7 +398,8 @@ def _compute_sliced(
 ) -> Any:
     sharded = _sharded(tensors)
     first = next(each for each in sharded if len(each.backing.owners) > 1)
-    storage, scalars = first.backing, [each for each in sharded if each.ndim == 0]
+    storage = first.backing
+    scalars = [each for each in sharded if each.ndim == 0]
 
     def is_alike(tensor: torch.Tensor) -> bool:
         if isinstance(tensor, ShardedTensor):

@@ -63,7 +63,8 @@ def _would_gain(query: torch.Tensor, mask: Any) -> bool:
 
 def _split(mask: torch.Tensor) -> list[list[MaskBlock]]:
     """Returns each sequence's blocks, or nothing if the mask has another form."""
-    length, keys = mask.shape[-1], torch.arange(mask.shape[-1], device=mask.device)
+    length = mask.shape[-1]
+    keys = torch.arange(mask.shape[-1], device=mask.device)
     begins = mask.byte().argmax(-1, keepdim=True)
     ends = (length - mask.flip(-1).byte().argmax(-1, keepdim=True)) * mask.any(-1, keepdim=True)
     if not torch.equal(mask, (keys >= begins) & (keys < ends)):

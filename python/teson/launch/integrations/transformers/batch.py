@@ -27,15 +27,18 @@ def scale_batch(args: Any, lanes: int) -> None:
 
 def settle_batch(trainer: Any) -> None:
     """Chooses the lanes if the user has not, by the workers with which the run has begun."""
-    runner, args = current.runner(), trainer.args
-    first, given = runner.script.first_workers, args.gradient_accumulation_steps
+    runner = current.runner()
+    args = trainer.args
+    first = runner.script.first_workers
+    given = args.gradient_accumulation_steps
     if given < first:
         scale_batch(args, first)
         print(
             f"teson: gradient_accumulation_steps={given} would leave some of {first} workers idle, "
             f"so this run takes torchrun's batch of {given * first} microbatches"
         )
-    count, lanes = args.gradient_accumulation_steps, getattr(args, "_teson_lanes", 1)
+    count = args.gradient_accumulation_steps
+    lanes = getattr(args, "_teson_lanes", 1)
     wanted = -(-runner.workers.replicas * runner.workers.shards // (count // lanes))
     runner.check_microbatches(
         count,

@@ -136,7 +136,8 @@ class JobCallbackHandler(CallbackHandler):
         return control
 
     def _report(self, call: Callable[[], Any], state: Any, control: Any, details: Any) -> None:
-        first_line, has_run_here = max(len(state.log_history) - 1, 0), False
+        first_line = max(len(state.log_history) - 1, 0)
+        has_run_here = False
 
         def report() -> dict[str, Any]:
             nonlocal has_run_here
@@ -160,7 +161,8 @@ class JobCallbackHandler(CallbackHandler):
         vars(control).update(result["control"])
         if has_run_here:
             return
-        state.log_history[first_line:], self.trackers.runs = result["lines"], result["runs"]
+        state.log_history[first_line:] = result["lines"]
+        self.trackers.runs = result["runs"]
         for name, value in details.items():
             restore(value, result["details"][name])
         self.load_own_state(result["callbacks"])

@@ -32,7 +32,8 @@ class SeededDataset(_Wrapper):
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any]) -> None:
         super().__init__(dataset)
-        self._collate, self._seed = collate, torch.initial_seed()
+        self._collate = collate
+        self._seed = torch.initial_seed()
         self.shared_epoch = torch.zeros((), dtype=torch.int64).share_memory_()  # type: ignore[no-untyped-call]
         self.has_state = self.shared_epoch.clone().share_memory_()  # A batch has changed some.
         self._pipeline: Pipeline | None = None
@@ -81,7 +82,8 @@ class RereadLoader(_Wrapper):
 
     def __init__(self, loader: Any, epoch: int | None) -> None:
         super().__init__(loader)
-        self._epoch, self.skipped = epoch, 0
+        self._epoch = epoch
+        self.skipped = 0
 
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._wrapped)
@@ -107,7 +109,8 @@ class Lookahead:
     """Reads a step's batches before the trainer asks for them, and counts those that it takes."""
 
     def __init__(self, source: Iterator[Any]) -> None:
-        self.source, self.taken = source, 0
+        self.source = source
+        self.taken = 0
         self._ahead: list[Any] = []
 
     def peek(self, batches: int) -> list[Any]:

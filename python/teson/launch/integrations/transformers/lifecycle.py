@@ -60,7 +60,8 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
     def train(self, resume_from_checkpoint: Any = None, *others: Any, **keywords: Any) -> Any:
         from transformers.trainer_utils import TrainOutput
 
-        runner, run = current.runner(), self._teson
+        runner = current.runner()
+        run = self._teson
         output: Any = None
         runner.share_guarded_block()
         if runner.is_local:
@@ -90,7 +91,8 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
 
     def _finalize_training(self, *arguments: Any, **keywords: Any) -> Any:
         """Moves Trainer's deletion of all checkpoints but the best to the leader."""
-        best, limit = self.state.best_model_checkpoint, self.args.save_total_limit
+        best = self.state.best_model_checkpoint
+        limit = self.args.save_total_limit
 
         def prune() -> None:
             for folder in pathlib.Path(self.args.output_dir).glob("checkpoint-[0-9]*"):
@@ -113,15 +115,19 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
 
         def write(staging: str) -> None:
             # It would look for the best checkpoint, and push this one, in the staging folder.
-            best_model, push = state.best_model_checkpoint, self.args.push_to_hub
-            self._teson.staging, self.args.push_to_hub = staging, False
+            best_model = state.best_model_checkpoint
+            push = self.args.push_to_hub
+            self._teson.staging = staging
+            self.args.push_to_hub = False
             with files.linked_into(staging, folder):
                 super(LifecycleMixin, self)._save_checkpoint(model, trial)
-            self._teson.staging, self.args.push_to_hub = None, push
+            self._teson.staging = None
+            self.args.push_to_hub = push
             state.best_model_checkpoint = best_model
             state.save_to_json(os.path.join(staging, name, "trainer_state.json"))
 
-        folder, state = self._get_output_dir(trial), self.state
+        folder = self._get_output_dir(trial)
+        state = self.state
         name = f"checkpoint-{state.global_step}"
         best = os.path.join(folder, f"checkpoint-{state.best_global_step}")
         if state.best_global_step == state.global_step or os.path.exists(best):

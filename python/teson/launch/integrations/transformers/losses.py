@@ -31,5 +31,6 @@ def mirrored(losses: list[Any]) -> list[Any]:
         return losses
     wrapped = [each.as_subclass(_MirroredLoss) for each in losses]
     for each, original, mirror in zip(wrapped, losses, on_host(losses)):
-        each.original, each.mirror = original, mirror
+        each.original = original
+        each.mirror = mirror
     return wrapped

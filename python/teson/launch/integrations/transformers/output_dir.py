@@ -23,7 +23,8 @@ def agree_on_output_dir(args: Any) -> None:
     numbers, and a temporary folder stays the worker's own."""
     assert process.current is not None
     process.current.end_listeners.add(_remove_links)
-    own, key = os.fspath(args.output_dir), key_of("output_dir")
+    own = os.fspath(args.output_dir)
+    key = key_of("output_dir")
     if not re.search(r"/tmp\w{8}\b", own.replace(os.getcwd(), "")):
         first = notes.agree((key, _pattern(own)), lambda: own)
         _redirect(args, notes.agree(key, lambda: first, per_session=True))
@@ -37,7 +38,8 @@ def follow_output_dir(args: Any, folder: str) -> None:
 
 def _redirect(args: Any, folder: str) -> None:
     """The script still has its own name for the folder, which becomes a link until the run ends."""
-    own, worker = pathlib.Path(args.output_dir).absolute(), process.current
+    own = pathlib.Path(args.output_dir).absolute()
+    worker = process.current
     assert worker is not None
     if own == pathlib.Path(folder).absolute() or worker.replayed_step:
         return

@@ -99,7 +99,10 @@ def _check_type(key: str, value: Any) -> None:
 
 def _announce(args: Any, what: str, notes: list[str]) -> None:
     assert process.current is not None
-    args.deepspeed, args.fsdp, args.fsdp_config, args._teson_translated = None, None, None, True
+    args.deepspeed = None
+    args.fsdp = None
+    args.fsdp_config = None
+    args._teson_translated = True
     if args.bf16 or args.fp16:
         notes.append("trainable weights are kept in fp32")
     if (shards := process.current.settings["cluster.shards"]) == 1:

@@ -138,16 +138,19 @@ class TrainerRun(UncomparedState):
             if self.saved.get("sources"):
                 sources.restore([], self.saved["sources"])
             randomness.set_state(self.saved["epoch_random"])
-        self.epoch, self.epoch_random = epoch, randomness.get_state()
+        self.epoch = epoch
+        self.epoch_random = randomness.get_state()
         self._epoch_sources = self.saved.get("sources") if self.saved else sources.save([])
         return loader
 
     def begin_step(self, microbatches: list[Any]) -> None:
-        self.microbatches, self.losses = microbatches, collections.deque()
+        self.microbatches = microbatches
+        self.losses = collections.deque()
         next(self.steps)
 
     def end(self) -> None:
-        runner, number = current.runner(), next(_trainings)
+        runner = current.runner()
+        number = next(_trainings)
         for name in dict.fromkeys(self._names):
             if isinstance(runner.registry.objects[name], (torch.nn.Module, torch.nn.Parameter)):
                 runner.script.retire(name, f"{name} of training {number}")
@@ -178,7 +181,8 @@ class TrainerRun(UncomparedState):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        trainer, self.saved = self._trainer, None
+        trainer = self._trainer
+        self.saved = None
         load_attributes(trainer, state["attributes"])
         vars(trainer).update(dict.fromkeys(state.get("state_aliases", ()), trainer.state))
         given = FREE_SETTINGS if current.runner().workers.applies_edits else ()

@@ -78,14 +78,16 @@ class Trackers:
             with replacing(note) as file:
                 file.write(self.runs[name].encode())
             if identity and tracker._wandb.run.offline:
-                self._wandb, self._wandb_step = tracker, _last_written_step(tracker._wandb.run)
+                self._wandb = tracker
+                self._wandb_step = _last_written_step(tracker._wandb.run)
 
     def fill_gap(self, args: Any, state: Any, control: Any) -> Any:
         """Offline, W&B loses its last block when it is killed. This gives it all lines of the
         Trainer's history that its files lack, and returns its callback, or else None."""
         for line in state.log_history[self._wandb_lines :] if self._wandb else ():
             if line["step"] > self._wandb_step:
-                logs, then = dict(line), copy.copy(state)
+                logs = dict(line)
+                then = copy.copy(state)
                 then.global_step = logs.pop("step")
                 self._wandb.on_log(args, then, control, logs=logs)
         self._wandb_lines = len(state.log_history)

@@ -66,22 +66,26 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         raise Refusal("`teson launch` does not support hyperparameter_search(); launch each trial")
 
     def _init_training_state(self, *arguments: Any, **keywords: Any) -> Any:
-        start, saved = super()._init_training_state(*arguments, **keywords), self._teson.saved
+        start = super()._init_training_state(*arguments, **keywords)
+        saved = self._teson.saved
         return (saved["epoch"], saved["batches"]) if saved else start
 
     def _run_epoch(self, **arguments: Any) -> None:
-        run, epoch = self._teson, arguments["epoch"]
+        run = self._teson
+        epoch = arguments["epoch"]
         run.keep_optimizer()
         loader = run.begin_epoch(arguments["train_dataloader"], epoch)
         if run.saved:
-            arguments["resume_from_checkpoint"], self.args.ignore_data_skip = _JOINING, False
+            arguments["resume_from_checkpoint"] = _JOINING
+            self.args.ignore_data_skip = False
         is_first = epoch == arguments["epochs_trained"]
         run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
 
     def get_train_dataloader(self, *arguments: Any, **keywords: Any) -> Any:
         """Some trainers skip batches by making a new loader, once the epoch has begun."""
-        run, loader = self._teson, super().get_train_dataloader(*arguments, **keywords)
+        run = self._teson
+        loader = super().get_train_dataloader(*arguments, **keywords)
         return (
             seed_batches(loader, run.epoch, False)
             if run.saved and (arguments or keywords)
@@ -103,7 +107,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         if run.lookahead is None or run.lookahead.source is not epoch_iterator:
             run.lookahead = Lookahead(epoch_iterator)
         is_format_1 = run.saved and "sources" not in run.saved  # It has the subclass's batches.
-        raw, taken = [] if is_format_1 else run.lookahead.peek(num_batches), run.lookahead.taken
+        raw = [] if is_format_1 else run.lookahead.peek(num_batches)
+        taken = run.lookahead.taken
         if raw:
             run.begin_step(raw)
         batches, count = super().get_batch_samples(run.lookahead, num_batches, *others, **keywords)
@@ -115,7 +120,9 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
 
     def training_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
         """A step's first call computes all its microbatches. The others hand out their losses."""
-        runner, run, step = current.runner(), self._teson, super().training_step
+        runner = current.runner()
+        run = self._teson
+        step = super().training_step
         if runner.is_local:
             return step(model, inputs, *others, **keywords)
         if not run.microbatches and not run.losses:
@@ -126,7 +133,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             model.train()
             if callable(getattr(self.optimizer, "train", None)):
                 self.optimizer.train()
-            batches, run.microbatches = self._teson_prepare_step(run.microbatches), []
+            batches = self._teson_prepare_step(run.microbatches)
+            run.microbatches = []
             gradient_state = self.accelerator.gradient_state
             syncs = gradient_state.sync_gradients
 
@@ -141,7 +149,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
 
     def floating_point_ops(self, inputs: Any) -> Any:
         """Trainer walks the model for each microbatch, and here it sees those of all workers."""
-        count, run = super().floating_point_ops, self._teson
+        count = super().floating_point_ops
+        run = self._teson
         name = getattr(self.model, "main_input_name", "input_ids")
         is_linear = count.__module__ == "transformers.trainer" and isinstance(inputs, Mapping)
         ids = inputs.get(name) if is_linear else None
@@ -164,7 +173,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         self, kind: RoundKind, function: Callable[[int], Any], items: list[Any]
     ) -> list[Any]:
         """Runs a round whose items may change the trainer. `function` takes an item's index."""
-        runner, run = current.runner(), self._teson
+        runner = current.runner()
+        run = self._teson
         if runner.is_local:
             return [function(number) for number in range(len(items))]
 
@@ -203,10 +213,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         if self.args.batch_eval_metrics:  # Its logits are too large to collect.
             return super().evaluation_loop(dataloader, *others, **keywords)
         outer = run.windows, run.preprocess
-        run.windows, run.preprocess = (
-            EvaluationWindows(dataloader),
-            self.preprocess_logits_for_metrics,
-        )
+        run.windows = EvaluationWindows(dataloader)
+        run.preprocess = self.preprocess_logits_for_metrics
         self.preprocess_logits_for_metrics = None  # It shrinks the logits before they travel.
         try:
             return super().evaluation_loop(run.windows, *others, **keywords)
@@ -215,7 +223,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             run.windows, run.preprocess = outer
 
     def prediction_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
-        run, step = self._teson, super().prediction_step
+        run = self._teson
+        step = super().prediction_step
         windows = run.windows
         if windows is None or run.calls is not None or not windows.window:
             return step(model, inputs, *others, **keywords)
@@ -239,7 +248,8 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
         return windows.results.pop(0)
 
     def log(self, logs: dict[str, Any], *others: Any, **keywords: Any) -> None:
-        runner, run = current.runner(), self._teson
+        runner = current.runner()
+        run = self._teson
         if run.calls is not None:
             run.logs.append(dict(logs))
             return

@@ -11,7 +11,10 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/programs.h"
+#include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
+#include "teson/data/installed_python.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
@@ -76,6 +79,14 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
     TESON_TRY(steps, run_up_to(plain, alone, limit));
   }
   if (steps < 2) return fail(ErrorKind::invalid, "--check needs a script of at least two steps");
+
+  TESON_TRY(const auto python, model_python(config));
+  auto words = data::python_command("teson.launch.command", python);
+  words.push_back(plain.run.dir);
+  std::string verdict = output_of(words).value_or("");
+  if (verdict.empty()) verdict = "was not compared, since the script fails or ends early there";
+  console::tell(fmt::format("\ncheck: plain python {}\n", verdict));
+
   config.run.dir = folder / "restarted";
   const auto faults = std::exchange(options.faults, {});
   TESON_TRY(half, run_up_to(config, options, half));
@@ -93,9 +104,9 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   }
   TESON_TRY(const std::string difference, first_difference({plain.run.dir}, {config.run.dir}));
   if (difference.empty()) {
-    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\n", half,
+    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\nplain python {}\n", half,
                rejoins ? ", nor has a live rejoin"
-                       : ". A live rejoin was not tried: it takes --replicas 2 and five steps");
+                       : ". A live rejoin was not tried: it takes --replicas 2 and five steps", verdict);
     return {};
   }
   return fail(ErrorKind::invalid,

@@ -103,3 +103,37 @@ def test_the_check_of_a_trainer_rejoins_and_leaves_no_output(case):
     assert "nor has a live rejoin" in text and "replica 1 is back" in text, text
     assert "eval_loss" in text and "not checked" not in text and "differs" not in text, text
     assert not list(case.folder.rglob("checkpoint-*"))
+    assert "plain python has the same gradient norms up to step 8" in text, text
+
+
+@pytest.mark.soak
+@pytest.mark.forks("transformers")
+def test_plain_python_gets_the_checks_batch_and_random_numbers(case):
+    command = [SCRIPTS / "classifier.py", "out", "random"]
+    options = ["--check", "--steps=4"]
+    run = launch(case, "run", command, replicas=2, options=options, env={"ACCUMULATION": "1"})
+    assert "plain python has the same gradient norms up to step 4" in run.text(), run.text()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "line, verdict",
+    [
+        ("scale = torch.rand(())", "has the same gradient norms up to step 4"),
+        ("scale = 1 + (is_plain and n == 2)", "DIFFERS in step 3: its gradient norm is 4, not 2"),
+        ("scale = 1 / (not is_plain)", "was not compared"),
+    ],
+    ids=["same", "differs", "fails"],
+)
+def test_the_check_compares_with_plain_python(case, line, verdict):
+    (case.folder / "a.py").write_text(f"""
+import torch, teson
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+is_plain = not torch.are_deterministic_algorithms_enabled()
+for n in job.steps(range(4)):
+    {line}
+    job.accumulate(lambda x: (weight * x).backward(), [scale, scale])
+""")
+    text = launch(case, "run", ["a.py"], options=["--check"]).text()
+    assert f"plain python {verdict}" in text, text

@@ -13,7 +13,7 @@ from typing import Any
 
 from .compat import PYTHON
 from .main_process.rank_variables import compile_source
-from .preflight import entry_point
+from .preflight import entry_point, package_of
 from .runtime import process
 
 
@@ -30,6 +30,16 @@ def run(command: list[str]) -> None:
     except SystemExit as error:
         if error.code not in (None, 0):
             raise
+
+
+def main() -> None:
+    """Runs the plain `python` side of `teson launch --check`."""
+    from .integrations import reference
+
+    command = reference.prepare(pathlib.Path(sys.argv[1]))
+    sys.path.insert(0, "")
+    run_launched_scripts_here(package_of(command))
+    run(command)
 
 
 def _run_file(path: str) -> None:
@@ -65,7 +75,7 @@ def run_launched_scripts_here(package: str) -> None:
 def _run_here(words: Any, environment: Any, home: Any) -> bool:
     """`home`: the folders of the command's package, whose files it may run without a launcher."""
     current: Any = sys.modules.get(f"{__package__}.current")
-    if not isinstance(words, (list, tuple)) or not process.is_main_thread():
+    if not isinstance(words, (list, tuple)) or (process.current and not process.is_main_thread()):
         return False
     if current and current.has_runner() and (current.has_joined() or current.runner().is_local):
         return False

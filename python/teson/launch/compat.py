@@ -226,7 +226,8 @@ PRETRAINED = Dependency(
 TRAINER = PRETRAINED._replace(
     names={
         "transformers.trainer": "CallbackHandler= DEFAULT_PROGRESS_CALLBACK= skip_first_batches=",
-        "transformers.trainer:Trainer": "__new__= _init_training_state(max_steps) "
+        "transformers.trainer:Trainer": "__new__= __init__= _run_epoch= init_hf_repo= "
+        "_init_training_state(max_steps) "
         "_run_epoch(train_dataloader) _finalize_training(trial) _load_rng_state(checkpoint) "
         "_save_checkpoint(trial) _get_output_dir(trial) _save(output_dir) _push_from_checkpoint "
         "_save_optimizer_and_scheduler(output_dir) get_batch_samples(epoch_iterator) "

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import threading
+from pathlib import Path
 from typing import Any, Callable, NoReturn
 
 from teson.common import file_events
@@ -107,6 +108,8 @@ def main() -> None:
             worker.results = Results(worker.settings["run_dir"], not worker.is_first_try)
             file_events.listen(undo_log.note)
         command = worker.settings["script.command"] = _command(worker)
+        if process.CHECKED_EPOCH_STEPS:  # for reference.py
+            Path(worker.settings["run_dir"], "settings.json").write_text(json.dumps(worker.settings))
         watch_job_files(command)
         run(command)
         if os.getpid() == worker.pid:  # and not a child that the script has forked

@@ -95,6 +95,7 @@ class Workers:
     applies_edits = False  # The script's settings take the place of the saved ones.
     rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # that `teson replay` explains
+    on_gradient_norm: Callable[[float], None] | None = None  # for reference.py
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
@@ -167,6 +168,8 @@ class Workers:
             values.extend(round_.compute(Item(n, gradient, n == numbers[0])) for n in numbers)
             return gradient
 
-        round_.take_gradient(total(0, lanes), values)
+        metrics = round_.take_gradient(total(0, lanes), values)
+        if self.on_gradient_norm:
+            self.on_gradient_norm(metrics.gradient_norm)
         self.step += 1
         return values

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 from teson.launch.runtime import process
@@ -10,12 +9,9 @@ from teson.launch.runtime import process
 _EVENT_STEPS = (2, 7)  # before the restart, and after the rejoin
 
 
-def prepare_check(trainer: Any) -> None:
-    """In a check, also moves `output_dir` into the check's folder, where no real run looks."""
+def prepare_check(trainer: Any, run_dir: str) -> None:
+    """Also moves `output_dir` into the check's folder, where no real run looks."""
     from transformers import TrainerCallback
-
-    if not process.CHECKED_EPOCH_STEPS or not process.current:
-        return
 
     class CheckCallback(TrainerCallback):  # type: ignore[misc, unused-ignore]
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -25,6 +21,6 @@ def prepare_check(trainer: Any) -> None:
             if state.global_step == process.CHECKED_EPOCH_STEPS:
                 control.should_epoch_stop |= state.epoch < 1 < state.num_train_epochs
 
-    trainer.args.output_dir = os.path.join(process.current.settings["run_dir"], "output")
+    trainer.args.output_dir = f"{run_dir}/output"
     trainer.args.push_to_hub = False
     trainer.add_callback(CheckCallback)

@@ -54,7 +54,8 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
         if not getattr(self.args, "dataloader_in_order", True):
             raise Refusal("all workers must read the same batches; set dataloader_in_order=True")
         trl.prepare_vllm(self)
-        prepare_check(self)
+        if process.CHECKED_EPOCH_STEPS and process.current:
+            prepare_check(self, process.current.settings["run_dir"])
         scale_batch(self.args, workers.lanes)
 
     def train(self, resume_from_checkpoint: Any = None, *others: Any, **keywords: Any) -> Any:

@@ -202,7 +202,8 @@ void add_launch(CLI::App& app, int& status) {
   command
       ->add_option("--replicas", arguments->replicas,
                    "Copies of the model, which share each step's microbatches; default: 1, or as "
-                   "many as fill the nodes or requested GPUs. A new run's batch can grow with them: see --lanes")
+                   "many as fill the nodes or requested GPUs. A new run's batch can grow with "
+                   "them: see --lanes")
       ->check(number_from(1, 1024));
   command
       ->add_option("--shards", arguments->shards,
@@ -223,12 +224,16 @@ void add_launch(CLI::App& app, int& status) {
       ->check(number_from(1, 1 << 16));
   add_session_options(*command, *arguments);
   command->get_option("--steps")->description("Checkpoint and stop after this step");
-  command->get_option("--rewind")->description("Continue from this checkpoint. Later steps are moved aside. The same command again only resumes");
+  command->get_option("--rewind")
+      ->description(
+          "Continue from this checkpoint. Later steps are moved aside. The same command again only "
+          "resumes");
   for (const char* list : {"--hosts", "--limits"})
     command->get_option(list)->allow_extra_args(false);
   command
       ->add_flag("--check", arguments->check,
-                 "Run the first steps (--steps, default 8) on one worker, under plain python and with a restart, and compare "
+                 "Run the first steps (--steps, default 8) on one worker, under plain python and "
+                 "with a restart, and compare "
                  "the results")
       ->excludes("--nodes", "--hosts", "--on", "--dry-run", "--rewind", "--time");
   command

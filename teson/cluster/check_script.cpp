@@ -104,9 +104,11 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   }
   TESON_TRY(const std::string difference, first_difference({plain.run.dir}, {config.run.dir}));
   if (difference.empty()) {
-    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\nplain python {}\n", half,
+    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\nplain python {}\n",
+               half,
                rejoins ? ", nor has a live rejoin"
-                       : ". A live rejoin was not tried: it takes --replicas 2 and five steps", verdict);
+                       : ". A live rejoin was not tried: it takes --replicas 2 and five steps",
+               verdict);
     return {};
   }
   return fail(ErrorKind::invalid,

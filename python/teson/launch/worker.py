@@ -109,7 +109,9 @@ def main() -> None:
             file_events.listen(undo_log.note)
         command = worker.settings["script.command"] = _command(worker)
         if process.CHECKED_EPOCH_STEPS:  # for reference.py
-            Path(worker.settings["run_dir"], "settings.json").write_text(json.dumps(worker.settings))
+            Path(worker.settings["run_dir"], "settings.json").write_text(
+                json.dumps(worker.settings)
+            )
         watch_job_files(command)
         run(command)
         if os.getpid() == worker.pid:  # and not a child that the script has forked

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 from typing import Any
 
 from teson.launch.compat import NUMPY
@@ -16,6 +17,8 @@ def adapt() -> None:
     def map_file(original: Any, *arguments: Any, **keywords: Any) -> Any:
         array = original(*arguments, **keywords)
         if "+" in array.mode and is_spared(array.filename):
-            is_diverted = array.mode == "w+" or bool(private_copies.find(array.filename))
-            mappings.detach(array, is_diverted)
+            mappings.detached[id(array)] = array
+            # Otherwise its `open` has been diverted to another file.
+            if array.mode == "r+" and not private_copies.find(array.filename):
+                mappings.remap(array, mmap.MAP_PRIVATE)
         return array

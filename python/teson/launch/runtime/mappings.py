@@ -10,30 +10,21 @@ import ctypes
 import mmap
 import os
 import weakref
-from typing import TYPE_CHECKING, Any, Callable
-
-if TYPE_CHECKING:
-    from numpy import memmap
+from typing import Any, Callable
 
 _MAP_FIXED = 0x10  # Python's mmap does not export it.
-_private: weakref.WeakValueDictionary[int, memmap[Any, Any]] = weakref.WeakValueDictionary()
-
-
-def detach(array: memmap[Any, Any], is_diverted: bool) -> None:
-    """Makes a new array's pages private, unless it `is_diverted` to another file already."""
-    _private[id(array)] = array
-    if not is_diverted:
-        _map(array, mmap.MAP_PRIVATE)
+detached = weakref.WeakValueDictionary[int, Any]()  # arrays, by their ids
 
 
 def attach(is_spared: Callable[[object], bool]) -> None:
     """Gives the real file to each array whose file is no longer spared."""
-    for number, array in list(_private.items()):
+    for number, array in list(detached.items()):
         if not is_spared(array.filename):
-            _map(_private.pop(number), mmap.MAP_SHARED)
+            remap(detached.pop(number), mmap.MAP_SHARED)
 
 
-def _map(array: Any, sharing: int) -> None:
+def remap(array: Any, sharing: int) -> None:
+    """Maps the real file at the array's address, with MAP_PRIVATE or MAP_SHARED."""
     if array.base.closed:
         return
     lead = array.offset % mmap.ALLOCATIONGRANULARITY

@@ -33,6 +33,7 @@ from .holders import (
     kind_of,
 )
 from .registry import StateRegistry, UncomparedState
+from .values import is_ordinary
 from .variables import ATOMS, is_user_object
 
 HOLDERS_MAX = 300_000
@@ -114,7 +115,7 @@ class Census:
         return [(holder, key) for holder, key in places if holder.parent]
 
     def release_values(self) -> None:
-        """Records None for the `unrecorded` places, so that a value is freed once it is replaced."""
+        """Records None for the `unrecorded` places, so that a replaced value is freed."""
         self.unrecorded = {place for place in self.unrecorded if place[0].parent}
         values = [(holder, key, holder.get(key)) for holder, key in self.unrecorded]
         for holder, key, _ in values:
@@ -259,8 +260,7 @@ def memory_of(value: Any) -> object:
     """Returns what a tensor has in common with its views, or the id of anything else."""
     if type(value) is ShardedTensor:
         return id(value.backing)
-    is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
-    return (is_dense and value.untyped_storage().data_ptr()) or id(value)
+    return (is_ordinary(value) and value.untyped_storage().data_ptr()) or id(value)
 
 
 def listed(names: Iterable[str]) -> str:

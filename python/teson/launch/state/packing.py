@@ -41,7 +41,7 @@ from .holders import (
     slots_of,
 )
 from .registry import GENERATORS, load_state, new_generator, state_of
-from .values import leaves_of
+from .values import is_ordinary, leaves_of
 from .variables import ATOMS, is_user_object
 
 Packed = Any  # an atom, or a tuple of a kind, a number that its aliases share, and its parts
@@ -158,8 +158,7 @@ class Packer:
         cls = type(value)
         if cls is ShardedTensor:
             raise TooLarge
-        is_tensor = cls is torch.Tensor or (may_be_trained and cls is torch.nn.Parameter)
-        if is_tensor and value.layout == torch.strided and not (value.is_meta or value.is_nested):
+        if is_ordinary(value) and (may_be_trained or cls is torch.Tensor):
             self._spend(value.nbytes)
             return value.detach()
         if cls is numpy.ndarray and value.dtype.kind in "biufc":

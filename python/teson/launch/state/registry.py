@@ -226,9 +226,6 @@ class StateRegistry:
     def modules(self) -> list[torch.nn.Module]:
         return self.index().modules
 
-    def _weights(self) -> dict[str, dict[str, torch.Tensor]]:
-        return dict(self.index().weights)
-
     def tensors(self) -> dict[torch.Tensor, str]:
         """Parameters and buffers with their names, each once."""
         return self.index().names
@@ -251,16 +248,16 @@ class StateRegistry:
         """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
         digests: dict[str, int] = {}
         tensors: dict[str, list[torch.Tensor]] = {}
-        weights = self._weights()
+        weights = self.index().weights
         for name, kept in self.objects.items():
             if not isinstance(kept, UncomparedState):
                 state = weights[name] if name in weights else sampled(state_of(kept), step)
-                digests[name] = digest(state, tensors.setdefault(name, []))
+                digests[f"the state of {name}"] = digest(state, tensors.setdefault(name, []))
         return digests, tensors
 
     def check(self) -> None:
         """Raises Refusal if some state is not data, or an optimizer trains what is not kept."""
-        weights = self._weights()
+        weights = self.index().weights
         tensors = self.tensors()
         for name, kept in self.objects.items():
             if name not in weights:
@@ -275,7 +272,7 @@ class StateRegistry:
                     )
 
     def _changed_weights(self) -> dict[str, dict[str, torch.Tensor]]:
-        weights = self._weights()
+        weights = dict(self.index().weights)
         for name, tensors in weights.items():
             known = {key: value for key, value in self._constants[name].items() if key in tensors}
             sums = checksums(tensors[key] for key in known)
@@ -328,7 +325,7 @@ class StateRegistry:
                 f"the script keeps other objects than when it was saved: {', '.join(different)}. "
                 "Call job.keep() before the loop, or begin again with --start-anew"
             )
-        weights = self._weights()
+        weights = self.index().weights
         for name, tensors in weights.items():
             self._load_weights(name, tensors, states[name], source)
         for name, kept in self.objects.items():

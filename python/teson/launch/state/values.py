@@ -22,6 +22,7 @@ import torch
 from teson.actor import codec, names
 from teson.common.devices import host_chunks
 from teson.launch import ProcessRole, Refusal
+from teson.launch.state.variables import ATOMS
 from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
 from teson.program import LIBRARY
@@ -33,7 +34,6 @@ _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators
 _LONG = 1024
 _SAMPLE = 32
 _STAMPED_ELEMENTS = 1 << 14
-_SCALARS = (type(None), bool, int, float, str, bytes)
 
 
 @names.stored_as("teson.launch.values:Slot")
@@ -51,7 +51,7 @@ class TensorSlot:
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     """Copies containers. Mappings of other classes, such as a model's output, become dicts."""
     cls = type(value)
-    if cls in _SCALARS:
+    if cls in ATOMS:
         return value
     if isinstance(value, torch.Tensor):
         return function(value)
@@ -122,6 +122,13 @@ def sampled(value: Any, turn: int = 0) -> Any:
     return [sampled(item, turn) for item in value] if type(value) is list else value
 
 
+def is_ordinary(value: Any) -> bool:
+    """Whether it is a dense tensor or parameter, whose elements are numbers in this process."""
+    if type(value) not in (torch.Tensor, torch.nn.Parameter) or value.layout != torch.strided:
+        return False
+    return not (value.is_meta or value.is_nested or value.is_quantized)
+
+
 def stamp(value: Any) -> int:
     """A quick digest that tells whether a value has changed. It samples what is large, and asks
     no other worker."""
@@ -133,9 +140,7 @@ def stamp(value: Any) -> int:
             return len(leaf)
         if type(leaf) is numpy.ndarray:
             return leaf.flat[:: leaf.size // _STAMPED_ELEMENTS | 1]
-        if type(leaf) in (torch.Tensor, torch.nn.Parameter) and leaf.layout == torch.strided:
-            if leaf.is_meta or leaf.is_nested or leaf.is_quantized:
-                return None
+        if is_ordinary(leaf):
             is_flat = leaf.is_contiguous() or leaf.numel() <= _STAMPED_ELEMENTS
             stride = leaf.numel() // _STAMPED_ELEMENTS | 1
             return leaf.detach().flatten()[::stride] if is_flat else leaf.shape

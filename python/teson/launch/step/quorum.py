@@ -116,7 +116,7 @@ class Quorum(Workers):
         if self._process.is_following:  # The native side checks it against the leader.
             self._flush_warnings(speaks=True)
         elif self.replayed_step is None:
-            self._witness.check(self.step, lambda own: self.of_shards(own)[0])
+            self._witness.check(self.step, self.of_shards)
         self._process.output.is_replaying = True
         return saved
 

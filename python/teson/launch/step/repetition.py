@@ -78,14 +78,13 @@ def _silenced(stream: IO[Any]) -> Iterator[None]:
         yield
         return
     stream.flush()
-    is_inherited = os.get_inheritable(descriptor)
     real = os.dup(descriptor)
     with muted(), tempfile.TemporaryFile() as nameless:  # /dev/null cannot be synced.
-        os.dup2(nameless.fileno(), descriptor, is_inherited)
+        os.dup2(nameless.fileno(), descriptor)
     try:
         yield
     finally:
         if not stream.closed:
             stream.flush()
-            os.dup2(real, descriptor, is_inherited)
+            os.dup2(real, descriptor)
         os.close(real)

@@ -42,7 +42,7 @@ class StepRunner:
         self._is_local = self._is_replicated = self._is_checked = self._defers = False
         self.is_in_item = False  # No other worker runs this code.
         # Ends a guarded block's isolation, so that the workers that wait for it run it too.
-        self.share_guarded_block: Callable[[], None] = _do_nothing
+        self.share_guarded_block: Callable[[], None] = lambda: None
         self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
 
     @property
@@ -211,7 +211,7 @@ class StepRunner:
                 yield
         finally:
             self._is_local, self._is_replicated, self._defers = before
-            self.share_guarded_block = _do_nothing
+            self.share_guarded_block = lambda: None
 
     @contextmanager
     def locally(
@@ -263,10 +263,6 @@ class StepRunner:
         if self.script.position.target:
             raise took_another_path("it has ended before the saved step")
         self.workers.end()
-
-
-def _do_nothing() -> None:
-    pass
 
 
 def _claims(kind: RoundKind) -> dict[str, Any]:

@@ -110,7 +110,7 @@ class ScriptState:
         else:
             if round_.kind == RoundKind.accumulate:
                 digests, self._tensors = self._registry.fingerprint(self._workers.step)
-                round_.claims |= {f"the state of {name}": each for name, each in digests.items()}
+                round_.claims |= digests
             values = self._workers.run(round_)
             self._rounds = self._rounds + 1
             self._tensors = None
@@ -213,8 +213,7 @@ class ScriptState:
     def fingerprint(self) -> dict[str, int]:
         """Returns digests of all kept state, by what a message calls each part."""
         digests, tensors = self._registry.fingerprint()
-        states = {f"the state of {name}": each for name, each in digests.items()}
-        return states | tensor_digests(tensors, None)
+        return digests | tensor_digests(tensors, None)
 
     def weights_sha256(self) -> str:
         return (

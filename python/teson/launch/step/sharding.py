@@ -14,6 +14,7 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.state.isolation import power_iteration_vectors
+from teson.launch.state.values import is_ordinary
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.schedule import Schedule
 from teson.launch.tensor.shard_group import (
@@ -274,5 +275,4 @@ def _slices_of(parameter: ShardedTensor, total: int, shards: int) -> int:
 
 
 def _can_shard(tensor: torch.Tensor) -> bool:
-    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
-    return is_plain and not tensor.is_meta and not tensor.is_quantized and tensor.numel() > 0
+    return is_ordinary(tensor) and tensor.numel() > 0

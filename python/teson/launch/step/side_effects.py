@@ -127,7 +127,7 @@ class SideEffects:
 
         changed = self.census.changed(self._is_thorough)
         if not self._is_alone and (tables := _undo_tables(changed)):
-            report.update(tables=tables, is_cumulative=False)
+            report.update(tables=tables, is_cumulative=False)  # See witness.py.
         effects = self._take_back(changed)
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
@@ -193,7 +193,9 @@ class SideEffects:
                 objects[place] = error.is_harmless and type(place[0]) is not Cursor
 
         staying = self._staying(values, objects)
-        staying += (each for each in values if each[0].scope() in private and not _is_trl_sum(*each))
+        staying += (
+            each for each in values if each[0].scope() in private and not _is_trl_sum(*each)
+        )
         self._latest = {place: new for place, new in values.items() if place not in staying}
         effects = [
             (holder.path(), key, packed[holder, key], _scalar(holder.get(key)))

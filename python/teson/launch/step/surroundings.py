@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from teson.launch.data.sources import DataSources, Progress
@@ -15,7 +16,7 @@ from teson.launch.state.holders import Change
 from teson.launch.state.registry import StateRegistry
 
 from .loop_scope import LoopScope
-from .rounds import RoundKind, Workers, is_power_of_two
+from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects
 
 _EDITS_SHOWN = 5
@@ -34,6 +35,8 @@ class Surroundings:
         self.census = Census(self._roots, registry)
         self.constants = Constants(self.census)
         self.findings = Findings()
+        # It takes the kind, the call and the items of a round that is about to begin.
+        self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
         self._found = FoundState(self.census, registry)
 
     def _roots(self) -> dict[str, Any]:
@@ -62,12 +65,6 @@ class Surroundings:
                 self._found.leave_outermost_loop()
             self._scopes.remove(scope)
             self.release()
-
-    def side_effects(self, kind: RoundKind, call: str, items: list[Any]) -> SideEffects:
-        """Returns those of a round that is about to begin."""
-        return SideEffects(
-            self.census, self._registry, self._workers, self.findings, kind, call, items
-        )
 
     def release(self) -> None:
         """Outside loops, the census lets go of the objects, since the script may free a model."""

@@ -75,10 +75,10 @@ class Witness:
                 for path in (self._path, *by_age[:-_FILES_MAX]):
                     path.unlink(missing_ok=True)
 
-    def check(self, step: int, from_first_shard: Callable[[Any], Any]) -> None:
+    def check(self, step: int, of_shards: Callable[[Any], Any]) -> None:
         """Starts to compare with the witness of the checkpoint of `step`, if it has one."""
         self._step = step
-        arithmetic, expected = json.loads(from_first_shard(json.dumps(self._read())))
+        arithmetic, expected = json.loads(of_shards(json.dumps(self._read()))[0])
         if not any("the gradient" in each for each in expected):
             self.warnings.append(
                 f"the checkpoint of step {step} has no witness, so this resume is not checked"

@@ -69,7 +69,8 @@ class Dependency(NamedTuple):
     def _target(self, path: str) -> tuple[Any, str]:
         owner, _, name = path.rpartition("." if "." in path.partition(":")[2] else ":")
         if owner.endswith(".self"):
-            owner, name = owner.removesuffix(".self"), f"self.{name}"
+            owner = owner.removesuffix(".self")
+            name = f"self.{name}"
         assert f"{name}=" in self.names[owner].split(), f"declare the patch of {path}"
         return self._find(owner, name), name.removeprefix("self.")
 
@@ -117,6 +118,7 @@ PYTHON = Dependency(
         "threading": "_shutdown",
     },
 )
+NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 TORCH = Dependency(
     "torch",
     "2.8 to 2.13",
@@ -224,7 +226,8 @@ PRETRAINED = Dependency(
 TRAINER = PRETRAINED._replace(
     names={
         "transformers.trainer": "CallbackHandler= DEFAULT_PROGRESS_CALLBACK= skip_first_batches=",
-        "transformers.trainer:Trainer": "__new__= _init_training_state(max_steps) "
+        "transformers.trainer:Trainer": "__new__= __init__= _run_epoch= init_hf_repo= "
+        "_init_training_state(max_steps) "
         "_run_epoch(train_dataloader) _finalize_training(trial) _load_rng_state(checkpoint) "
         "_save_checkpoint(trial) _get_output_dir(trial) _save(output_dir) _push_from_checkpoint "
         "_save_optimizer_and_scheduler(output_dir) get_batch_samples(epoch_iterator) "
@@ -335,6 +338,9 @@ NOT_WATCHED = frozenset(
 NOT_ENTERED = frozenset("datasets enum evaluate pandas pathlib pyarrow PIL".split())
 # They install hooks and wrappers whenever they need them, and so also in a restarted worker.
 SETS_ITSELF_UP = frozenset("peft transformers trl torch.utils.checkpoint".split())
+# Their modules with an empty `state_dict` derive their buffers from the longest input so far, as
+# dynamic RoPE does. Each rank has its own under DDP, and each microbatch does on several workers.
+POSITION_TABLES = frozenset("transformers.models transformers_modules".split())
 # TRL's trainers only add to these attributes and log them, so they need no trial (side_effects.py).
 TRL_SUMS = "_metrics _stored_metrics _logs _total_train_tokens _current_train_step_time".split()
 

@@ -89,6 +89,29 @@ for n in job.steps(range(9)):
     assert "Unsupported: a microbatch changes `model.length`, `model.table`" in text, text
 
 
+def dynamic_rope():
+    """One worker has plain Python's frequencies, and several have those of each item's length."""
+    import transformers.models.llama.modeling_llama  # noqa: F401
+
+    code = """
+from transformers.models.llama.modeling_llama import LlamaConfig, LlamaRotaryEmbedding
+scaling = dict(rope_type="dynamic", factor=2.0, rope_theta=100.0)
+config = LlamaConfig(max_position_embeddings=4, rope_parameters=scaling)
+model[0].rope = LlamaRotaryEmbedding(config)
+def item(length):
+    cos, _ = {}(rows, torch.arange(length)[None])
+    model(cos.reshape(-1, 1)).square().mean().backward()
+for n in job.steps(range(4)):
+    job.accumulate(item, [9 + n, 6, 2, 7])
+    optimizer.step(), model.zero_grad()
+"""
+    text, is_same = after_restarts(code.format("model[0].rope"), [2])
+    assert is_same and "teson:" not in text, text
+    expected, _ = after_restarts(code.format("LlamaRotaryEmbedding(config)"), [])
+    text, _ = after_restarts(code.format("model[0].rope"), [2], replicas=2)
+    assert result_of(text) == result_of(expected) and "`model.0.rope` is" in text, text
+
+
 ITEMS = """
 for n in job.steps(range(4)):
     job.accumulate(item, torch.ones(5, 1) * n)
@@ -125,7 +148,7 @@ def item(x):
 
 
 def activations():
-    """Only the one from before the step stays beside the newest, for an audit."""
+    """A replaced one is freed at once, and a memory of the last item survives a restart."""
     code = """
 import gc, weakref
 gc.disable()
@@ -133,10 +156,70 @@ alive = weakref.WeakSet()
 def item(x):
     model.attention = torch.ones(600, 600)
     alive.add(model.attention)
-    assert len(alive) <= 1 + bool(n)
+    assert len(alive) == 1
     model(x).backward()"""
-    text, is_same = after_restarts(code + ITEMS, [])
-    assert is_same, text
+    for replicas in (1, 2):
+        text, is_same = after_restarts(code + ITEMS, [], replicas)
+        assert is_same, text
+    code = """
+model.memory = torch.zeros(600, 600)
+def item(x):
+    if x != 2: model.memory = model.memory / 2 + x
+    model(model.memory[0, :1]).backward()"""
+    text, is_same = after_restarts(code + ITEMS, [3])
+    assert is_same and "teson:" not in text, text
+
+
+def credentials():
+    """A restart fetches its own token, and restores the other strings."""
+    code = """
+import pathlib, types
+class Client:
+    token, expiry = None, 0
+    def call(self):
+        if self.expiry < time.time():
+            self.token, self.expiry = {}, time.time() + 3600
+        assert self.token
+client, phase = Client(), "warm-up"
+for epoch in job.steps(range(2)):
+    {}
+    for n in job.steps(range(2)):
+        {}
+        if n == 1: phase = f"phase {{epoch}}"
+        step(rows[:2] * len(phase))
+state = pathlib.Path("state")
+print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
+"""
+    for parts in (
+        ("'x7Kq' * 5", "", "client.call()"),
+        ("dict(a=types.SimpleNamespace(b='Bearer ' + 'x7Kq' * 5))", "", "client.call()"),
+        ("(b'x7Kq' * 5, 1)", "job.once(client.call)", ""),
+    ):
+        text, is_same = after_restarts(code.format(*parts), [1, 2])
+        assert is_same and "`client.token`" in text, text
+
+
+def repeated_items():
+    """A trial repeats no write to an input, a large tensor or a log."""
+    code = """
+import logging
+logging.basicConfig(filename="c", format="%(message)s", force=True)
+log, counts, total, calls = open("a", "w"), torch.zeros(1 << 19), 0.0, 0
+def item(batch):
+    global total, calls
+    x = batch.pop("x").mul_(2)
+    total += x[0].item(); calls += 1; counts[0] += 1
+    with open("b", "a") as file:
+        print(x[0], file=log), print(x[0], file=file), logging.warning(x[0])
+    model(x[:1]).backward()
+for n in job.steps(range(9)):
+    job.accumulate(item, [dict(x=torch.full([1 << 19], n + k / 4)) for k in range(5)])
+    optimizer.step(), model.zero_grad()
+log.close()
+print("RESULT", total, calls, counts[0], [open(name).read() for name in "abc"])
+"""
+    text, is_same = after_restarts(code, [], replicas=2)
+    assert is_same and "RESULT 405.0 45 tensor(45.)" in text, text
 
 
 def files():
@@ -144,18 +227,20 @@ def files():
 import numpy, os, safetensors.torch as st
 log = open("log", "a"); log.write("start"); log.flush(); os.fsync(log.fileno())
 mapped = numpy.memmap("mapped", mode="w+", shape=9)
+table = numpy.lib.format.open_memmap("table.npy", "w+", shape=(9,))[1:]
+mapped[:] = table[:] = 7
 for fold in range(3):
     torch.save(rows[:2] + fold, "a"), st.save_file(dict(x=rows[:2] * fold), "b")
     numpy.save("c.npy", fold), numpy.save("new.npy", fold), os.replace("new.npy", "d")
     x = torch.load("a", mmap=True) + st.load_file("b")["x"]
     x += int(numpy.load("c.npy") + numpy.load("d"))
     for n in job.steps(range(3)):
-        step(x)
-        mapped[3 * fold + n] = 1
+        step(x + torch.load("a") + int(numpy.load("d")))
+        mapped[3 * fold + n] = table[fold] = 1
     os.system(f"touch bias{fold}")  # as if another worker had been faster
     torch.save(model[1].bias, f"bias{fold}")
     if fold == 0: trained = torch.load("bias0").item()
-print("RESULT", trained, open("log").read(), open("mapped", "rb").read())
+print("RESULT", trained, open("log").read(), open("mapped", "rb").read(), numpy.load("table.npy"))
 """
     text, is_same = after_restarts(code, [4, -7])
     assert is_same and "teson:" not in text, text

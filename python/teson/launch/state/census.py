@@ -33,6 +33,7 @@ from .holders import (
     kind_of,
 )
 from .registry import StateRegistry, UncomparedState
+from .values import is_ordinary
 from .variables import ATOMS, is_user_object
 
 HOLDERS_MAX = 300_000
@@ -68,6 +69,7 @@ class Census:
         self._idle: dict[int, Collection[object]] = {}  # views of those that have never changed
         self._idle_values: list[object] = []
         self.holders = {}
+        self.unrecorded: set[Place] = set()  # See `release_values`.
 
     def changed(self, is_thorough: bool) -> list[Holder]:
         """Returns the holders that may differ from their records.
@@ -111,6 +113,16 @@ class Census:
             if is_thorough and type(holder) is Array:
                 holder.has_changed(is_thorough)  # The first reading is its reference.
         return [(holder, key) for holder, key in places if holder.parent]
+
+    def release_values(self) -> None:
+        """Records None for the `unrecorded` places, so that a replaced value is freed."""
+        self.unrecorded = {place for place in self.unrecorded if place[0].parent}
+        values = [(holder, key, holder.get(key)) for holder, key in self.unrecorded]
+        for holder, key, _ in values:
+            holder.assign(key, None)
+        self.accept([holder for holder, _, _ in values])
+        for holder, key, value in values:
+            holder.assign(key, value)
 
     def find(self, path: Path) -> Holder:
         """Returns the holder at another worker's path. Raises KeyError if there is none."""
@@ -248,8 +260,7 @@ def memory_of(value: Any) -> object:
     """Returns what a tensor has in common with its views, or the id of anything else."""
     if type(value) is ShardedTensor:
         return id(value.backing)
-    is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
-    return (is_dense and value.untyped_storage().data_ptr()) or id(value)
+    return (is_ordinary(value) and value.untyped_storage().data_ptr()) or id(value)
 
 
 def listed(names: Iterable[str]) -> str:

@@ -7,13 +7,14 @@ import enum
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Callable, NamedTuple, Protocol
+from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 
 import torch
 
 from teson.launch.state.census import listed
 from teson.launch.state.values import ValueReader, digest, on_host
 
+T = TypeVar("T")
 LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
 
 
@@ -94,6 +95,7 @@ class Workers:
     applies_edits = False  # The script's settings take the place of the saved ones.
     rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # that `teson replay` explains
+    on_gradient_norm: Callable[[float], None] | None = None  # for reference.py
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
@@ -121,6 +123,10 @@ class Workers:
     def broadcast(self, round_: Round) -> bytes:
         """Runs a round of one item that is neither logged nor part of a witness."""
         return round_.compute(Item(0))
+
+    def of_shards(self, value: T) -> list[T]:
+        """Returns the `value`, which is JSON, of each worker of this replica. All must call it."""
+        return [value]
 
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""
@@ -162,6 +168,8 @@ class Workers:
             values.extend(round_.compute(Item(n, gradient, n == numbers[0])) for n in numbers)
             return gradient
 
-        round_.take_gradient(total(0, lanes), values)
+        metrics = round_.take_gradient(total(0, lanes), values)
+        if self.on_gradient_norm:
+            self.on_gradient_norm(metrics.gradient_norm)
         self.step += 1
         return values

@@ -35,13 +35,14 @@ class StepRunner:
     gives all of them all results. The functions that compute items take an item's index."""
 
     def __init__(self, workers: Workers, sharding: ParameterSharding | None = None) -> None:
-        self.workers, self.sharding = workers, sharding
+        self.workers = workers
+        self.sharding = sharding
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
         self._is_local = self._is_replicated = self._is_checked = self._defers = False
         self.is_in_item = False  # No other worker runs this code.
         # Ends a guarded block's isolation, so that the workers that wait for it run it too.
-        self.share_guarded_block: Callable[[], None] = _do_nothing
+        self.share_guarded_block: Callable[[], None] = lambda: None
         self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
 
     @property
@@ -112,7 +113,7 @@ class StepRunner:
             workers=self.workers,
             sharding=self.sharding,
             effects=self.script.surroundings.side_effects(
-                RoundKind.accumulate, claims["call"], len(items)
+                RoundKind.accumulate, claims["call"], items
             ),
         )
         if not self._is_checked:
@@ -154,7 +155,7 @@ class StepRunner:
         watched = self.registry if isolates else StateRegistry()
         call = self._describe(claims)
         isolation = ItemIsolation(watched, call, may_write=kind == RoundKind.once)
-        effects = self.script.surroundings.side_effects(kind, claims["call"], len(items))
+        effects = self.script.surroundings.side_effects(kind, claims["call"], items)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)
 
@@ -169,7 +170,7 @@ class StepRunner:
         def observe(number: int) -> object:
             result = compute(Item(number, ranks=self.workers.shards))
             found = digest(from_bytes(result, self.workers.device)[0])
-            return self.sharding.group.barrier(found) if self.sharding else found
+            return self.workers.of_shards(found)
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
         serialized = self.script.run(Round(kind, claims, items, compute))
@@ -202,13 +203,15 @@ class StepRunner:
     def alone(self, is_main: bool) -> Iterator[None]:
         """Surrounds a guarded block. It may read sharded weights, and saves only if `is_main`."""
         before = self._is_local, self._is_replicated, self._defers
-        self._is_local, self._is_replicated, self._defers = True, not is_main, True
+        self._is_local = True
+        self._is_replicated = not is_main
+        self._defers = True
         try:
             with self.sharding.group.reading() if self.sharding else nullcontext():
                 yield
         finally:
             self._is_local, self._is_replicated, self._defers = before
-            self.share_guarded_block = _do_nothing
+            self.share_guarded_block = lambda: None
 
     @contextmanager
     def locally(
@@ -218,7 +221,8 @@ class StepRunner:
         depend only on the script's seed, the step and `key`."""
         before = self._is_local, self._is_replicated, self.is_in_item
         self.is_in_item |= not replicated
-        self._is_local, self._is_replicated = True, before[1] if before[0] else replicated
+        self._is_local = True
+        self._is_replicated = before[1] if before[0] else replicated
         sharding = self.sharding if replicated and not before[0] else None
         if step is None:
             step = self.workers.step
@@ -231,7 +235,8 @@ class StepRunner:
 
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
-        replicas, shards = self.workers.replicas, self.workers.shards
+        replicas = self.workers.replicas
+        shards = self.workers.shards
         problem = f"{replicas * shards} workers need as many microbatches in a step, but {found}"
         if count <= (replicas - 1) * shards:
             raise Refusal(problem)
@@ -260,12 +265,9 @@ class StepRunner:
         self.workers.end()
 
 
-def _do_nothing() -> None:
-    pass
-
-
 def _claims(kind: RoundKind) -> dict[str, Any]:
     """Returns what the workers compare to know that they have reached the same call."""
     frame = caller()
-    call, file = f"job.{kind.name}() at {location(frame)}", frame.f_code.co_filename.split("/")[-1]
+    call = f"job.{kind.name}() at {location(frame)}"
+    file = frame.f_code.co_filename.split("/")[-1]
     return {"call": call, "the file": file, "the code": source_line(frame)}

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from teson.launch.runtime import process, randomness
+from teson.launch.runtime import private_copies, process, randomness
 from teson.launch.state.registry import StateRegistry, tensor_digests
 from teson.launch.state.values import ValueReader, digest
 from teson.launch.tensor.sharded_tensor import owner_of
@@ -28,7 +28,8 @@ class ScriptState:
     they wait for this one. If they are ahead, it fast-forwards the script to their position."""
 
     def __init__(self, workers: Workers, registry: StateRegistry) -> None:
-        self._workers, self._registry = workers, registry
+        self._workers = workers
+        self._registry = registry
         self.surroundings = Surroundings(
             workers, registry, lambda: (self._rounds, self.position.place())
         )
@@ -109,9 +110,10 @@ class ScriptState:
         else:
             if round_.kind == RoundKind.accumulate:
                 digests, self._tensors = self._registry.fingerprint(self._workers.step)
-                round_.claims |= {f"the state of {name}": each for name, each in digests.items()}
+                round_.claims |= digests
             values = self._workers.run(round_)
-            self._rounds, self._tensors = self._rounds + 1, None
+            self._rounds = self._rounds + 1
+            self._tensors = None
         self.position.frames[-1].log(round_.kind, values)
         frame = self.position.frames[0]
         if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
@@ -135,7 +137,8 @@ class ScriptState:
         """Iterates, and lets the job be saved, stopped and joined before each iteration, unless
         the loop `only_encloses` others."""
         self.join()
-        is_outermost, first_step = len(self.position.frames) == 1, self._workers.step
+        is_outermost = len(self.position.frames) == 1
+        first_step = self._workers.step
         was_replaying = self._saved is not None
 
         def at_top(value: T) -> None:
@@ -165,19 +168,25 @@ class ScriptState:
         state = self._saved.skeleton
         if digest(value) != state["value"]:
             raise took_another_path(f"the loop at {scope.place} yields other data")
-        sources, found, self._found = self.surroundings.sources, self._found, None
+        sources = self.surroundings.sources
+        found = self._found
+        self._found = None
         failed = sources.restore(scope.variables(), found["sources"]) if found else []
         sources.seek(None)
         self._registry.load(state["kept"], state.get("structure", {}), self._saved)
         if found:
             self.surroundings.load(found, failed)
         randomness.set_state(self._saved.load(state["random"]))
-        self.position.frames[:], self._rounds = self.position.target, state["rounds"]
+        self.position.frames[:] = self.position.target
+        self._rounds = state["rounds"]
         self._broadcasts = state.get("broadcasts", 0)
+        if process.current and not process.current.is_following:  # The others may be further on.
+            private_copies.publish(state.get("files", {}))
         self._go_live()
 
     def save(self) -> Any:
         kept = self._registry.save()
+        results = process.current and process.current.results
         return {
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
@@ -188,6 +197,7 @@ class ScriptState:
             "slices_matrices": True,
             "value": digest(self._value),
             "random": randomness.get_state(),
+            "files": results.checksums() if results else {},
             "kept": kept,
             "structure": self._registry.save_structure(kept),
             "surroundings": self.surroundings.save(),
@@ -203,8 +213,7 @@ class ScriptState:
     def fingerprint(self) -> dict[str, int]:
         """Returns digests of all kept state, by what a message calls each part."""
         digests, tensors = self._registry.fingerprint()
-        states = {f"the state of {name}": each for name, each in digests.items()}
-        return states | tensor_digests(tensors, None)
+        return digests | tensor_digests(tensors, None)
 
     def weights_sha256(self) -> str:
         return (

@@ -7,6 +7,9 @@ Several workers cannot, so they hold a *trial*: each computes the round's first 
 If that changes a result, the items depend on each other, and the script is refused. Otherwise it
 shows by which rule each variable's changes combine. Trials recur at growing intervals, and whenever
 a new variable changes or the rules that have fitted so far disagree.
+
+The shards of a replica compute a trial together, although their variables may differ, as timers and
+counts of local work do. So they agree on each decision to compute an item.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
-import types
 from collections.abc import Hashable, Iterator
 from typing import Any, Callable
 
@@ -33,14 +35,17 @@ from teson.launch.state.holders import (
     Elements,
     Holder,
     Path,
+    Table,
     is_declared,
 )
 from teson.launch.state.isolation import Changes
 from teson.launch.state.merging import RULES, are_close, predictions
-from teson.launch.state.packing import NotData, Packed, Packer, TooLarge, Unpacker
+from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.registry import StateRegistry
+from teson.launch.state.values import change_marker
 from teson.launch.state.variables import is_user_object
 
+from .repetition import Backup, without_logs
 from .rounds import RoundKind, Workers, is_power_of_two
 
 _ITEM_BYTES_MAX = 1 << 20  # Anything larger is probably an activation.
@@ -50,7 +55,8 @@ _TRIAL_ITEMS = 4  # unless these leave a rule open
 _FAR_AHEAD = 1_000_003  # A counter that is advanced by so much passes its thresholds.
 _TOO_LARGE = ("too large",)  # in the place of a packed value
 
-Effect = tuple[Path, Hashable, Packed]  # a holder, its key, and the new value
+# It has a holder, its key, the new value, and the old one if that is a scalar.
+Effect = tuple[Path, Hashable, Packed, Any]
 Observe = Callable[[int], object]  # computes an item again, and returns a digest of its result
 Values = dict[Place, Any]
 
@@ -66,11 +72,12 @@ class Findings:
         self.rounds = collections.Counter[str]()  # by call
         self.set_up = set[str]()  # what has stayed on this worker
         self.has_threads = False
+        self.changes_inputs = False
 
 
 @dataclasses.dataclass
 class SideEffects:
-    """The side effects of one round of `count` items, which `call` names."""
+    """The side effects of one round, which `call` names."""
 
     census: Census
     registry: StateRegistry
@@ -78,9 +85,10 @@ class SideEffects:
     findings: Findings
     kind: RoundKind
     call: str
-    count: int
+    items: list[Any]
 
     def __post_init__(self) -> None:
+        self.count = len(self.items)
         self._is_alone = self.workers.replicas * self.workers.shards == 1
         self._runs_in_order = self._is_alone
         self._is_thorough: bool | None = None  # until the census is up to date
@@ -91,6 +99,9 @@ class SideEffects:
         self._final: Values | None = None  # after all items, if they have run in order here
         self._dropped: list[Place] = []  # whose values have not arrived
         self._is_ahead = False  # Counters are advanced, and the item has not failed for it.
+        self._inputs: dict[int, Backup] = {}  # of the items that have changed theirs
+        self._written: set[Holder] = set()  # large tensors, of which the census has no copy
+        self._activations: set[Place] = set()  # where a single worker has put large values
 
     @contextlib.contextmanager
     def item(self, number: int) -> Iterator[Changes]:
@@ -105,18 +116,50 @@ class SideEffects:
             self.census.update(self._is_thorough)
         is_in_order = number == 0 or (self._runs_in_order and number == self._next)
         inherits = bool(number and is_in_order and self._latest)
+        if self.census.unrecorded:
+            self.census.release_values()
         if inherits:
             _assign(self._latest)
         self._latest = {}  # What the item replaces is freed at once.
         self.findings.has_threads |= runs_in_threads()
-        yield report
+        with self._with_original_input(number):
+            yield report
 
-        effects = self._take_back(self.census.changed(self._is_thorough))
+        changed = self.census.changed(self._is_thorough)
+        if not self._is_alone and (tables := _undo_tables(changed)):
+            report.update(tables=tables, is_cumulative=False)  # See witness.py.
+        effects = self._take_back(changed)
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
             self._final = self._latest
         if effects or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
+
+    @contextlib.contextmanager
+    def _with_original_input(self, number: int) -> Iterator[None]:
+        """An item that changes its input in place gets the original when it runs again."""
+        if number in self._inputs:
+            self._inputs[number].restore()
+        if self._is_alone or not (self._is_thorough or self.findings.changes_inputs):
+            yield
+            return
+        backup = Backup(self.items[number])
+        before = change_marker(self.items[number], held=[])  # The backup holds its tensors.
+        yield
+        if change_marker(self.items[number], held=[]) != before:
+            self.findings.changes_inputs = True
+            self._inputs[number] = backup
+
+    @contextlib.contextmanager
+    def _repeating(self) -> Iterator[None]:
+        """Surrounds the items of a trial, which must leave no trace in tensors and logs."""
+        backup = Backup([each.value for each in self._written])
+        # Another thread's lines would be lost.
+        logs = without_logs(each.value for each in self.census.holders.values())
+        with self.workers.repeating():
+            with contextlib.nullcontext() if self.findings.has_threads else logs:
+                yield
+        backup.restore()
 
     @contextlib.contextmanager
     def calling(self) -> Iterator[None]:
@@ -135,17 +178,29 @@ class SideEffects:
         packer = Packer(self.census, bytes_max, is_shared=lambda _: True)
         packed: Values = {}
         objects: dict[Place, bool] = {}  # what is not data, and whether it is harmless
+        private = set()  # the scopes of credentials, with their times of expiry
         for place, value in values.items():
             try:
                 packed[place] = packer.entry(*place, value)
             except TooLarge:
                 packed[place] = _TOO_LARGE
+                if self._is_alone and isinstance(place[0], Table):
+                    self._activations.add(place)
+            except Credential:
+                objects[place] = False
+                private.add(place[0].scope())
             except NotData as error:
                 objects[place] = error.is_harmless and type(place[0]) is not Cursor
 
         staying = self._staying(values, objects)
+        staying += (
+            each for each in values if each[0].scope() in private and not _is_trl_sum(*each)
+        )
         self._latest = {place: new for place, new in values.items() if place not in staying}
-        effects = [(holder.path(), key, packed[holder, key]) for holder, key in self._latest]
+        effects = [
+            (holder.path(), key, packed[holder, key], _scalar(holder.get(key)))
+            for holder, key in self._latest
+        ]
         _assign({place: _old(place) for place in self._latest})
         setups = [
             each for each in staying if objects.get(each) or self._is_setup(*each, values[each])
@@ -165,10 +220,13 @@ class SideEffects:
         with_data = {holder.owner() for holder, _ in values.keys() - flags}
 
         def stays(holder: Holder, key: Hashable) -> bool:
+            if (holder, key) in self.census.unrecorded:
+                return True
             # A trainer's counters have nothing to do with a loss that it makes on first use.
             if (holder, key) in objects or (holder in with_objects and holder.key != "trainer"):
                 return True
             if type(holder) is Array and not holder.recorded:
+                self._written.add(holder)
                 return self.count > 1
             if self.findings.has_threads and holder.path()[0] not in self.registry.objects:
                 return True
@@ -192,18 +250,28 @@ class SideEffects:
         """Makes the changes of all items. Raises Unsupported if they depend on each other.
 
         A worker that only passes the round on its way to a saved position does not `observe`."""
+        self.workers.warn_once(
+            [name for each in reports for name in each.get("tables", ())],
+            "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
+            "RoPE scaling, only one worker gives plain Python's result",
+        )
         if any("effects" in each for each in reports):
             self._apply(reports, observe)
         # A round is part of a reference cycle, and must not keep activations until a collection.
         self._latest = {}
         self._by_item = {}
         self._final = None
+        self._inputs = {}
 
     def _apply(self, reports: list[Changes], observe: Observe | None) -> None:
         is_complete = reports[-1].get("is_cumulative")
         if is_complete and self._final is not None:
             _assign(self._final)
+            # After its first step, a single worker repeats no item, and needs no old values.
+            if self.kind == RoundKind.accumulate:
+                self.census.unrecorded |= self._activations
             return
+        self.census.unrecorded.clear()  # The run may have grown.
         if self._is_thorough is None:
             self.census.update(is_thorough=False)
         dropped = self._unpack(reports)
@@ -226,7 +294,7 @@ class SideEffects:
         dropped = []
         for number in range(max(cumulative, default=0), self.count):
             unpacker = Unpacker(self.census)
-            for path, key, packed in reports[number].get("effects", ()):
+            for path, key, packed, start in reports[number].get("effects", ()):
                 try:
                     holder = self.census.find(path)
                     old = holder.get(key)
@@ -239,6 +307,10 @@ class SideEffects:
                         self._dropped.append((holder, key))
                     else:
                         new = unpacker.entry(holder, packed)
+                        if self.findings.rules.get(self._labels[holder, key]) == ["sum"]:
+                            # The workers' sums differ if only the main process resets its own.
+                            with contextlib.suppress(TypeError):
+                                new = new + (_scalar(old) - start)
                         self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
                 except KeyError:
                     dropped.append(".".join(map(str, (*path, key))))
@@ -251,7 +323,7 @@ class SideEffects:
     def _goes_with_dropped(self, place: Place) -> bool:
         """Whether a change may describe one that was dropped, as a length describes its table."""
         holder = place[0]
-        keys = [key for other, key in self._dropped if _scope(other) is _scope(holder)]
+        keys = [key for other, key in self._dropped if other.scope() is holder.scope()]
         if not keys or _is_trl_sum(*place):
             return False
         if self.kind == RoundKind.once:  # The leader keeps its changes, and kept state must agree.
@@ -281,8 +353,9 @@ class SideEffects:
             return not all(_agree(place, results[0], other) for other in results)
 
         merged: Values = {}
-        for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}) if doubtful else ():
-            if not observe or not (is_due or any(map(is_open, by_place))):
+        for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}):
+            wants_trial = bool(doubtful) and (is_due or any(map(is_open, by_place)))
+            if not observe or not any(self.workers.of_shards(wants_trial)):
                 break
             observed = self._hold_trial(observe, count, doubtful)
             for place in by_place.keys() & doubtful:
@@ -311,10 +384,11 @@ class SideEffects:
         """Returns the changes that the first `count` items make when they run in order."""
         step = self.workers.step
         self.findings.next_trials[self.kind.name] = _TRIAL_SPACING * (step - 1)
-        with self.workers.repeating():
+        with self._repeating():
             self._runs_in_order = True
             in_order = [observe(number) for number in range(count)]
-            observed = self._latest
+            # Activations must not outlive their item.
+            observed = {p: new for p, new in self._latest.items() if p not in self._dropped}
             self._runs_in_order = False
             for number in sorted({1, count - 1}):
                 alone = observe(number)
@@ -326,20 +400,21 @@ class SideEffects:
     def _advance_counters(self, observe: Observe, sums: list[Place]) -> None:
         """Finds a counter that will change a result only later, as at the end of a warm-up."""
         ahead = {place: _old(place) + _FAR_AHEAD for place in sums if type(_old(place)) is int}
-        if not ahead:
+        most = max(self.workers.of_shards(len(ahead)))
+        if not most:
             return
-        with self.workers.repeating():
+        with self._repeating():
             present = observe(0)
             _assign(ahead)  # It is undone with the item's own changes.
             self._is_ahead = True
             later = observe(0)
-            has_failed = not self._is_ahead
+            has_failed = not all(self.workers.of_shards(self._is_ahead))
             self._is_ahead = False
             if not has_failed and later != present == observe(0):
                 raise _dependence(list(ahead), "its result depends on that count")
-        if has_failed and len(ahead) > 1:  # An index must not hide another counter's threshold.
-            for place in ahead:
-                self._advance_counters(observe, [place])
+        if has_failed and most > 1:  # An index must not hide another counter's threshold.
+            for index in range(most):
+                self._advance_counters(observe, list(ahead)[index : index + 1])
 
     def _report_unmerged(self, places: list[Place]) -> None:
         of_model = list(filter(_is_of_module, places))
@@ -356,6 +431,20 @@ class SideEffects:
         self.workers.warn_once([holder.name(key) for holder, key in places], problem)
 
 
+def _undo_tables(changed: list[Holder]) -> list[str]:
+    """Resets each module of compat.POSITION_TABLES that has replaced a buffer, and names it."""
+    names = []
+    for buffers in changed:
+        owner = buffers.owner()
+        if buffers.key != "_buffers" or not is_declared(owner.value, compat.POSITION_TABLES):
+            continue
+        if not owner.value.state_dict():
+            names.append(owner.name())
+            for holder in (buffers, owner):
+                _assign({(holder, key): holder.get(key) for key in holder.differences()})
+    return names
+
+
 def _dependence(places: list[Place], consequence: str) -> Unsupported:
     names = listed(holder.name(key) for holder, key in places)
     return Unsupported(
@@ -370,12 +459,6 @@ def _is_trl_sum(holder: Holder, key: Hashable) -> bool:
     return any(is_declared(each, frozenset(["trl"])) for each in owners)
 
 
-def _scope(holder: Holder) -> Holder | None:
-    """Returns the object, namespace or closure whose variables belong together."""
-    owner = holder.owner()
-    return owner.parent if type(owner.value) is types.CellType else owner
-
-
 def _is_of_module(place: Place) -> bool:
     return isinstance(place[0].owner().value, torch.nn.Module)
 
@@ -383,6 +466,13 @@ def _is_of_module(place: Place) -> bool:
 def _old(place: Place) -> Any:
     holder, key = place
     return holder.get(key)
+
+
+def _scalar(value: Any) -> Any:
+    """Returns a number or a floating-point tensor without dimensions, and None for all else."""
+    if type(value) is torch.Tensor and value.ndim == 0 and value.is_floating_point():
+        return value.detach()
+    return value if type(value) in (int, float) else None
 
 
 def _assign(values: Values) -> None:

@@ -75,7 +75,8 @@ class TrainingStep:
         workers.check_memory(registry.tensors(), len(items), self.gradients.elements)
 
     def _make_gradients(self, may_overlap: bool | None) -> FlatGradients:
-        trainable, sharding = self._registry.trainable(), self._sharding
+        trainable = self._registry.trainable()
+        sharding = self._sharding
         if not any(parameter.numel() for parameter in trainable):
             raise Refusal(
                 f"{self._call} has no parameter to train; call job.keep(model=model) first"
@@ -100,7 +101,8 @@ class TrainingStep:
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
-        is_unchanged, passes = _watch(self._items[item.number]), count()
+        is_unchanged = _watch(self._items[item.number])
+        passes = count()
 
         def run(item: Item) -> bytes:
             if next(passes) and not is_unchanged():
@@ -163,7 +165,6 @@ class TrainingStep:
             self._take_later = take
         else:
             take()
-        self._isolation.merge(self._changes)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
         squares = self.gradients.squares(total)
@@ -182,6 +183,7 @@ class TrainingStep:
         """Returns the items' values, once the step is committed and audited."""
         self._is_explained = False
         self._effects.finish(self._changes, self._observe)
+        self._isolation.merge(self._changes)  # A trial needs the buffers that the step began with.
         if self._take_later:
             self._take_later()
             self._take_later = None

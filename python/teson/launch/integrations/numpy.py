@@ -1,0 +1,24 @@
+"""What `teson launch` changes in NumPy."""
+
+from __future__ import annotations
+
+import mmap
+from typing import Any
+
+from teson.launch.compat import NUMPY
+from teson.launch.runtime import mappings, private_copies
+from teson.launch.runtime.repeats import is_spared
+
+
+def adapt() -> None:
+    """Keeps repeated code from changing a file through a mapping."""
+
+    @NUMPY.wrap("numpy:memmap.__new__")
+    def map_file(original: Any, *arguments: Any, **keywords: Any) -> Any:
+        array = original(*arguments, **keywords)
+        if "+" in array.mode and is_spared(array.filename):
+            mappings.detached[id(array)] = array
+            # Otherwise its `open` has been diverted to another file.
+            if array.mode == "r+" and not private_copies.find(array.filename):
+                mappings.remap(array, mmap.MAP_PRIVATE)
+        return array

@@ -10,6 +10,8 @@ import on_compiler
 import on_device
 import pytest
 import standbys
+import torchrunning
+from gpu_tools import write_program
 from harness import SOURCE, TESON
 from interpreter import BUILD, PACKAGE
 from launching import sha_of
@@ -254,3 +256,13 @@ def test_rocm_has_our_functions_and_compiles_our_kernels():
 def test_a_scripts_own_torch_admits_the_gpus():
     command = [PYTHON, SOURCE / "python/teson/common/gpu_check.py"]
     assert subprocess.check_output(command, env=environment(gpus=2)) == b"admission: healthy\n"
+
+
+def test_a_torchrun_job_resumes_after_its_gpu_was_tested(case):
+    ssh = write_program(case.folder / "ssh", 'exec sh -c "$2"')
+    variables = (f"{name}={value}" for name, value in environment(gpus=2).items())
+    words = ["--hosts=127.0.0.1", "--listen=tcp:127.0.0.1:0", "--hang-timeout=20", "--no-python"]
+    words += ["env", *variables, PYTHON, SCRIPTS / "hangs_once.py"]
+    run = torchrunning.start(case, *words, TESON_SSH=ssh)
+    torchrunning.expect(run, 0, "all hosts pass their tests", f"step 3 ({torchrunning.MATCHES}")
+    assert "not checked" not in run.text(), run.text()

@@ -1,13 +1,17 @@
 """Which host gets which ranks under `teson torchrun`, and which one is blamed for a hang."""
 
+import ctypes
 import os
 import pickle
 import re
+import signal
 import subprocess
 import time
 
 import pytest
+from gpu_tools import write_program
 from harness import TESON, wait_until
+from interpreter import PYTHON
 from namespaces import NOBODY, Cluster, ip
 from sweeps import sample
 from torchrunning import (
@@ -97,6 +101,32 @@ def test_a_deadlock_in_the_script_costs_no_host(case):
     assert hosts_by_rank(run, 0) == hosts_by_rank(run, 2) and not blamed(run), run.text()
 
 
+@pytest.mark.parametrize(
+    ("gpu", "evidence"),
+    [("time.sleep(600)", "by itself, the test hangs"), ("raise MemoryError", "")],
+    ids=["hangs", "lacks_memory"],
+)
+def test_a_host_that_fails_by_itself_is_left_but_only_a_hang_is_evidence(case, gpu, evidence):
+    """The script's Python is one whose checker meets this on rank 1."""
+    (case.folder / "checker.py").write_text(
+        "import os, runpy, sys, time, torch\n"
+        f"def all_reduce(_): {gpu}\n"
+        "if os.environ['RANK'] == '1': torch.distributed.all_reduce = all_reduce\n"
+        "del sys.argv[0]; sys.path.append(os.path.dirname(sys.argv[0]))\n"
+        "runpy.run_path(sys.argv[0], run_name='__main__')\n"
+    )
+    python = write_program(case.folder / "python", f'exec {PYTHON} checker.py "$@"')
+    script = case.folder / "script.py"
+    text = ASYNCHRONOUS.read_text().replace("attempt < 2", "attempt < 1")
+    script.write_text(f"import sys; sys.executable = '{python}'\n{text}")
+    with Cluster(3, case.folder) as cluster:
+        run = start_with_a_spare(case, cluster, "--hang-timeout=15", script, 1800, "deadlock")
+        expect(run.wait(600), 0, evidence or "no verdict on 1 of 2 hosts")
+    kept, bad = hosts_by_rank(run, 0)
+    assert blamed(run) == ([bad] if evidence else []), run.text()
+    assert hosts_by_rank(run, 1) == [kept, *set(cluster.hosts) - {kept, bad}], run.text()
+
+
 def test_the_flight_recorder_names_a_hung_gpu(case):
     run = start(case, *TWO, "--hang-timeout=30", ASYNCHRONOUS, 1800, "hung_gpu")
     unfinished = "unfinished: nccl:all_reduce #29 of default_pg, scheduled"
@@ -133,6 +163,28 @@ def test_ranks_follow_node_rank_and_a_spare_takes_the_vacant_one(case):
     run.process.terminate()
     for each in case.runs:
         each.wait()
+
+
+def test_a_host_whose_rank_survives_sigkill_is_replaced(case):
+    """As long as a process is traced, its parent does not see it end."""
+    ptrace_seize = 0x4206
+    first = "echo $$ > pid.$RANK; exec sleep 600"
+    script = "echo attempt $TORCHELASTIC_RESTART_COUNT: rank $RANK is on $(hostname); "
+    script += f"[ $TORCHELASTIC_RESTART_COUNT = 1 ] || {{ {first}; }}"
+    files = [case.folder / f"pid.{rank}" for rank in range(2)]
+    with Cluster(3, case.folder) as cluster:
+        words = ["--shutdown-timeout=1", "--no-python", "sh", "-c", script.replace("$$", "$$$$")]
+        run = start_with_a_spare(case, cluster, *words)
+        wait_until(lambda: all(each.exists() and each.read_text() for each in files), 60, run.text)
+        failing, surviving = (int(each.read_text()) for each in files)
+        if ctypes.CDLL(None).ptrace(ptrace_seize, surviving, None, None) != 0:
+            pytest.skip("processes cannot be traced here")
+        os.kill(failing, signal.SIGKILL)
+        expect(run, 0, "a rank has survived SIGKILL")
+        os.waitpid(surviving, 0)
+    kept, bad = hosts_by_rank(run, 0)
+    assert blamed(run) == [bad], run.text()
+    assert hosts_by_rank(run, 1) == [kept, *set(cluster.hosts) - {kept, bad}], run.text()
 
 
 def test_a_blocked_controller_holds_up_the_ranks_and_loses_no_output(case):

@@ -32,10 +32,6 @@ std::string GroupSupervisor::label() const {
   return fmt::format("{:08x}-{}", session_ >> 32, attempts_);
 }
 
-bool GroupSupervisor::can_save() const {
-  return !attempt_.savers.empty() && std::ssize(attempt_.savers) == progress_->world_size();
-}
-
 void GroupSupervisor::pass_on(int signal) {
   if (runs()) nodes_.tell_all(Order::signal, {{"signal", signal}});
 }
@@ -61,7 +57,7 @@ void GroupSupervisor::begin_attempt() {
 void GroupSupervisor::on_message(int node, JsonFields& message) {
   if (attempt_.instance != group().instance) begin_attempt();
   const std::string name = message.text("kind");
-  if (const auto kind = kind_named<NodeReport>(name)) on_node_report(node, *kind, message);
+  if (const auto kind = kind_named<NodeReport>(name)) return on_node_report(node, *kind, message);
   const auto kind = kind_named<RankReport>(name);
   if (!kind) return;
   const int rank = message.whole<int>("rank");
@@ -123,21 +119,11 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
 }
 
 void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& message) {
+  attempt_.save_requests.on_report(nodes_, progress_->world_size(), kind, message);
   if (kind == RankReport::write) {
     attempt_.waiting_writes.emplace_back(now(), Write::read(message));
-  } else if (kind == RankReport::can_save) {
-    attempt_.savers.insert(rank);
-  } else if (kind == RankReport::cannot_save) {
-    attempt_.savers.erase(rank);
   } else if (kind == RankReport::left) {
-    attempt_.savers.erase(rank);
     attempt_.stalls.on_exit(rank);
-  } else if (kind == RankReport::held) {
-    attempt_.held.push_back(message.whole<std::int64_t>("boundary"));
-    if (std::ssize(attempt_.held) < progress_->world_size()) return;
-    const std::int64_t last = std::ranges::max(std::exchange(attempt_.held, {}));
-    attempt_.is_holding = false;
-    nodes_.tell_all(Order::save_at, {{"boundary", last}});
   } else if (kind == RankReport::collectives) {
     attempt_.stalls.on_answer(rank, Collectives::read(message));
   } else if (kind == RankReport::stack) {
@@ -148,13 +134,13 @@ void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& mess
     const std::int64_t before = progress_->count();
     progress_->on_report(rank, kind, message);
     if (before == progress_->count()) return;
-    if (before == 0) hang_limit_.on_first_step(now() - attempt_.began, message.real("seconds"));
-    on_step(message.real("seconds"));
+    on_step(/*is_first=*/before == 0, message.real("seconds"));
   }
   answer_writes();
 }
 
-void GroupSupervisor::on_step(double seconds) {
+void GroupSupervisor::on_step(bool is_first, double seconds) {
+  if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
   if (progress_->can_judge() && progress_->is_verdict_due()) judge();
   furthest_step_ = std::max(furthest_step_, progress_->step());
   settle(/*is_last=*/false);
@@ -279,14 +265,10 @@ void GroupSupervisor::settle(bool is_last) {
                    {"is_last", is_last}});
 }
 
-// Each rank names its next step boundary and waits there; all then save at the last of these.
 void GroupSupervisor::request_save() {
   if (!can_save())
     return warn_once("this script cannot be asked to save, so its own checkpoints count");
-  const std::size_t saves = job_.progress.saved.size();
-  if (attempt_.is_holding || std::exchange(attempt_.saves_before_request, saves) == saves) return;
-  attempt_.is_holding = true;
-  nodes_.tell_all(Order::hold, {});
+  attempt_.save_requests.request(nodes_, job_.progress.saved.size());
 }
 
 void GroupSupervisor::tick(bool polls) {

@@ -15,6 +15,7 @@
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/pace.h"
 #include "teson/cluster/torchrun/progress.h"
+#include "teson/cluster/torchrun/save_requests.h"
 #include "teson/cluster/torchrun/shared_job.h"
 #include "teson/cluster/torchrun/stalls.h"
 
@@ -47,15 +48,13 @@ class GroupSupervisor {
     Instant began{};
     Choice choice{};
     std::deque<std::pair<Instant, Write>> waiting_writes{};
-    std::set<int> savers{};            ///< ranks whose framework saves on request
-    std::vector<std::int64_t> held{};  ///< the boundary at which each waits for that request
-    std::optional<std::size_t> saves_before_request{}, saves_before_leaving{};
+    SaveRequests save_requests{};
+    std::optional<std::size_t> saves_before_leaving{};
     Stalls stalls{};
     std::map<int, std::string> stacks{};
     std::vector<RankFailure> failures{};
     std::optional<job::RunEnd> run_end{};  ///< if the run ends with this attempt
     std::string planned_end{};             ///< why it is restarted without a failure
-    bool is_holding = false;
     bool is_terminating = false;
     bool is_killed = false;
     bool may_be_slow = false;  ///< it was ended for a hang, by a limit that we chose
@@ -69,7 +68,7 @@ class GroupSupervisor {
   Group& group() const { return parts_.groups[replica_]; }
   int number(const char* name) const;
   std::string label() const;
-  bool can_save() const;
+  bool can_save() const { return attempt_.save_requests.are_possible(progress_->world_size()); }
   void warn_once(const std::string& text);
 
   void begin_attempt();
@@ -88,7 +87,7 @@ class GroupSupervisor {
   void poll();
   Duration cost_of_restart() const;
   void diagnose(const std::string& occasion);
-  void on_step(double seconds);
+  void on_step(bool is_first, double seconds);
   void refuse(std::string reason);
   void terminate(int signal = SIGTERM);
   void on_ranks_end();

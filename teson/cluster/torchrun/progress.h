@@ -22,7 +22,7 @@ class Progress {
 
   void set_world_size(int world_size) { world_size_ = world_size; }
   int world_size() const { return world_size_; }
-  /// For joined, step, sample, written, moved and saved.
+  /// It takes joined, step, sample, written, moved and saved, and ignores the others.
   void on_report(int rank, RankReport kind, JsonFields& message);
   void on_write(Write write);
   /// All ranks have exited by themselves, so what they wrote is complete.

@@ -49,8 +49,10 @@ constexpr Sign signs[] = {
     {"RmInitAdapter failed", true, "the NVIDIA driver cannot initialize a GPU: reboot"},
     {"ASIC reset failed", true, "the reset of an AMD GPU failed: reboot"},
     {"GPU Recovery Failed", true, "the reset of an AMD GPU failed: reboot"},
+    {"GPU reset end with ret = -", true, "the reset of an AMD GPU failed: reboot"},
     // An application can cause this too, and the driver then resets the GPU.
     {" timeout, signaled seq=", false, "an AMD GPU hung: if it recurs, replace the GPU"},
+    {"GPU reset begin!", false, "an AMD GPU was reset: if it recurs, replace the GPU"},
     {"I/O error, dev ", true, "a disk is faulty: have it replaced"},
     {"Remounting filesystem read-only", true, "a file system is damaged: check it"},
     {"blocked for more than", false, "a disk or a file server does not answer"},
@@ -158,7 +160,7 @@ void Examination::read_log() {
 // "PRIORITY,NUMBER,MICROSECONDS,…;MESSAGE". Lines with details follow, which begin with a space.
 void Examination::read_log_line(std::string_view line) {
   const std::size_t middle = line.find(';');
-  if (line.starts_with(' ') || middle == line.npos || logged_.size() >= findings_max) return;
+  if (line.starts_with(' ') || middle == line.npos) return;
   std::string_view head = line.substr(0, middle);
   for (int i = 0; i < 2; ++i)
     head.remove_prefix(std::min(head.find(',') + 1, head.size()));
@@ -166,7 +168,9 @@ void Examination::read_log_line(std::string_view line) {
   std::from_chars(head.data(), head.data() + head.size(), since_start);
   if (Instant(std::chrono::microseconds(since_start)) < log_begin_) return;
   const auto finding = judge_kernel_message(line.substr(middle + 1));
-  if (finding && std::find(logged_.begin(), logged_.end(), *finding) == logged_.end())
+  // Many harmless ones must not hide a fault.
+  if (!finding || logged_.size() >= (finding->is_sick ? 2 : 1) * findings_max) return;
+  if (std::find(logged_.begin(), logged_.end(), *finding) == logged_.end())
     logged_.push_back(*finding);
 }
 

@@ -43,6 +43,9 @@ TEST(Health, of_a_machine_is_in_the_kernels_log) {
       {"amdgpu 0000:7c:00.0: GPU Recovery Failed: -62", "the reset of an AMD GPU failed"},
       {"amdgpu 0000:04:00.0: amdgpu: ring comp_1.1.0 timeout, signaled seq=69, emitted seq=72",
        "an AMD GPU hung", false},
+      {"amdgpu 0000:03:00.0: amdgpu: GPU reset begin!", "an AMD GPU was reset", false},
+      {"amdgpu 0000:03:00.0: amdgpu: GPU reset end with ret = -62",
+       "the reset of an AMD GPU failed"},
       {"amdgpu 0000:36:00.0: Ring gfx_0.0.0 reset succeeded", nullptr},
       // The program's own fault.
       {"NVRM: Xid (PCI:0000:c1:00): 13, pid=4711, Graphics SM Warp Exception", nullptr},

@@ -6,6 +6,7 @@ import signal
 import subprocess
 
 import pytest
+from operating import two_hosts
 from torchrunning import DDP, MATCHES, SCRIPTS, TWO, expect, free_port, start
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
@@ -145,6 +146,20 @@ def test_a_resume_after_many_steps_is_checked(case):
     """By then, the ranks take only one sample a step."""
     run = start(case, *TWO, DDP, "out", "steps=320", FAULTS="kill:314")
     expect(run, 0, f"from step 310 ({MATCHES}", "match up to step 313")
+
+
+def test_a_first_step_without_rate_or_local_gradient_counts_on_every_rank(case, edited):
+    """As with a warm-up, where a rank's flat shard holds only LoRA's first matrices."""
+    zeros = "    if step == rank == 1: optimizer.zero_grad(set_to_none=False)\n"
+    script = edited({"0.99**n": "min(n, 1)", STEP: zeros + STEP})
+    assert expect(start(case, *TWO, *script), 0).summary()["steps"] == 20
+
+
+def test_nodes_that_find_different_checkpoints_are_named(case):
+    options, variables = two_hosts(case)
+    script = "[ $RANK$TORCHELASTIC_RESTART_COUNT != 00 ] || { echo 1 > run/state; exit 1; }"
+    words = ["--nnodes=2", *options, "--resume={run/state}", "--no-python", "sh", "-c", script]
+    expect(start(case, *words, **variables), 0, '["run/state"] on', "where all nodes see them")
 
 
 def test_open_handles_and_hard_links_see_a_save(case, edited):

@@ -14,6 +14,7 @@ import itertools
 import math
 import struct
 import time
+import traceback
 import weakref
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Callable
@@ -222,6 +223,10 @@ class Steps:
         """Libraries step with gradients of zero to create the state that they then load into."""
         if self.passes.seen.began and any(_rates_of(optimizer)):
             return False
+        # A real first step may have a learning rate of zero, and no gradient in this rank's shard.
+        if self.passes.seen.backward_passes:
+            callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(None))
+            return "_init_optim_state" in callers  # of torch.distributed.checkpoint
         gradients = [each.grad for each in parameters if each.grad is not None]
         return bool(gradients) and not any(each.any() for each in sampling.local_shards(gradients))
 

@@ -88,7 +88,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::chose:
       if (nodes_.node_rank(node) == 0)
         attempt_.choice = {message.texts("paths"), message.flag("has_earlier")};
-      return;
+      return nodes_.on_chose(node, message.texts("paths"));
     case NodeReport::save_wanted:
       return request_save();
     case NodeReport::signalled:

@@ -6,6 +6,7 @@
 #include <numeric>
 #include <utility>
 
+#include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/cluster/torchrun/shared_job.h"
@@ -66,6 +67,16 @@ bool Nodes::on_ready(int node, JsonFields& message) {
                   .port = message.whole<int>("port"),
                   .rank = node};
   return std::ssize(ready_) == job_.parts.groups.shards();
+}
+
+void Nodes::on_chose(int node, const std::vector<std::string>& paths) {
+  if (!choices_.emplace(node, paths).second || choices_.size() < ready_.size()) return;
+  for (const auto& [other, found] : choices_) {
+    if (found == paths) continue;
+    return job_.parts.context.journal.warning(fmt::format(
+        "--resume finds {} on '{}', but {} on '{}'. Keep checkpoints where all nodes see them",
+        paths, host(node), found, host(other)));
+  }
 }
 
 int Nodes::processes() const {

@@ -34,9 +34,14 @@ class Nodes {
   std::string host(int node) const;
   int node_rank(int node) const { return ready_.contains(node) ? ready_.at(node).rank : node; }
 
-  void begin_attempt() { ready_.clear(); }
+  void begin_attempt() {
+    ready_.clear();
+    choices_.clear();
+  }
   /// Returns whether all are ready.
   bool on_ready(int node, JsonFields& message);
+  /// Warns if the checkpoints that a node finds for --resume are not those of the others.
+  void on_chose(int node, const std::vector<std::string>& paths);
   /// That the nodes launch in all.
   int processes() const;
   /// Ranks the nodes, and sends each the order `start` with its place added to `fields`.
@@ -55,7 +60,8 @@ class Nodes {
   SharedJob& job_;
   const int replica_;
   std::map<int, Ready> ready_;
-  std::vector<NodeName> ranked_;  ///< at the last start
+  std::map<int, std::vector<std::string>> choices_;  ///< the first of each node
+  std::vector<NodeName> ranked_;                     ///< at the last start
 };
 
 }  // namespace teson::cluster::torchrun

@@ -2,7 +2,8 @@
 """bench_controller.py TESON [NODES]: how busy `teson torchrun`'s controller is with 16,384 ranks.
 
 The controller, its agents and its keepers are real. This file also stands in for each node, whose
-ranks make a step a second and have 20 process groups each.
+ranks make a step a second and have 20 process groups each. They report eight at a time, as if
+they were on 2,048 nodes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import time
 from pathlib import Path
 
 RANKS = 16384
-STEPS = 45
+RANKS_PER_PIECE = 8
+STEPS = 40
 DIGESTS = "weights_before optimizer_before weights optimizer layout inputs rates random"
 
 
@@ -29,7 +31,10 @@ def run_node() -> None:
 
     def send(kind: str, **fields: object) -> None:
         line = json.dumps({"kind": kind, **fields})[:-1]
-        keeper.sendall("".join(f'{line}, "rank": {rank}}}\n' for rank in ranks).encode())
+        for at in range(0, len(ranks), RANKS_PER_PIECE):
+            piece = ranks[at : at + RANKS_PER_PIECE]
+            keeper.sendall("".join(f'{line}, "rank": {rank}}}\n' for rank in piece).encode())
+            time.sleep(0.4 * len(piece) / len(ranks))
 
     send("hello")
     count = RANKS // json.loads(orders.readline())["nodes"]
@@ -37,8 +42,9 @@ def run_node() -> None:
     first = json.loads(orders.readline())["first_rank"]
     ranks = range(first, first + count)
     send("joined", world_size=RANKS)
+    began = time.time()
     for step in range(1, 10 * STEPS):
-        while select.select([keeper], [], [], 1 - time.time() % 1)[0]:
+        while select.select([keeper], [], [], max(0, began + step - time.time()))[0]:
             orders.readline()  # a poll
             issued = {f"{group}/{first * (group % 2)}": step for group in range(20)}
             send("collectives", total=step, issued=issued, stuck=0)
@@ -83,4 +89,4 @@ if __name__ == "__main__":
         run_node()
     else:
         with tempfile.TemporaryDirectory() as temporary:
-            measure(sys.argv[1], int(sys.argv[2]) if sys.argv[2:] else 128, Path(temporary))
+            measure(sys.argv[1], int(sys.argv[2]) if sys.argv[2:] else 64, Path(temporary))

@@ -7,6 +7,7 @@ import pytest
 from gpu_tools import USELESS, amd_smi, nvidia_smi, write_program
 from harness import SOURCE, TESON
 from interpreter import BUILD, PYTHON
+from namespaces import Cluster
 from slurm import Slurm
 from torchrunning import expect, start
 from user import run
@@ -142,3 +143,28 @@ def test_variables_of_nccl_and_rocm_on_an_ssh_host(case):
     case.train("ours", sets=sets, arguments=hosts, env=env | on_device.environment(allow_sync=1))
     # NCCL applies 0 or 1 to all communicators of a process, and ignores an empty value.
     assert (case.folder / "seen").read_text() == "1,\n"
+
+
+def test_many_harmless_kernel_messages_do_not_hide_a_fault(case):
+    with Cluster(1, case.folder) as cluster:
+        for pid in range(300):
+            cluster.say_as_kernel("n1", f"Out of memory: Killed process {pid} (python)")
+        cluster.say_as_kernel("n1", "amdgpu 0000:08:00.0: device lost from bus!")
+        assert "a GPU is gone" in run(cluster.ssh, "n1", f"{TESON.absolute()} health", status=1)
+
+
+def test_launchers_under_srun_do_not_wait_for_a_rejected_node(case):
+    check = "[ $SLURMD_NODENAME = n2 ] && echo admission: faulty: GPU 0 || echo admission: healthy"
+    python = write_program(
+        case.folder / "python", f'case $1 in *gpu_check.py) {check};; *) exec {PYTHON} "$@";; esac'
+    )
+    with Slurm(2, case.folder, gpus=2) as slurm:
+        said = run(
+            *(*slurm.prefix, "srun", "--nodes=2", "--gpus-per-node=2", f"--chdir={case.folder}"),
+            *(TESON.absolute(), "torchrun", "--nnodes=2", "--rdzv-backend=c10d"),
+            *("--rdzv-endpoint=10.78.0.1:29500", "--no-python", "true"),
+            env=slurm.environment() | {"TESON_PYTHON": str(python)},
+            timeout=300,
+            status=1,
+        )
+    assert "1 of 2 nodes are healthy; host 'n2'" in said, said

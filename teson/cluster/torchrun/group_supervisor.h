@@ -36,6 +36,7 @@ class GroupSupervisor {
   /// Whether they have also made a step.
   bool has_joined() const { return runs() && progress_->count() > 0; }
   std::int64_t step() const { return progress_->step(); }
+  int world_size() const { return progress_->world_size(); }
   const Nodes& nodes() const { return nodes_; }
 
  private:

@@ -35,6 +35,7 @@ HangLimit::Hang HangLimit::judge_training(const Stalls& stalls, std::int64_t fur
 
 std::optional<double> Slowdown::on_step(double seconds) {
   constexpr std::size_t window = 9;
+  constexpr double slow_factor = 1.5;
   recent_.push_back(seconds);
   if (recent_.size() < window) return std::nullopt;
   // The median passes over evaluations and saves.
@@ -43,7 +44,7 @@ std::optional<double> Slowdown::on_step(double seconds) {
   const double median = sorted[window / 2];
   recent_.pop_front();
   usual_ = std::min(usual_, median);
-  slow_seconds_ = median > 2 * usual_ ? slow_seconds_ + median : 0;
+  slow_seconds_ = median > slow_factor * usual_ ? slow_seconds_ + median : 0;
   if (slow_seconds_ < patience_seconds_) return std::nullopt;
   patience_seconds_ *= 2;
   return median / std::exchange(usual_, median);

@@ -36,7 +36,7 @@ class HangLimit {
   int factor_ = 1;  ///< of that limit, until the job gets past that step
 };
 
-/// Notices that steps take twice as long as they did, and stay so.
+/// Notices that steps take 1.5 times as long as they did, and stay so.
 class Slowdown {
  public:
   /// Returns by how much, once for each slowdown. Each further one must last longer to count.

@@ -15,7 +15,10 @@ namespace teson::cluster::torchrun {
 namespace {
 
 constexpr Duration farewell_max = std::chrono::seconds(2);
-constexpr int backlog_pieces_max = 64;  // of up to 64 KB
+// Waking up for each node's report would cost more than reading it, so those of a large job gather.
+constexpr int gathering_ranks_min = 1024;
+constexpr Duration gathering_time = std::chrono::milliseconds(5);
+constexpr int backlog_pieces_max = 128;  // of up to 64 KB
 
 // Counts the pieces that wait for the controller's thread. Threads: any.
 class Backlog {
@@ -139,6 +142,8 @@ void JobSupervisor::tick() {
   if (!job_.links) job_.links = job_.workers.mesh().spawn<NodeLink>("node", listener_);
   for (GroupSupervisor& group : groups_)
     group.tick(polls);
+  if (std::ssize(groups_) * groups_.front().world_size() >= gathering_ranks_min)
+    sleep_for(gathering_time);
   if (!parts_.stops.is_stopping()) return end_if_complete();
   if (std::ranges::none_of(groups_, &GroupSupervisor::runs))
     parts_.stops.end_at_once({.kind = job::EndKind::stopped});

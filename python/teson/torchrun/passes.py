@@ -4,6 +4,7 @@
 # mypy: allow-untyped-calls, disable-error-code="method-assign"
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import os
@@ -137,9 +138,8 @@ class Passes:
         """On the link's thread. A rank that compiles, or does other long work in Python, moves."""
         seen = self.seen
         progress = (collectives, seen.began, seen.backward_passes, seen.replayed_at)
-        if progress != self._progress or not (
-            seen.calls or seen.backward_passes or seen.replayed_at
-        ):
+        is_in_step = seen.calls or seen.backward_passes or seen.replayed_at
+        if progress != self._progress or not is_in_step:
             self._progress = progress
             self._progress_at = time.monotonic()
         if time.monotonic() < self._progress_at + _STUCK_SECONDS:
@@ -192,7 +192,8 @@ class Passes:
             elif not is_on and hooked is module:
                 module.__call__ = plain_call
             elif not is_on:
-                del hooked.__call__
+                with contextlib.suppress(AttributeError):  # Another thread has done it.
+                    del hooked.__call__
             return True
 
         def call(model: Module, /, *args: Any, **keywords: Any) -> Any:

@@ -185,7 +185,7 @@ for epoch in job.steps(range(2)):
     {}
     for n in job.steps(range(2)):
         {}
-        if n == 1: phase = f"phase {{epoch}}"
+        if n == 1: phase = f"Finetuning_phase_{{epoch}}"
         step(rows[:2] * len(phase))
 state = pathlib.Path("state")
 print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
@@ -202,7 +202,8 @@ print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
 def repeated_items():
     """A trial repeats no write to an input, a large tensor or a log."""
     code = """
-import logging
+import logging, resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (99, 99))
 logging.basicConfig(filename="c", format="%(message)s", force=True)
 log, counts, total, calls = open("a", "w"), torch.zeros(1 << 19), 0.0, 0
 def item(batch):
@@ -211,6 +212,7 @@ def item(batch):
     total += x[0].item(); calls += 1; counts[0] += 1
     with open("b", "a") as file:
         print(x[0], file=log), print(x[0], file=file), logging.warning(x[0])
+    for _ in range(30): open("b", "a").close()
     model(x[:1]).backward()
 for n in job.steps(range(9)):
     job.accumulate(item, [dict(x=torch.full([1 << 19], n + k / 4)) for k in range(5)])

@@ -56,7 +56,7 @@ def prepare(folder: Path) -> Any:
     os.environ.update(CUDA_VISIBLE_DEVICES=gpus.split(",")[0], WANDB_MODE="disabled")
     for seed in (random.seed, numpy.random.seed, torch.manual_seed):
         seed(settings["train.seed"])
-    current.runner().workers.on_gradient_norm = compare
+    current.runner().workers.on_gradient_norm = compare  # type: ignore[method-assign]
     AfterImport({"transformers.trainer": lambda _: _observe_trainers(settings)})
     return settings["script.command"]
 

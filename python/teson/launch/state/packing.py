@@ -52,8 +52,8 @@ _TABLES = (dict, collections.OrderedDict, collections.Counter, collections.defau
 _CLASSES: dict[str, type] = {cls.__name__: cls for cls in (*_SEQUENCES, *_TABLES)}
 _FACTORIES = (int, float, *_CLASSES.values())
 _LEAVES = (numpy.number, numpy.bool_, torch.dtype, torch.Size, pathlib.PosixPath, range)
-# Tokens and keys have a long word that is neither prose nor a name in snake case.
-_OPAQUE_WORD = re.compile(r"(?a)(?=[a-z_]*[A-Z\d])\w[\w+=-]{15}")
+# Tokens and keys have twelve letters and digits in a row that are no word of prose.
+_OPAQUE_WORD = re.compile(r"[A-Za-z0-9](?=[a-z]{0,10}[A-Z0-9])[A-Za-z0-9]{11}")
 
 
 class NotData(Exception):

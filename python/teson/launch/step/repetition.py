@@ -6,16 +6,17 @@ import io
 import logging
 import os
 import tempfile
+import weakref
 from collections.abc import Iterable, Iterator, MutableMapping
 from contextlib import ExitStack, contextmanager, suppress
-from typing import IO, Any, Callable
+from typing import IO, Any
 
 import numpy
-import torch
 
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON
 from teson.launch.state.holders import WHOLE, Array
+from teson.launch.state.values import is_ordinary
 
 
 class Backup:
@@ -23,10 +24,10 @@ class Backup:
 
     def __init__(self, value: object) -> None:
         self._copies: list[tuple[Any, Any]] = []
-        pending = [value]
+        pending: list[Any] = [value]
         for each in pending:
-            if type(each) is torch.Tensor and each.layout == torch.strided and not each.is_nested:
-                self._copies.append((each, each.detach().clone()))
+            if is_ordinary(each) and not each.requires_grad:
+                self._copies.append((each, each.clone()))
             elif type(each) is numpy.ndarray and each.flags.writeable:
                 self._copies.append((each, each.copy()))
             elif isinstance(each, MutableMapping):
@@ -50,9 +51,7 @@ def without_logs(objects: Iterable[Any]) -> Iterator[None]:
 
     Other writes do happen, since the block may read them back, or hand them to a program."""
 
-    def open_file(
-        original: Callable[..., IO[Any]], file: object, mode: str = "r", *rest: Any, **options: Any
-    ) -> IO[Any]:
+    def open_file(original: Any, file: object, mode: str = "r", *rest: Any, **options: Any) -> Any:
         stream = original(file, mode, *rest, **options)
         if "a" in mode:
             stack.enter_context(_silenced(stream))
@@ -74,17 +73,20 @@ def without_logs(objects: Iterable[Any]) -> Iterator[None]:
 @contextmanager
 def _silenced(stream: IO[Any]) -> Iterator[None]:
     descriptor = stream.fileno()
-    if not stream.seekable():  # The block may wait for an answer to what it sends.
+    if stream.readable() or not stream.seekable():  # The block may depend on what it writes.
         yield
         return
     stream.flush()
     real = os.dup(descriptor)
+    # A block that opens its log for each line must not run out of descriptors.
+    close_real = weakref.finalize(stream, os.close, real)
+    stream = weakref.proxy(stream)
     with muted(), tempfile.TemporaryFile() as nameless:  # /dev/null cannot be synced.
         os.dup2(nameless.fileno(), descriptor)
     try:
         yield
     finally:
-        if not stream.closed:
+        if close_real.alive and not stream.closed:
             stream.flush()
             os.dup2(real, descriptor)
-        os.close(real)
+        close_real()

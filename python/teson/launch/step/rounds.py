@@ -95,7 +95,6 @@ class Workers:
     applies_edits = False  # The script's settings take the place of the saved ones.
     rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # that `teson replay` explains
-    on_gradient_norm: Callable[[float], None] | None = None  # for reference.py
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
@@ -127,6 +126,9 @@ class Workers:
     def of_shards(self, value: T) -> list[T]:
         """Returns the `value`, which is JSON, of each worker of this replica. All must call it."""
         return [value]
+
+    def on_gradient_norm(self, norm: float) -> None:
+        """Gets that of each step under plain `python`. A check replaces it."""
 
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""
@@ -169,7 +171,6 @@ class Workers:
             return gradient
 
         metrics = round_.take_gradient(total(0, lanes), values)
-        if self.on_gradient_norm:
-            self.on_gradient_norm(metrics.gradient_norm)
+        self.on_gradient_norm(metrics.gradient_norm)
         self.step += 1
         return values

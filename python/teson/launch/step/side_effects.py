@@ -268,7 +268,7 @@ class SideEffects:
         if is_complete and self._final is not None:
             _assign(self._final)
             # After its first step, a single worker repeats no item, and needs no old values.
-            if self.kind == RoundKind.accumulate:
+            if self.kind == RoundKind.accumulate and not self.findings.has_threads:
                 self.census.unrecorded |= self._activations
             return
         self.census.unrecorded.clear()  # The run may have grown.

@@ -11,7 +11,7 @@ import torch
 
 from teson.launch.data.pipeline import Pipeline, are_equal
 from teson.launch.runtime import randomness
-from teson.launch.state.values import leaves_of
+from teson.launch.state.values import is_ordinary, leaves_of
 
 
 class _Wrapper:
@@ -70,10 +70,7 @@ class SeededDataset(_Wrapper):
 
 
 def _is_pageable(batch: Any) -> bool:
-    return all(
-        type(x) is torch.Tensor and x.layout == torch.strided and not x.is_pinned()
-        for x in leaves_of(batch)
-    )
+    return all(is_ordinary(x) and not x.is_pinned() for x in leaves_of(batch))
 
 
 class RereadLoader(_Wrapper):

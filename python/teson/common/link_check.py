@@ -5,6 +5,7 @@ node's ranks. Each later one is an order `test` of teson/cluster/torchrun/messag
 answered. A test forks a process for each rank, so one that hangs does not spoil the next.
 """
 
+# mypy: disable-error-code="attr-defined"
 from __future__ import annotations
 
 import contextlib

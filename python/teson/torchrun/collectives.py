@@ -1,5 +1,6 @@
 """What a rank can tell about its collectives, also from another thread while the script hangs."""
 
+# mypy: allow-untyped-calls
 from __future__ import annotations
 
 import contextlib

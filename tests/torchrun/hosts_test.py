@@ -6,6 +6,7 @@ import pickle
 import re
 import signal
 import subprocess
+import textwrap
 import time
 
 import pytest
@@ -101,17 +102,13 @@ def test_a_deadlock_in_the_script_costs_no_host(case):
     assert hosts_by_rank(run, 0) == hosts_by_rank(run, 2) and not blamed(run), run.text()
 
 
-@pytest.mark.parametrize(
-    ("gpu", "evidence"),
-    [("time.sleep(600)", "by itself, the test hangs"), ("raise MemoryError", "")],
-    ids=["hangs", "lacks_memory"],
-)
-def test_a_host_that_fails_by_itself_is_left_but_only_a_hang_is_evidence(case, gpu, evidence):
-    """The script's Python is one whose checker meets this on rank 1."""
+def script_whose_checker_meets(case, lines):
+    """It deadlocks once. In its Python, the checker runs the `lines` before each all-reduce."""
     (case.folder / "checker.py").write_text(
         "import os, runpy, sys, time, torch\n"
-        f"def all_reduce(_): {gpu}\n"
-        "if os.environ['RANK'] == '1': torch.distributed.all_reduce = all_reduce\n"
+        "rank, plain = int(os.environ['RANK']), torch.distributed.all_reduce\n"
+        f"def all_reduce(values):\n{textwrap.indent(lines, ' ')}\n plain(values)\n"
+        "torch.distributed.all_reduce = all_reduce\n"
         "del sys.argv[0]; sys.path.append(os.path.dirname(sys.argv[0]))\n"
         "runpy.run_path(sys.argv[0], run_name='__main__')\n"
     )
@@ -119,6 +116,26 @@ def test_a_host_that_fails_by_itself_is_left_but_only_a_hang_is_evidence(case, g
     script = case.folder / "script.py"
     text = ASYNCHRONOUS.read_text().replace("attempt < 2", "attempt < 1")
     script.write_text(f"import sys; sys.executable = '{python}'\n{text}")
+    return script
+
+
+def test_the_only_spare_replaces_the_faulty_host_and_not_a_doubtful_one(case):
+    lines = "if rank == 3: values.zero_()\nif rank == 0: raise MemoryError"
+    script = script_whose_checker_meets(case, lines)
+    with Cluster(5, case.folder) as cluster:
+        run = start_with_a_spare(case, cluster, "--hang-timeout=15", script, 1800, "deadlock")
+        expect(run.wait(600), 0, "gives wrong sums", "no verdict on 1 of 4 hosts")
+    hosts = hosts_by_rank(run, 0)
+    assert hosts_by_rank(run, 1) == [*hosts[:3], *set(cluster.hosts) - set(hosts)], run.text()
+
+
+@pytest.mark.parametrize(
+    ("gpu", "evidence"),
+    [("time.sleep(600)", "by itself, the test hangs"), ("raise MemoryError", "")],
+    ids=["hangs", "lacks_memory"],
+)
+def test_a_host_that_fails_by_itself_is_left_but_only_a_hang_is_evidence(case, gpu, evidence):
+    script = script_whose_checker_meets(case, f"if rank == 1: {gpu}")
     with Cluster(3, case.folder) as cluster:
         run = start_with_a_spare(case, cluster, "--hang-timeout=15", script, 1800, "deadlock")
         expect(run.wait(600), 0, evidence or "no verdict on 1 of 2 hosts")

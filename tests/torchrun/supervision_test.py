@@ -10,7 +10,7 @@ from harness import TESON, Run, wait_until
 from interpreter import PYTHON
 from operating import two_hosts
 from slurm import Slurm
-from sweeps import amount
+from sweeps import amount, sample
 from torchrunning import (
     BUILD,
     DDP,
@@ -157,8 +157,9 @@ def test_accelerate_passes_over_a_half_written_checkpoint(case):
     resumes(case, "accelerate", "kill:15", "--resume={out/step_*}")
 
 
-def test_deepspeed_resumes_without_options(case):
-    resumes(case, "deepspeed", "kill:14", **needs("deepspeed"))
+@pytest.mark.parametrize("stage", sample([2, 3], 1))
+def test_deepspeed_resumes_without_options(case, stage):
+    resumes(case, "deepspeed", "kill:14", ZERO_STAGE=stage, **needs("deepspeed"))
 
 
 def test_torchtitan_saves_on_request_and_resumes_without_options(case):

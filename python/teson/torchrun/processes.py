@@ -29,6 +29,7 @@ from teson.torchrun.output import Output
 
 # After an uncaught exception, a rank may hang in NCCL's or a data loader's cleanup.
 _CLEANUP_SECONDS = 10
+_RANK_MARK = "rank"
 
 
 def _socket_prefix(job: Message) -> str:
@@ -117,20 +118,20 @@ class Python:
 class Checker:
     """Runs common/link_check.py as the node's ranks were set up, and relays its tests."""
 
-    _MARK = "tests"
-
     def __init__(self, controller: Channel, job: Message, address: str) -> None:
         self.setups: dict[int, Message] = {}  # by rank
         self._controller = controller
         self._job = job
         self._address = address
+        self._mark = f"tests{os.urandom(8).hex()}"  # Several nodes may share a host.
         self._channel: Channel
         self._thread = ThreadPoolExecutor(1)
 
     def obey(self, order: Message) -> None:
         if order["kind"] != Order.TEST:
-            # The children of ranks that have ended may still hold GPU memory.
-            kill_descendants(self._job, only=self._MARK if order.get("is_live", True) else "")
+            kill_descendants(self._job, only=self._mark)
+        if order["kind"] == Order.BEGIN_TESTS and not order["is_live"]:
+            kill_descendants(self._job, only=_RANK_MARK)  # They may still hold GPU memory.
         if order["kind"] != Order.END_TESTS:
             self._thread.submit(self._test, order, dict(self.setups))
 
@@ -153,7 +154,7 @@ class Checker:
         if is_live and not all(each["has_room"] for each in setups):
             raise ValueError("its GPUs have no memory to spare while it trains")
         program = Path(__file__).parents[1] / "common/link_check.py"
-        mark = {NODE_VARIABLE: _socket_prefix(self._job) + self._MARK}
+        mark = {NODE_VARIABLE: _socket_prefix(self._job) + self._mark}
         ours, theirs = socket.socketpair()
         self._channel = Channel(ours.detach())
         with theirs:
@@ -185,7 +186,7 @@ class Launched:
         self._staged: set[str] = set()
 
         environment = contract.environment()
-        environment[NODE_VARIABLE] = _socket_prefix(job) + os.urandom(8).hex()
+        environment[NODE_VARIABLE] = _socket_prefix(job) + _RANK_MARK + os.urandom(8).hex()
         self.listener = socket.socket(socket.AF_UNIX)
         self.listener.bind(f"\0{environment[NODE_VARIABLE]}")
         self.listener.listen()

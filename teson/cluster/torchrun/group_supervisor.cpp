@@ -266,6 +266,7 @@ void GroupSupervisor::settle(bool is_last) {
 }
 
 void GroupSupervisor::request_save() {
+  if (attempt_.is_terminating) return;
   if (!can_save())
     return warn_once("this script cannot be asked to save, so its own checkpoints count");
   attempt_.save_requests.request(nodes_, job_.progress.saved.size());

@@ -56,6 +56,7 @@ def strike(step):
 
 
 def print_weights(model):
-    local = (getattr(p, "_local_tensor", p).detach().numpy().tobytes() for p in model.parameters())
+    shards = (getattr(p, "ds_tensor", getattr(p, "_local_tensor", p)) for p in model.parameters())
+    local = (each.detach().numpy().tobytes() for each in shards)
     digest = hashlib.sha256(b"".join(local)).hexdigest()
     os.write(1, f"weights {rank()} {digest}\n".encode())

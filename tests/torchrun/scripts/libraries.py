@@ -104,7 +104,8 @@ def deepspeed():
     sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # It compiles for minutes.
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
     auto = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
-    zero = {"stage": 2, "reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}
+    zero = {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}
+    zero["stage"] = int(os.environ["ZERO_STAGE"])
     return trainer(deepspeed=dict.fromkeys(auto, "auto") | {"zero_optimization": zero})
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""bench_controller.py TESON [NODES]: how busy `teson torchrun`'s controller is with 16,384 ranks.
+"""controller_load.py TESON [NODES]: how busy `teson torchrun`'s controller is with 16,384 ranks.
 
 The controller, its agents and its keepers are real. This file also stands in for each node, whose
 ranks make a step a second and have 20 process groups each. They report eight at a time, as if

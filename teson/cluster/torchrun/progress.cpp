@@ -206,8 +206,10 @@ void Progress::compare(const Fingerprint& again) {
     run_.journal.warning(
         "data and random numbers are not checked, since no call of the model was seen");
   } else if (differences_.empty()) {
-    run_.journal.show(
-        fmt::format("data, learning rate and random numbers match up to step {}", again.step));
+    const bool is_partial = std::cmp_less(again.step - first_->step + 1, History::steps_compared);
+    run_.journal.show(fmt::format(
+        "data, learning rate and random numbers match up to step {}{}", again.step,
+        is_partial ? "; no repeated step follows, so a later change would go unseen" : ""));
   }
 }
 

@@ -38,6 +38,9 @@ struct CheckpointReport {
   bool written = false;
   std::string text;     ///< the folder, or why there is none
   std::string trouble;  ///< with older ones; empty: none
+
+  double stall_seconds = 0;  ///< by which it has delayed training
+  bool is_snapshot = false;  ///< our own save of a torchrun job, which its script does not see
 };
 
 /// Where a rank listens.

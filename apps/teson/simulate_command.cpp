@@ -198,7 +198,8 @@ void add_simulate(CLI::App& app, int& status) {
       ->add_option(
           "--strategy", arguments->strategies,
           "by-hand, hyperpod or groups, with optional parameters: groups:spares=4,repair=48h (also "
-          "detect, replace, resume, checkpoint, group, waves, transfer, load). Repeatable; "
+          "detect, replace, resume, checkpoint, stall, write, group, waves, transfer, load). "
+          "Repeatable; "
           "default: all three")
       ->take_all()
       ->allow_extra_args(false);

@@ -66,7 +66,9 @@ class Run {
 
  private:
   double speed() const {
-    return now_ < still_until_ ? 0 : speed_of(job_, strategy_, groups_training_, training_);
+    return now_ < still_until_
+               ? 0
+               : unstalled_ * speed_of(job_, strategy_, groups_training_, training_);
   }
   void pass_until(double instant, double ageing);
   void strike();
@@ -91,6 +93,10 @@ class Run {
   int training_;               ///< hosts
   int groups_training_ = groups_of(job_, strategy_);
   const Transfer transfer_{strategy_};
+  /// The share of the time that checkpoints leave.
+  const double unstalled_ = strategy_.checkpoint > 0
+                                ? strategy_.checkpoint / (strategy_.checkpoint + strategy_.stall)
+                                : 1;
   double still_until_ = 0;
   double work_ = 0, saved_ = 0;  ///< done, and of it what the newest checkpoint has
   std::int64_t failures_ = 0;
@@ -148,7 +154,9 @@ Outcome Run::finish() {
 void Run::pass_until(double instant, double ageing) {
   const double hours = instant - now_, speed = this->speed();
   work_ += speed * hours;
-  (speed > 0 ? outcome_.fewer : outcome_.still) += (1 - speed) * hours;
+  const double running = speed > 0 ? unstalled_ : 0;
+  outcome_.still += (1 - running) * hours;
+  outcome_.fewer += (running - speed) * hours;
   age_ += ageing * hours;
   now_ = instant;
 }
@@ -165,7 +173,8 @@ void Run::strike() {
   for (int i = 0; i < std::min(hosts, hosts_); ++i)
     resumes |= lose((first + i) % hosts_) == Action::resume;
   if (!resumes || strategy_.checkpoint == 0) return;
-  saved_ = std::max(saved_, std::floor(work_ / strategy_.checkpoint) * strategy_.checkpoint);
+  saved_ = std::max(
+      saved_, std::floor((work_ - strategy_.write) / strategy_.checkpoint) * strategy_.checkpoint);
   outcome_.again += work_ - saved_;
   work_ = saved_;
 }

@@ -55,6 +55,16 @@ void expect_hours_lost_per_failure(const std::string& parts, double lost) {
   EXPECT_NEAR(outcome.hours, expected, 2 * outcome.error + 1e-6) << parts;
 }
 
+TEST(Simulation, a_checkpoint_costs_its_stall_and_counts_only_once_it_is_written) {
+  const Job job = job_of(8, 0.05, 3000);
+  const auto strategy =
+      parse_strategy("hyperpod:detect=0s,replace=0s,resume=1s,checkpoint=1h,stall=6m,write=15m", 8);
+  const Outcome outcome = simulate(job, strategy.value(), 1);
+  EXPECT_NEAR(outcome.still / (job.work + outcome.again), 0.1, 1e-4);
+  // Each failure repeats half an interval and one write.
+  EXPECT_NEAR(outcome.again / (0.004 * outcome.hours), 0.75, 0.02);
+}
+
 TEST(Simulation, survivors_compute_whole_waves) {
   expect_hours_lost_per_failure("waves=8", 1 - 1.0 / 2);
   expect_hours_lost_per_failure("waves=64", 1 - 8.0 / 10);

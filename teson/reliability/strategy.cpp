@@ -21,11 +21,13 @@ constexpr int group_max = 16;
 constexpr double waves_usual = 8;  // as in configs/llama3_8b.toml
 constexpr int machines_max = 100'000;
 
-constexpr std::array<std::pair<std::string_view, double Strategy::*>, 6> times = {
+constexpr std::array<std::pair<std::string_view, double Strategy::*>, 8> times = {
     {{"detect", &Strategy::detect},
      {"replace", &Strategy::replace},
      {"resume", &Strategy::resume},
      {"checkpoint", &Strategy::checkpoint},
+     {"stall", &Strategy::stall},
+     {"write", &Strategy::write},
      {"repair", &Strategy::repair},
      {"transfer", &Strategy::transfer}}};
 struct Count {

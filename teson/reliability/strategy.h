@@ -30,6 +30,8 @@ struct Strategy {
   /// Percent of that link that one gradient per step takes. The transfer gets the rest, beside
   /// training; at 100 it cannot catch up, and all pause for it.
   std::optional<int> load{};
+  double stall = 0;  ///< nobody trains for so long at each checkpoint
+  double write = 0;  ///< and so much more work is done until it is complete
 };
 
 /// By hand, as HyperPod does it, and replica groups as Tesón has them, for a job on so many hosts.

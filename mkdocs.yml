@@ -51,7 +51,7 @@ plugins:
 nav:
   - Home: index.md
   - Start: [install.md, quickstart.md, concepts.md, troubleshooting.md]
-  - teson torchrun: [torchrun.md]
+  - teson torchrun: [torchrun.md, snapshots.md]
   - teson launch:
       - launch.md
       - converting.md
@@ -76,6 +76,7 @@ nav:
       - profiling.md
   - Operating:
       - clusters.md
+      - takeover.md
       - kubernetes.md
       - gpu.md
       - checkpoints.md

@@ -27,9 +27,12 @@
 #include "teson/cluster/launchers/agents.h"
 #include "teson/cluster/launchers/kubernetes.h"
 #include "teson/cluster/local_gpus.h"
+#include "teson/cluster/takeover/lease.h"
+#include "teson/cluster/takeover/succession.h"
 #include "teson/cluster/torchrun/links.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
+#include "teson/job/summary.h"
 #include "teson/net/address.h"
 #include "teson/net/certificates.h"
 
@@ -89,7 +92,8 @@ Result<Owner> find_owner(const std::string& join) {
   return Owner{std::move(address), std::move(secret)};
 }
 
-Result<Owner> find_owner(const HostArguments& arguments) {
+Result<Owner> find_owner(const HostArguments& arguments, bool is_taken_over) {
+  if (!arguments.job_dir.empty() && is_taken_over) return find_owner(arguments.job_dir.string());
   TESON_TRY(Owner owner, find_owner(arguments.join));
   if (arguments.job_dir.empty() || !owner.secret.empty()) return owner;
   const auto secret = job::read_secret(job::RunPaths{arguments.job_dir}.secret());
@@ -135,6 +139,42 @@ bool input_has_ended() {
   return ::poll(&input, 1, 0) > 0 && ::read(STDIN_FILENO, &byte, 1) <= 0;
 }
 
+// An agent's part in replacing a lost controller. It needs the run's folder.
+class Deputy {
+ public:
+  explicit Deputy(const HostArguments& arguments)
+      : paths_{arguments.job_dir.empty() ? arguments.join : arguments.job_dir.string()} {}
+
+  // `owner`: the address of the controller that it serves now, or empty.
+  void look(const std::string& owner) {
+    if (!owner.empty() && address_.empty())
+      address_ = cluster::successor_address(owner).value_or("");
+    // Thousands of agents should not keep a file server busy while all is well.
+    if (owner.empty() || !lease_.has_seen_holder()) lease_.look();
+  }
+  bool knows_successor() const { return lease_.has_seen_holder() && lease_.is_of_successor(); }
+  bool awaits_successor() const { return knows_successor() && lease_.is_held(); }
+
+  // It returns only if the lease is not to be had, or with an error.
+  Result<void> try_takeover(std::unique_ptr<actor::HostServer>& server) {
+    const auto claimed =
+        lease_.has_seen_holder() && !address_.empty() ? lease_.claim() : std::nullopt;
+    if (!claimed) return {};
+    server.reset();
+    return cluster::become_controller(paths_, *claimed, address_);
+  }
+  void give_up() const {
+    const auto summary = job::read_summary(paths_.summary());
+    if (!lease_.is_held())
+      cluster::release_orphaned_allocation(!summary || summary->status != "completed");
+  }
+
+ private:
+  const job::RunPaths paths_;
+  cluster::LeaseWatch lease_{paths_};
+  std::string address_;
+};
+
 // What ends this agent. Of those that a run has started it is the run alone.
 sigset_t block_ending_signals(bool is_started_by_run) {
   sigset_t ending;
@@ -170,12 +210,14 @@ int run(const HostArguments& arguments) {
   int give_up_s = arguments.give_up_s;
   std::unique_ptr<actor::HostServer> server;
   cluster::LostPods lost_pods;
+  Deputy deputy(arguments);
   Owner served;
   std::string problem;
   Instant owner_seen = now();
   const timespec interval{.tv_sec = look_interval.count(), .tv_nsec = 0};
   while (!leaves || server->is_busy()) {
-    const auto owner = given ? Result<Owner>(*given) : find_owner(arguments);
+    const auto owner =
+        given ? Result<Owner>(*given) : find_owner(arguments, deputy.knows_successor());
     if (owner && *owner != served) {
       server.reset();
       auto started = serve(*owner, listens, leaves, job_status);
@@ -188,7 +230,11 @@ int run(const HostArguments& arguments) {
     }
     if (is_started_by_run && input_has_ended()) return ExitStatus::done;
     const bool has_owner = server && server->has_owner();
-    if (has_owner) owner_seen = now();
+    if (!given) deputy.look(has_owner ? served.address : "");
+    if (has_owner || deputy.awaits_successor()) owner_seen = now();
+    if (!has_owner && !leaves && job_status < 0) {
+      if (const auto tried = deputy.try_takeover(server); !tried) return report(tried.error());
+    }
     if (!arguments.job_dir.empty()) {
       if (job_status >= 0 && !has_owner) return job_status;
       if (has_owner) give_up_s = job_lost_s;
@@ -196,6 +242,7 @@ int run(const HostArguments& arguments) {
     if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
       report(
           {ErrorKind::timed_out, fmt::format("nobody to serve for {} s (--give-up)", give_up_s)});
+      if (!is_started_by_run) deputy.give_up();
       return nobody_came;
     }
     lost_pods.look(has_owner);

@@ -18,6 +18,7 @@
 #include "apps/teson/session_arguments.h"
 #include "teson/base/hash.h"
 #include "teson/base/parse_number.h"
+#include "teson/cluster/takeover/lease.h"
 #include "teson/cluster/torchrun/keeper.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/rendezvous.h"
@@ -108,6 +109,10 @@ Result<std::vector<std::string>> given_options(std::map<std::string, std::string
                        "they need its hooks, so give --resume-check=warn");
   if (values["check"] == "1" && !values["replicas"].empty())
     return unsupported("--check with --replicas", "the state that torchft restores is not checked");
+  if (parse_number<int>(values["snapshots"]) &&
+      (values["resume-check"] == "off" || !values["replicas"].empty()))
+    return unsupported("--snapshots with --replicas or --resume-check=off",
+                       "a resume from one must be checked");
   return given;
 }
 
@@ -158,6 +163,15 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
   return config;
 }
 
+// A first node that comes back after a takeover serves its successor.
+bool is_taken_over(const job::RunPaths& paths) {
+  cluster::LeaseWatch lease(paths);
+  if (!lease.is_of_successor()) return false;
+  sleep_for(std::chrono::seconds(3));
+  lease.look();
+  return lease.has_seen_holder();
+}
+
 Result<int> run_torchrun(TorchrunArguments& arguments) {
   TESON_TRY(const job::Config config, torchrun_job(arguments));
   cluster::SessionOptions& session = arguments.session;
@@ -168,8 +182,8 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
   }
   // This launcher's agent passes it on to its node.
   if (rendezvous) ::setenv("TESON_NODE_RANK", arguments.values["node-rank"].c_str(), 1);
-  if (rendezvous && !rendezvous->is_controller) {
-    const job::RunPaths paths{job::run_dir(config)};
+  const job::RunPaths paths{job::run_dir(config)};
+  if (rendezvous && (!rendezvous->is_controller || is_taken_over(paths))) {
     if (session.dry_run) return ExitStatus::done;
     const int status = serve_torchrun_job(rendezvous->address.to_string(), paths.dir);
     // A spare may come after the job has completed.

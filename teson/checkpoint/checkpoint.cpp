@@ -13,6 +13,7 @@
 #include "teson/base/random.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/files.h"
+#include "teson/checkpoint/hourly.h"
 #include "teson/checkpoint/manifest.h"
 #include "teson/checkpoint/names.h"
 #include "teson/checkpoint/shard_file.h"
@@ -234,6 +235,7 @@ struct Candidate {
   bool last_skipped = false;       ///< whether its own step was
   std::int64_t audited_step = 0, spike_step = 0;
   std::optional<double> loss;
+  bool is_hourly = false;
 
   std::int64_t step() const { return static_cast<std::int64_t>(entry.id.step); }
 };
@@ -251,6 +253,7 @@ Candidate candidate_of(const Entry& entry, const Reader& reader) {
   };
   candidate.steps_skipped = step - counter("updates", step);
   candidate.last_skipped = counter("skipped_in_a_row", 0) > 0;
+  candidate.is_hourly = meta.counters.contains(hourly_counter);
   candidate.spike_step = spike_step(meta);
   return candidate;
 }
@@ -369,11 +372,11 @@ Result<fs::path> Store::write(const Meta& meta, std::span<const Section> section
 
 Result<void> Store::commit(const fs::path& folder, const Manifest& manifest,
                            const WriteTeam& team) const {
+  if (team.before_publishing) TESON_TRY_VOID(team.before_publishing(manifest.meta.step));
   if (disk_.traits().has_folders) {
     TESON_TRY_VOID(write_manifest(disk_, folder, manifest));
     return publish(folder, manifest.meta);
   }
-  if (team.before_publishing) TESON_TRY_VOID(team.before_publishing(manifest.meta.step));
   TESON_TRY_VOID(check_sizes(folder, manifest));
   return write_manifest(disk_, folder, manifest);
 }
@@ -492,7 +495,9 @@ Result<std::vector<fs::path>> Store::remove_old(std::size_t keep, Verify newest)
   if (audited < candidates.size() && candidates[audited].audited_step != candidates[audited].step())
     TESON_TRY_VOID(disk_.touch(candidates[audited].entry.path / audited_file_name));
   std::vector<fs::path> removed;
-  for (std::size_t i = keep; i < candidates.size(); ++i) {
+  int hourly = 0;
+  for (std::size_t i = 0; i < candidates.size(); ++i) {
+    if ((candidates[i].is_hourly && ++hourly <= 2) || i < keep) continue;
     if (i == before_trouble || i == audited || i == before_spike(candidates)) continue;
     if (may_be_best(candidates, i, options_.keep_best)) continue;
     const fs::path& path = candidates[i].entry.path;

@@ -374,6 +374,17 @@ TEST_F(CheckpointTest, old_ones_are_removed_and_the_newest_complete_one_never) {
                                                       folder_name({1, 5})}));
 }
 
+TEST_F(CheckpointTest, the_newest_two_hourly_ones_stay) {
+  for (std::uint64_t step = 1; step <= 9; ++step) {
+    SmallState state(step);
+    if (step % 3 == 1) state.meta.counters["hourly"] = 1;
+    write(state);
+    ASSERT_TRUE(store.remove_old(1));
+  }
+  EXPECT_EQ(names_in(root), (std::vector<std::string>{folder_name({1, 4}), folder_name({1, 7}),
+                                                      folder_name({1, 9})}));
+}
+
 /// So large that room for one is more than what is spared beside it: 4 MB.
 SmallState large_state(std::uint64_t step, std::int64_t skipped = 0, std::int64_t in_a_row = 0) {
   SmallState state(step, 1, 500'000);

@@ -17,7 +17,7 @@ struct WriteTeam {
   /// Gives everybody's text, by rank. All make the same calls in the same order; an error, when one
   /// of them is gone, ends the write. Not called for a team of one.
   std::function<Result<std::vector<std::string>>(std::string own)> gather;
-  /// Called on rank 0 when all parts are in a bucket. An error ends the write.
+  /// Called on rank 0 when all parts are written. An error ends the write.
   std::function<Result<void>(std::uint64_t step)> before_publishing = {};
 };
 

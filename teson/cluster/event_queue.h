@@ -37,9 +37,15 @@ class EventQueue {
       ready_.wait_until(lock, deadline, [this] { return !queue_.empty(); });
       taken.swap(queue_);
     }
-    for (auto& function : taken)
+    guard_();
+    for (auto& function : taken) {
       function();
+      guard_();
+    }
   }
+
+  /// `guard` is called after each wait and each function, on the thread that runs them.
+  void set_guard(std::function<void()> guard) { guard_ = std::move(guard); }
 
   /// Drops what has come.
   void clear() {
@@ -48,6 +54,7 @@ class EventQueue {
   }
 
  private:
+  std::function<void()> guard_ = [] {};
   Mutex mutex_;
   Condition ready_;
   std::deque<std::function<void()>> queue_;

@@ -10,6 +10,8 @@
 #include <fmt/format.h>
 
 #include "teson/base/clock.h"
+#include "teson/base/host_name.h"
+#include "teson/base/world.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/cluster/control/controller.h"
 #include "teson/cluster/event_queue.h"
@@ -23,6 +25,8 @@
 #include "teson/cluster/session_end.h"
 #include "teson/cluster/signals.h"
 #include "teson/cluster/submit.h"
+#include "teson/cluster/takeover/lease.h"
+#include "teson/cluster/takeover/succession.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/console/output.h"
 #include "teson/job/inject.h"
@@ -41,6 +45,8 @@ struct SignalTarget {
   EventQueue queue;
   std::stop_source preparation;
   Controller* controller = nullptr;  // queue's thread only
+  std::optional<Lease> lease;        // which guards the queue
+  bool has_lost_host = false;
 };
 
 // A requeued job repeats its command line, so steps that are over are no error.
@@ -68,6 +74,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     TESON_TRY(const auto status, train_by_slurm(given, options, stop));
     if (status) return *status;
   }
+  if (options.hosts.is_takeover) TESON_TRY_VOID(fence_predecessor(given));
   monitor.emplace(given, options.monitor);  // only now, since a SLURM job has its own
   TESON_TRY(const auto resolved, resolve_job(given, {Purpose::train, options, stop}));
   const job::Config& config = resolved->config;
@@ -98,6 +105,14 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   journal->started(!folder.existed() ? "new" : resumes ? "resumed" : "repeated");
   for (const auto& warning : preflight_warnings(config))
     journal->warning(warning);
+  if (hosts.is_takeover)
+    journal->warning(fmt::format("the controller was lost; '{}' takes over", host_name()));
+  // Only agents that this session has not started outlive it.
+  if (!target.lease && !hosts.listen.empty() && hosts.names.empty() && !hosts.from_here) {
+    TESON_TRY(const auto file,
+              Lease::create(folder.paths(), successor_command(config, options, hosts.count)));
+    target.lease.emplace(file);
+  }
   job::RunEnd end;
   bool time_is_over = false;
   {
@@ -114,8 +129,11 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     end = controller.run();
     time_is_over = controller.time_is_over();
     if (controller.wants_requeue()) sequel = Sequel::requeue;
+    target.has_lost_host |= controller.has_lost_host();
     target.controller = nullptr;
   }
+  if (target.lease) target.lease->confirm();
+  target.lease.reset();
   // Agents that this session did not start have ended with it, and would not come back.
   const bool can_repeat =
       hosts.count == 0 || !hosts.names.empty() || hosts.from_here || hosts.uses_allocation();
@@ -173,7 +191,9 @@ Result<void> refuse_short_time_limit(const job::RunPaths& paths) {
 
 }  // namespace
 
-Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& options) {
+Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& given) {
+  SessionOptions options = given;
+  const auto claimed = take_variable(lease_variable);
   TESON_TRY(const auto tls, net::Tls::from_environment());
   if (tls && options.pods && !options.hosts.encrypt) {
     return fail(
@@ -190,11 +210,22 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
   const Signals signals(on_signal, /*takes_quit=*/!recovery_policy(config).owns_ranks);
   checkpoint::stop_bucket_requests_with(target.preparation.get_token());
   const job::RunPaths paths{job::run_dir(config)};
+  target.queue.set_guard([&target] {
+    if (target.lease) target.lease->confirm();
+  });
+  if (claimed) {
+    target.lease.emplace(*claimed);
+    target.has_lost_host = true;
+    options.hosts.is_takeover = true;
+    options.hosts.has_local_agent = true;  // in the place of the one that this process was
+  }
   const auto recorded_bytes = bytes_of(paths.metrics());
   auto ended = options.pods ? train_by_kubernetes(config, options, target.preparation.get_token())
                             : train_through_requeues(config, options, target);
   // A signal before the workers run.
   if (!ended && ended.error().kind == ErrorKind::aborted) ended = ExitStatus::interrupted;
+  if (target.has_lost_host)
+    release_orphaned_allocation(ended != ExitStatus::done && !target.preparation.stop_requested());
   const auto bytes = bytes_of(paths.metrics());
   if (ended == ExitStatus::interrupted && target.preparation.stop_requested() &&
       (bytes == recorded_bytes || bytes == 0))

@@ -37,6 +37,6 @@ struct SessionOptions {
 /// Signals of a run (job/run_signals.h) are taken meanwhile: call it before any thread is started.
 /// `done`, also when `time` is over, or `interrupted`; an error, of kind `invalid` where it is the
 /// user's mistake.
-Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& options);
+Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& given);
 
 }  // namespace teson::cluster

@@ -25,11 +25,9 @@
 #include "teson/job/summary.h"
 
 namespace teson::cluster {
-namespace {
 
 using namespace std::chrono_literals;
 
-// Options of this command that the one in the job needs too.
 std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config) {
   std::vector<std::string> words;
   if (const int gpus = options.hosts.gpus_per_node; gpus > 0)
@@ -60,6 +58,8 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
   }
   return words;
 }
+
+namespace {
 
 BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
                       const SessionOptions& options) {

@@ -8,6 +8,9 @@
 
 namespace teson::cluster {
 
+/// The options of this command that `teson train` needs to run the same session elsewhere.
+std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config);
+
 /// Prints what would be submitted or started. It downloads and writes nothing, so the shape of a
 /// base model is not known.
 Result<ExitStatus> print_dry_run(const job::Config& given, const SessionOptions& options,

@@ -510,13 +510,13 @@ std::vector<ConfigKey> checkpoint_keys() {
       key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
           "Steps between checkpoints, and so between validation losses; 0: none by steps."),
       key("checkpoint.interval", free, length(1, 32), FIELD(checkpoint.interval),
-          "Time between checkpoints, such as \"10m\", or \"off\". auto: as often as costs under 2 "
-          "% "
-          "of the run, at most every 30 s.",
+          "Time between checkpoints, such as \"10m\", or \"off\". auto: by their stall and the "
+          "failure rate, at most every 30 s.",
           "\"auto\", or \"off\" if checkpoint.every is given"),
       key("checkpoint.keep", free, whole(1, 1000), FIELD(checkpoint.keep),
           "Latest checkpoints to keep, or fewer if disk space is short. The last audited one stays "
-          "too, as do those before the latest loss spike and before skipped steps."),
+          "too, as do those before the latest loss spike and before skipped steps, and two hourly "
+          "ones of the automatic timer."),
       key("checkpoint.keep_best", free, whole(0, 1000), FIELD(checkpoint.keep_best),
           "Also keep so many checkpoints with the lowest validation loss, and validate every one. "
           "RUN/best then names the lowest."),

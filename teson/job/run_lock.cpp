@@ -8,8 +8,10 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
+#include "teson/base/clock.h"
 #include "teson/base/file.h"
 #include "teson/base/host_name.h"
+#include "teson/job/broken_lock.h"
 
 namespace teson::job {
 namespace fs = std::filesystem;
@@ -50,7 +52,7 @@ Result<RunLock> RunLock::take(const fs::path& folder, std::string_view name,
   // The file can be removed under a living run; the folder cannot be locked on some network file
   // systems.
   const auto folder_free = try_lock(lock.folder_.get(), folder);
-  if (folder_free && !*folder_free) return in_use();
+  if (folder_free && !*folder_free && read_file(path) != broken_lock_text) return in_use();
   const auto file_free = try_lock(lock.file_.get(), path);
   if (!file_free) {
     return fail(
@@ -63,9 +65,10 @@ Result<RunLock> RunLock::take(const fs::path& folder, std::string_view name,
   if (!*file_free) return in_use();
   if (::ftruncate(lock.file_.get(), 0) != 0)
     return fail_errno(fmt::format("write '{}'", path.string()), errno);
-  TESON_TRY_VOID(write_all(lock.file_.get(),
-                           fmt::format("{}\n{}\n{}\n", ::getpid(), host_name(), run_dir.string()),
-                           path));
+  // The time tells holders apart that have the same pid and host name, as containers do.
+  TESON_TRY_VOID(write_all(
+      lock.file_.get(),
+      fmt::format("{}\n{}\n{}\n{}\n", ::getpid(), host_name(), run_dir.string(), wall_ns()), path));
   return lock;
 }
 

@@ -9,11 +9,14 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/file.h"
 #include "teson/base/log.h"
 #include "teson/base/thread.h"
+#include "teson/base/url.h"
 #include "teson/base/world.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/files.h"
+#include "teson/checkpoint/hourly.h"
 #include "teson/job/diagnostics.h"
 #include "teson/job/resources.h"
 #include "teson/job/run_signals.h"
@@ -68,8 +71,8 @@ Error pass_over(const checkpoint::Store& store, const Observer& observer, const 
   return {ErrorKind::failed, "its checkpoint is damaged: " + error.message};
 }
 
-// A run that resumes from the bucket should find the records that lead to its checkpoint. And only
-// the controller knows whether the prefix is still this run's.
+// A run that resumes should find the records that lead to its checkpoint. And only
+// the controller knows whether a bucket's prefix is still this run's.
 Result<void> wait_for_records(const Observer& observer, std::uint64_t step) {
   using namespace std::chrono_literals;
   for (const Instant limit = now() + 120s; now() < limit; sleep_for(20ms)) {
@@ -80,15 +83,38 @@ Result<void> wait_for_records(const Observer& observer, std::uint64_t step) {
     if (covered == true) return {};
     if (!covered && covered.error().kind != ErrorKind::timed_out) return fail(covered.error());
   }
-  return fail(ErrorKind::failed, "the controller cannot renew the run's lease on the bucket");
+  return fail(ErrorKind::failed,
+              "the controller does not answer, or cannot renew the run's lease on the bucket");
 }
 
 // The ranks of a group write its checkpoints together.
-checkpoint::WriteTeam writers_of(const train::Links& links, const Observer& observer) {
-  const train::Group& group = links.writers();
+checkpoint::WriteTeam writers_of(const RankProcess& rank) {
+  const train::Group& group = rank.links->writers();
+  // On another host, a worker outlives its controller by some seconds.
+  const bool asks = is_url(rank.config.checkpoint.dir) || !rank.order.controller.empty();
+  const auto lock = rank.paths.lock();
+  const std::string holder = read_file(lock).value_or("");
   return {group.rank(), group.size(),
           [&group](const std::string& own) { return group.gather_texts(own); },
-          std::bind_front(wait_for_records, observer)};
+          [=, observer = rank.observer()](std::uint64_t step) -> Result<void> {
+            if (asks) TESON_TRY_VOID(wait_for_records(observer, step));
+            // It may have stood still, with its controller, while another one took over.
+            if (holder.empty() || read_file(lock).value_or(holder) == holder) return {};
+            return fail(ErrorKind::aborted, "the run has another controller by now");
+          }};
+}
+
+// The first hourly checkpoint comes early, since a worker may not live for an hour.
+checkpoint::AsyncWriter::Annotate annotator(const job::Config& config, SpikeWatch& spikes) {
+  using namespace std::chrono_literals;
+  const bool has_hourly = config.checkpoint.interval == "auto" && config.checkpoint.keep > 1;
+  return
+      [&spikes, due = has_hourly ? now() + 10min : Instant::max()](checkpoint::Meta& meta) mutable {
+        spikes.annotate(meta);
+        if (now() < due) return;
+        meta.counters[checkpoint::hourly_counter] = 1;
+        due = now() + 1h;
+      };
 }
 
 class OwnDiagnostics final : public job::Diagnostics {
@@ -187,7 +213,7 @@ void RankProcess::open_checkpoints() {
   writer = std::make_unique<checkpoint::AsyncWriter>(
       *store, static_cast<std::size_t>(config.checkpoint.keep),
       [to = observer()](const checkpoint::Outcome& outcome) { report_checkpoint(to, outcome); },
-      writers_of(*links, observer()), std::bind_front(&SpikeWatch::annotate, spikes.get()));
+      writers_of(*this), annotator(config, *spikes));
   if (!links->group().leads()) return;
   if (const auto cleaned = store->clean_stale(); !cleaned)
     log_warning("checkpoint", "{}", cleaned.error().message);

@@ -225,7 +225,8 @@ class Kubelet:
         sidecars = [sidecar.status() for sidecar in self.sidecars.get(pod["metadata"]["uid"], [])]
         self.api.ask("PATCH", f"{self.space(pod)}/pods/{pod['metadata']['name']}/status", {"status": {
             "phase": phase, "podIP": self.address, "podIPs": [{"ip": self.address}],
-            "conditions": [*(line for line in pod["status"].get("conditions", []) if line["type"] != "Ready"), {"type": "Ready", "status": is_ready}],
+            "conditions": [*(line for line in pod["status"].get("conditions", []) if not line["type"].endswith("Ready")),
+                           {"type": "Ready", "status": is_ready}, {"type": "ContainersReady", "status": is_ready}],
             "initContainerStatuses": sidecars,
             "containerStatuses": [{"name": "teson", "image": "", "imageID": "", "restartCount": 0, "ready": phase == "Running", "state": state}]}}, MERGE)
 

@@ -1,13 +1,13 @@
 # Whole jobs in simulations, a seed each: some in every test run, many fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
-add_executable(teson_simulated_jobs simulated_jobs.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
+add_executable(teson_simulated_jobs simulated_jobs.cpp controllers.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
   slowness.cpp small_config.cpp small_engine.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
 foreach(call accept4 close epoll_ctl getsockopt poll readv recv send sendmsg)
   target_link_options(teson_simulated_jobs PRIVATE "LINKER:--wrap=${call}")  # memory_sockets.h
 endforeach()
-set(seeds 100)
+set(seeds 90)
 if(TESON_SANITIZE)
   set(seeds 10)
 endif()
@@ -16,7 +16,8 @@ add_test(NAME jobs_simulated_twice COMMAND teson_simulated_jobs --seeds 5 --firs
 math(EXPR seeds "${seeds} * 3 / 5")
 add_test(NAME jobs_simulated.scripted COMMAND teson_simulated_jobs --scripted --seeds ${seeds})
 add_test(NAME jobs_simulated.torchrun COMMAND teson_simulated_jobs --torchrun --seeds 10)
-set_tests_properties(jobs_simulated jobs_simulated_twice jobs_simulated.scripted jobs_simulated.torchrun
+add_test(NAME jobs_simulated.controllers COMMAND teson_simulated_jobs --controllers --seeds 10)
+set_tests_properties(jobs_simulated jobs_simulated.controllers jobs_simulated_twice jobs_simulated.scripted jobs_simulated.torchrun
   PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
 # A restarted lighthouse refuses a worker whose expulsion the controller has not heard of.
 set(seeds 256668316468373 256668316469043)
@@ -80,6 +81,9 @@ set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --soak --seeds 4000)
 add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --soak --seeds 1200)
 add_test(NAME jobs_simulated_torchrun_soak COMMAND teson_simulated_jobs --torchrun --soak --seeds 400)
+add_test(NAME jobs_simulated_controllers_soak COMMAND teson_simulated_jobs --controllers --soak --seeds 600)
+add_test(NAME jobs_simulated_scripted_controllers_soak COMMAND teson_simulated_jobs --controllers --scripted --soak --seeds 300)
 add_test(NAME jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR})
 set_tests_properties(jobs_simulated_soak jobs_simulated_scripted_soak jobs_simulated_torchrun_soak jobs_planted_bugs
+  jobs_simulated_controllers_soak jobs_simulated_scripted_controllers_soak
   PROPERTIES LABELS soak TIMEOUT 7200)

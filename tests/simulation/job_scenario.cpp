@@ -21,6 +21,8 @@
 #include "teson/cluster/hosts/machine_health.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/takeover/lease.h"
+#include "teson/cluster/takeover/succession.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/job/run_folder.h"
 #include "teson/net/loop.h"
@@ -36,7 +38,6 @@ namespace {
 
 using namespace std::chrono_literals;
 
-constexpr const char* door = "tcp:host0:7000";
 const std::string secret(64, '5');
 
 constexpr Duration pass_max = 20ms;
@@ -45,6 +46,10 @@ constexpr Duration restart_max = 3s;
 /// From the last fault to the end of the run, and from there to the end of its last process.
 constexpr Duration finish_max = std::chrono::minutes(5);
 constexpr Duration leave_max = 15s;
+
+std::string door_at(int port) {
+  return fmt::format("tcp:host0:{}", port);
+}
 
 /// What stands behind `name` among the arguments of a process.
 std::string argument(const sim::Process& process, std::string_view name) {
@@ -56,11 +61,13 @@ std::string argument(const sim::Process& process, std::string_view name) {
 }  // namespace
 
 JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
-                         std::filesystem::path folder, int replicas, bool is_scripted)
+                         std::filesystem::path folder, int replicas, bool is_scripted,
+                         bool hits_controllers)
     : scheduler_(scheduler),
       random_({seed, 1}),
       size_random_({seed, 0x5ca1e}),
-      is_resized_(replicas == 0 && seed % 3 == 1),
+      hits_controllers_(hits_controllers),
+      is_resized_(replicas == 0 && !hits_controllers && seed % 3 == 1),
       is_only_resized_(is_resized_ && seed % 9 == 4),
       folder_(std::move(folder)),
       is_large_(replicas > 0),
@@ -70,6 +77,10 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
+  if (hits_controllers) {
+    if (is_scripted) script_.emplace(random_, config_, hosts_, /*is_brief=*/true);
+    return;
+  }
   is_large_ ? enlarge(replicas) : plan_audits(seed);
   if (!is_large_ && !miscomputing_) slow_.draw_step(seed);
   // wait_for_verdict neither starts another session nor is made for long times.
@@ -88,7 +99,8 @@ void JobScenario::run() {
   Thread resizer;
   if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
   const bool spins = script_ && script_->spins();
-  if (!is_only_resized_ && !spins) is_large_ ? count_traffic() : disturb();
+  if (hits_controllers_) disturb_controllers();
+  if (!is_only_resized_ && !spins && !hits_controllers_) is_large_ ? count_traffic() : disturb();
   heal();
   may_fail_ |= slow_.may_end_run(hanging_.size());
   const Instant limit = now() + finish_max + slow_.long_waits(hanging_.size()) +
@@ -129,7 +141,15 @@ job::RunEnd JobScenario::run_session() {
   const job::RunPaths paths{config_.run.dir};
   if (sessions_ > 1 && random_.below(2) == 0) choose_mesh(random_, config_, hosts_);
   const job::Config config = config_;
-  unlock({paths.dir, paths.lock(), paths.checkpoints(), paths.checkpoints() / ".lock"});
+  std::optional<cluster::Lease> lease;
+  const bool is_takeover = claimed_lease_.has_value();
+  if (is_takeover) {
+    lease.emplace(*std::exchange(claimed_lease_, {}));
+    if (const auto fenced = cluster::fence_predecessor(config); !fenced)
+      return failed(fenced.error());
+  } else {
+    unlock({paths.dir, paths.lock(), paths.checkpoints(), paths.checkpoints() / ".lock"});
+  }
   auto folder =
       job::RunFolder::open(config.run.dir, config, {.secret = secret, .socket_base = folder_});
   if (!folder) return failed(folder.error());
@@ -139,8 +159,11 @@ job::RunEnd JobScenario::run_session() {
   if (const auto checked = cluster::check_checkpoints(config, **journal, {}); !checked)
     return failed(checked.error());
   (*journal)->started(folder->existed() ? "resumed" : "new");
-  const cluster::HostsWanted hosts{.count = hosts_, .listen = door};
+  const cluster::HostsWanted hosts{
+      .count = hosts_, .listen = door_at(port_), .is_takeover = is_takeover};
   cluster::EventQueue queue;
+  if (hits_controllers_ && !lease) lease.emplace(cluster::Lease::create(paths, "").value());
+  if (lease) queue.set_guard([&lease] { lease->confirm(); });
   job::RunEnd end;
   {
     cluster::Controller controller(config, *folder, none, hosts, **journal, queue,
@@ -156,6 +179,7 @@ job::RunEnd JobScenario::run_session() {
       });
     };
     end = controller.run();
+    if (lease) lease->confirm();
     tell_controller_ = {};
     resize_run_ = {};
   }
@@ -169,6 +193,7 @@ void JobScenario::run_controller() {
   ++sessions_;
   const job::RunEnd end = run_session();
   tell(fmt::format("the session ends: {} {}", to_string(end.kind), end.reason));
+  if (scheduler_.process().number != controller_) fault("a deposed controller writes its summary");
   if (end.kind == job::EndKind::completed) end_ = end;
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
@@ -244,7 +269,7 @@ void JobScenario::run_agent() {
   };
   const std::atomic<bool> leaves = false;
   const auto server = actor::HostServer::start(
-      {.address = *net::Address::parse(door),
+      {.address = *net::Address::parse(door_at(port_)),
        .secret = secret,
        .serve =
            [look, &leaves](actor::Proc& proc) {

@@ -31,9 +31,9 @@ class JobScenario {
  public:
   /// `folder`: an empty one, for all files. What the run is like follows from the seed.
   /// With `replicas` it is a job of that size without faults, whose traffic is counted.
-  /// `is_scripted`: it is a run of `teson launch`.
+  /// `is_scripted`: it is a run of `teson launch`. `hits_controllers`: see controllers.cpp.
   JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder,
-              int replicas = 0, bool is_scripted = false);
+              int replicas = 0, bool is_scripted = false, bool hits_controllers = false);
 
   /// The body of the simulation.
   void run();
@@ -61,6 +61,9 @@ class JobScenario {
 
   // What happens to them.
   void disturb();
+  void disturb_controllers();
+  void stop_during_recovery();
+  void lose_controller();
   void strike();
   /// Until so many more of these have ended, and a while longer.
   void wait_until_after(const int& passes, int more, Duration then_max);
@@ -105,6 +108,7 @@ class JobScenario {
   sim::Scheduler& scheduler_;
   CounterRandom random_;
   CounterRandom size_random_;
+  const bool hits_controllers_;
   const bool is_resized_;
   const bool is_only_resized_;  ///< and never struck, so that check_resizes can be strict
   const std::filesystem::path folder_;
@@ -116,7 +120,9 @@ class JobScenario {
   job::Config config_;
   std::optional<sim::Cluster> cluster_;
 
-  int controller_ = 0;  ///< the last one's process
+  int port_ = 7000;                                     ///< at which agents join
+  std::optional<std::filesystem::path> claimed_lease_;  ///< for the next controller
+  int controller_ = 0;                                  ///< the last one's process
   std::function<void(int signal)> tell_controller_;
   std::function<void(const cluster::SizeRequest&)> resize_run_;
   std::vector<std::string> drained_;

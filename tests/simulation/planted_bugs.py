@@ -133,6 +133,15 @@ TORCHRUN_BUGS = {
         ("teson/cluster/torchrun/stalls.cpp", "lags && !leads", "leads && !lags")],
     "torchrun: a checkpoint is complete with its first file": [
         ("teson/cluster/torchrun/saves.cpp", "open.writes > 0 || !is_over", "open.writes > 0")],
+    "torchrun: a snapshot is complete with its first part": [
+        ("teson/cluster/torchrun/snapshots.cpp", "request->answers == progress.world_size()", "request->answers > 0")],
+}
+
+CONTROLLER_BUGS = {
+    "fence: a controller that has lost its lease goes on": [
+        ("teson/cluster/takeover/lease.cpp", "    exit_at_once(ExitStatus::failed);\n", "")],
+    "fence: a frozen worker's checkpoint is left for it to publish": [
+        ("teson/cluster/takeover/succession.cpp", "fs::rename(path, checkpoint::removing_name(path), code);", "{}")],
 }
 
 
@@ -172,7 +181,7 @@ def link_with(build, texts, target):
 def main():
     build = pathlib.Path(sys.argv[1]).resolve()
     parts = [word for word in sys.argv[2:] if word != "--update-seeds"] or [""]
-    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS, **TORCHRUN_BUGS}.items()
+    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS, **TORCHRUN_BUGS, **CONTROLLER_BUGS}.items()
             if any(part in name for part in parts)}
     for part in parts:
         if not any(part in name for name in bugs):
@@ -184,6 +193,7 @@ def main():
             link_with(build, texts, pathlib.Path(folder))
             began = time.monotonic()
             kind = "--scripted" if name in SCRIPT_BUGS else "--torchrun" if name in TORCHRUN_BUGS else ""
+            kind = "--controllers" if name in CONTROLLER_BUGS else kind
             program = f"./{PROGRAM} {kind}"
             found = run(f"{program} --seeds 1 --first {seeds.get(name, 1)}", folder)
             if found.returncode == 0:

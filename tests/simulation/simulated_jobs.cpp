@@ -1,7 +1,7 @@
 // simulated_jobs, with options as of run_seeds: whole jobs in simulations, a seed each
 // (job_scenario.h). --verbose: shows what processes say. --replicas N: a job of that size without
 // faults, whose messages and bytes are printed. --scripted: jobs of `teson launch`. --torchrun:
-// jobs of `teson torchrun` (torchrun_job.h).
+// jobs of `teson torchrun` (torchrun_job.h). --controllers: takeovers, and stops during recoveries.
 #include <filesystem>
 #include <string>
 
@@ -67,7 +67,8 @@ int main(int argc, char** argv) {
     if (actor::testing::has_flag(argc, argv, "--torchrun"))
       return simulate<simulation::TorchrunJob>(seed, verbose, /*is_large=*/false);
     auto outcome =
-        simulate<simulation::JobScenario>(seed, verbose, replicas > 0, replicas, is_scripted);
+        simulate<simulation::JobScenario>(seed, verbose, replicas > 0, replicas, is_scripted,
+                                          actor::testing::has_flag(argc, argv, "--controllers"));
     if (replicas > 0 && outcome.good && !verbose) fmt::print("{}\n", outcome.summary);
     return outcome;
   });

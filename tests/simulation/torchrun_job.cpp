@@ -85,6 +85,7 @@ class TorchrunJob::Node {
         send({{"kind", "hello"}});
       for (const std::string& line : std::exchange(inbox_.lines, {}))
         obey(nlohmann::json::parse(line));
+      if (attempt_ != nullptr && now() >= stored_at_) store_snapshot();
       if (attempt_ != nullptr && now() >= busy_until_) train();
     }
   }
@@ -109,10 +110,18 @@ class TorchrunJob::Node {
     if (kind == "prepare") send({{"kind", "ready"}, {"ranks", 1}, {"address", ""}, {"port", 1}});
     if (kind == "start") start(message);
     if (kind == "settle" && message["is_last"] == true) send({{"kind", "settled"}});
+    for (const auto& path : message.value("snapshots", nlohmann::json::array()))
+      job_.snapshots_.erase(path.get<std::string>());
     if (kind == "begin_tests" || kind == "test") test(message);
     if (attempt_ == nullptr) return;
     if (kind == "terminate") return exit(/*is_clean=*/false);
     if (kind == "may_write") write();
+    if (kind == "hold") report("held", {{"boundary", count_ + 1}});
+    if (kind == "hold" || kind == "save_at") is_held_ = kind == "hold";
+    if (kind == "save_at" && message["snapshot"] != "") {
+      snapshot_ = nlohmann::json::parse(message["snapshot"].get<std::string>())["path"];
+      snapshot_count_ = message["boundary"];
+    }
     if (kind != "poll" || is_stopped_) return;
     const std::int64_t issued = attempt_->issued[rank_];
     report("collectives",
@@ -142,8 +151,32 @@ class TorchrunJob::Node {
       if (base_ == 0 && save["complete"] == true) base_ = save["step"];
     if (base_ > 0 && !job_.checkpoints_.contains(base_))
       job_.faults_.push_back(fmt::format("the torn checkpoint of step {} is offered", base_));
+    if (!message["snapshot"].is_null()) load_snapshot(message["snapshot"]["path"]);
+    if (job_.takes_snapshots_) {
+      report("can_save", {});
+      report("snapshot_offered", {{"folder", "snapshots"}, {"obstacle", ""}, {"next_stall", 0.0}});
+    }
     if (job_.starts_over_) job_.has_started_over_ |= std::exchange(base_, 0) > 0;
     busy_until_ = now() + 2s;
+  }
+
+  void load_snapshot(const std::string& path) {
+    const auto& parts = job_.snapshots_[path];
+    if (parts.size() != attempt_->issued.size() || parts.at(rank_) <= base_)
+      return job_.faults_.push_back(fmt::format("'{}' is offered with the parts {}", path, parts));
+    base_ = parts.at(rank_);
+    report("snapshot_loaded", {});
+  }
+
+  void store_snapshot() {
+    stored_at_ = Instant::max();
+    job_.snapshots_[snapshot_][rank_] = base_ + snapshot_count_;
+    send({{"kind", "snapshot_written"},
+          {"rank", rank_},
+          {"step", snapshot_count_},
+          {"error", ""},
+          {"bytes", 1.0},
+          {"free", 100.0}});
   }
 
   void train() {
@@ -155,6 +188,7 @@ class TorchrunJob::Node {
       if (now() >= attempt_->breaks_at) fail("RuntimeError: Connection closed by peer");
       return;
     }
+    if (is_held_) return;
     ++count_;
     job_.furthest_step_ = std::max(job_.furthest_step_, step());
     report("step", {{"weights_before", state_after(step() - 1)},
@@ -165,6 +199,7 @@ class TorchrunJob::Node {
                     {"inputs", step()},
                     {"loss", 1.0},
                     {"seconds", 0.2}});
+    if (count_ == snapshot_count_) stored_at_ = now() + sim::draw(job_.random_, 600ms);
     const bool saves = rank_ == 0 && step() % steps_per_save == 0;
     if (saves) busy_until_ = Instant::max();
     if (saves)
@@ -250,6 +285,10 @@ class TorchrunJob::Node {
   bool is_stopped_ = false;
   bool is_evaluating_ = false;
   Instant busy_until_{};
+  bool is_held_ = false;
+  std::string snapshot_;
+  std::int64_t snapshot_count_ = 0;
+  Instant stored_at_ = Instant::max();
 };
 
 TorchrunJob::TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed,
@@ -260,7 +299,8 @@ TorchrunJob::TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed,
       nodes_(2 + static_cast<int>(random_.below(3))),
       nodes_min_(nodes_ > 2 && random_.below(2) == 0 ? 2 : 0),
       spares_(static_cast<int>(random_.below(2))),
-      starts_over_(random_.below(8) == 0) {}
+      starts_over_(random_.below(8) == 0),
+      takes_snapshots_(!starts_over_ && nodes_min_ == 0 && seed % 2 == 1) {}
 
 // A strike follows a new step, and keeps clear of the planned restarts that follow a checkpoint.
 TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
@@ -297,6 +337,7 @@ void TorchrunJob::run() {
           ? !end_->reason.starts_with("wrong resume")
           : end_->kind != job::EndKind::completed || summary_.steps != last_torchrun_step)
     faults_.push_back(fmt::format("it ends after step {}: {}", summary_.steps, end_->reason));
+  if (!snapshots_.empty()) faults_.push_back(fmt::format("it leaves {}", snapshots_));
   check_blame();
   check_events();
   cluster_.reset();
@@ -346,6 +387,7 @@ void TorchrunJob::run_controller() {
   const std::string text = fmt::format(
       "run.name = 'job'\nrun.dir = '{}'\nscript.torchrun = true\nscript.command = ['train.py']\n"
       "model.python = '/proc/self/exe'\ntrain.steps = {}\ncheckpoint.interval = 'off'\n"
+      "script.options = ['snapshots=0']\n"
       "[cluster]\nreplicas = 1\nshards = {}\nheartbeat_ms = 1000\n",
       paths_.dir.string(), job::steps_unknown, nodes_);
   const auto config = job::parse_config(text, "the simulated run").value();

@@ -63,13 +63,15 @@ class TorchrunJob {
   const job::RunPaths paths_;
   const int nodes_, nodes_min_, spares_;
   const bool starts_over_;  ///< the script ignores its checkpoints
+  const bool takes_snapshots_;
   std::optional<sim::Cluster> cluster_;
   std::map<int, Instant> boots_;  ///< by host, while it is down
   std::optional<int> doomed_host_;
   std::optional<int> cut_host_;  ///< whose link fails until the next attempt
   std::set<std::string> faulty_hosts_;
   std::map<std::uint64_t, Attempt> attempts_;
-  std::set<std::int64_t> checkpoints_;  ///< that are whole
+  std::set<std::int64_t> checkpoints_;                            ///< that are whole
+  std::map<std::string, std::map<int, std::int64_t>> snapshots_;  ///< each stored part's step
   std::int64_t furthest_step_ = 0;
   bool has_started_over_ = false;
   std::vector<int> sizes_;                   ///< of the attempts

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <filesystem>
 #include <fstream>
+#include <set>
 #include <span>
 #include <string>
 #include <system_error>
@@ -15,8 +16,10 @@
 
 #include "teson/base/random.h"
 #include "teson/base/thread.h"
+#include "teson/base/world.h"
 #include "teson/checkpoint/disk.h"
 #include "teson/sim/draw.h"
+#include "teson/sim/scheduler.h"
 
 namespace teson::simulation {
 
@@ -29,8 +32,12 @@ class TroubledDisk final : public checkpoint::SystemDisk {
   Instant full_until{};
   Instant slow_until{};
   bool has_damage = false;
+  pid_t publisher = 0;   ///< the last process that began a checkpoint's manifest
+  std::set<int> fenced;  ///< processes whose controller has a successor
+  bool has_fenced_checkpoint = false;
 
   Result<Fd> create(const std::filesystem::path& path) override {
+    if (path.filename() == "manifest.json") publisher = own_pid();
     take_time();
     return SystemDisk::create(path);
   }
@@ -45,7 +52,10 @@ class TroubledDisk final : public checkpoint::SystemDisk {
   }
   Result<void> rename(const std::filesystem::path& from, const std::filesystem::path& to) override {
     take_time();
-    return SystemDisk::rename(from, to);
+    auto renamed = SystemDisk::rename(from, to);
+    if (renamed && to.filename().string().starts_with("inc-"))
+      has_fenced_checkpoint |= std::ranges::count(fenced, own_pid(), sim::pid_of) > 0;
+    return renamed;
   }
   Result<void> remove(const std::filesystem::path& path) override {
     take_time();

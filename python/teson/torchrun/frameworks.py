@@ -15,6 +15,7 @@ from teson.torchrun.checkpoints import usable_checkpoints
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.messages import Local, NodeReport, RankReport
 from teson.torchrun.saves import Saves
+from teson.torchrun.snapshots import titan as titan_snapshots
 
 
 def begin_stage(saves: Saves) -> list[str]:
@@ -113,6 +114,7 @@ def _adapt_titan(saves: Saves, module: Any) -> None:
         is_requested or plain_should_save(*args, **keywords)
     )
     _ignore_titans_positions(saves, module)
+    titan_snapshots.adapt(saves, manager)
 
 
 def _ignore_titans_positions(saves: Saves, module: Any) -> None:

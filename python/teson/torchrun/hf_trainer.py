@@ -14,6 +14,7 @@ from teson.torchrun.checkpoints import usable_checkpoints
 from teson.torchrun.frameworks import begin_stage, choose, offer_saves
 from teson.torchrun.messages import Message, RankReport, Verdict
 from teson.torchrun.saves import Saves
+from teson.torchrun.snapshots import trainer as trainer_snapshots
 
 if TYPE_CHECKING:
     from transformers import TrainerControl, TrainerState, TrainingArguments
@@ -68,9 +69,11 @@ def _is_of_another_run(checkpoint: str, run: Path) -> bool:
     return any(run.glob("previous-*")) or any(checkpoint in text for text in others)
 
 
-def _find_checkpoints(saves: Saves, arguments: TrainingArguments, may_adopt: bool) -> list[str]:
+def _find_checkpoints(
+    saves: Saves, saved_paths: list[str], arguments: TrainingArguments, may_adopt: bool
+) -> list[str]:
     link = saves.link
-    recorded = {folder for path in begin_stage(saves) for folder in Path(path).parents}
+    recorded = {folder for path in saved_paths for folder in Path(path).parents}
     output = Path(str(arguments.output_dir)).resolve()
     present = _checkpoints_in(output)
     folders = {each.parent for each in recorded if each.name.startswith("checkpoint-")}
@@ -144,12 +147,20 @@ def adapt(saves: Saves, module: Any) -> None:
     def train(self: Any, resume_from_checkpoint: Any = None, *args: Any, **keywords: Any) -> Any:
         if not getattr(self.args, "save_only_model", False):
             offer_saves(link)
-        found = link.guarded(_find_checkpoints, saves, self.args, not resume_from_checkpoint)
-        newest = choose(link, found)
+        paths = begin_stage(saves)
+        if snapshot := saves.snapshots.find(saves.stage):
+            newest: str | None = str(next(snapshot.glob("checkpoint-*")))
+        else:
+            may_adopt = not resume_from_checkpoint
+            newest = choose(
+                link, link.guarded(_find_checkpoints, saves, paths, self.args, may_adopt)
+            )
         saved = _checkpoints_in(Path(newest).parent).get(newest) if newest else None
         self.add_callback(Supervised(self, saved))
         try:
-            return plain(self, newest or resume_from_checkpoint, *args, **keywords)
+            result = plain(self, newest or resume_from_checkpoint, *args, **keywords)
+            link.send(RankReport.STAGE_ENDED, stage=saves.stage)
+            return result
         finally:
             self.remove_callback(Supervised)
             for name, function in empty_epoch.items():
@@ -158,3 +169,4 @@ def adapt(saves: Saves, module: Any) -> None:
             link.send(RankReport.CANNOT_SAVE)
 
     module.Trainer.train = train
+    trainer_snapshots.adapt(saves, module)

@@ -81,6 +81,8 @@ class Link:
         self._boundaries = 0
         self._is_held = False
         self._save_at: set[int] = set()
+        self._snapshot_at: dict[int, Message] = {}
+        self.due_snapshot: Message | None = None  # until it has been taken
 
     def send(self, kind: Kind, **fields: Any) -> None:
         if not self.is_forked:
@@ -135,6 +137,7 @@ class Link:
         with self._agreement:
             self._agreement.wait_for(lambda: not self._is_held)
             self._boundaries += 1
+            self.due_snapshot = self._snapshot_at.pop(self._boundaries, self.due_snapshot)
             return self._boundaries in self._save_at
 
     def wait_for_verdict(self, seconds: float) -> None:
@@ -218,5 +221,8 @@ class Link:
         elif kind == Order.SAVE_AT:
             with self._agreement:
                 self._is_held = False
-                self._save_at.add(message["boundary"])
+                if message["saves"]:
+                    self._save_at.add(message["boundary"])
+                if message["snapshot"]:
+                    self._snapshot_at[message["boundary"]] = json.loads(message["snapshot"])
                 self._agreement.notify_all()

@@ -47,6 +47,12 @@ class RankReport(Kind):
     HELD = auto()
     COLLECTIVES = auto()
     STACK = auto()
+    SNAPSHOT_OFFERED = auto()
+    SNAPSHOT_WRITTEN = auto()
+    SNAPSHOT_FAILED = auto()
+    SNAPSHOT_LOADED = auto()
+    SNAPSHOT_REFUSED = auto()
+    STAGE_ENDED = auto()
 
 
 class Order(Kind):

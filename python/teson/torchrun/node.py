@@ -22,6 +22,7 @@ from teson.torchrun.checkpoints import resume_arguments
 from teson.torchrun.contract import local_world_size
 from teson.torchrun.messages import Local, Message, NodeReport, Order, RankReport
 from teson.torchrun.processes import Checker, Launched, Python, handles, kill_descendants
+from teson.torchrun.snapshots import files as snapshot_files
 
 _STACK_SECONDS = 0.5
 _NATIVE_STACK_SECONDS = 10
@@ -231,6 +232,10 @@ class Node:
         try:
             if message.get("kills"):
                 kill_descendants(self._job)
+            snapshot_files.remove(map(Path, message.get("snapshots", [])))
+            if message.get("is_last", True):  # No rank runs.
+                prefix = snapshot_files.staging_prefix(self._job["kept"])
+                snapshot_files.remove(snapshot_files.MEMORY.glob(f"{prefix}*"))
             for label in message["restore"]:
                 # The first of the nodes that share the folder does it. Locks may be local.
                 claim = f"claim-{self._job['instance']}-{message['kind']}"

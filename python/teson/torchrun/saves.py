@@ -27,6 +27,7 @@ from teson.torchrun.checkpoints import unmatched_patterns
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Message, RankReport, Verdict
 from teson.torchrun.protection import Protection, is_binary, is_open
+from teson.torchrun.snapshots.rank import Snapshots
 from teson.torchrun.steps import Steps
 
 _PATHS_MAX = 32  # of one rank and save
@@ -68,6 +69,7 @@ class Saves:
         self.link = link
         self.steps = steps
         self.protection = Protection(link)
+        self.snapshots = Snapshots(link, steps)
         self.stage = 0  # calls of a framework's training loop
         self.ignores_writes = False
         self._lock = threading.RLock()
@@ -84,7 +86,7 @@ class Saves:
 
     def observe(self, method: Callable[..., Any], *arguments: Any) -> Any:
         """Any thread may call one of the other methods through this one."""
-        if self.link.is_forked or sys.is_finalizing():
+        if self.link.is_forked or sys.is_finalizing() or self.snapshots.is_saving():
             return None
         with self._lock, file_events.muted():
             return self.link.guarded(method, *arguments)

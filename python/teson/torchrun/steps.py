@@ -140,15 +140,18 @@ class Steps:
         states = (state for each in self._units for state in each.state.values())
         return any(value is not None for state in states for value in sampling.leaves(state))
 
-    def sample_all(self) -> None:
+    def sample_all(self, is_of_snapshot: bool = False) -> None:
         """Reports the state that the script is saving, and the one with which it will go on."""
         for optimizer, units in self._units.items():
             known = _by_id(optimizer)
             for unit in (each for each in units.values() if not each.is_wrapper):
                 parameters = [known[each] for each in unit.parameter_ids if each in known]
                 sample = self._full_sample(unit, optimizer, parameters)
-                self._send_sample(sample, step=self.count, is_saved=True)
-        self._round = Round(self.count)
+                self._send_sample(
+                    sample, step=self.count, is_saved=True, is_of_snapshot=is_of_snapshot
+                )
+        if not is_of_snapshot:
+            self._round = Round(self.count)
 
     def notice_hand_written_update(self) -> None:
         update = self._update

@@ -112,6 +112,8 @@ def _write_atomically(saves: Saves, target: Path, write: Callable[[Path], None])
 
 
 def _write(saves: Saves, target: Path, write: Callable[[Path], None]) -> None:
+    if saves.snapshots.is_saving():
+        return write(target)
     protection = saves.protection
     if has_aliases(target):
         announce(FileEvent(Change.WRITE, str(target)))

@@ -12,7 +12,8 @@ Instant second(int number) {
 
 // The steps, of one second each, that get a checkpoint when a write takes `write_seconds`.
 std::vector<int> saved_steps(const std::string& settings, int steps, int write_seconds) {
-  CheckpointTimer timer(job::parse_config(settings, "job").value());
+  const FailureRate rate;
+  CheckpointTimer timer(job::parse_config(settings, "job").value(), rate);
   timer.entered(1000);
   std::vector<int> saved;
   for (int step = 0; step < steps; ++step) {
@@ -23,13 +24,59 @@ std::vector<int> saved_steps(const std::string& settings, int steps, int write_s
   return saved;
 }
 
-TEST(CheckpointTimer, by_default_checkpoints_take_one_to_two_percent_of_a_run) {
-  constexpr int steps = 200'000;
-  for (const int write_seconds : {2, 20, 200}) {
-    const auto spent = std::ssize(saved_steps("", steps, write_seconds)) * write_seconds;
-    EXPECT_GT(spent, steps / 100) << write_seconds;
-    EXPECT_LT(spent, steps / 50) << write_seconds;
+struct TimedRun {
+  int last_pause = 0;  // in seconds, from the end of one checkpoint to the next request
+  int validations = 0;
+};
+
+// Each write of 20 s delays so many of the steps of one second by one more.
+TimedRun timed_run(const FailureRate& rate, int slow_steps) {
+  CheckpointTimer timer(job::parse_config("train.evaluate_batches = 0", "job").value(), rate);
+  timer.entered(1000);
+  TimedRun run;
+  int ended = 0;
+  for (int step = 0, clock = 0; clock < 13'000;) {
+    if (!timer.committed(++step, 1, second(++clock))) continue;
+    run.last_pause = clock - ended;
+    const int saved = ++step;
+    timer.committed(saved, 1, second(++clock));
+    for (ended = clock + 20; clock < ended;) {
+      clock += ++step - saved <= slow_steps ? 2 : 1;
+      timer.committed(step, 1, second(clock));
+    }
+    run.validations += timer.ended(saved, true, second(clock)) ? 1 : 0;
   }
+  return run;
+}
+
+TEST(CheckpointTimer, the_stall_and_the_failure_rate_set_the_interval) {
+  const FailureRate hourly(2000, {}, second(0));
+  EXPECT_EQ(timed_run(hourly, 0).last_pause, 80);   // four writes
+  EXPECT_EQ(timed_run(hourly, 2).last_pause, 120);  // the root of 2 × 2 × 3,600
+  EXPECT_EQ(timed_run(hourly, 8).last_pause, 240);
+  EXPECT_EQ(timed_run(FailureRate(), 3).last_pause, 720);  // of 2 × 3 × 86,400
+}
+
+TEST(CheckpointTimer, validation_waits_for_sixty_times_a_write) {
+  EXPECT_EQ(timed_run(FailureRate(), 0).validations, 13'000 / 1200);
+}
+
+TEST(FailureRate, it_counts_rollbacks_but_neither_stops_nor_the_time_between_sessions) {
+  using enum job::EventKind;
+  const auto at = [](int seconds, job::EventKind kind) {
+    return job::EventRecord{.kind = kind, .wall_ns = second(seconds).time_since_epoch().count()};
+  };
+  FailureRate rate(1,
+                   {at(0, started), at(500, resumed), at(1000, finished), at(9000, started),
+                    at(9010, resumed), at(9400, resumed)},
+                   second(0));
+  EXPECT_EQ(rate.mtbf_seconds(second(0)), (600 + 1400) / 2);
+  rate.add_failure();
+  EXPECT_EQ(rate.mtbf_seconds(second(4000)), 2000);
+  EXPECT_EQ(rate.mtbf_seconds(second(4'000'000)), 86'400);
+}
+
+TEST(CheckpointTimer, free_checkpoints_come_every_30_seconds) {
   EXPECT_THAT(saved_steps("train.evaluate_batches = 0", 70, 0), testing::ElementsAre(31, 62));
 }
 
@@ -41,7 +88,8 @@ TEST(CheckpointTimer, the_users_choice_replaces_the_default) {
 }
 
 TEST(CheckpointTimer, a_request_is_repeated_after_a_membership_change) {
-  CheckpointTimer timer{job::Config()};
+  const FailureRate rate;
+  CheckpointTimer timer(job::Config(), rate);
   EXPECT_FALSE(timer.committed(1, 1, second(0)));
   EXPECT_TRUE(timer.committed(2, 1, second(100)));
   EXPECT_FALSE(timer.committed(3, 1, second(200)));

@@ -147,6 +147,11 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
   parts_.groups.stacks().ask_with([this] { return workers_.ask_for_stacks(); });
   workers_.order().prepared = job::prepared_dir(config).string();
   workers_.order().faults = job::to_texts(faults);
+  // Where other replicas survive a node, it takes a rarer failure to need a checkpoint.
+  run_.failure_rate = {
+      config.cluster.replicas > 1 ? 1 : hosts.count,
+      job::read_event_records(run_.paths.events()).value_or(std::vector<job::EventRecord>()),
+      now()};
   if (options_.time_limit) parts_.stops.end_after(*options_.time_limit);
 }
 
@@ -164,6 +169,7 @@ Result<void> Controller::start() {
   actor::SystemOptions options;
   options.on_actor_failure = queue_.relay(&Controller::on_actor_failure, this);
   options.on_host_lost = queue_.relay([this](const std::string& why) {
+    has_lost_host_ = true;
     if (!run_.is_ending) run_.journal.warning(why);
   });
   options.launcher = options_.launcher;
@@ -222,6 +228,14 @@ Result<void> Controller::start_workers() {
   std::optional<actor::HostMesh> hosts;
   if (workers_.hosts()) {
     auto joined = workers_.hosts()->joined(parts_.resizer.first_nodes());
+    // No node joins a SLURM job later. Elsewhere, a lost one may be restarted.
+    if (!joined && run_.hosts.is_takeover && (slurm_nodes() > 0 || now() > run_.began + 10min)) {
+      const HostCensus census = parts_.cordon.census();
+      if (!census.may_grow && census.admitted < parts_.resizer.first_nodes())
+        return fail(ErrorKind::failed,
+                    "the controller's node was lost, and no spare takes its place. Start the job "
+                    "again to resume it");
+    }
     if (!joined && hosts_notice_.failed("", now())) {
       run_.journal.warning(joined.error().message +
                            "; or begin with fewer (--nodes), the others may come later");
@@ -229,7 +243,8 @@ Result<void> Controller::start_workers() {
     if (!joined) return {};
     hosts = std::move(*joined);
     // A worker of the last session may still be writing a doubtful checkpoint.
-    if (parts_.audits.rolls_back() && now() < run_.began + run_.timeouts().orphans_end()) return {};
+    const bool fears_orphans = parts_.audits.rolls_back() || run_.hosts.is_takeover;
+    if (fears_orphans && now() < run_.began + run_.timeouts().orphans_end()) return {};
   }
   TESON_TRY_VOID(parts_.audits.finish_rollback());
   if (options_.choose_buckets) {
@@ -416,13 +431,16 @@ void Controller::on_committed(const job::StepReport& report) {
   const job::StepRecord& step = report.step;
   record(step_order_.add(report));
   if (profile_) profile_->committed(step.step);
+  if (run_.first_commit && report.incarnation > incarnation_) run_.failure_rate.add_failure();
+  incarnation_ = std::max(incarnation_, report.incarnation);
   if (!run_.first_commit) on_first_commit();
   run_.step = std::max(run_.step, step.step);
   run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
   workers_.keep_standbys();
   parts_.stops.budget().committed(step.step, step.seconds, report.committed);
-  if (checkpoint_timer_.committed(step.step, step.seconds, report.committed))
+  const bool is_validating = evaluation_ && evaluation_->is_busy();
+  if (checkpoint_timer_.committed(step.step, step.seconds, report.committed, is_validating))
     workers_.checkpoint_now();
 }
 
@@ -442,14 +460,17 @@ void Controller::on_first_commit() {
   if (!warning.empty()) run_.journal.warning(warning);
 }
 
-void Controller::on_checkpoint(const job::CheckpointReport& report) {
+void Controller::on_checkpoint(job::CheckpointReport report) {
+  if (!supervisor_) report.stall_seconds = checkpoint_timer_.stall_seconds();
   run_.journal.checkpoint(report);
-  checkpoint_timer_.ended(report.step, report.written, now());
+  if (report.is_snapshot) return;
+  const Duration copy_time = workers_.hosts() ? workers_.copy_time() : Duration();
+  const bool is_validated = checkpoint_timer_.ended(report.step, report.written, now(), copy_time);
   if (report.written) {
     parts_.stops.on_checkpoint_written(report.step);
     if (workers_.hosts() && recovery_policy(run_.config).owns_checkpoints)
       workers_.hosts()->copies().keep_twice(report.text);
-    if (evaluation_) evaluation_->add(report.step, report.text);
+    if (evaluation_) evaluation_->add(report.step, report.text, is_validated);
   }
   parts_.migration.on_checkpoint(report.written);
 }

@@ -51,6 +51,7 @@ class Controller {
   bool time_is_over() const { return parts_.stops.time_is_over(); }
   /// Whether it was stopped in order to go on in another allocation.
   bool wants_requeue() const { return parts_.stops.wants_requeue(); }
+  bool has_lost_host() const { return has_lost_host_; }
 
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);
@@ -74,7 +75,7 @@ class Controller {
 
   void on_committed(const job::StepReport& report);
   void on_first_commit();
-  void on_checkpoint(const job::CheckpointReport& report);
+  void on_checkpoint(job::CheckpointReport report);
   void on_entered(const job::EnteredReport& report);
   void on_actor_failure(const actor::ActorFailure& failure);
   void on_worker_exit(const actor::ProcExit& exit);
@@ -87,6 +88,8 @@ class Controller {
   console::RetryNotice hosts_notice_;
   std::set<std::string> damaged_;   ///< checkpoints that were told of; many ranks may report one
   std::int64_t resumed_epoch_ = 0;  ///< the last one that began from a checkpoint
+  std::uint64_t incarnation_ = 0;   ///< of the newest commit
+  bool has_lost_host_ = false;
 
   // Each uses only those above it.
   MeshWorkers workers_;
@@ -95,7 +98,7 @@ class Controller {
   FaultInjector injector_;
   BucketProbes bucket_probes_{parts_, workers_};
   StepOrder step_order_;
-  CheckpointTimer checkpoint_timer_{run_.config};
+  CheckpointTimer checkpoint_timer_{run_.config, run_.failure_rate};
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
   std::optional<ProfileCollector> profile_;
   std::unique_ptr<torchrun::Supervisor> supervisor_;  ///< only for `teson torchrun`

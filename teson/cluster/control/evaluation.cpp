@@ -39,7 +39,8 @@ Evaluation::Evaluation(const RunContext& run, MeshWorkers& workers) : run_(run),
   }
 }
 
-void Evaluation::add(std::int64_t step, std::filesystem::path checkpoint) {
+void Evaluation::add(std::int64_t step, std::filesystem::path checkpoint, bool is_due) {
+  is_due_ = is_due || (is_due_ && !waiting_.empty());
   std::erase_if(waiting_, [&](const auto& one) { return !keeps_best() || one.path == checkpoint; });
   waiting_.push_back({step, std::move(checkpoint)});
 }
@@ -60,6 +61,7 @@ void Evaluation::finish() {
 bool Evaluation::tick(bool training_goes_on) {
   if (call_ && call_->done()) take(std::exchange(call_, std::nullopt)->wait());
   if (call_) return true;
+  if (training_goes_on && !is_due_) return false;
   // Others are still being copied here, or were set aside.
   const auto next = std::ranges::find_if(waiting_, is_here, &Checkpoint::path);
   if (next == waiting_.end()) return false;

@@ -26,8 +26,10 @@ class Evaluation {
   /// Both outlive it.
   Evaluation(const RunContext& run, MeshWorkers& workers);
 
-  /// This one was written, and will soon lie on this machine.
-  void add(std::int64_t step, std::filesystem::path checkpoint);
+  /// This one was written, and will soon lie on this machine. Unless it `is_due`, it is measured
+  /// only if it remains the run's last.
+  void add(std::int64_t step, std::filesystem::path checkpoint, bool is_due);
+  bool is_busy() const { return call_.has_value(); }
   /// Tells the journal what was found, and begins what is next. To be called often. False: there is
   /// nothing to wait for. `training_goes_on`: it takes but a small share of a processor.
   bool tick(bool training_goes_on);
@@ -52,6 +54,7 @@ class Evaluation {
   MeshWorkers& workers_;
   std::optional<actor::Host> host_;
   std::deque<Checkpoint> waiting_;
+  bool is_due_ = true;
   Checkpoint measured_;  ///< by the call
   std::optional<actor::ProcMesh> procs_;
   std::optional<actor::ActorMesh<job::Evaluator>> evaluator_;

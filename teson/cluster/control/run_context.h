@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <optional>
 
+#include "teson/cluster/control/failure_rate.h"
 #include "teson/cluster/control/workers.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/scheduler.h"
@@ -27,6 +28,7 @@ struct RunContext {
   int lanes = 0;                       ///< the most that one of its steps has had
   bool is_ending = false;              ///< the last processes are being stopped
   std::optional<int> elastic_nodes{};  ///< in use at present
+  FailureRate failure_rate{};
 
   /// Whether it has one replica with a worker on each of MIN to MAX nodes.
   bool has_elastic_group() const {

@@ -30,6 +30,8 @@ namespace {
 
 // Kept for documentation (RFC 5737), so nobody has it: the way there is the way out.
 constexpr const char* elsewhere = "192.0.2.1";
+// After a takeover, the agents that are left run already.
+constexpr Duration rejoin_max = std::chrono::seconds(30);
 
 // "user@node7" is node7.
 std::string host_of(const std::string& name) {
@@ -230,8 +232,9 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts, wanted.keeps,
                                                   wanted.count, events.say);
-  const auto roster = hosts->roster_ =
-      std::make_shared<HostRoster>(expected_hosts(wanted), Timeouts(config).quorum.long_wait());
+  const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
+      expected_hosts(wanted),
+      wanted.is_takeover ? rejoin_max : Timeouts(config).quorum.long_wait());
   // Each machine is used once it was looked at, and has what workers read.
   const auto examined = [roster, copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
     roster->settle(host.name(), HostRoster::State::admitted);

@@ -54,6 +54,7 @@ struct HostsWanted {
   Container container;
   bool has_local_agent = false;        ///< this machine is one of those that join at `listen`
   std::vector<std::string> variables;  ///< for the workers, as after --env
+  bool is_takeover = false;            ///< their agents have served a controller that was lost
 
   /// Whether the agents are started in the SLURM job that this process belongs to.
   bool uses_allocation() const;

@@ -159,6 +159,22 @@ void tell_if_out_of_memory(const std::string& pod) {
       pod));
 }
 
+// When a node falls silent, Kubernetes marks its pods as not ready, while their containers keep the
+// last report. It evicts them only minutes later. Empty unless that is the first pod's state.
+std::string silent_first_pod(const std::string& job) {
+  const std::string pod =
+      own_kubectl(
+          {"get", "pods", "--field-selector=status.phase=Running",
+           "--selector=batch.kubernetes.io/job-completion-index=0,batch.kubernetes.io/job-name=" +
+               job,
+           R"(--output=jsonpath={range .items[*]}{.metadata.name} {.spec.readinessGates})"
+           R"({.status.conditions[?(@.type=="ContainersReady")].status},)"
+           R"({.status.conditions[?(@.type=="Ready")].status}{end})"})
+          .value_or("");
+  const std::string name = pod.substr(0, pod.find(' '));
+  return pod == name + " True,False" ? name : "";
+}
+
 // A namespace's admin may not grant the right to mark a pod as failed, so it is deleted, without
 // the finalizer that waits for that mark. Manifests of older releases grant only that right.
 Result<std::string> remove_lost_pod(const std::string& pod) {
@@ -285,13 +301,20 @@ void LostPods::look(bool has_run) {
   const std::string job = variable(pods_job_variable), number = variable("JOB_COMPLETION_INDEX");
   if (has_run) run_seen_ = now();
   if (job.empty() || number.empty() || now() < next_) return;
-  if (number != "0" && now() < run_seen_ + run_gone) return;
-  next_ = now() + lost_interval;
+  const bool lacks_run = now() >= run_seen_ + run_gone;
+  if (number != "0" && !lacks_run) return;
+  // A few pods are enough to look often.
+  next_ = now() + (lacks_run && number.size() == 1 ? state_interval : lost_interval);
   const auto tell = [this](const std::string& news) {
     if (news != told_) fmt::print("teson host: {}\n", news);
     std::fflush(stdout);
     told_ = news;
   };
+  if (const std::string first = number != "0" ? silent_first_pod(job) : ""; !first.empty()) {
+    const auto said = remove_lost_pod(first);
+    tell(fmt::format("the node of pod '{}' does not answer: {}", first,
+                     said ? "it is replaced" : said.error().message));
+  }
   const auto pods =
       own_kubectl({"get", "pods", fmt::format("--selector=batch.kubernetes.io/job-name={}", job),
                    "--field-selector=status.phase!=Failed,status.phase!=Succeeded",

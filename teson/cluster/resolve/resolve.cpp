@@ -16,6 +16,8 @@
 #include "teson/cluster/limits.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/takeover/lease.h"
+#include "teson/cluster/takeover/succession.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/job/inject.h"
@@ -163,7 +165,9 @@ Result<void> choose_start(Draft& draft) {
 // The pod that this one takes the place of may live on for a while, on a machine that the cluster
 // does not reach.
 Result<void> open_folder(Draft& draft) {
+  LeaseWatch lease({draft.config.run.dir});
   for (bool is_told = false; !draft.folder;) {
+    lease.look();
     auto folder = job::RunFolder::open(draft.config.run.dir, draft.config, draft.folder_options);
     if (folder) {
       draft.folder = std::make_unique<job::RunFolder>(std::move(*folder));
@@ -172,16 +176,19 @@ Result<void> open_folder(Draft& draft) {
       return fail(folder.error());
     } else if (draft.stop.stop_requested()) {
       return fail(ErrorKind::aborted, "asked to stop");
+    } else if (lease.claim()) {
+      TESON_TRY_VOID(fence_predecessor(draft.config));
     } else {
       if (!std::exchange(is_told, true)) {
         console::tell_message(
             folder.error().message +
-                ". Waiting for that lock; NFS 3 does not release those of a dead node",
+                ". Waiting for that lock, or until its holder stops renewing its lease",
             "warning");
       }
       std::this_thread::sleep_for(std::chrono::seconds(1));
     }
   }
+  if (!draft.hosts.is_takeover) Lease::revoke(draft.folder->paths());
   TESON_TRY_VOID(refuse_checkpoints_of_another_run(draft.config));
   TESON_TRY_VOID(checkpoint_store(draft.config).probe());
   return draft.mirror ? draft.mirror->start() : Result<void>();

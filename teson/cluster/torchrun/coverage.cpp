@@ -38,7 +38,8 @@ void Coverage::look(const Progress& progress, Duration elapsed, bool has_ranks) 
         saved != nullptr ? fmt::format("and the checkpoint '{}'", saved->name)
                          : "but no checkpoint yet",
         is_export ? " without optimizer state" : "", what_a_restart_runs(run_.config)));
-  } else if (told_ == Told::steps && elapsed > first_save_max) {
+  } else if (told_ == Told::steps && elapsed > first_save_max &&
+             job_.history.notes.snapshot.path.empty()) {
     told_ = Told::no_saves;
     run_.journal.warning(fmt::format(
         "no checkpoint was seen in {} minutes, so a failure may cost all steps. Save more often, "

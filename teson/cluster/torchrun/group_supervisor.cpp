@@ -65,7 +65,7 @@ void GroupSupervisor::on_message(int node, JsonFields& message) {
   if (kind == RankReport::joined) attempt_.node_of[rank] = node;
   // Under an inner launcher, a launched process may have the number of another node's rank.
   if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
-    on_rank_report(rank, *kind, message);
+    on_rank_report(node, rank, *kind, message);
   } else if (message.flag("waits")) {
     nodes_.tell(node, Order::may_write, {{"rank", rank}});
   }
@@ -118,7 +118,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
   }
 }
 
-void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& message) {
+void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFields& message) {
   attempt_.save_requests.on_report(nodes_, progress_->world_size(), kind, message);
   if (kind == RankReport::write) {
     attempt_.waiting_writes.emplace_back(now(), Write::read(message));
@@ -133,6 +133,7 @@ void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& mess
   } else {
     const std::int64_t before = progress_->count();
     progress_->on_report(rank, kind, message);
+    if (!snapshots_.on_report(*progress_, node, kind, message)) restart("a snapshot has failed");
     if (before == progress_->count()) return;
     on_step(/*is_first=*/before == 0, message.real("seconds"));
   }
@@ -141,8 +142,14 @@ void GroupSupervisor::on_rank_report(int rank, RankReport kind, JsonFields& mess
 
 void GroupSupervisor::on_step(bool is_first, double seconds) {
   if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
-  if (progress_->can_judge() && progress_->is_verdict_due()) judge();
+  if (progress_->can_judge() && (snapshots_.is_loaded() || progress_->is_verdict_due())) judge();
   furthest_step_ = std::max(furthest_step_, progress_->step());
+  if (!progress_->awaits_verdict() && !attempt_.is_terminating) {
+    const bool may_ask = can_save() && attempt_.save_requests.is_idle() && check_ == Check::none &&
+                         !attempt_.saves_before_leaving;
+    const Message due = snapshots_.on_step(*progress_, may_ask ? label() : "");
+    if (!due.is_null()) attempt_.save_requests.request_snapshot(nodes_, dump_json(due));
+  }
   settle(/*is_last=*/false);
   // It takes three nodes to compare their links, and a spare to make that worth its disturbance.
   const auto factor = slowdown_.on_step(seconds);
@@ -211,6 +218,7 @@ void GroupSupervisor::start_ranks() {
                 {"shares_host", run_.hosts.count == 0 && parts_.groups.size() > 1},
                 {"attempt", attempts_ - 1},
                 {"label", label()},
+                {"snapshot", snapshots_.begin_attempt(world_size)},
                 {"logs", run_.paths.logs().string()},
                 {"saves_in_place", saves_in_place_}};
   start.update(fallback_.offer(uses_torchft(run_.config)));
@@ -221,13 +229,13 @@ void GroupSupervisor::start_ranks() {
 
 void GroupSupervisor::judge() {
   if (attempt_.is_killed) return;
-  const Landing landing = progress_->landing();
+  Landing landing = progress_->landing();
+  if (!snapshots_.accepts(landing)) return restart("a snapshot has failed");
+  if (snapshots_.is_loaded()) landing.text += "; from a snapshot";
   const bool is_right = landing.kind < Landing::Kind::doubtful;
   // The others have left torchft's quorum, as to export the result, and so could not heal it.
-  if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step) {
-    attempt_.planned_end = "it is behind a group that still runs";
-    return terminate(SIGKILL);
-  }
+  if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step)
+    return restart("it is behind a group that still runs");
   if (job_.progress.was_completed && landing.step == 0) {
     attempt_.run_end = {.kind = job::EndKind::completed, .step = history_.steps.back().step};
     run_.journal.show(
@@ -235,10 +243,8 @@ void GroupSupervisor::judge() {
     return terminate(SIGKILL);
   }
   if ((landing.is_wrong() || landing.is_unknown) && !uses_torchft(run_.config) &&
-      fallback_.on_wrong_state(attempt_.choice, landing.is_wrong() ? refusal_of(landing) : "")) {
-    attempt_.planned_end = "it goes back to an earlier state";
-    return terminate(SIGKILL);
-  }
+      fallback_.on_wrong_state(attempt_.choice, landing.is_wrong() ? refusal_of(landing) : ""))
+    return restart("it goes back to an earlier state");
   if (landing.is_wrong() && option(run_.config, "resume-check") == "stop")
     return refuse(refusal_of(landing));
   fallback_.on_accepted(/*keeps_files=*/!is_right);
@@ -257,10 +263,12 @@ void GroupSupervisor::judge() {
 void GroupSupervisor::settle(bool is_last) {
   std::vector<std::string> obsolete = progress_->saves().take_obsolete();
   std::ranges::move(fallback_.take_obsolete(), std::back_inserter(obsolete));
-  if (obsolete.empty() && !is_last) return;
+  const std::vector<std::string> snapshots = snapshots_.take_obsolete();
+  if (obsolete.empty() && snapshots.empty() && !is_last) return;
   nodes_.tell_all(Order::settle,
                   {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
                    {"discard", obsolete},
+                   {"snapshots", snapshots},
                    {"kills", is_last && attempt_.is_terminating},
                    {"is_last", is_last}});
 }
@@ -329,8 +337,7 @@ void GroupSupervisor::advance_check() {
     if (saved.empty()) return;
     if (std::cmp_less(progress_->step() - *saved.begin(), History::steps_compared)) return;
     check_ = Check::after_restart;
-    attempt_.planned_end = "--check restarts it";
-    terminate(SIGKILL);
+    restart("--check restarts it");
   } else if (!progress_->is_comparing()) {
     check_ = Check::none;
     if (progress_->differences().empty())
@@ -368,13 +375,20 @@ void GroupSupervisor::poll() {
 
 Duration GroupSupervisor::cost_of_restart() const {
   if (restarts_ == number("max-restarts")) return Duration::max();
-  if (history_.newest_complete_save(Save::Content::state) != nullptr) return {};
+  if (history_.newest_complete_save(Save::Content::state) != nullptr ||
+      !history_.notes.snapshot.path.empty())
+    return {};
   return now() - attempt_.began - attempt_.stalls.stalled();
 }
 
 void GroupSupervisor::diagnose(const std::string& occasion) {
   if (run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore && !attempt_.node_of.empty())
     diagnosis_.emplace(parts_, nodes_, occasion, /*is_live=*/attempt_.nodes_ended < size_);
+}
+
+void GroupSupervisor::restart(std::string why) {
+  attempt_.planned_end = std::move(why);
+  if (!attempt_.is_killed) terminate(SIGKILL);
 }
 
 void GroupSupervisor::refuse(std::string reason) {
@@ -436,6 +450,8 @@ void GroupSupervisor::decide() {
     }
   }
   if (attempt_.run_end) fallback_.give_up(*attempt_.run_end);
+  snapshots_.end_attempt();
+  if (has_finished) snapshots_.give_up("the script has ended");
   settle(/*is_last=*/true);
 }
 
@@ -461,10 +477,12 @@ void GroupSupervisor::on_failure() {
     return give_up("another group has finished");
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
     run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
+  if (is_disk_full(first)) snapshots_.give_up("a disk is full");
   if (!progress_->awaits_verdict()) last_training_failure_ = first.cause;
   const bool has_failed_to_load = progress_->awaits_verdict() && !uses_torchft(run_.config) &&
                                   may_be_from_loading(first, last_training_failure_) &&
                                   (progress_->count() == 0 || progress_->landing().step == 0);
+  if (progress_->awaits_verdict() && snapshots_.on_failed_start(has_failed_to_load)) return;
   if (has_failed_to_load && fallback_.on_failed_start(attempt_.choice)) return;
   if (restarts_++ == number("max-restarts"))
     return give_up(fmt::format("--max-restarts {} is used up", restarts_ - 1));

@@ -17,6 +17,7 @@
 #include "teson/cluster/torchrun/progress.h"
 #include "teson/cluster/torchrun/save_requests.h"
 #include "teson/cluster/torchrun/shared_job.h"
+#include "teson/cluster/torchrun/snapshots.h"
 #include "teson/cluster/torchrun/stalls.h"
 
 namespace teson::cluster::torchrun {
@@ -74,7 +75,7 @@ class GroupSupervisor {
 
   void begin_attempt();
   void on_node_report(int node, NodeReport kind, JsonFields& message);
-  void on_rank_report(int rank, RankReport kind, JsonFields& message);
+  void on_rank_report(int node, int rank, RankReport kind, JsonFields& message);
   void on_node_refusal(int node, const std::string& text);
   void prepare(int node);
   void start_ranks();
@@ -89,6 +90,8 @@ class GroupSupervisor {
   Duration cost_of_restart() const;
   void diagnose(const std::string& occasion);
   void on_step(bool is_first, double seconds);
+  /// Without a failure, and so without counting against --max-restarts.
+  void restart(std::string why);
   void refuse(std::string reason);
   void terminate(int signal = SIGTERM);
   void on_ranks_end();
@@ -105,6 +108,7 @@ class GroupSupervisor {
   const RunContext& run_ = parts_.context;
   const History& history_ = job_.progress.history;
   Fallback fallback_{job_.progress, /*inherits=*/replica_ == 0};
+  Snapshots snapshots_{run_, job_.progress};
   /// Of the attempt; always set.
   std::optional<Progress> progress_{std::in_place, run_, job_.progress, replica_, false};
   const std::uint64_t session_ = entropy64();

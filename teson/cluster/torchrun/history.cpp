@@ -100,7 +100,12 @@ nlohmann::ordered_json as_json(const Notes& notes) {
   return {{"began_ns", notes.began_ns},
           {"unseen_steps", notes.has_unseen_steps},
           {"unchecked", notes.unchecked},
-          {"unfinished", notes.unfinished}};
+          {"unfinished", notes.unfinished},
+          {"snapshot", notes.snapshot.path},
+          {"snapshot_step", notes.snapshot.step},
+          {"stage", notes.snapshot.stage},
+          {"processes", notes.snapshot.processes},
+          {"partial_snapshot", notes.partial_snapshot}};
 }
 
 void History::read(std::string_view line) {
@@ -116,6 +121,11 @@ void History::read(std::string_view line) {
   } else if (const auto began_ns = fields.optional_whole<std::int64_t>("began_ns")) {
     Notes read{*began_ns, fields.flag("unseen_steps"), fields.text("unchecked"),
                fields.texts("unfinished")};
+    if (fields.is_set("snapshot")) {
+      read.snapshot = {fields.text("snapshot"), fields.whole<std::int64_t>("snapshot_step"),
+                       fields.whole<int>("stage"), fields.whole<int>("processes")};
+      read.partial_snapshot = fields.text("partial_snapshot");
+    }
     if (fields.check()) notes = std::move(read);
   } else if (const Fingerprint print = Fingerprint::read(fields);
              fields.check() && print.step > 0) {

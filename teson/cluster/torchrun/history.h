@@ -53,6 +53,14 @@ struct Save {
   static Save read(JsonFields& fields);
 };
 
+/// See snapshots.h.
+struct Snapshot {
+  std::string path{};  ///< empty: there is none
+  std::int64_t step = 0;
+  int stage = 0;
+  int processes = 0;  ///< that the nodes had launched
+};
+
 /// What a later session must know besides.
 struct Notes {
   std::int64_t began_ns = 0;      ///< the run's start on the wall clock; older files are foreign
@@ -60,6 +68,9 @@ struct Notes {
   // Labels of kept files:
   std::string unchecked{};                ///< of an attempt without a verdict
   std::vector<std::string> unfinished{};  ///< of saves that are not complete, oldest first
+
+  Snapshot snapshot{};
+  std::string partial_snapshot{};  ///< the path of one that is being written
 };
 
 nlohmann::ordered_json as_json(const Fingerprint& print);

@@ -30,7 +30,11 @@ struct JobProgress {
   std::uint64_t epoch = 0;
   std::uint64_t incarnation = 0;  ///< counts the starts from a checkpoint or from nothing
   std::optional<Instant> last_step{};
-  bool has_diverged = false;  ///< in that step
+  bool has_diverged = false;      ///< in that step
+  double usual_step_seconds = 0;  ///< the lesser of the last two, since a save may delay one
+  // Of the script's newest checkpoint in this session:
+  double save_stall_seconds = 0;
+  std::int64_t save_gap_steps = 0;  ///< since the one before
 };
 
 }  // namespace teson::cluster::torchrun

@@ -34,7 +34,7 @@ enum class RankReport : std::uint8_t {
   joined,       ///< world_size, is_tentative (it has only imported torch): a process is this rank
   left,         ///< that process has ended
   step,         ///< a Fingerprint, and seconds, rate, scale, has_diverged, by, torchft_step
-  sample,       ///< step, and a Sample
+  sample,       ///< step, is_of_snapshot, and a Sample
   write,        ///< a Write: it is about to change files
   written,      ///< step, and ends (a known writer is done) or name (this holds the weights)
   moved,        ///< source, target: it renames a path, or deletes it if the target is empty
@@ -44,6 +44,13 @@ enum class RankReport : std::uint8_t {
   held,         ///< boundary: it answers `hold`
   collectives,  ///< total, issued, stuck (Collectives::Stuck): it answers `poll`
   stack,        ///< text: it answers `stacks`
+
+  snapshot_offered,  ///< folder, next_stall, obstacle: after the first step of a stage
+  snapshot_written,  ///< step, stage, stall, next_stall, seconds, bytes, free, error
+  snapshot_failed,   ///< text: the framework has raised, so other ranks may wait for this one
+  snapshot_loaded,
+  snapshot_refused,  ///< text, is_final: it waits to be killed
+  stage_ended,       ///< stage: a framework's training loop has returned
 };
 
 /// To a node. Those from `verdict` on go to its ranks.
@@ -56,12 +63,12 @@ enum class Order : std::uint8_t {
   begin_tests,  ///< round, is_live: start the checker, and test this node alone
   test,         ///< round, address, port, backend, first_rank, world_size: with another node
   end_tests,
-  settle,     ///< restore, discard: labels of kept files; kills: all descendants; is_last
+  settle,     ///< restore, discard: labels; snapshots: to remove; kills: all descendants; is_last
   verdict,    ///< verdict: "right" or "doubtful"
   may_write,  ///< rank: it answers a `write` that waits
   poll,
   hold,     ///< name the next step boundary, and wait there
-  save_at,  ///< boundary: go on, and save at that one
+  save_at,  ///< boundary, saves, snapshot: go on, and make a checkpoint or a snapshot there
 };
 
 template <typename Kind>

@@ -34,6 +34,9 @@ std::span<const Option> options() {
       {"hang-timeout", "auto", "auto|[0-9]{1,9}", "seconds, or auto",
        "Restart after so many seconds without a step or a collective. auto ends only hangs within "
        "a step, and 0 leaves all to the script's own timeout"},
+      {"snapshots", "auto", "auto|off|[0-9]{1,9}", "seconds, auto or off",
+       "Seconds between hidden saves of a Trainer or torchtitan. auto follows their stall and the "
+       "failure rate"},
       {"module", "", nullptr, "", "SCRIPT is a module, as with python -m"},
       {"no-python", "", nullptr, "", "SCRIPT is a program"},
       {"run-path", "", nullptr, "", "Run SCRIPT with runpy.run_path"},

@@ -42,6 +42,10 @@ void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
       ranks.erase(rank);
   } else if (kind == RankReport::step) {
     on_step(rank, count, message);
+  } else if (kind == RankReport::sample && message.flag("is_of_snapshot")) {
+    // These are too many to store. A later session has the fingerprints to go by.
+    if (Sample sample = Sample::read(message); message.check())
+      history_.add(step_of(message), std::move(sample));
   } else if (kind == RankReport::sample) {
     if (Sample sample = Sample::read(message); message.check()) on_sample(count, std::move(sample));
   } else if (kind == RankReport::written) {
@@ -52,6 +56,11 @@ void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
     saves_.on_saved(count);
   }
   saves_.complete(count_ > 0 ? count_ : count - steps_ahead_max, world_size_);
+}
+
+std::int64_t Progress::step_of(JsonFields& message) const {
+  return base_.value_or(0) + offsets_.at(message.whole<int>("rank")) +
+         message.whole<std::int64_t>("step");
 }
 
 void Progress::on_write(Write write) {
@@ -153,6 +162,7 @@ void Progress::report(const Step& step, Instant began) {
     run_.journal.epoch_started(++job_.epoch, {members.begin(), members.end()}, print.step - 1,
                                began);
   job_.last_step = step.ended;
+  job_.usual_step_seconds = std::min(step.seconds, std::exchange(last_step_seconds_, step.seconds));
   job_.has_diverged = print.has_diverged;
   // A fused optimizer is called even if the scaler skips its update.
   const bool has_scaler = step.scale != 1 || steps_without_change_ > 0;  // it may shrink past 1

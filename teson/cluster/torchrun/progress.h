@@ -49,6 +49,8 @@ class Progress {
   /// The steps that all ranks have made in this attempt, and the job's step after them.
   std::int64_t count() const { return count_; }
   std::int64_t step() const { return base_ ? *base_ + count_ : 0; }
+  /// The job's step for the fields "rank" and "step", once the verdict is in.
+  std::int64_t step_of(JsonFields& message) const;
   /// The class of the optimizer that makes them; empty for a hand-written one.
   const std::string& optimizer() const { return optimizer_; }
   bool is_comparing() const { return awaits_verdict() || !repeated_.empty(); }
@@ -87,6 +89,7 @@ class Progress {
   std::vector<Step> held_;
   std::multimap<std::int64_t, Sample> held_samples_;
   std::optional<Fingerprint> first_;  ///< that was committed
+  double last_step_seconds_ = 0;
   int steps_without_change_ = 0;
   OpenSaves saves_{job_};
   std::deque<Fingerprint> repeated_;

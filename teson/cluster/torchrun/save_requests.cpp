@@ -18,12 +18,20 @@ void SaveRequests::on_report(const Nodes& nodes, int world_size, RankReport kind
     if (std::ssize(boundaries_) < world_size) return;
     const std::int64_t last = std::ranges::max(std::exchange(boundaries_, {}));
     is_holding_ = false;
-    nodes.tell_all(Order::save_at, {{"boundary", last}});
+    nodes.tell_all(Order::save_at, {{"boundary", last},
+                                    {"saves", std::exchange(wants_checkpoint_, false)},
+                                    {"snapshot", std::exchange(snapshot_, {})}});
   }
 }
 
 void SaveRequests::request(const Nodes& nodes, std::size_t saves) {
-  if (is_holding_ || std::exchange(saves_before_, saves) == saves) return;
+  if (std::exchange(saves_before_, saves) == saves) return;
+  wants_checkpoint_ = true;
+  if (!std::exchange(is_holding_, true)) nodes.tell_all(Order::hold, {});
+}
+
+void SaveRequests::request_snapshot(const Nodes& nodes, std::string snapshot) {
+  snapshot_ = std::move(snapshot);
   is_holding_ = true;
   nodes.tell_all(Order::hold, {});
 }

@@ -20,12 +20,17 @@ class SaveRequests {
   }
   /// Does nothing until the number of complete `saves` has changed since the last request.
   void request(const Nodes& nodes, std::size_t saves);
+  /// `snapshot`: that field of `save_at`, a JSON text. Only while it is idle.
+  void request_snapshot(const Nodes& nodes, std::string snapshot);
+  bool is_idle() const { return !is_holding_; }
 
  private:
   std::set<int> savers_;
   std::vector<std::int64_t> boundaries_;
   std::optional<std::size_t> saves_before_;
   bool is_holding_ = false;
+  bool wants_checkpoint_ = false;
+  std::string snapshot_;
 };
 
 }  // namespace teson::cluster::torchrun

@@ -94,7 +94,7 @@ void OpenSaves::complete(std::int64_t steps, int world_size, Exit exit) {
     const bool is_over = is_vouched_for || steps > count;
     if (open.writes > 0 || !is_over) return false;
     const bool is_complete = open.index && (open.holds_weights || is_vouched_for);
-    if (is_complete) on_complete(count, open, exit);
+    if (is_complete) on_complete(count, steps, open, exit);
     if (!open.index) release(open.labels);
     return is_complete || !open.index;
   });
@@ -102,6 +102,10 @@ void OpenSaves::complete(std::int64_t steps, int world_size, Exit exit) {
   while (!open_.empty() && (open_.begin()->first < newest_complete_ || exit == Exit::at_end))
     release(open_.extract(open_.begin()).mapped().labels);
   if (exit == Exit::at_end) release(std::exchange(lingering_, {}));
+}
+
+bool OpenSaves::is_writing() const {
+  return std::ranges::any_of(open_, [](const auto& entry) { return entry.second.writes > 0; });
 }
 
 void OpenSaves::release(const std::set<std::string>& labels, bool discards) {
@@ -112,7 +116,7 @@ void OpenSaves::release(const std::set<std::string>& labels, bool discards) {
   }
 }
 
-void OpenSaves::on_complete(std::int64_t count, const Open& open, Exit exit) {
+void OpenSaves::on_complete(std::int64_t count, std::int64_t steps, const Open& open, Exit exit) {
   if (count < newest_complete_) return release(open.labels);
   if (std::exchange(newest_complete_, count) < count) release(std::exchange(lingering_, {}));
   if (job_.has_diverged && !std::exchange(has_kept_finite_state_, true)) {
@@ -127,10 +131,17 @@ void OpenSaves::on_complete(std::int64_t count, const Open& open, Exit exit) {
     release(open.labels);
   }
   Save& save = job_.history.saves[*open.index];
+  const Save* const before = job_.history.newest_complete_save();
+  job_.save_gap_steps = save.step - (before != nullptr ? before->step : 0);
+  const double trained = static_cast<double>(steps - count) * job_.usual_step_seconds;
+  job_.save_stall_seconds = std::max(0.0, to_seconds(now() - open.began) - trained);
   save.is_complete = true;
   record(open, /*is_durable=*/true);
   job_.saved.insert(save.step);
-  job_.reports.saved({.step = save.step, .written = true, .text = save.name});
+  job_.reports.saved({.step = save.step,
+                      .written = true,
+                      .text = save.name,
+                      .stall_seconds = job_.save_stall_seconds});
 }
 
 void OpenSaves::record(const Open& open, bool is_durable) {

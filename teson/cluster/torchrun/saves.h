@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "teson/base/clock.h"
 #include "teson/cluster/torchrun/history.h"
 
 namespace teson::cluster::torchrun {
@@ -46,6 +47,8 @@ class OpenSaves {
   void on_saved(std::int64_t count) { ++open_[count].ranks_saved; }
   /// All ranks have made so many steps.
   void complete(std::int64_t steps, int world_size, Exit exit = Exit::none);
+  /// Whether a known writer is at work.
+  bool is_writing() const;
   /// The labels of kept files that are no longer needed.
   std::vector<std::string> take_obsolete() { return std::exchange(obsolete_, {}); }
 
@@ -53,6 +56,7 @@ class OpenSaves {
   struct Open {
     std::optional<std::size_t> index{};  ///< in History::saves, if it may be a checkpoint
     std::set<std::string> labels{};
+    Instant began = now();
     int writes = 0;  ///< under way
     int ranks_saved = 0;
     bool holds_weights = false;
@@ -60,7 +64,7 @@ class OpenSaves {
   };
 
   void record(const Open& open, bool is_durable);
-  void on_complete(std::int64_t count, const Open& open, Exit exit);
+  void on_complete(std::int64_t count, std::int64_t steps, const Open& open, Exit exit);
   void release(const std::set<std::string>& labels, bool discards = true);
 
   JobProgress& job_;

@@ -86,7 +86,7 @@ def trainer(**more):
         save_total_limit=1,
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
-        use_cpu=not more,
+        use_cpu="deepspeed" not in more,
         **more,
         ddp_backend="gloo",
         report_to=[],
@@ -95,6 +95,24 @@ def trainer(**more):
     net = Net(0.1)
     Trainer(net, arguments, train_dataset=[{"x": x} for x in DATA], callbacks=[Faults]).train()
     return net
+
+
+def trainer_fsdp():
+    """Accelerate shards only on accelerators, so the CPU poses as one."""
+    from accelerate import DistributedType
+    from accelerate.state import AcceleratorState
+
+    plain = AcceleratorState.__init__
+
+    def init(self, *args, fsdp_plugin=None, **keywords):
+        plain(self, *args, **keywords)
+        if fsdp_plugin:
+            self.distributed_type = DistributedType.FSDP
+            self.fsdp_plugin = fsdp_plugin
+
+    AcceleratorState.__init__ = init
+    settings = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT", "min_num_params": 1}
+    return trainer(fsdp=True, fsdp_config=settings)
 
 
 def deepspeed():

@@ -1,0 +1,4 @@
+"""Checkpoints in a framework's own format that its script never sees.
+
+teson/cluster/torchrun/snapshots.h decides when one is taken, and whether it is loaded.
+"""

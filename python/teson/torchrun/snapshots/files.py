@@ -1,0 +1,116 @@
+"""Where snapshots are staged and stored, and how a rank's part gets from one to the other."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import zlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from teson.common.replacing import replacing
+
+MEMORY = Path("/dev/shm")
+_CHUNK_BYTES = 4 << 20
+
+
+def staging_prefix(kept: str) -> str:
+    """Of the folders in MEMORY of the run that keeps its files there."""
+    return f"teson-snapshot-{zlib.crc32(os.fsencode(kept)):08x}-"
+
+
+def choose_folder(run: Path, output: Path) -> Path | None:
+    """On the file system of the script's checkpoints, but not among them: many scripts upload that
+    folder, or refuse to start if it holds anything else."""
+    output = output.resolve()
+    present = next(each for each in (output, *output.parents) if each.exists())
+    for folder in (run / "snapshots", output.parent / ".teson-snapshots"):
+        is_writable = os.access(folder.parent, os.W_OK)
+        if is_writable and folder.parent.stat().st_dev == present.stat().st_dev:
+            return folder
+    return None
+
+
+def _sum_in(file: Path, names: str) -> int:
+    return sum(map(int, re.findall(rf"(?m)^(?:{names}) +(\d+)", file.read_text())))
+
+
+def free_memory() -> int:
+    """The bytes that MEMORY can take. Its files count against the limits of cgroups too."""
+    if not os.access(MEMORY, os.W_OK):
+        return 0
+    free = [shutil.disk_usage(MEMORY).free, _sum_in(Path("/proc/meminfo"), "MemAvailable:") << 10]
+    groups = re.findall(r"(?m)^\d+:(memory|):/(.*)", Path("/proc/self/cgroup").read_text())
+    for version_1, name in groups:
+        own = Path("/sys/fs/cgroup", version_1, name)
+        for group in (own, *own.parents):
+            with contextlib.suppress(OSError, ValueError):  # It has no limit.
+                limit = group / ("memory.limit_in_bytes" if version_1 else "memory.max")
+                used = "total_rss|total_shmem" if version_1 else "anon|shmem"
+                free.append(int(limit.read_text()) - _sum_in(group / "memory.stat", used))
+    return min(free)
+
+
+def _checksum(path: Path) -> int:
+    checksum = 0
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            checksum = zlib.crc32(chunk, checksum)
+    return checksum
+
+
+class Part:
+    """The files that one rank has written into the folder `staged`."""
+
+    def __init__(self, staged: Path) -> None:
+        self._staged = staged
+        self._files = {
+            str(path.relative_to(staged)): path.open("rb")
+            for path in staged.rglob("*")
+            if path.is_file()
+        }
+        self.size = sum((staged / name).stat().st_size for name in self._files)
+        if staged.parent == MEMORY:  # Without their names, the files end with this process.
+            shutil.rmtree(staged)
+
+    def store(self, snapshot: Path, rank: int, needs: list[str]) -> None:
+        """Ends with a list of them. The snapshot is valid only while the paths `needs` exist."""
+        checksums = {}
+        while self._files:
+            name, file = self._files.popitem()
+            source = Path(f"/proc/self/fd/{file.fileno()}")
+            target = snapshot / name
+            with file:
+                checksums[name] = _checksum(source)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                if self._staged.parent == MEMORY:
+                    shutil.copyfile(source, target)
+                else:
+                    shutil.move(self._staged / name, target)
+            with target.open("rb") as stored:
+                os.fsync(stored.fileno())
+        with replacing(snapshot / f"rank-{rank}.json") as listing:
+            listing.write(json.dumps({"checksums": checksums, "needs": needs}).encode())
+
+
+def verify_part(snapshot: Path, rank: int) -> None:
+    """Raises OSError or ValueError. A Trainer would pass over a missing file in silence."""
+    listing = json.loads((snapshot / f"rank-{rank}.json").read_text())
+    for path in listing["needs"]:
+        if not os.path.exists(path):
+            raise ValueError(f"'{path}' has been deleted since")
+    for name, checksum in listing["checksums"].items():
+        if _checksum(snapshot / name) != checksum:
+            raise ValueError(f"'{name}' is damaged")
+
+
+def remove(folders: Iterable[Path]) -> None:
+    """Of the nodes that share a folder, the first removes it, unless a mount cannot rename."""
+    for folder in folders:
+        doomed = folder
+        with contextlib.suppress(OSError):
+            doomed = folder.rename(f"{folder}.removing")
+        shutil.rmtree(doomed, ignore_errors=True)

@@ -1,0 +1,154 @@
+"""A rank's part in taking a snapshot and in resuming from one, whatever the framework."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+from typing import Any, Callable
+
+from teson.common.file_events import muted
+from teson.torchrun import sampling
+from teson.torchrun.link import Claim, Link
+from teson.torchrun.messages import Message, RankReport, Verdict
+from teson.torchrun.snapshots import files
+from teson.torchrun.steps import Steps
+
+# Until they are measured. The first snapshot goes straight to storage, since its size is unknown.
+_BYTES_PER_PARAMETER = 12
+_STORAGE_BYTES_PER_SECOND = 500e6
+_MEMORY_BYTES_PER_SECOND = 1e9
+
+
+class Snapshots:
+    def __init__(self, link: Link, steps: Steps) -> None:
+        self._saving_thread: threading.Thread | None = None
+        self._link = link
+        self._steps = steps
+        self._offered_stage: int | None = None
+        self._output = ""
+        self._loaded: Path | None = None
+        self._older_file = ""  # of the script's own checkpoints, which it has opened
+        if snapshot := link.job["snapshot"]:
+            saves = (each for each in link.job["saves"] if each["stage"] == snapshot["stage"])
+            self._older = tuple(f"{path}/" for save in saves for path in save["paths"])
+            sys.addaudithook(self._notice_older_file)
+
+    def is_saving(self) -> bool:
+        """Whether the calling thread is writing one, which is no save of the script's."""
+        return self._saving_thread is threading.current_thread()
+
+    def find(self, stage: int) -> Path | None:
+        """The folder to resume from. If it is unfit, the controller restarts the job without it."""
+        link = self._link
+        snapshot = link.job["snapshot"]
+        if not snapshot or snapshot["stage"] != stage or link.verdict != Verdict.PENDING:
+            return None
+        if self._steps.count:
+            return None
+        link.join(Claim.TRAINS)
+        self._loaded = Path(snapshot["path"])
+        self._refuse_mixture()
+        try:
+            files.verify_part(self._loaded, link.rank)
+        except (OSError, ValueError, KeyError) as error:
+            self._end_attempt(RankReport.SNAPSHOT_REFUSED, text=str(error))
+        link.send(RankReport.SNAPSHOT_LOADED)
+        return self._loaded
+
+    def offer(
+        self, stage: int, output: str, is_sharded: bool, find_obstacle: Callable[[], str]
+    ) -> None:
+        """Once in each stage, after its first step. `output`: where the script saves."""
+        if stage == self._offered_stage or not self._steps.count:
+            return
+        self._offered_stage = stage
+        self._output = os.path.abspath(output)
+        folder = files.choose_folder(Path(self._link.job["kept"]).parent, Path(output))
+        shards = sampling.local_shards(self._steps.parameters())
+        size = _BYTES_PER_PARAMETER * sum(each.numel() for each in shards)
+        parts = self._link.world_size if is_sharded else 1
+        obstacle = find_obstacle()
+        if folder is None or "://" in output:
+            obstacle = f"--run-dir is not on the file system of '{output}'"
+        elif shutil.disk_usage(folder.parent).free < 4 * size * parts:
+            obstacle = f"the disk of '{folder}' is nearly full"
+        self._link.send(
+            RankReport.SNAPSHOT_OFFERED,
+            stage=stage,
+            folder=str(folder),
+            next_stall=size / _STORAGE_BYTES_PER_SECOND,
+            obstacle=obstacle,
+        )
+
+    @muted()
+    def take_if_due(self, stage: int, save: Callable[[Path], None]) -> None:
+        """All ranks call it between the same two steps. `save` writes into the given folder."""
+        link = self._link
+        order = link.due_snapshot
+        if not order:
+            return
+        link.due_snapshot = None
+        if order["stage"] != stage:
+            return link.send(RankReport.SNAPSHOT_WRITTEN, error="its training has ended")
+        began = time.monotonic()
+        link.guarded(self._steps.sample_all, True)
+        self._saving_thread = threading.current_thread()
+        try:
+            # The data loaders need shared memory too.
+            room = files.free_memory() / 2
+            place = files.MEMORY if 0 < order["node_bytes"] < room else Path(order["path"])
+            place.mkdir(parents=True, exist_ok=True)
+            prefix = files.staging_prefix(link.job["kept"])
+            staged = Path(tempfile.mkdtemp(prefix=prefix, dir=place))
+            save(staged)
+            part = files.Part(staged)
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # as torch.distributed.checkpoint raises
+            self._end_attempt(RankReport.SNAPSHOT_FAILED, text=f"saving one raised {error!r}")
+        finally:
+            self._saving_thread = None
+        stall = time.monotonic() - began
+        report = {"step": self._steps.count, "stage": stage, "stall": stall, "next_stall": stall}
+        if not order["node_bytes"] and part.size < room:
+            report["next_stall"] = min(stall, part.size / _MEMORY_BYTES_PER_SECOND)
+        elif place != files.MEMORY and part.size:
+            link.warn(f"snapshots stall training for longer, since {files.MEMORY} lacks room")
+        threading.Thread(target=self._store, args=(part, order, report, began), daemon=True).start()
+
+    @muted()
+    def _store(self, part: files.Part, order: Message, report: Message, began: float) -> None:
+        # A user who deletes these wants to go back.
+        needs = list(filter(os.path.exists, (self._output, order["after"])))
+        try:
+            part.store(Path(order["path"]), self._link.rank, needs)
+            report |= {"free": shutil.disk_usage(order["path"]).free, "error": ""}
+        except OSError as error:
+            report |= {"free": 0, "error": str(error)}
+        seconds = time.monotonic() - began
+        self._link.send(RankReport.SNAPSHOT_WRITTEN, seconds=seconds, bytes=part.size, **report)
+
+    def _notice_older_file(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open" or self._steps.count or self._link.is_forked:
+            return
+        if isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            return
+        path = os.path.realpath(os.fsdecode(arguments[0]))
+        if f"{path}/".startswith(self._older) and os.path.isfile(path):
+            self._older_file = path
+            self._refuse_mixture()
+
+    def _refuse_mixture(self) -> None:
+        if self._loaded and self._older_file:
+            text = f"the script also reads '{self._older_file}', which is of an earlier step"
+            self._end_attempt(RankReport.SNAPSHOT_REFUSED, text=text, is_final=True)
+
+    def _end_attempt(self, kind: RankReport, **fields: object) -> None:
+        """It does not return, since the script could catch an exception and go on."""
+        self._link.send(kind, **fields)
+        threading.Event().wait()

@@ -1,0 +1,55 @@
+"""Takes snapshots of torchtitan, and has it load them."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+from typing import Any
+
+from teson.torchrun.saves import Saves
+
+
+def adapt(saves: Saves, manager: Any) -> None:
+    plain_load = manager.load
+    plain_save = manager.save
+    snapshots = saves.snapshots
+    obstacle = ""
+
+    @functools.wraps(plain_load)
+    def load(self: Any, step: int = -1) -> Any:
+        nonlocal obstacle
+        if step != -1 or getattr(self, "exclude_from_loading", None):
+            obstacle = "load_step or exclude_from_loading is set"
+        if not hasattr(self, "dcp_save"):
+            obstacle = f"{type(self).__name__} does not use torch.distributed.checkpoint"
+        elif self.async_mode != "disabled":
+            obstacle = "torchtitan's own checkpoints are asynchronous"
+        snapshot = None if obstacle else snapshots.find(saves.stage)
+        if snapshot is None:
+            return plain_load(self, step)
+        folder = self.folder
+        self.folder = str(snapshot)
+        try:
+            return plain_load(self, step)
+        finally:
+            self.folder = folder
+
+    @functools.wraps(plain_save)
+    def save(self: Any, curr_step: int, *args: Any, **keywords: Any) -> Any:
+        def write(folder: Path) -> None:
+            from torch.distributed.checkpoint import state_dict_saver
+
+            state = self._flattened_model_states_sd()
+            state_dict_saver.save(state, checkpoint_id=folder / f"step-{curr_step}")
+
+        result = plain_save(self, curr_step, *args, **keywords)
+        if self._should_save(curr_step, True):  # Checkpoints may be disabled.
+            saves.link.guarded(
+                snapshots.offer, saves.stage, str(self.folder), True, lambda: obstacle
+            )
+        if not self._should_save(curr_step, *args, **keywords):
+            snapshots.take_if_due(saves.stage, write)
+        return result
+
+    manager.load = load
+    manager.save = save

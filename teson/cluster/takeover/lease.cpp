@@ -1,0 +1,110 @@
+#include "teson/cluster/takeover/lease.h"
+
+#include <mutex>
+#include <utility>
+
+#include <fmt/format.h>
+#include <sys/stat.h>
+
+#include "teson/base/file.h"
+#include "teson/base/random.h"
+#include "teson/base/world.h"
+#include "teson/cluster/programs.h"
+#include "teson/console/output.h"
+
+namespace teson::cluster {
+namespace fs = std::filesystem;
+namespace {
+
+constexpr Duration renewal_interval = std::chrono::seconds(1);
+constexpr auto lease_folder = "lease";
+constexpr auto successor_prefix = "successor";
+
+// NFS may repeat a request whose answer was lost, and then reports that the source is missing.
+bool is_renamed(const fs::path& from, const fs::path& to, std::error_code& code) {
+  fs::rename(from, to, code);
+  return !code || read_file(to);
+}
+
+}  // namespace
+
+void Lease::revoke(const job::RunPaths& paths) {
+  std::error_code code;
+  for (const fs::path& file : fs::directory_iterator(paths.dir / lease_folder, code))
+    fs::remove(file, code);
+}
+
+Result<fs::path> Lease::create(const job::RunPaths& paths, const std::string& text) {
+  const fs::path folder = paths.dir / lease_folder;
+  ::mkdir(folder.c_str(), 0700);  // the text may hold the values of --env
+  const fs::path file = folder / fmt::format("{:016x}", entropy64());
+  TESON_TRY_VOID(write_file_atomic(file, text));
+  return file;
+}
+
+Lease::Lease(fs::path file) : file_(std::move(file)) {
+  renew();
+  thread_ = Thread("teson-lease", [this] {
+    std::unique_lock lock(mutex_);
+    while (!ended_.wait_until(lock, renewal_due_, [this] { return has_ended_; }))
+      renew();
+  });
+}
+
+Lease::~Lease() {
+  {
+    const std::lock_guard lock(mutex_);
+    has_ended_ = true;
+  }
+  ended_.notify_all();
+  thread_.join();
+  std::error_code code;
+  fs::remove(file_, code);
+}
+
+void Lease::confirm() {
+  const std::lock_guard lock(mutex_);
+  if (now() > renewal_due_) renew();
+}
+
+void Lease::renew() {
+  const fs::path next = fs::path(file_).replace_extension(std::to_string(renewals_));
+  std::error_code code;
+  if (is_renamed(file_, next, code)) {
+    file_ = next;
+    ++renewals_;
+  } else if (code == std::errc::no_such_file_or_directory && fs::exists(next.parent_path(), code)) {
+    // Without its folder the whole run has moved, which the controller reports.
+    console::tell_message("another node has taken over the run while this one did not answer");
+    exit_at_once(ExitStatus::failed);
+  }
+  renewal_due_ = now() + renewal_interval;
+}
+
+LeaseWatch::LeaseWatch(const job::RunPaths& paths) : folder_(paths.dir / lease_folder) {
+  look();
+}
+
+void LeaseWatch::look() {
+  std::error_code code;
+  const fs::directory_iterator entry(folder_, code);
+  // While the storage did not answer, the holder could not renew it either.
+  if (std::exchange(looked_, now()) + expiry / 3 < now()) changed_ = now();
+  if (entry == end(entry) || entry->path() == file_) return;
+  has_seen_holder_ = !file_.empty();
+  file_ = entry->path();
+  changed_ = now();
+}
+
+bool LeaseWatch::is_of_successor() const {
+  return file_.filename().string().starts_with(successor_prefix);
+}
+
+std::optional<fs::path> LeaseWatch::claim() {
+  if (file_.empty() || now() < changed_ + expiry) return std::nullopt;
+  const fs::path own = folder_ / fmt::format("{}-{:016x}", successor_prefix, entropy64());
+  if (std::error_code code; !is_renamed(file_, own, code)) return std::nullopt;
+  return fs::absolute(own);
+}
+
+}  // namespace teson::cluster

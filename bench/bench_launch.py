@@ -2,8 +2,8 @@
 """Runs one Trainer script on two workers, under `teson launch` and under torchrun.
 
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
-root), with the sides taking turns, and then the time that the same kills cost each side. The parts
-named fsdp shard their model, and `rejoin` measures the steps while a replacement catches up.
+root), with the sides taking turns. The parts named fsdp shard their model, and `rejoin` measures
+the steps while a replacement catches up.
 The part `torchrun` measures `teson torchrun` instead of `teson launch`, and `hooks` its CPU time.
 """
 
@@ -35,7 +35,6 @@ PEER, SIMPLE_FSDP, OWN_TORCHRUN = "torchrun", "simple_fsdp", "teson torchrun"
 WARM_STEPS = 2
 REJOIN_STEPS = 20
 SLEEP_SECONDS = 0.3
-KILLS = range(12, 130, 13)  # A prime apart, so that they fall anywhere between two checkpoints.
 MAKE_BASE_MODEL = """
 import sys, transformers
 names = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads"
@@ -52,7 +51,6 @@ class Job(NamedTuple):
     is_sharded: bool = False
     is_compiled: bool = False
     batch: tuple[int, int] = (2, 256)
-    standby_seconds: str = "off"
     peer: str = PEER
 
     @property
@@ -61,7 +59,6 @@ class Job(NamedTuple):
 
     def environment(self) -> dict[str, str]:
         flags = {"BENCH_FSDP": f"{self.is_sharded:d}", "BENCH_COMPILE": f"{self.is_compiled:d}"}
-        flags["TESON_STANDBY_SECONDS"] = self.standby_seconds
         return flags | {"BENCH_BATCH": "x".join(map(str, self.batch))}
 
 
@@ -220,27 +217,11 @@ class Bench:
             found[side].append({"seconds": SLEEP_SECONDS + float(done.stdout) / 2})
         return found
 
-    def lost_per_kill(self, side: str, save_steps: int) -> float:
-        """The seconds beyond those of undisturbed steps, checkpoints and standbys included."""
-        kills, steps = self.asked.kills, self.asked.kills[-1] + self.asked.kills[0] - 2
-        self._job = Job(standby_seconds="0")  # The kills are less than the default minute apart.
-        times = self.turn(side, [steps, save_steps, *kills])
-        self._job = Job()
-        lost = times[-1][1] - times[WARM_STEPS - 1][1] - (steps - WARM_STEPS) * step_seconds(times)
-        return float(lost / len(kills))
-
 
 def figures(bench: Bench) -> Iterator[dict[str, Any]]:
     parts, key = bench.asked.parts, "tokens_per_s"
     if "loopback" in parts:
         yield figure(f"loopback.{key}", "tokens/s", bench.throughput(), key, PEER, "launch")
-    if "kills" in parts:
-        own = bench.lost_per_kill(OWN, 0)
-        peers = {every: bench.lost_per_kill(PEER, every) for every in bench.asked.saves}
-        for every, lost in peers.items():
-            yield {"name": f"launch.torchrun_lost_s.save_steps_{every}", "value": lost, "unit": "s"}
-        found = {OWN: [{"lost": own}], PEER: [{"lost": min(peers.values())}]}
-        yield figure("lost_s_per_kill", "s", found, "lost", PEER, "launch")
     if "torchrun" in parts:
         found = bench.restarts()
         for name, unit in ((key, "tokens/s"), ("kill_to_step_s", "s")):
@@ -265,19 +246,15 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "kills", "torchrun", "hooks", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
+    parts = ["loopback", "torchrun", "hooks", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--quick", action="store_true", help="one round, one interval, two kills")
+    parser.add_argument("--quick", action="store_true", help="one round")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--steps", type=int, default=8, help="timed steps per turn")
-    parser.add_argument("--kills", type=int, nargs="+", default=KILLS, help="their steps")
-    parser.add_argument(
-        "--saves", type=int, nargs="+", default=[3, 6, 10], help="torchrun's save_steps"
-    )
     asked = parser.parse_args()
     if asked.quick:
-        asked.rounds, asked.saves, asked.kills = 1, asked.saves[1:2], asked.kills[:2]
+        asked.rounds = 1
     return asked
 
 

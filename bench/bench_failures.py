@@ -1,0 +1,217 @@
+#!/usr/bin/env python3
+"""Measures the time that one unchanged Trainer script loses to its saves and to the same kills.
+
+Its passes sleep, and its storage takes 50 MB/s. It saves every five minutes, and is killed about as
+often. The sides mostly sleep, so they run together, shifted so that their restarts seldom meet.
+"""
+
+# mypy: allow-untyped-calls
+from __future__ import annotations
+
+import argparse
+import itertools
+import math
+import os
+import pathlib
+import random
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
+
+from bench_fsdp import HERE, OWN, figure, report
+
+# isort: split
+from harness import TESON  # type: ignore[import-not-found]
+from launching import ENVIRONMENT, PYTHON, read_lines
+
+PEER = "torchrun"
+PEER_AT_BEST = "torchrun_at_best_interval"
+SIDES = (PEER, PEER_AT_BEST, "teson_torchrun", "teson_launch")
+PASS_SECONDS = 5
+WRITE_SECONDS = 4  # 200 MB
+SHIFT_SECONDS = 19
+RECOVERY_SECONDS = 60
+
+
+class Step(NamedTuple):
+    """As one worker has seen it end."""
+
+    number: int
+    ended: float
+    pid: int
+    is_first_worker: bool
+
+
+def gaps_between_kills(asked: argparse.Namespace) -> list[float]:
+    """Evenly spaced quantiles of an exponential distribution, so that a few are typical."""
+    gaps = [-asked.period * math.log((each + 0.5) / asked.kills) for each in range(asked.kills)]
+    random.Random(asked.seed).shuffle(gaps)
+    return gaps
+
+
+class Side:
+    def __init__(self, name: str, folder: pathlib.Path, asked: argparse.Namespace) -> None:
+        self.name = name
+        self._folder = folder / name
+        self._asked = asked
+        self._kills: list[float] = []
+        best = math.sqrt(2 * WRITE_SECONDS * asked.period)
+        self._save_steps = round((best if name == PEER_AT_BEST else asked.period) / PASS_SECONDS)
+
+    def _command(self) -> list[Any]:
+        own = [f"--run-dir={self._folder}/run", f"--set=model.python={PYTHON}"]
+        ranks = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+        launcher = [PYTHON, "-m", "torch.distributed.run", "--max-restarts=99", *ranks]
+        if self.name == "teson_torchrun":
+            launcher = [TESON, "torchrun", *own, *ranks]
+        if self.name == "teson_launch":
+            launcher = [TESON, "launch", *own, "--replicas=2", "--lanes=2"]
+        script = HERE / "peers/pytorch/sleeping_trainer.py"
+        return [*launcher, script, self._folder, str(self._save_steps), str(PASS_SECONDS)]
+
+    def _read_steps(self) -> list[Step]:
+        lines = map(str.split, (self._folder / "times").read_text().splitlines())
+        return [Step(int(n), float(at), int(pid), first == "1") for n, at, pid, first in lines]
+
+    def _wait_for_second_worker(self, job: subprocess.Popen[bytes]) -> int:
+        while job.poll() is None:
+            for step in self._read_steps()[-2:]:
+                if not step.is_first_worker and os.path.exists(f"/proc/{step.pid}"):
+                    return step.pid
+            time.sleep(0.1)
+        sys.exit((self._folder / "log").read_text())
+
+    def run(self) -> None:
+        time.sleep(SHIFT_SECONDS * SIDES.index(self.name))
+        (self._folder / "out").mkdir(parents=True)
+        (self._folder / "times").touch()
+        env = os.environ | ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "lo"}
+        del env["TESON_STANDBY_SECONDS"]
+        env["LD_PRELOAD"] = str(self._folder.parent / "slow.so")
+        env["SLOW_STORAGE"] = str(self._folder)
+        # With its agent's store, a restarted worker may read the address of its predecessor.
+        env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+        with (self._folder / "log").open("w") as log:
+            job = subprocess.Popen(self._command(), env=env, stdout=log, stderr=log)
+        try:
+            # One kill is not counted, since Tesón presumes one a day until it has seen any.
+            worker = self._wait_for_second_worker(job)
+            time.sleep(2 * PASS_SECONDS + WRITE_SECONDS)
+            os.kill(worker, signal.SIGKILL)
+            time.sleep(1)
+            self._wait_for_second_worker(job)
+            began = time.monotonic()
+            for due in itertools.accumulate(gaps_between_kills(self._asked)):
+                time.sleep(max(1, began + due - time.monotonic()))
+                os.kill(self._wait_for_second_worker(job), signal.SIGKILL)
+                self._kills.append(time.monotonic())
+            time.sleep(RECOVERY_SECONDS)
+            self._all_steps = [each for each in self._read_steps() if each.ended > began]
+            events = self._folder / "run/events.jsonl"
+            self._events = read_lines(events) if events.exists() else []
+        finally:
+            job.terminate()
+            job.wait()
+        self._steps = [each for each in self._all_steps if each.is_first_worker]
+        self._pairs = list(zip(self._steps, self._steps[1:]))
+        self.step_seconds = statistics.median(b.ended - a.ended for a, b in self._pairs)
+
+    def lost_per_kill(self) -> float:
+        """All time beyond that of the steps that count, each at the side's own median."""
+        first, *_, last = self._steps
+        useful = (last.number - first.number) * self.step_seconds
+        return (last.ended - first.ended - useful) / len(self._kills)
+
+    def _recoveries(self) -> Iterator[tuple[float, float]]:
+        """Each kill, and the end of a new worker's first step."""
+        for kill in self._kills:
+            old = {each.pid for each in self._all_steps if each.ended < kill}
+            yield kill, next(each.ended for each in self._all_steps if each.pid not in old)
+
+    def _delays(self) -> list[tuple[int, float]]:
+        """After each step outside the recoveries: how late the next one was."""
+        recoveries = list(self._recoveries())
+        return [
+            (before.number, after.ended - before.ended - self.step_seconds)
+            for before, after in self._pairs
+            if not any(kill < after.ended and before.ended < end for kill, end in recoveries)
+        ]
+
+    def _own_saves(self) -> list[int]:
+        return [each["step"] for each in self._events if each["kind"] == "checkpoint"]
+
+    def stall_seconds(self) -> float:
+        """The median, of snapshots if there are any."""
+        snapshots = {step for step in self._own_saves() if step % self._save_steps}
+        saves = snapshots or range(0, 10**6, self._save_steps)
+        return statistics.median(delay for step, delay in self._delays() if step in saves)
+
+    def predicted_per_kill(self) -> float:
+        """By `teson simulate`, from the measured restart, stalls and checkpoint interval."""
+        saves = sorted(set(self._own_saves()))
+        gaps = [b - a for a, b in zip(saves, saves[1:])] or [self._save_steps]
+        # A kill is likelier to fall into a long one.
+        interval = self.step_seconds * sum(gap * gap for gap in gaps) / sum(gaps)
+        stalled = statistics.mean(delay for _, delay in self._delays()) / self.step_seconds
+        restart = statistics.mean(end - kill for kill, end in self._recoveries())
+        times = {"detect": 0, "replace": 0, "checkpoint": interval}
+        times["stall"] = max(0, stalled * interval)
+        times["write"] = max(WRITE_SECONDS, self.step_seconds) if self._events else 0
+        times["resume"] = restart - self.step_seconds
+        strategy = "hyperpod:"
+        if self.name == "teson_launch":
+            strategy = "groups:group=50,waves=2,"
+            times["resume"] = restart  # In that step, the replacement has only followed.
+        strategy += ",".join(f"{name}={seconds:.3f}s" for name, seconds in times.items())
+        period = (self._steps[-1].ended - self._steps[0].ended) / len(self._kills)
+        options = ["--hosts=100", f"--failures={3600 / period}", f"--strategy={strategy}"]
+        table = subprocess.check_output([TESON, "simulate", *options], text=True)
+        return period * (1 - float(re.findall(r"([\d.]+) %", table)[-1]) / 100)
+
+
+def run_sides(case: Any, asked: argparse.Namespace, _: object) -> dict[str, Side]:
+    library = ["-shared", "-fPIC", "-o", case.folder / "slow.so", HERE / "slow_storage.c"]
+    subprocess.run(["cc", *library], check=True)
+    sides = {name: Side(name, case.folder, asked) for name in SIDES}
+    with ThreadPoolExecutor(len(sides)) as threads:
+        list(threads.map(Side.run, sides.values()))
+    return sides
+
+
+def figures(sides: dict[str, Side]) -> Iterator[dict[str, Any]]:
+    def beside_peer(name: str, own: float, peer: float) -> Any:
+        found = {OWN: [{"seconds": own}], PEER: [{"seconds": peer}]}
+        return figure(name, "s", found, "seconds", PEER, "failures")
+
+    peer = sides[PEER]
+    for name, side in sides.items():
+        yield beside_peer(f"{name}.step_s", side.step_seconds, peer.step_seconds)
+        yield beside_peer(f"{name}.lost_s_per_kill", side.lost_per_kill(), peer.lost_per_kill())
+        share = side.predicted_per_kill() / side.lost_per_kill()
+        yield {"name": f"failures.{name}.predicted", "value": share, "unit": "of the measured loss"}
+    blocking = sides[PEER_AT_BEST].stall_seconds()
+    yield beside_peer("snapshot_stall_s", sides["teson_torchrun"].stall_seconds(), blocking)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--quick", action="store_true", help="two kills, two minutes apart")
+    parser.add_argument("--kills", type=int, default=6)
+    parser.add_argument("--period", type=float, default=300, help="seconds, of saves and kills")
+    parser.add_argument("--seed", type=int, default=1, help="of the kills' order")
+    asked = parser.parse_args()
+    if asked.quick:
+        asked.kills = 2
+        asked.period = 120
+    return asked
+
+
+if __name__ == "__main__":
+    report(parse_arguments(), run_sides, figures, needs_peers=False)

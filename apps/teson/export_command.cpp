@@ -8,6 +8,7 @@
 
 #include "apps/teson/commands.h"
 #include "teson/base/enum_value.h"
+#include "teson/base/file_exists.h"
 #include "teson/cluster/signals.h"
 #include "teson/weights/export.h"
 
@@ -41,8 +42,7 @@ Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) 
   TESON_TRY(const std::string loading,
             weights::export_model(*source, arguments.folder, options, stop));
   warn_of_foreign_tokenizer(*source);
-  if (std::error_code code; !std::filesystem::exists(
-          std::filesystem::path(arguments.folder) / "tokenizer_config.json", code)) {
+  if (!file_exists(std::filesystem::path(arguments.folder) / "tokenizer_config.json")) {
     fmt::print(stderr,
                "warning: no tokenizer is written, since the run has none; add yours with its "
                "save_pretrained\n");

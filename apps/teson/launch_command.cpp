@@ -15,6 +15,7 @@
 #include "apps/teson/number_range.h"
 #include "apps/teson/session_arguments.h"
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/cluster/check_script.h"
 #include "teson/cluster/worker_program.h"
@@ -119,8 +120,7 @@ void name_after_job_file(job::Config& config) {
   const auto first = read_file(job::RunPaths{job::run_dir(config)}.config());
   const bool is_taken = first && first->find('"' + file) == std::string::npos &&
                         first->find('=' + file) == std::string::npos;
-  if (std::error_code code; is_taken || std::filesystem::exists(job::run_dir(own), code))
-    config = own;
+  if (is_taken || file_exists(job::run_dir(own))) config = own;
 }
 
 // No worker starts for a run that has ended, so none would notice the edit.

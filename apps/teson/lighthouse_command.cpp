@@ -15,6 +15,7 @@
 #include "apps/teson/number_range.h"
 #include "teson/actor/proc.h"
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/log.h"
 #include "teson/base/parse_number.h"
 #include "teson/job/run_signals.h"
@@ -65,7 +66,7 @@ Result<std::unique_ptr<quorum::LighthouseServer>> serve_job(net::Loop& loop,
 // torchft's clients take an id that is not new for an unchanged quorum, so ids must go on rising
 // when a lighthouse is started again.
 Result<void> keep_quorum_id(torchft::Options& options, const std::filesystem::path& path) {
-  if (std::error_code code; std::filesystem::exists(path, code)) {
+  if (file_exists(path)) {
     TESON_TRY(const std::string text, read_file(path, 32));
     const auto id = parse_number<std::int64_t>(std::string_view(text).substr(0, text.size() - 1));
     if (!id || *id < 0 || !text.ends_with('\n')) {

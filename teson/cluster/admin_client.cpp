@@ -7,6 +7,7 @@
 #include <nlohmann/json.hpp>
 #include <poll.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/job/run_folder.h"
 #include "teson/net/address.h"
 #include "teson/net/socket.h"
@@ -20,9 +21,9 @@ constexpr std::size_t read_bytes = std::size_t{64} << 10;
 
 Result<void> check_run(const std::string& run) {
   const job::RunPaths paths{run};
-  std::error_code code;
-  const auto has = [&](const auto& path) { return std::filesystem::exists(path, code); };
-  if (has(paths.lock()) && (has(paths.config()) || has(paths.dir / script_file_name))) return {};
+  if (file_exists(paths.lock()) &&
+      (file_exists(paths.config()) || file_exists(paths.dir / script_file_name)))
+    return {};
   return fail(ErrorKind::invalid,
               fmt::format("there is no run at '{}'; give the folder of one, as `teson train` names "
                           "it at its start",

@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/world.h"
 #include "teson/cluster/programs.h"
 #include "teson/data/installed_python.h"
@@ -65,13 +66,12 @@ Result<std::string> library_path_of(const std::filesystem::path& torch, bool is_
 
 Result<std::string> torch_library_path() {
   const std::filesystem::path programs = program_folder();
-  std::error_code code;
   const auto root = programs.parent_path();
   // A build folder links to the headers of its torch (cmake/Torch.cmake).
-  if (!std::filesystem::exists(programs / "torch_version", code))
+  if (!file_exists(programs / "torch_version"))
     return library_path_of(root / "torch_include/ATen/../..", /*is_in_rpath=*/true);
   TESON_TRY(const auto wanted, read_file(programs / "torch_version", version_file_bytes_max));
-  const bool is_archive = std::filesystem::exists(root / "get-torch", code);
+  const bool is_archive = file_exists(root / "get-torch");
   const std::string python = data::installed_python(programs).value_or("python3");
 
   const auto in_rpath = (is_archive ? root : root.parent_path()) / "torch";

@@ -11,6 +11,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/thread.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
@@ -33,10 +34,8 @@ std::optional<std::filesystem::path> listing_file() {
 
 // To load libtorch, which knows more, takes a second.
 bool has_gpu_driver() {
-  std::error_code code;
-  return std::getenv("TESON_DEVICE_PLUGIN") != nullptr ||
-         std::filesystem::exists("/dev/nvidiactl", code) ||
-         std::filesystem::exists("/dev/kfd", code);
+  return std::getenv("TESON_DEVICE_PLUGIN") != nullptr || file_exists("/dev/nvidiactl") ||
+         file_exists("/dev/kfd");
 }
 
 std::string list_gpus() {
@@ -51,7 +50,7 @@ std::string list_gpus() {
 
 void publish_pod_gpus() {
   const auto file = listing_file();
-  if (std::error_code code; !file || std::filesystem::exists(*file, code)) return;
+  if (!file || file_exists(*file)) return;
   (void)write_file_atomic(*file, ask_worker({"devices"}, listing_max).value_or(""));
 }
 

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 
 namespace teson::cluster {
 namespace {
@@ -12,10 +13,9 @@ namespace fs = std::filesystem;
 constexpr std::size_t script_bytes_max = 900'000, script_files_max = 500;
 
 bool may_be_package(const fs::path& folder) {
-  std::error_code code;
   // These mark a virtual environment, a conda environment and a run's folder.
   for (const char* mark : {"pyvenv.cfg", "conda-meta", "events.jsonl"})
-    if (fs::exists(folder / mark, code)) return false;
+    if (file_exists(folder / mark)) return false;
   return folder.filename().string().find_first_of(".- ") == std::string::npos;
 }
 

@@ -10,6 +10,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/enum_name.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/cluster/control/bad_hosts.h"
 #include "teson/cluster/control/stop_budget.h"
@@ -202,7 +203,7 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
                   "again, {} ends it\n",
                   paths.dir.string(), job->id(), job->cancel_command()));
   if (const auto followed = job->follow(stop); !followed) return ExitStatus::interrupted;
-  if (std::error_code code; !std::filesystem::exists(paths.summary(), code)) {
+  if (!file_exists(paths.summary())) {
     return fail(
         ErrorKind::failed,
         fmt::format("SLURM job {} ended before it trained; its output is above", job->id()));

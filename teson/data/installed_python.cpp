@@ -3,6 +3,8 @@
 #include <cstdlib>
 #include <system_error>
 
+#include "teson/base/file_exists.h"
+
 namespace teson::data {
 namespace {
 namespace fs = std::filesystem;
@@ -23,27 +25,24 @@ std::optional<std::string> installed_python(const std::filesystem::path& program
   if (!name.starts_with("python3.")) return std::nullopt;
   const auto python = library.parent_path().parent_path() / "bin" / name;
   // The prefix of `pip install --user` has no interpreter.
-  std::error_code code;
-  return std::filesystem::exists(python, code) ? python.string() : name;
+  return file_exists(python) ? python.string() : name;
 }
 
 // A build or an archive has the package in python/; pip puts the programs inside the package.
 fs::path python_package_parent() {
   // For a running program that is not ours, such as Python itself.
   if (const char* set = std::getenv("TESON_PACKAGE_PARENT")) return set;
-  std::error_code code;
   const fs::path root = installation();
-  return fs::exists(root / "prepare", code) ? root.parent_path() : root / "python";
+  return file_exists(root / "prepare") ? root.parent_path() : root / "python";
 }
 
 std::string choose_python(const std::string& named) {
   if (!named.empty() && named != "python3") return named;
   if (const auto installed = installed_python(installation() / "bin")) return *installed;
-  std::error_code code;
   const fs::path root = installation();
-  const bool is_build = fs::exists(root / "CMakeCache.txt", code);
+  const bool is_build = file_exists(root / "CMakeCache.txt");
   const fs::path python = (is_build ? root.parent_path() : root) / "venv/bin/python";
-  return fs::exists(python, code) ? python.string() : "python3";
+  return file_exists(python) ? python.string() : "python3";
 }
 
 std::vector<std::string> python_command(const std::string& module, const std::string& named) {

@@ -1,6 +1,7 @@
 #include "teson/data/job_data.h"
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/job/corpus_parts.h"
 
 namespace teson::data {
@@ -45,7 +46,7 @@ Result<ValidationSet> validation_set(const job::Config& config, const PreparedCo
 
 Result<TokenizerConfig> kept_tokenizer_config(const job::Config& config) {
   const std::filesystem::path path = job::run_dir(config) / tokenizer_config_file;
-  if (std::error_code code; !std::filesystem::exists(path, code)) return TokenizerConfig();
+  if (!file_exists(path)) return TokenizerConfig();
   TESON_TRY(const std::string json, read_file(path));
   return TokenizerConfig::parse(json, path.string());
 }

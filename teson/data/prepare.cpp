@@ -12,6 +12,7 @@
 #include "teson/base/check.h"
 #include "teson/base/enum_name.h"
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/data/folder_lock.h"
 #include "teson/data/preparation.h"
@@ -154,8 +155,7 @@ std::string difference_of(const CorpusManifest& manifest, const PrepareOptions& 
 }
 
 bool has_manifest(const fs::path& folder) {
-  std::error_code code;
-  return fs::exists(folder / manifest_file, code);
+  return file_exists(folder / manifest_file);
 }
 
 Result<void> verify(const PreparedCorpus& corpus, Stages& stages) {

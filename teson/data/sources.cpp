@@ -8,6 +8,7 @@
 #include <glob.h>
 #include <sys/stat.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/data/builtin.h"
 #include "teson/data/corpus.h"
 #include "teson/data/dataset_folder.h"
@@ -107,8 +108,7 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& l
 
 // Megatron's two files are named by either of them, or by their common prefix.
 fs::path megatron_tokens_or(const fs::path& path) {
-  std::error_code code;
-  if (path.extension() != ".idx" && fs::exists(path, code)) return path;
+  if (path.extension() != ".idx" && file_exists(path)) return path;
   fs::path bin = path;
   if (path.extension() == ".idx") bin.replace_extension();
   bin += ".bin";

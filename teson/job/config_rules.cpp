@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/base/processor.h"
 #include "teson/base/url.h"
 #include "teson/job/config_keys.h"
@@ -520,8 +521,7 @@ std::filesystem::path prepared_dir(const Config& config) {
 std::filesystem::path base_model_dir(const Config& config) {
   if (!config.train.init_revision.empty()) return run_dir(config) / "base_model";
   const std::filesystem::path provided = provided_base_model(config);
-  std::error_code code;
-  return std::filesystem::exists(provided, code) ? provided.string() : config.train.init_from;
+  return file_exists(provided) ? provided.string() : config.train.init_from;
 }
 
 std::filesystem::path model_dir(const Config& config) {

@@ -12,6 +12,7 @@
 
 #include "teson/base/enum_value.h"
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/parse_number.h"
 #include "teson/base/random.h"
 #include "teson/console/nearest.h"
@@ -255,8 +256,7 @@ std::optional<std::int64_t> claimed_at(const std::filesystem::path& faults, cons
 std::vector<std::string> unfired(const std::filesystem::path& faults, const FaultPlan& plan) {
   std::vector<std::string> texts;
   for (const Fault& fault : plan.faults) {
-    std::error_code code;
-    if (!std::filesystem::exists(file_of(faults, fault), code)) texts.push_back(fault.text);
+    if (!file_exists(file_of(faults, fault))) texts.push_back(fault.text);
   }
   return texts;
 }

@@ -12,6 +12,7 @@
 #include <sys/stat.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/base/url.h"
 #include "teson/job/run_folder.h"
@@ -71,7 +72,7 @@ std::optional<BaseRecord> BaseRecord::find(const job::Config& writer, const fs::
     if (!run || !job::config_difference(*run, writer).empty()) continue;
     run->run.dir = folder.string();
     BaseRecord record(std::move(*run));
-    if (std::error_code code; fs::exists(record.folder() / fingerprint_file, code)) return record;
+    if (file_exists(record.folder() / fingerprint_file)) return record;
   }
   return std::nullopt;
 }
@@ -120,7 +121,7 @@ Result<void> BaseRecord::check(const fs::path& model) const {
                             "weights, but {}. Put the original back at '{}'; a link will do",
                             problem, model.string()));
   };
-  if (std::error_code code; !is_url(model) && !fs::exists(model, code)) return refuse("it is gone");
+  if (!is_url(model) && !file_exists(model)) return refuse("it is gone");
   const auto is_same = [&]() -> Result<bool> {
     TESON_TRY(const auto source, ModelSource::open_base(model));
     TESON_TRY(const std::string found, fingerprint_of(model, *source));

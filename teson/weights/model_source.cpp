@@ -8,6 +8,7 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/json.h"
 #include "teson/base/url.h"
 #include "teson/checkpoint/bucket.h"
@@ -54,9 +55,8 @@ class HuggingFaceModel final : public ModelSource {
  public:
   static Result<std::unique_ptr<ModelSource>> open(const fs::path& folder, bool with_weights) {
     const fs::path config = folder / "config.json";
-    std::error_code code;
     TESON_TRY(const std::string text,
-              fs::exists(config, code) ? read_file(config, config_bytes_max) : "{}");
+              file_exists(config) ? read_file(config, config_bytes_max) : "{}");
     const auto json = parse_json(text);
     if (!json || !json->is_object() || data::is_too_deep(text)) {
       return fail(ErrorKind::invalid,
@@ -64,7 +64,7 @@ class HuggingFaceModel final : public ModelSource {
                               config.string()));
     }
     // transformers would apply it.
-    if (fs::exists(folder / "adapter_config.json", code)) {
+    if (file_exists(folder / "adapter_config.json")) {
       return fail(ErrorKind::invalid,
                   fmt::format("'{}' holds an adapter too; merge it, or move its files away",
                               folder.string()));
@@ -88,9 +88,8 @@ class HuggingFaceModel final : public ModelSource {
     return files_.read(parameters_[index].name, first, into);
   }
   Result<std::string> tokenizer() const override {
-    std::error_code code;
     const fs::path path = folder_ / "tokenizer.json";
-    return fs::exists(path, code) ? read_file(path, tokenizer_bytes_max) : std::string();
+    return file_exists(path) ? read_file(path, tokenizer_bytes_max) : std::string();
   }
   Result<data::TokenizerConfig> tokenizer_config() const override {
     return data::TokenizerConfig::load(folder_);
@@ -202,9 +201,8 @@ class CheckpointModel final : public ModelSource {
 
 Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path,
                                                        const fs::path& prepared) {
-  std::error_code code;
-  if (fs::exists(path / "config.json", code)) return HuggingFaceModel::open(path, true);
-  if (!fs::exists(path / "adapter_config.json", code))
+  if (file_exists(path / "config.json")) return HuggingFaceModel::open(path, true);
+  if (!file_exists(path / "adapter_config.json"))
     return CheckpointModel::open(path, prepared, checkpoint::Verify::weights);
   return fail(ErrorKind::invalid,
               fmt::format("'{}' is an adapter, not a whole model; merge it into its base model "
@@ -213,8 +211,7 @@ Result<std::unique_ptr<ModelSource>> ModelSource::open(const fs::path& path,
 }
 
 Result<std::unique_ptr<ModelSource>> ModelSource::open_base(const fs::path& path) {
-  std::error_code code;
-  const auto has = [&](const char* name) { return fs::exists(path / name, code); };
+  const auto has = [&](const char* name) { return file_exists(path / name); };
   if (has("config.json") || has("adapter_config.json")) return open(path);
   if (has(tensors_file) || has(index_file)) return HuggingFaceModel::open(path, true);
   return CheckpointModel::open(path, {}, checkpoint::Verify::sizes)
@@ -222,9 +219,7 @@ Result<std::unique_ptr<ModelSource>> ModelSource::open_base(const fs::path& path
 }
 
 Result<std::unique_ptr<ModelSource>> ModelSource::open_without_weights(const fs::path& path) {
-  std::error_code code;
-  return fs::exists(path / "config.json", code) ? HuggingFaceModel::open(path, false)
-                                                : open_base(path);
+  return file_exists(path / "config.json") ? HuggingFaceModel::open(path, false) : open_base(path);
 }
 
 ParametersByName::ParametersByName(const ModelSource& source) : source_(source) {

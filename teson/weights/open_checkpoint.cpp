@@ -4,6 +4,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/base/url.h"
 #include "teson/checkpoint/disk.h"
 #include "teson/checkpoint/files.h"
@@ -19,9 +20,8 @@ namespace fs = std::filesystem;
 
 // Where the checkpoints of a run lie; a folder that is no run's is taken as that place itself.
 Result<fs::path> checkpoints_of(const fs::path& folder) {
-  std::error_code code;
   const job::RunPaths run{folder};
-  if (!fs::exists(run.config(), code)) return folder;
+  if (!file_exists(run.config())) return folder;
   TESON_TRY(auto config, job::load_config(run.config()));
   if (job::is_script(config)) TESON_TRY_VOID(job::require(config, job::Feature::generation));
   config.run.dir = folder.string();
@@ -49,9 +49,8 @@ Result<checkpoint::Reader> open_best(const fs::path& run) {
 }  // namespace
 
 Result<checkpoint::Reader> open_checkpoint(const fs::path& folder, checkpoint::Verify what) {
-  std::error_code code;
   TESON_TRY(const auto names, checkpoint::list_folder(folder));
-  const bool is_there = !names.empty() || fs::exists(folder, code);
+  const bool is_there = !names.empty() || file_exists(folder);
   if (!is_there && folder.filename() == "best") return open_best(folder.parent_path());
   if (!is_there) return fail(ErrorKind::invalid, fmt::format("there is no '{}'", folder.string()));
   if (names.contains(std::string(checkpoint::manifest_file_name)))

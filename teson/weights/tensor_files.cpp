@@ -9,6 +9,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/read_at.h"
 #include "teson/weights/hugging_face.h"
 
@@ -40,9 +41,8 @@ Result<std::vector<StoredTensor>> read_header(int fd, const fs::path& path) {
 
 Result<TensorFiles> TensorFiles::open(const fs::path& folder) {
   std::vector<std::string> names = {tensors_file};
-  std::error_code code;
-  if (!fs::exists(folder / tensors_file, code)) {
-    if (!fs::exists(folder / index_file, code))
+  if (!file_exists(folder / tensors_file)) {
+    if (!file_exists(folder / index_file))
       return fail(ErrorKind::invalid,
                   fmt::format("'{}' has neither {} nor {}: weights in other formats must be "
                               "converted first, and random ones saved with save_pretrained",

@@ -7,6 +7,7 @@
 #include <system_error>
 
 #include "teson/base/clock.h"
+#include "teson/base/file_exists.h"
 #include "teson/cluster/hosts/fabric_check.h"
 #include "teson/cluster/hosts/gpu_health.h"
 #include "teson/cluster/launchers/kubernetes.h"
@@ -27,8 +28,7 @@ constexpr Duration log_age = std::chrono::hours(24);
 
 // On a machine that does not share the run's folder, that is yet to be made.
 std::filesystem::path nearest_folder(std::filesystem::path folder) {
-  std::error_code code;
-  while (!std::filesystem::exists(folder, code) && folder.has_relative_path())
+  while (!file_exists(folder) && folder.has_relative_path())
     folder = folder.parent_path();
   return folder;
 }

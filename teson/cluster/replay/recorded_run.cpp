@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/rewind.h"
 
@@ -12,7 +13,7 @@ namespace teson::cluster {
 
 Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
   RecordedRun run{.paths = {dir}};
-  if (std::error_code code; !std::filesystem::exists(run.paths.config(), code)) {
+  if (!file_exists(run.paths.config())) {
     return fail(
         ErrorKind::invalid,
         fmt::format("'{}' holds no run; name a run's directory, such as runs/NAME", dir.string()));

@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/resolve/hub.h"
 #include "teson/cluster/resolve/internal/steps.h"

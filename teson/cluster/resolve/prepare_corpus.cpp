@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/url.h"
 #include "teson/cluster/limits.h"
 #include "teson/cluster/resolve/corpus_report.h"
@@ -161,8 +162,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
       prepared.error().message += memory_limit_advice();
     return fail(prepared.error());
   }
-  if (std::error_code code; !date && prepared->manifest().has_conversations() &&
-                            std::filesystem::exists(run.config(), code))
+  if (!date && prepared->manifest().has_conversations() && file_exists(run.config()))
     TESON_TRY_VOID(write_file_atomic(run.dir / date_file, prepared->manifest().date));
   return ReadyCorpus{*prepared, frozen_head_warnings(options.corpus, *prepared) +
                                     describe_corpus(options, *prepared, !line.reused())};

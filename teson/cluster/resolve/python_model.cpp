@@ -5,6 +5,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/file_exists.h"
 #include "teson/base/json.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"

@@ -33,11 +33,6 @@ inline bool uses_transformers(const job::Config& config) {
   return config.model.module == job::transformers_module;
 }
 
-inline bool file_exists(const std::filesystem::path& path) {
-  std::error_code code;
-  return std::filesystem::exists(path, code);
-}
-
 struct GpuRequest {
   int nodes = 1;
   int gpus_per_node = 0;

@@ -14,6 +14,7 @@
 
 #include "apps/teson/number_range.h"
 #include "apps/teson/session_arguments.h"
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
@@ -72,8 +73,7 @@ bool turns_on(const std::string& key, const std::string& yaml) {
   while (words >> value && value.starts_with('#'))
     std::getline(words, value);
   const std::set<std::string> off{"null", "~", "false", "[]", "''", "\"\""};
-  const bool is_next_key =
-      value.ends_with(':') && words.str().find('\n' + value) != std::string::npos;
+  const bool is_next_key = value.ends_with(':') && contains(words.str(), '\n' + value);
   return words && !is_next_key && !off.contains(value);
 }
 
@@ -118,8 +118,7 @@ void name_after_job_file(job::Config& config) {
   job::Config own = config;
   own.run.name += fmt::format("-{:08x}", hash64(file) >> 32);
   const auto first = read_file(job::RunPaths{job::run_dir(config)}.config());
-  const bool is_taken = first && first->find('"' + file) == std::string::npos &&
-                        first->find('=' + file) == std::string::npos;
+  const bool is_taken = first && !contains(*first, '"' + file) && !contains(*first, '=' + file);
   if (is_taken || file_exists(job::run_dir(own))) config = own;
 }
 
@@ -166,7 +165,7 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
     command.insert(command.begin(), "-m");
-  else if (command.front().find("..") == std::string::npos)  // "./a.py" is "a.py"
+  else if (!contains(command.front(), ".."))  // "./a.py" is "a.py"
     command.front() = std::filesystem::path(command.front()).lexically_normal().string();
   // The steps of a script say how many lanes they have, and it ends when it will.
   const std::string defaults = fmt::format(

@@ -10,6 +10,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/thread.h"
@@ -56,7 +57,7 @@ void publish_pod_gpus() {
 
 int count_gpus(const std::string& devices) {
   int gpus = 0;
-  while (devices.find(fmt::format("GPU {}: ", gpus)) != std::string::npos)
+  while (contains(devices, fmt::format("GPU {}: ", gpus)))
     ++gpus;
   return gpus;
 }

@@ -5,6 +5,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/json.h"
 #include "teson/base/little_endian.h"
 #include "teson/base/utf8.h"
@@ -23,8 +24,8 @@ class WordMarks {
     std::string stages;
     for (const char* stage : {"normalizer", "pre_tokenizer"})
       stages += file.value(stage, nlohmann::json()).dump();
-    is_byte_level_ = stages.find("\"ByteLevel\"") != std::string::npos;
-    const bool keeps_spaces = is_byte_level_ || stages.find(space_mark) != std::string::npos;
+    is_byte_level_ = contains(stages, "\"ByteLevel\"");
+    const bool keeps_spaces = is_byte_level_ || contains(stages, space_mark);
     begins_word_ = !prefix_.empty() || (!keeps_spaces && model_type(file["model"]) == "WordLevel");
   }
 

@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/utf8.h"
 #include "teson/data/library_tokenizer.h"
 
@@ -31,7 +32,7 @@ Result<std::vector<std::size_t>> mark_offsets(std::string_view text, Before befo
   std::vector<std::size_t> offsets;
   std::vector<TokenId> ids;
   std::size_t offset = 0;
-  while (text.find(loss_mark) != std::string_view::npos) {
+  while (contains(text, loss_mark)) {
     const std::string_view part = take_until(text, loss_mark);
     ids.clear();
     TESON_TRY_VOID(encoder.encode(part, ids, before));

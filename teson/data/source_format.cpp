@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/lines.h"
 #include "teson/data/byte_reader.h"
 #include "teson/data/text_reader.h"
@@ -133,7 +134,7 @@ Result<SourceKind> recognise(const Source& source, const CorpusOptions& options)
   };
   TESON_TRY(const std::string head, read_head(source));
   const std::string extension = extension_of(source.path), text = text_of(head);
-  const bool is_binary = head.find('\0') != std::string::npos, is_whole = head.size() < head_bytes;
+  const bool is_binary = contains(head, '\0'), is_whole = head.size() < head_bytes;
   if (head.starts_with("version https://git-lfs."))
     return refuse("a Git LFS pointer, not the data itself; run `git lfs pull`");
   if (head.starts_with("\x93NUMPY"))

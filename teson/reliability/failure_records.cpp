@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/parse_number.h"
 #include "teson/reliability/internal/date.h"
 #include "teson/reliability/internal/failure_table.h"
@@ -22,7 +23,7 @@ constexpr std::size_t failures_max = 10'000'000, host_name_bytes_max = 255;
 // '^' are requested reboots.
 bool is_failed_state(std::string_view state) {
   const std::string name = fold_name(state);
-  const auto has = [&](const char* part) { return name.find(part) != std::string_view::npos; };
+  const auto has = [&](const char* part) { return contains(name, part); };
   if (state.find_first_of("$~%!#@^") != std::string_view::npos || has("maint") || has("power") ||
       has("reboot"))
     return false;

@@ -6,6 +6,7 @@
 #include <nlohmann/json.hpp>
 #include <unistd.h>
 
+#include "teson/base/contains.h"
 #include "teson/data/python_helper.h"
 #include "teson/weights/base_model.h"
 #include "teson/weights/provide_base.h"
@@ -63,7 +64,7 @@ Result<void> ask_about_model(const ModelSource& source, const char* action,
 std::string python_of(const ModelSource& source) {
   // The run may come from a machine that has its Python elsewhere.
   std::string python = source.writer() != nullptr ? source.writer()->model.python : "";
-  if (python.find('/') != std::string::npos && ::access(python.c_str(), X_OK) != 0) python.clear();
+  if (contains(python, '/') && ::access(python.c_str(), X_OK) != 0) python.clear();
   return python;
 }
 

@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/clock.h"
+#include "teson/base/contains.h"
 #include "teson/base/lines.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/programs.h"
@@ -69,7 +70,7 @@ struct ToolAnswers {
     // By its manual these mean loose power cables, an interrupt problem, and a GPU off the bus.
     if (tool == "nvidia-smi" && (status == 8 || status == 10 || status == 15)) {
       findings.push_back({true, said});
-    } else if (output.find(no_gpus) != std::string::npos) {
+    } else if (contains(output, no_gpus)) {
       findings.push_back({false, said});
       gpus = 0;
     } else {

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/url.h"
 #include "teson/console/output.h"
 #include "teson/data/python_helper.h"
@@ -24,9 +25,7 @@ bool is_commit(const std::string& revision) {
 
 bool is_hub_name(const std::string& name) {
   const auto is_word = [](unsigned char letter) { return std::isalnum(letter) != 0; };
-  const auto is_allowed = [&](char letter) {
-    return is_word(letter) || std::string_view("-_./").find(letter) != std::string_view::npos;
-  };
+  const auto is_allowed = [&](char letter) { return is_word(letter) || contains("-_./", letter); };
   if (name.empty() || !is_word(name.front()) || !std::ranges::all_of(name, is_allowed) ||
       std::ranges::count(name, '/') > 1 || name.ends_with('/') || name.ends_with(".json"))
     return false;

@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/contains.h"
 #include "teson/reliability/internal/date.h"
 
 namespace teson::reliability {
@@ -16,8 +17,7 @@ constexpr std::size_t sample_rows_max = 200;
 
 // `names` has a space around each name. A unit such as "(UTC)" is not part of a cell's name.
 bool is_named(std::string_view cell, std::string_view names) {
-  return names.find(fmt::format(" {} ", fold_name(cell.substr(0, cell.find('('))))) !=
-         std::string_view::npos;
+  return contains(names, fmt::format(" {} ", fold_name(cell.substr(0, cell.find('(')))));
 }
 
 bool names_host(std::string_view cell) {
@@ -142,7 +142,7 @@ Result<std::size_t> find_time(const FailureTable& table) {
 std::size_t find_time_of_day(const FailureTable& table) {
   const std::string_view date = table.rows[0].cell(table.time);
   const auto found = columns_where(table, [&](auto name, auto value) {
-    return (name.empty() || names_time(name)) && value.find(':') != std::string_view::npos &&
+    return (name.empty() || names_time(name)) && contains(value, ':') &&
            is_date(fmt::format("{} {}", date, value));
   });
   return found.empty() ? FailureTable::absent : found[0];

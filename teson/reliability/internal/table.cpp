@@ -8,6 +8,7 @@
 #include <boost/locale/encoding_utf.hpp>
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/lines.h"
 #include "teson/console/terminal_text.h"
 
@@ -43,7 +44,7 @@ std::size_t cell_length(std::string_view text, char separator) {
       close = text.find('"', close + 2);
     if (close != std::string_view::npos) {
       const std::size_t end = std::min(text.find_first_not_of(' ', close + 1), text.size());
-      if (end == text.size() || ends.find(text[end]) != std::string_view::npos) return end;
+      if (end == text.size() || contains(ends, text[end])) return end;
     }
   }
   return std::min(text.find_first_of(ends), text.size());
@@ -80,10 +81,8 @@ std::vector<std::size_t> word_starts(std::string_view line) {
 std::optional<std::vector<std::size_t>> fixed_columns(std::string_view text) {
   while (!text.empty()) {
     const std::string_view line = take_line(text);
-    if ((line.find("- -") != std::string_view::npos &&
-         line.find_first_not_of("- ") == std::string_view::npos) ||
-        (line.find("TIMESTAMP") != std::string_view::npos &&
-         line.find("NODELIST") != std::string_view::npos))
+    if ((contains(line, "- -") && line.find_first_not_of("- ") == std::string_view::npos) ||
+        (contains(line, "TIMESTAMP") && contains(line, "NODELIST")))
       return word_starts(line);
   }
   return std::nullopt;
@@ -106,7 +105,7 @@ Cells split_words(std::string_view line) {
     const bool zone =
         word.find_first_of("+-") == 0 || word == "UTC" || (word.size() <= 4 && word.ends_with('T'));
     if (!cells.empty() &&
-        (cells.back().find(':') == std::string_view::npos
+        (!contains(cells.back(), ':')
              ? word.find(':') <= 2 &&
                    cells.back().find_first_not_of("0123456789-/.") == std::string_view::npos
              : zone || name == "am" || name == "pm")) {

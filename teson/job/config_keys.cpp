@@ -121,32 +121,33 @@ const ValueLimits any{};
 
 // NOLINTNEXTLINE(bugprone-macro-parentheses): a member has none
 #define FIELD(path) [](auto& config) -> auto& { return config.path; }
+/// A key is named after its member of Config.
+#define KEY(path, scope, limits, ...) key(#path, scope, limits, FIELD(path), __VA_ARGS__)
 
 std::vector<ConfigKey> run_and_module_keys() {
   using enum KeyScope;
   return {
-      key("run.name", free, length(1, 64), FIELD(run.name),
-          "Name of the run and, by default, of its directory."),
-      key("run.dir", free, length(0, 1024), FIELD(run.dir),
-          "Run directory for metrics, logs and checkpoints.", "runs/NAME"),
-      key("model.module", identity, length(0, 1024), FIELD(model.module),
+      KEY(run.name, free, length(1, 64), "Name of the run and, by default, of its directory."),
+      KEY(run.dir, free, length(0, 1024), "Run directory for metrics, logs and checkpoints.",
+          "runs/NAME"),
+      KEY(model.module, identity, length(0, 1024),
           "Your own model: FILE.py:NAME or PACKAGE.MODULE:NAME, where NAME() returns an nn.Module, "
           "or a C++ program. Excludes the architecture keys, from model.hidden on: "
           "docs/own_model.md.",
           "the preset's Llama"),
-      key("model.loss", identity, length(0, 1024), FIELD(model.loss),
+      KEY(model.loss, identity, length(0, 1024),
           "Loss function of a Python model.module: FILE.py:NAME, called as NAME(outputs, targets).",
           "the module returns it"),
-      key("model.python", free, length(1, 1024), FIELD(model.python),
+      KEY(model.python, free, length(1, 1024),
           "Python interpreter for scripts, model.module and data preparation."),
-      key("model.averaged", identity, length(0, 256), FIELD(model.averaged),
+      KEY(model.averaged, identity, length(0, 256),
           "Name patterns of buffers that model.module may update in forward. Updates are averaged "
           "over a step's microbatches."),
-      key("model.column_parallel", identity, length(0, 256), FIELD(model.column_parallel),
+      KEY(model.column_parallel, identity, length(0, 256),
           "Name patterns of the linear layers that cluster.tensor_parallel splits by output "
           "features, and of embeddings, such as \"*.up_proj\".",
           "the model's own plan"),
-      key("model.row_parallel", identity, length(0, 256), FIELD(model.row_parallel),
+      KEY(model.row_parallel, identity, length(0, 256),
           "The same for layers that are split by input features, such as \"*.down_proj\".",
           "the model's own plan"),
   };
@@ -154,49 +155,43 @@ std::vector<ConfigKey> run_and_module_keys() {
 
 std::vector<ConfigKey> architecture_keys() {
   using enum KeyScope;
-  ConfigKey preset = key("model.preset", identity, length(1, 64), FIELD(model.preset),
-                         "Named model size; the keys below override it.");
+  ConfigKey preset =
+      KEY(model.preset, identity, length(1, 64), "Named model size; the keys below override it.");
   for (const Preset& known : presets())
     preset.choices.emplace_back(known.name);
   const std::string note = "the preset's";
   return {
       preset,
-      key("model.hidden", identity, whole(1, 1 << 20), FIELD(model.hidden), "Hidden size.", note),
-      key("model.layers", identity, whole(1, 4096), FIELD(model.layers),
-          "Number of transformer blocks.", note),
-      key("model.heads", identity, whole(1, 1 << 16), FIELD(model.heads),
+      KEY(model.hidden, identity, whole(1, 1 << 20), "Hidden size.", note),
+      KEY(model.layers, identity, whole(1, 4096), "Number of transformer blocks.", note),
+      KEY(model.heads, identity, whole(1, 1 << 16),
           "Attention heads; must divide model.hidden unless model.head_size is set.", note),
-      key("model.kv_heads", identity, whole(1, 1 << 16), FIELD(model.kv_heads),
+      KEY(model.kv_heads, identity, whole(1, 1 << 16),
           "Key/value heads (GQA); must divide model.heads.", note),
-      key("model.head_size", identity, whole(2, 1 << 20), FIELD(model.head_size), "Head dimension.",
+      KEY(model.head_size, identity, whole(2, 1 << 20), "Head dimension.",
           "model.hidden / model.heads"),
-      key("model.feed_forward", identity, whole(1, 1 << 20), FIELD(model.feed_forward),
-          "Intermediate size of the SwiGLU MLP.", note),
-      key("model.vocabulary", identity, whole(1, 1 << 24), FIELD(model.vocabulary),
+      KEY(model.feed_forward, identity, whole(1, 1 << 20), "Intermediate size of the SwiGLU MLP.",
+          note),
+      KEY(model.vocabulary, identity, whole(1, 1 << 24),
           "Vocabulary size, at least the tokenizer's. The embedding of train.init_from grows to "
           "it.",
           "the tokenizer's"),
-      key("model.context", identity, whole(1, 1 << 24), FIELD(model.context),
+      KEY(model.context, identity, whole(1, 1 << 24),
           "Context length in tokens; raised to batch.sequence_length if smaller.", note),
-      key("model.rope_theta", identity, above(1, 1e12), FIELD(model.rope_theta),
-          "RoPE base frequency.", note),
-      key("model.rope_scaling", identity, length(1, 256), FIELD(model.rope_scaling),
+      KEY(model.rope_theta, identity, above(1, 1e12), "RoPE base frequency.", note),
+      KEY(model.rope_scaling, identity, length(1, 256),
           "Llama 3.1 RoPE scaling: \"none\", or \"factor=8 low_freq_factor=1 high_freq_factor=4 "
           "original_context=8192\". With train.init_from, also transformers' rope_parameters, such "
           "as \"rope_type=yarn factor=4\".",
           note),
-      key("model.norm_epsilon", identity, open(0, 1), FIELD(model.norm_epsilon), "RMSNorm epsilon.",
-          note),
-      key("model.tied_head", identity, any, FIELD(model.tied_head),
-          "Tie the input and output embeddings.", note),
-      key("model.attention_bias", identity, any, FIELD(model.attention_bias),
-          "QKV bias, as in Qwen 2.", "false"),
-      key("model.query_key_norm", identity, any, FIELD(model.query_key_norm),
-          "QK norm, as in Qwen 3.", "false"),
-      key("model.sliding_window", identity, whole(1, 1 << 24), FIELD(model.sliding_window),
+      KEY(model.norm_epsilon, identity, open(0, 1), "RMSNorm epsilon.", note),
+      KEY(model.tied_head, identity, any, "Tie the input and output embeddings.", note),
+      KEY(model.attention_bias, identity, any, "QKV bias, as in Qwen 2.", "false"),
+      KEY(model.query_key_norm, identity, any, "QK norm, as in Qwen 3.", "false"),
+      KEY(model.sliding_window, identity, whole(1, 1 << 24),
           "Sliding-window attention, as in Mistral: window size, including the current token.",
           "no window"),
-      key("model.padding_token", identity, whole(0, (1 << 24) - 1), FIELD(model.padding_token),
+      KEY(model.padding_token, identity, whole(0, (1 << 24) - 1),
           "The embedding's padding_idx: looking up this token gives its row no gradient.", "none"),
   };
 }
@@ -204,61 +199,60 @@ std::vector<ConfigKey> architecture_keys() {
 std::vector<ConfigKey> data_keys() {
   using enum KeyScope;
   return {
-      key("data.function", identity, length(0, 1024), FIELD(data.function),
+      KEY(data.function, identity, length(0, 1024),
           "Batch function of a Python model.module: FILE.py:NAME, where NAME(step, lane, "
           "microbatch) returns a batch (docs/python.md). The corpus keys are then ignored.",
           "the corpus"),
-      key("data.corpus", identity, length(1, 4096), FIELD(data.corpus),
+      KEY(data.corpus, identity, length(1, 4096),
           "Training data: files, directories or globs, relative to the working directory "
           "(docs/data.md). \"books weight=2\" sets a sampling weight. The sample text builtin:tiny "
           "cannot be mixed with files."),
-      key("data.validation", identity, length(0, 4096), FIELD(data.validation),
+      KEY(data.validation, identity, length(0, 4096),
           "Validation data, like data.corpus but without weights. A dataset directory supplies its "
           "validation or test split.",
           "data.validation_fraction of the corpus"),
-      key("data.text_field", identity, length(1, 256), FIELD(data.text_field),
+      KEY(data.text_field, identity, length(1, 256),
           "Field that holds the text or messages, or a pair: \"PROMPT -> ANSWER\". Other records "
           "are detected automatically."),
-      key("data.ignore_fields", identity, length(0, 256), FIELD(data.ignore_fields),
+      KEY(data.ignore_fields, identity, length(0, 256),
           "Record and message fields to drop, such as \"reasoning_content\"."),
-      key("data.keep_duplicates", identity, any, FIELD(data.keep_duplicates),
-          "Disable exact deduplication of documents."),
-      key("data.document_masking", identity, any, FIELD(data.document_masking),
+      KEY(data.keep_duplicates, identity, any, "Disable exact deduplication of documents."),
+      KEY(data.document_masking, identity, any,
           "Reset attention and positions at document boundaries. Not with C++ modules; for Python "
           "models see docs/python.md.",
           "for conversations, not for text"),
-      key("data.packing", identity, any, FIELD(data.packing),
+      KEY(data.packing, identity, any,
           "Pack several conversations into a sequence. false gives each a sequence of its own.",
           "true, unless the model cannot keep them apart"),
-      key("data.tokenizer", free, length(0, 1024), FIELD(data.tokenizer),
+      KEY(data.tokenizer, free, length(0, 1024),
           "Tokenizer: a tokenizer.json, its directory, or a Hugging Face Hub name.",
           "train.init_from's, else trained on the corpus"),
-      key("data.tokenizer_revision", free, length(0, 256), FIELD(data.tokenizer_revision),
+      KEY(data.tokenizer_revision, free, length(0, 256),
           "Branch, tag or commit of data.tokenizer; Hub names only. The run pins the commit.",
           "main"),
-      key("data.chat_template", identity, length(0, 1024), FIELD(data.chat_template),
+      KEY(data.chat_template, identity, length(0, 1024),
           "Jinja chat template file, or \"builtin\": docs/fine_tuning.md.",
           "the tokenizer's, or else the built-in one"),
-      key("data.assistant_only_loss", identity, any, FIELD(data.assistant_only_loss),
+      KEY(data.assistant_only_loss, identity, any,
           "Compute the loss only on the assistant's answers. false: on all tokens of a "
           "conversation, as TRL's SFTTrainer does by default."),
-      key("data.parse_special_tokens", identity, any, FIELD(data.parse_special_tokens),
+      KEY(data.parse_special_tokens, identity, any,
           "Parse special tokens in the data instead of treating them as text; <|endoftext|> then "
           "separates documents."),
-      key("data.vocabulary", identity, whole(0, 1 << 20), FIELD(data.vocabulary),
+      KEY(data.vocabulary, identity, whole(0, 1 << 20),
           "Maximum vocabulary when training a BPE tokenizer: at least 257, or 0 for the preset's.",
           "the preset's"),
-      key("data.validation_fraction", identity, real(0, 0.5), FIELD(data.validation_fraction),
+      KEY(data.validation_fraction, identity, real(0, 0.5),
           "Fraction of documents, or of data.dataset, held out for validation. With a corpus, 0 "
           "requires "
           "data.validation or train.evaluate_batches = 0."),
-      key("data.prepared", free, length(0, 1024), FIELD(data.prepared),
+      KEY(data.prepared, free, length(0, 1024),
           "Directory for tokenized data. Runs can share it only if corpus and [data] match.",
           "RUN FOLDER/data"),
-      key("data.skip_batches", identity, length(0, 4096), FIELD(data.skip_batches),
+      KEY(data.skip_batches, identity, length(0, 4096),
           "Global batches to leave out, in ascending order: [\"1200-1400\", \"2001\"]. Batch N is "
           "what step N gets when nothing is skipped."),
-      key("data.version", free, whole(1, 3), FIELD(data.version),
+      KEY(data.version, free, whole(1, 3),
           "Preprocessing version, pinned per run: docs/formats/tokens.md. Version 1 excludes "
           "data.validation, ignore_fields, keep_duplicates, document_masking, chat_template and "
           "parse_special_tokens.",
@@ -269,19 +263,19 @@ std::vector<ConfigKey> data_keys() {
 std::vector<ConfigKey> dataset_keys() {
   using enum KeyScope;
   return {
-      key("data.dataset", identity, length(0, 1024), FIELD(data.dataset),
+      KEY(data.dataset, identity, length(0, 1024),
           "Training data of a Python model: FILE.py:NAME, where NAME is a map-style "
           "Dataset or returns one. Tesón shuffles it and resumes in the right place.",
           "the corpus"),
-      key("data.collate", identity, length(0, 1024), FIELD(data.collate),
+      KEY(data.collate, identity, length(0, 1024),
           "Collate function of data.dataset: FILE.py:NAME, called with a list of samples.",
           "torch's default_collate"),
-      key("data.dataset_size", identity, whole(1, steps_max), FIELD(data.dataset_size),
+      KEY(data.dataset_size, identity, whole(1, steps_max),
           "Training samples of data.dataset. The run records it, to notice a changed data set.",
           "counted"),
-      key("data.validation_dataset", identity, length(0, 1024), FIELD(data.validation_dataset),
-          "Validation data, like data.dataset.", "data.validation_fraction of data.dataset"),
-      key("data.validation_function", free, length(0, 1024), FIELD(data.validation_function),
+      KEY(data.validation_dataset, identity, length(0, 1024), "Validation data, like data.dataset.",
+          "data.validation_fraction of data.dataset"),
+      KEY(data.validation_function, free, length(0, 1024),
           "Validation batches beside data.function: FILE.py:NAME, where NAME(index) returns one.",
           "no validation loss"),
   };
@@ -290,16 +284,14 @@ std::vector<ConfigKey> dataset_keys() {
 std::vector<ConfigKey> lora_keys() {
   using enum KeyScope;
   return {
-      key("lora.rank", identity, whole(0, 1 << 16), FIELD(lora.rank),
-          "Rank of the adapters; 0 trains all weights."),
-      key("lora.alpha", identity, above(0, 1e6), FIELD(lora.alpha),
-          "An adapter's output is scaled by alpha / rank.", "twice lora.rank"),
-      key("lora.dropout", identity, below(0, 1), FIELD(lora.dropout),
-          "Dropout on the adapters' inputs."),
-      key("lora.target_modules", identity, length(0, 256), FIELD(lora.target_modules),
+      KEY(lora.rank, identity, whole(0, 1 << 16), "Rank of the adapters; 0 trains all weights."),
+      KEY(lora.alpha, identity, above(0, 1e6), "An adapter's output is scaled by alpha / rank.",
+          "twice lora.rank"),
+      KEY(lora.dropout, identity, below(0, 1), "Dropout on the adapters' inputs."),
+      KEY(lora.target_modules, identity, length(0, 256),
           "Modules that get an adapter, named as in peft: [\"q_proj\", \"v_proj\"].",
           "all linear layers but the head"),
-      key("lora.modules_to_save", identity, length(0, 256), FIELD(lora.modules_to_save),
+      KEY(lora.modules_to_save, identity, length(0, 256),
           "Modules that are trained in full beside the adapters, named as in peft."),
   };
 }
@@ -307,84 +299,80 @@ std::vector<ConfigKey> lora_keys() {
 std::vector<ConfigKey> batch_keys() {
   using enum KeyScope;
   return {
-      key("batch.lanes", identity, whole(1, 1 << 16), FIELD(batch.lanes),
+      KEY(batch.lanes, identity, whole(1, 1 << 16),
           "Equal slices of the global batch, distributed over the workers: virtual data-parallel "
           "ranks. At least cluster.replicas × cluster.shards."),
-      key("batch.microbatches", identity, whole(1, 1 << 16), FIELD(batch.microbatches),
-          "Gradient accumulation steps per lane."),
-      key("batch.sequences", identity, whole(1, 1 << 16), FIELD(batch.sequences),
-          "Microbatch size in sequences."),
-      key("batch.sequence_length", identity, whole(1, 1 << 24), FIELD(batch.sequence_length),
-          "Tokens per sequence."),
+      KEY(batch.microbatches, identity, whole(1, 1 << 16), "Gradient accumulation steps per lane."),
+      KEY(batch.sequences, identity, whole(1, 1 << 16), "Microbatch size in sequences."),
+      KEY(batch.sequence_length, identity, whole(1, 1 << 24), "Tokens per sequence."),
   };
 }
 
 std::vector<ConfigKey> train_keys() {
   using enum KeyScope;
   return {
-      key("train.steps", plan, whole(1, steps_max), FIELD(train.steps),
+      KEY(train.steps, plan, whole(1, steps_max),
           "Total optimizer steps. Raise it to extend a run."),
-      key("train.epochs", free, above(0, 1e6), FIELD(train.epochs),
+      KEY(train.epochs, free, above(0, 1e6),
           "Epochs, rounded up to whole steps. Overrides train.steps; --steps overrides both. Not "
           "with data.function.",
           "train.steps counts"),
-      key("train.init_from", identity, length(0, 1024), FIELD(train.init_from),
+      KEY(train.init_from, identity, length(0, 1024),
           "Base model for fine-tuning: a run, a checkpoint, a state dict, or the Hugging Face "
           "directory or Hub name of a model in docs/architectures.md. It sets the architecture, so "
           "omit those [model] keys, except context, rope_theta, rope_scaling and vocabulary.",
           "random initialization"),
-      key("train.init_revision", identity, length(0, 256), FIELD(train.init_revision),
+      KEY(train.init_revision, identity, length(0, 256),
           "Branch, tag or commit of train.init_from; Hub names only. The run pins the commit.",
           "main"),
-      key("train.init_optimizer", identity, any, FIELD(train.init_optimizer),
+      KEY(train.init_optimizer, identity, any,
           "Also load optimizer state. train.init_from must be a run or checkpoint with the same "
           "optimizer.method."),
-      key("train.seed", identity, whole(0, std::numeric_limits<std::int64_t>::max()),
-          FIELD(train.seed), "Seed for initialization and data order."),
-      key("train.mode", identity, any, FIELD(train.mode),
+      KEY(train.seed, identity, whole(0, std::numeric_limits<std::int64_t>::max()),
+          "Seed for initialization and data order."),
+      KEY(train.mode, identity, any,
           "exact: bitwise deterministic, regardless of failures and replica count. elastic: each "
           "step averages over the live replicas."),
-      key("train.threads", identity, whole(1, 1024), FIELD(train.threads),
-          "CPU threads per worker; affects rounding."),
-      key("train.memory_budget", free, above(0, 1e15), FIELD(train.memory_budget),
+      KEY(train.threads, identity, whole(1, 1024), "CPU threads per worker; affects rounding."),
+      KEY(train.memory_budget, free, above(0, 1e15),
           "Memory limit per worker in bytes, such as 12e9. A run estimated to exceed it does not "
           "start. Not checked for a C++ module, or a Python module without train.route.",
           "the GPU's memory, or host memory / workers"),
-      key("train.recompute", free, any, FIELD(train.recompute),
+      KEY(train.recompute, free, any,
           "Activation checkpointing; results are identical. selective: recompute element-wise "
           "operators, almost free. full: recompute whole blocks, up to a third slower; not with "
           "the eager engine.",
           "\"selective\" if it fits in memory, else \"full\""),
-      key("train.device", plan, any, FIELD(train.device),
+      KEY(train.device, plan, any,
           "cuda covers NVIDIA and AMD GPUs (docs/gpu.md); not with the debug engine. auto: cuda if "
           "the launching host has a GPU, but cpu for a Python model.module without train.route; "
           "pinned per run."),
-      key("train.compute", identity, any, FIELD(train.compute),
+      KEY(train.compute, identity, any,
           "Forward and backward dtype. bf16 is mixed precision: master weights, gradient reduction "
           "and optimizer stay fp32. auto: bf16 on GPUs or if the launching host has AMX; pinned "
           "per run."),
-      key("train.engine", plan, any, FIELD(train.engine),
+      KEY(train.engine, plan, any,
           "How built-in and C++ models run (docs/compiler.md). graph: captured and optimized. "
           "eager: libtorch autograd, the default for C++ modules on GPUs; rounds differently. "
           "debug: stops at the "
           "first NaN; CPU only.",
           "\"graph\", or \"eager\" if the run began with it"),
-      key("train.route", plan, any, FIELD(train.route),
+      KEY(train.route, plan, any,
           "How a Python model runs. compiler: exported to a graph. hooks: eagerly, sharded by "
           "module hooks. auto: the compiler where it can serve; pinned per run. Unset differs from "
           "hooks: see \"Without a route\" in docs/own_model.md.",
           "\"auto\", but unset for a model.module in a TOML file"),
-      key("train.version", free, whole(1, 3), FIELD(train.version),
+      KEY(train.version, free, whole(1, 3),
           "Version of the training rules, pinned per run so that it keeps its bits: "
           "docs/compatibility.md.",
           "that of the run, or else 3"),
-      key("train.evaluate_batches", free, whole(0, 1 << 20), FIELD(train.evaluate_batches),
+      KEY(train.evaluate_batches, free, whole(0, 1 << 20),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
-      key("train.nan_limit", plan, whole(1, 1 << 20), FIELD(train.nan_limit),
+      KEY(train.nan_limit, plan, whole(1, 1 << 20),
           "Stop after this many consecutive steps skipped for NaN or infinite gradients."),
-      key("train.generate_prompt", free, length(0, 4096), FIELD(train.generate_prompt),
+      KEY(train.generate_prompt, free, length(0, 4096),
           "Prompt for the sample generated after training."),
-      key("train.generate_tokens", free, whole(0, 1 << 16), FIELD(train.generate_tokens),
+      KEY(train.generate_tokens, free, whole(0, 1 << 16),
           "Tokens to generate after training. A model.module must return a transformers model."),
   };
 }
@@ -392,16 +380,16 @@ std::vector<ConfigKey> train_keys() {
 std::vector<ConfigKey> throughput_keys() {
   using enum KeyScope;
   return {
-      key("train.router_bias_rate", identity, real(0, 1), FIELD(train.router_bias_rate),
+      KEY(train.router_bias_rate, identity, real(0, 1),
           "Step size of auxiliary-loss-free load balancing, for routers with a bias; DeepSeek-V3 "
           "used 0.001. See docs/experts.md."),
-      key("train.fused_kernels", free, any, FIELD(train.fused_kernels),
+      KEY(train.fused_kernels, free, any,
           "Use fused kernels on GPUs (docs/gpu.md); affects rounding, and is pinned per run.",
           "that of the run, or else true if they pass their check"),
-      key("train.flops_per_token", free, above(0, 1e18), FIELD(train.flops_per_token),
+      KEY(train.flops_per_token, free, above(0, 1e18),
           "FLOPs of the forward and backward pass per token, for TFLOP/s and MFU.",
           "counted for built-in and compiled models"),
-      key("train.peak_tflops", free, above(0, 1e6), FIELD(train.peak_tflops),
+      KEY(train.peak_tflops, free, above(0, 1e6),
           "Peak TFLOP/s of one worker's device, for MFU and automatic buckets.",
           "known for common GPUs"),
   };
@@ -410,35 +398,32 @@ std::vector<ConfigKey> throughput_keys() {
 std::vector<ConfigKey> optimizer_keys() {
   using enum KeyScope;
   return {
-      key("optimizer.method", identity, any, FIELD(optimizer.method),
+      KEY(optimizer.method, identity, any,
           "AdamW, SGD with momentum, or Muon (matrices only, AdamW for the rest). With Muon, "
           "assign embedding and head to AdamW in optimizer.groups."),
-      key("optimizer.learning_rate", identity, above(0, 1000), FIELD(optimizer.learning_rate),
-          "Peak learning rate."),
-      key("optimizer.beta1", identity, below(0, 1), FIELD(optimizer.beta1),
-          "AdamW beta1; momentum for SGD and Muon."),
-      key("optimizer.beta2", identity, below(0, 1), FIELD(optimizer.beta2), "AdamW beta2."),
-      key("optimizer.epsilon", identity, above(0, 1), FIELD(optimizer.epsilon), "AdamW epsilon."),
-      key("optimizer.weight_decay", identity, real(0, 100), FIELD(optimizer.weight_decay),
+      KEY(optimizer.learning_rate, identity, above(0, 1000), "Peak learning rate."),
+      KEY(optimizer.beta1, identity, below(0, 1), "AdamW beta1; momentum for SGD and Muon."),
+      KEY(optimizer.beta2, identity, below(0, 1), "AdamW beta2."),
+      KEY(optimizer.epsilon, identity, above(0, 1), "AdamW epsilon."),
+      KEY(optimizer.weight_decay, identity, real(0, 100),
           "Weight decay; norms and biases are exempt."),
-      key("optimizer.groups", identity, length(0, 256), FIELD(optimizer.groups),
+      KEY(optimizer.groups, identity, length(0, 256),
           "Parameter groups by name pattern: \"*embed* method=adamw learning_rate=1e-4 "
           "weight_decay=0\". The first match wins; learning_rate=0 freezes."),
-      key("optimizer.clip_norm", identity, real(0, 1e9), FIELD(optimizer.clip_norm),
+      KEY(optimizer.clip_norm, identity, real(0, 1e9),
           "Gradient clipping by global norm; 0 disables."),
-      key("optimizer.schedule", identity, any, FIELD(optimizer.schedule),
+      KEY(optimizer.schedule, identity, any,
           "Learning rate schedule: cosine, wsd (warmup, stable, linear decay), or transformers' "
           "linear (to 0) and constant. Those two start a warmup at rate 0, and use neither "
           "decay_steps nor min_ratio."),
-      key("optimizer.warmup_steps", identity, whole(0, steps_max), FIELD(optimizer.warmup_steps),
-          "Linear warmup steps."),
-      key("optimizer.decay_steps", identity, whole(0, steps_max), FIELD(optimizer.decay_steps),
+      KEY(optimizer.warmup_steps, identity, whole(0, steps_max), "Linear warmup steps."),
+      KEY(optimizer.decay_steps, identity, whole(0, steps_max),
           "Decay length. cosine: starts after warmup; 0 decays until the last step. wsd: ends at "
           "the last step; 0 disables decay."),
-      key("optimizer.cooldown_steps", identity, whole(0, steps_max),
-          FIELD(optimizer.cooldown_steps),
+      KEY(optimizer.cooldown_steps, identity, whole(0, steps_max),
+
           "Over this many last steps, the schedule's rate is scaled linearly towards 0."),
-      key("optimizer.min_ratio", identity, real(0, 1), FIELD(optimizer.min_ratio),
+      KEY(optimizer.min_ratio, identity, real(0, 1),
           "Final learning rate of cosine and wsd, as a fraction of the peak."),
   };
 }
@@ -446,59 +431,59 @@ std::vector<ConfigKey> optimizer_keys() {
 std::vector<ConfigKey> cluster_keys() {
   using enum KeyScope;
   return {
-      key("cluster.replicas", free, whole(1, 4096), FIELD(cluster.replicas),
+      KEY(cluster.replicas, free, whole(1, 4096),
           "Data-parallel replicas, which fail and recover independently."),
-      key("cluster.shards", plan, whole(1, 4096), FIELD(cluster.shards),
+      KEY(cluster.shards, plan, whole(1, 4096),
           "Sharding degree of a replica: a power of two that divides batch.lanes."),
-      key("cluster.tensor_parallel", identity, whole(1, 64), FIELD(cluster.tensor_parallel),
+      KEY(cluster.tensor_parallel, identity, whole(1, 64),
           "Tensor-parallel degree: workers on one host that split each layer. It divides the "
           "key/value heads. See docs/parallelism.md."),
-      key("cluster.context_parallel", identity, whole(1, 64), FIELD(cluster.context_parallel),
+      KEY(cluster.context_parallel, identity, whole(1, 64),
           "Context-parallel degree: workers that split each sequence. A power of two that divides "
           "the key/value heads of a tensor-parallel rank."),
-      key("cluster.pipeline_parallel", plan, whole(1, 64), FIELD(cluster.pipeline_parallel),
+      KEY(cluster.pipeline_parallel, plan, whole(1, 64),
           "Pipeline stages, through which a lane's batch.microbatches flow in a 1F1B schedule."),
-      key("cluster.expert_parallel", plan, whole(1, 4096), FIELD(cluster.expert_parallel),
+      KEY(cluster.expert_parallel, plan, whole(1, 4096),
           "Expert-parallel degree: shards among which tokens are sent to their experts. It divides "
           "cluster.shards and the experts of a layer. See docs/experts.md.",
           "experts are sharded like other weights"),
-      key("cluster.share", plan, any, FIELD(cluster.share),
+      KEY(cluster.share, plan, any,
           "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
           "gradients too (ZeRO-2). weights: parameters too (ZeRO-3, FSDP). The "
           "eager and debug engines support only update."),
-      key("cluster.buckets", plan, length(0, 256), FIELD(cluster.buckets),
+      KEY(cluster.buckets, plan, length(0, 256),
           "Name patterns of modules to all-gather and reduce-scatter as one bucket, such as "
           "\"*.mlp\".",
           "by cluster.bucket_mb"),
-      key("cluster.bucket_mb", plan, real(0, 1e9), FIELD(cluster.bucket_mb),
+      KEY(cluster.bucket_mb, plan, real(0, 1e9),
           "Bucket size in MiB of fp32 parameters: smaller blocks are merged up to it, and larger "
           "ones are split between their submodules.",
           "automatic"),
-      key("cluster.prefetch_mb", plan, real(0, 1e9), FIELD(cluster.prefetch_mb),
+      KEY(cluster.prefetch_mb, plan, real(0, 1e9),
           "MiB of fp32 parameters whose all-gathers, and whose reduce-scatters, may be in flight "
           "when another starts. 0: collectives do not overlap compute.",
           "automatic"),
-      key("cluster.link_gbps", free, real(0.001, 1e6), FIELD(cluster.link_gbps),
+      KEY(cluster.link_gbps, free, real(0.001, 1e6),
           "A worker's bandwidth to other hosts in Gbit/s, for automatic buckets and teson plan.",
           "measured for CPUs, nominal for GPUs"),
-      key("cluster.min_replicas", free, whole(1, 4096), FIELD(cluster.min_replicas),
+      KEY(cluster.min_replicas, free, whole(1, 4096),
           "Training pauses below this many live replicas. At most cluster.replicas."),
-      key("cluster.lighthouse", free, length(0, 256), FIELD(cluster.lighthouse),
+      KEY(cluster.lighthouse, free, length(0, 256),
           "Address of a standalone lighthouse, tcp:HOST:PORT or unix:PATH: docs/lighthouse.md.",
           "the run starts its own"),
-      key("cluster.heartbeat_ms", free, whole(10, 60'000), FIELD(cluster.heartbeat_ms),
+      KEY(cluster.heartbeat_ms, free, whole(10, 60'000),
           "Heartbeat interval, from which failure timeouts derive: docs/fault_tolerance.md."),
-      key("cluster.restarts_max", free, whole(0, 1'000'000), FIELD(cluster.restarts_max),
+      KEY(cluster.restarts_max, free, whole(0, 1'000'000),
           "Worker restarts allowed within cluster.restart_window_s, across all replicas, before "
           "the run stops."),
-      key("cluster.restart_window_s", free, whole(1, 86'400), FIELD(cluster.restart_window_s),
+      KEY(cluster.restart_window_s, free, whole(1, 86'400),
           "Window of the restart budget, in seconds."),
-      key("cluster.fault_tolerance", free, any, FIELD(cluster.fault_tolerance),
+      KEY(cluster.fault_tolerance, free, any,
           "false disables quorum, voting and fencing: any failure ends the run."),
-      key("cluster.grace_seconds", free, above(0, 3600), FIELD(cluster.grace_seconds),
+      KEY(cluster.grace_seconds, free, above(0, 3600),
           "Grace period after SIGTERM to finish the step and checkpoint. The default grows with "
           "their measured time; any other value is a fixed limit."),
-      key("cluster.audit_cost", plan, real(0, 1), FIELD(cluster.audit_cost),
+      KEY(cluster.audit_cost, plan, real(0, 1),
           "Fraction of step time spent on audits, which recompute sampled lanes on all replicas to "
           "detect silent data corruption; 0 disables them."),
   };
@@ -507,20 +492,20 @@ std::vector<ConfigKey> cluster_keys() {
 std::vector<ConfigKey> checkpoint_keys() {
   using enum KeyScope;
   return {
-      key("checkpoint.every", plan, whole(0, steps_max), FIELD(checkpoint.every),
+      KEY(checkpoint.every, plan, whole(0, steps_max),
           "Steps between checkpoints, and so between validation losses; 0: none by steps."),
-      key("checkpoint.interval", free, length(1, 32), FIELD(checkpoint.interval),
+      KEY(checkpoint.interval, free, length(1, 32),
           "Time between checkpoints, such as \"10m\", or \"off\". auto: by their stall and the "
           "failure rate, at most every 30 s.",
           "\"auto\", or \"off\" if checkpoint.every is given"),
-      key("checkpoint.keep", free, whole(1, 1000), FIELD(checkpoint.keep),
+      KEY(checkpoint.keep, free, whole(1, 1000),
           "Latest checkpoints to keep, or fewer if disk space is short. The last audited one stays "
           "too, as do those before the latest loss spike and before skipped steps, and two hourly "
           "ones of the automatic timer."),
-      key("checkpoint.keep_best", free, whole(0, 1000), FIELD(checkpoint.keep_best),
+      KEY(checkpoint.keep_best, free, whole(0, 1000),
           "Also keep so many checkpoints with the lowest validation loss, and validate every one. "
           "RUN/best then names the lowest."),
-      key("checkpoint.dir", free, length(0, 1024), FIELD(checkpoint.dir),
+      KEY(checkpoint.dir, free, length(0, 1024),
           "Checkpoint directory, or an s3://, gs:// or az:// URL; runs cannot share one.",
           "RUN FOLDER/checkpoints"),
   };
@@ -529,17 +514,18 @@ std::vector<ConfigKey> checkpoint_keys() {
 std::vector<ConfigKey> script_keys() {
   using enum KeyScope;
   return {
-      key("script.command", identity, length(0, 4096), FIELD(script.command),
+      KEY(script.command, identity, length(0, 4096),
           "Python's arguments: a script or -m MODULE, and then its own.", "no script"),
-      key("script.lanes", identity, whole(1, 1 << 16), FIELD(script.lanes),
+      KEY(script.lanes, identity, whole(1, 1 << 16),
           "--lanes: a Trainer takes the global batch of this many torchrun processes."),
-      key("script.torchrun", identity, any, FIELD(script.torchrun),
+      KEY(script.torchrun, identity, any,
           "Set by `teson torchrun`, whose nodes are cluster.shards: docs/torchrun.md."),
-      key("script.options", free, length(0, 64), FIELD(script.options),
+      KEY(script.options, free, length(0, 64),
           "The options of `teson torchrun` or `launch`, each as name=value.", "their defaults"),
   };
 }
 
+#undef KEY
 #undef FIELD
 
 }  // namespace

@@ -55,6 +55,11 @@ std::string real_text(double number) {
   return text;
 }
 
+std::string cited_text(std::string_view text) {
+  return fmt::format("the text \"{}\"",
+                     console::truncate_to_width(console::printable(text), found_columns_max));
+}
+
 bool check_length(const ConfigKey& key, std::size_t size) {
   return size >= static_cast<std::size_t>(key.limits.whole_low) &&
          size <= static_cast<std::size_t>(key.limits.whole_high);
@@ -122,30 +127,17 @@ bool check_value(const ConfigKey& key, const ConfigValue& value) {
 }
 
 std::string found_text(const ConfigValue& value) {
-  struct Describe {
-    std::string operator()(std::monostate) const { return "nothing"; }
-    std::string operator()(bool flag) const { return flag ? "true" : "false"; }
-    std::string operator()(std::int64_t number) const { return fmt::format("{}", number); }
-    std::string operator()(double number) const {
-      return fmt::format("the number {}", real_text(number));
-    }
-    std::string operator()(const std::string& text) const {
-      return fmt::format("the text \"{}\"",
-                         console::truncate_to_width(console::printable(text), found_columns_max));
-    }
-    std::string operator()(const std::vector<std::string>& list) const {
-      if (list.empty()) return "an empty list";
-      for (const std::string& entry : list) {
-        if (entry.empty()) return "an empty text in it";
-        if (!is_plain_text(entry))
-          return fmt::format(
-              "in it the text \"{}\", which is no plain UTF-8",
-              console::truncate_to_width(console::printable(entry), found_columns_max));
-      }
-      return fmt::format("a list of {}", list.size());
-    }
-  };
-  return std::visit(Describe{}, value);
+  if (std::holds_alternative<std::monostate>(value)) return "nothing";
+  if (std::holds_alternative<double>(value)) return "the number " + toml_value(value);
+  if (const auto* text = std::get_if<std::string>(&value)) return cited_text(*text);
+  const auto* list = std::get_if<std::vector<std::string>>(&value);
+  if (list == nullptr) return toml_value(value);
+  if (list->empty()) return "an empty list";
+  for (const std::string& entry : *list) {
+    if (entry.empty()) return "an empty text in it";
+    if (!is_plain_text(entry)) return "in it " + cited_text(entry) + ", which is no plain UTF-8";
+  }
+  return fmt::format("a list of {}", list->size());
 }
 
 std::string toml_value(const ConfigValue& value) {

@@ -32,9 +32,7 @@ struct Chunk {
       if (strip(json).empty()) continue;
       auto text =
           options.version == 1
-              ? document_of_json_line(json, options.json_field).map([](std::string document) {
-                  return std::optional(std::move(document));
-                })
+              ? Result<std::optional<std::string>>(document_of_json_line(json, options.json_field))
               : text_of_json_line(json, options.json_field,
                                   options.version.value_or(newest_data_version));
       if (!text) return fail(text.error().in(fmt::format("'{}' line {}", path, line)));

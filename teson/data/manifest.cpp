@@ -125,9 +125,9 @@ Json write(const CorpusManifest& manifest) {
 
 CorpusManifest::SplitEntry read_split(const Json& json) {
   CorpusManifest::SplitEntry split;
-  split.documents = json.at("documents").get<std::uint64_t>();
-  split.bytes = json.at("bytes").get<std::uint64_t>();
-  split.tokens = json.at("tokens").get<std::uint64_t>();
+  json.at("documents").get_to(split.documents);
+  json.at("bytes").get_to(split.bytes);
+  json.at("tokens").get_to(split.tokens);
   for (const Json& shard : json.at("shards")) {
     split.shards.push_back(
         {.file = shard.at("file").get<std::string>(),
@@ -144,12 +144,12 @@ CorpusManifest::SplitEntry read_split(const Json& json) {
 /// Throws what the JSON library throws; the caller then compares with what would be written.
 CorpusManifest read(const Json& json) {
   CorpusManifest manifest;
-  manifest.version = json.at("version").get<int>();
+  json.at("version").get_to(manifest.version);
   if (manifest.version > 1) read_version_2(json, manifest);
-  manifest.settings = json.at("settings").get<std::string>();
-  manifest.tokenizer = json.at("tokenizer").get<std::string>();
-  manifest.vocabulary = json.at("vocabulary").get<std::uint64_t>();
-  manifest.train_entropy = json.at("train_entropy").get<double>();
+  json.at("settings").get_to(manifest.settings);
+  json.at("tokenizer").get_to(manifest.tokenizer);
+  json.at("vocabulary").get_to(manifest.vocabulary);
+  json.at("train_entropy").get_to(manifest.train_entropy);
   manifest.train = read_split(json.at("train"));
   // The first manifests knew of one source alone.
   manifest.train_parts = json.value("train_parts", std::vector{manifest.train.tokens});

@@ -37,45 +37,30 @@ void OrderedWork::run(std::size_t thread) {
   while (true) {
     changed_.wait(lock, [this] { return ends_ || !waiting_.empty(); });
     if (ends_) return;
-    const std::shared_ptr<Job> job = std::move(waiting_.front());
+    Task task = std::move(waiting_.front());
     waiting_.pop_front();
     lock.unlock();
-    Result<void> result;
-    try {
-      result = job->work(thread);
-    } catch (...) {
-      job->exception = std::current_exception();
-    }
+    task(thread);
     lock.lock();
-    job->result = std::move(result);
-    job->done = true;
-    changed_.notify_all();
   }
 }
 
 Result<void> OrderedWork::take_first() {
-  const std::shared_ptr<Job> job = std::move(given_.front());
+  Job job = std::move(given_.front());
   given_.pop_front();
-  {
-    std::unique_lock lock(mutex_);
-    changed_.wait(lock, [&] { return job->done; });
-  }
-  if (job->exception) std::rethrow_exception(job->exception);
-  TESON_TRY_VOID(job->result);
-  return job->take ? job->take() : Result<void>{};
+  TESON_TRY_VOID(job.result.get());
+  return job.take ? job.take() : Result<void>{};
 }
 
 Result<void> OrderedWork::add(Work work, Take take) {
   // Enough for a thread to go on while an earlier one takes long.
   while (given_.size() >= 2 * threads_.size())
     TESON_TRY_VOID(take_first());
-  auto job = std::make_shared<Job>();
-  job->work = std::move(work);
-  job->take = std::move(take);
-  given_.push_back(job);
+  Task task(std::move(work));
+  given_.push_back({task.get_future(), std::move(take)});
   {
     const std::lock_guard lock(mutex_);
-    waiting_.push_back(std::move(job));
+    waiting_.push_back(std::move(task));
   }
   changed_.notify_all();
   return {};

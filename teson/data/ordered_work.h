@@ -3,9 +3,8 @@
 #include <condition_variable>
 #include <cstddef>
 #include <deque>
-#include <exception>
 #include <functional>
-#include <memory>
+#include <future>
 #include <mutex>
 #include <vector>
 
@@ -38,12 +37,10 @@ class OrderedWork {
   Result<void> finish();
 
  private:
+  using Task = std::packaged_task<Result<void>(std::size_t thread)>;
   struct Job {
-    Work work;
+    std::future<Result<void>> result;  ///< an exception is thrown again on the caller's thread
     Take take;
-    Result<void> result;
-    std::exception_ptr exception;  ///< thrown again on the caller's thread
-    bool done = false;
   };
   void end();
   void run(std::size_t thread);
@@ -51,8 +48,8 @@ class OrderedWork {
 
   std::mutex mutex_;
   std::condition_variable changed_;
-  std::deque<std::shared_ptr<Job>> given_;    ///< not yet taken
-  std::deque<std::shared_ptr<Job>> waiting_;  ///< for a thread
+  std::deque<Job> given_;     ///< not yet taken
+  std::deque<Task> waiting_;  ///< for a thread
   bool ends_ = false;
   std::vector<Thread> threads_;
 };

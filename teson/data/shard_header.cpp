@@ -1,3 +1,4 @@
+#include <boost/algorithm/hex.hpp>
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
@@ -13,21 +14,10 @@ constexpr std::uint64_t tokens_max = 1ULL << 40;
 constexpr std::size_t fingerprint_bytes = 32;
 constexpr std::size_t checksum_at = ShardHeader::header_bytes - 8;
 
-int digit_of(char digit) {
-  if (digit >= '0' && digit <= '9') return digit - '0';
-  if (digit >= 'a' && digit <= 'f') return digit - 'a' + 10;
-  return -1;
-}
-
 std::string from_hex(const std::string& text) {
   TESON_CHECK(text.size() == 2 * fingerprint_bytes, text);
-  std::string bytes;
-  for (std::size_t i = 0; i < text.size(); i += 2) {
-    const int high = digit_of(text[i]), low = digit_of(text[i + 1]);
-    TESON_CHECK(high >= 0 && low >= 0, text);
-    bytes += static_cast<char>(high << 4 | low);
-  }
-  return bytes;
+  TESON_CHECK(text.find_first_not_of("0123456789abcdef") == std::string::npos, text);
+  return boost::algorithm::unhex(text);
 }
 
 std::string to_hex(std::span<const std::byte> bytes) {

@@ -1,15 +1,14 @@
 #include "teson/data/spool.h"
 
 #include <algorithm>
-#include <cerrno>
-#include <cstring>
 
 #include <fcntl.h>
 #include <fmt/format.h>
-#include <unistd.h>
 
 #include "teson/base/check.h"
 #include "teson/base/file.h"
+#include "teson/base/little_endian.h"
+#include "teson/base/read_at.h"
 
 namespace teson::data {
 namespace fs = std::filesystem;
@@ -59,7 +58,7 @@ Result<void> Spool::append(const Document& document) {
   TESON_CHECK(document.bytes.size() <= UINT32_MAX, document.bytes.size());
   const Head head{static_cast<std::uint32_t>(document.bytes.size()),
                   document.part << 1 | (document.is_tokens ? 1U : 0U), document.place};
-  buffer_.append(reinterpret_cast<const char*>(&head), sizeof head);
+  put_number(buffer_, head);
   buffer_ += document.bytes;
   return buffer_.size() >= buffer_bytes ? flush() : Result<void>{};
 }
@@ -73,27 +72,18 @@ Result<void> Spool::for_each(const std::function<Result<void>(const Document&)>&
     if (window.size() - at >= bytes) return {};
     window.erase(0, at);
     at = 0;
-    while (window.size() < bytes) {
-      const std::size_t kept = window.size();
-      window.resize(kept + std::max(buffer_bytes, bytes - kept));
-      const ssize_t got = ::pread(file_.get(), window.data() + kept, window.size() - kept,
-                                  static_cast<off_t>(read));
-      const int error = errno;
-      window.resize(kept + static_cast<std::size_t>(std::max<ssize_t>(got, 0)));
-      if (got < 0 && error == EINTR) continue;
-      if (got < 0)
-        return fail_errno(fmt::format("read back documents in '{}'", path_.string()), error);
-      if (got == 0)
-        return fail(ErrorKind::failed,
-                    fmt::format("documents in '{}' were cut short", path_.string()));
-      read += static_cast<std::uint64_t>(got);
-    }
-    return {};
+    const std::size_t kept = window.size();
+    window.resize(std::max(kept + buffer_bytes, bytes));
+    const auto room = std::as_writable_bytes(std::span(window)).subspan(kept);
+    TESON_TRY(const std::size_t got, read_at(file_.get(), read, room, path_));
+    window.resize(kept + got);
+    read += got;
+    if (window.size() >= bytes) return {};
+    return fail(ErrorKind::failed, fmt::format("documents in '{}' were cut short", path_.string()));
   };
   while (read - (window.size() - at) < written_) {
     TESON_TRY_VOID(need(sizeof(Head)));
-    Head head{};
-    std::memcpy(&head, window.data() + at, sizeof head);
+    const auto head = get_number<Head>(std::as_bytes(std::span(window)), at);
     TESON_TRY_VOID(need(sizeof head + head.bytes));
     TESON_TRY_VOID(take({.bytes = std::string_view(window).substr(at + sizeof head, head.bytes),
                          .part = head.origin >> 1,

@@ -59,7 +59,8 @@ Result<void> read_all_at(const OpenShard& shard, std::uint64_t at, std::span<std
 Result<std::vector<std::uint64_t>> read_table(const OpenShard& shard) {
   const std::uint64_t blocks =
       (shard.payload_bytes() + ShardHeader::block_bytes - 1) / ShardHeader::block_bytes;
-  std::vector<std::byte> table(blocks * 8);
+  std::vector<std::uint64_t> checksums(blocks);
+  const auto table = std::as_writable_bytes(std::span(checksums));
   TESON_TRY_VOID(read_all_at(shard, shard.header.file_bytes() - table.size(), table));
   if (hash64(table) != shard.header.table_checksum) {
     return fail(ErrorKind::invalid,
@@ -67,9 +68,6 @@ Result<std::vector<std::uint64_t>> read_table(const OpenShard& shard) {
                             "corpus again",
                             shard.path.string()));
   }
-  std::vector<std::uint64_t> checksums;
-  for (std::uint64_t block = 0; block < blocks; ++block)
-    checksums.push_back(get_number<std::uint64_t>(table, block * 8));
   return checksums;
 }
 

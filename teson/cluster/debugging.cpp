@@ -17,6 +17,7 @@
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/cluster/preflight.h"
 #include "teson/cluster/resolve/resolve.h"
+#include "teson/cluster/resume.h"
 #include "teson/cluster/signals.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
@@ -27,8 +28,7 @@ namespace fs = std::filesystem;
 namespace {
 
 Result<void> link_start(const job::Config& config, const Rewind& rewind, const fs::path& folder) {
-  checkpoint::SystemDisk disk;
-  TESON_TRY(const auto entries, checkpoint::Store(job::checkpoint_dir(config), disk).list());
+  TESON_TRY(const auto entries, checkpoint_store(config).list());
   const auto found = std::ranges::find_if(entries, [&](const auto& entry) {
     return !rewind.step || std::cmp_equal(entry.id.step, *rewind.step);
   });

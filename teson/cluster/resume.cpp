@@ -114,7 +114,7 @@ Result<void> set_aside_after(const job::Config& config, std::int64_t step) {
   TESON_TRY(const auto entries, store.list());
   for (const auto& entry : entries) {
     if (entry.id.step > static_cast<std::uint64_t>(step))
-      TESON_TRY_VOID(store.set_aside(entry.path).map([](const fs::path&) {}));
+      TESON_TRY_VOID(store.set_aside(entry.path));
   }
   return {};
 }

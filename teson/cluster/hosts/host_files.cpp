@@ -58,8 +58,7 @@ Result<std::vector<FileEntry>> OwnFiles::list(const std::string& path) {
 
 Result<std::uint64_t> OwnFiles::digest(const std::string& path) {
   TESON_TRY(auto entries, list(path));
-  std::sort(entries.begin(), entries.end(),
-            [](const FileEntry& a, const FileEntry& b) { return a.path < b.path; });
+  std::ranges::sort(entries, {}, &FileEntry::path);
   std::uint64_t digest = 0;
   for (const FileEntry& entry : entries) {
     digest = hash64(std::string_view(entry.path).substr(path.size()), digest);

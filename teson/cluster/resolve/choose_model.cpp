@@ -130,8 +130,7 @@ Result<void> choose_builder(Draft& draft) {
   config.model.module = job::transformers_module;
   if (!config.train.route && draft.record) config.train.route = draft.record->train.route;
   if (!config.train.route) config.train.route = job::Route::automatic;
-  TESON_TRY_VOID(job::validate_config(config, "the job with transformers' model"));
-  return {};
+  return job::validate_config(config, "the job with transformers' model");
 }
 
 }  // namespace

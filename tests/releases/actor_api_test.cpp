@@ -14,7 +14,7 @@
 #include "teson/actor/system.h"
 #include "teson/actor/testing/mesh_test_support.h"
 #include "teson/actor/trace_id.h"
-#include "teson/net/test_certificates.h"
+#include "teson/net/testing/certificates.h"
 
 namespace teson::actor::testing {
 namespace {

@@ -194,7 +194,7 @@ void add_launch(CLI::App& app, int& status) {
   auto arguments = std::make_shared<LaunchArguments>();
   auto* command = app.add_subcommand(
       "launch",
-      "Run your own training script with fault tolerance, in place of torchrun: teson launch "
+      "Run your own training script so that a failure loses no step: teson launch "
       "[OPTIONS] SCRIPT [ARGS...]. Rerun the command to resume");
   command->prefix_command();  // the script's arguments must reach it as they are
   command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");

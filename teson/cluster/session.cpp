@@ -61,6 +61,26 @@ Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
   return steps;
 }
 
+void remove_session_files(const job::RunPaths& paths) {
+  std::error_code code;  // The script may have changed since an earlier session sent it.
+  std::filesystem::remove_all(paths.dir / script_copy_folder, code);
+  std::filesystem::remove_all(paths.session_notes(), code);
+  if (!job::has_begun(paths)) std::filesystem::remove_all(paths.dir / "notes", code);
+}
+
+Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, RunJournal& journal,
+                        std::optional<Lease>& lease) {
+  const HostsWanted& hosts = job.hosts;
+  if (hosts.is_takeover)
+    journal.warning(fmt::format("the controller was lost; '{}' takes over", host_name()));
+  // Only agents that this session has not started outlive it.
+  if (lease || hosts.listen.empty() || !hosts.names.empty() || hosts.from_here) return {};
+  const std::string command = successor_command(job.config, options, hosts.count);
+  TESON_TRY(const auto file, Lease::create(job.folder->paths(), command));
+  lease.emplace(file);
+  return {};
+}
+
 // How a run is to go on after a session: in another allocation, or from the start because its
 // fused kernels have failed their check.
 enum class Sequel : std::uint8_t { none, requeue, unfused };
@@ -83,11 +103,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));
   journal->attach(*monitor);
-  std::error_code code;  // The script may have changed since an earlier session sent it.
-  std::filesystem::remove_all(folder.paths().dir / script_copy_folder, code);
-  std::filesystem::remove_all(folder.paths().session_notes(), code);
-  if (!job::has_begun(folder.paths()))
-    std::filesystem::remove_all(folder.paths().dir / "notes", code);
+  remove_session_files(folder.paths());
   // No worker will read a finished run's checkpoint, so only this can find damage in it.
   if (!finished_before(config, folder)) {
     TESON_TRY_VOID(check_checkpoints(config, *journal, stop));
@@ -105,14 +121,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   journal->started(!folder.existed() ? "new" : resumes ? "resumed" : "repeated");
   for (const auto& warning : preflight_warnings(config))
     journal->warning(warning);
-  if (hosts.is_takeover)
-    journal->warning(fmt::format("the controller was lost; '{}' takes over", host_name()));
-  // Only agents that this session has not started outlive it.
-  if (!target.lease && !hosts.listen.empty() && hosts.names.empty() && !hosts.from_here) {
-    TESON_TRY(const auto file,
-              Lease::create(folder.paths(), successor_command(config, options, hosts.count)));
-    target.lease.emplace(file);
-  }
+  TESON_TRY_VOID(hold_lease(*resolved, options, *journal, target.lease));
   job::RunEnd end;
   bool time_is_over = false;
   {
@@ -132,7 +141,6 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     target.has_lost_host |= controller.has_lost_host();
     target.controller = nullptr;
   }
-  if (target.lease) target.lease->confirm();
   target.lease.reset();
   // Agents that this session did not start have ended with it, and would not come back.
   const bool can_repeat =

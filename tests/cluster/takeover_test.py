@@ -7,6 +7,7 @@ import re
 import shlex
 import signal
 import subprocess
+import time
 
 import pytest
 from chain import events
@@ -171,8 +172,11 @@ def test_without_a_spare_the_job_of_a_lost_batch_host_is_requeued(case):
         job = submit(case, slurm, nodes=2)
         train_on(run, sessions=1)
         power_off(slurm, "n1")
+        lost = time.monotonic()
         (case.folder / "hold").unlink()
         wait_until(lambda: "Restarts=1" in slurm.run("scontrol", "show", "job", job), 12, run.text)
+        print(f"requeued after {time.monotonic() - lost:.0f} s")
+        wait_until(lambda: len(events(run, "finished")) == 2, 60, run.text)
         wait_for_release(slurm, run)
     assert_undisturbed_weights(case, run, "torchrun")
 
@@ -185,5 +189,8 @@ def test_a_lost_first_pod_is_replaced_without_waiting_for_its_eviction(case, fau
         run.wait_step(25, 90)
         node = cluster.pods("first", 0)[-1]["spec"]["nodeName"]
         send(list(map(int, cluster.processes(node))), signal.Signals[fault])
+        lost = time.monotonic()
+        wait_until(lambda: len(events(run, "started")) == 2, 20, cluster.logs)
+        print(f"replaced after {time.monotonic() - lost:.0f} s")
         wait_until(lambda: events(run, "resumed"), 20, cluster.logs)
         assert "does not answer: it is replaced" in cluster.logs(), cluster.logs()

@@ -12,7 +12,6 @@
 
 #include "teson/actor/host_agent.h"
 #include "teson/actor/proc.h"
-#include "teson/base/check.h"
 #include "teson/base/thread.h"
 #include "teson/base/world.h"
 #include "teson/cluster/control/controller.h"
@@ -21,14 +20,11 @@
 #include "teson/cluster/hosts/machine_health.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/resume.h"
-#include "teson/cluster/takeover/lease.h"
-#include "teson/cluster/takeover/succession.h"
 #include "teson/cluster/telemetry/run_journal.h"
 #include "teson/job/run_folder.h"
-#include "teson/net/loop.h"
-#include "teson/quorum/lighthouse_server.h"
 #include "teson/sim/draw.h"
 #include "teson/worker/rank.h"
+#include "tests/simulation/lighthouse_process.h"
 #include "tests/simulation/run_checks.h"
 #include "tests/simulation/small_config.h"
 #include "tests/simulation/small_engine.h"
@@ -47,17 +43,6 @@ constexpr Duration restart_max = 3s;
 constexpr Duration finish_max = std::chrono::minutes(5);
 constexpr Duration leave_max = 15s;
 
-std::string door_at(int port) {
-  return fmt::format("tcp:host0:{}", port);
-}
-
-/// What stands behind `name` among the arguments of a process.
-std::string argument(const sim::Process& process, std::string_view name) {
-  const auto found = std::find(process.arguments.begin(), process.arguments.end(), name);
-  TESON_CHECK(found != process.arguments.end(), name);
-  return *std::next(found);
-}
-
 }  // namespace
 
 JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
@@ -66,9 +51,10 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
     : scheduler_(scheduler),
       random_({seed, 1}),
       size_random_({seed, 0x5ca1e}),
-      hits_controllers_(hits_controllers),
-      is_resized_(replicas == 0 && !hits_controllers && seed % 3 == 1),
-      is_only_resized_(is_resized_ && seed % 9 == 4),
+      controllers_(*this, hits_controllers),
+      resizing_(replicas > 0 || hits_controllers || seed % 3 != 1 ? Resizes::none
+                : seed % 9 == 4                                   ? Resizes::alone
+                                                                  : Resizes::with_strikes),
       folder_(std::move(folder)),
       is_large_(replicas > 0),
       donor_random_({seed, 7}),
@@ -85,7 +71,8 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
   if (!is_large_ && !miscomputing_) slow_.draw_step(seed);
   // wait_for_verdict neither starts another session nor is made for long times.
   if (is_scripted) script_.emplace(random_, config_, hosts_, miscomputing_.has_value());
-  if (script_ && !miscomputing_ && !is_resized_ && !slow_.step) script_->draw_flaw(seed, config_);
+  if (script_ && !miscomputing_ && resizing_ == Resizes::none && !slow_.step)
+    script_->draw_flaw(seed, config_);
 }
 
 void JobScenario::run() {
@@ -95,12 +82,18 @@ void JobScenario::run() {
                    sim::Cluster::Programs{{"controller", [this] { run_controller(); }},
                                           {"agent", [this] { run_agent(); }},
                                           {workers, [this] { run_worker(); }},
-                                          {lighthouse, [this] { run_lighthouse(); }}});
+                                          {lighthouse, [this] {
+                                             lighthouses_.insert(scheduler_.process().number);
+                                             run_lighthouse(
+                                                 scheduler_.process(),
+                                                 std::bind_front(&JobScenario::tell, this));
+                                           }}});
   Thread resizer;
-  if (is_resized_) resizer = Thread("resizer", [this] { resize_at_random(); });
+  if (resizing_ != Resizes::none) resizer = Thread("resizer", [this] { resize_at_random(); });
   const bool spins = script_ && script_->spins();
-  if (hits_controllers_) disturb_controllers();
-  if (!is_only_resized_ && !spins && !hits_controllers_) is_large_ ? count_traffic() : disturb();
+  if (controllers_.are_struck()) controllers_.disturb();
+  if (resizing_ != Resizes::alone && !spins && !controllers_.are_struck())
+    is_large_ ? count_traffic() : disturb();
   heal();
   may_fail_ |= slow_.may_end_run(hanging_.size());
   const Instant limit = now() + finish_max + slow_.long_waits(hanging_.size()) +
@@ -138,18 +131,10 @@ void JobScenario::run() {
 // What `teson train` does, without what it says to people.
 job::RunEnd JobScenario::run_session() {
   const auto failed = [](const Error& error) { return job::RunEnd{.reason = error.message}; };
-  const job::RunPaths paths{config_.run.dir};
   if (sessions_ > 1 && random_.below(2) == 0) choose_mesh(random_, config_, hosts_);
   const job::Config config = config_;
   std::optional<cluster::Lease> lease;
-  const bool is_takeover = claimed_lease_.has_value();
-  if (is_takeover) {
-    lease.emplace(*std::exchange(claimed_lease_, {}));
-    if (const auto fenced = cluster::fence_predecessor(config); !fenced)
-      return failed(fenced.error());
-  } else {
-    unlock({paths.dir, paths.lock(), paths.checkpoints(), paths.checkpoints() / ".lock"});
-  }
+  const bool is_takeover = controllers_.begin_session(lease);
   auto folder =
       job::RunFolder::open(config.run.dir, config, {.secret = secret, .socket_base = folder_});
   if (!folder) return failed(folder.error());
@@ -160,10 +145,9 @@ job::RunEnd JobScenario::run_session() {
     return failed(checked.error());
   (*journal)->started(folder->existed() ? "resumed" : "new");
   const cluster::HostsWanted hosts{
-      .count = hosts_, .listen = door_at(port_), .is_takeover = is_takeover};
+      .count = hosts_, .listen = controllers_.address(), .is_takeover = is_takeover};
   cluster::EventQueue queue;
-  if (hits_controllers_ && !lease) lease.emplace(cluster::Lease::create(paths, "").value());
-  if (lease) queue.set_guard([&lease] { lease->confirm(); });
+  controllers_.guard(lease, queue);
   job::RunEnd end;
   {
     cluster::Controller controller(config, *folder, none, hosts, **journal, queue,
@@ -179,10 +163,10 @@ job::RunEnd JobScenario::run_session() {
       });
     };
     end = controller.run();
-    if (lease) lease->confirm();
     tell_controller_ = {};
     resize_run_ = {};
   }
+  lease.reset();
   job::Summary summary;
   if (const auto written = (*journal)->finish(end, summary); !written)
     tell("the summary: " + written.error().message);
@@ -198,31 +182,6 @@ void JobScenario::run_controller() {
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
   if (end.kind == job::EndKind::failed && !may_fail_) fault("a session fails: " + end.reason);
-}
-
-void JobScenario::run_lighthouse() {
-  lighthouses_.insert(scheduler_.process().number);
-  const auto proc = actor::Proc::attach();
-  if (!proc) exit_at_once(1);
-  const sim::Process& self = scheduler_.process();
-  quorum::LighthouseOptions options;
-  options.address = *net::Address::parse(argument(self, "--job-bind"));
-  options.job = argument(self, "--job");
-  options.secret = take_variable(cluster::secret_variable).value();
-  options.heartbeat = std::chrono::milliseconds(std::stoi(argument(self, "--heartbeat-ms")));
-  options.replicas_expected = std::stoi(argument(self, "--replicas"));
-  options.replicas_min = std::stoi(argument(self, "--min-replicas"));
-  options.record_path = argument(self, "--record");
-  options.on_failed = [](const Error&) { exit_at_once(1); };
-  unlock({options.record_path});
-  net::Loop loop("lighthouse");
-  const auto server = quorum::LighthouseServer::start(loop, std::move(options));
-  if (!server) {
-    tell("the lighthouse: " + server.error().message);
-    exit_at_once(1);
-  }
-  (*proc)->start();
-  (*proc)->wait();
 }
 
 void JobScenario::run_worker() {
@@ -269,7 +228,7 @@ void JobScenario::run_agent() {
   };
   const std::atomic<bool> leaves = false;
   const auto server = actor::HostServer::start(
-      {.address = *net::Address::parse(door_at(port_)),
+      {.address = *net::Address::parse(controllers_.address()),
        .secret = secret,
        .serve =
            [look, &leaves](actor::Proc& proc) {

@@ -16,6 +16,7 @@
 #include "teson/job/reports.h"
 #include "teson/sim/cluster.h"
 #include "teson/sim/scheduler.h"
+#include "tests/simulation/controllers.h"
 #include "tests/simulation/run_checks.h"
 #include "tests/simulation/scripted_job.h"
 #include "tests/simulation/slowness.h"
@@ -31,7 +32,7 @@ class JobScenario {
  public:
   /// `folder`: an empty one, for all files. What the run is like follows from the seed.
   /// With `replicas` it is a job of that size without faults, whose traffic is counted.
-  /// `is_scripted`: it is a run of `teson launch`. `hits_controllers`: see controllers.cpp.
+  /// `is_scripted`: it is a run of `teson launch`. `hits_controllers`: see controllers.h.
   JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder,
               int replicas = 0, bool is_scripted = false, bool hits_controllers = false);
 
@@ -48,9 +49,10 @@ class JobScenario {
   const std::string& story() const { return story_; }
 
  private:
+  friend class Controllers;
+
   // What processes run.
   void run_controller();
-  void run_lighthouse();
   void run_worker();
   void run_script_worker();
   void run_agent();
@@ -61,9 +63,6 @@ class JobScenario {
 
   // What happens to them.
   void disturb();
-  void disturb_controllers();
-  void stop_during_recovery();
-  void lose_controller();
   void strike();
   /// Until so many more of these have ended, and a while longer.
   void wait_until_after(const int& passes, int more, Duration then_max);
@@ -108,9 +107,9 @@ class JobScenario {
   sim::Scheduler& scheduler_;
   CounterRandom random_;
   CounterRandom size_random_;
-  const bool hits_controllers_;
-  const bool is_resized_;
-  const bool is_only_resized_;  ///< and never struck, so that check_resizes can be strict
+  Controllers controllers_;
+  /// `alone`: it is never struck, so that check_resizes can be strict.
+  const enum class Resizes : std::uint8_t { none, with_strikes, alone } resizing_;
   const std::filesystem::path folder_;
   const bool is_large_;
   CounterRandom donor_random_;
@@ -120,9 +119,7 @@ class JobScenario {
   job::Config config_;
   std::optional<sim::Cluster> cluster_;
 
-  int port_ = 7000;                                     ///< at which agents join
-  std::optional<std::filesystem::path> claimed_lease_;  ///< for the next controller
-  int controller_ = 0;                                  ///< the last one's process
+  int controller_ = 0;  ///< the last one's process
   std::function<void(int signal)> tell_controller_;
   std::function<void(const cluster::SizeRequest&)> resize_run_;
   std::vector<std::string> drained_;

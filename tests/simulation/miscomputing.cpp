@@ -22,7 +22,7 @@ void JobScenario::plan_audits(std::uint64_t seed) {
   config_.cluster.audit_cost = random.below(3) == 0 ? costs.at(random.below(costs.size())) : 0;
   // Of two hosts without a spare, nothing tells which is faulty. A drain may hide it.
   const bool can_recover =
-      !is_resized_ && config_.cluster.replicas > 1 && (hosts_ != 2 || spares_ > 0);
+      resizing_ == Resizes::none && config_.cluster.replicas > 1 && (hosts_ != 2 || spares_ > 0);
   if (config_.cluster.audit_cost == 0 || !can_recover || random.below(6) == 0) return;
   // The trial at start-up, which is a pass of step 0, would keep the host out.
   const auto steps = static_cast<std::uint64_t>(config_.train.steps);

@@ -13,7 +13,7 @@ namespace teson::cluster {
 /// How long a checkpoint is taken to need until one has been timed.
 double presumed_checkpoint_seconds(std::int64_t parameters, int shards);
 
-/// Decides when checkpoint.interval asks for a checkpoint. For "auto" it weighs a checkpoint's stall
+/// Decides when checkpoint.interval asks for a checkpoint. For "auto" it weighs the stall of one
 /// against the failure rate. The stall is the time by which the steps from the request to the end
 /// of the write take longer than the steps before. It reads no clock. One thread.
 class CheckpointTimer {

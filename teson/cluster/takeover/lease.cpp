@@ -52,6 +52,7 @@ Lease::Lease(fs::path file) : file_(std::move(file)) {
 }
 
 Lease::~Lease() {
+  confirm();
   {
     const std::lock_guard lock(mutex_);
     has_ended_ = true;

@@ -27,7 +27,7 @@ class Lease {
 
   /// `file` comes from `create` or from LeaseWatch::claim.
   explicit Lease(std::filesystem::path file);
-  /// Removes it: a controller that ends in order has no successor.
+  /// Confirms and removes it: a controller that ends in order has no successor.
   ~Lease();
   Lease(const Lease&) = delete;
   Lease& operator=(const Lease&) = delete;

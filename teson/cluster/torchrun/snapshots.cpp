@@ -136,6 +136,7 @@ nlohmann::ordered_json Snapshots::on_step(Progress& progress, const std::string&
   if (!is_due || !reason.empty() || label.empty() || job_.has_diverged) return nullptr;
 
   attempt_.request = Request{};
+  attempt_.last_saved = now();
   notes_.partial_snapshot = fmt::format("{}/{}-{}", attempt_.folder, label, progress.step());
   job_.record_notes(/*is_durable=*/false);
   double node_bytes = 0;
@@ -148,7 +149,6 @@ nlohmann::ordered_json Snapshots::on_step(Progress& progress, const std::string&
 }
 
 void Snapshots::complete(const Request& request) {
-  attempt_.last_saved = now();
   const Snapshot& snapshot = request.snapshot;
   if (!request.error.empty()) {
     run_.journal.warning("a snapshot was not stored; training goes on: " + request.error);

@@ -34,9 +34,9 @@ PEER = "torchrun"
 PEER_AT_BEST = "torchrun_at_best_interval"
 SIDES = (PEER, PEER_AT_BEST, "teson_torchrun", "teson_launch")
 PASS_SECONDS = 5
-WRITE_SECONDS = 4  # 200 MB
-SHIFT_SECONDS = 19
-RECOVERY_SECONDS = 60
+WRITE_SECONDS = 2  # 100 MB
+SHIFT_SECONDS = 20
+RECOVERY_SECONDS = 20
 
 
 class Step(NamedTuple):
@@ -45,7 +45,6 @@ class Step(NamedTuple):
     number: int
     ended: float
     pid: int
-    is_first_worker: bool
 
 
 def gaps_between_kills(asked: argparse.Namespace) -> list[float]:
@@ -77,14 +76,15 @@ class Side:
 
     def _read_steps(self) -> list[Step]:
         lines = map(str.split, (self._folder / "times").read_text().splitlines())
-        return [Step(int(n), float(at), int(pid), first == "1") for n, at, pid, first in lines]
+        return [Step(int(n), float(at), int(pid)) for n, at, pid in lines]
 
     def _wait_for_second_worker(self, job: subprocess.Popen[bytes]) -> int:
         while job.poll() is None:
-            for step in self._read_steps()[-2:]:
-                if not step.is_first_worker and os.path.exists(f"/proc/{step.pid}"):
-                    return step.pid
-            time.sleep(0.1)
+            pids = dict.fromkeys(each.pid for each in self._read_steps())
+            living = [pid for pid in pids if os.path.exists(f"/proc/{pid}")]
+            if len(living) == 2:
+                return living[1]
+            time.sleep(0.5)
         sys.exit((self._folder / "log").read_text())
 
     def run(self) -> None:
@@ -106,11 +106,14 @@ class Side:
             os.kill(worker, signal.SIGKILL)
             time.sleep(1)
             self._wait_for_second_worker(job)
+            time.sleep(2 * PASS_SECONDS)
             began = time.monotonic()
             for due in itertools.accumulate(gaps_between_kills(self._asked)):
                 time.sleep(max(1, began + due - time.monotonic()))
                 os.kill(self._wait_for_second_worker(job), signal.SIGKILL)
                 self._kills.append(time.monotonic())
+            time.sleep(RECOVERY_SECONDS)
+            self._wait_for_second_worker(job)
             time.sleep(RECOVERY_SECONDS)
             self._all_steps = [each for each in self._read_steps() if each.ended > began]
             events = self._folder / "run/events.jsonl"
@@ -118,7 +121,13 @@ class Side:
         finally:
             job.terminate()
             job.wait()
-        self._steps = [each for each in self._all_steps if each.is_first_worker]
+        self._steps = self._all_steps[:1]
+        for step in self._all_steps:
+            last = self._steps[-1]
+            # Under `teson launch`, an old step is that of a replacement that catches up.
+            is_repeated = self.name != "teson_launch" and step.ended > last.ended + PASS_SECONDS
+            if step.number > last.number or is_repeated:
+                self._steps.append(step)
         self._pairs = list(zip(self._steps, self._steps[1:]))
         self.step_seconds = statistics.median(b.ended - a.ended for a, b in self._pairs)
 

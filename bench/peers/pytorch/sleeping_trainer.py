@@ -2,7 +2,7 @@
 
     sleeping_trainer.py FOLDER SAVE_STEPS PASS_SECONDS
 
-Its checkpoint has 200 MB. Each worker notes in FOLDER/times when each of its steps has ended.
+Its checkpoint has 100 MB. Each worker notes in FOLDER/times when each of its steps has ended.
 """
 
 # mypy: allow-untyped-calls
@@ -29,8 +29,7 @@ class Clock(transformers.TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         control.should_save |= state.global_step == 1  # as in a job that is under way
         with open(f"{folder}/times", "a") as times:
-            is_first = int(state.is_world_process_zero)
-            print(state.global_step, time.monotonic(), os.getpid(), is_first, file=times)
+            print(state.global_step, time.monotonic(), os.getpid(), file=times)
 
 
 transformers.set_seed(0)
@@ -45,7 +44,7 @@ arguments = transformers.TrainingArguments(
     disable_tqdm=True,
     report_to="none",
 )
-rows = [{"x": x} for x in torch.randn(2000, 4096)]
-model = Sleeper(4096, 4096)
+rows = [{"x": x} for x in torch.randn(2000, 2880)]
+model = Sleeper(2880, 2880)
 trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[Clock()])
 trainer.train(transformers.trainer_utils.get_last_checkpoint(out))

@@ -25,6 +25,34 @@ def test_a_resume_that_loses_state_is_refused_until_the_user_insists(case):
     assert sha_of(resumed) and "Training goes on" in resumed.text(), resumed.text()
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("replicas, killed", [(2, 1), (3, 0)])
+def test_only_the_replacement_repeats_a_microbatch_for_its_witness(case, replicas, killed):
+    (case.folder / "a.py").write_text("""
+import os, torch, teson
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+def train(item):
+    with open("passes", "a") as file:
+        print(step, item, os.getpid(), file=file)
+    (weight * item).backward()
+for step in job.steps(range(1, 13)):
+    job.accumulate(train, [1, 2, 3])
+    weight.grad = None
+""")
+    kill = [f"kill:replica={killed},step=5"]
+    sets = [f"cluster.min_replicas={replicas}"]
+    run = launch(case, "run", ["a.py"], replicas=replicas, inject=kill, sets=sets)
+    assert "is back" in run.text(), run.text()
+    lines = (case.folder / "passes").read_text().splitlines()
+    passes = [tuple(map(int, line.split())) for line in lines]
+    founders = {pid for step, _, pid in passes if step == 1}
+    witness = min(step for step, _, pid in passes if pid not in founders)
+    in_witness = [(item, pid) for step, item, pid in passes if step == witness]
+    assert sorted(item for item, pid in in_witness if pid in founders) == [1, 2, 3]
+    assert len(in_witness) == 4
+
+
 def wait_for(run, part):
     wait_until(lambda: part in run.text(), HANG_SECONDS, run.text)
 

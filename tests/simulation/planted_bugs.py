@@ -110,7 +110,7 @@ SCRIPT_BUGS = {
     "only the last item of a lane is in the gradient": [
         ("teson/train/script/script_replica.cpp", "first = values.empty();", "first = true;")],
     "a replacement need not reproduce the witness's gradient": [
-        ("teson/train/script/catch_up.cpp", "if (!logged.gradient.empty())", "if (false)")],
+        ("teson/train/script/catch_up.cpp", "if (logged.sample)", "if (false)")],
     "a replacement need not reproduce the witness's update": [
         ("teson/train/script/catch_up.cpp", "if (!leaders_state_.empty())", "if (false)")],
     "a replacement that refuses ends the run": [

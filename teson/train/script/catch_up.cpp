@@ -16,8 +16,12 @@ namespace {
 struct LoggedRound {
   Claims claims;
   Values values;
-  Claims gradient{};  // of a witness
+  std::optional<GradientSample> sample{};  // of a witness
 };
+
+Claims claims_of(const GradientSample& sample) {
+  return fmt::format("the gradient\t{}\n", sample.digest);
+}
 
 checkpoint::Source source_of(const FeedRecord& snapshot) {
   const std::span<const std::byte> data = snapshot.data();
@@ -83,10 +87,8 @@ Result<void> CatchUp::log(const Values& values) {
   if (round.kind == Round::Kind::step) {
     record.allocate(round.elements * sizeof(float));
     replica_.arrays().read(step_.sum(), {record.memory.get(), round.elements});
-    if (due_ == Due::gradient) {
-      TESON_TRY(logged.gradient, step_.sample_gradient());
-      due_ = Due::state;
-    }
+    logged.sample = step_.sample();
+    if (is_witness_due()) due_ = Due::state;
   }
   record.text = net::encode(logged);
   feed_.add(std::move(record), progress());
@@ -205,10 +207,14 @@ Result<Values> CatchUp::replay() {
   }
   TESON_TRY_VOID(expect_claims(round, logged.claims, replica_.state().step));
   if (round.kind != Round::Kind::step) return std::move(logged.values);
+  // The leader's pass also came before the step was counted, which an item may notice.
+  GradientSample own;
+  if (logged.sample.has_value()) {
+    TESON_TRY(own, step_.compute_sample(logged.sample->wave));
+  }
   TESON_TRY_VOID(replica_.take_gradient(step_.adopt_sum(record.memory.get()), logged.values));
   counters() = record.head.counters;
-  if (!logged.gradient.empty())
-    TESON_TRY_VOID(expect_same(step_.sample_gradient(), logged.gradient));
+  if (logged.sample) TESON_TRY_VOID(expect_same(claims_of(own), claims_of(*logged.sample)));
   return std::move(logged.values);
 }
 

@@ -38,6 +38,8 @@ class CatchUp {
   /// The epoch is over. The log stays.
   void disconnect();
 
+  /// Whether this replica leads, and its next step is a witness.
+  bool is_witness_due() const { return due_ == Due::gradient; }
   /// A holder has passed a round.
   Result<void> log(const Values& values);
   Result<void> log_boundary();

@@ -87,7 +87,7 @@ Result<Values> Rounds::run(const Round& round) {
   replica_.begin_round(round);
   if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); });
   if (round.kind == Round::Kind::step) {
-    step_.begin();
+    step_.begin(catch_up_.is_witness_due());
     return in_any_epoch([this] { return step(); });
   }
   ItemValues known;

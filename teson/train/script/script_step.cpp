@@ -60,8 +60,10 @@ const float* ScriptStep::adopt_sum(const float* leaders) {
   return sum;
 }
 
-void ScriptStep::begin() {
+void ScriptStep::begin(bool is_witness) {
   began_ = now();
+  needs_sample_ = is_witness && replica_.config().cluster.audit_cost > 0;
+  sample_.reset();
   const std::size_t elements = replica_.round().elements;
   prepare_buffers();
   own_values_.clear();
@@ -149,7 +151,9 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
     const bool distort = options_.miscomputes(step);
     Item item{.gradient = gradients_.begin_lane()};
     const auto is_done = [&](int other) { return other == wave || gradients_.holds(other); };
-    const bool overlaps = !poison && !distort && std::ranges::all_of(waves, is_done) &&
+    // An overlapped all-reduce would add other lanes to the sample.
+    const bool overlaps = !poison && !distort && !needs_sample_ &&
+                          std::ranges::all_of(waves, is_done) &&
                           reducer_->can_overlap(holders_.column(), holders_.epoch());
     std::optional<DeviceOverlap> on_device;
     if (overlaps && !replica_.arrays().on_device()) {
@@ -161,13 +165,18 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
     }
     TESON_TRY(ItemValues values, replica_.compute_wave(wave, item));
     const auto overlapped = on_device ? on_device->end() : Result<void>();
-    if (poison) replica_.buffer().poison(item.gradient);
     if (distort) replica_.buffer().distort(item.gradient);
+    if (std::exchange(needs_sample_, false))
+      sample_ = {wave, digest_of(replica_.arrays(), {item.gradient, elements_})};
+    if (poison) replica_.buffer().poison(item.gradient);
     gradients_.finish_lane(wave);
     for (auto& [index, value] : values)
       own_values_[index] = std::move(value);
     TESON_TRY_VOID(overlapped);
     TESON_TRY_VOID(membership_.check());
+  }
+  if (std::exchange(needs_sample_, false)) {  // There are more replicas than waves.
+    TESON_TRY(sample_, compute_sample(0));
   }
   return {};
 }
@@ -230,12 +239,13 @@ Result<void> ScriptStep::audit_if_due(bool is_last) {
   return auditor_.audit_if_due(holders_.ranks(), holders_.epoch(), is_last);
 }
 
-Result<Claims> ScriptStep::sample_gradient() {
-  if (replica_.config().cluster.audit_cost <= 0) return {};
-  const auto digest = replica_.recompute(0, gradients_.begin_lane(),
-                                         options_.miscomputes(replica_.state().step), {});
+Result<GradientSample> ScriptStep::compute_sample(int wave) {
+  prepare_buffers();
+  const auto digest = replica_.recompute(wave, gradients_.begin_lane(),
+                                         options_.miscomputes(replica_.state().step + 1), {});
   gradients_.drop_lane();
-  return digest.map([](std::uint64_t own) { return fmt::format("the gradient\t{}\n", own); });
+  TESON_TRY_VOID(digest);
+  return GradientSample{wave, *digest};
 }
 
 Result<void> ScriptStep::compare_last_states() {

@@ -12,6 +12,12 @@
 
 namespace teson::train {
 
+/// A digest of this rank's gradient for one wave of a step.
+struct GradientSample {
+  int wave = 0;
+  std::uint64_t digest = 0;
+};
+
 /// Makes a round that sums gradients a step of the quorum, with the lane tree, the votes and the
 /// audits of Trainer. Its calls are collectives of the holders, and the arguments outlive it.
 ///
@@ -27,8 +33,8 @@ class ScriptStep {
 
   /// The holders have connected.
   Result<void> begin_epoch();
-  /// The replica has begun a round that is a step.
-  void begin();
+  /// The replica has begun a round that is a step. If it `is_witness`, `commit` takes a sample.
+  void begin(bool is_witness);
   /// Whether the workers compare all their tensors in it.
   bool compares_whole() const { return replica_.state().step == 0 || voter_.follows_checkpoint(); }
   /// One attempt to commit it. Lanes that this rank has computed outlive the epoch.
@@ -42,9 +48,11 @@ class ScriptStep {
   Result<void> audit_if_due(bool is_last);
   /// For a follower: takes the leader's sum from host memory, and returns it as `sum` would.
   const float* adopt_sum(const float* leaders);
-  /// A collective of the replica only, after a step: computes one of its waves as an audit does,
-  /// and claims this rank's gradient. Without audits, gradients need not be repeatable.
-  Result<Claims> sample_gradient();
+  /// Of a witness: the first wave that this replica has computed. There is none without audits,
+  /// since gradients then need not be repeatable.
+  const std::optional<GradientSample>& sample() const { return sample_; }
+  /// A collective of a replica that has no wave in the running step: computes one for its digest.
+  Result<GradientSample> compute_sample(int wave);
 
   bool has_unaudited_steps() const { return auditor_.has_unaudited_steps(holders_.epoch()); }
   Result<void> compare_last_states();
@@ -71,6 +79,8 @@ class ScriptStep {
   bool are_lanes_overwritten_ = false;
   bool has_told_of_staging_ = false;
 
+  bool needs_sample_ = false;
+  std::optional<GradientSample> sample_;
   ItemValues own_values_;
   Values values_;  ///< of the last attempt that came as far as the vote, as is the ledger
   job::LedgerLine ledger_;

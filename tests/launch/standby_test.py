@@ -54,3 +54,33 @@ def test_only_imports_and_their_variables_run_ahead(case):
         assert plain(case, ["-c", code, f"'docstring'\n{ahead}{last}\nimport re"]) == ahead
     text = launch(case, "run", COMMAND, env={"TESON_STANDBY_SECONDS": "soon"}, status=1).text()
     assert "a whole number or 'off'" in text, text
+
+
+@pytest.mark.parametrize(
+    "rest, imported",
+    [
+        ("def main(): lazy.absent, lazy.heavy.Trainer(os.environ.get('A'))", ["heavy"]),
+        ("lazy.heavy, lazy.draws", []),
+        ("lazy.heavy, lazy.exits", []),
+        ("os.environ['A'] = f()\nlazy.heavy", []),
+        ("f()\nimport patches\nlazy.heavy", []),
+    ],
+    ids=["named", "draws", "exits", "variable", "import"],
+)
+def test_lazy_attributes_are_imported_ahead_only_if_that_is_harmless(case, rest, imported):
+    modules = {
+        "lazy": "def __getattr__(name): return name.startswith('_') or __import__(name)",
+        "heavy": "",
+        "draws": "import random; random.random()",
+        "exits": "import os; os._exit(1)",
+    }
+    for name, text in modules.items():
+        (case.folder / f"{name}.py").write_text(text)
+    code = """
+import os, sys, lazy
+from teson.launch.standby import import_lazy_attributes
+del sys.modules["lazy"]  # torch inspects all modules.
+import_lazy_attributes(sys.argv[1], {"os": os, "lazy": lazy})
+print(*{"heavy", "draws"} & set(sys.modules))
+"""
+    assert plain(case, ["-c", code, f"import os\n{rest}"]).split() == imported

@@ -15,6 +15,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from types import ModuleType
 
 from .preflight import entry_point
 from .runtime.call_site import is_user_file
@@ -22,6 +23,7 @@ from .runtime.call_site import is_user_file
 _LINK = 3  # ChildProcess::child_socket_fd
 _ORDER_BYTES_MAX = 1 << 20
 _FREE_BYTES_MIN = 4 << 30
+_SETTERS = ("os.environ.setdefault", "os.environ.update", "sys.path")
 _SETTING = re.compile(r"os\.environ(\['\w+'\] = '[^']*'|\.setdefault\('\w+', '[^']*'\))")
 
 
@@ -33,9 +35,12 @@ def import_ahead(command: list[str], memory: int) -> None:
     if os.path.isfile(command[0]):
         sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
         names: dict[str, object] = {}
-        for statement in leading_imports(pathlib.Path(command[0]).read_bytes()):
+        source = pathlib.Path(command[0]).read_bytes()
+        for statement in leading_imports(source):
             exec(statement, names)
             _expect_room(memory)
+        import_lazy_attributes(source, names)
+        _expect_room(memory)
     elif command[0] != "-m":
         entry_point(command[0]).load()
 
@@ -54,6 +59,56 @@ def leading_imports(source: bytes) -> Iterator[str]:
         if not is_safe:
             return
         yield ast.unparse(node)
+
+
+def import_lazy_attributes(source: bytes, names: dict[str, object]) -> None:
+    """Imports what the script names and its libraries load on first use, as `transformers.Trainer`.
+    `names` are the variables of its leading imports.
+
+    A cold worker does so later, perhaps after it has set a seed. So a child tries first, and
+    nothing is imported here if that has drawn random numbers or started CUDA."""
+    attributes = _lazy_attributes(source, names)
+
+    def resolve() -> None:
+        for module, name in attributes:
+            with suppress(Exception):  # The script may never come to this one.
+                getattr(module, name)
+
+    if not attributes:
+        return
+    if (child := os.fork()) == 0:
+        try:
+            from .runtime.randomness import get_state
+            from .state.values import digest
+
+            before = digest(get_state())
+            resolve()
+            os._exit(digest(get_state()) != before)
+        finally:
+            os._exit(1)
+    if os.waitpid(child, 0)[1] == 0:
+        resolve()
+
+
+def _lazy_attributes(source: bytes, names: dict[str, object]) -> list[tuple[ModuleType, str]]:
+    """There are none if the script may patch a library or its environment before it uses them."""
+    script = ast.parse(source)
+    leading = set(leading_imports(source))
+    script.body = [node for node in script.body if ast.unparse(node) not in leading]
+    attributes = []
+    for node in ast.walk(script):
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            return []
+        if not isinstance(node, (ast.Attribute, ast.Subscript)):
+            continue
+        root, name, *_ = re.split(r"[.[]", text := ast.unparse(node))
+        if not isinstance(module := names.get(root), ModuleType):
+            continue
+        if not isinstance(node.ctx, ast.Load) or text.startswith(_SETTERS):
+            return []
+        if name not in vars(module):
+            attributes.append((module, name))
+    return attributes
 
 
 def wait_for_rank() -> None:

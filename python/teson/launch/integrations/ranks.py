@@ -90,7 +90,8 @@ def adapt_distributed() -> None:
                 "each worker computes as a single process does; leave that call out"
             )
         if name == "is_initialized":  # only as the first half of asking for the rank
-            names = set(frame.f_code.co_names)
+            used = frame.f_code.co_names
+            names = {each for each in used if not inspect.ismodule(frame.f_globals.get(each))}
             return "get_rank" in (names if names <= _RANK_HELPER else source_line(frame))
         if name == "barrier":
             turns.barrier()

@@ -1,12 +1,14 @@
 """Reads the statement that asks for the main process, to find the code that it guards.
 
-This is a forecast from Python's syntax and libraries' methods, for workers that cannot wait for the
-block. The names of the script's variables play no part. guards.py also watches what the block does.
+This is a forecast from Python's syntax and from the functions that the block calls. It serves
+workers that cannot wait for the block, as in a loop, and effects that no census sees, as on a
+logger. A variable counts by the object that it holds. watching.py observes what the block then does.
 """
 
 from __future__ import annotations
 
 import ast
+import copy
 import enum
 import functools
 import linecache
@@ -20,12 +22,13 @@ from teson.launch.step.loop_source import uses_of
 _LOGGING = re.compile(r"print|.*\.(debug|info|warn|warning|error)(_\w+)?|super(\(\)\.log)?")
 _WRITING = re.compile(r"print|.*\.(write|writelines|write_text|dump)")
 _BARRIER = re.compile(r"(.*\.)?(barrier|wait_for_everyone)")
-_COLLECTIVE = re.compile(
+_CHANGING_MODEL = re.compile(
     r".*\.((un)?merge_(adapter|and_unload)|load_state_dict|resize_token_embeddings|[a-z_]*[a-z]_)"
 )
-# These are collective only on such an object.
+# All workers must call these, but only on such an object.
+_MODULE = "torch.nn.modules.module.Module"
 _COLLECTIVE_METHODS = {
-    "torch.nn.modules.module.Module": "to cpu half bfloat16 float",
+    _MODULE: "to cpu half bfloat16 float",
     "transformers.trainer.Trainer": "train",
     "teson.launch.job.Job": "steps accumulate keep shard map once",
 }
@@ -45,8 +48,9 @@ class Kind(enum.Enum):
     LOGS = enum.auto()  # on the main process, and nobody waits for it
     WRITES = enum.auto()  # on the main process, or again on its successor
     PREPARES = enum.auto()  # It leaves state that a successor needs, so the others repeat it.
+    CHANGES_MODEL = enum.auto()  # They repeat it too, but shards must run it together.
     BARRIER = enum.auto()  # A pair of these lets the main process go first.
-    EVERYWHERE = enum.auto()  # It changes the model, or its end is unknown.
+    EVERYWHERE = enum.auto()  # It trains, or its end is unknown.
 
 
 class GuardedBlock(NamedTuple):
@@ -81,18 +85,25 @@ def _by_receivers(block: GuardedBlock, frame: FrameType) -> GuardedBlock:
             members = getattr(receiver, "__dict__", {})
             receiver = members.get("_modules", members).get(attribute)
         for cls in type(receiver).__mro__ if attributes else ():
-            methods = _COLLECTIVE_METHODS.get(f"{cls.__module__}.{cls.__name__}", "")
-            if attributes[-1] in methods.split():
-                return GuardedBlock(Kind.EVERYWHERE, reason=f"all workers must call {call}()")
+            owner = f"{cls.__module__}.{cls.__name__}"
+            if attributes[-1] not in _COLLECTIVE_METHODS.get(owner, "").split():
+                continue
+            reason = f"all workers must call {call}()"
+            if owner != _MODULE:
+                return GuardedBlock(Kind.EVERYWHERE, reason=reason)
+            block = block._replace(kind=Kind.CHANGES_MODEL, reason=reason)
     return block
 
 
 @functools.cache
 def _block_at(file: str, line: int) -> GuardedBlock | None:
+    """Returns the block of the statement in that line, or None if that only returns the answer."""
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError:  # The file has changed.
         return GuardedBlock(Kind.EVERYWHERE)
+
+    # Find the statement: an `if` whose test has the line, or else the innermost one.
     path: list[Any] = [tree, *(node for node in ast.walk(tree) if line in _lines(node))]
     tests = [n for n in path if isinstance(n, ast.If) and line <= (n.test.end_lineno or 0)]
     statement = (tests or path)[-1]
@@ -104,6 +115,8 @@ def _block_at(file: str, line: int) -> GuardedBlock | None:
         return GuardedBlock(Kind.EVERYWHERE, reason="it is stored as a plain bool" * is_logical)
     if not (tests or is_logical or _WRITING.fullmatch(_called(value))):
         return GuardedBlock(Kind.EVERYWHERE)
+
+    # After `if not is_main: return`, the block is the rest of the function, iteration or script.
     scope = [tree, *(node for node in path if isinstance(node, _FUNCTIONS))][-1]
     loops = [node for node in path[path.index(scope) :] if isinstance(node, (ast.For, ast.While))]
     jumps = set(_jumps(statement))
@@ -114,25 +127,40 @@ def _block_at(file: str, line: int) -> GuardedBlock | None:
 
 
 def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> GuardedBlock:
+    """Classifies the `lines` of `scope`, which is a function or the file's whole `tree`."""
     test = set(ast.walk(statement.test)) if isinstance(statement, ast.If) else set()
     own = [n for n in ast.walk(scope) if getattr(n, "lineno", 0) in lines and n not in test]
     nodes = _with_callees(own, tree)
     calls = list(filter(None, map(_called, nodes)))
-    if call := next(filter(_COLLECTIVE.fullmatch, calls), None):
-        return GuardedBlock(Kind.EVERYWHERE, reason=f"all workers must call {call}()")
     if any(isinstance(node, (ast.Yield, ast.YieldFrom, ast.Await)) for node in own):
         return GuardedBlock(Kind.EVERYWHERE, reason="it yields")
     if calls and all(map(_BARRIER.fullmatch, calls)):
         return GuardedBlock(Kind.BARRIER)
+
+    changes = [
+        f"all workers must call {call}()" for call in filter(_CHANGING_MODEL.fullmatch, calls)
+    ]
     state = [f"it calls {call}()" for call in calls if _CONFIGURING.fullmatch(call)]
     state += [f"it sets `{name}`" for name in _lasting(own, nodes, scope, lines)]
-    only_logs = all(map(_LOGGING.fullmatch, calls)) and not any(
-        isinstance(node, ast.keyword) and node.arg == "file" for node in nodes
-    )
-    kind = Kind.PREPARES if state else Kind.LOGS if only_logs else Kind.WRITES
+    if changes:
+        kind = Kind.CHANGES_MODEL
+    elif state:
+        kind = Kind.PREPARES
+    elif all(map(_LOGGING.fullmatch, calls)) and not any(map(_writes, nodes)):
+        kind = Kind.LOGS
+    else:
+        kind = Kind.WRITES
     catches = any(isinstance(node, ast.Try) for node in own)
     folders = tuple(ast.unparse(n) for n in own if _called(n).endswith(("makedirs", "mkdir")))
-    return GuardedBlock(kind, lines, "".join(state[:1]), catches, folders, tuple(calls))
+    reason = next(iter(changes + state), "")
+    return GuardedBlock(kind, lines, reason, catches, folders, tuple(calls))
+
+
+def _writes(node: ast.AST) -> bool:
+    """Whether it gives `print` a file, or assigns to a part of an object."""
+    if isinstance(node, ast.keyword):
+        return node.arg == "file"
+    return bool(_assigned(node)) and not isinstance(node, ast.Name)
 
 
 def _lasting(own: list[Any], nodes: list[Any], scope: ast.AST, lines: range) -> Iterator[str]:
@@ -154,6 +182,7 @@ def _lasting(own: list[Any], nodes: list[Any], scope: ast.AST, lines: range) -> 
 
 
 def _assigned(node: Any) -> str:
+    """Returns what the node defines or stores to, or an empty string."""
     if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
         return node.name
     return ast.unparse(node) if isinstance(getattr(node, "ctx", None), ast.Store) else ""
@@ -185,16 +214,30 @@ def _is_read(name: str, scope: Any, lines: range) -> bool:
 
 
 def _with_callees(own: Sequence[ast.AST], tree: ast.AST) -> list[ast.AST]:
+    """Adds the nodes of the file's functions that these call, directly or not."""
     functions = [node for node in ast.walk(tree) if isinstance(node, _FUNCTIONS)]
     nodes = list(own)
     for node in nodes:
         for callee in [f for f in functions if _called(node) in (f.name, f"self.{f.name}")]:
             functions.remove(callee)
-            nodes += ast.walk(callee)
+            nodes += _inlined(callee, node)
     return nodes
 
 
+def _inlined(function: Any, call: Any) -> Iterator[ast.AST]:
+    """Yields a function's nodes, with the caller's variables in place of its parameters."""
+    parameters = [each.arg for each in function.args.args]
+    if isinstance(call.func, ast.Attribute):
+        del parameters[:1]  # the instance
+    arguments = dict(zip(parameters, call.args))
+    for node in ast.walk(copy.deepcopy(function)):
+        if isinstance(node, ast.Name):
+            node.id = getattr(arguments.get(node.id), "id", node.id)
+        yield node
+
+
 def _jumps(node: ast.AST) -> Iterator[str]:
+    """Yields the ways in which control may leave a statement early."""
     if isinstance(node, (ast.Return, ast.Break, ast.Continue)):
         yield type(node).__name__
     elif _called(node).endswith(("exit", "SystemExit")):

@@ -28,7 +28,16 @@ from .blocks import GuardedBlock, Kind, find_block
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
 
-_WITH_ZERO = re.compile(r"(?i)rank\S* ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
+# As in `get_rank() == 0` and `in (-1, 0)`.
+_WITH_ZERO = re.compile(r"(?i)rank\S*[])] ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
+_VARIABLE_WITH_ZERO = re.compile(r"([\w.]+) ?[=!]= ?0\b")
+_TRUE_EVERYWHERE = (
+    "is true on every worker, since {}; give what must happen only once a guard of its own"
+)
+_NOT_REPEATED = (
+    "is in a loop, where the other workers skip it, but {}; if training depends on that, "
+    "move the change out of the guard"
+)
 _answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
 _between_barriers: list[ExitStack] = []
 _warned: set[str] = set()
@@ -58,11 +67,23 @@ class IsMain(_Lazy):
         return repr(bool(self))
 
 
+def _compares_rank_with_zero(frame: FrameType) -> bool:
+    """Whether the frame's line does. A variable is a rank if it holds one."""
+    line = source_line(frame)
+    for variable in _VARIABLE_WITH_ZERO.findall(line):
+        with suppress(Exception):
+            if isinstance(eval(variable, frame.f_globals, frame.f_locals), Rank):
+                return True
+    return bool(_WITH_ZERO.search(line))
+
+
 def _comparison(name: str) -> Any:
+    """Returns the operator `name`, whose result is a guard if it tells rank 0 from the others."""
+
     def compare(self: Rank, other: Any) -> Any:
         if type(other) is int:
             # -1 means "not distributed", and is a guard only as in `rank in (-1, 0)`.
-            is_pair = other == self.real and _WITH_ZERO.search(source_line(caller()))
+            is_pair = other == self.real == -1 and _compares_rank_with_zero(caller())
             main, rest = (getattr(each, name)(other) for each in (other if is_pair else 0, 1 << 30))
             if main != rest and other <= 1:
                 return IsMain(main, self.per_host)
@@ -119,6 +140,7 @@ def answering(is_main: bool | None) -> Iterator[None]:
 
 
 def _is_main(frame: FrameType, per_host: bool) -> bool:
+    """Answers the guard that `frame` is evaluating, and enters its block. This may wait."""
     if is_adapted(frame):
         return True
     if _answers and _answers[-1] is not None:
@@ -132,7 +154,9 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     if is_adapted(frame) or not process.is_main_thread():
         return True
     if block.reason:
-        _explain(frame, block.reason)
+        _explain(frame, block.reason, location(frame))
+    if block.kind == Kind.CHANGES_MODEL and (not runner or runner.sharding):
+        return True
     if block.kind == Kind.BARRIER and _between_barriers:
         _between_barriers.pop().close()
     elif block.kind == Kind.BARRIER:
@@ -141,14 +165,11 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     return not block.lines or _enter(frame, block, per_host, runner)
 
 
-def _explain(frame: FrameType, reason: str) -> None:
-    place = location(frame)
+def _explain(frame: FrameType, reason: str, place: str, text: str = _TRUE_EVERYWHERE) -> None:
+    """Tells the user once about a guard of their own."""
     if is_user_file(frame.f_code.co_filename) and place not in _warned:
         _warned.add(place)
-        print(
-            f"teson: the guard at {place} is true on every worker, since {reason}; "
-            "give what must happen only once a guard of its own"
-        )
+        print(f"teson: the guard at {place} {text.format(reason)}")
 
 
 def _enter(
@@ -164,18 +185,21 @@ def _enter(
             eval(call, frame.f_globals, frame.f_locals)
 
     # The main process leaves this note if it sees the block do what all workers need.
-    note = notes.path_of((location(frame), block.calls), per_session=False)
-    is_repeated = block.kind == Kind.PREPARES or (others_wait and note.exists())
+    place = location(frame)
+    note = notes.path_of((place, block.calls, others_wait), per_session=False)
+    is_repeated = bool(block.reason) or (others_wait and note.exists())
     if not has_joined and (wandb := sys.modules.get("wandb")):  # Any worker may write to it later.
         is_repeated |= any(frame.f_globals.get(c.split(".")[0]) is wandb for c in block.calls)
 
-    def have_repeated(reason: str) -> None:
-        _explain(frame, reason)
+    def on_change(reason: str) -> None:
+        if not others_wait:
+            return _explain(frame, reason, place, _NOT_REPEATED)
+        _explain(frame, reason, place)
         note.parent.mkdir(exist_ok=True)
         note.touch()
 
     def share() -> None:
-        have_repeated("it trains")
+        on_change("it trains")
         stack.close()
 
     if is_repeated:
@@ -184,7 +208,9 @@ def _enter(
     elif runner and is_main:
         from .watching import watching
 
-        stack.enter_context(watching(runner, note, have_repeated if others_wait else None))
+        has_peers = runner.workers.replicas * runner.workers.shards > 1
+        is_watched = others_wait or (has_peers and block.kind == Kind.WRITES)
+        stack.enter_context(watching(runner, frame, note, on_change if is_watched else None))
     if runner and others_wait:
         runner.share_guarded_block = share
     stack.enter_context(answering(is_main or is_repeated))
@@ -193,6 +219,7 @@ def _enter(
 
 
 def _close_after(frame: FrameType, block: GuardedBlock, stack: ExitStack) -> None:
+    """Traces the frame, and closes `stack` when it leaves the block's lines."""
     outer = (sys.gettrace(), frame.f_trace)
     raised = None
 

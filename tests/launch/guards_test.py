@@ -1,0 +1,100 @@
+"""Guarded blocks give plain Python's result, whatever the script's variables are called."""
+
+import string
+
+import pytest
+from launching import WAITING, launch, plain
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
+
+HELPERS = """
+factor = 1.0
+def double():
+    global factor
+    factor *= 2
+def scaled(x):
+    return factor * x
+def shrink(module):
+    module.weight.data *= 0.5
+def note(*words):
+    with open("ledger", "a") as file:
+        print(*words, file=file)
+"""
+SCRIPT = string.Template("""
+import os, torch, teson
+import torch.distributed as $dist
+from helpers import double, note, scaled, shrink
+
+def $is_main():
+    if not $dist.is_initialized():
+        return True
+    return $dist.get_rank() == 0
+
+def $round_off($parameter):
+    $parameter.bfloat16().float()
+
+torch.manual_seed(0)
+$rank = int(os.environ.get("LOCAL_RANK", -1))
+$adapters = 0
+$job, $model, $rows = teson.join(), torch.nn.Linear(4, 1), [3.0, 1.0, 2.0, 4.0]
+$optimizer = torch.optim.SGD($model.parameters(), 0.01)
+if $rank == -1 or $rank == 0:
+    note("pair")
+if $rank != -1 and $adapters == 0:
+    note("distributed")
+if $is_main():
+    note("helper")
+if $is_main():
+    $rows.sort()
+if $is_main():
+    double()
+if $is_main():
+    for $group in $optimizer.param_groups:
+        $group["lr"] /= 2
+if $is_main():
+    $model.half().float()
+    note("converted")
+$job.keep(model=$model, optimizer=$optimizer)
+for $row in $job.steps($rows * 2):
+    $job.accumulate(lambda x: scaled($model(x)).sin().sum().backward(), $row * torch.randn(2, 4))
+    $optimizer.step()
+    $optimizer.zero_grad()
+    if $is_main():
+        $in_loop($model)
+if $is_main():
+    shrink($model)
+    note($model.weight.tolist())
+""")
+NAMES = "dist is_main round_off rank adapters job model rows optimizer group row".split()
+USUAL = {name: name for name in NAMES} | {"parameter": "model"}
+NAMINGS = {
+    "usual": USUAL,
+    "meaningless": {name: f"v{number}" for number, name in enumerate(USUAL)},
+    "misleading": USUAL | dict(model="log", rows="model", rank="trainer", adapters="lora_rank"),
+}
+
+
+def write_script(case, names, in_loop):
+    (case.folder / "helpers.py").write_text(HELPERS)
+    (case.folder / "a.py").write_text(text := SCRIPT.substitute(names, in_loop=in_loop))
+    return text
+
+
+@pytest.mark.parametrize("naming", NAMINGS)
+def test_renaming_variables_changes_no_outcome(case, naming):
+    write_script(case, NAMINGS[naming], in_loop=NAMINGS[naming]["round_off"])
+    ledger = case.folder / "ledger"
+    plain(case, ["a.py"])
+    expected = ledger.read_text()
+    assert expected.startswith("pair\nhelper\nconverted\n[[")
+    ledger.unlink()
+    kill = ["kill:replica=0,step=3"]
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, inject=kill).text()
+    assert ledger.read_text() == expected and "is back" in text, text
+
+
+def test_a_change_that_the_others_miss_in_a_loop_is_named(case):
+    line = write_script(case, USUAL, in_loop="shrink").splitlines().index("    if is_main():") + 1
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=1).text()
+    assert f"the guard at a.py:{line} is in a loop" in text, text
+    assert "but it changes `model.weight`" in text, text

@@ -9,6 +9,22 @@
 #include "teson/net/address.h"
 
 namespace teson::worker {
+namespace {
+
+constexpr std::chrono::seconds first_contact_max(25);
+
+// The controller no longer watches a worker that has joined, and the lighthouse does not know it yet.
+Result<void> wait_for_contact(const quorum::MemberClient& member, const std::string& address) {
+  const Instant deadline = now() + first_contact_max;
+  while (!member.connected() && !member.fenced()) {
+    if (now() > deadline)
+      return fail(ErrorKind::failed, "cannot reach the lighthouse at " + address);
+    sleep_for(quorum::Uplink::retry_first);
+  }
+  return {};
+}
+
+}  // namespace
 
 ScriptRank::ScriptRank(checkpoint::Disk* disk, std::function<Duration()> work)
     : work_(std::move(work)) {
@@ -58,6 +74,9 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
   activity_.emplace(loop, work, tell, StartReports::Children::busy);
   process_.tell_starting(true);
   process_.control->begin(links);
+  if (links.member() != nullptr &&
+      config().cluster.lighthouse.empty())  // The user's may come later.
+    TESON_TRY_VOID(wait_for_contact(*links.member(), order().lighthouse));
   TESON_TRY(auto others, rounds_->begin());
   return others.empty() ? own : others;
 }

@@ -165,3 +165,25 @@ for n in job.steps(range(4)):
 """)
     text = launch(case, "run", ["a.py"], options=["--check"]).text()
     assert f"plain python {verdict}" in text, text
+
+
+@pytest.mark.soak
+@pytest.mark.waits
+def test_a_worker_that_cannot_reach_the_lighthouse_says_so_and_starts_again(case):
+    (case.folder / "a.py").write_text("""
+import pathlib, time, torch, teson
+socket = pathlib.Path(pathlib.Path("run/sockets").read_text(), "s/lighthouse")
+if (hidden := socket.with_name("hidden")).exists():
+    hidden.rename(socket)
+else:
+    while not socket.exists():
+        time.sleep(0.01)
+    socket.rename(hidden)
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+for n in job.steps(range(2)):
+    job.accumulate(lambda x: (weight * x).backward(), [n])
+""")
+    run = launch(case, "run", ["a.py"])
+    assert len(run.summary()["failures"]) == 1 and sha_of(run), run.text()
+    assert "cannot reach the lighthouse at unix:" in run.text(), run.text()

@@ -84,6 +84,8 @@ class Links {
   Result<void> join_fixed(const std::vector<job::GroupPlace>& groups, int waves,
                           const StartingPoint& start);
   Membership& membership() { return *membership_; }
+  /// Null except on a group's first rank, after join_quorum.
+  const quorum::MemberClient* member() const { return member_.get(); }
   /// On the group's leader: has the others go on without this group, whose ranks stay connected to
   /// each other. It does nothing and returns false while the lighthouse is out of reach.
   bool leave_quorum(const std::string& why, Duration timeout);

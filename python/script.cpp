@@ -114,27 +114,24 @@ PythonScript& script() {
 }
 
 }  // namespace
-}  // namespace teson::python
-
-using teson::python::script;
 
 /// Waits for the controller's order, and returns python_settings.
 TESON_EXPORT const char* teson_script_attach(std::int32_t* replica, std::int32_t* shard,
                                              bool* others_train) {
-  const teson::worker::ScriptRank& rank = script().rank;
+  const worker::ScriptRank& rank = script().rank;
   *replica = rank.order().replica;
   *shard = rank.order().shard;
   *others_train = rank.order().others_train;
-  return (teson::python::answer() = teson::job::python_settings(rank.config())).c_str();
+  return (answer() = job::python_settings(rank.config())).c_str();
 }
 
 /// Returns the name of the worker's device. It is a collective of the replica.
 TESON_EXPORT const char* teson_script_open_device() {
   auto& self = script();
-  self.device = self.or_exit([&] { return teson::python::open_script_device(self.rank.config()); });
-  if (const teson::train::Group& group = self.rank.group(); group.size() > 1) {
-    self.exchange = self.or_exit(
-        [&] { return teson::train::ShardExchange::connect(group, *self.device.arrays); });
+  self.device = self.or_exit([&] { return open_script_device(self.rank.config()); });
+  if (const train::Group& group = self.rank.group(); group.size() > 1) {
+    self.exchange =
+        self.or_exit([&] { return train::ShardExchange::connect(group, *self.device.arrays); });
     if (self.exchange->stages_through_host() && group.leads()) {
       self.rank.print({.place = {},
                        .is_error = true,
@@ -147,13 +144,12 @@ TESON_EXPORT const char* teson_script_open_device() {
 
 /// See gather_json.
 TESON_EXPORT const char* teson_script_all_gather(const char* own) {
-  const auto gather = [=] { return teson::python::gather_json(script().rank.group(), own); };
-  return (teson::python::answer() = script().or_exit(gather)).c_str();
+  const auto gather = [=] { return gather_json(script().rank.group(), own); };
+  return (answer() = script().or_exit(gather)).c_str();
 }
 
 TESON_EXPORT void teson_script_transfer(const TesonTransfer* transfers, std::size_t count) {
-  script().or_exit(
-      [=] { return teson::python::start_transfers(*script().exchange, {transfers, count}); });
+  script().or_exit([=] { return start_transfers(*script().exchange, {transfers, count}); });
 }
 
 TESON_EXPORT void teson_script_wait_for_transfers(bool on_stream) {
@@ -186,7 +182,7 @@ TESON_EXPORT void teson_script_read(std::size_t part, std::uint64_t offset, std:
 TESON_EXPORT void teson_script_round(const TesonRound* round) {
   auto& self = script();
   self.values = self.or_exit([&] {
-    return self.rank.rounds().run({static_cast<teson::train::Round::Kind>(round->kind),
+    return self.rank.rounds().run({static_cast<train::Round::Kind>(round->kind),
                                    round->claims,
                                    {round->items, round->items + round->item_count},
                                    round->elements,
@@ -208,13 +204,12 @@ TESON_EXPORT void teson_script_boundary() {
 }
 
 TESON_EXPORT void teson_script_end(const char* claims) {
-  script().or_exit(
-      [=]() -> teson::Result<void> { return teson::fail(script().rank.rounds().end(claims)); });
+  script().or_exit([=]() -> Result<void> { return fail(script().rank.rounds().end(claims)); });
 }
 
 /// `is_mistake`: another try would not help.
 TESON_EXPORT void teson_script_fail(const char* message, bool is_mistake) {
-  script().exit({is_mistake ? teson::ErrorKind::invalid : teson::ErrorKind::failed, message});
+  script().exit({is_mistake ? ErrorKind::invalid : ErrorKind::failed, message});
 }
 
 /// It is appended to the message of any later error.
@@ -223,18 +218,18 @@ TESON_EXPORT void teson_script_note(const char* text) {
 }
 
 TESON_EXPORT void teson_script_standing(TesonStanding* standing) {
-  teson::worker::ScriptRank& rank = script().rank;
+  worker::ScriptRank& rank = script().rank;
   *standing = {rank.step(), rank.rounds().incarnation(), rank.rounds().leads(),
                rank.rounds().is_following(), rank.rounds().stopped().has_value()};
 }
 
 TESON_EXPORT void teson_script_answer(const char* bytes, std::size_t size) {
-  teson::python::answer().assign(bytes, size);
+  answer().assign(bytes, size);
 }
 
 /// Within TesonScript::save.
 TESON_EXPORT void* teson_script_allocate(std::size_t bytes) {
-  return script().or_exit([=]() -> teson::Result<std::byte*> { return script().allocate(bytes); });
+  return script().or_exit([=]() -> Result<std::byte*> { return script().allocate(bytes); });
 }
 
 /// Within TesonScript::lend, for each piece.
@@ -242,17 +237,17 @@ TESON_EXPORT void teson_script_lend(const std::byte* piece, std::size_t bytes) {
   script().lent.emplace_back(piece, bytes);
 }
 
-TESON_EXPORT void teson_script_final(teson::train::GradientListener* listener, std::size_t begin,
+TESON_EXPORT void teson_script_final(train::GradientListener* listener, std::size_t begin,
                                      std::size_t end) {
   script().or_exit([=] {
     listener->on_final(begin, end);
-    return teson::Result<void>();
+    return Result<void>();
   });
 }
 
 /// `place`: see job::PrintedLine; may be null. Threads: any.
 TESON_EXPORT void teson_script_print(const std::uint64_t* place, bool is_error, const char* text) {
-  teson::job::PrintedLine line{.place = {}, .is_error = is_error, .text = text};
+  job::PrintedLine line{.place = {}, .is_error = is_error, .text = text};
   if (place != nullptr) line.place = {place[0], place[1], place[2]};
   script().rank.print(line);
 }
@@ -267,9 +262,11 @@ TESON_EXPORT void teson_script_validation_loss(double loss) {
 }
 
 TESON_EXPORT std::int64_t teson_script_host_memory() {
-  return teson::job::usable_memory();
+  return job::usable_memory();
 }
 
 TESON_EXPORT std::uint64_t teson_hash(const char* bytes, std::size_t size) {
-  return teson::hash64(std::string_view(bytes, size));
+  return hash64(std::string_view(bytes, size));
 }
+
+}  // namespace teson::python

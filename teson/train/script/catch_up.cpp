@@ -37,7 +37,7 @@ checkpoint::Source source_of(const FeedRecord& snapshot) {
 
 }  // namespace
 
-std::function<void()> CatchUp::progress() const {
+OnProgress CatchUp::progress() const {
   return [this] { membership_.add_progress(); };
 }
 

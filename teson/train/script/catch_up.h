@@ -2,7 +2,6 @@
 
 #include <cstdint>
 #include <deque>
-#include <functional>
 #include <memory>
 #include <optional>
 
@@ -65,7 +64,7 @@ class CatchUp {
   Result<void> receive();
   FeedRecord take();
   Result<bool> should_admit();
-  std::function<void()> progress() const;
+  OnProgress progress() const;
   StateCounters& counters() const { return replica_.state(); }
 
   ScriptReplica& replica_;

@@ -40,7 +40,7 @@ std::span<std::byte> FeedRecord::data() const {
 }
 
 Result<FeedRecord> receive_record(comm::Communicator& link, int leader,
-                                  const std::function<void()>& on_progress) {
+                                  const OnProgress& on_progress) {
   FeedRecord record;
   TESON_TRY_VOID(
       link.recv(std::as_writable_bytes(std::span(&record.head, 1)), leader, record_tag).wait());
@@ -87,7 +87,7 @@ void Feed::close() {
   is_open_ = false;
 }
 
-void Feed::add(FeedRecord record, const std::function<void()>& on_progress) {
+void Feed::add(FeedRecord record, const OnProgress& on_progress) {
   if (record.head.kind == FeedRecord::Kind::snapshot) snapshot_bytes_ = record.head.data_bytes;
   record.head.number = first_ + std::ssize(entries_);
   record.head.text_bytes = record.text.size();
@@ -136,7 +136,7 @@ void Feed::look() {
     drop_first([] {});
 }
 
-void Feed::wait_for(Entry& entry, const std::function<void()>& on_progress) {
+void Feed::wait_for(Entry& entry, const OnProgress& on_progress) {
   for (; !entry.pieces.empty(); entry.pieces.pop_front()) {
     if (!entry.pieces.front().sent.wait()) continue;
     sent_bytes_ += entry.pieces.front().bytes;
@@ -144,7 +144,7 @@ void Feed::wait_for(Entry& entry, const std::function<void()>& on_progress) {
   }
 }
 
-void Feed::drop_first(const std::function<void()>& on_progress) {
+void Feed::drop_first(const OnProgress& on_progress) {
   wait_for(entries_.front(), on_progress);
   entries_.pop_front();
   ++first_;
@@ -178,7 +178,7 @@ Feed::Lag Feed::lag(std::int64_t step) {
   return lag;
 }
 
-Result<void> Feed::admit(const std::function<void()>& on_progress) {
+Result<void> Feed::admit(const OnProgress& on_progress) {
   Entry admission{{.head = {.kind = FeedRecord::Kind::admission}}};
   admission.record.head.number = first_ + std::ssize(entries_);
   admission.record.head.digest = digest_of_body(admission.record);

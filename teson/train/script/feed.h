@@ -3,7 +3,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
-#include <functional>
 #include <list>
 #include <memory>
 #include <optional>
@@ -14,6 +13,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/comm/communicator.h"
+#include "teson/train/script/script.h"
 #include "teson/train/state/training_state.h"
 
 namespace teson::train {
@@ -50,7 +50,7 @@ struct FeedReceipt {
 
 /// A follower's half of a Feed.
 Result<FeedRecord> receive_record(comm::Communicator& link, int leader,
-                                  const std::function<void()>& on_progress);
+                                  const OnProgress& on_progress);
 Result<void> send_receipt(comm::Communicator& link, int leader, const FeedReceipt& receipt);
 
 /// The leader's snapshots and its log of the rounds since. They travel in the background, and stay
@@ -75,7 +75,7 @@ class Feed {
   /// Forgets all records: nobody follows any more.
   void close();
   /// If the log is twice as full as it should be, this waits for the link.
-  void add(FeedRecord record, const std::function<void()>& on_progress);
+  void add(FeedRecord record, const OnProgress& on_progress);
 
   struct Lag {
     bool is_level = true;  ///< all followers lack at most that step
@@ -86,7 +86,7 @@ class Feed {
   /// The leader is at a boundary after `step`.
   Lag lag(std::int64_t step);
   /// Admits the followers, and waits until they have come to this boundary. `link` is then free.
-  Result<void> admit(const std::function<void()>& on_progress);
+  Result<void> admit(const OnProgress& on_progress);
 
  private:
   struct Piece {
@@ -107,8 +107,8 @@ class Feed {
   void send(Entry& entry, Reader& reader);
   void receive_receipt(Reader& reader);
   void look();
-  void wait_for(Entry& entry, const std::function<void()>& on_progress);
-  void drop_first(const std::function<void()>& on_progress);
+  void wait_for(Entry& entry, const OnProgress& on_progress);
+  void drop_first(const OnProgress& on_progress);
   double fullness() const;
 
   bool is_open_ = false;

@@ -2,7 +2,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <map>
 #include <string>
 
@@ -26,8 +25,7 @@ inline Result<ItemValues> merge_items(const std::vector<std::string>& texts) {
 
 /// A collective of all groups that `column` connects: everybody's values.
 inline Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
-                                       const ItemValues& own,
-                                       const std::function<void()>& on_progress) {
+                                       const ItemValues& own, const OnProgress& on_progress) {
   TESON_TRY(const auto of_group, group.gather_texts(net::encode(own)).and_then(merge_items));
   return group.texts_from_leaders(column, net::encode(of_group), on_progress).and_then(merge_items);
 }

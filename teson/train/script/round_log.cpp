@@ -23,7 +23,7 @@ void RoundLog::add(Entry entry) {
 }
 
 Result<void> RoundLog::reconcile(const Group& group, comm::Communicator& column,
-                                 const std::function<void()>& on_progress) {
+                                 const OnProgress& on_progress) {
   const std::uint64_t own_end = first_ + entries_.size();
   TESON_TRY(const auto ends, group.from_leaders(column, own_end));
   const std::uint64_t from = std::ranges::min(ends);

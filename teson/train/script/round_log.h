@@ -1,7 +1,6 @@
 #pragma once
 
 #include <cstdint>
-#include <functional>
 #include <vector>
 
 #include "teson/base/error.h"
@@ -30,7 +29,7 @@ class RoundLog {
 
   /// A collective of workers at the same step: all get the rounds that any of them has.
   Result<void> reconcile(const Group& group, comm::Communicator& column,
-                         const std::function<void()>& on_progress);
+                         const OnProgress& on_progress);
 
  private:
   std::uint64_t first_ = 0, passed_ = 0;

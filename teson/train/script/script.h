@@ -19,6 +19,8 @@ namespace teson::train {
 using Claims = std::string;
 /// What the items of a round have returned, in their order. Only the script can read them.
 using Values = std::vector<std::string>;
+/// Called now and then during a long transfer, so that the worker does not count as hung.
+using OnProgress = std::function<void()>;
 
 /// Every worker runs the whole script, and only the items of its rounds are divided.
 struct Round {

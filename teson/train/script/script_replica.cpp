@@ -141,7 +141,7 @@ Result<std::uint64_t> ScriptReplica::digest(bool whole) const {
 
 // Values may hold timings, so only the gradient counts.
 Result<std::uint64_t> ScriptReplica::recompute(int wave, float* gradient, bool distort,
-                                               const std::function<void()>&) const {
+                                               const OnProgress&) const {
   TESON_TRY_VOID(compute_wave(wave, {.gradient = gradient, .is_audit = true}));
   if (distort) buffer().distort(gradient);
   return digest_of(arrays_, {gradient, round_->elements});

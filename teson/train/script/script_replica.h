@@ -62,7 +62,7 @@ class ScriptReplica final : public Participant {
   TrainingState& state() const override { return state_; }
   Result<std::uint64_t> digest(bool whole) const override;
   Result<std::uint64_t> recompute(int wave, float* gradient, bool distort,
-                                  const std::function<void()>& on_progress) const override;
+                                  const OnProgress& on_progress) const override;
   checkpoint::Meta describe_state() const override;
   Result<checkpoint::StateCopy> copy_state(checkpoint::StateCopy copy, StateLoan*) const override;
 

@@ -1,5 +1,10 @@
 """Scripts that keep their own training loop: `teson launch` and `teson.join` (docs/launch.md)."""
 
+from typing import Any
+
+StateDict = dict[str, Any]  # what a checkpoint holds of one object; its keys are a stored format
+NamedObjects = dict[str, Any]  # live objects of the script, under names that all workers share
+
 NEVER_JOINED = (
     "has neither called teson.join() nor trained with a transformers.Trainer, so each worker "
     "would do all the work alone; docs/converting.md shows how a loop joins"

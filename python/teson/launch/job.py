@@ -136,7 +136,7 @@ class Job:
             Refusal: An item changes a kept module, or a value is not data.
         """
         items = list(items)
-        return self._runner.divide(RoundKind.map, lambda n: function(items[n]), items)
+        return self._runner.run_round(RoundKind.map, lambda n: function(items[n]), items)
 
     def once(self, function: Callable[[], R]) -> R:
         """Runs code on the leader: for files, trackers, clocks and all that differs by process.

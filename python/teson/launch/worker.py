@@ -42,8 +42,7 @@ def _finish() -> None:
 
 
 def _end_job() -> None:
-    assert process.current is not None
-    process.current.output.end_lines()
+    process.worker().output.end_lines()
     current: Any = sys.modules.get(f"{__package__}.current")
     if not current or not current.has_joined():
         raise Refusal(f"the script has ended, but {NEVER_JOINED}")

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Container, Iterator
 from typing import Any, Callable
 
+from teson.launch import NamedObjects, StateDict
 from teson.launch.runtime import randomness
 from teson.launch.state.values import digest, is_data
 
@@ -20,7 +21,6 @@ from .starter import PassStarter
 from .streams import note_pass
 from .tape import Tape, TapedIterator
 
-Saved = dict[str, Any]
 journals: weakref.WeakValueDictionary[str, LoaderJournal] = weakref.WeakValueDictionary()
 _made: collections.Counter[str] = collections.Counter()
 
@@ -34,7 +34,7 @@ def journal_of(loader: Any) -> LoaderJournal | None:
 class LoaderPass(TapedIterator):
     """What `iter(loader)` returns. The first call on its tape is that `iter`."""
 
-    def __init__(self, journal: LoaderJournal, number: int, saved: Saved | None) -> None:
+    def __init__(self, journal: LoaderJournal, number: int, saved: StateDict | None) -> None:
         self.journal = journal
         self.number = number
         self.loader = journal.loader()
@@ -56,6 +56,7 @@ class LoaderPass(TapedIterator):
         return len(self.loader)
 
     def fetch(self) -> Any:
+        """Returns the next batch. Beyond the recorded ones, it also notes the cursor before it."""
         if self.tape.calls <= self.tape.recorded_calls:
             batch = next(self._seeking, self)
             return next(self.source) if batch is self else batch
@@ -72,6 +73,8 @@ class LoaderPass(TapedIterator):
             self._seeking = self._seek(self.tape.recorded_calls, *self.notes["cursor"])
 
     def _seek(self, calls: int, cursor: Any, expected: int) -> Iterator[Any]:
+        """Yields None for each skipped batch, and then the last recorded one. It jumps to `cursor`,
+        and reads from the start if that batch lacks the `expected` digest."""
         yield from itertools.repeat(None, calls - 2)
         # A `state_dict` may leave something out, as `datasets` does a shuffle buffer.
         for state, first in ((cursor, calls), ({}, 2)):
@@ -90,6 +93,7 @@ class LoaderPass(TapedIterator):
         yield batch
 
     def _restart(self, cursor: Any) -> None:
+        """Opens this pass again at `cursor`, or at its start if that is empty."""
         starter = self.journal.starter
         workers = self.notes["workers"]
         starter.load_cursor(cursor)
@@ -107,23 +111,24 @@ class LoaderJournal:
         """`iterate` is the loader's original `__iter__`."""
         kind = f"{place} {type(loader.dataset).__name__} {loader.batch_size}"
         _made[kind] += 1
-        self.key, self.iterations = f"{kind} {_made[kind]}", place[:-1]  # those that enclose it
+        self.key = f"{kind} {_made[kind]}"
+        self.iterations = place[:-1]  # those that enclose it
         journals[self.key] = vars(loader)["_teson_journal"] = self
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
         self._count = 0
         self._passes: weakref.WeakValueDictionary[int, LoaderPass] = weakref.WeakValueDictionary()
-        self._latest: tuple[Tape, Saved] | None = None
+        self._latest: tuple[Tape, StateDict] | None = None
         # A generator that held a pass of a kept loader starts anew in a restarted worker, and its
         # `iter` must continue that pass. Until then, this is the saved journal.
-        self._interrupted: Saved | None = None
+        self._interrupted: StateDict | None = None
         self._may_reread = True
 
     def __reduce__(self) -> Any:
         return bool, ()  # A pickled loader has no journal.
 
-    def parts(self) -> dict[str, Any]:
+    def parts(self) -> NamedObjects:
         """Returns the objects in which the loader has state."""
         names = "dataset", "collate_fn", "generator", "sampler", "batch_sampler"
         return {name: getattr(self.loader(), name) for name in names}
@@ -135,7 +140,7 @@ class LoaderJournal:
     def _is_seekable(self) -> bool:
         return getattr(self.loader().dataset, "_teson_is_seekable", False)
 
-    def begin_pass(self, place: tuple[int, ...], goal: Saved | None) -> LoaderPass:
+    def begin_pass(self, place: tuple[int, ...], goal: StateDict | None) -> LoaderPass:
         """Begins the next pass, as it was recorded if the journal that is the `goal` has it."""
         if saved := self._interrupted:
             self._interrupted = None
@@ -148,7 +153,7 @@ class LoaderJournal:
         opened.notes.setdefault("place", place)
         return opened
 
-    def _continue(self, saved: Saved, goal: Saved) -> LoaderPass:
+    def _continue(self, saved: StateDict, goal: StateDict) -> LoaderPass:
         """The pass has drawn its seeds before the restart, so this leaves no trace in any state."""
         self.search()
         state = self.pipeline.state(with_orders=True)
@@ -162,13 +167,13 @@ class LoaderJournal:
         self.pipeline.load(state)
         return found
 
-    def _open(self, number: int, saved: Saved | None) -> LoaderPass:
+    def _open(self, number: int, saved: StateDict | None) -> LoaderPass:
         opened = self._passes[number] = LoaderPass(self, number, saved)
         if number == self._count:
             self._latest = opened.tape, opened.notes
         return opened
 
-    def save(self) -> Saved:
+    def save(self) -> StateDict:
         """Returns the pipeline's state, the open passes and the latest one."""
         self.search()
         if self._interrupted:
@@ -191,7 +196,7 @@ class LoaderJournal:
             "kept": self.loader().state_dict() if self.starter.is_kept and is_open else None,
         }
 
-    def restore(self, saved: Saved, goal: Saved, reads_kept_state: bool) -> None:
+    def restore(self, saved: StateDict, goal: StateDict, reads_kept_state: bool) -> None:
         """Moves on to where the loader was `saved`, on the way to the `goal`. A loader that
         `reads_kept_state` may change it too, and so rereads no batch once that is loaded."""
         count = saved["count"]
@@ -216,14 +221,14 @@ class LoaderJournal:
                 self.resume(count, saved, goal, None)
         self.pipeline.load(saved["pipeline"])
 
-    def differences(self, saved: Saved, named: Container[int]) -> list[str]:
+    def differences(self, saved: StateDict, named: Container[int]) -> list[str]:
         """Returns what `restore` has left different, except for the `named` passes."""
         if self._count != saved["count"] or self.starter.is_kept or self._is_seekable():
             return []
         lost = (n for n in saved["open"] if n not in self._passes and n not in named)
         return ["iter(DataLoader)"] * any(saved["passes"][n].get("is_midway") for n in lost)
 
-    def _match(self, saved: Saved) -> dict[int, LoaderPass]:
+    def _match(self, saved: StateDict) -> dict[int, LoaderPass]:
         """Pairs the saved open passes with those that the script holds here. Having skipped some,
         this worker has numbered them differently, or holds one that the others have replaced."""
         own = dict(self._passes)
@@ -240,7 +245,9 @@ class LoaderJournal:
         self._passes = weakref.WeakValueDictionary(own | matched)
         return matched
 
-    def resume(self, number: int, saved: Saved, goal: Saved, held: LoaderPass | None) -> LoaderPass:
+    def resume(
+        self, number: int, saved: StateDict, goal: StateDict, held: LoaderPass | None
+    ) -> LoaderPass:
         """Returns pass `number` as far as it was `saved`, in the object `held` if there is one."""
         tape = saved["passes"][number]["tape"]
         if held is None or held.number != number or not held.tape.recorded_calls:

@@ -10,6 +10,7 @@ from typing import Any, Callable
 
 import torch
 
+from teson.launch import NamedObjects, StateDict
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import is_internal
 from teson.launch.state.registry import GENERATORS, StateRegistry, load_state, state_of
@@ -30,12 +31,12 @@ class _Generators:
     """Random number generators by path."""
 
     def __init__(self) -> None:
-        self.found: dict[str, Any] = {}
+        self.found: NamedObjects = {}
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> StateDict:
         return {path: state_of(each) for path, each in self.found.items()}
 
-    def load(self, state: dict[str, Any]) -> None:
+    def load(self, state: StateDict) -> None:
         for path in state.keys() & self.found.keys():
             load_state(self.found[path], state[path])
 
@@ -76,9 +77,9 @@ class DataSources:
         self._progress = progress
         self._generators = _Generators()
         self._temporaries: frozenset[str] = frozenset()  # names that the latest loop assigns
-        self._goal: dict[str, Any] = {}  # the journals at the position that this worker seeks
+        self._goal: StateDict = {}  # the journals at the position that this worker seeks
 
-    def seek(self, saved: dict[str, Any] | None) -> None:
+    def seek(self, saved: StateDict | None) -> None:
         """Names the result of `save` that this worker is on its way to, or None once there."""
         self._goal = saved["loaders"] if saved else {}
 
@@ -156,7 +157,7 @@ class DataSources:
         randomness.set_state(state[0])
         self._generators.load(state[1])
 
-    def save(self, roots: list[Variable]) -> dict[str, Any]:
+    def save(self, roots: list[Variable]) -> StateDict:
         """Returns where all loaders are, and all sources in these variables."""
         iterators = {}
         passes = {}
@@ -179,7 +180,7 @@ class DataSources:
             "generators": self._generators.state(),
         }
 
-    def restore(self, roots: list[Variable], saved: dict[str, Any]) -> list[str]:
+    def restore(self, roots: list[Variable], saved: StateDict) -> list[str]:
         """Advances everything to where it was `saved`. Returns the variables where that failed."""
         found = self._search(roots)
         with randomness.seeded():
@@ -189,7 +190,7 @@ class DataSources:
         self._generators.load(saved["generators"])
         return failed + [each.path for each in found if each.path in saved["lost"]]
 
-    def _restore_loaders(self, found: list[Variable], saved: dict[str, Any]) -> list[str]:
+    def _restore_loaders(self, found: list[Variable], saved: StateDict) -> list[str]:
         failed = []
         states = saved["loaders"]
         for journal in (each for each in _journals() if each.key in states):
@@ -220,7 +221,7 @@ def _counts_batches(source: Any) -> bool:
     return "islice" in names or {"zip", "range"} <= names
 
 
-def _repeat_iterators(found: list[Variable], saved: dict[str, Any]) -> list[str]:
+def _repeat_iterators(found: list[Variable], saved: StateDict) -> list[str]:
     """Returns those that end with another value. One that calls another advances that too."""
     taped = {v.path: v.value for v in found if v.path in saved and type(v.value) is _FoundIterator}
     for path, iterator in taped.items():

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any, Callable, Protocol, TypeVar
 
+from teson.launch import StateDict
 from teson.launch.runtime import randomness
 
 from .pipeline import are_equal
@@ -17,8 +18,8 @@ _ENTRIES_MAX = 64
 
 
 class Stateful(Protocol):
-    def state(self) -> dict[str, Any]: ...
-    def load(self, state: dict[str, Any]) -> None: ...
+    def state(self) -> StateDict: ...
+    def load(self, state: StateDict) -> None: ...
 
 
 def _set_generators(states: dict[int, Any]) -> None:
@@ -38,9 +39,9 @@ class Tape:
         self.recorded_calls = 0  # that this worker repeats from another's tape
         self.is_repeatable = True
         self._shared = shared
-        self._entries: dict[int, tuple[dict[int, Any], dict[str, Any]]] = {}
+        self._entries: dict[int, tuple[dict[int, Any], StateDict]] = {}
         self._left: dict[int, Any] = {}  # the generators that the previous call has drawn from
-        self._left_shared: dict[str, Any] = {}
+        self._left_shared: StateDict = {}
         self._latest: dict[int, Any] = {}  # entries for the last call, needed or not
         self._has_skimmed = False
 
@@ -84,7 +85,7 @@ class Tape:
         """Says that other code will run before the next repeated call."""
         self._left = self._everything()[0]
 
-    def _everything(self) -> tuple[dict[int, Any], dict[str, Any]]:
+    def _everything(self) -> tuple[dict[int, Any], StateDict]:
         return dict(enumerate(randomness.get_state())), self._shared.state()
 
     def _end_skimming(self) -> None:
@@ -94,7 +95,7 @@ class Tape:
             now = self._everything()
             self._entries |= {n: old for n, old in self._latest.items() if not are_equal(old, now)}
 
-    def _record(self, drawn: dict[int, Any], shared: dict[str, Any]) -> None:
+    def _record(self, drawn: dict[int, Any], shared: StateDict) -> None:
         self._latest = {self.calls: (drawn, shared)}
         left = {index: self._left.get(index) for index in drawn}, self._left_shared
         if not are_equal((drawn, shared), left):
@@ -109,11 +110,11 @@ class Tape:
             _set_generators(drawn)
             self._shared.load(shared)
 
-    def save(self) -> dict[str, Any]:
+    def save(self) -> StateDict:
         """Returns the tape as data. It always has an entry for the last call."""
         return {"calls": self.calls, "entries": self._latest | self._entries}
 
-    def follow(self, saved: dict[str, Any]) -> None:
+    def follow(self, saved: StateDict) -> None:
         """Makes the coming calls repeat those of a saved tape."""
         self._entries |= saved["entries"]
         self.recorded_calls = max(self.recorded_calls, saved["calls"])

@@ -54,14 +54,13 @@ def adapt_wandb() -> None:
     def init(original: Any, *arguments: Any, **options: Any) -> Any:
         if _is_alone():
             return original(*arguments, **options)
-        assert process.current is not None
         own = options.get("id") or os.environ.get("WANDB_RUN_ID") or secrets.token_hex(4)
         options |= {"id": notes.agree(turns.key_of("wandb"), lambda: own), "resume": "allow"}
         if os.environ.get("TESON_NO_TRACKERS"):
             options["mode"] = "disabled"
         run = _WandbRun(lambda **keywords: original(*arguments, **keywords), options)
         run._teson_open(bool(turns.on_main(lambda: True)))
-        process.current.leader_listeners.append(run._teson_open)
+        process.worker().leader_listeners.append(run._teson_open)
         return run
 
 

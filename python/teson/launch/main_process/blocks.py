@@ -2,7 +2,7 @@
 
 This is a forecast from Python's syntax and from the functions that the block calls. It serves
 workers that cannot wait for the block, as in a loop, and effects that no census sees, as on a
-logger. A variable counts by the object that it holds. watching.py observes what the block then does.
+logger. A variable counts by the object that it holds. watching.py observes what the block does.
 """
 
 from __future__ import annotations

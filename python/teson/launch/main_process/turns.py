@@ -73,9 +73,8 @@ def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
             stack.callback(wait_for_shards, runner.sharding)
         is_main = stack.enter_context(_choice(runner, key, waits))
         if runner:
-            stack.enter_context(runner.alone(is_main))
-        assert process.current is not None
-        output = process.current.output
+            stack.enter_context(runner.in_guarded_block(is_main))
+        output = process.worker().output
         with output.aside() if is_main else output.item(is_audit=True):
             yield is_main
 
@@ -85,9 +84,8 @@ def on_main(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -
     runner = runner_if_any()
     if not process.is_main_thread() or runner and runner.is_local:
         return None if runner and runner.defers_to_leader else function(*arguments, **keywords)
-    assert process.current is not None
     with turn() as is_main:
-        is_main &= not process.current.replayed_step
+        is_main &= not process.worker().replayed_step
         return function(*arguments, **keywords) if is_main else None
 
 
@@ -97,11 +95,12 @@ def is_in_loop(runner: StepRunner | None) -> bool:
 
 
 def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
-    assert process.current is not None
-    is_first = process.current.is_first_worker
+    """Yields whether this worker is the main one: the first to come before they have joined, and
+    the leader afterwards."""
+    is_first = process.worker().is_first_worker
     if not runner or not runner.script.has_joined:
         return notes.first(key) if waits else nullcontext(is_first)
-    if not runner.is_live or process.current.replayed_step:
+    if not runner.is_live or process.worker().replayed_step:
         return nullcontext(False)
     if not waits or is_in_loop(runner):
         return nullcontext(runner.workers.leads if runner.workers.has_leader else is_first)

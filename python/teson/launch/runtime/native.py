@@ -67,16 +67,17 @@ class WorkerStatus(ctypes.Structure):
     ]
 
 
+# The members of TesonScript, in its order. Each calls the method of Quorum that has its name.
 CALLBACKS = {
-    "compute": CFUNCTYPE(None, POINTER(Item)),
-    "take_gradient": CFUNCTYPE(None, c_pointer, POINTER(StepMetrics)),
-    "digests": CFUNCTYPE(None, c_bool),
-    "fingerprint": CFUNCTYPE(None),
-    "save": CFUNCTYPE(None),
-    "lend": CFUNCTYPE(None),
-    "weights_sha256": CFUNCTYPE(None),
-    "flip_bit": CFUNCTYPE(None, c_uint64),
-    "clean_up": CFUNCTYPE(None),
+    "on_compute": CFUNCTYPE(None, POINTER(Item)),
+    "on_take_gradient": CFUNCTYPE(None, c_pointer, POINTER(StepMetrics)),
+    "on_digests": CFUNCTYPE(None, c_bool),
+    "on_fingerprint": CFUNCTYPE(None),
+    "on_save": CFUNCTYPE(None),
+    "on_lend": CFUNCTYPE(None),
+    "on_weights_sha256": CFUNCTYPE(None),
+    "on_flip_bit": CFUNCTYPE(None, c_uint64),
+    "on_clean_up": CFUNCTYPE(None),
 }
 
 

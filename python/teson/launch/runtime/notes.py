@@ -23,10 +23,9 @@ _running: list[pathlib.Path] = []  # the marks that other workers are waiting fo
 
 def path_of(key: object, per_session: bool) -> pathlib.Path:
     """The controller removes the session's folder when it starts, and the other for a new run."""
-    assert process.current is not None
     name = hashlib.blake2b(repr(key).encode(), digest_size=12).hexdigest()
     folder = "session_notes" if per_session else "notes"
-    return pathlib.Path(process.current.settings["run_dir"], folder, f"{name}.json")
+    return pathlib.Path(process.worker().settings["run_dir"], folder, f"{name}.json")
 
 
 def agree(key: object, choose: Callable[[], T], per_session: bool = False) -> T:
@@ -77,10 +76,9 @@ def was_released(key: object) -> bool:
 
 def predates_notes() -> bool:
     """Whether release 0.2 has begun the run, as far as its folder tells."""
-    assert process.current is not None
     note = path_of("workers", per_session=False)
     steps = note.parents[1] / "metrics.jsonl"
-    has_begun = process.current.replayed_step or steps.exists() and steps.stat().st_size
+    has_begun = process.worker().replayed_step or steps.exists() and steps.stat().st_size
     return bool(has_begun) and not note.exists()
 
 

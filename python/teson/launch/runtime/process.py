@@ -107,6 +107,12 @@ class Process:
         raise AssertionError
 
 
+def worker() -> Process:
+    """Returns this process, for code that never runs under plain `python`."""
+    assert current is not None
+    return current
+
+
 def is_deterministic() -> bool:
     """False with --no-deterministic."""
     return not current or "deterministic=false" not in (

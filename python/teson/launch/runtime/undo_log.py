@@ -21,11 +21,10 @@ _logs: dict[KeptFiles, set[str]] = {}  # of the running blocks, with what each h
 
 def undo(log: Path) -> None:
     """Takes away what a dead worker has listed in this folder, if it exists, and says so."""
-    assert process.current is not None
     if log.exists():
         aside = log.parents[1] / "set_aside" / os.urandom(4).hex()
         moved = ", ".join(map(str, KeptFiles(log).restore(KeptFiles(aside))[:9]))
-        with process.current.output.aside():
+        with process.worker().output.aside():
             print(
                 "teson: a worker died in a block that the main process runs first or alone. It "
                 "runs again, and the files of native code or of another program may be half "

@@ -17,6 +17,7 @@ from typing import Any, Callable
 
 import torch
 
+from teson.launch import NamedObjects
 from teson.launch.runtime.call_site import caller, is_adapted, is_user_file
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
@@ -48,7 +49,7 @@ class Census:
     It keeps the objects alive until the next `update`, so `close` it when it is not needed."""
 
     def __init__(
-        self, roots: Callable[[], dict[str, Any]], registry: StateRegistry | None = None
+        self, roots: Callable[[], NamedObjects], registry: StateRegistry | None = None
     ) -> None:
         """The weights and optimizer state of the `registry` are left to that."""
         self._find_roots = roots
@@ -222,7 +223,7 @@ class Census:
             self._idle.pop(id(holder.value), None)
 
 
-def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> dict[str, Any]:
+def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> NamedObjects:
     """Returns the kept objects, and the variables of the script's running functions and of
     `frames`, under names that are the same on all workers."""
     found: list[tuple[str, object]] = []

@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 
+from teson.launch import NamedObjects
+
 _TABLES = operator.attrgetter("_modules", "_parameters", "_buffers")
 
 
@@ -31,7 +33,7 @@ class ModelIndex:
     """The results of one walk, which must not be changed. A step needs them several times, and
     telling whether they still hold is much faster than walking again."""
 
-    def __init__(self, roots: dict[str, Any]) -> None:
+    def __init__(self, roots: NamedObjects) -> None:
         """`roots`: modules and tensors, by name."""
         models = (each for each in roots.values() if isinstance(each, torch.nn.Module))
         self.modules = list(dict.fromkeys(module for each in models for module in each.modules()))
@@ -42,11 +44,11 @@ class ModelIndex:
                 self.names.setdefault(tensor, f"{name}.{key}".rstrip("."))
         self._keys, self._values = self._entries(roots)
 
-    def is_current(self, roots: dict[str, Any]) -> bool:
+    def is_current(self, roots: NamedObjects) -> bool:
         keys, values = self._entries(roots)
         return keys == self._keys and all(map(operator.is_, values, self._values))
 
-    def _entries(self, roots: dict[str, Any]) -> tuple[list[Any], list[Any]]:
+    def _entries(self, roots: NamedObjects) -> tuple[list[Any], list[Any]]:
         tables = [roots, *itertools.chain.from_iterable(map(_TABLES, self.modules))]
         keys: list[Any] = list(map(len, tables))
         keys += [set(each._non_persistent_buffers_set) for each in self.modules if each._buffers]

@@ -14,7 +14,7 @@ import numpy
 import torch
 
 from teson.common.devices import host_chunks
-from teson.launch import Refusal
+from teson.launch import NamedObjects, Refusal, StateDict
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .model_index import ModelIndex, tensors_of
@@ -99,7 +99,7 @@ def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
     return source.load({**saved, "state": None}) | {"state": state}
 
 
-def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, Any]:
+def _settings_of(module: torch.nn.Module, latches: Container[str]) -> StateDict:
     """Returns a module's mode, its numbers such as a scheduled dropout rate, and extra state."""
     numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
     settings = {key: each for key, each in numbers if key not in latches}
@@ -109,7 +109,7 @@ def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, 
     return settings
 
 
-def load_changed(attributes: dict[str, Any], changes: Any) -> None:
+def load_changed(attributes: NamedObjects, changes: Any) -> None:
     """Restores the attributes that release 0.3 has saved. The census saves them now."""
     originals = OriginalTensors()
     originals.note(attributes)
@@ -117,7 +117,7 @@ def load_changed(attributes: dict[str, Any], changes: Any) -> None:
         attributes[name] = restore(attributes.get(name), value)
 
 
-def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
+def _load_settings(module: torch.nn.Module, settings: StateDict) -> None:
     module.training = settings.pop("training", module.training)
     if _EXTRA in settings:
         module.set_extra_state(settings.pop(_EXTRA))
@@ -133,8 +133,8 @@ class StateRegistry:
     def __init__(self, prepare: Callable[[Any], object] = lambda _: None) -> None:
         """`prepare` gets each new object."""
         self._prepare = prepare
-        self.objects: dict[str, Any] = {}
-        self.loaders: dict[str, Any] = {}  # of torchdata, which their journals save
+        self.objects: NamedObjects = {}
+        self.loaders: NamedObjects = {}  # of torchdata, which their journals save
         # A trainer is not kept outside its training, but its evaluations have side effects too.
         self.evaluating: list[tuple[str, object]] = []
         # Flags by which a module notes what it has set up in this process, such as its hooks.
@@ -184,7 +184,7 @@ class StateRegistry:
         for name, kept in self.of_type((dict, list, UncomparedState)).items():
             self._originals[name].note(state_of(kept))
 
-    def of_type(self, kind: Any) -> dict[str, Any]:
+    def of_type(self, kind: Any) -> NamedObjects:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
 
     def parts(self) -> dict[int, object]:
@@ -288,7 +288,7 @@ class StateRegistry:
                     sha.update((ctypes.c_char * chunk.nbytes).from_address(chunk.data_ptr()))
         return sha.hexdigest()
 
-    def save(self) -> dict[str, Any]:
+    def save(self) -> StateDict:
         changed = self._changed_weights()
         states = {}
         for name, kept in self.objects.items():
@@ -305,9 +305,9 @@ class StateRegistry:
             }
         return states
 
-    def save_structure(self, states: dict[str, Any]) -> dict[str, Any]:
+    def save_structure(self, states: StateDict) -> StateDict:
         """Returns, by object, what `load` needs besides the `states` of `save` to rebuild it."""
-        structure: dict[str, Any] = {}
+        structure: StateDict = {}
         names = self.tensors()
         for name, kept in self.objects.items():
             if isinstance(kept, torch.optim.Optimizer):
@@ -316,7 +316,7 @@ class StateRegistry:
                 structure[name] = self._originals[name].locate(states[name])
         return structure
 
-    def load(self, states: dict[str, Any], structure: dict[str, Any], source: ValueReader) -> None:
+    def load(self, states: StateDict, structure: StateDict, source: ValueReader) -> None:
         """Restores all objects in place. Raises Refusal if they are not those that were saved."""
         for name in states.keys() & self.loaders.keys():  # in format 1
             self.loaders[name].load_state_dict(source.load(states[name]))

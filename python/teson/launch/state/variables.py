@@ -128,6 +128,7 @@ def uses_of(value: Any, limit: int) -> tuple[set[int], set[str]]:
 
 
 def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Variable]:
+    """Yields the first entries of a container, or the attributes of an object that `opens`."""
     path, value = variable[:2]
     # isinstance would ask a lazy proxy for its class, and so wake it.
     if issubclass(type(value), dict):
@@ -144,6 +145,7 @@ def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Varia
 
 
 def _referents(path: str, value: Any) -> Iterator[Variable]:
+    """Yields what the script's own code refers to: closures, globals and bound arguments."""
     cls = type(value)
     if cls is types.FunctionType and is_user_file(value.__code__.co_filename):
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or ()):

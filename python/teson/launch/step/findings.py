@@ -16,8 +16,7 @@ from .gradients import exact_norm
 
 def of_item(number: int, count: int, loss: float, parameters: Iterable[torch.Tensor]) -> None:
     """Records the loss and gradient norm of one of `count` items, right after its backward pass."""
-    assert process.current is not None
-    settings = process.current.settings
+    settings = process.worker().settings
     lane = ((number + 1) * min(count, settings["batch.lanes"]) - 1) // count
     gradients = (full_tensor(each.grad).to_dense() for each in parameters if each.grad is not None)
     item = {"lane": lane, "item": number, "loss": finite_or_none(loss)}
@@ -27,6 +26,5 @@ def of_item(number: int, count: int, loss: float, parameters: Iterable[torch.Ten
 
 
 def of_parameters(norms: Mapping[str, float]) -> None:
-    assert process.current is not None
     parameters = {name: finite_or_none(norm) for name, norm in norms.items()}
-    leave_findings(process.current.settings, "parameters", parameters=parameters)
+    leave_findings(process.worker().settings, "parameters", parameters=parameters)

@@ -104,6 +104,7 @@ class FlatGradients:
         self.elements = max(self._offsets[-1], _ALIGNMENT)
 
     def layout(self) -> list[tuple[int, Owner | None]]:
+        """Returns each parameter's size and owner, on which the workers must agree."""
         return [(each.numel(), owner_of(each)) for each in self._parameters]
 
     def _shape_here(self, parameter: torch.Tensor) -> torch.Size:
@@ -118,6 +119,7 @@ class FlatGradients:
         return values
 
     def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
+        """Sets each parameter's `.grad`, and returns the earlier ones."""
         before = [parameter.grad for parameter in self._parameters]
         for parameter, gradient in zip(self._parameters, gradients):
             parameter.grad = gradient
@@ -130,6 +132,8 @@ class FlatGradients:
 
     @torch.no_grad()
     def _store(self, item: Item, flat: torch.Tensor, indices: list[int]) -> None:
+        """Adds these parameters' `.grad` to `flat`. A lane's first item overwrites it instead, and
+        zeroes the padding and the gradients that are missing."""
         by_dtype: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         gaps = []
         for index in indices:
@@ -141,7 +145,10 @@ class FlatGradients:
                     by_dtype.setdefault(gradient.dtype, []).append((view, gradient))
                 else:
                     gradient = gradient.to_dense().to(flat.device)
-                    view.copy_(gradient) if item.is_first else view.add_(gradient)
+                    if item.is_first:
+                        view.copy_(gradient)
+                    else:
+                        view.add_(gradient)
             if item.is_first and unwritten < end:
                 gaps.append(flat[unwritten:end])
         for pairs in by_dtype.values():
@@ -157,17 +164,17 @@ class FlatGradients:
         flat = item.gradient
         listener = item.listener if self.may_overlap else None
         assert flat is not None
-        seen: dict[int, tuple[torch.Tensor, int]] = {}
+        seen: dict[int, tuple[torch.Tensor, int]] = {}  # each gradient and its version, in its hook
         unused: list[int] = []
         earlier = self._exchange([None] * len(self._parameters))
         # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
         frees = self.may_overlap is not False and gpu_memory.is_large(flat)
 
         stream = torch.cuda.current_stream() if listener and flat.is_cuda else None
-        waiting: list[int] = []
+        waiting: list[int] = []  # parameters whose gradients are final, but not stored yet
         waiting_elements = 0
 
-        def accumulated(index: int, parameter: torch.Tensor) -> None:
+        def on_accumulated(index: int, parameter: torch.Tensor) -> None:
             nonlocal waiting_elements
             if index in seen or parameter.grad is None:
                 return
@@ -195,8 +202,10 @@ class FlatGradients:
             for index, parameter in enumerate(self._parameters):
                 if listener or frees or self.may_overlap is None:
                     register: Any = parameter.register_post_accumulate_grad_hook
-                    stack.enter_context(register(partial(accumulated, index)))
+                    stack.enter_context(register(partial(on_accumulated, index)))
             yield unused
+
+        # Check that the script has left each gradient as its hook saw it, and store the rest.
         self.may_overlap = self.may_overlap is not False
         for index, parameter in enumerate(self._parameters):
             gradient = parameter.grad

@@ -30,12 +30,13 @@ from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import gpu_memory
-from .rounds import Item, Round, Script, T, Workers
+from .rounds import Claims, Item, Round, Script, T, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
 
 
-def _claims(claims: dict[str, Any]) -> bytes:
+def _claims(claims: Claims) -> bytes:
+    """Returns them as lines of a name, a tab and a value."""
     lines = (f"{name}\t{value}".replace("\n", " ") + "\n" for name, value in claims.items())
     return "".join(lines).encode(errors="replace")
 
@@ -90,7 +91,7 @@ class Quorum(Workers):
         self._process.end_startup()
         self._script = script
         self._settings = dict(settings.current)  # A restart has not read any later file by now.
-        callbacks = (kind(self._guarded(name)) for name, kind in native.CALLBACKS.items())
+        callbacks = (kind(self._native_callback(name)) for name, kind in native.CALLBACKS.items())
         self._callbacks = native.Script(*callbacks)
         arithmetic = f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}"
         if self.device.type == "cuda":
@@ -103,7 +104,7 @@ class Quorum(Workers):
         self._sources = source_digests(self._process.settings["script.command"])
         parameters = sum(each.numel() for each in script.trainable())
         parts = self._library.teson_script_join(self._callbacks, arithmetic.encode(), parameters)
-        self._update()
+        self._refresh_status()
         if not parts:
             return None
         sizes = [self._library.teson_script_part_size(part) for part in range(parts)]
@@ -148,7 +149,7 @@ class Quorum(Workers):
             self._flush_warnings(speaks=True)
         self._library.teson_script_boundary()
         self._lent = []
-        self._update()
+        self._refresh_status()
         if self.rehearses:
             self._witness.record(self.step, writes=self.leads)
             self._process.output.is_replaying = True
@@ -158,6 +159,7 @@ class Quorum(Workers):
         self._end_rehearsal_if_over()
 
     def _end_rehearsal_if_over(self) -> None:
+        """Exits the process once the step after a stop has completed its witness."""
         if self.rehearses and not self._witness.is_active:
             self.end()
 
@@ -195,6 +197,8 @@ class Quorum(Workers):
         return self.sharding.group.barrier(value) if self.sharding else [value]
 
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
+        """Passes a round to the native side, which calls the `on_` methods below, and deals with
+        lost peers before it returns."""
         self._round = round_
         count = len(round_.items)
         left = round_.steps_left
@@ -216,7 +220,7 @@ class Quorum(Workers):
         values = self._values()
         del self._round
         self._rounds += 1
-        self._update()
+        self._refresh_status()
         if self.step == self.replayed_step:  # It stops here, before the script saves its results.
             self.boundary(self._rounds)
         return values
@@ -242,18 +246,21 @@ class Quorum(Workers):
         self._library.teson_script_validation_loss(loss)
 
     def _barrier(self) -> None:
+        """Waits for the other shards of this replica."""
         self._check_caller()
         if self.sharding:
             self.sharding.barrier()
 
     def _check_caller(self) -> None:
+        """Precedes any wait for other workers, so none of them may be waiting at a guard."""
         notes.release_waiting()
         if not is_main_thread():
             raise Refusal(
                 "only the script's main thread may call the job, or read sharded parameters"
             )
 
-    def _update(self) -> None:
+    def _refresh_status(self) -> None:
+        """Reads the step and this worker's role, which any native call may have changed."""
         status = native.WorkerStatus()
         self._library.teson_script_standing(status)
         self.step = status.step
@@ -272,10 +279,13 @@ class Quorum(Workers):
             values.append((ctypes.c_char * size.value).from_address(address).raw)
         return values
 
-    def _guarded(self, name: str) -> Callable[..., None]:
+    def _native_callback(self, name: str) -> Callable[..., None]:
+        """Wraps a method of native.CALLBACKS. An exception cannot cross native frames, so it ends
+        the process."""
+
         def call(*arguments: Any) -> None:
             try:
-                if (answer := getattr(self, f"_on_{name}")(*arguments)) is not None:
+                if (answer := getattr(self, name)(*arguments)) is not None:
                     self._library.teson_script_answer(answer, len(answer))
             except BaseException as error:
                 with self._process.output.item(is_audit=False):
@@ -286,9 +296,10 @@ class Quorum(Workers):
     def _flat(self, address: int) -> torch.Tensor:
         return tensor_at(address, self._round.elements, torch.float32, self.device)
 
-    def _on_compute(self, pointer: Any) -> bytes:
+    def on_compute(self, pointer: Any) -> bytes:
+        """Computes one item of the running round. A GPU first shows that it can repeat one."""
         given = pointer.contents
-        self._update()
+        self._refresh_status()
         listener: Any = None
         if given.listener:
             on_final = partial(self._library.teson_script_final, given.listener)
@@ -314,7 +325,8 @@ class Quorum(Workers):
             raise Refusal(text)
         self.warn(text)  # The audit tells a kernel from a GPU.
 
-    def _on_take_gradient(self, address: int, metrics: Any) -> None:
+    def on_take_gradient(self, address: int, metrics: Any) -> None:
+        """Gives the script the committed sum, and fills in the step's metrics."""
         assert self._round.take_gradient is not None
         self._process.may_not_fit = self._process.is_first_try
         self._process.is_first_try = False
@@ -323,13 +335,14 @@ class Quorum(Workers):
         )
         self._witness.on_gradient(metrics[0].gradient_digest)
 
-    def _on_digests(self, all_tensors: bool) -> bytes:
+    def on_digests(self, all_tensors: bool) -> bytes:
         return _claims(self._script.digests(all_tensors))
 
-    def _on_fingerprint(self) -> bytes:
+    def on_fingerprint(self) -> bytes:
         return _claims(self._script.fingerprint())
 
     def _packed(self) -> ValueWriter:
+        """Returns the state to save, and starts the witness of the step after it."""
         self._witness.record(self.step, writes=self._process.shard == 0)
         state = self._script.save() | {"sources": self._sources, "settings": self._settings}
         packed = ValueWriter(state, "the kept state", keeps_shards=True)
@@ -337,28 +350,29 @@ class Quorum(Workers):
             self.sharding.group.expect_equal(packed.sharded_sizes())
         return packed
 
-    def _on_save(self) -> None:
+    def on_save(self) -> None:
         packed = self._packed()
         packed.write(self._library.teson_script_allocate(packed.size))
 
-    def _on_lend(self) -> None:
+    def on_lend(self) -> None:
         # A GPU's state is copied in any case, so training need not wait for the disk.
         self._lent = [] if self._is_gpu else list(self._packed().pieces())
         for piece in self._lent:
             self._library.teson_script_lend(piece.data_ptr(), piece.nbytes)
 
-    def _on_weights_sha256(self) -> bytes:
-        self._update()  # A new leader may have last lines to show.
+    def on_weights_sha256(self) -> bytes:
+        self._refresh_status()  # A new leader may have last lines to show.
         for listener in self._process.end_listeners if self._has_ended else ():
             listener()
         return self._script.weights_sha256().encode()
 
-    def _on_clean_up(self) -> None:
+    def on_clean_up(self) -> None:
         if self.rehearses:
             self._process.output.is_replaying = False
         run_exit_handlers()
 
-    def _on_flip_bit(self, key: int) -> None:
+    def on_flip_bit(self, key: int) -> None:
+        """Corrupts a parameter, as an injected fault."""
         choice = random.Random(key)
         own = (p.local() if isinstance(p, ShardedTensor) else p for p in self._script.trainable())
         data = choice.choice([p for p in own if p is not None]).data.view(-1).view(torch.uint8)

@@ -15,6 +15,7 @@ from teson.launch.state.census import listed
 from teson.launch.state.values import ValueReader, digest, on_host
 
 T = TypeVar("T")
+Claims = dict[str, Any]  # what the workers must agree on, by its name in messages (train::Claims)
 LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
 
 
@@ -63,7 +64,7 @@ class Round:
     """One call of the job: its items, and the `claims` that all workers must agree on."""
 
     kind: RoundKind
-    claims: dict[str, object]
+    claims: Claims
     items: Sequence[Any]
     compute: Callable[[Item], bytes]
     take_gradient: Callable[[torch.Tensor, list[bytes]], StepMetrics] | None = None
@@ -107,6 +108,8 @@ class Workers:
         self._named: set[str] = set()
 
     def join(self, script: Script) -> ValueReader | None:
+        """Joins the others. Returns the state at which the script is to enter, or None for its
+        start."""
         return None
 
     def boundary(self, rounds: int) -> None:
@@ -148,12 +151,14 @@ class Workers:
         return nullcontext()
 
     def end(self) -> None:
-        pass
+        """The script has ended."""
 
     def report_validation_loss(self, loss: float) -> None:
-        pass
+        """Adds it to the run's records at the present step."""
 
     def run(self, round_: Round) -> list[bytes]:
+        """Returns the serialized results of all items, in their order. A round with gradients also
+        passes their sum to `take_gradient`, and counts as a step."""
         count = len(round_.items)
         if round_.take_gradient is None:
             return [round_.compute(Item(number)) for number in range(count)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import os
 import sys
@@ -12,7 +13,7 @@ from typing import Any, Callable, TypeVar
 
 import torch
 
-from teson.launch import Refusal, Unsupported
+from teson.launch import NamedObjects, Refusal, Unsupported
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
@@ -22,12 +23,21 @@ from teson.launch.state.values import ValueWriter, digest, from_bytes
 
 from .expert_routing import layers_for
 from .position import took_another_path
-from .rounds import Item, Round, RoundKind, Workers
+from .rounds import Claims, Item, Round, RoundKind, Workers
 from .script_state import ScriptState
 from .sharding import ParameterSharding
 from .training_step import TrainingStep
 
 T = TypeVar("T")
+
+
+class Mode(enum.Enum):
+    """Which workers run the present code. Only the script's own can start a round."""
+
+    SCRIPT = enum.auto()  # all of them
+    CALLBACK = enum.auto()  # all of them, but only the leader writes and reports
+    ALONE = enum.auto()  # this one: an item, or a guarded block on the main process
+    REPEATING = enum.auto()  # this one, in a guarded block whose writing the main process does
 
 
 class StepRunner:
@@ -39,7 +49,8 @@ class StepRunner:
         self.sharding = sharding
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
-        self._is_local = self._is_replicated = self._is_checked = self._defers = False
+        self._mode = Mode.SCRIPT
+        self._is_checked = False  # the registry, since its last addition
         self.is_in_item = False  # No other worker runs this code.
         # Ends a guarded block's isolation, so that the workers that wait for it run it too.
         self.share_guarded_block: Callable[[], None] = lambda: None
@@ -48,18 +59,19 @@ class StepRunner:
     @property
     def is_local(self) -> bool:
         """Whether an item or a callback is running, in which a round just calls its function."""
-        return self._is_local
+        return self._mode != Mode.SCRIPT
 
     @property
     def defers_to_leader(self) -> bool:
         """Whether the leader is running this same callback, and does its writing and reporting."""
-        writes = self.workers.leads and not self.workers.rehearses
-        return self._is_replicated and (self._defers or not writes)
+        if self._mode == Mode.CALLBACK:
+            return self.workers.rehearses or not self.workers.leads
+        return self._mode == Mode.REPEATING
 
     @property
     def is_unused(self) -> bool:
         """Whether the script has neither kept anything nor joined."""
-        return not (self._is_local or self.registry.objects or self.script.has_joined)
+        return not (self.is_local or self.registry.objects or self.script.has_joined)
 
     @property
     def is_live(self) -> bool:
@@ -79,6 +91,7 @@ class StepRunner:
                 self.sharding.place_module(module, layers)
 
     def _prepare(self, kept: Any) -> None:
+        """Makes a newly kept object ready for several workers."""
         if isinstance(kept, torch.nn.Module) or getattr(kept, "requires_grad", False):
             self.shard(kept)
         elif journal := journal_of(kept):
@@ -87,7 +100,7 @@ class StepRunner:
             # It starts in its first `scale`, which a worker without an item never calls.
             kept.scale(torch.zeros((), device=self.workers.device))
 
-    def keep(self, objects: dict[str, Any]) -> None:
+    def keep(self, objects: NamedObjects) -> None:
         """Registers state by name."""
         for name, kept in objects.items():
             self.registry.add(name, kept, is_initial=self.workers.step == 0)
@@ -135,11 +148,11 @@ class StepRunner:
             self._may_overlap = step.gradients.may_overlap
         return step.finish(results)
 
-    def _describe(self, claims: dict[str, Any]) -> str:
+    def _describe(self, claims: Claims) -> str:
         """Names a round in messages. A Trainer's script has no `job`."""
         return "the Trainer" if self.registry.of_type(UncomparedState) else str(claims["call"])
 
-    def divide(
+    def run_round(
         self,
         kind: RoundKind,
         function: Callable[[int], T],
@@ -149,9 +162,9 @@ class StepRunner:
     ) -> list[T]:
         """Runs a round without gradients, and returns the items' values. Workers may reach one
         with a `name` from different lines. Unless it `isolates`, items leave the models alone."""
-        if self._is_local or not items:
+        if self.is_local or not items:
             return [function(index) for index in range(len(items))]
-        claims: dict[str, Any] = {"call": name} if name else _claims(kind)
+        claims: Claims = {"call": name} if name else _claims(kind)
         watched = self.registry if isolates else StateRegistry()
         call = self._describe(claims)
         isolation = ItemIsolation(watched, call, may_write=kind == RoundKind.once)
@@ -184,33 +197,31 @@ class StepRunner:
         """Calls `function` on the leader, and returns its value on all workers."""
         if self.workers.replayed_step:
             function = partial(read_only.call, function)
-        return self.divide(RoundKind.once, lambda _: function(), [None], name)[0]
+        return self.run_round(RoundKind.once, lambda _: function(), [None], name)[0]
 
     def from_leader(self, value: T, name: str = "") -> T:
         """A cheaper `once` that only returns the leader's `value`."""
-        return self.divide(RoundKind.once, lambda _: value, [None], name, isolates=False)[0]
+        return self.run_round(RoundKind.once, lambda _: value, [None], name, isolates=False)[0]
 
     def broadcast(self, value: T) -> T:
         """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""
         if not self.is_live:
             return value
-        claims: dict[str, object] = {"call": "a barrier or a guard of the main process"}
+        claims: Claims = {"call": "a barrier or a guard of the main process"}
         round_ = Round(RoundKind.once, claims, [None], lambda _: json.dumps(value).encode())
         found: T = json.loads(self.script.broadcast(round_))
         return found
 
     @contextmanager
-    def alone(self, is_main: bool) -> Iterator[None]:
+    def in_guarded_block(self, is_main: bool) -> Iterator[None]:
         """Surrounds a guarded block. It may read sharded weights, and saves only if `is_main`."""
-        before = self._is_local, self._is_replicated, self._defers
-        self._is_local = True
-        self._is_replicated = not is_main
-        self._defers = True
+        outer = self._mode
+        self._mode = Mode.ALONE if is_main else Mode.REPEATING
         try:
             with self.sharding.group.reading() if self.sharding else nullcontext():
                 yield
         finally:
-            self._is_local, self._is_replicated, self._defers = before
+            self._mode = outer
             self.share_guarded_block = lambda: None
 
     @contextmanager
@@ -219,11 +230,12 @@ class StepRunner:
     ) -> Iterator[None]:
         """Surrounds an item, or a callback that is `replicated` on all workers. Its random numbers
         depend only on the script's seed, the step and `key`."""
-        before = self._is_local, self._is_replicated, self.is_in_item
+        outer = self._mode
+        was_in_item = self.is_in_item
         self.is_in_item |= not replicated
-        self._is_local = True
-        self._is_replicated = before[1] if before[0] else replicated
-        sharding = self.sharding if replicated and not before[0] else None
+        sharding = self.sharding if replicated and not self.is_local else None
+        if not self.is_local:  # Nested code keeps the outer mode.
+            self._mode = Mode.CALLBACK if replicated else Mode.ALONE
         if step is None:
             step = self.workers.step
         try:
@@ -231,7 +243,8 @@ class StepRunner:
                 with sharding.diverging() if sharding else nullcontext():
                     yield
         finally:
-            self._is_local, self._is_replicated, self.is_in_item = before
+            self._mode = outer
+            self.is_in_item = was_in_item
 
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
@@ -245,7 +258,7 @@ class StepRunner:
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Raises Refusal if this optimizer's step would bypass the job, or be lost in a restart."""
-        if self._is_local:
+        if self.is_local:
             return
         if self.workers.step == 0:
             raise Unsupported(
@@ -265,7 +278,7 @@ class StepRunner:
         self.workers.end()
 
 
-def _claims(kind: RoundKind) -> dict[str, Any]:
+def _claims(kind: RoundKind) -> Claims:
     """Returns what the workers compare to know that they have reached the same call."""
     frame = caller()
     call = f"job.{kind.name}() at {location(frame)}"

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from teson.launch import NamedObjects, StateDict
 from teson.launch.data.sources import DataSources, Progress
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
@@ -39,7 +40,7 @@ class Surroundings:
         self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
         self._found = FoundState(self.census, registry)
 
-    def _roots(self) -> dict[str, Any]:
+    def _roots(self) -> NamedObjects:
         return script_roots(self._registry, [scope.frame for scope in self._scopes])
 
     @contextmanager
@@ -117,7 +118,7 @@ class Surroundings:
         )
         return found
 
-    def save(self) -> dict[str, Any]:
+    def save(self) -> StateDict:
         """Returns the data sources, and what the census has found."""
         found = self._look()
         self._workers.warn_once(
@@ -131,12 +132,12 @@ class Surroundings:
             "effects": (self.findings.rules, self.findings.next_trials),
         }
 
-    def seek(self, saved: dict[str, Any]) -> None:
+    def seek(self, saved: StateDict) -> None:
         """Names the result of `save` that this worker is on its way to."""
         self.sources.seek(saved["sources"])
         self.findings.rules, self.findings.next_trials = saved.get("effects", ({}, {}))
 
-    def load(self, saved: dict[str, Any], failed: list[str]) -> None:
+    def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores what the census had found. Names what differs, and the sources that `failed`."""
         if "census" in saved:  # Earlier releases had none.
             failed += self._found.load(Found(**saved["census"]))
@@ -156,7 +157,7 @@ class Surroundings:
                 f"{self._registry.advice()}"
             )
 
-    def load_within(self, saved: dict[str, Any], part: object) -> None:
+    def load_within(self, saved: StateDict, part: object) -> None:
         """Restores only what one object holds, ahead of `load`."""
         if "census" in saved:
             self._found.load(Found(**saved["census"]), within=part)

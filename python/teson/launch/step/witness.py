@@ -106,6 +106,7 @@ class Witness:
         return value if is_recent and from_bytes(value, torch.device("cpu"))[0] is None else None
 
     def before(self, round_: Round, items: Sequence[int], rehearses: bool) -> None:
+        """Observes a round's items, unless the witness ends before this round."""
         if self._seen is None:
             return
         if self._expected is not None:
@@ -125,6 +126,7 @@ class Witness:
         self._write()  # in case the process does not get through the update
 
     def after(self, round_: Round, values: list[bytes], step: int) -> None:
+        """Observes a round's values, and remembers those that `skipped_value` may need."""
         self._latest.pop(round_.claims["call"], None)
         if (
             round_.kind == RoundKind.once
@@ -138,6 +140,7 @@ class Witness:
             self.close()
 
     def at_boundary(self) -> None:
+        """Completes the witness with the kept state, if its step has been taken."""
         if self.is_active and self._has_stepped:
             self._observe({_CALL: _UPDATE, **self._fingerprint()})
             self._write()
@@ -153,6 +156,7 @@ class Witness:
                 file.write(json.dumps(witness).encode())
 
     def _observe(self, found: Observation) -> None:
+        """Records an observation. In a check, it must equal the next expected one."""
         if self._seen is None:
             return
         self._seen.append(found)
@@ -171,6 +175,7 @@ class Witness:
             self._report(_CALL if _CALL in different else ", ".join(different))
 
     def _report(self, what: str) -> None:
+        """Ends the run, or only warns if there is a `doubt`."""
         text = f"step {self._step + 1} differs in {what} from the run that saved the checkpoint"
         if self.doubt:
             self.warnings.append(f"{text}. Training goes on, since {self.doubt}")

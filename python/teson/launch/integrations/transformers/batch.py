@@ -51,11 +51,10 @@ def settle_batch(trainer: Any) -> None:
 
 
 def _differences(trainer: Any) -> list[str]:
-    assert process.current is not None
     found = [
         f"{os.path.basename(path)}:{number} reads {match[1]}, which is 1 here. If it divides the "
         "batch by that, the batch is too large: give --lanes 1"
-        for path in source_files(process.current.settings["script.command"]).values()
+        for path in source_files(process.worker().settings["script.command"]).values()
         for number, line in enumerate(linecache.getlines(path), 1)
         if (match := _WORLD_SIZE.match(line))
     ][:1]

@@ -20,7 +20,7 @@ from transformers.trainer_callback import (
     TrainerCallback,
 )
 
-from teson.launch import current
+from teson.launch import StateDict, current
 from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.values import as_data, change_marker, restore
@@ -62,8 +62,8 @@ class JobCallbackHandler(CallbackHandler):
     def _start(self) -> None:
         self.trackers = Trackers()
         # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
-        self.epoch_start: dict[str, Any] = {}
-        self.entering: dict[str, Any] | None = None
+        self.epoch_start: StateDict = {}
+        self.entering: StateDict | None = None
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **details: Any) -> Any:
         vars(state).update(self.entering or {})

@@ -18,9 +18,8 @@ def starting_point(args: Any, wanted: Any) -> Any:
     all workers restart before Tesón has saved anything."""
     from transformers.trainer_utils import get_last_checkpoint
 
-    assert process.current is not None
     place = "-".join(map(str, current.runner().script.position.place()))
-    note = pathlib.Path(process.current.settings["run_dir"], "trainer", f"start-{place}")
+    note = pathlib.Path(process.worker().settings["run_dir"], "trainer", f"start-{place}")
     is_noted = note.exists()
     if is_noted:
         wanted = os.fsdecode(note.read_bytes())

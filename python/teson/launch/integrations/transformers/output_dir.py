@@ -21,8 +21,7 @@ def _pattern(folder: str) -> str:
 def agree_on_output_dir(args: Any) -> None:
     """The run keeps its first folder. A later session may name one that differs in more than its
     numbers, and a temporary folder stays the worker's own."""
-    assert process.current is not None
-    process.current.end_listeners.add(_remove_links)
+    process.worker().end_listeners.add(_remove_links)
     own = os.fspath(args.output_dir)
     key = key_of("output_dir")
     if not re.search(r"/tmp\w{8}\b", own.replace(os.getcwd(), "")):

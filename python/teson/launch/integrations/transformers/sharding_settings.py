@@ -98,14 +98,13 @@ def _check_type(key: str, value: Any) -> None:
 
 
 def _announce(args: Any, what: str, notes: list[str]) -> None:
-    assert process.current is not None
     args.deepspeed = None
     args.fsdp = None
     args.fsdp_config = None
     args._teson_translated = True
     if args.bf16 or args.fp16:
         notes.append("trainable weights are kept in fp32")
-    if (shards := process.current.settings["cluster.shards"]) == 1:
+    if (shards := process.worker().settings["cluster.shards"]) == 1:
         notes.append("each worker holds the whole model, so give --shards N to shard it")
     print("; ".join([f"teson: --shards {shards} takes the place of the Trainer's {what}", *notes]))
 

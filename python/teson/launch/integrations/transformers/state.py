@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from teson.actor.names import stored_as
-from teson.launch import current
+from teson.launch import NamedObjects, StateDict, current
 from teson.launch.compat import FREE_SETTINGS
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
@@ -74,7 +74,7 @@ class TrainerRun(UncomparedState):
         current.runner().keep(objects)
         self._names += objects
 
-    def _modules(self) -> dict[str, Any]:
+    def _modules(self) -> NamedObjects:
         """The model, and others such as a reference model, or a callback's average."""
         variables = {"model": self._trainer.model, **vars(self._trainer), "model_wrapped": None}
         for callback in self._trainer.callback_handler.own_callbacks():
@@ -160,10 +160,10 @@ class TrainerRun(UncomparedState):
         self._names = []
         self.lookahead = None
 
-    def history(self) -> dict[str, Any]:
+    def history(self) -> StateDict:
         return dict(as_data(vars(self._trainer.state)))
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         handler = self._trainer.callback_handler
         return {
             "output_dir": str(self._trainer.args.output_dir),
@@ -180,7 +180,7 @@ class TrainerRun(UncomparedState):
             "runs": handler.trackers.runs,
         }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: StateDict) -> None:
         trainer = self._trainer
         self.saved = None
         load_attributes(trainer, state["attributes"])

@@ -42,8 +42,7 @@ class Trackers:
     """The experiment trackers of one trainer, and the identities of their runs."""
 
     def __init__(self) -> None:
-        assert process.current is not None
-        self._folder = pathlib.Path(process.current.settings["run_dir"], "trackers")
+        self._folder = pathlib.Path(process.worker().settings["run_dir"], "trackers")
         self._number = next(_numbers)
         self.runs: dict[str, str] = {}  # identities, by callback
         self._begun: list[Any] = []

@@ -194,7 +194,7 @@ class DistributedStepMixin(_Base):  # type: ignore[misc]
             results = runner.step(recorded, items, overlap=True, steps_left=left)
         else:
             runner.registry.evaluating = [("trainer", self)]
-            results = runner.divide(kind, recorded, items)
+            results = runner.run_round(kind, recorded, items)
             runner.registry.evaluating = []
         for result in results:
             for call in result["changes"]:

@@ -145,13 +145,18 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
         return True
     if _answers and _answers[-1] is not None:
         return _answers[-1]
-    runner = turns.runner_if_any() if process.is_main_thread() else None
-    has_joined = runner and runner.script.has_joined
-    is_old = not runner.script.first_workers if runner and has_joined else notes.predates_notes()
+    if not process.is_main_thread():
+        return True
+    runner = turns.runner_if_any()
+    # In a run that release 0.2 has begun, every guard is true everywhere.
+    if runner and runner.script.has_joined:
+        is_old = not runner.script.first_workers
+    else:
+        is_old = notes.predates_notes()
     if is_old or runner and runner.is_local and not _answers:
         return True
     frame, block = find_block(frame)
-    if is_adapted(frame) or not process.is_main_thread():
+    if is_adapted(frame):
         return True
     if block.reason:
         _explain(frame, block.reason, location(frame))
@@ -208,8 +213,8 @@ def _enter(
     elif runner and is_main:
         from .watching import watching
 
-        has_peers = runner.workers.replicas * runner.workers.shards > 1
-        is_watched = others_wait or (has_peers and block.kind == Kind.WRITES)
+        # In a loop, the observation only serves a warning that a single worker does not need.
+        is_watched = others_wait or (runner.workers.count > 1 and block.kind == Kind.WRITES)
         stack.enter_context(watching(runner, frame, note, on_change if is_watched else None))
     if runner and others_wait:
         runner.share_guarded_block = share

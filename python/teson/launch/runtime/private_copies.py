@@ -18,14 +18,15 @@ from typing import Any, Callable
 
 from teson.common.file_events import muted
 
+PathRule = Callable[[str], bool]  # selects files by their path
 _SAMPLES = 16
 _SAMPLE_BYTES = 16 << 10
 _copies: dict[str, str] = {}  # by real path
-_rules: list[Callable[[str], bool]] = []
+_rules: list[PathRule] = []
 
 
 @contextmanager
-def keeping(is_rewritten: Callable[[str], bool]) -> Iterator[None]:
+def keeping(is_rewritten: PathRule) -> Iterator[None]:
     """Surrounds the way to the saved step, and deletes the copies afterwards."""
     _rules.append(is_rewritten)
     try:

@@ -12,16 +12,17 @@ import shutil
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from typing import IO, Any, Callable
+from typing import IO, Any
 
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON
 
 from . import mappings, private_copies
+from .private_copies import PathRule
 
 _CHANGES = "remove unlink rmdir mkdir link symlink rename replace".split()
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
-_rules: list[Callable[[str], bool]] = []
+_rules: list[PathRule] = []
 
 
 def is_spared(file: Any) -> bool:
@@ -38,7 +39,7 @@ def paths_in(arguments: Any, keywords: dict[str, Any]) -> list[object]:
 
 
 @contextmanager
-def sparing(rule: Callable[[str], bool], is_guarded: bool) -> Iterator[None]:
+def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
     """Surrounds such code, and spares the paths for which `rule` is true.
 
     Those that it leaves open are appended to from then on. If it `is_guarded`, that holds for all
@@ -90,7 +91,7 @@ def _copy_privately(source: Any, target: Any) -> None:
         shutil.copyfile(source, target)  # Its `open` is diverted.
 
 
-def _redirect_shared(rule: Callable[[str], bool]) -> None:
+def _redirect_shared(rule: PathRule) -> None:
     for stream, name in _shared.items():
         if not stream.closed and os.path.exists(name):
             stream.flush()

@@ -11,6 +11,8 @@ import torch
 
 from teson.launch import NamedObjects
 
+from .values import TensorNames
+
 _TABLES = operator.attrgetter("_modules", "_parameters", "_buffers")
 
 
@@ -38,7 +40,7 @@ class ModelIndex:
         models = (each for each in roots.values() if isinstance(each, torch.nn.Module))
         self.modules = list(dict.fromkeys(module for each in models for module in each.modules()))
         self.weights = {name: tensors_of(each) for name, each in roots.items()}
-        self.names: dict[torch.Tensor, str] = {}
+        self.names: TensorNames = {}
         for name, tensors in self.weights.items():
             for key, tensor in tensors.items():
                 self.names.setdefault(tensor, f"{name}.{key}".rstrip("."))

@@ -20,6 +20,8 @@ from teson.launch.tensor.sharded_tensor import owner_of
 from .model_index import ModelIndex, tensors_of
 from .originals import OriginalTensors
 from .values import (
+    Digests,
+    TensorNames,
     TensorSlot,
     ValueReader,
     ValueWriter,
@@ -140,9 +142,9 @@ class StateRegistry:
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
         self.latches = weakref.WeakKeyDictionary()
-        self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
+        self._constants: dict[str, Digests] = {}  # checksums, by object and parameter
         self._originals: dict[str, OriginalTensors] = {}
-        self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
+        self._retired: dict[str, tuple[weakref.ref[Any], Digests]] = {}
         self._index: ModelIndex | None = None
         self._loops = 0
 
@@ -226,11 +228,11 @@ class StateRegistry:
     def modules(self) -> list[torch.nn.Module]:
         return self.index().modules
 
-    def tensors(self) -> dict[torch.Tensor, str]:
+    def tensors(self) -> TensorNames:
         """Parameters and buffers with their names, each once."""
         return self.index().names
 
-    def latest_tensors(self) -> dict[torch.Tensor, str]:
+    def latest_tensors(self) -> TensorNames:
         """Works like `tensors`, but trusts the index of the running round."""
         return (self._index or self.index()).names
 
@@ -240,13 +242,13 @@ class StateRegistry:
             return "hold it as data in an attribute of the Trainer or of a callback"
         return "pass it to job.keep(), as data in a dict or as an object with a state_dict()"
 
-    def trainable(self) -> dict[torch.Tensor, str]:
+    def trainable(self) -> TensorNames:
         """Returns the tensors that require a gradient, with their names."""
         return {tensor: name for tensor, name in self.tensors().items() if tensor.requires_grad}
 
-    def fingerprint(self, step: int = 0) -> tuple[dict[str, int], dict[str, list[torch.Tensor]]]:
+    def fingerprint(self, step: int = 0) -> tuple[Digests, dict[str, list[torch.Tensor]]]:
         """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
-        digests: dict[str, int] = {}
+        digests: Digests = {}
         tensors: dict[str, list[torch.Tensor]] = {}
         weights = self.index().weights
         for name, kept in self.objects.items():
@@ -399,7 +401,7 @@ class StateRegistry:
         return found
 
 
-def tensor_digests(tensors: dict[str, list[torch.Tensor]], step: int | None) -> dict[str, int]:
+def tensor_digests(tensors: dict[str, list[torch.Tensor]], step: int | None) -> Digests:
     """Returns a digest of each object's tensors: with a `step`, of the eighth that is due in it."""
     part = slice(None) if step is None else slice(step % _DIGEST_PARTS, None, _DIGEST_PARTS)
     return {f"the tensors of {name}": digest(checksums(t[part])) for name, t in tensors.items()}

@@ -27,6 +27,8 @@ from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
 from teson.program import LIBRARY
 
+Digests = dict[str, int]  # by the name of what was digested
+TensorNames = dict[torch.Tensor, str]  # tensors by identity, with their names for messages
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 _LENGTH_BYTES = 8
 _PINNED_BYTES_MAX = 1 << 20

@@ -12,7 +12,7 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import Refusal
-from teson.launch.state.values import checksums
+from teson.launch.state.values import TensorNames, checksums
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import owner_of
@@ -86,7 +86,7 @@ class FlatGradients:
     only once an item has shown that the script leaves each gradient as autograd has first made
     it."""
 
-    def __init__(self, names: dict[torch.Tensor, str], may_overlap: bool | None) -> None:
+    def __init__(self, names: TensorNames, may_overlap: bool | None) -> None:
         """`may_overlap` is None while that is not known."""
         self.may_overlap = may_overlap
         self._parameters = list(names)

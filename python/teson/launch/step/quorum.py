@@ -53,25 +53,26 @@ class Quorum(Workers):
         self._named = set()
         notes.release_waiting()
         self.device = open_device(self._library.teson_script_open_device().decode())
-        self.replicas = process.settings["cluster.replicas"]
-        self.shards = process.settings["cluster.shards"]
-        self.lanes = process.settings["script.lanes"]
-        self.lanes_max = process.settings["batch.lanes"]
-        self.expert_parallel = process.settings["cluster.expert_parallel"]
-        self.router_bias_rate = process.settings["train.router_bias_rate"]
+        config = process.settings
+        self.replicas = config["cluster.replicas"]
+        self.shards = config["cluster.shards"]
+        self.lanes = config["script.lanes"]
+        self.lanes_max = config["batch.lanes"]
+        self.expert_parallel = config["cluster.expert_parallel"]
+        self.router_bias_rate = config["train.router_bias_rate"]
         self.replayed_step = process.replayed_step
         self.sharding: ParameterSharding | None = None
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
             self.sharding = ParameterSharding(
-                group, process.settings["cluster.prefetch_mb"], self.expert_parallel or 1
+                group, config["cluster.prefetch_mb"], self.expert_parallel or 1
             )
             map_large_blocks()
         self.step = self._rounds = 0
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
         self._is_gpu = self.device.type == "cuda"
-        self._must_repeat = self._is_gpu and process.settings["cluster.audit_cost"] > 0
+        self._must_repeat = self._is_gpu and config["cluster.audit_cost"] > 0
         if self._is_gpu and (count := torch.cuda.device_count()) != 1:
             raise Refusal(
                 f"a worker sees {count} GPUs; the script must not change which are visible"
@@ -79,7 +80,7 @@ class Quorum(Workers):
 
     def check_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
         if self._is_gpu and not self._process.memory_advice:
-            waves = -(-min(items, self.lanes_max) // (self.replicas * self.shards))
+            waves = -(-min(items, self.lanes_max) // self.count)
             advice = gpu_memory.advice(tensors, self.device, waves, self.shards)
             self._process.memory_advice = advice
             gpu_memory.check_host(tensors, self.shards, self._library.teson_script_host_memory())
@@ -184,7 +185,7 @@ class Quorum(Workers):
         return values
 
     def first_count(self) -> int:
-        count = int(os.environ.get("TESON_CHECK") or self.replicas * self.shards)
+        count = int(os.environ.get("TESON_CHECK") or self.count)
         if "lanes=given" in self._process.settings["script.options"]:
             count = 1
         return notes.agree("workers", lambda: 0 if self.replayed_step else count)

@@ -12,7 +12,7 @@ from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 import torch
 
 from teson.launch.state.census import listed
-from teson.launch.state.values import ValueReader, digest, on_host
+from teson.launch.state.values import Digests, TensorNames, ValueReader, digest, on_host
 
 T = TypeVar("T")
 Claims = dict[str, Any]  # what the workers must agree on, by its name in messages (train::Claims)
@@ -81,11 +81,11 @@ class Round:
 class Script(Protocol):
     """What the native side asks about the script's state between items (train::Script)."""
 
-    def digests(self, all_tensors: bool) -> dict[str, int]: ...
-    def fingerprint(self) -> dict[str, int]: ...
+    def digests(self, all_tensors: bool) -> Digests: ...
+    def fingerprint(self) -> Digests: ...
     def save(self) -> Any: ...
     def weights_sha256(self) -> str: ...
-    def trainable(self) -> dict[torch.Tensor, str]: ...
+    def trainable(self) -> TensorNames: ...
 
 
 class Workers:
@@ -106,6 +106,11 @@ class Workers:
         self.step = 0
         self.leads = True
         self._named: set[str] = set()
+
+    @property
+    def count(self) -> int:
+        """How many the job has when all replicas are there."""
+        return self.replicas * self.shards
 
     def join(self, script: Script) -> ValueReader | None:
         """Joins the others. Returns the state at which the script is to enter, or None for its

@@ -248,12 +248,11 @@ class StepRunner:
 
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
-        replicas = self.workers.replicas
-        shards = self.workers.shards
-        problem = f"{replicas * shards} workers need as many microbatches in a step, but {found}"
-        if count <= (replicas - 1) * shards:
+        workers = self.workers.count
+        problem = f"{workers} workers need as many microbatches in a step, but {found}"
+        if count <= workers - self.workers.shards:
             raise Refusal(problem)
-        if count < replicas * shards:
+        if count < workers:
             print(f"warning: {problem}. Some only hold their shard", file=sys.stderr)
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:

@@ -10,7 +10,7 @@ import torch
 
 from teson.launch.runtime import private_copies, process, randomness
 from teson.launch.state.registry import StateRegistry, tensor_digests
-from teson.launch.state.values import ValueReader, digest
+from teson.launch.state.values import Digests, TensorNames, ValueReader, digest
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .loop_scope import LoopScope
@@ -45,7 +45,7 @@ class ScriptState:
         self._value: Any = None  # of the innermost loop, at its top
         self._tensors: dict[str, list[torch.Tensor]] | None = None  # in a step
         # As the last loop has left them. Afterwards a script may merge, convert or free its model.
-        self._last_digests: dict[str, int] = {}
+        self._last_digests: Digests = {}
         self._last_sha256 = ""
 
     def join(self) -> None:
@@ -204,13 +204,13 @@ class ScriptState:
             "retired": {name: each.save() for name, each in self._registry.retired().items()},
         }
 
-    def digests(self, all_tensors: bool) -> dict[str, int]:
+    def digests(self, all_tensors: bool) -> Digests:
         if len(self.position.frames) == 1:
             return self._last_digests
         tensors = self._tensors or self._registry.fingerprint()[1]
         return tensor_digests(tensors, None if all_tensors else self._workers.step)
 
-    def fingerprint(self) -> dict[str, int]:
+    def fingerprint(self) -> Digests:
         """Returns digests of all kept state, by what a message calls each part."""
         digests, tensors = self._registry.fingerprint()
         return digests | tensor_digests(tensors, None)
@@ -220,5 +220,5 @@ class ScriptState:
             self._registry.weights_sha256() if len(self.position.frames) > 1 else self._last_sha256
         )
 
-    def trainable(self) -> dict[torch.Tensor, str]:
+    def trainable(self) -> TensorNames:
         return self._registry.trainable()

@@ -13,6 +13,7 @@ from teson.common.devices import tensor_at
 from teson.common.transfers import Transfers, tree_sum, zeros
 from teson.launch import Refusal
 from teson.launch.runtime.heap import HeapTrimmer
+from teson.launch.state.values import TensorNames
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
@@ -35,7 +36,7 @@ class ShardedGradients(FlatGradients):
 
     def __init__(
         self,
-        names: dict[torch.Tensor, str],
+        names: TensorNames,
         overlaps: bool,
         group: ShardGroup,
         dispatcher: ShardedDispatcher,

@@ -14,7 +14,7 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.state.isolation import power_iteration_vectors
-from teson.launch.state.values import is_ordinary
+from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.schedule import Schedule
 from teson.launch.tensor.shard_group import (
@@ -140,7 +140,7 @@ class ParameterSharding:
                 file=sys.stderr,
             )
 
-    def check_sources(self, kept: dict[torch.Tensor, str]) -> None:
+    def check_sources(self, kept: TensorNames) -> None:
         """An ordinary tensor that shared a parameter's memory would no longer follow it. Workers
         other than the owner can tell if there is one, since they have let go of that memory."""
         for parameter, name in kept.items():

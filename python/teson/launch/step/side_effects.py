@@ -89,7 +89,7 @@ class SideEffects:
 
     def __post_init__(self) -> None:
         self.count = len(self.items)
-        self._is_alone = self.workers.replicas * self.workers.shards == 1
+        self._is_alone = self.workers.count == 1
         self._runs_in_order = self._is_alone
         self._is_thorough: bool | None = None  # until the census is up to date
         self._next = 0  # the item that may continue from `_latest`

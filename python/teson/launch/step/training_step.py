@@ -62,10 +62,10 @@ class TrainingStep:
         self._workers = workers
         self._sharding = sharding
         self._effects = effects
-        compares = workers.replicas * workers.shards > 1 and is_power_of_two(workers.step)
+        compares = workers.count > 1 and is_power_of_two(workers.step)
         self._isolation = ItemIsolation(registry, call, may_write=False, compares=compares)
         self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
-        self._is_explained = workers.replayed_step == workers.step + 1
+        self._is_explained = workers.replayed_step == workers.step + 1  # by `teson replay`
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
         self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
         self._values: list[Any] = []

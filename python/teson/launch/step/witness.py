@@ -13,7 +13,7 @@ import torch
 from teson.common.replacing import replacing
 from teson.launch import Refusal
 from teson.launch.runtime.process import Process, is_deterministic
-from teson.launch.state.values import digest, from_bytes
+from teson.launch.state.values import Digests, digest, from_bytes
 
 from .rounds import Round, RoundKind
 
@@ -39,7 +39,7 @@ class Witness:
     All shards of a replica make the same calls."""
 
     def __init__(
-        self, process: Process, arithmetic: str, fingerprint: Callable[[], dict[str, int]]
+        self, process: Process, arithmetic: str, fingerprint: Callable[[], Digests]
     ) -> None:
         self._process = process
         self._arithmetic = arithmetic

@@ -6,7 +6,7 @@ from typing import Optional
 
 import torch
 
-from .shard_group import ShardGroup, StorageRef
+from .shard_group import Gathered, ShardGroup, StorageRef
 
 _Read = Optional[
     tuple[StorageRef, bool, bool]
@@ -28,10 +28,10 @@ class WeightPrefetcher:
         self._forecasts: dict[object, dict[tuple[_Read, _Read], _Read]] = {}
         self._next: dict[tuple[_Read, _Read], _Read] = {}
         self._last: tuple[_Read, _Read] = None, None
-        self._held: dict[StorageRef, torch.Tensor] = {}
+        self._held: Gathered = {}
         self._arriving: set[StorageRef] = set()
         self.window = 0  # in elements
-        self._resident: dict[StorageRef, torch.Tensor] = {}
+        self._resident: Gathered = {}
         self._room = 0  # for more of these, in bytes
 
     def retain(self, size: int) -> None:
@@ -73,7 +73,7 @@ class WeightPrefetcher:
 
     def _advance(self) -> None:
         """Keeps what is expected soon, and asks for the next window."""
-        kept: dict[StorageRef, torch.Tensor] = {}
+        kept: Gathered = {}
         missing: dict[StorageRef, None] = {}
         state = self._last
         seen = set()

@@ -26,6 +26,7 @@ from teson.launch import Refusal
 from .schedule import Agreement, Request, Schedule
 from .schedule import StorageRef as StorageRef
 
+Gathered = dict[StorageRef, torch.Tensor]  # the data of storages, as their owners send it
 SHARDS_DIVERGED = (
     "the workers of a replica have not made or changed the same tensors. With --shards, code that "
     "changes or copies weights must run on all workers alike; read them on one in job.once()"
@@ -170,11 +171,11 @@ class ShardGroup:
         self.storages[self._made] = storage
         return self._made
 
-    def request(self, parts: Sequence[StorageRef]) -> dict[StorageRef, torch.Tensor]:
+    def request(self, parts: Sequence[StorageRef]) -> Gathered:
         """Starts to gather `parts`, and returns buffers that are filled after `finish`."""
         return self._negotiate(parts, is_done=False, value=None)[0]
 
-    def fetch(self, parts: Sequence[StorageRef]) -> dict[StorageRef, torch.Tensor]:
+    def fetch(self, parts: Sequence[StorageRef]) -> Gathered:
         found = self.request(parts)
         self.finish()
         return found
@@ -220,7 +221,7 @@ class ShardGroup:
 
     def _negotiate(
         self, parts: Sequence[StorageRef], is_done: bool, value: Any
-    ) -> tuple[dict[StorageRef, torch.Tensor], Agreement]:
+    ) -> tuple[Gathered, Agreement]:
         self._check()
         self.finish()
         reduction, schedule = self._wave[2:] if self._wave else (None, None)
@@ -273,8 +274,8 @@ class ShardGroup:
 
     def _transfer(
         self, parts: Sequence[StorageRef], agreement: Agreement, reduction: Reduction | None
-    ) -> dict[StorageRef, torch.Tensor]:
-        slices: dict[StorageRef, torch.Tensor] = {}
+    ) -> Gathered:
+        slices: Gathered = {}
         found = {part: self._make_room(part, slices) for part in parts}
         transfers = Transfers()
         for (part, owner), readers in agreement.readers.items():
@@ -305,7 +306,7 @@ class ShardGroup:
             raise Refusal(SHARDS_DIVERGED)
         return part, owner
 
-    def _make_room(self, part: StorageRef, slices: dict[StorageRef, torch.Tensor]) -> torch.Tensor:
+    def _make_room(self, part: StorageRef, slices: Gathered) -> torch.Tensor:
         """Returns where the whole part will be, and adds its slices."""
         storage = self.storages[part.number]
         if storage.owner == self.rank:

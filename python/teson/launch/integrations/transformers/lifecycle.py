@@ -29,7 +29,7 @@ _UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size
 def _check_optim(name: str) -> None:
     workers = current.runner().workers
     if re.search("lomo|layerwise", name):
-        if workers.replicas * workers.shards == 1 and workers.device.type == "cpu":
+        if workers.count == 1 and workers.device.type == "cpu":
             return  # No microbatch is repeated, or computed elsewhere.
         raise Unsupported(f"optim={name} updates weights before the workers have summed gradients")
     if re.match(r"galore|apollo|grok|adamw_torch_\dbit", name):

@@ -2,7 +2,6 @@
 
 #include <cstdint>
 #include <deque>
-#include <functional>
 #include <memory>
 #include <optional>
 
@@ -38,6 +37,8 @@ class CatchUp {
   /// The epoch is over. The log stays.
   void disconnect();
 
+  /// Whether this replica leads, and its next step is a witness.
+  bool is_witness_due() const { return due_ == Due::gradient; }
   /// A holder has passed a round.
   Result<void> log(const Values& values);
   Result<void> log_boundary();
@@ -63,7 +64,7 @@ class CatchUp {
   Result<void> receive();
   FeedRecord take();
   Result<bool> should_admit();
-  std::function<void()> progress() const;
+  OnProgress progress() const;
   StateCounters& counters() const { return replica_.state(); }
 
   ScriptReplica& replica_;

@@ -14,12 +14,14 @@ import numpy
 import torch
 
 from teson.common.devices import host_chunks
-from teson.launch import Refusal
+from teson.launch import NamedObjects, Refusal, StateDict
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .model_index import ModelIndex, tensors_of
 from .originals import OriginalTensors
 from .values import (
+    Digests,
+    TensorNames,
     TensorSlot,
     ValueReader,
     ValueWriter,
@@ -99,7 +101,7 @@ def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
     return source.load({**saved, "state": None}) | {"state": state}
 
 
-def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, Any]:
+def _settings_of(module: torch.nn.Module, latches: Container[str]) -> StateDict:
     """Returns a module's mode, its numbers such as a scheduled dropout rate, and extra state."""
     numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
     settings = {key: each for key, each in numbers if key not in latches}
@@ -109,7 +111,7 @@ def _settings_of(module: torch.nn.Module, latches: Container[str]) -> dict[str, 
     return settings
 
 
-def load_changed(attributes: dict[str, Any], changes: Any) -> None:
+def load_changed(attributes: NamedObjects, changes: Any) -> None:
     """Restores the attributes that release 0.3 has saved. The census saves them now."""
     originals = OriginalTensors()
     originals.note(attributes)
@@ -117,7 +119,7 @@ def load_changed(attributes: dict[str, Any], changes: Any) -> None:
         attributes[name] = restore(attributes.get(name), value)
 
 
-def _load_settings(module: torch.nn.Module, settings: dict[str, Any]) -> None:
+def _load_settings(module: torch.nn.Module, settings: StateDict) -> None:
     module.training = settings.pop("training", module.training)
     if _EXTRA in settings:
         module.set_extra_state(settings.pop(_EXTRA))
@@ -133,16 +135,16 @@ class StateRegistry:
     def __init__(self, prepare: Callable[[Any], object] = lambda _: None) -> None:
         """`prepare` gets each new object."""
         self._prepare = prepare
-        self.objects: dict[str, Any] = {}
-        self.loaders: dict[str, Any] = {}  # of torchdata, which their journals save
+        self.objects: NamedObjects = {}
+        self.loaders: NamedObjects = {}  # of torchdata, which their journals save
         # A trainer is not kept outside its training, but its evaluations have side effects too.
         self.evaluating: list[tuple[str, object]] = []
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
         self.latches = weakref.WeakKeyDictionary()
-        self._constants: dict[str, dict[str, int]] = {}  # checksums, by object and parameter
+        self._constants: dict[str, Digests] = {}  # checksums, by object and parameter
         self._originals: dict[str, OriginalTensors] = {}
-        self._retired: dict[str, tuple[weakref.ref[Any], dict[str, int]]] = {}
+        self._retired: dict[str, tuple[weakref.ref[Any], Digests]] = {}
         self._index: ModelIndex | None = None
         self._loops = 0
 
@@ -184,7 +186,7 @@ class StateRegistry:
         for name, kept in self.of_type((dict, list, UncomparedState)).items():
             self._originals[name].note(state_of(kept))
 
-    def of_type(self, kind: Any) -> dict[str, Any]:
+    def of_type(self, kind: Any) -> NamedObjects:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
 
     def parts(self) -> dict[int, object]:
@@ -226,11 +228,11 @@ class StateRegistry:
     def modules(self) -> list[torch.nn.Module]:
         return self.index().modules
 
-    def tensors(self) -> dict[torch.Tensor, str]:
+    def tensors(self) -> TensorNames:
         """Parameters and buffers with their names, each once."""
         return self.index().names
 
-    def latest_tensors(self) -> dict[torch.Tensor, str]:
+    def latest_tensors(self) -> TensorNames:
         """Works like `tensors`, but trusts the index of the running round."""
         return (self._index or self.index()).names
 
@@ -240,13 +242,13 @@ class StateRegistry:
             return "hold it as data in an attribute of the Trainer or of a callback"
         return "pass it to job.keep(), as data in a dict or as an object with a state_dict()"
 
-    def trainable(self) -> dict[torch.Tensor, str]:
+    def trainable(self) -> TensorNames:
         """Returns the tensors that require a gradient, with their names."""
         return {tensor: name for tensor, name in self.tensors().items() if tensor.requires_grad}
 
-    def fingerprint(self, step: int = 0) -> tuple[dict[str, int], dict[str, list[torch.Tensor]]]:
+    def fingerprint(self, step: int = 0) -> tuple[Digests, dict[str, list[torch.Tensor]]]:
         """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
-        digests: dict[str, int] = {}
+        digests: Digests = {}
         tensors: dict[str, list[torch.Tensor]] = {}
         weights = self.index().weights
         for name, kept in self.objects.items():
@@ -288,7 +290,7 @@ class StateRegistry:
                     sha.update((ctypes.c_char * chunk.nbytes).from_address(chunk.data_ptr()))
         return sha.hexdigest()
 
-    def save(self) -> dict[str, Any]:
+    def save(self) -> StateDict:
         changed = self._changed_weights()
         states = {}
         for name, kept in self.objects.items():
@@ -305,9 +307,9 @@ class StateRegistry:
             }
         return states
 
-    def save_structure(self, states: dict[str, Any]) -> dict[str, Any]:
+    def save_structure(self, states: StateDict) -> StateDict:
         """Returns, by object, what `load` needs besides the `states` of `save` to rebuild it."""
-        structure: dict[str, Any] = {}
+        structure: StateDict = {}
         names = self.tensors()
         for name, kept in self.objects.items():
             if isinstance(kept, torch.optim.Optimizer):
@@ -316,7 +318,7 @@ class StateRegistry:
                 structure[name] = self._originals[name].locate(states[name])
         return structure
 
-    def load(self, states: dict[str, Any], structure: dict[str, Any], source: ValueReader) -> None:
+    def load(self, states: StateDict, structure: StateDict, source: ValueReader) -> None:
         """Restores all objects in place. Raises Refusal if they are not those that were saved."""
         for name in states.keys() & self.loaders.keys():  # in format 1
             self.loaders[name].load_state_dict(source.load(states[name]))
@@ -399,7 +401,7 @@ class StateRegistry:
         return found
 
 
-def tensor_digests(tensors: dict[str, list[torch.Tensor]], step: int | None) -> dict[str, int]:
+def tensor_digests(tensors: dict[str, list[torch.Tensor]], step: int | None) -> Digests:
     """Returns a digest of each object's tensors: with a `step`, of the eighth that is due in it."""
     part = slice(None) if step is None else slice(step % _DIGEST_PARTS, None, _DIGEST_PARTS)
     return {f"the tensors of {name}": digest(checksums(t[part])) for name, t in tensors.items()}

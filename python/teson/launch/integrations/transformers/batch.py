@@ -39,7 +39,7 @@ def settle_batch(trainer: Any) -> None:
         )
     count = args.gradient_accumulation_steps
     lanes = getattr(args, "_teson_lanes", 1)
-    wanted = -(-runner.workers.replicas * runner.workers.shards // (count // lanes))
+    wanted = -(-runner.workers.count // (count // lanes))
     runner.check_microbatches(
         count,
         f"gradient_accumulation_steps gives {count}. Start a run with --lanes {wanted} for the "
@@ -51,11 +51,10 @@ def settle_batch(trainer: Any) -> None:
 
 
 def _differences(trainer: Any) -> list[str]:
-    assert process.current is not None
     found = [
         f"{os.path.basename(path)}:{number} reads {match[1]}, which is 1 here. If it divides the "
         "batch by that, the batch is too large: give --lanes 1"
-        for path in source_files(process.current.settings["script.command"]).values()
+        for path in source_files(process.worker().settings["script.command"]).values()
         for number, line in enumerate(linecache.getlines(path), 1)
         if (match := _WORLD_SIZE.match(line))
     ][:1]

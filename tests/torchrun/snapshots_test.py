@@ -156,9 +156,11 @@ def test_random_kills_repeat_few_steps_and_change_nothing(case, name):
     script = [LIBRARIES, library, "out", *more]
     run = start(case, *options, "--snapshots=1", *script, HOLD=hold, TESON_SSH=ssh, **variables)
     draw = random.Random(name)
-    wait_until(lambda: snapshots(run), 120, run.text)
     for kill in range(1, kills + 1):
-        time.sleep(draw.uniform(0.5, 3))
+        # A run ends after ten kills without a new step, however busy the machine is.
+        before = snapshots(run)
+        wait_until(lambda before=before: snapshots(run) != before, 120, run.text)
+        time.sleep(draw.uniform(0, 2))
         for pid, is_rank in processes_on(case, draw.choice("ab")).items():
             if is_rank or kill % 3 == 0:
                 subprocess.run(["kill", f"-{signal.SIGKILL:d}", str(pid)], check=False)

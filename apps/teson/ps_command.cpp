@@ -12,6 +12,7 @@
 #include "teson/cluster/admin_client.h"
 #include "teson/cluster/telemetry/ps_text.h"
 #include "teson/console/output.h"
+#include "teson/report/progress.h"
 
 namespace teson::apps {
 namespace {
@@ -30,7 +31,8 @@ struct PsArguments {
 Result<std::string> look(const PsArguments& arguments) {
   TESON_TRY(auto answer, cluster::ask_admin(arguments.run, R"({"what": "ps"})", answer_wait));
   if (arguments.json) return answer + "\n";
-  return cluster::ps_text(answer);
+  TESON_TRY(const std::string processes, cluster::ps_text(answer));
+  return report::progress_text({arguments.run}) + processes;
 }
 
 int run(const PsArguments& arguments) {
@@ -57,9 +59,8 @@ int run(const PsArguments& arguments) {
 
 void add_ps(CLI::App& app, int& status) {
   auto arguments = std::make_shared<PsArguments>();
-  auto* command = app.add_subcommand("ps",
-                                     "List a live run's hosts, processes and actors, with mailbox "
-                                     "depths, running handlers and last failures");
+  auto* command = app.add_subcommand(
+      "ps", "Show a live run's step, newest checkpoint, hosts, processes and actors");
   add_admin_run(*command, arguments->run);
   command->add_flag("--json", arguments->json, "Print one line of JSON (docs/formats/admin.md)");
   command->add_flag("--watch", arguments->watch, "Refresh every second until the run ends");

@@ -112,6 +112,9 @@ std::string to_json(const EventRecord& record) {
   put(json, "rejoin_ms", record.rejoin_ms);
   put(json, "loss", record.loss);
   put(json, "audit_ms", record.audit_ms);
+  put(json, "stall_ms", record.stall_ms);
+  put(json, "newest_step", record.newest_step);
+  if (record.is_snapshot) json["snapshot"] = true;
   return dump_json(json);
 }
 
@@ -170,6 +173,9 @@ Result<EventRecord> parse_event_record(std::string_view line) {
   record.rejoin_ms = fields.optional_real("rejoin_ms");
   record.loss = fields.optional_real("loss");
   record.audit_ms = fields.optional_real("audit_ms");
+  record.stall_ms = fields.optional_real("stall_ms");
+  record.newest_step = fields.optional_whole<std::int64_t>("newest_step");
+  record.is_snapshot = fields.flag("snapshot");
   TESON_TRY_VOID(fields.check());
   return record;
 }

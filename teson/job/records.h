@@ -106,6 +106,10 @@ struct EventRecord {
       rejoin_ms;               ///< see FailureLedger
   std::optional<double> loss;  ///< of an evaluation
   std::optional<double> audit_ms;
+  /// How long training stood still: for a checkpoint, or before a failure or the session's end.
+  std::optional<double> stall_ms;
+  std::optional<std::int64_t> newest_step;  ///< of a failure, whose `step` is the furthest ever
+  bool is_snapshot = false;                 ///< of a checkpoint
 };
 
 /// Who computed a lane of a committed step, from which samples.

@@ -2,13 +2,11 @@
 
 #include <algorithm>
 #include <cmath>
-#include <fstream>
-#include <functional>
-#include <iterator>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/enum_name.h"
 #include "teson/base/json.h"
 #include "teson/console/live_line.h"
 #include "teson/job/config_keys.h"
@@ -19,12 +17,13 @@
 #include "teson/report/curve.h"
 #include "teson/report/html.h"
 #include "teson/report/page_parts.h"
-#include "teson/report/timeline.h"
+#include "teson/report/progress.h"
 
 namespace teson::report {
 namespace {
 namespace fs = std::filesystem;
 
+using job::EventKind;
 using Json = nlohmann::ordered_json;
 
 constexpr std::size_t points_of_all_runs = 4000;
@@ -39,13 +38,11 @@ struct Run {
   job::Config config;
   std::vector<job::StepRecord> steps;
   std::vector<job::EventRecord> events;
-  std::int64_t lines = 0;  ///< of metrics.jsonl
   std::optional<job::Summary> summary;
 };
 
 Result<Run> read_run(const fs::path& folder) {
-  Run run;
-  run.folder = folder;
+  Run run{folder};
   const job::RunPaths paths{folder};
   std::error_code code;
   if (!fs::exists(paths.config(), code))
@@ -55,13 +52,11 @@ Result<Run> read_run(const fs::path& folder) {
   TESON_TRY(run.config, job::load_config(paths.config()));
   TESON_TRY(run.steps, job::read_step_records(paths.metrics()));
   TESON_TRY(run.events, job::read_event_records(paths.events()));
-  std::ifstream metrics(paths.metrics(), std::ios::binary);
-  run.lines = std::count(std::istreambuf_iterator<char>(metrics), {}, '\n');
   // While a resumed run goes on, the summary is still that of the session before.
   bool is_open = false;
   for (const auto& event : run.events) {
-    if (event.kind == job::EventKind::started) is_open = true;
-    if (event.kind == job::EventKind::finished) is_open = false;
+    if (event.kind == EventKind::started) is_open = true;
+    if (event.kind == EventKind::finished) is_open = false;
   }
   if (auto summary = job::read_summary(paths.summary()); summary && !is_open)
     run.summary = std::move(*summary);
@@ -77,7 +72,7 @@ Json number(double value) {
                               : Json();
 }
 Json number(const std::optional<double>& value) {
-  return value ? number(*value) : Json();
+  return number(value.value_or(NAN));
 }
 // For what the terminal prints too, which rounding twice might change.
 Json exact(const std::optional<double>& value) {
@@ -111,9 +106,9 @@ std::vector<StepValue> values_of(const Run& run, const job::StepMetric& metric) 
 std::vector<StepValue> validation_of(const Run& run) {
   std::map<std::int64_t, double> by_step;
   for (const auto& event : run.events) {
-    if (event.kind == job::EventKind::evaluation && event.step && event.loss)
+    if (event.kind == EventKind::evaluation && event.step && event.loss)
       by_step[*event.step] = *event.loss;
-    if (event.kind == job::EventKind::rewound && event.step)
+    if (event.kind == EventKind::rewound && event.step)
       by_step.erase(by_step.upper_bound(*event.step), by_step.end());
   }
   std::vector<StepValue> values;
@@ -174,7 +169,7 @@ Json headline_of(const Run& run) {
 Json rewinds_of(const Run& run) {
   Json rewinds = Json::array();
   for (const auto& event : run.events) {
-    if (event.kind != job::EventKind::rewound || !event.step) continue;
+    if (event.kind != EventKind::rewound || !event.step) continue;
     rewinds.push_back(
         {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"changes", event.cause}});
   }
@@ -185,7 +180,7 @@ Json audits_of(const Run& run) {
   std::int64_t clean = 0;
   Json failed = Json::array();
   for (const auto& event : run.events) {
-    if (event.kind != job::EventKind::audit || !event.step) continue;
+    if (event.kind != EventKind::audit || !event.step) continue;
     if (event.cause == "clean") {
       ++clean;
     } else {
@@ -199,13 +194,9 @@ Json audits_of(const Run& run) {
 // Over the steps for which it is known.
 Json median_of(const Run& run, const job::StepMetric& metric) {
   std::vector<double> values;
-  for (const auto& step : run.steps) {
-    if (metric.is_in(step)) values.push_back(step.*metric.field);
-  }
-  if (values.empty()) return {};
-  const auto middle = values.begin() + std::ssize(values) / 2;
-  std::ranges::nth_element(values, middle);
-  return number(*middle);
+  for (const StepValue& each : values_of(run, metric))
+    values.push_back(each.value);
+  return number(job::quantile(std::move(values), 0.5));
 }
 
 Json figures_of(const Timeline& timeline, int replicas) {
@@ -226,22 +217,24 @@ Json figures_of(const Timeline& timeline, int replicas) {
 }
 
 Json time_of(const Run& run) {
-  const Timeline timeline = make_timeline(run.events);
+  const Timeline timeline = timeline_so_far({run.folder}, run.events);
   Json sessions = Json::array();
   for (const auto& session : timeline.sessions)
     sessions.push_back({number(session.begin), number(session.training), number(session.end)});
   Json failures = Json::array();
-  const std::size_t shown = std::min(timeline.failures.size(), failures_max);
-  for (std::size_t i = timeline.failures.size() - shown; i < timeline.failures.size(); ++i) {
-    const auto& failure = timeline.failures[i];
+  for (const auto& failure :
+       std::span(timeline.failures).last(std::min(timeline.failures.size(), failures_max))) {
     failures.push_back({{"replica", failure.replica},
                         {"cause", failure.cause},
                         {"resume", failure.resume},
+                        {"host", failure.host},
+                        {"evidence", failure.evidence},
+                        {"steps_lost", failure.steps_lost},
+                        {"seconds_lost", number(failure.seconds_lost)},
                         {"step", failure.step},
                         {"at", number(failure.at)},
                         {"back", number(failure.back)},
                         {"detect", exact(failure.detect_ms)},
-                        {"fence", number(failure.fence_ms)},
                         {"reconfigure", exact(failure.reconfigure_ms)},
                         {"commit", exact(failure.commit_ms)},
                         {"rejoin", exact(failure.rejoin_ms)}});
@@ -251,14 +244,15 @@ Json time_of(const Run& run) {
     hosts = std::max(hosts, session.hosts);
   Json shares = Json::array();
   const int replicas = run.config.cluster.replicas;
-  for (const auto& share : share_out_time(timeline, run.steps, run.lines, replicas)) {
-    shares.push_back({{"what", share.what},
-                      {"seconds", number(share.seconds)},
-                      {"times", share.times},
-                      {"lost", share.lost}});
+  for (const auto& [part, seconds] : timeline.time.parts()) {
+    if (seconds < 0.001) continue;  // events are timed in milliseconds
+    shares.push_back({{"what", enum_name(part)},
+                      {"seconds", number(seconds)},
+                      {"lost", part >= TimePart::detection}});
   }
   return {{"seconds", number(timeline.seconds())},
           {"replicas", replicas},
+          {"goodput", exact(timeline.time.goodput())},
           {"hosts", hosts},
           {"fewest", fewest_replicas(timeline, time_parts)},
           {"sessions", std::move(sessions)},
@@ -279,18 +273,14 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
   Json json = {{"name", run.config.run.name},
                {"folder", run.folder.string()},
                {"status", run.summary ? run.summary->status : "not finished"},
-               {"steps_planned", steps_planned(run)},
-               {"steps_skipped", std::count_if(run.steps.begin(), run.steps.end(),
-                                               [](const auto& step) { return step.skipped; })}};
-  if (!run.steps.empty()) {
-    json["steps"] = run.steps.back().step;
-    json["tokens"] = run.steps.back().tokens;
-  }
+               {"steps_planned", steps_planned(run)}};
+  if (!run.steps.empty()) json["steps"] = run.steps.back().step;
   if (!run.summary) {
     const SavedStep saved = newest_checkpoint(run.events);
     json["live"] = {
         {"written", wall_ns() / 1'000'000'000}, {"step", saved.step}, {"saved", saved.seconds}};
   }
+  json["is_torchrun"] = run.config.script.torchrun;
   json["counts_samples"] = run.config.batch.sequence_length == 1;
   for (const job::StepMetric& metric : job::step_metrics) {
     json[metric.name] =
@@ -318,7 +308,7 @@ Json differences(const std::vector<Run>& runs) {
     std::vector<std::string> values;
     for (const Run& run : runs)
       values.push_back(job::toml_value(key.read(run.config)));
-    if (std::adjacent_find(values.begin(), values.end(), std::not_equal_to<>()) != values.end())
+    if (std::ranges::count(values, values[0]) < std::ssize(values))
       rows.push_back({{"key", key.name}, {"values", values}});
   }
   return rows;

@@ -1,41 +1,23 @@
 #include "teson/report/prometheus.h"
 
-#include <algorithm>
 #include <cstdint>
-#include <fstream>
-#include <iterator>
 #include <map>
-#include <optional>
 #include <set>
 #include <string_view>
 #include <utility>
 
 #include <fmt/format.h>
-#include <sys/stat.h>
 
+#include "teson/base/enum_name.h"
 #include "teson/job/config.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/size_event.h"
-#include "teson/report/timeline.h"
+#include "teson/report/progress.h"
 
 namespace teson::report {
 namespace {
 namespace fs = std::filesystem;
-
-/// Longer than any line of metrics.jsonl.
-constexpr std::streamoff tail_bytes = 1 << 16;
-
-std::optional<job::StepRecord> newest_step(const fs::path& metrics) {
-  std::ifstream file(metrics, std::ios::binary);
-  file.seekg(0, std::ios::end);
-  file.seekg(std::max<std::streamoff>(0, file.tellg() - tail_bytes));
-  const std::string tail(std::istreambuf_iterator<char>(file), {});
-  std::string_view lines = tail;
-  lines = lines.substr(0, lines.rfind('\n'));  // the last line may be half written
-  const auto step = job::parse_step_record(lines.substr(lines.rfind('\n') + 1));
-  return step ? std::optional(*step) : std::nullopt;
-}
 
 std::string in_quotes(std::string_view text) {
   std::string result = "\"";
@@ -89,9 +71,9 @@ class Text {
         label.empty() ? "" : fmt::format(",{}={}", label, in_quotes(label_value));
     text_ += fmt::format("teson_{}{{run={}{}}} {}\n", name, run_, more, value);
   }
-  void gauge(std::string_view name, std::string_view help, double value) {
+  void gauge(std::string_view name, std::string_view help, auto value) {
     describe(name, "gauge", help);
-    add(name, value);
+    add(name, static_cast<double>(value));
   }
   std::string take() { return std::move(text_); }
 
@@ -129,23 +111,23 @@ Result<std::string> prometheus_text(const fs::path& run) {
   std::error_code code;
   Text text(config.run.name, fs::canonical(run, code));
   if (!job::is_script(config) || config.train.steps != job::steps_unknown)
-    text.gauge("steps_planned", "Steps in all.", static_cast<double>(config.train.steps));
+    text.gauge("steps_planned", "Steps in all.", config.train.steps);
   text.gauge("replicas_planned", "Replicas that shall train.", replicas);
-  if (const auto step = newest_step(paths.metrics())) {
-    struct stat file{};
-    ::stat(paths.metrics().c_str(), &file);
-    text.gauge("step", "Newest committed step.", static_cast<double>(step->step));
-    text.gauge("step_time_seconds", "When that was, in seconds since 1970.",
-               static_cast<double>(file.st_mtime));
-    text.gauge("replicas", "Replicas that committed it.", step->replicas);
-    text.gauge("loss", "Its loss, in nats a token.", step->loss);
-    text.gauge("tokens_per_second", "Its speed.", step->tokens_per_s);
+  if (const auto newest = newest_step(paths)) {
+    const job::StepRecord& step = newest->record;
+    text.gauge("step", "Newest committed step.", step.step);
+    text.gauge("step_time_seconds", "When that was, in seconds since 1970.", newest->seconds);
+    text.gauge("replicas", "Replicas that committed it.", step.replicas);
+    text.gauge("loss", "Its loss, in nats a token.", step.loss);
+    text.gauge("tokens_per_second", "Its speed.", step.tokens_per_s);
   }
   const SavedStep saved = newest_checkpoint(events);
-  text.gauge("checkpoint_step", "Step of the newest complete checkpoint.",
-             static_cast<double>(saved.step));
-  text.gauge("checkpoint_time_seconds", "When it was saved, in seconds since 1970.",
-             static_cast<double>(saved.seconds));
+  text.gauge("checkpoint_step", "Step of the newest complete checkpoint.", saved.step);
+  text.gauge("checkpoint_time_seconds", "When it was saved, in seconds since 1970.", saved.seconds);
+  text.describe("time_spent_seconds", "gauge", "The run's wall time, by what it went to.");
+  const Timeline timeline = timeline_so_far(paths, events);
+  for (const auto& [part, seconds] : timeline.time.parts())
+    text.add("time_spent_seconds", seconds, "part", enum_name(part));
   text.describe("failures_total", "counter", "Failures of replicas, by cause.");
   for (const auto& [cause, count] : failures)
     text.add("failures_total", count, "cause", cause);

@@ -6,6 +6,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "teson/base/enum_name.h"
 #include "teson/base/test_folder.h"
 #include "teson/job/config.h"
 #include "teson/job/records.h"
@@ -174,50 +175,101 @@ job::StepRecord step(std::int64_t number, double seconds, int replicas) {
   return record;
 }
 
-TEST(Timeline, shares_of_the_time_add_up_and_name_what_was_lost) {
-  std::vector<job::StepRecord> steps;
-  for (std::int64_t number = 1; number <= 20; ++number)
-    steps.push_back(
-        step(number, number == 8 || number == 9 ? 1.75 : 1.0, number == 8 || number == 9 ? 1 : 2));
+job::EventRecord at_step(double seconds, EventKind kind, std::int64_t step,
+                         double stall_seconds = 0, std::string cause = "replicas 0") {
+  job::EventRecord record = of_replica(event(seconds, kind, std::move(cause)), 0, step);
+  record.stall_ms = 1000 * stall_seconds;
+  return record;
+}
+
+void expect_parts(const Timeline& timeline, std::map<TimePart, double> expected) {
   double sum = 0;
-  std::map<std::string, double> seconds;
-  for (const auto& share : share_out_time(make_timeline(events()), steps, 22, 2)) {
-    seconds[share.what] = share.seconds;
-    sum += share.seconds;
+  for (const auto& [part, seconds] : timeline.time.parts()) {
+    EXPECT_NEAR(seconds, expected[part], 1e-6) << enum_name(part);
+    sum += seconds;
   }
-  EXPECT_NEAR(sum, 30, 1e-9);
-  EXPECT_NEAR(seconds["training"], 20, 1e-9);
-  EXPECT_NEAR(seconds["starting"], 3, 1e-9);
-  EXPECT_NEAR(seconds["SIGKILL"], 0.51, 1e-9);  // 10 ms + 1500 ms, without the step itself
-  EXPECT_NEAR(seconds["slower with fewer replicas"], 1.5, 1e-9);
-  EXPECT_NEAR(seconds["repeated steps"], 2, 1e-9);
+  EXPECT_NEAR(sum, timeline.seconds(), 1e-6);
 }
 
-TEST(Timeline, the_recovery_within_a_step_is_counted_once) {
-  std::vector steps = {step(1, 1, 2), step(2, 1, 2), step(3, 1.51, 1)};
-  steps[2].epoch = 1;
-  std::map<std::string, double> seconds;
-  for (const auto& share : share_out_time(make_timeline(events()), steps, 3, 2))
-    seconds[share.what] = share.seconds;
-  EXPECT_NEAR(seconds["training"], 3, 1e-9);
-  EXPECT_NEAR(seconds["SIGKILL"], 0.51, 1e-9);
-  EXPECT_EQ(seconds["slower with fewer replicas"], 0);
+// Steps take 2 s, and saves 3 s. Step 15 hangs for a minute, and the host is replaced after 100 s.
+TEST(TimeAccount, counts_each_second_of_a_restart_once) {
+  using enum EventKind;
+  const Timeline timeline = make_timeline({
+      event(0, started),
+      at_step(10, epoch, 0),
+      at_step(35, checkpoint, 10, 3),
+      on_host(event(100, evidence, "Xid 79\nmore"), "n2"),
+      at_step(101, failure, 14, 60),
+      on_host(at_step(102, decision, 14), "n2"),
+      event(102, warning, "replica 0 waits for another machine"),
+      on_host(at_step(202, action, 14), "n3"),
+      at_step(212, epoch, 10),
+      at_step(219, rejoin, 11),  // with 5 s of compilation
+      at_step(220, resumed, 10, 0, "weights match"),
+      event(220, warning, "the resume differs: other data"),
+      at_step(240, checkpoint, 20, 3),
+      at_step(244, finished, 20, 7),
+      event(9000, warning, "of the next session, before it has started"),
+  });
+  using enum TimePart;
+  expect_parts(timeline, {{useful_steps, 40},
+                          {startup, 10},
+                          {checkpoints, 6},
+                          {shutdown, 4},
+                          {detection, 60},
+                          {restarts, 16},
+                          {waiting_for_hosts, 100},
+                          {repeated_steps, 8}});
+  EXPECT_NEAR(timeline.time.goodput().value(), 40.0 / 244, 1e-9);
+  const Timeline::Failure& story = timeline.failures.at(0);
+  EXPECT_EQ(story.evidence, "Xid 79");
+  EXPECT_EQ(story.resume, "resumed from step 10 (weights match); the resume differs: other data");
+  EXPECT_EQ(story.steps_lost, 4);
+  EXPECT_NEAR(story.seconds_lost, 184, 1e-6);
 }
 
-TEST(Timeline, a_job_that_was_scaled_down_loses_no_time_until_it_has_its_size_again) {
-  auto scaled = event(2, EventKind::decision, "scale to 1");
-  scaled.step = 2;
-  auto again = event(21, EventKind::epoch, "replicas 0");
-  again.step = 4;
-  const Timeline timeline =
-      make_timeline({event(0, EventKind::started), scaled, event(20, EventKind::started), again});
-  const std::vector steps = {step(1, 1, 2), step(2, 1, 2), step(3, 2, 1), step(4, 2, 1),
-                             step(5, 2, 1)};
-  std::map<std::string, double> seconds;
-  for (const auto& share : share_out_time(timeline, steps, 5, 2))
-    seconds[share.what] = share.seconds;
-  EXPECT_NEAR(seconds["training"], 7, 1e-9);
-  EXPECT_NEAR(seconds["slower with fewer replicas"], 1, 1e-9);  // of step 5
+// Two replicas take 1 s for a step, and one takes 2 s.
+TEST(TimeAccount, a_survivor_loses_time_but_a_job_that_was_scaled_down_does_not) {
+  using enum EventKind;
+  const Timeline timeline = make_timeline({
+      event(0, started),
+      at_step(2, epoch, 0, 0, "replicas 0 1"),
+      at_step(12.5, failure, 10, 0.5),
+      at_step(13, epoch, 10, 0, "replicas 1"),
+      at_step(16, failure, 11, 1),  // the replacement dies, which holds nobody up
+      at_step(23, epoch, 15, 0, "replicas 0 1"),
+      at_step(26, rejoin, 16),  // with 2 s to copy the state
+      event(30, decision, "scale to 1"),
+      at_step(30, epoch, 20),
+      at_step(40, finished, 25),
+  });
+  using enum TimePart;
+  expect_parts(
+      timeline,
+      {{useful_steps, 30}, {startup, 2}, {detection, 0.5}, {restarts, 2.5}, {fewer_replicas, 5}});
+}
+
+TEST(TimeAccount, a_rollback_reaches_into_stopped_and_killed_sessions) {
+  using enum EventKind;
+  const Timeline timeline = make_timeline({
+      event(0, started),
+      at_step(1, epoch, 0),
+      at_step(11, checkpoint, 10),
+      event(100, started),
+      at_step(101, epoch, 10),
+      at_step(105, finished, 14),
+      event(200, started),
+      at_step(201, epoch, 5),
+      at_step(216, finished, 20),
+  });
+  using enum TimePart;
+  expect_parts(timeline, {{useful_steps, 20}, {startup, 3}, {repeated_steps, 9}});
+}
+
+TEST(TimeAccount, a_run_without_steps_has_no_goodput) {
+  const auto timeline =
+      make_timeline({event(0, EventKind::started), event(9, EventKind::finished)});
+  EXPECT_EQ(timeline.time.goodput(), std::nullopt);
 }
 
 struct FakeRun {

@@ -4,8 +4,11 @@
 #include <iterator>
 #include <map>
 #include <set>
+#include <span>
 #include <sstream>
 #include <utility>
+
+#include <fmt/format.h>
 
 #include "teson/job/size_event.h"
 #include "teson/job/summary.h"
@@ -13,22 +16,14 @@
 namespace teson::report {
 namespace {
 
-using job::EventKind;
-
-double seconds_between(std::int64_t from_ns, std::int64_t to_ns) {
-  return static_cast<double>(to_ns - from_ns) * 1e-9;
-}
-
 // Told at the end of the session, once its phases are known.
-void take_phases(Timeline& timeline, std::size_t first, const job::EventRecord& event) {
-  for (std::size_t i = first; i < timeline.failures.size(); ++i) {
-    Timeline::Failure& failure = timeline.failures[i];
+void take_phases(std::span<Timeline::Failure> failures, const job::EventRecord& event) {
+  for (auto& failure : failures) {
     if (failure.replica != event.replica || failure.step != event.step || failure.commit_ms ||
         failure.reconfigure_ms)
       continue;
     failure.cause = event.cause;
     failure.detect_ms = event.detect_ms;
-    failure.fence_ms = event.fence_ms;
     failure.reconfigure_ms = event.reconfigure_ms;
     failure.commit_ms = event.commit_ms;
     failure.rejoin_ms = event.rejoin_ms;
@@ -50,65 +45,70 @@ std::vector<std::pair<std::string, int>> worst_hosts(const Timeline& timeline) {
     if (!failure.host.empty()) ++counts[failure.host];
   }
   std::vector<std::pair<std::string, int>> hosts(counts.begin(), counts.end());
-  std::stable_sort(hosts.begin(), hosts.end(),
-                   [](const auto& a, const auto& b) { return a.second > b.second; });
+  std::ranges::stable_sort(hosts, {}, [](const auto& host) { return -host.second; });
   hosts.resize(std::min(hosts.size(), FailureFigures::hosts_max));
   return hosts;
 }
 
-/// How many replicas should have trained this step.
-int size_at(const Timeline& timeline, std::int64_t step, int configured) {
-  int size = 0;
-  for (const Timeline::Size& each : timeline.sizes)
-    if (each.step < step) size = each.replicas;
-  return size > 0 ? size : configured;
-}
-
 /// Reads events in the order of time.
 class TimelineReader {
+  using enum job::EventKind;
+  using enum TimePart;
+
  public:
   void read(const job::EventRecord& event) {
-    if (event.kind == EventKind::rewound) return;  // between two sessions
-    if (event.kind == EventKind::started || timeline_.sessions.empty()) begin_session(event);
+    if (event.kind == started || timeline_.sessions.empty()) begin_session(event);
+    if (event.kind == rewound || has_finished_) return;  // between two sessions
+    has_finished_ = event.kind == finished;
     Timeline::Session& session = timeline_.sessions.back();
-    const double at = session.begin + seconds_between(began_ns_, event.wall_ns);
+    const double at = session.begin + to_seconds(Duration(event.wall_ns - began_ns_));
     session.end = std::max(session.end, at);
     for (const auto& [replica, index] : away_)
       timeline_.failures[index].back = session.end;
     const int replica = event.replica.value_or(0);
-    read_size(event);
+    count_time(event, replica, at);
     switch (event.kind) {
-      case EventKind::epoch:
+      case epoch:
         if (session.training == session.begin) session.training = at;
         present_ = replicas_in(event.cause);
         timeline_.presence.push_back({at, static_cast<int>(present_.size())});
         break;
-      case EventKind::placed:
-      case EventKind::action:
+      case placed:
+      case action:
         hosts_.insert(event.host);
         session.hosts = static_cast<int>(hosts_.size());
         break;
-      case EventKind::failure:
+      case failure:
         add_failure(event, replica, at);
         break;
-      case EventKind::decision:
+      case evidence:
+        evidence_[event.host] = event.cause.substr(0, event.cause.find('\n'));
+        break;
+      case warning:
+        if (auto* failure = newest_failure();
+            failure != nullptr && event.cause.starts_with("the resume differs"))
+          failure->resume += "; " + event.cause;
+        break;
+      case decision:
+        if (job::size_of(event)) away_.clear();  // the job has the size that its user wants
         // It follows the failure, and says where that was.
         if (const auto found = away_.find(replica); found != away_.end()) {
-          std::string& host = timeline_.failures[found->second].host;
-          if (host.empty()) host = event.host;
+          Timeline::Failure& failure = timeline_.failures[found->second];
+          if (!failure.host.empty()) break;
+          failure.host = event.host;
+          failure.evidence = std::exchange(evidence_[event.host], {});
         }
         break;
-      case EventKind::rejoin:
+      case rejoin:
         away_.erase(replica);
         break;
-      case EventKind::resumed:
-        if (timeline_.failures.size() > first_failure_)
-          timeline_.failures.back().resume = "resumed from step " +
-                                             std::to_string(event.step.value_or(0)) + " (" +
-                                             event.cause + ")";
+      case resumed:
+        if (auto* failure = newest_failure())
+          failure->resume =
+              fmt::format("resumed from step {} ({})", event.step.value_or(0), event.cause);
         break;
-      case EventKind::recovered:
-        take_phases(timeline_, first_failure_, event);
+      case recovered:
+        take_phases(std::span(timeline_.failures).subspan(first_failure_), event);
         break;
       default:
         break;
@@ -116,6 +116,7 @@ class TimelineReader {
   }
 
   Timeline finish() {
+    end_session();
     for (auto& session : timeline_.sessions) {
       if (session.training == session.begin) session.training = session.end;
     }
@@ -124,6 +125,8 @@ class TimelineReader {
 
  private:
   void begin_session(const job::EventRecord& event) {
+    end_session();
+    has_finished_ = false;
     const double begin = timeline_.seconds();
     if (!timeline_.presence.empty()) timeline_.presence.push_back({begin, 0});
     timeline_.sessions.push_back({begin, begin, begin});
@@ -134,15 +137,55 @@ class TimelineReader {
     hosts_.clear();
   }
 
-  // A session that restores a size says so before its first epoch.
-  void read_size(const job::EventRecord& event) {
-    if (const auto size = job::size_of(event)) {
-      timeline_.sizes.push_back({event.step.value_or(0), *size});
-      has_size_ = true;
-    } else if (event.kind == EventKind::started) {
-      has_size_ = timeline_.sizes.empty();
-    } else if (event.kind == EventKind::epoch && !std::exchange(has_size_, true)) {
-      timeline_.sizes.push_back({event.step.value_or(0), 0});
+  // Of a session that was killed, the events tell only the steps up to its last checkpoint.
+  void end_session() {
+    time_.stop(timeline_.seconds(), std::exchange(saved_step_, 0), shutdown, slowdown());
+    time_.wait(timeline_.seconds(), startup);
+    charge_newest_failure();
+  }
+
+  Timeline::Failure* newest_failure() {
+    return timeline_.failures.size() > first_failure_ ? &timeline_.failures.back() : nullptr;
+  }
+
+  void charge_newest_failure() {
+    if (auto* failure = newest_failure()) {
+      failure->seconds_lost = time_.seconds_lost() - seconds_charged_;
+      failure->steps_lost = time_.steps_lost() - steps_charged_;
+    }
+    seconds_charged_ = time_.seconds_lost();
+    steps_charged_ = time_.steps_lost();
+  }
+
+  std::optional<TimePart> slowdown() const {
+    return away_.empty() ? std::nullopt : std::optional(fewer_replicas);
+  }
+
+  void count_time(const job::EventRecord& event, int replica, double at) {
+    const auto kind = event.kind;
+    const std::int64_t step = event.newest_step.value_or(event.step.value_or(0));
+    // Earlier releases knew the time to detection only of injected faults.
+    const double stall = event.stall_ms.value_or(event.detect_ms.value_or(0)) / 1000;
+    // Without fault tolerance there are no epochs, and `hardware` marks the first step.
+    if (kind == epoch || kind == rejoin || (kind == hardware && timeline_.presence.empty())) {
+      time_.stop(at, step, restarts, kind == rejoin ? restarts : slowdown());
+      time_.train(at, step);
+    } else if (kind == failure) {
+      time_.wait(at, restarts);
+      if (present_.empty() || present_.contains(replica))
+        time_.stop(at - stall, step, detection, slowdown());
+      charge_newest_failure();
+      time_.wait(at, restarts);
+    } else if (kind == finished) {
+      time_.stop(at - stall, step, shutdown, slowdown());
+    } else if (kind == checkpoint) {
+      time_.saved(step, stall);
+      saved_step_ = step;
+    } else if (kind == warning &&
+               event.cause.find("waits for another machine") != std::string::npos) {
+      time_.wait(at, waiting_for_hosts);
+    } else if (kind == action && !away_.empty()) {
+      time_.wait(at, restarts);
     }
   }
 
@@ -159,7 +202,12 @@ class TimelineReader {
   }
 
   Timeline timeline_;
-  bool has_size_ = true;  ///< the last of timeline_.sizes holds for this session
+  TimeAccount& time_ = timeline_.time;
+  double seconds_charged_ = 0;  ///< what was lost before the newest failure
+  std::int64_t steps_charged_ = 0;
+  std::int64_t saved_step_ = 0;
+  bool has_finished_ = false;
+  std::map<std::string, std::string> evidence_;  ///< by host
   std::int64_t began_ns_ = 0;
   std::size_t first_failure_ = 0;
   std::map<int, std::size_t> away_;  ///< replicas by their newest failure
@@ -170,8 +218,7 @@ class TimelineReader {
 }  // namespace
 
 Timeline make_timeline(std::vector<job::EventRecord> events) {
-  std::stable_sort(events.begin(), events.end(),
-                   [](const auto& a, const auto& b) { return a.wall_ns < b.wall_ns; });
+  std::ranges::stable_sort(events, {}, &job::EventRecord::wall_ns);
   TimelineReader reader;
   for (const auto& event : events)
     reader.read(event);
@@ -221,7 +268,7 @@ reliability::FailureHistory failure_history(const Timeline& timeline, int replic
 }
 
 FailureFigures failure_figures(const Timeline& timeline, int replicas) {
-  const auto phase = [&](std::optional<double> Timeline::Failure::* field) {
+  const auto phase = [&](auto field) {
     std::vector<double> values;
     for (const auto& failure : timeline.failures) {
       if (failure.*field) values.push_back(*(failure.*field));
@@ -252,67 +299,6 @@ FailureFigures failure_figures(const Timeline& timeline, int replicas) {
           .reconfigure_ms = phase(&Timeline::Failure::reconfigure_ms),
           .commit_ms = phase(&Timeline::Failure::commit_ms),
           .rejoin_ms = phase(&Timeline::Failure::rejoin_ms)};
-}
-
-std::vector<TimeShare> share_out_time(const Timeline& timeline,
-                                      const std::vector<job::StepRecord>& steps, std::int64_t lines,
-                                      int replicas) {
-  std::map<int, std::vector<double>> complete;  // times of steps, by the size that they had
-  std::vector<double> usual;
-  for (const auto& step : steps) {
-    const int size = size_at(timeline, step.step, replicas);
-    if (step.replicas < size) continue;
-    usual.push_back(step.seconds);
-    complete[size].push_back(step.seconds);
-  }
-  const double usual_seconds = job::quantile(usual, 0.5).value_or(0);
-  std::map<int, double> medians;
-  for (const auto& [size, times] : complete)
-    medians[size] = job::quantile(times, 0.5).value_or(0);
-  TimeShare training{"training", 0, 0, false};
-  TimeShare fewer{"slower with fewer replicas", 0, 0, true};
-  for (std::size_t i = 0; i < steps.size(); ++i) {
-    const job::StepRecord& step = steps[i];
-    // A step across a membership change includes the recovery, which is counted below.
-    const bool interrupted = i > 0 && step.epoch != steps[i - 1].epoch;
-    const int size = size_at(timeline, step.step, replicas);
-    const double expected = medians.try_emplace(size, usual_seconds).first->second;
-    const double seconds = interrupted ? std::min(step.seconds, expected) : step.seconds;
-    const double more = step.replicas < size ? std::max(0.0, seconds - expected) : 0;
-    training.seconds += seconds - more;
-    fewer.seconds += more;
-    fewer.times += more > 0 ? 1 : 0;
-  }
-  const std::int64_t again = std::max<std::int64_t>(0, lines - std::ssize(steps));
-  const TimeShare repeated{"repeated steps", usual_seconds * static_cast<double>(again), again,
-                           true};
-  TimeShare starting{"starting", 0, std::ssize(timeline.sessions), false};
-  for (const auto& session : timeline.sessions)
-    starting.seconds += session.training - session.begin;
-
-  // From the failure to the next committed step, of which that step itself would have been needed.
-  // What several failures cost together is the first one's.
-  std::map<std::string, TimeShare> by_cause;
-  double counted = 0;
-  for (const auto& failure : timeline.failures) {
-    TimeShare& share =
-        by_cause.try_emplace(failure.cause, TimeShare{failure.cause, 0, 0, true}).first->second;
-    ++share.times;
-    const double begin = std::max(counted, failure.at - failure.detect_ms.value_or(0) / 1000);
-    const double end = failure.at + failure.commit_ms.value_or(0) / 1000 - usual_seconds;
-    share.seconds += std::max(0.0, end - begin);
-    counted = std::max(counted, end);
-  }
-  std::vector<TimeShare> shares = {training, starting};
-  for (const auto& [cause, share] : by_cause)
-    shares.push_back(share);
-  if (fewer.times > 0) shares.push_back(fewer);
-  if (again > 0) shares.push_back(repeated);
-  double rest = timeline.seconds();
-  for (const TimeShare& share : shares)
-    rest -= share.seconds;
-  if (rest > 0) shares.push_back({"checkpoints, the rest", rest, 0, false});
-  return shares;
 }
 
 }  // namespace teson::report

@@ -9,6 +9,7 @@
 
 #include "teson/job/records.h"
 #include "teson/reliability/failure_model.h"
+#include "teson/report/time_account.h"
 
 namespace teson::report {
 
@@ -29,23 +30,22 @@ struct Timeline {
     double at = 0;          ///< when it was found
     double back = 0;        ///< the end of the session, if nobody came back
     /// As in events.jsonl; detect_ms is set if it was put in on purpose.
-    std::optional<double> detect_ms, fence_ms, reconfigure_ms, commit_ms, rejoin_ms;
-    std::string resume{};  ///< how the job went on from a checkpoint, if it had to
+    std::optional<double> detect_ms, reconfigure_ms, commit_ms, rejoin_ms;
+    std::string resume{};    ///< how the job went on from a checkpoint, if it had to
+    std::string evidence{};  ///< against its host
+    /// Until the next failure, so the last of several at once has their whole cost.
+    double seconds_lost = 0;
+    std::int64_t steps_lost = 0;
   };
   /// So many replicas train from then on.
   struct Presence {
     double at = 0;
     int replicas = 0;
   };
-  /// The job was scaled to so many replicas after this step; 0: it has cluster.replicas again.
-  struct Size {
-    std::int64_t step = 0;
-    int replicas = 0;
-  };
   std::vector<Session> sessions;
   std::vector<Failure> failures;   ///< in the order in which they were found
   std::vector<Presence> presence;  ///< in the order of time; empty without fault tolerance
-  std::vector<Size> sizes{};       ///< in the order of time
+  TimeAccount time{};
 
   double seconds() const { return sessions.empty() ? 0 : sessions.back().end; }
 };
@@ -82,19 +82,5 @@ struct FailureFigures {
   Phase detect_ms, reconfigure_ms, commit_ms, rejoin_ms;
 };
 FailureFigures failure_figures(const Timeline& timeline, int replicas);
-
-/// Where the time of a run went.
-struct TimeShare {
-  std::string what;
-  double seconds = 0;
-  std::int64_t times = 0;  ///< how often, where that can be counted
-  bool lost = false;       ///< to failures
-};
-
-/// The shares add up to the run's time, "training" first. `lines`: of metrics.jsonl, in which steps
-/// that were done again occur more than once. `replicas`: with how many the run trains.
-std::vector<TimeShare> share_out_time(const Timeline& timeline,
-                                      const std::vector<job::StepRecord>& steps, std::int64_t lines,
-                                      int replicas);
 
 }  // namespace teson::report

@@ -1,5 +1,12 @@
 const runs = data.runs, several = runs.length > 1;
 const Unit = runs.every(run => run.counts_samples) ? 'Samples' : 'Tokens', unit = Unit.toLowerCase();
+const hasReplicas = runs.some(run => !run.is_torchrun || run.time.replicas > 1);
+
+const textCell = text => make('td', {textContent: text});
+const headings = (names, leftAligned) => make('tr', {}, ...names.map((name, i) => make('th', {className: i === leftAligned ? 'left' : ''}, name)));
+const titled = (title, ...children) => make('section', {}, make('h2', {}, title), ...children);
+const note = text => make('p', {className: 'note'}, text);
+const runDot = index => several ? dot(index) : null;
 
 function duration(seconds) {
   if (!known(seconds)) return '–';
@@ -12,7 +19,7 @@ function duration(seconds) {
 }
 const milliseconds = value => known(value) ? value.toFixed(1) : '–';
 const lostSeconds = run => run.time.shares.reduce((sum, share) => sum + (share.lost ? share.seconds : 0), 0);
-const goodput = run => run.time.seconds ? `${(100 * run.time.shares[0].seconds / run.time.seconds).toFixed(1)} %` : '–';
+const goodput = run => known(run.time.goodput) ? `${(100 * run.time.goodput).toFixed(1)} %` : '–';
 const mfuOf = run => known(run.mfu) ? `${(100 * run.mfu).toFixed(1)} %` : '–';
 const timeOf = run => run.time.sessions.length === 1 && run.headline.seconds || duration(run.time.seconds);
 
@@ -31,7 +38,8 @@ function chart(title, parts, options = {}) {
     lines.push({index: index + part * runs.length, label: several && part ? `${run.name} ${label}` : label, banded,
                 points: curve === run.validation || curve.steps.length === 1});
   }));
-  if (!tables.length) return null;
+  // What a script does not report is recorded as zero.
+  if (!tables.some(([, means]) => means.some(Boolean))) return null;
   let plot = null;
   const draw = () => {
     if (plot) plot.destroy();
@@ -126,36 +134,36 @@ function spikeTable() {
   const cell = value => make('td', {className: value.high ? 'high' : ''},
     `${value.high && !known(value.found) ? 'not finite' : short(value.found)} (${short(value.usual)})`);
   const rows = runs.flatMap((run, index) => run.spikes.latest.map(spike => make('tr', {},
-    make('td', {}, several ? dot(index) : null, String(spike.step)), cell(spike.loss), cell(spike.gradient_norm),
+    make('td', {}, runDot(index), String(spike.step)), cell(spike.loss), cell(spike.gradient_norm),
     make('td', {className: 'left wide'}, make('code', {textContent: spike.command})))));
   if (!rows.length) return null;
   const total = runs.reduce((sum, run) => sum + run.spikes.total, 0);
   const columns = ['step', 'loss (median before)', 'gradient norm (median before)', 'to see its samples and gradients'];
   return make('section', {id: 'spikes'}, make('h2', {textContent: 'Spikes'}), make('div', {className: 'scroll spikes'}, make('table', {},
-    make('tr', {}, ...columns.map((name, i) => make('th', {textContent: name, className: i === 3 ? 'left' : ''}))), ...rows.reverse())),
-    total > rows.length ? make('p', {className: 'note', textContent: `the latest ${rows.length} of ${total}`}) : null);
+    headings(columns, 3), ...rows.reverse())),
+    total > rows.length ? note(`the latest ${rows.length} of ${total}`) : null);
 }
 
 function figures() {
   if (several) {
     const columns = ['run', 'steps', 'loss', 'validation loss', unit, `${unit} a second`, 'p50 TFLOP/s per worker', 'p50 MFU', 'time', 'goodput', 'failures', 'time lost'];
     return make('section', {className: 'scroll'}, make('table', {},
-      make('tr', {}, ...columns.map(name => make('th', {textContent: name}))),
+      headings(columns),
       ...runs.map((run, index) => make('tr', {},
         make('td', {title: run.folder}, dot(index), run.name),
         ...[(run.steps || 0).toLocaleString('en'), run.headline.loss, run.headline.validation, run.headline.tokens,
             run.headline.tokens_per_s, short(run.tflops), mfuOf(run), timeOf(run), goodput(run), run.time.failures_total, duration(lostSeconds(run))]
-          .map(text => make('td', {textContent: text}))))));
+          .map(textCell)))));
   }
-  const run = runs[0], figure = (value, name) => make('div', {}, make('b', {textContent: value}), make('span', {textContent: name}));
+  const run = runs[0], figure = (value, name) => value === '–' ? null : make('div', {}, make('b', {textContent: value}), make('span', {textContent: name}));
   return make('section', {className: 'figures'},
     figure(run.headline.loss, 'loss'),
     figure(run.headline.validation, 'validation loss'),
     figure(`${(run.steps || 0).toLocaleString('en')} of ${run.steps_planned.toLocaleString('en')}`, 'steps'),
     figure(run.headline.tokens, unit),
     figure(run.headline.tokens_per_s, `${unit} a second${run.headline.seconds && run.time.sessions.length > 1 ? ', last session' : ''}`),
-    known(run.tflops) ? figure(short(run.tflops), 'p50 TFLOP/s per worker') : null,
-    known(run.mfu) ? figure(mfuOf(run), 'p50 MFU') : null,
+    figure(short(run.tflops), 'p50 TFLOP/s per worker'),
+    figure(mfuOf(run), 'p50 MFU'),
     figure(timeOf(run), run.time.sessions.length > 1 ? 'time, all sessions' : 'time'),
     figure(goodput(run), 'goodput'),
     figure(String(run.time.failures_total), run.time.failures_total ? `failures; ${duration(lostSeconds(run))} lost` : 'failures'));
@@ -163,7 +171,7 @@ function figures() {
 
 // How many replicas trained at each time. Where that changed within a part of the time, the fewest.
 function crowd(time) {
-  if (!time.fewest.length) return null;
+  if (!time.fewest.length || !hasReplicas) return null;
   const x = part => `${100 * part / time.fewest.length}%`;
   const points = time.fewest.flatMap((count, part) => {
     const y = `${100 - 100 * Math.min(1, count / time.replicas)}%`;
@@ -181,89 +189,114 @@ function replicas(run, index) {
   const struck = new Set(time.failures.map(failure => failure.replica));
   let shown = [...Array(time.replicas).keys()];
   if (shown.length > rows_max) shown = shown.filter(replica => struck.has(replica)).slice(0, rows_max);
-  const rows = shown.map(replica => make('div', {className: 'row'}, make('span', {textContent: `replica ${replica}`}),
+  const rows = shown.map(replica => make('div', {className: 'row'}, make('span', {textContent: hasReplicas ? `replica ${replica}` : 'all ranks'}),
     make('div', {className: 'bar'},
       ...time.sessions.map(([begin, training]) => make('i', {className: 'wait', style: place(begin, training), title: `starting: ${duration(training - begin)}`})),
       ...time.sessions.slice(1).map(([begin]) => make('i', {className: 'cut', style: `left: ${100 * begin / total}%`})),
       ...time.failures.filter(failure => failure.replica === replica).map(failure => make('i', {
         className: 'bad', style: place(failure.at, failure.back),
-        title: `${failure.cause} after step ${failure.step}; first commit ${milliseconds(failure.commit)} ms, rejoin ${milliseconds(failure.rejoin)} ms`})))));
+        title: `${failure.cause} after step ${failure.step}`})))));
   const ticks = [0, 1, 2, 3, 4].map(part => make('i', {style: `left: ${25 * part}%`, textContent: part ? duration(total * part / 4) : '0'}));
   return make('div', {className: 'run'}, several ? make('div', {}, dot(index), run.name) : null, crowd(time), ...rows,
-    time.replicas > shown.length ? make('p', {className: 'note', textContent: `${time.replicas - shown.length} more replicas are not shown`}) : null,
+    time.replicas > shown.length ? note(`${time.replicas - shown.length} more replicas are not shown`) : null,
     make('div', {className: 'row'}, make('span'), make('div', {className: 'ticks'}, ...ticks)));
 }
 
-const timeSection = () => make('section', {}, make('h2', {textContent: 'Where the time went'}),
+const nameOf = share => share.what.replaceAll('_', ' ');
+function largestLoss(run) {
+  const [largest] = run.time.shares.filter(share => share.what !== 'useful_steps').sort((a, b) => b.seconds - a.seconds);
+  if (!largest) return null;
+  const interval = run.is_torchrun ? "the script's save interval" : 'checkpoint.interval';
+  const remedies = {
+    checkpoints: `Raise ${interval}, or save to faster storage.`,
+    detection: run.is_torchrun ? 'Set a shorter --hang-timeout.' : 'Lower cluster.heartbeat_ms.',
+    restarts: `With ${run.is_torchrun ? 'teson launch and ' : ''}more replicas, the survivors train on meanwhile.`,
+    waiting_for_hosts: 'Add hot spares with --spares.',
+    repeated_steps: `Lower ${interval}.`,
+    fewer_replicas: 'If hosts fail, add hot spares with --spares.',
+  };
+  const remedy = remedies[largest.what] || 'It recurs with each session, so a longer one loses less.';
+  return make('p', {}, `The largest loss is ${nameOf(largest)}. ${remedy}`);
+}
+
+// Without steps, nothing tells training from a long start.
+const timeSection = () => !runs.some(run => run.steps) ? null : titled('Where the time went',
   make('div', {className: several ? 'columns' : ''}, ...runs.map(shares)));
 function shares(run, index) {
-  const total = run.time.shares.reduce((sum, share) => sum + share.seconds, 0) || 1;
+  const total = run.time.seconds;
   let bad = 0;
   const colours = run.time.shares.map((share, i) => share.lost ? `color-mix(in srgb, var(--bad) ${100 - 22 * (bad++ % 4)}%, var(--card))`
     : i === 0 ? 'var(--good)' : i === 1 ? 'var(--wait)' : 'color-mix(in srgb, var(--wait) 55%, var(--card))');
   return make('div', {className: 'run'}, several ? make('div', {}, dot(index), run.name) : null,
     make('div', {className: 'shares'}, ...run.time.shares.map((share, i) =>
-      make('i', {style: `background: ${colours[i]}; flex: ${share.seconds / total}`, title: `${share.what}: ${duration(share.seconds)}`}))),
+      make('i', {style: `background: ${colours[i]}; flex: ${share.seconds / total}`, title: `${nameOf(share)}: ${duration(share.seconds)}`}))),
     make('table', {}, ...run.time.shares.map((share, i) => make('tr', {},
-      make('td', {className: 'wide'}, make('span', {className: 'dot', style: `background: ${colours[i]}`}), share.what),
-      make('td', {textContent: share.times ? `${share.times.toLocaleString('en')} ×` : ''}),
-      make('td', {textContent: duration(share.seconds)}),
-      make('td', {textContent: `${(100 * share.seconds / total).toFixed(1)} %`})))));
+      make('td', {className: 'wide'}, make('span', {className: 'dot', style: `background: ${colours[i]}`}), nameOf(share)),
+      textCell(duration(share.seconds)),
+      textCell(`${(100 * share.seconds / total).toFixed(1)} %`)))),
+    largestLoss(run));
 }
 
 // How often replicas failed, and how long most recoveries took.
-const often = run => run.time.failures_total < 1 ? null : make('p', {}, several ? dot(runs.indexOf(run)) : null,
+const often = run => run.time.failures_total < 1 ? null : make('p', {}, runDot(runs.indexOf(run)),
   `MTBF ${duration(run.time.figures.between)} (95 % confidence interval: ${duration(run.time.figures.between_low)} to ` +
-  `${duration(run.time.figures.between_high)}), ${short(run.time.figures.replica_hour)} failures per replica-hour` +
+  `${duration(run.time.figures.between_high)}), ${short(run.time.figures.replica_hour)} failures per ${hasReplicas ? 'replica-' : ''}hour` +
   (run.time.hosts > 1 ? `, ${short(run.time.figures.host_hour)} per host-hour` : '') +
   (run.time.hosts > 1 && run.time.figures.worst_hosts.length
     ? `. Most often on ${run.time.figures.worst_hosts.map(([host, count]) => `${host} (${count})`).join(', ')}` : ''));
-const phases = ['detect', 'reconfigure', 'commit', 'rejoin'];
-const quantiles = (run, index) => run.time.failures_total < 2 ? [] : ['p50', 'p90', 'max'].map((name, i) => make('tr', {},
-  make('td', {}, several ? dot(index) : null, name), make('td'), make('td'), make('td'),
-  ...phases.map(phase => make('td', {textContent: milliseconds(run.time.figures[phase][i])}))));
+const phases = hasReplicas ? ['detect', 'reconfigure', 'commit', 'rejoin'] : [];
+const quantiles = (run, index) => run.time.failures_total < 2 || !hasReplicas ? [] : ['p50', 'p90', 'max'].map((name, i) => make('tr', {},
+  make('td', {}, runDot(index), name), make('td', {colSpan: 5}),
+  ...phases.map(phase => textCell(milliseconds(run.time.figures[phase][i])))));
+
+const storyOf = failure => [
+  (hasReplicas ? `replica ${failure.replica}: ` : '') + failure.cause + (known(failure.detect) ? ' (injected)' : ''),
+  failure.evidence,
+  failure.resume,
+].map(line => make('div', {}, line));
 
 const failures_max = 100;
 function failureTable() {
   const all = runs.flatMap((run, index) => run.time.failures.map(failure => ({...failure, index})));
   if (!all.length) return null;
   const total = runs.reduce((sum, run) => sum + run.time.failures_total, 0);
-  const columns = ['at', 'replica', 'cause', 'after step', 'detect ms', 'reconfigure ms', 'first commit ms', 'rejoin ms'];
-  return make('section', {}, make('h2', {textContent: 'Failures'}), ...runs.map(often).filter(line => line), make('div', {className: 'scroll'}, make('table', {},
-    make('tr', {}, ...columns.map((name, i) => make('th', {textContent: name, className: i === 2 ? 'left' : ''}))),
+  const columns = ['at', 'host', 'what happened', 'after step', 'steps lost', 'time lost'];
+  if (hasReplicas) columns.push('detect ms', 'reconfigure ms', 'first commit ms', 'rejoin ms');
+  return titled('Failures', ...runs.map(often).filter(line => line), make('div', {className: 'scroll'}, make('table', {},
+    headings(columns, 2),
     ...all.slice(-failures_max).map(failure => make('tr', {},
-      make('td', {}, several ? dot(failure.index) : null, duration(failure.at)),
-      make('td', {textContent: failure.replica}),
-      make('td', {className: 'left wide', textContent: failure.cause + (known(failure.detect) ? ' (injected)' : '') + (failure.resume ? `; ${failure.resume}` : '')}),
-      make('td', {textContent: failure.step.toLocaleString('en')}),
-      ...phases.map(phase => make('td', {textContent: milliseconds(failure[phase])})))), ...runs.flatMap(quantiles))),
-    total > failures_max ? make('p', {className: 'note', textContent: `the newest ${failures_max} of ${total}; all are in events.jsonl`}) : null);
+      make('td', {}, runDot(failure.index), duration(failure.at)),
+      textCell(failure.host),
+      make('td', {className: 'left wide'}, ...storyOf(failure)),
+      textCell(failure.step.toLocaleString('en')),
+      textCell(failure.steps_lost),
+      textCell(duration(failure.seconds_lost)),
+      ...phases.map(phase => textCell(milliseconds(failure[phase]))))), ...runs.flatMap(quantiles))),
+    total > failures_max ? note(`the newest ${failures_max} of ${total}; all are in events.jsonl`) : null);
 }
 
-function rewindTable() {
-  const rows = runs.flatMap((run, index) => run.rewinds.map(rewind => make('tr', {},
-    make('td', {title: rewind.time}, several ? dot(index) : null, `to step ${rewind.step.toLocaleString('en')}`),
-    make('td', {className: 'left wide', textContent: rewind.changes}))));
-  return rows.length ? make('section', {}, make('h2', {textContent: 'Rewinds'}), make('table', {}, ...rows)) : null;
+// A row for each of a run's `eventsOf`, which have a step, a time and a text.
+function eventRows(eventsOf, preposition) {
+  return runs.flatMap((run, index) => eventsOf(run).map(event => make('tr', {},
+    make('td', {title: event.time}, runDot(index), `${preposition} step ${event.step.toLocaleString('en')}`),
+    make('td', {className: 'left wide', textContent: event.changes ?? event.found}))));
 }
+const eventTable = (title, rows) => rows.length ? titled(title, make('table', {}, ...rows)) : null;
 
 function auditTable() {
-  const rows = runs.flatMap((run, index) => run.audits.failed.map(audit => make('tr', {},
-    make('td', {title: audit.time}, several ? dot(index) : null, `after step ${audit.step.toLocaleString('en')}`),
-    make('td', {className: 'left wide', textContent: audit.found}))));
+  const rows = eventRows(run => run.audits.failed, 'after');
   const audits = runs.reduce((sum, run) => sum + run.audits.clean, rows.length);
-  const title = `Silent data corruption: ${rows.length} of ${audits.toLocaleString('en')} audits failed`;
-  return rows.length ? make('section', {}, make('h2', {textContent: title}), make('table', {}, ...rows)) : null;
+  return eventTable(`Silent data corruption: ${rows.length} of ${audits.toLocaleString('en')} audits failed`, rows);
 }
 
 function configuration() {
   if (!several) {
     return make('section', {}, make('details', {}, make('summary', {textContent: 'Configuration'}), make('pre', {textContent: data.configuration})));
   }
-  if (!data.differences.length) return make('section', {}, make('h2', {textContent: 'The configurations do not differ'}));
-  return make('section', {}, make('h2', {textContent: 'What differs between the configurations'}), make('div', {className: 'scroll'},
+  if (!data.differences.length) return titled('The configurations do not differ');
+  return titled('What differs between the configurations', make('div', {className: 'scroll'},
     make('table', {}, make('tr', {}, make('th'), ...runs.map((run, index) => make('th', {}, dot(index), run.name))),
-      ...data.differences.map(row => make('tr', {}, make('td', {textContent: row.key}), ...row.values.map(value => make('td', {textContent: value})))))));
+      ...data.differences.map(row => make('tr', {}, textCell(row.key), ...row.values.map(textCell))))));
 }
 
 // A living run rewrites this file, so the page reloads itself whenever its reader has left it alone for a while.
@@ -303,14 +336,14 @@ document.querySelector('main').append(...[
     !several && runs[0].live ? liveLine(runs[0].live) : null),
   figures(),
   chart('Loss', [named('training', 'loss'), ['validation', run => run.validation]], {height: 320, spikes: 'loss'}),
-  spikeTable(),
+  runs.every(run => run.is_torchrun) ? null : spikeTable(),
   make('div', {className: 'two'}, ...[
     ...[...titles].map(([name, title]) => metricChart(name, title)),
     several ? null : timeSection(),
   ].filter(part => part)),
   several ? timeSection() : null,
-  make('section', {}, make('h2', {textContent: 'Replicas'}), ...runs.map(replicas)),
-  rewindTable(),
+  titled('Timeline', ...runs.map(replicas)),
+  eventTable('Rewinds', eventRows(run => run.rewinds, 'to')),
   auditTable(),
   failureTable(),
   configuration(),

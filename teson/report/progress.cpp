@@ -1,0 +1,50 @@
+#include "teson/report/progress.h"
+
+#include <algorithm>
+#include <fstream>
+
+#include <fmt/format.h>
+#include <sys/stat.h>
+
+namespace teson::report {
+
+std::optional<NewestStep> newest_step(const job::RunPaths& paths) {
+  constexpr std::streamoff tail_bytes = 1 << 16;  // longer than any line
+  std::ifstream file(paths.metrics(), std::ios::ate);
+  file.seekg(std::max<std::streamoff>(0, file.tellg() - tail_bytes));
+  std::string last;
+  // A line without its newline may be half written.
+  for (std::string line; std::getline(file, line).good();)
+    last = line;
+  const auto step = job::parse_step_record(last);
+  struct stat status{};
+  if (!step || ::stat(paths.metrics().c_str(), &status) != 0) return std::nullopt;
+  return NewestStep{*step, status.st_mtime};
+}
+
+Timeline timeline_so_far(const job::RunPaths& paths, std::vector<job::EventRecord> events) {
+  const auto step = newest_step(paths);
+  if (step && !events.empty() && job::admin_socket(paths)) {
+    events.push_back({.kind = job::EventKind::finished,
+                      .wall_ns = std::max(events.back().wall_ns, step->seconds * 1'000'000'000),
+                      .step = step->record.step});
+  }
+  return make_timeline(std::move(events));
+}
+
+std::string progress_text(const job::RunPaths& paths) {
+  const auto events = job::read_event_records(paths.events());
+  const auto newest = newest_step(paths);
+  if (!events || !newest) return "";
+  const job::StepRecord& step = newest->record;
+  const std::int64_t saved = newest_checkpoint(*events).step;
+  return fmt::format(
+      "step {}, {} s ago; newest checkpoint: {}\n{} would cost a restart and {} steps\n\n",
+      step.step, wall_ns() / 1'000'000'000 - newest->seconds,
+      saved > 0 ? fmt::format("step {}", saved) : "none",
+      step.replicas > 1 ? fmt::format("{} replicas have the state; losing all", step.replicas)
+                        : "a failure",
+      std::max<std::int64_t>(0, step.step - saved));
+}
+
+}  // namespace teson::report

@@ -1,0 +1,67 @@
+#include "teson/report/time_account.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace teson::report {
+
+double TimeAccount::advance(double at, std::int64_t step) {
+  double seconds = std::max(0.0, at - counted_);
+  counted_ += seconds;
+  while (!stalls_.empty() && stalls_.begin()->first < step) {
+    const double stall = std::min(seconds, stalls_.extract(stalls_.begin()).mapped());
+    parts_[TimePart::checkpoints] += stall;
+    seconds -= stall;
+  }
+  return seconds;
+}
+
+void TimeAccount::wait(double at, TimePart part) {
+  if (!base_) parts_[std::exchange(waiting_, part)] += advance(at, INT64_MAX);
+}
+
+void TimeAccount::train(double at, std::int64_t step) {
+  wait(at, waiting_);
+  base_ = step;
+  while (!useful_.empty() && useful_.back().last > step) {
+    Stretch& stretch = useful_.back();
+    const std::int64_t lost = stretch.last - std::max(stretch.base, step);
+    const double seconds = static_cast<double>(lost) * stretch.step_seconds;
+    parts_[TimePart::useful_steps] -= seconds;
+    parts_[TimePart::repeated_steps] += seconds;
+    steps_lost_ += lost;
+    stretch.last -= lost;
+    if (stretch.last == stretch.base) useful_.pop_back();
+  }
+}
+
+void TimeAccount::stop(double step_end, std::int64_t step, TimePart rest,
+                       std::optional<TimePart> slowdown) {
+  const auto base = std::exchange(base_, std::nullopt);
+  if (!base || step <= *base) return;  // without a step, the wait before it goes on
+  const auto steps = static_cast<double>(step - *base);
+  double step_seconds = advance(step_end, step) / steps;
+  if (!slowdown) {
+    usual_step_seconds_ = step_seconds;
+  } else if (usual_step_seconds_ && step_seconds > *usual_step_seconds_) {
+    parts_[*slowdown] += steps * (step_seconds - *usual_step_seconds_);
+    step_seconds = *usual_step_seconds_;
+  }
+  parts_[TimePart::useful_steps] += steps * step_seconds;
+  useful_.push_back({*base, step, step_seconds});
+  waiting_ = rest;
+}
+
+double TimeAccount::seconds_lost() const {
+  double lost = 0;
+  for (const auto& [part, seconds] : parts_)
+    if (part >= TimePart::detection) lost += seconds;
+  return lost;
+}
+
+std::optional<double> TimeAccount::goodput() const {
+  if (useful_.empty()) return std::nullopt;
+  return parts_.at(TimePart::useful_steps) / counted_;
+}
+
+}  // namespace teson::report

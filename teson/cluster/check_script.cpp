@@ -30,7 +30,7 @@ constexpr std::int64_t rejoin_steps = 3;
 Result<std::int64_t> run_up_to(job::Config config, const SessionOptions& options,
                                std::int64_t step) {
   config.train.steps = step;
-  console::tell(fmt::format("\ncheck: up to step {}\n", step));
+  console::tell(fmt::format("check: up to step {}\n", step));
   TESON_TRY(const ExitStatus status, run_session(config, options));
   if (status != ExitStatus::done) return fail(ErrorKind::aborted, "asked to stop");
   TESON_TRY(const auto summary, job::read_summary(job::RunPaths{config.run.dir}.summary()));
@@ -85,7 +85,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   words.push_back(plain.run.dir);
   std::string verdict = output_of(words).value_or("");
   if (verdict.empty()) verdict = "was not compared, since the script fails or ends early there";
-  console::tell(fmt::format("\ncheck: plain python {}\n", verdict));
+  console::tell(fmt::format("check: plain python {}\n", verdict));
 
   config.run.dir = folder / "restarted";
   const auto faults = std::exchange(options.faults, {});
@@ -104,7 +104,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   }
   TESON_TRY(const std::string difference, first_difference({plain.run.dir}, {config.run.dir}));
   if (difference.empty()) {
-    fmt::print("\ncheck passed: the restart after step {} has changed no bit{}\nplain python {}\n",
+    fmt::print("check passed: the restart after step {} has changed no bit{}\nplain python {}\n",
                half,
                rejoins ? ", nor has a live rejoin"
                        : ". A live rejoin was not tried: it takes --replicas 2 and five steps",

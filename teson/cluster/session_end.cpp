@@ -53,6 +53,21 @@ void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t st
   std::fflush(stdout);
 }
 
+void show_summary(const job::Config& config, const job::RunEnd& end, job::Summary summary) {
+  if (end.kind == job::EndKind::failed) {
+    // After a script's own usage or traceback, an empty summary would only hide it.
+    if (job::is_script(config) && summary.steps == 0) return;
+    summary.reason.clear();  // the command ends with it
+  }
+  fmt::print("{}", recovery_policy(config).owns_ranks ? job::format_summary(summary)
+                                                      : job::format_torchrun_summary(summary));
+  if (end.kind == job::EndKind::stopped && summary.checkpoint_step > 0) {
+    fmt::print("\nto resume from step {}, run the command again{}\n", summary.checkpoint_step,
+               is_at_step_limit(config, end.step) ? " with more --steps" : "");
+  }
+  std::fflush(stdout);
+}
+
 }  // namespace
 
 bool is_at_step_limit(const job::Config& config, std::int64_t step) {
@@ -101,12 +116,11 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
   const auto written = journal.finish(end, summary);
   // As under torchrun, standard output has only what the ranks print.
   if (!recovery_policy(config).owns_ranks) ::dup2(STDERR_FILENO, STDOUT_FILENO);
-  // After a script's own usage or traceback, an empty summary would only hide it.
-  if (!job::is_script(config) || end.kind != job::EndKind::failed || summary.steps > 0)
-    fmt::print("{}", job::format_summary(summary));
-  std::fflush(stdout);
-  if (end.kind == job::EndKind::completed) show_sample(config, paths);
-  make_report(paths, summary.steps, journal.committed_before());
+  if (!is_checking()) {
+    show_summary(config, end, summary);
+    if (end.kind == job::EndKind::completed) show_sample(config, paths);
+    make_report(paths, summary.steps, journal.committed_before());
+  }
   if (end.kind == job::EndKind::failed) {
     if (!written) console::tell_message(written.error().message);
     return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);

@@ -19,6 +19,7 @@ using Json = nlohmann::ordered_json;
 
 constexpr std::size_t summary_bytes_max = 64 << 20;
 constexpr std::size_t cause_columns_max = 40;
+constexpr const char* no_data = "–";
 
 Json number(const std::optional<double>& value) {
   return value && std::isfinite(*value) ? Json(*value) : Json();
@@ -52,7 +53,7 @@ FailureRow read_failure(const nlohmann::json& json, JsonFields& summary) {
 }
 
 std::string shown(const std::optional<double>& value, int digits) {
-  if (!value) return "–";
+  if (!value) return no_data;
   return std::isfinite(*value) ? fmt::format("{:.{}f}", *value, digits) : "not finite";
 }
 
@@ -132,6 +133,7 @@ std::string to_json(const Summary& summary) {
       {"memory_peaks", summary.memory_peaks},
       {"faults_unfired", summary.faults_unfired},
       {"failures_total", summary.failures_total},
+      {"goodput", number(summary.goodput)},
       {"failures", std::move(failures)}};
   return dump_json(json, 2) + "\n";
 }
@@ -161,6 +163,7 @@ Result<Summary> parse_summary(std::string_view text) {
   summary.memory_peaks = fields.numbers("memory_peaks");
   summary.faults_unfired = fields.texts("faults_unfired");
   summary.failures_total = fields.whole<std::int64_t>("failures_total");
+  summary.goodput = fields.optional_real("goodput");
   for (const nlohmann::json& each : fields.list("failures"))
     summary.failures.push_back(read_failure(each, fields));
   TESON_TRY_VOID(fields.check());
@@ -182,28 +185,50 @@ namespace {
 
 // "4, each with at most 1.25 GB of memory"
 std::string workers_text(const Summary& summary) {
-  if (summary.memory_peaks.empty()) return "–";
+  if (summary.memory_peaks.empty()) return no_data;
   const auto peak = std::max_element(summary.memory_peaks.begin(), summary.memory_peaks.end());
   return fmt::format("{}, with at most {:.2f} GB of memory each", summary.memory_peaks.size(),
                      static_cast<double>(*peak) / 1e9);
 }
 
+std::string goodput_text(const Summary& summary) {
+  return summary.goodput ? fmt::format("{:.1f} %", 100 * *summary.goodput) : no_data;
+}
+
+std::string time_text(const Summary& summary) {
+  return fmt::format("{} ({:.1f} s)", console::format_seconds(summary.seconds), summary.seconds);
+}
+
+// The status, and then the rows that have data.
+std::string table_of(const Summary& summary, std::vector<Row> rows) {
+  std::string status = summary.status;
+  if (!summary.reason.empty()) status += ": " + console::in_callers_terms(summary.reason);
+  rows.insert(rows.begin(), Row{"status", console::printable(status)});
+  std::erase_if(rows, [](const Row& row) { return row[1].ends_with(no_data); });
+  return console::format_table(rows, 2);
+}
+
 }  // namespace
 
-std::string format_summary(const Summary& summary, std::size_t failures_max) {
-  const auto count = [](std::int64_t number) {
-    return console::format_count(static_cast<double>(number));
+std::string format_torchrun_summary(const Summary& summary) {
+  const auto if_any = [](std::int64_t count) {
+    return count > 0 ? std::to_string(count) : no_data;
   };
+  return table_of(summary, {{"steps", if_any(summary.steps)},
+                            {"newest checkpoint", "step " + if_any(summary.checkpoint_step)},
+                            {"restarts", if_any(summary.restarts)},
+                            {"steps lost", if_any(summary.steps_lost)},
+                            {"time", time_text(summary)},
+                            {"goodput", goodput_text(summary)}});
+}
+
+std::string format_summary(const Summary& summary, std::size_t failures_max) {
   const std::string val_loss =
       shown(summary.val_loss, 4) +
       (summary.val_loss_step ? fmt::format(" after step {}", *summary.val_loss_step) : "");
   const bool counts_samples = summary.tokens > 0 && summary.tokens == summary.samples_used;
   const bool lacks_tokens = summary.steps > 0 && summary.tokens == 0;  // a script need not count
   std::vector<Row> rows = {
-      {"status",
-       console::printable(summary.reason.empty()
-                              ? summary.status
-                              : summary.status + ": " + console::in_callers_terms(summary.reason))},
       {"the whole run", ""},
       {"  steps",
        fmt::format("{}{}{}", summary.steps,
@@ -213,28 +238,31 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
                        : "")},
       {"  samples",
        summary.steps > 0 && summary.samples_planned == 0
-           ? "–"
+           ? no_data
            : fmt::format("{} used of {} planned", summary.samples_used, summary.samples_planned)},
-      {"  tokens", counts_samples || lacks_tokens ? "–" : count(summary.tokens)},
+      {"  tokens", counts_samples || lacks_tokens
+                       ? no_data
+                       : console::format_count(static_cast<double>(summary.tokens))},
       {"  loss",
        fmt::format("{} to {}", shown(summary.loss_first, 4), shown(summary.loss_last, 4))},
       {"  validation loss", val_loss},
       {"  unigram entropy", shown(summary.unigram_entropy, 4)},
       {"  weights sha256",
-       summary.weights_sha256.empty() ? "–" : console::printable(summary.weights_sha256)},
+       summary.weights_sha256.empty() ? no_data : console::printable(summary.weights_sha256)},
       {"  failures", fmt::format("{}", summary.failures_total)},
+      {"  goodput", goodput_text(summary)},
       {"this session", ""},
-      {"  time",
-       fmt::format("{} ({:.1f} s)", console::format_seconds(summary.seconds), summary.seconds)},
+      {"  time", time_text(summary)},
       {counts_samples ? "  samples a second" : "  tokens a second",
-       lacks_tokens ? "–" : console::format_count(summary.tokens_per_s)},
+       lacks_tokens ? no_data : console::format_count(summary.tokens_per_s)},
       {"  replicas", fmt::format("{}", summary.replicas)},
       {"  workers", workers_text(summary)},
       {"  steps lost", fmt::format("{}", summary.steps_lost)},
       {"  failures", fmt::format("{}", summary.failures.size())},
   };
-  std::string text = console::format_table(rows, 2);
-  if (!summary.failures.empty()) text += "\n" + format_failures(summary.failures, failures_max);
+  std::string text = table_of(summary, std::move(rows));
+  if (!summary.failures.empty() && summary.status != "failed")
+    text += "\n" + format_failures(summary.failures, failures_max);
   return text;
 }
 

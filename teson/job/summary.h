@@ -13,8 +13,8 @@
 namespace teson::job {
 
 /// How a run ended and what it did (docs/formats/run_folder.md). A session is one `teson train`; a
-/// run may have several. Fields that are not known stay unset: null in the file, a dash in the
-/// table.
+/// run may have several. Fields that are not known stay unset: null in the file, and left out
+/// of the table.
 struct Summary {
   std::string status = "completed";  ///< completed, stopped (on request), failed
   std::string reason;                ///< of a failed run
@@ -34,12 +34,15 @@ struct Summary {
   std::string weights_sha256;
   std::int64_t failures_total = 0;          ///< of all sessions
   std::vector<std::string> faults_unfired;  ///< planned with --inject, and not put in so far
+  std::optional<double> goodput;            ///< from 0 to 1
+  std::int64_t checkpoint_step = 0;         ///< of the newest; only for the console
 
   // Of this session.
   std::int64_t steps_lost = 0;  ///< committed and then lost
   double seconds = 0;           ///< wall time
   double tokens_per_s = 0;
   int replicas = 0;
+  int restarts = 0;  ///< only for the console
   /// The most memory that each worker had, in bytes (VmHWM): those of replica 0 first. What workers
   /// have in common counts once, in parts.
   std::vector<std::int64_t> memory_peaks;
@@ -56,6 +59,8 @@ Result<Summary> read_summary(const std::filesystem::path& path);
 /// For people: figures, then one row a failure with its phases in milliseconds, then their p50 and
 /// maximum where there are several. At most `failures_max` rows; the rest are counted.
 std::string format_summary(const Summary& summary, std::size_t failures_max = 20);
+/// The same for a job whose ranks all restart together, and which prints its own metrics.
+std::string format_torchrun_summary(const Summary& summary);
 
 /// The value at quantile q (0 … 1) of unsorted values, by the nearest rank; unset for none.
 std::optional<double> quantile(std::vector<double> values, double q);

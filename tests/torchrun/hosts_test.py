@@ -84,7 +84,7 @@ def test_the_host_with_the_bad_link_is_replaced(case, rank, fault, timeout):
         else:
             cluster.limit(fault, [bad])
         (case.folder / "hold").unlink()
-        wait_until(lambda: "failed after" in run.text() or blamed(run), 600, run.text)
+        wait_until(lambda: "ended after step" in run.text() or blamed(run), 600, run.text)
         assert blamed(run) == [bad], run.text()
         expect(run.wait(600), 0, "resumed from step")
     print(run.text())

@@ -86,7 +86,7 @@ def test_generated(case, number):
     if way["exit"] == "slices":
         expect(run_ours(case, kill, **way), 0)
     text = "".join(each.text() for each in case.runs)
-    assert "failed after step" in text and "differs" not in text and "in full" not in text, text
+    assert "ended after step" in text and "differs" not in text and "in full" not in text, text
     if int(kill.split(":")[0]) > 5:
         assert re.search(r"resumed.*\(weights.* match", text) and "lost work" not in text, text
     assert_torchruns_result(case, **way)
@@ -105,7 +105,7 @@ def test_generated(case, number):
         ("prelude=warm_up", "14:after", 10, "match up to step 13"),
         ("prelude=dry_run", "14:after", 10, "match up to step 13"),
         ("prelude=stage", "14:after", 3 + 10, ""),
-        ("step=phases", "19:after", 15, "failed after step 19"),
+        ("step=phases", "19:after", 15, "ended after step 19"),
         ("step=two_models", "14:after", 10, "match up to step 13"),
         ("step=masters", "14:after", 10, "steps of AdamW on 2 ranks"),
         ("launcher=torchrun", "7:after,14:after,19:after,24:after", 20, "on 2 ranks"),

@@ -16,6 +16,7 @@
 #include "teson/cluster/limits.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/cluster/resume.h"
+#include "teson/cluster/telemetry/run_console.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/job/inject.h"
@@ -193,7 +194,7 @@ Result<void> prepare_data(Draft& draft) {
   if (job::is_script(config)) {
     if (draft.hosts.container) return {};
     TESON_TRY(const auto python, model_python(config));
-    console::tell(fmt::format("python: {}\n", python.string()));
+    if (!is_checking()) console::tell(fmt::format("python: {}\n", python.string()));
     return {};
   }
   if (job::has_corpus(config)) {
@@ -240,6 +241,8 @@ Result<void> write_record(const job::Config& config) {
 // length, and its learning rate may follow that.
 void tell_run(const job::Config& config, const job::Config& before) {
   const job::ClusterSection& cluster = config.cluster;
+  if (is_checking()) return;
+  if (config.script.torchrun) return console::tell(fmt::format("run:    '{}'\n", config.run.dir));
   console::tell(
       fmt::format("run:    '{}', {} replica{}{}\n", config.run.dir, cluster.replicas,
                   cluster.replicas == 1 ? "" : "s",

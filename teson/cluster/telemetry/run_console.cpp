@@ -1,12 +1,15 @@
 #include "teson/cluster/telemetry/run_console.h"
 
 #include <cmath>
+#include <cstdlib>
 #include <string>
+#include <utility>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <unistd.h>
 
+#include "teson/base/file.h"
 #include "teson/cluster/recovery_policy.h"
 
 namespace teson::cluster {
@@ -34,12 +37,53 @@ std::string message_of(const job::EventRecord& event) {
   return "";
 }
 
+bool is_checking() {
+  return std::getenv("TESON_CHECK") != nullptr;
+}
+
 RunConsole::RunConsole(const job::Config& config, const RunSummary& summary)
     : config_(config),
       summary_(summary),
       live_({.fd = STDERR_FILENO, .terminal = console::LiveLine::is_terminal(STDERR_FILENO)}) {}
 
+bool RunConsole::has_replicas() const {
+  return recovery_policy(config_).owns_quorum || config_.cluster.replicas > 1;
+}
+
+void RunConsole::pass_on(std::string_view text, int fd) {
+  (void)write_all(fd, text, "the output");
+  is_within_line_ = !text.ends_with('\n');
+}
+
+void RunConsole::message(std::string_view text) {
+  if (std::exchange(is_within_line_, false)) live_.message("");
+  live_.message(text);
+}
+
+void RunConsole::show_failure(job::EventRecord event) {
+  const std::string text = message_of(event);
+  if (std::exchange(last_failures_[event.replica.value_or(0)], text) == text)
+    event.cause = "the same cause";
+  if (has_replicas()) return message(message_of(event));
+  message(fmt::format("attempt {} ended after step {}: {}", summary_.figures().restarts + 1,
+                      event.step.value_or(0), event.cause));
+}
+
+void RunConsole::show_recovery(reliability::Action action) {
+  if (is_checking()) return;
+  if (!has_replicas()) {
+    message("restarting all ranks");
+  } else if (action == reliability::Action::resume) {
+    message("no replica has the state, so training restarts from the newest checkpoint, if any");
+  } else {
+    message("it will be replaced, and no step is lost as long as another replica lives");
+  }
+}
+
 void RunConsole::show(const job::EventRecord& event) {
+  if (event.is_snapshot && event.kind == job::EventKind::checkpoint) return;
+  if (!has_replicas() && event.kind == job::EventKind::rejoin) return;
+  if (event.kind == job::EventKind::failure) return show_failure(event);
   if (const std::string text = message_of(event); !text.empty()) message(text);
   if (event.kind == job::EventKind::checkpoint && wanted_after_ && event.step > wanted_after_) {
     wanted_after_.reset();
@@ -79,8 +123,8 @@ double RunConsole::tokens_left() const {
 
 void RunConsole::draw_progress(const plan::Utilization& utilization, int replicas_alive,
                                int failures, const std::set<int>& coming_back) {
-  if (!summary_.has_steps() || !recovery_policy(config_).owns_ranks)
-    return;  // such a script draws its own
+  if (!summary_.has_steps() || is_checking()) return;
+  if (!recovery_policy(config_).owns_ranks) return;  // such a script draws its own
   const double rate = summary_.recent_tokens_per_s();
   console::Progress progress{.step = summary_.figures().steps,
                              .steps = summary_.figures().steps_planned,
@@ -94,7 +138,8 @@ void RunConsole::draw_progress(const plan::Utilization& utilization, int replica
                              .counts_samples = counts_samples()};
   if (!job::is_script(config_)) {
     if (rate > 0) progress.seconds_left = tokens_left() / rate;
-  } else if (const auto left = progress.steps - progress.step; left >= 0) {
+  } else if (const auto left = progress.steps - progress.step;
+             left >= 0 && summary_.recent_step_seconds() > 0) {
     progress.seconds_left = static_cast<double>(left) * summary_.recent_step_seconds();
   }
   if (!coming_back.empty()) {

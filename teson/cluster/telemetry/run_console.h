@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <set>
 #include <string_view>
@@ -11,11 +12,15 @@
 #include "teson/console/retry_notice.h"
 #include "teson/job/records.h"
 #include "teson/plan/flops.h"
+#include "teson/reliability/policy.h"
 
 namespace teson::cluster {
 
 /// Empty unless the kind alone decides how the event is shown.
 std::string message_of(const job::EventRecord& event);
+
+/// Whether this session is one of those of `teson launch --check`, whose figures interest nobody.
+bool is_checking();
 
 /// Shows a run on standard error: a line for each event that users need to know of, and the
 /// progress line. The arguments outlive it. One thread.
@@ -28,7 +33,10 @@ class RunConsole {
   void show(const job::StepRecord& step);
   /// Once only, although a new leader repeats its latest lines.
   void show(const job::PrintedLine& line);
-  void message(std::string_view text) { live_.message(text); }
+  /// Says how training goes on after a failure.
+  void show_recovery(reliability::Action action);
+  void pass_on(std::string_view text, int fd);
+  void message(std::string_view text);
   void draw_progress(const plan::Utilization& utilization, int replicas_alive, int failures,
                      const std::set<int>& coming_back);
   void finish() { live_.finish(); }
@@ -41,7 +49,10 @@ class RunConsole {
   void tick();
 
  private:
+  void show_failure(job::EventRecord event);
   double tokens_left() const;
+  /// A plain torchrun job has attempts and ranks instead.
+  bool has_replicas() const;
   bool counts_samples() const { return config_.batch.sequence_length == 1; }
 
   const job::Config& config_;
@@ -49,6 +60,8 @@ class RunConsole {
   console::LiveLine live_;
   std::optional<double> loss_;
   std::optional<job::PrintedLine::Place> printed_;
+  bool is_within_line_ = false;               ///< as after a script's progress bar
+  std::map<int, std::string> last_failures_;  ///< by replica
   bool time_told_ = false;
   std::optional<std::int64_t> wanted_after_, saving_;
   Instant saving_since_{};

@@ -9,6 +9,7 @@
 #include "teson/base/lines.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/job/size_event.h"
+#include "teson/report/timeline.h"
 
 namespace teson::cluster {
 namespace {
@@ -84,6 +85,7 @@ void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
   if (!execution_class_) execution_class_ = device;
   if (parameters == 0 || std::exchange(model_told_, true)) return;
   utilization_ = plan::Utilization(config_, parameters, device);
+  if (is_checking()) return;
   console_.message(
       fmt::format("model:  {} parameters", console::format_count(static_cast<double>(parameters))));
 }
@@ -97,6 +99,7 @@ void RunJournal::spawned(int replica, Instant at) {
   if (!config_.cluster.fault_tolerance) alive_.insert(replica);
   if (spawned_once_.insert(replica).second) return;
   announce(replica);
+  summary_.restarted();
   failures_.spawned(replica, at);
   coming_back_.insert(replica);
 }
@@ -153,7 +156,9 @@ void RunJournal::announce(int replica) {
          .replica = replica,
          .step = row->step,
          .cause = row->cause,
-         .detect_ms = row->detect_ms},
+         .detect_ms = row->detect_ms,
+         .stall_ms = summary_.stall_ms(row->detected),
+         .newest_step = std::min(row->step, summary_.figures().steps)},
         row->detected);
 }
 
@@ -233,7 +238,11 @@ void RunJournal::evaluated(std::int64_t step, double loss) {
 void RunJournal::checkpoint(const job::CheckpointReport& report) {
   if (saving_step() == report.step) console_.set_saving({});
   const EventKind kind = report.written ? EventKind::checkpoint : EventKind::warning;
-  write({.kind = kind, .step = report.step, .cause = report.text});
+  write({.kind = kind,
+         .step = report.step,
+         .cause = report.text,
+         .stall_ms = 1000 * report.stall_seconds,
+         .is_snapshot = report.is_snapshot});
   // Told once, not with each checkpoint.
   if (report.trouble != checkpoint_trouble_ && !report.trouble.empty()) warning(report.trouble);
   checkpoint_trouble_ = report.trouble;
@@ -273,6 +282,8 @@ void RunJournal::decided(int replica, const std::string& host,
   write({.kind = EventKind::decision, .host = host, .replica = replica, .cause = cause});
   if (decision.action == reliability::Action::stay && !decision.why.empty())
     console_.message(fmt::format("replica {} stays on '{}': {}", replica, host, decision.why));
+  if (decision.action > reliability::Action::move && !alive_.contains(replica))
+    console_.show_recovery(decision.action);
 }
 
 void RunJournal::acted(int replica, const std::string& host, reliability::Action action) {
@@ -389,7 +400,14 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
            .commit_ms = row.commit_ms,
            .rejoin_ms = row.rejoin_ms});
   }
-  write({.kind = EventKind::finished, .step = summary.steps, .cause = summary.status});
+  write({.kind = EventKind::finished,
+         .step = summary.steps,
+         .cause = summary.status,
+         .stall_ms = summary_.stall_ms(now())});
+  if (const auto events = job::read_event_records(paths_.events())) {
+    summary.goodput = report::make_timeline(*events).time.goodput();
+    summary.checkpoint_step = report::newest_checkpoint(*events).step;
+  }
   if (monitor_ != nullptr) monitor_->finished(summary.status, summary.reason);
   TESON_TRY_VOID(job::write_summary(summary, paths_.summary()));
   TESON_TRY_VOID(ledger_warning);

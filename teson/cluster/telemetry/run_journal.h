@@ -100,6 +100,8 @@ class RunJournal {
   /// Nothing is started in the place of this replica.
   void vacated(int replica);
   void printed(const job::PrintedLine& line) { console_.show(line); }
+  /// Output of a script's own ranks, which may end within a line.
+  void pass_on(std::string_view text, int fd) { console_.pass_on(text, fd); }
   void warning(std::string_view text);
   /// Shows lines to people, without an event.
   void show(std::string_view lines);

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <map>
 #include <optional>
@@ -29,6 +30,7 @@ class RunSummary {
   /// How many steps a script expects to take; 0: it does not know.
   void planned(std::int64_t steps);
   void resized(int replicas) { summary_.replicas = replicas; }
+  void restarted() { ++summary_.restarts; }
   void note_memory(int replica, const std::vector<std::int64_t>& peaks);
   void ended(const job::RunEnd& end, const std::vector<job::FailureRow>& failures);
   /// Completes figures(), as far as it can if the records are unreadable. Returns a warning, which
@@ -41,6 +43,10 @@ class RunSummary {
   bool has_steps() const { return first_commit_.has_value(); }
   /// From the session's first commit to its newest.
   double seconds_trained() const { return to_seconds(last_commit_ - *first_commit_); }
+  /// From the session's newest commit to `at`.
+  double stall_ms(Instant at) const {
+    return has_steps() ? to_ms(at - std::min(at, last_commit_)) : 0;
+  }
   double recent_step_seconds() const { return recent_step_seconds_; }
   double recent_tokens_per_s() const { return recent_tokens_per_s_; }
 

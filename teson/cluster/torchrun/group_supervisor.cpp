@@ -79,8 +79,8 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       if (nodes_.on_ready(node, message)) start_ranks();
       return;
     case NodeReport::output:
-      return (void)write_all(message.flag("error") ? STDERR_FILENO : STDOUT_FILENO,
-                             message.text("text"), "the output");
+      return run_.journal.pass_on(message.text("text"),
+                                  message.flag("error") ? STDERR_FILENO : STDOUT_FILENO);
     case NodeReport::warning:
       return warn_once(message.text("text"));
     case NodeReport::refused:

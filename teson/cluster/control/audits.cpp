@@ -248,10 +248,10 @@ void Audits::warn_of_unaudited_end() {
   if (!audited_step_ && cluster.replicas > 1 && cluster.audit_cost > 0 && cluster.fault_tolerance)
     audited_step_ = saved_before_;
   if (end.kind == job::EndKind::failed || end.step <= audited_step_.value_or(end.step)) return;
-  run_.journal.warning(
-      fmt::format("steps {} to {} were not audited, which takes two replicas{}{}",
-                  *audited_step_ + 1, end.step, run_.hosts.count > 1 ? " on different hosts" : "",
-                  job::is_script(run_.config) ? " and loops of known length" : ""));
+  run_.journal.warning(fmt::format(
+      "steps {} to {} were not audited, which takes two replicas that train at the same time{}{}",
+      *audited_step_ + 1, end.step, run_.hosts.count > 1 ? " on different hosts" : "",
+      job::is_script(run_.config) ? ", and loops of known length" : ""));
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {

@@ -29,11 +29,15 @@ programs: configure ## builds teson, teson-worker and the Python package alone
 	@cmake --build $(BUILD) -j $(JOBS) --target teson teson-worker teson_python teson_python_torch teson_python_actors
 
 demo: ARGS = --replicas 2 --inject kill:replica=0,step=100
-demo: configure ## builds only what a script needs, and trains a small one through a kill
+demo: TESON = $(if $(TESON_TORCH_DIR),,TESON_PYTHON="$(CURDIR)/build/venv/bin/python") $(BUILD)/bin/teson
+demo: configure ## builds only what scripts need, and trains two small ones through a kill
 	@test -e $(BUILD)/python/teson/rank.so || echo "demo: compiling takes about 15 CPU-minutes, so expect $$((15 / $(JOBS) + 2)) minutes with JOBS=$(JOBS)"
 	@cmake --build $(BUILD) -j $(JOBS) --target teson teson_python teson_python_actors
-	@$(if $(TESON_TORCH_DIR),,TESON_PYTHON="$(CURDIR)/build/venv/bin/python") $(BUILD)/bin/teson launch --start-anew --set train.device=cpu \
-		$(ARGS) examples/launch/own_loop.py
+	@printf '\ndemo 1: teson torchrun restarts an ordinary DDP script, and checks its resume\n'
+	@rm -f runs/demo.pt
+	@$(TESON) torchrun --start-anew --run-dir runs/demo --nproc-per-node 2 examples/torchrun/ddp.py --checkpoint runs/demo.pt --kill-at 25
+	@printf '\ndemo 2: under teson launch, the survivor trains on\n'
+	@$(TESON) launch --start-anew --set train.device=cpu $(ARGS) examples/launch/own_loop.py
 
 train: programs ## trains a small model on English text, kills one of its own workers, goes on; ARGS="…" for teson train
 	@tools/corpus build/corpus

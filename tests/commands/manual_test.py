@@ -114,6 +114,16 @@ def test_the_tutorial_on_fine_tuning_works(case):
 
 
 @pytest.mark.soak
+def test_the_demo_resumes_a_ddp_script_each_time_it_is_run(case):
+    needs_python()
+    enter_checkout(case)
+    recipe = shell(case, f"make --dry-run -C '{SOURCE}' demo")
+    for _ in range(2):
+        printed = shell(case, " && ".join(re.findall(r"rm -f .*|teson torchrun --.*", recipe)))
+        assert "resumed from step 20 (weights and optimizer state match" in printed, printed
+
+
+@pytest.mark.soak
 def test_the_quickstart_works(case):
     needs_transformers()
     enter_checkout(case)

@@ -13,7 +13,7 @@ namespace {
 
 constexpr std::chrono::seconds first_contact_max(25);
 
-// The controller no longer watches a worker that has joined, and the lighthouse does not know it yet.
+// The controller no longer watches a worker that has joined, and the lighthouse does not yet.
 Result<void> wait_for_contact(const quorum::MemberClient& member, const std::string& address) {
   const Instant deadline = now() + first_contact_max;
   while (!member.connected() && !member.fenced()) {
@@ -74,8 +74,8 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
   activity_.emplace(loop, work, tell, StartReports::Children::busy);
   process_.tell_starting(true);
   process_.control->begin(links);
-  if (links.member() != nullptr &&
-      config().cluster.lighthouse.empty())  // The user's may come later.
+  // The user's own lighthouse may come later.
+  if (links.member() != nullptr && config().cluster.lighthouse.empty())
     TESON_TRY_VOID(wait_for_contact(*links.member(), order().lighthouse));
   TESON_TRY(auto others, rounds_->begin());
   return others.empty() ? own : others;

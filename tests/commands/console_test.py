@@ -20,6 +20,7 @@ UNSTEADY = [
     "time: ",
     "preparing the corpus",
     "teson: the workers use",
+    "teson takes no snapshots|the script.s save stalls",
     "teson: lighthouse: 1 of at least 2",
     " +[~^]+$",
     r"  File .*/forks/server.py.*\n",

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures what the default, timed checkpoints and their validation cost a run.
+"""Measures what a checkpoint every 30 s and its validation cost a run.
 
 Two runs differ by more than that cost, so this looks within one: it compares the time of all steps
 from the first checkpoint on with that of the steps which no write or validation overlapped.
@@ -29,7 +29,7 @@ SETTINGS = {
     "train.steps": 1_000_000,
     "train.evaluate_batches": 8,
     "checkpoint.every": 0,
-    "checkpoint.interval": "auto",
+    "checkpoint.interval": "30s",
 }
 
 

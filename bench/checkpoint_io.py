@@ -86,8 +86,7 @@ def save_and_resume(folder: Path) -> Figures:
 
 
 def uploads(folder: Path) -> Figures:
-    """What an upload delays the steps by, against the default timer's 60 times its duration. The
-    S3 server takes its share of the same processors."""
+    """What an upload delays the steps by. The S3 server takes its share of the same processors."""
     run, every, started = folder / "run", 40, []
     sets = [*LARGE, f"checkpoint.dir={s3.URL}", f"checkpoint.every={every}", "train.steps=120"]
     with s3.serve(folder) as store:
@@ -106,7 +105,6 @@ def uploads(folder: Path) -> Figures:
     return {
         "upload": (seconds, "s"),
         "delay": (delay, "s"),
-        "cost": (100 * delay / (60 * seconds), "%"),
     }
 
 

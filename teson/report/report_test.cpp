@@ -384,5 +384,15 @@ TEST(Page, a_folder_that_is_no_runs_is_refused) {
   EXPECT_THAT(page_of({folder.path()}).error().message, HasSubstr("not the folder of a run"));
 }
 
+TEST(NewestCheckpoint, a_snapshot_counts_until_the_script_has_ended) {
+  using enum job::EventKind;
+  std::vector<job::EventRecord> events{{.kind = checkpoint, .step = 5},
+                                       {.kind = checkpoint, .step = 8, .is_snapshot = true},
+                                       {.kind = resumed, .step = 8}};
+  EXPECT_EQ(newest_checkpoint(events).step, 8);
+  events.push_back({.kind = finished, .step = 9, .cause = "completed"});
+  EXPECT_EQ(newest_checkpoint(events).step, 5);
+}
+
 }  // namespace
 }  // namespace teson::report

@@ -245,9 +245,17 @@ std::vector<int> fewest_replicas(const Timeline& timeline, std::size_t parts) {
 SavedStep newest_checkpoint(const std::vector<job::EventRecord>& events) {
   using enum job::EventKind;
   std::map<std::int64_t, std::int64_t> saved{{0, 0}};
+  std::set<std::int64_t> snapshots;
   for (const auto& event : events) {
     const std::int64_t step = std::max<std::int64_t>(event.step.value_or(0), 0);
     const std::int64_t seconds = event.wall_ns / 1'000'000'000;
+    if (event.kind == checkpoint) snapshots.erase(step);
+    if (event.is_snapshot && step > 0) snapshots.insert(step);
+    // Snapshots go with the end of the script.
+    if (event.kind == finished && event.cause == "completed") {
+      for (const std::int64_t each : snapshots)
+        saved.erase(each);
+    }
     const bool saves =
         event.kind == checkpoint || (event.kind == started && event.cause != "resumed");
     if (!saves && event.kind != resumed && event.kind != rewound) continue;

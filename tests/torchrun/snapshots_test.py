@@ -44,6 +44,7 @@ def is_as_under_torchrun(case, trap, *texts, **variables):
     assert weights(text) == weights(plain), text
     assert re.search("result: .*]", text)[0] == re.search("result: .*]", plain)[0]
     assert not list(run.folder.glob("snapshots/*"))
+    assert "/snapshots/" not in re.sub(f"{GIVES_WAY}.*", "", text), "each one is announced"
     return run
 
 

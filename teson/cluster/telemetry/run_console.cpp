@@ -75,7 +75,9 @@ void RunConsole::show_recovery(reliability::Action action) {
     message("restarting all ranks");
   } else if (action == reliability::Action::resume) {
     message("no replica has the state, so training restarts from the newest checkpoint, if any");
-  } else {
+  } else if (action == reliability::Action::go_on_smaller) {
+    message("the other replicas go on without it until it can be replaced");
+  } else if (action != reliability::Action::stop) {
     message("it will be replaced, and no step is lost as long as another replica lives");
   }
 }

@@ -8,6 +8,7 @@ Its checkpoint has 100 MB. Each worker notes in FOLDER/times when each of its st
 # mypy: allow-untyped-calls
 from __future__ import annotations
 
+import glob
 import os
 import sys
 import time
@@ -47,4 +48,6 @@ arguments = transformers.TrainingArguments(
 rows = [{"x": x} for x in torch.randn(2000, 2880)]
 model = Sleeper(2880, 2880)
 trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[Clock()])
-trainer.train(transformers.trainer_utils.get_last_checkpoint(out))
+# With get_last_checkpoint, a kill during a save would fail every later start under torchrun.
+complete = sorted(glob.glob(f"{out}/checkpoint-*/trainer_state.json"), key=os.path.getmtime)
+trainer.train(os.path.dirname(complete[-1]) if complete else None)

@@ -13,6 +13,7 @@
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/job/broken_lock.h"
+#include "teson/job/model_kind.h"
 #include "teson/net/own_host.h"
 #include "teson/net/socket.h"
 

@@ -89,6 +89,13 @@ def test_a_model_that_cannot_be_saved_trains_all_the_same(case):
     is_as_under_torchrun(case, "unsaveable", text, KILL_AFTER=99, PET_MAX_RESTARTS=0)
 
 
+def test_a_rank_that_is_lost_during_one_does_not_turn_them_off(case):
+    run = start(case, *TWO, "--snapshots=0", TRAPS, "lost_peer", "out", KILL_AFTER=99)
+    assert "saving one raised" not in expect(run, 0).text()
+    (failure,) = run.summary()["failures"]
+    assert failure["step"] < 29 and re.fullmatch("rank 1 .*SIGKILL", failure["cause"]), failure
+
+
 SABOTAGES = {
     "flipped": ("printf x | dd of=$(ls c*/*.safetensors) bs=1 seek=700 conv=notrunc", "is damaged"),
     "missing": ("rm c*/rng_state_1.pth", "No such file"),

@@ -232,7 +232,8 @@ class Node:
         try:
             if message.get("kills"):
                 kill_descendants(self._job)
-            snapshot_files.remove(map(Path, message.get("snapshots", [])))
+            snapshots = map(Path, message.get("snapshots", []))
+            snapshot_files.remove(snapshots, is_first_node=self._job.get("node") == 0)
             if message.get("is_last", True):  # No rank runs.
                 prefix = snapshot_files.staging_prefix(self._job["kept"])
                 snapshot_files.remove(snapshot_files.MEMORY.glob(f"{prefix}*"))

@@ -1,6 +1,7 @@
 #include "teson/cluster/torchrun/snapshots.h"
 
 #include <algorithm>
+#include <utility>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
@@ -12,6 +13,7 @@ namespace teson::cluster::torchrun {
 namespace {
 
 constexpr int snapshot_failures_max = 3;
+constexpr std::size_t repeated_removals_max = 8;
 // The next snapshot, the script's next checkpoint, and as much again.
 constexpr double free_checkpoints_min = 3;
 
@@ -34,6 +36,7 @@ Snapshots::Snapshots(const RunContext& run, JobProgress& job)
 
 nlohmann::ordered_json Snapshots::begin_attempt(int processes) {
   end_attempt();  // which a lost node or controller has prevented
+  obsolete_.insert(obsolete_.end(), last_obsolete_.begin(), last_obsolete_.end());
   attempt_ = {};
   processes_ = processes;
   const Snapshot& newest = notes_.snapshot;
@@ -47,6 +50,15 @@ void Snapshots::end_attempt() {
   if (attempt_.request && attempt_.request->answers == 0) count_failure("ranks died during them");
   abandon_request();
   drop_if_superseded();
+}
+
+std::vector<std::string> Snapshots::take_obsolete() {
+  for (const std::string& path : obsolete_) {
+    std::erase(last_obsolete_, path);
+    last_obsolete_.push_back(path);
+    if (last_obsolete_.size() > repeated_removals_max) last_obsolete_.erase(last_obsolete_.begin());
+  }
+  return std::exchange(obsolete_, {});
 }
 
 void Snapshots::abandon_request() {

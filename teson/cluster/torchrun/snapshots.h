@@ -5,7 +5,6 @@
 #include <optional>
 #include <set>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "teson/cluster/torchrun/progress.h"
@@ -38,7 +37,7 @@ class Snapshots {
   /// Takes no more in this session, and removes the one that there is.
   void give_up(const std::string& why);
   /// The folders that the nodes are to remove.
-  std::vector<std::string> take_obsolete() { return std::exchange(obsolete_, {}); }
+  std::vector<std::string> take_obsolete();
 
  private:
   /// The largest figures that the ranks have reported.
@@ -96,6 +95,7 @@ class Snapshots {
   std::set<std::string> explained_;
   bool has_advised_ = false;
   std::vector<std::string> obsolete_;
+  std::vector<std::string> last_obsolete_;  ///< which a node may not have lived to remove
 };
 
 }  // namespace teson::cluster::torchrun

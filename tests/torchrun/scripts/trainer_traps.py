@@ -32,6 +32,12 @@ class Net(nn.Linear):
         return {"loss": (super().forward(nn.functional.dropout(x)) - labels).square().mean()}
 
 
+def fall_silent():
+    """Its connections break some seconds before its death is seen, as those of a lost host do."""
+    os.closerange(3, 1024)
+    os.execvp("sh", ["sh", "-c", "sleep 3; kill -9 $$"])
+
+
 def newest_snapshot():
     lines = pathlib.Path("run/fingerprints.jsonl").read_text().split("\n")[:-1]
     return [json.loads(line) for line in lines if '"snapshot"' in line][-1]
@@ -95,6 +101,8 @@ trainer = Trainer(net, arguments, train_dataset=rows, eval_dataset=rows[:4], cal
 if case == "best":  # Each step is the best so far, up to one that has no checkpoint.
     arguments.metric_for_best_model = "distance"
     trainer.evaluate = lambda **_: {"eval_distance": abs(trainer.state.global_step - 50)}
+if case == "lost_peer" and is_first_attempt and os.environ["RANK"] == "1":
+    trainer.store_flos = fall_silent  # the first collective of a save
 trainer.train(last)
 print_weights(average if "average" in case else net)
 if trainer.is_world_process_zero():

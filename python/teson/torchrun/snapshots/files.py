@@ -107,10 +107,13 @@ def verify_part(snapshot: Path, rank: int) -> None:
             raise ValueError(f"'{name}' is damaged")
 
 
-def remove(folders: Iterable[Path]) -> None:
-    """Of the nodes that share a folder, the first removes it, unless a mount cannot rename."""
+def remove(folders: Iterable[Path], is_first_node: bool = True) -> None:
+    """Of the nodes that share a folder, the quickest removes it, unless a mount cannot rename. The
+    first node also finishes a removal that a failure has interrupted."""
     for folder in folders:
-        doomed = folder
+        aside = f"{folder}.removing"
         with contextlib.suppress(OSError):
-            doomed = folder.rename(f"{folder}.removing")
-        shutil.rmtree(doomed, ignore_errors=True)
+            shutil.rmtree(folder.rename(aside), ignore_errors=True)
+        shutil.rmtree(folder, ignore_errors=True)
+        if is_first_node:
+            shutil.rmtree(aside, ignore_errors=True)

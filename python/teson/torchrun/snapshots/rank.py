@@ -22,6 +22,8 @@ from teson.torchrun.steps import Steps
 _BYTES_PER_PARAMETER = 12
 _STORAGE_BYTES_PER_SECOND = 500e6
 _MEMORY_BYTES_PER_SECOND = 1e9
+# If a save has failed because another rank is lost, the controller ends this one meanwhile.
+_PEER_LOSS_SECONDS = 15
 
 
 class Snapshots:
@@ -110,6 +112,7 @@ class Snapshots:
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # as torch.distributed.checkpoint raises
+            time.sleep(_PEER_LOSS_SECONDS)
             self._end_attempt(RankReport.SNAPSHOT_FAILED, text=f"saving one raised {error!r}")
         finally:
             self._saving_thread = None

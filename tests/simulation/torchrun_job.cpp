@@ -118,7 +118,7 @@ class TorchrunJob::Node {
     if (kind == "may_write") write();
     if (kind == "hold") report("held", {{"boundary", count_ + 1}});
     if (kind == "hold" || kind == "save_at") is_held_ = kind == "hold";
-    if (kind == "save_at" && message["snapshot"] != "") {
+    if (kind == "save_at" && !message["snapshot"].get<std::string>().empty()) {
       snapshot_ = nlohmann::json::parse(message["snapshot"].get<std::string>())["path"];
       snapshot_count_ = message["boundary"];
     }

@@ -25,12 +25,14 @@ from teson.models.mutation import ConstantBuffer, ParameterWatch, buffers_of, re
 from teson.models.task import Task, build_module
 from teson.models.user_code import evaluating, import_all, load, seed_all
 from teson.common.problems import InputError
+from teson.common.vector_math import choose_vector_kernels
 
 CPU = torch.device("cpu")
 
 
 class Engine:
     def __init__(self, settings, library):
+        choose_vector_kernels(torch)
         torch.set_num_threads(settings["train.threads"])
         torch.use_deterministic_algorithms(True)
         torch.utils.deterministic.fill_uninitialized_memory = False

@@ -5,10 +5,17 @@
 #include <exception>
 
 #include <ATen/Parallel.h>
+#include <ATen/ops/ones.h>
 #include <dlfcn.h>
 
 namespace teson::graph {
 namespace {
+
+// MKL 2024.2 detects the CPU at the first call of exp, sqrt or the like, without a lock. Another
+// thread that comes at that moment gets a kernel with half the precision (pytorch#188792). So the
+// first call is made while the program loads.
+// NOLINTNEXTLINE(bugprone-throwing-static-initialization)
+[[maybe_unused]] const bool has_chosen_vector_kernels = at::ones({1}).exp().defined();
 
 // The threads take the ranges in any order.
 struct ParallelLoop {

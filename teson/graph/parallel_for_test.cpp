@@ -2,12 +2,14 @@
 
 #include <atomic>
 #include <chrono>
+#include <cmath>
 #include <cstdlib>
 #include <stdexcept>
 #include <thread>
 #include <vector>
 
 #include <ATen/Parallel.h>
+#include <ATen/ops/linspace.h>
 #include <gtest/gtest.h>
 
 namespace teson::graph {
@@ -30,6 +32,16 @@ TEST(ParallelFor, runs_ranges_at_the_same_time_and_each_item_once) {
   EXPECT_THROW(parallel_for(2, 1, [](auto, auto) { throw std::runtime_error("in a range"); }),
                std::runtime_error);
   at::set_num_threads(1);
+}
+
+// If MKL had not chosen yet, this variable would give it what the loser of its race sees.
+TEST(ParallelFor, vector_kernels_are_chosen_before_threads_can_race_for_them) {
+  ::setenv("MKL_VML_DEBUG_CPU_TYPE", "9", 1);
+  const at::Tensor x = at::linspace(0, 1, 64, at::kDouble);
+  const at::Tensor found = x.exp();
+  ::unsetenv("MKL_VML_DEBUG_CPU_TYPE");
+  for (int i = 0; i < 64; ++i)
+    EXPECT_DOUBLE_EQ(found[i].item<double>(), std::exp(x[i].item<double>()));
 }
 
 #ifdef __SANITIZE_THREAD__

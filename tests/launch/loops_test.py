@@ -222,3 +222,17 @@ def test_replicas_on_a_device_reduce_within_the_backward_pass(case):
     # Only rounds within the pass wait for such an event.
     run = train("racy", 2, ["cluster.restarts_max=0"], drop_waits="wait_gradient")
     assert "race: " in "".join(path.read_text() for path in run.folder.glob("logs/*")), run.text()
+
+
+@pytest.mark.cold
+def test_vector_kernels_are_chosen_before_threads_can_race_for_them(case):
+    """If MKL had not chosen yet, this variable would give it what the loser of its race sees."""
+    (case.folder / "exp.py").write_text(
+        "import math, os, torch\n"
+        "os.environ['MKL_VML_DEBUG_CPU_TYPE'] = '9'\n"
+        "x = torch.linspace(0, 1, 64, dtype=torch.float64)\n"
+        "errors = [abs(y - math.exp(each)) for each, y in zip(x.tolist(), x.exp().tolist())]\n"
+        "print('is exact:', max(errors) < 1e-15)\n"
+    )
+    run = start(case, "run", ["exp.py"]).wait()
+    assert "is exact: True" in run.text(), run.text()

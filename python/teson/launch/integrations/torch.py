@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency
 from teson.launch.main_process.guards import plain
@@ -25,6 +26,7 @@ from .ranks import adapt_distributed
 def adapt(seed: int, is_sharded: bool) -> None:
     """Seeds torch, makes it deterministic, and refuses training that bypasses the job."""
     TORCH.check()
+    choose_vector_kernels(torch)
     torch.manual_seed(seed)
     if process.is_deterministic():
         # The public function also imports the compiler, which takes seconds.

@@ -13,7 +13,6 @@
 #include "teson/base/random.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/files.h"
-#include "teson/checkpoint/hourly.h"
 #include "teson/checkpoint/manifest.h"
 #include "teson/checkpoint/names.h"
 #include "teson/checkpoint/shard_file.h"

@@ -22,6 +22,10 @@ inline constexpr const char* loss_file_name = "validation_loss";
 /// A bucket cannot rename a folder, so a damaged checkpoint's manifest gets this name instead.
 inline constexpr const char* damaged_manifest_name = "damaged-manifest.json";
 
+/// In Meta::counters of about one checkpoint an hour. Store::remove_old keeps the newest two, so
+/// that a rewind finds an old one however often the run saves.
+inline constexpr const char* hourly_counter = "hourly";
+
 /// In Meta::counters of a run that has had a spike (job/spikes.h): the step of the latest.
 inline constexpr const char* spike_step_counter = "spike_step";
 /// That counter, or 0.

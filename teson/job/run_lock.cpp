@@ -11,7 +11,6 @@
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
 #include "teson/base/host_name.h"
-#include "teson/job/broken_lock.h"
 
 namespace teson::job {
 namespace fs = std::filesystem;

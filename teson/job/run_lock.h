@@ -8,6 +8,10 @@
 
 namespace teson::job {
 
+/// The contents of a RunLock's file that a takeover has replaced. It tells RunLock::take to ignore
+/// the lock on the folder, which cannot be replaced, and which a frozen holder still has.
+inline constexpr const char* broken_lock_text = "taken over\n";
+
 /// A folder held for one run by the process that owns the run: until the lock goes or the process
 /// ends, however it ends (flock). A file in the folder says who holds it. Move-only.
 class RunLock {

@@ -16,7 +16,7 @@
 #include "teson/base/world.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/files.h"
-#include "teson/checkpoint/hourly.h"
+#include "teson/checkpoint/names.h"
 #include "teson/job/diagnostics.h"
 #include "teson/job/resources.h"
 #include "teson/job/run_signals.h"

@@ -3,17 +3,19 @@
 #include <cerrno>
 #include <cstdlib>
 
+#include <fcntl.h>
 #include <fmt/format.h>
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/base/parse_number.h"
 #include "teson/base/url.h"
 #include "teson/checkpoint/names.h"
 #include "teson/cluster/submit.h"
 #include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
-#include "teson/job/broken_lock.h"
 #include "teson/job/model_kind.h"
+#include "teson/job/run_lock.h"
 #include "teson/net/own_host.h"
 #include "teson/net/socket.h"
 
@@ -35,7 +37,11 @@ Result<void> replace_by_copy(const fs::path& file) {
   const fs::path copy = file.string() + ".copy";
   std::error_code code;
   fs::copy_file(file, copy, fs::copy_options::overwrite_existing, code);
-  if (!code) fs::rename(copy, file, code);
+  if (!code) {
+    TESON_TRY(const Fd copied, open_file(copy, O_WRONLY));
+    TESON_TRY_VOID(sync_file(copied.get(), copy));
+    fs::rename(copy, file, code);
+  }
   if (!code || code == std::errc::no_such_file_or_directory) return {};
   return fail_errno(fmt::format("take over '{}'", file.string()), code.value());
 }
@@ -89,6 +95,11 @@ Result<void> fence_predecessor(const job::Config& config) {
                                paths.lighthouse_record(), paths.dir / "fingerprints.jsonl"})
     TESON_TRY_VOID(replace_by_copy(file));
   return {};
+}
+
+bool may_leave_allocation_idle(int nodes) {
+  return parse_number<int>(variable("SLURM_JOB_NUM_NODES")) > nodes &&
+         !ask_slurm({"scontrol", "--version"});
 }
 
 void release_orphaned_allocation(bool has_work_left) {

@@ -52,6 +52,14 @@ def test_resumes(case, name):
     assert run.summary()["steps"] == 25 and "not checked in full" not in run.text()
 
 
+@pytest.mark.parametrize("name", ["torchtitan", "trainer_4_46"])
+def test_resumes_from_a_snapshot(case, name):
+    words = [*TWO, "--snapshots=0", PROGRAMS / f"with_{name}.py"]
+    run = expect(start(case, *words, KILL_AFTER=19, PAUSE=0.5, **install(name)), 0)
+    resume = rf"resumed from step 1[1-8] \({MATCHES}; from a snapshot"
+    assert re.search(resume, run.text()) and "differs" not in run.text(), run.text()[-6000:]
+
+
 def test_torchtunes_own_launcher_is_followed(case):
     file = "epoch_{#out/epoch_*}/model-00001-of-00001.safetensors"
     resume = f"--resume=resume_from_checkpoint=True checkpointer.checkpoint_files=[{file}]"

@@ -52,6 +52,7 @@ class RankReport(Kind):
     SNAPSHOT_FAILED = auto()
     SNAPSHOT_LOADED = auto()
     SNAPSHOT_REFUSED = auto()
+    SNAPSHOTS_REMOVED = auto()
     STAGE_ENDED = auto()
 
 

@@ -124,6 +124,7 @@ def _write(saves: Saves, target: Path, write: Callable[[Path], None]) -> None:
         if is_atomic and not protection.saves_in_place:
             if _write_atomically(saves, target, write):
                 return
+            saves.snapshots.make_room()
             protection.make_room(target.parent)
         if is_atomic:
             with contextlib.suppress(OSError):

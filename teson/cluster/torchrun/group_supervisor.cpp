@@ -143,6 +143,7 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
 void GroupSupervisor::on_step(bool is_first, double seconds) {
   if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
   if (progress_->can_judge() && (snapshots_.is_loaded() || progress_->is_verdict_due())) judge();
+  if (!snapshots_.accepts_data(*progress_)) restart("a snapshot has failed");
   furthest_step_ = std::max(furthest_step_, progress_->step());
   if (!progress_->awaits_verdict() && !attempt_.is_terminating) {
     const bool may_ask = can_save() && attempt_.save_requests.is_idle() && check_ == Check::none &&

@@ -105,7 +105,7 @@ nlohmann::ordered_json as_json(const Notes& notes) {
           {"snapshot_step", notes.snapshot.step},
           {"stage", notes.snapshot.stage},
           {"processes", notes.snapshot.processes},
-          {"partial_snapshot", notes.partial_snapshot}};
+          {"snapshot_paths", notes.snapshot_paths}};
 }
 
 void History::read(std::string_view line) {
@@ -124,7 +124,7 @@ void History::read(std::string_view line) {
     if (fields.is_set("snapshot")) {
       read.snapshot = {fields.text("snapshot"), fields.whole<std::int64_t>("snapshot_step"),
                        fields.whole<int>("stage"), fields.whole<int>("processes")};
-      read.partial_snapshot = fields.text("partial_snapshot");
+      read.snapshot_paths = fields.texts("snapshot_paths");
     }
     if (fields.check()) notes = std::move(read);
   } else if (const Fingerprint print = Fingerprint::read(fields);

@@ -70,7 +70,8 @@ struct Notes {
   std::vector<std::string> unfinished{};  ///< of saves that are not complete, oldest first
 
   Snapshot snapshot{};
-  std::string partial_snapshot{};  ///< the path of one that is being written
+  /// Of the latest ones, complete or not. Any may be left if a node or the controller has died.
+  std::vector<std::string> snapshot_paths{};
 };
 
 nlohmann::ordered_json as_json(const Fingerprint& print);

@@ -49,8 +49,9 @@ enum class RankReport : std::uint8_t {
   snapshot_written,  ///< step, stage, stall, next_stall, seconds, bytes, free, error
   snapshot_failed,   ///< text: the framework has raised, so other ranks may wait for this one
   snapshot_loaded,
-  snapshot_refused,  ///< text, is_final: it waits to be killed
-  stage_ended,       ///< stage: a framework's training loop has returned
+  snapshot_refused,   ///< text, is_final: it waits to be killed
+  snapshots_removed,  ///< to make room for the script's own save
+  stage_ended,        ///< stage: a framework's training loop has returned
 };
 
 /// To a node. Those from `verdict` on go to its ranks.

@@ -7,13 +7,14 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/parse_number.h"
+#include "teson/cluster/torchrun/failures.h"
 #include "teson/cluster/torchrun/options.h"
 
 namespace teson::cluster::torchrun {
 namespace {
 
 constexpr int snapshot_failures_max = 3;
-constexpr std::size_t repeated_removals_max = 8;
+constexpr std::size_t snapshot_paths_max = 8;
 // The next snapshot, the script's next checkpoint, and as much again.
 constexpr double free_checkpoints_min = 3;
 
@@ -36,11 +37,12 @@ Snapshots::Snapshots(const RunContext& run, JobProgress& job)
 
 nlohmann::ordered_json Snapshots::begin_attempt(int processes) {
   end_attempt();  // which a lost node or controller has prevented
-  obsolete_.insert(obsolete_.end(), last_obsolete_.begin(), last_obsolete_.end());
   attempt_ = {};
   processes_ = processes;
   const Snapshot& newest = notes_.snapshot;
   if (newest.processes != processes) give_way("the world size has changed");
+  for (const std::string& path : notes_.snapshot_paths)
+    if (path != newest.path) obsolete_.push_back(path);
   if (newest.path.empty()) return nullptr;
   return {{"path", newest.path}, {"stage", newest.stage}};
 }
@@ -52,19 +54,8 @@ void Snapshots::end_attempt() {
   drop_if_superseded();
 }
 
-std::vector<std::string> Snapshots::take_obsolete() {
-  for (const std::string& path : obsolete_) {
-    std::erase(last_obsolete_, path);
-    last_obsolete_.push_back(path);
-    if (last_obsolete_.size() > repeated_removals_max) last_obsolete_.erase(last_obsolete_.begin());
-  }
-  return std::exchange(obsolete_, {});
-}
-
 void Snapshots::abandon_request() {
-  attempt_.request.reset();
-  if (!notes_.partial_snapshot.empty())
-    obsolete_.push_back(std::exchange(notes_.partial_snapshot, {}));
+  if (std::exchange(attempt_.request, {})) obsolete_.push_back(notes_.snapshot_paths.back());
 }
 
 const Save* Snapshots::own_checkpoint() const {
@@ -99,6 +90,8 @@ bool Snapshots::on_report(const Progress& progress, int node, RankReport kind,
   } else if (kind == RankReport::snapshot_refused) {
     reject(message.text("text"), message.flag("is_final"));
     return false;
+  } else if (kind == RankReport::snapshots_removed) {
+    give_up("a disk is full");
   } else if (kind == RankReport::stage_ended) {
     // A restart may skip this stage, and the next one would then take its number.
     attempt_.ended_stage = message.whole<int>("stage");
@@ -112,7 +105,7 @@ void Snapshots::on_written(const Progress& progress, int node, JsonFields& messa
   if (!attempt_.request) return;
   auto& [snapshot, cost, answers, error] = *attempt_.request;
   ++answers;
-  snapshot = {.path = notes_.partial_snapshot,
+  snapshot = {.path = notes_.snapshot_paths.back(),
               .step = progress.step_of(message),
               .stage = message.whole<int>("stage"),
               .processes = processes_};
@@ -149,12 +142,14 @@ nlohmann::ordered_json Snapshots::on_step(Progress& progress, const std::string&
 
   attempt_.request = Request{};
   attempt_.last_saved = now();
-  notes_.partial_snapshot = fmt::format("{}/{}-{}", attempt_.folder, label, progress.step());
+  auto& paths = notes_.snapshot_paths;
+  if (paths.size() >= snapshot_paths_max) paths.erase(paths.begin());
+  paths.push_back(fmt::format("{}/{}-{}", attempt_.folder, label, progress.step()));
   job_.record_notes(/*is_durable=*/false);
   double node_bytes = 0;
   for (const auto& [node, bytes] : cost_.bytes)
     raise_to(node_bytes, bytes);
-  return {{"path", notes_.partial_snapshot},
+  return {{"path", paths.back()},
           {"stage", attempt_.stage},
           {"node_bytes", node_bytes},
           {"after", own_checkpoint() != nullptr ? own_checkpoint()->name : ""}};
@@ -166,12 +161,11 @@ void Snapshots::complete(const Request& request) {
     run_.journal.warning("a snapshot was not stored; training goes on: " + request.error);
     count_failure(request.error);
   }
-  if (!request.error.empty() || snapshot.stage <= attempt_.ended_stage || job_.has_diverged)
-    return abandon_request();
-  notes_.partial_snapshot.clear();
-  drop();
-  notes_.snapshot = snapshot;
-  job_.record_notes(/*is_durable=*/true);
+  if (is_disk_full({.traceback = request.error})) give_up("a disk is full");
+  if (!request.error.empty() || !why_given_up_.empty() || snapshot.stage <= attempt_.ended_stage ||
+      job_.has_diverged)
+    return obsolete_.push_back(snapshot.path);
+  replace_by(snapshot);
   cost_ = request.cost;
   failures_ = 0;
   job_.reports.saved({.step = snapshot.step,
@@ -231,6 +225,16 @@ bool Snapshots::accepts(const Landing& landing) {
   return is_right;
 }
 
+// A script that saves between epochs may resume exactly only there.
+bool Snapshots::accepts_data(const Progress& progress) {
+  if (!is_loaded() || !progress.differences().contains("data") ||
+      option(run_.config, "resume-check") != "stop")
+    return true;
+  reject("a resume from one changes the data. To accept that: --resume-check warn",
+         /*is_final=*/true);
+  return false;
+}
+
 // One failed start may be the network's fault.
 bool Snapshots::on_failed_start(bool may_be_from_loading) {
   if (!is_loaded()) return false;
@@ -262,11 +266,16 @@ void Snapshots::give_way(const std::string& why) {
   drop();
 }
 
+void Snapshots::replace_by(const Snapshot& successor) {
+  const Snapshot old = std::exchange(notes_.snapshot, successor);
+  job_.record_notes(/*is_durable=*/!successor.path.empty());
+  if (old.path.empty()) return;
+  job_.history.samples.erase(old.step);
+  obsolete_.push_back(old.path);
+}
+
 void Snapshots::drop() {
-  if (notes_.snapshot.path.empty()) return;
-  job_.history.samples.erase(notes_.snapshot.step);
-  obsolete_.push_back(std::exchange(notes_.snapshot, {}).path);
-  job_.record_notes(/*is_durable=*/false);
+  if (!notes_.snapshot.path.empty()) replace_by({});
 }
 
 }  // namespace teson::cluster::torchrun

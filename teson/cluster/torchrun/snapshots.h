@@ -5,6 +5,7 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "teson/cluster/torchrun/progress.h"
@@ -32,12 +33,14 @@ class Snapshots {
   bool is_loaded() const { return attempt_.is_loaded; }
   /// Returns false if the attempt must be restarted, from the script's own checkpoint.
   bool accepts(const Landing& landing);
+  /// The same after each step.
+  bool accepts_data(const Progress& progress);
   /// It has failed before its verdict. Returns whether the snapshot gets the blame.
   bool on_failed_start(bool may_be_from_loading);
   /// Takes no more in this session, and removes the one that there is.
   void give_up(const std::string& why);
   /// The folders that the nodes are to remove.
-  std::vector<std::string> take_obsolete();
+  std::vector<std::string> take_obsolete() { return std::exchange(obsolete_, {}); }
 
  private:
   /// The largest figures that the ranks have reported.
@@ -71,6 +74,8 @@ class Snapshots {
   void abandon_request();
   const Save* own_checkpoint() const;
   void drop_if_superseded();
+  /// One record names the `successor`, so that the run has one of the two whenever it dies.
+  void replace_by(const Snapshot& successor);
   void drop();
   void give_way(const std::string& why);
   void reject(const std::string& why, bool is_final);
@@ -95,7 +100,6 @@ class Snapshots {
   std::set<std::string> explained_;
   bool has_advised_ = false;
   std::vector<std::string> obsolete_;
-  std::vector<std::string> last_obsolete_;  ///< which a node may not have lived to remove
 };
 
 }  // namespace teson::cluster::torchrun

@@ -3,6 +3,7 @@
 import functools
 import os
 import signal
+import time
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,10 +27,12 @@ def kill_at_step(step):
     marker = Path("killed")
     if os.environ.get("KILL") != "1" or os.environ["RANK"] != "1" or marker.exists():
         return
+    step = int(os.environ.get("KILL_AFTER", step))
     steps = Counter()  # One optimizer may call another.
 
     def count(optimizer, *_):
         steps[id(optimizer)] += 1
+        time.sleep(float(os.environ.get("PAUSE", 0)))
         if steps[id(optimizer)] == step:
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)

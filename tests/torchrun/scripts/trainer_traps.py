@@ -5,6 +5,7 @@ With KILL_AFTER=N, the first attempt dies once the run has a snapshot of step N 
 command SABOTAGE then runs in that snapshot's folder.
 """
 
+import functools
 import json
 import os
 import pathlib
@@ -43,6 +44,18 @@ def newest_snapshot():
     return [json.loads(line) for line in lines if '"snapshot"' in line][-1]
 
 
+def save_within_quota(*args, **keywords):
+    """There is no room for a checkpoint beside the snapshot that its first file has met."""
+    if trainer.control.should_save and os.path.exists(snapshot_at_first_save()):
+        raise RuntimeError("No space left")
+    plain_save(*args, **keywords)
+
+
+@functools.cache
+def snapshot_at_first_save():
+    return newest_snapshot()["snapshot"]
+
+
 class Faults(TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
         if "KILL_AFTER" not in os.environ or not is_first_attempt:
@@ -50,7 +63,9 @@ class Faults(TrainerCallback):
         time.sleep(0.2)
         snapshot = newest_snapshot()
         is_due = snapshot["snapshot_step"] >= int(os.environ["KILL_AFTER"])
-        if state.is_world_process_zero and (is_due or state.global_step == 55):
+        if state.is_world_process_zero and (
+            is_due or (state.global_step == 55 and case != "quota")
+        ):
             if is_due:
                 sabotage = os.environ.get("SABOTAGE", "")
                 subprocess.run(sabotage, shell=True, cwd=snapshot["snapshot"], check=True)
@@ -84,6 +99,12 @@ if case == "best":
 if case == "unsaveable":  # safetensors refuses tensors that share their memory.
     net.tied = net.weight
     options["save_strategy"] = "no"
+if case == "shuffle":
+    options["save_strategy"] = "epoch"
+    rows = [{"x": x, "labels": x.sin()} for x in torch.randn(80, 16)]
+if case == "quota" and "KILL_AFTER" in os.environ:
+    plain_save = torch.serialization._save
+    torch.serialization._save = save_within_quota
 arguments = TrainingArguments(
     out,
     max_steps=60,
@@ -103,6 +124,9 @@ if case == "best":  # Each step is the best so far, up to one that has no checkp
     trainer.evaluate = lambda **_: {"eval_distance": abs(trainer.state.global_step - 50)}
 if case == "lost_peer" and is_first_attempt and os.environ["RANK"] == "1":
     trainer.store_flos = fall_silent  # the first collective of a save
+if case == "shuffle":  # It draws from the global generator, as the epoch begins.
+    sampler = torch.utils.data.SubsetRandomSampler(range(len(rows)))
+    trainer._get_train_sampler = lambda *_: sampler
 trainer.train(last)
 print_weights(average if "average" in case else net)
 if trainer.is_world_process_zero():

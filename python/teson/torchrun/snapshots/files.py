@@ -88,6 +88,7 @@ class Part:
                 target.parent.mkdir(parents=True, exist_ok=True)
                 if self._staged.parent == MEMORY:
                     shutil.copyfile(source, target)
+                    os.truncate(source, 0)  # A forked data loader may have it open too.
                 else:
                     shutil.move(self._staged / name, target)
             with target.open("rb") as stored:

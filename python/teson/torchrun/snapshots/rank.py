@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import deque
 from pathlib import Path
 from typing import Any, Callable
 
@@ -34,6 +35,7 @@ class Snapshots:
         self._offered_stage: int | None = None
         self._output = ""
         self._loaded: Path | None = None
+        self._folders: deque[Path] = deque(maxlen=4)  # of those that may still exist
         self._older_file = ""  # of the script's own checkpoints, which it has opened
         if snapshot := link.job["snapshot"]:
             saves = (each for each in link.job["saves"] if each["stage"] == snapshot["stage"])
@@ -54,13 +56,23 @@ class Snapshots:
             return None
         link.join(Claim.TRAINS)
         self._loaded = Path(snapshot["path"])
+        self._folders.append(self._loaded)
         self._refuse_mixture()
         try:
             files.verify_part(self._loaded, link.rank)
         except (OSError, ValueError, KeyError) as error:
-            self._end_attempt(RankReport.SNAPSHOT_REFUSED, text=str(error))
+            self.refuse(str(error))
         link.send(RankReport.SNAPSHOT_LOADED)
         return self._loaded
+
+    def refuse(self, why: str, is_final: bool = False) -> None:
+        """The controller restarts the job from the script's own checkpoint."""
+        self._end_attempt(RankReport.SNAPSHOT_REFUSED, text=why, is_final=is_final)
+
+    def make_room(self) -> None:
+        """The script's own save has met a full disk or a quota, which nothing shows in advance."""
+        files.remove(self._folders)
+        self._link.send(RankReport.SNAPSHOTS_REMOVED)
 
     def offer(
         self, stage: int, output: str, is_sharded: bool, find_obstacle: Callable[[], str]
@@ -98,6 +110,7 @@ class Snapshots:
         if order["stage"] != stage:
             return link.send(RankReport.SNAPSHOT_WRITTEN, error="its training has ended")
         began = time.monotonic()
+        self._folders.append(Path(order["path"]))
         link.guarded(self._steps.sample_all, True)
         self._saving_thread = threading.current_thread()
         try:
@@ -149,7 +162,7 @@ class Snapshots:
     def _refuse_mixture(self) -> None:
         if self._loaded and self._older_file:
             text = f"the script also reads '{self._older_file}', which is of an earlier step"
-            self._end_attempt(RankReport.SNAPSHOT_REFUSED, text=text, is_final=True)
+            self.refuse(text, is_final=True)
 
     def _end_attempt(self, kind: RankReport, **fields: object) -> None:
         """It does not return, since the script could catch an exception and go on."""

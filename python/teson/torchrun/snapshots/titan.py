@@ -27,6 +27,8 @@ def adapt(saves: Saves, manager: Any) -> None:
         snapshot = None if obstacle else snapshots.find(saves.stage)
         if snapshot is None:
             return plain_load(self, step)
+        if self._find_load_step() > self._find_load_step(str(snapshot)):
+            snapshots.refuse("the job has saved a later step meanwhile")
         folder = self.folder
         self.folder = str(snapshot)
         try:

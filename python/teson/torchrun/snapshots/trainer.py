@@ -15,6 +15,11 @@ if TYPE_CHECKING:
 
 _UNFIT_ARGUMENTS = ("save_only_model", "save_on_each_node", "ignore_data_skip")
 _SAVING_METHODS = ("_save", "save_model", "_maybe_log_save", "_inner_training_loop")
+# These of TRL only add a model card to a save. Others add state.
+_KNOWN_TRAINERS = (
+    "transformers.",
+    *(f"trl.trainer.{name}_trainer" for name in ("sft", "dpo", "kto", "reward")),
+)
 
 
 def _find_obstacle(trainer: Trainer) -> str:
@@ -32,8 +37,7 @@ def _find_obstacle(trainer: Trainer) -> str:
     if hasattr(engine, "is_decoupled") and engine.is_decoupled():
         return "DeepSpeed's own checkpoints are asynchronous"
     for owner in (trainer, *type(trainer).__mro__):
-        # TRL's trainers only add a model card to a save.
-        is_known = owner.__module__.startswith(("transformers.", "trl.trainer."))
+        is_known = owner.__module__.startswith(_KNOWN_TRAINERS)
         for name, value in vars(owner).items() if owner is trainer or not is_known else ():
             if name.startswith(_SAVING_METHODS) and callable(value):
                 return f"{type(trainer).__name__} has its own {name}, which may save more"

@@ -2,7 +2,9 @@
 """Measures the time that one unchanged Trainer script loses to its saves and to the same kills.
 
 Its passes sleep, and its storage takes 50 MB/s. It saves every five minutes, and is killed about as
-often. The sides mostly sleep, so they run together, shifted so that their restarts seldom meet.
+often. The sides of a part mostly sleep, so they run together, shifted so that their restarts seldom
+meet. Each restart still slows the others' steps, so `teson launch`, which loses least, has a part
+of its own.
 """
 
 # mypy: allow-untyped-calls
@@ -32,7 +34,7 @@ from launching import ENVIRONMENT, PYTHON, read_lines
 
 PEER = "torchrun"
 PEER_AT_BEST = "torchrun_at_best_interval"
-SIDES = (PEER, PEER_AT_BEST, "teson_torchrun", "teson_launch")
+PARTS = {"torchrun": (PEER, PEER_AT_BEST, "teson_torchrun"), "launch": (PEER, "teson_launch")}
 PASS_SECONDS = 5
 WRITE_SECONDS = 2  # 100 MB
 SHIFT_SECONDS = 20
@@ -87,13 +89,13 @@ class Side:
             time.sleep(0.5)
         sys.exit((self._folder / "log").read_text())
 
-    def run(self) -> None:
-        time.sleep(SHIFT_SECONDS * SIDES.index(self.name))
+    def run(self, place: int) -> None:
+        time.sleep(SHIFT_SECONDS * place)
         (self._folder / "out").mkdir(parents=True)
         (self._folder / "times").touch()
         env = os.environ | ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "lo"}
         del env["TESON_STANDBY_SECONDS"]
-        env["LD_PRELOAD"] = str(self._folder.parent / "slow.so")
+        env["LD_PRELOAD"] = str(self._folder.parents[1] / "slow.so")
         env["SLOW_STORAGE"] = str(self._folder)
         # With its agent's store, a restarted worker may read the address of its predecessor.
         env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
@@ -177,6 +179,10 @@ class Side:
         if self.name == "teson_launch":
             strategy = "groups:group=50,waves=2,"
             times["resume"] = restart  # In that step, the replacement has only followed.
+            # No kill here hits the survivor, so no step is repeated, however old the checkpoint.
+            times["checkpoint"] = self.step_seconds
+            times["stall"] = max(0, stalled * self.step_seconds)
+            times["write"] = 0
         strategy += ",".join(f"{name}={seconds:.3f}s" for name, seconds in times.items())
         period = (self._steps[-1].ended - self._steps[0].ended) / len(self._kills)
         options = ["--hosts=100", f"--failures={3600 / period}", f"--strategy={strategy}"]
@@ -184,26 +190,35 @@ class Side:
         return period * (1 - float(re.findall(r"([\d.]+) %", table)[-1]) / 100)
 
 
-def run_sides(case: Any, asked: argparse.Namespace, _: object) -> dict[str, Side]:
+def run_sides(case: Any, asked: argparse.Namespace, _: object) -> dict[str, dict[str, Side]]:
     library = ["-shared", "-fPIC", "-o", case.folder / "slow.so", HERE / "slow_storage.c"]
     subprocess.run(["cc", *library], check=True)
-    sides = {name: Side(name, case.folder, asked) for name in SIDES}
-    with ThreadPoolExecutor(len(sides)) as threads:
-        list(threads.map(Side.run, sides.values()))
-    return sides
+    parts = {}
+    for part in asked.parts:
+        sides = parts[part] = {name: Side(name, case.folder / part, asked) for name in PARTS[part]}
+        with ThreadPoolExecutor(len(sides)) as threads:
+            list(threads.map(Side.run, sides.values(), itertools.count()))
+    return parts
 
 
-def figures(sides: dict[str, Side]) -> Iterator[dict[str, Any]]:
+def figures(parts: dict[str, dict[str, Side]]) -> Iterator[dict[str, Any]]:
+    for part, sides in parts.items():
+        yield from figures_of_part(f"failures.{part}", sides)
+
+
+def figures_of_part(prefix: str, sides: dict[str, Side]) -> Iterator[dict[str, Any]]:
     def beside_peer(name: str, own: float, peer: float) -> Any:
         found = {OWN: [{"seconds": own}], PEER: [{"seconds": peer}]}
-        return figure(name, "s", found, "seconds", PEER, "failures")
+        return figure(name, "s", found, "seconds", PEER, prefix)
 
     peer = sides[PEER]
     for name, side in sides.items():
         yield beside_peer(f"{name}.step_s", side.step_seconds, peer.step_seconds)
         yield beside_peer(f"{name}.lost_s_per_kill", side.lost_per_kill(), peer.lost_per_kill())
         share = side.predicted_per_kill() / side.lost_per_kill()
-        yield {"name": f"failures.{name}.predicted", "value": share, "unit": "of the measured loss"}
+        yield {"name": f"{prefix}.{name}.predicted", "value": share, "unit": "of the measured loss"}
+    if PEER_AT_BEST not in sides:
+        return
     blocking = sides[PEER_AT_BEST].stall_seconds()
     yield beside_peer("snapshot_stall_s", sides["teson_torchrun"].stall_seconds(), blocking)
 
@@ -211,6 +226,7 @@ def figures(sides: dict[str, Side]) -> Iterator[dict[str, Any]]:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--quick", action="store_true", help="two kills, two minutes apart")
     parser.add_argument("--kills", type=int, default=6)
     parser.add_argument("--period", type=float, default=300, help="seconds, of saves and kills")

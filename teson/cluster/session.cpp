@@ -75,6 +75,10 @@ Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, R
     journal.warning(fmt::format("the controller was lost; '{}' takes over", host_name()));
   // Only agents that this session has not started outlive it.
   if (lease || hosts.listen.empty() || !hosts.names.empty() || hosts.from_here) return {};
+  if (may_leave_allocation_idle(hosts.count))
+    journal.warning(
+        "scontrol does not run here, so with --no-kill, the SLURM job would outlast "
+        "the run if its batch host failed. Mount SLURM's commands, or leave out --no-kill");
   const std::string command = successor_command(job.config, options, hosts.count);
   TESON_TRY(const auto file, Lease::create(job.folder->paths(), command));
   lease.emplace(file);
@@ -118,7 +122,10 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
 
   const bool resumes =
       !recovery_policy(config).owns_checkpoints ? resolved->is_resumed : has_checkpoint(config);
-  journal->started(!folder.existed() ? "new" : resumes ? "resumed" : "repeated");
+  journal->started(!folder.existed() ? "new"
+                   : resumes         ? "resumed"
+                                     : "repeated",
+                   hosts.is_takeover ? host_name() : "");
   for (const auto& warning : preflight_warnings(config))
     journal->warning(warning);
   TESON_TRY_VOID(hold_lease(*resolved, options, *journal, target.lease));

@@ -41,7 +41,7 @@ void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t st
   if (furthest > steps_read_anyway + steps_read_per_new_step * (furthest - steps_before)) {
     std::error_code code;
     std::filesystem::remove(paths.report(), code);
-    fmt::print("\nfor a report: teson report {}\n", shell_command({paths.dir.string()}));
+    fmt::print("for a report: teson report {}\n", shell_command({paths.dir.string()}));
     return (void)std::fflush(stdout);
   }
   const auto written =
@@ -49,7 +49,7 @@ void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t st
         return write_file_atomic(paths.report(), page);
       });
   if (!written) return console::tell_message(written.error().in("the report").message);
-  fmt::print("\nreport: {}\n", paths.report().string());
+  fmt::print("report: {}\n", paths.report().string());
   std::fflush(stdout);
 }
 

@@ -24,7 +24,7 @@ constexpr std::size_t name_columns_max = 80;
 
 /// Keys of earlier releases, which are accepted without effect, and what has taken their place.
 constexpr std::pair<std::string_view, std::string_view> retired_keys[] = {
-    {"train.evaluate_every", "every checkpoint is evaluated, so set checkpoint.every instead"}};
+    {"train.evaluate_every", "checkpoints are evaluated, so set checkpoint.every instead"}};
 
 struct Position {
   std::size_t line = 0, column = 0;

@@ -93,6 +93,7 @@ std::string to_json(const StepRecord& record) {
   }
   if (record.gradient_digest != 0)
     json["gradient_digest"] = fmt::format("{:016x}", record.gradient_digest);
+  if (record.wall_ns != 0) json["time"] = iso_time(record.wall_ns);
   return dump_json(json);
 }
 
@@ -115,6 +116,7 @@ std::string to_json(const EventRecord& record) {
   put(json, "stall_ms", record.stall_ms);
   put(json, "newest_step", record.newest_step);
   if (record.is_snapshot) json["snapshot"] = true;
+  if (record.is_planned) json["planned"] = true;
   return dump_json(json);
 }
 
@@ -146,6 +148,7 @@ Result<StepRecord> parse_step_record(std::string_view line) {
   record.skipped = fields.flag("skipped");
   record.batch = fields.optional_whole<std::int64_t>("batch").value_or(0);
   if (fields.is_set("gradient_digest")) record.gradient_digest = fields.hash("gradient_digest");
+  record.wall_ns = parse_iso_time(fields.optional_text("time")).value_or(0);
   TESON_TRY_VOID(fields.check());
   return record;
 }
@@ -176,6 +179,7 @@ Result<EventRecord> parse_event_record(std::string_view line) {
   record.stall_ms = fields.optional_real("stall_ms");
   record.newest_step = fields.optional_whole<std::int64_t>("newest_step");
   record.is_snapshot = fields.flag("snapshot");
+  record.is_planned = fields.flag("planned");
   TESON_TRY_VOID(fields.check());
   return record;
 }

@@ -38,6 +38,7 @@ struct StepRecord {
   // Of a mixture of experts, and otherwise NaN. A load is an expert's share of its layer's tokens,
   // relative to an even share.
   double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
+  std::int64_t wall_ns = 0;  ///< of its commit, as in EventRecord; 0 in runs of earlier releases
 
   /// Unlike a step that merely has no loss, or one whose scaled gradient has overflowed.
   bool has_diverged() const { return !std::isfinite(loss) && !std::isfinite(gradient_norm); }
@@ -106,10 +107,13 @@ struct EventRecord {
       rejoin_ms;               ///< see FailureLedger
   std::optional<double> loss;  ///< of an evaluation
   std::optional<double> audit_ms;
-  /// How long training stood still: for a checkpoint, or before a failure or the session's end.
+  /// How long training stood still: for a checkpoint, or before a failure, or a session's end
+  /// or start.
   std::optional<double> stall_ms;
-  std::optional<std::int64_t> newest_step;  ///< of a failure, whose `step` is the furthest ever
-  bool is_snapshot = false;                 ///< of a checkpoint
+  /// Before a start, or a failure, whose `step` is the furthest ever.
+  std::optional<std::int64_t> newest_step;
+  bool is_snapshot = false;  ///< of a checkpoint
+  bool is_planned = false;   ///< of a resume that no failure has caused
 };
 
 /// Who computed a lane of a committed step, from which samples.

@@ -30,7 +30,7 @@ struct PrintedLine {
   using Place = std::array<std::uint64_t, 3>;
   std::optional<Place> place;
   bool is_error = false;  ///< it was for standard error
-  std::string text;
+  std::string text;       ///< has several lines only if it is the traceback that ends the script
 };
 
 struct CheckpointReport {

@@ -214,10 +214,11 @@ std::string format_torchrun_summary(const Summary& summary) {
   const auto if_any = [](std::int64_t count) {
     return count > 0 ? std::to_string(count) : no_data;
   };
+  std::string restarts = if_any(summary.restarts);
+  if (summary.restarts > 0) restarts += fmt::format("; steps lost: {}", summary.steps_lost);
   return table_of(summary, {{"steps", if_any(summary.steps)},
                             {"newest checkpoint", "step " + if_any(summary.checkpoint_step)},
-                            {"restarts", if_any(summary.restarts)},
-                            {"steps lost", if_any(summary.steps_lost)},
+                            {"restarts", restarts},
                             {"time", time_text(summary)},
                             {"goodput", goodput_text(summary)}});
 }

@@ -24,10 +24,12 @@ std::optional<NewestStep> newest_step(const job::RunPaths& paths) {
 
 Timeline timeline_so_far(const job::RunPaths& paths, std::vector<job::EventRecord> events) {
   const auto step = newest_step(paths);
-  if (step && !events.empty() && job::admin_socket(paths)) {
+  if (step && !events.empty() && step->record.wall_ns != 0) {
+    const std::int64_t end_ns = std::max(events.back().wall_ns, step->record.wall_ns);
     events.push_back({.kind = job::EventKind::finished,
-                      .wall_ns = std::max(events.back().wall_ns, step->seconds * 1'000'000'000),
-                      .step = step->record.step});
+                      .wall_ns = end_ns,
+                      .step = step->record.step,
+                      .stall_ms = to_ms(Duration(end_ns - step->record.wall_ns))});
   }
   return make_timeline(std::move(events));
 }

@@ -13,7 +13,7 @@ struct NewestStep {
 };
 std::optional<NewestStep> newest_step(const job::RunPaths& paths);
 
-/// That of a live run goes on beyond its last event, up to its newest step.
+/// That of a live or killed run goes on beyond its last event, up to its newest step.
 Timeline timeline_so_far(const job::RunPaths& paths, std::vector<job::EventRecord> events);
 
 /// Lines on the step, the newest checkpoint and the cost of a failure; empty before the first step.

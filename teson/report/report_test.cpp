@@ -249,6 +249,28 @@ TEST(TimeAccount, a_survivor_loses_time_but_a_job_that_was_scaled_down_does_not)
       {{useful_steps, 30}, {startup, 2}, {detection, 0.5}, {restarts, 2.5}, {fewer_replicas, 5}});
 }
 
+TEST(TimeAccount, a_killed_session_loses_the_steps_after_its_checkpoint) {
+  using enum EventKind;
+  const auto start_after_step_18 = [](double seconds) {
+    job::EventRecord record = at_step(seconds, started, 0, seconds - 19);
+    record.newest_step = 18;
+    return record;
+  };
+  const Timeline timeline = make_timeline({
+      event(0, started),
+      at_step(1, epoch, 0),
+      at_step(11, checkpoint, 10),
+      on_host(start_after_step_18(100), "n2"),  // a takeover
+      at_step(101, epoch, 10),                  // and it is killed again before a step
+      start_after_step_18(200),
+      at_step(201, epoch, 10),
+      at_step(211, finished, 20),
+  });
+  using enum TimePart;
+  expect_parts(timeline, {{useful_steps, 20}, {startup, 3}, {detection, 81}, {repeated_steps, 8}});
+  EXPECT_EQ(timeline.time.steps_lost(), 8);
+}
+
 TEST(TimeAccount, a_rollback_reaches_into_stopped_and_killed_sessions) {
   using enum EventKind;
   const Timeline timeline = make_timeline({

@@ -38,7 +38,8 @@ void TimeAccount::train(double at, std::int64_t step) {
 void TimeAccount::stop(double step_end, std::int64_t step, TimePart rest,
                        std::optional<TimePart> slowdown) {
   const auto base = std::exchange(base_, std::nullopt);
-  if (!base || step <= *base) return;  // without a step, the wait before it goes on
+  // Without a step, the wait before it goes on.
+  if (!base || step <= *base || step_end < counted_) return;
   const auto steps = static_cast<double>(step - *base);
   double step_seconds = advance(step_end, step) / steps;
   if (!slowdown) {

@@ -61,7 +61,7 @@ class TimelineReader {
     if (event.kind == rewound || has_finished_) return;  // between two sessions
     has_finished_ = event.kind == finished;
     Timeline::Session& session = timeline_.sessions.back();
-    const double at = session.begin + to_seconds(Duration(event.wall_ns - began_ns_));
+    const double at = time_of(event);
     session.end = std::max(session.end, at);
     for (const auto& [replica, index] : away_)
       timeline_.failures[index].back = session.end;
@@ -124,7 +124,19 @@ class TimelineReader {
   }
 
  private:
+  double time_of(const job::EventRecord& event) const {
+    return timeline_.sessions.back().begin + to_seconds(Duration(event.wall_ns - began_ns_));
+  }
+
   void begin_session(const job::EventRecord& event) {
+    if (!has_finished_ && !timeline_.sessions.empty() && event.newest_step) {
+      Timeline::Session& killed = timeline_.sessions.back();
+      const double step_end = time_of(event) - event.stall_ms.value_or(0) / 1000;
+      // The job has kept its nodes until a takeover, so that time is no pause.
+      const bool is_takeover = !event.host.empty();
+      killed.end = std::max(killed.end, is_takeover ? time_of(event) : step_end);
+      time_.stop(step_end, *event.newest_step, is_takeover ? detection : shutdown, slowdown());
+    }
     end_session();
     has_finished_ = false;
     const double begin = timeline_.seconds();
@@ -137,7 +149,7 @@ class TimelineReader {
     hosts_.clear();
   }
 
-  // Of a session that was killed, the events tell only the steps up to its last checkpoint.
+  // Of a session that was killed, earlier releases tell only the steps up to its last checkpoint.
   void end_session() {
     time_.stop(timeline_.seconds(), std::exchange(saved_step_, 0), shutdown, slowdown());
     time_.wait(timeline_.seconds(), startup);

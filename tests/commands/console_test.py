@@ -46,6 +46,7 @@ def assert_console(run, status, name):
         found, expected = with_failures_last(found), with_failures_last(expected)
     pattern = re.escape(re.sub(" +", " ", expected)).replace("…", r"\S+")
     assert re.fullmatch(pattern, re.sub(" +", " ", found)), found
+    assert not name.endswith("check") or len(run.text().splitlines()) <= 15, run.text()
 
 
 @pytest.mark.parametrize(
@@ -89,7 +90,6 @@ def test_launch(case, name, words, replicas, status):
     sets = [f"cluster.min_replicas={replicas}"]
     run = launching.start(case, "run", words.split(), replicas, sets=sets)
     assert_console(run, status, f"launch_{name}")
-    assert name != "check" or len(run.text().splitlines()) <= 15, run.text()
 
 
 def test_launch_with_ctrl_c(case):

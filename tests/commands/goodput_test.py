@@ -11,6 +11,7 @@ import launching
 import pytest
 import torchrunning
 from borrowed import look_at
+from harness import wait_until
 from operating import teson
 from released_runs import RELEASES
 
@@ -86,6 +87,30 @@ def test_a_torchrun_job_with_a_kill_a_hang_and_a_resume(case):
         startup=first - began + second - resumed,
         detection=detected - hang,
         restarts=after_kill - kill + after_hang - detected,
+    )
+
+
+def test_a_session_that_is_killed_loses_its_last_steps(case):
+    began = time.time()
+    run = torchrunning.start(case, *SCRIPT)
+    run.wait_step(14)
+    run.process.kill()
+    wall = time.time() - began
+    wait_until(lambda: not run.processes(), 60, run.text)
+    assert parts_of(case, run)["useful_steps"] >= 13.9
+    time.sleep(5)  # A pause between sessions is no part of the run.
+    resumed = time.time()
+    run = torchrunning.expect(torchrunning.start(case, *SCRIPT), 0)
+    wall += time.time() - resumed
+    first, second = noted(case, "ready")
+    assert_parts(
+        case,
+        run,
+        wall,
+        useful_steps=24,
+        repeated_steps=len(noted(case, "step")) - 24,
+        checkpoints=3 * 3,
+        startup=first - began + second - resumed,
     )
 
 

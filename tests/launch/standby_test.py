@@ -4,7 +4,7 @@ import signal
 
 import pytest
 from harness import HANG_SECONDS, wait_until
-from launching import WAITING, launch, plain, send, undisturbed_sha
+from launching import WAITING, launch, plain, send, start, undisturbed_sha
 from namespaces import Cluster
 from standbys import COMMAND, kill_and_finish, pids, start_warm
 
@@ -27,6 +27,13 @@ def test_a_lone_worker_restarts_warm_and_a_dead_controller_leaves_no_standby(cas
     assert standby in pids(run, r"WORKER (\d+)")
     run.process.kill()
     wait_until(lambda: not run.processes(), HANG_SECONDS, run.processes)
+
+
+def test_a_recovery_brings_a_standby_at_once(case):
+    (case.folder / "slow").touch()
+    variables = {"TESON_STANDBY_SECONDS": "3600"}
+    run = start(case, "run", COMMAND, inject=["kill:replica=0,step=2"], env=variables)
+    wait_until(lambda: pids(run, r"standby (\d+)"), HANG_SECONDS, run.text)
 
 
 def test_a_spare_host_has_a_standby(case):

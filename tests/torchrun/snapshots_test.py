@@ -68,6 +68,39 @@ def test_a_script_that_reads_its_older_checkpoint_gets_all_of_it(case):
     is_as_under_torchrun(case, "hidden_average", *texts, KILL_AFTER=33)
 
 
+def test_a_snapshot_that_changes_the_order_of_the_data_gives_way(case):
+    texts = [GIVES_WAY + "a resume from one changes the data", "from step 20"]
+    is_as_under_torchrun(case, "shuffle", *texts, KILL_AFTER=25)
+
+
+def test_snapshots_leave_a_quota_to_the_scripts_own_checkpoints(case):
+    text = "no snapshots: a disk is full"
+    is_as_under_torchrun(case, "quota", text, KILL_AFTER=99, PET_MAX_RESTARTS=0)
+
+
+def test_a_planned_restart_does_not_raise_the_failure_rate(case):
+    run = start(case, "--check", DDP, "out", "pause=0.05")
+    events = expect(run, 0, "check passed").lines("events.jsonl")
+    assert [each.get("planned") for each in events if each["kind"] == "resumed"] == [True]
+
+
+def test_a_snapshot_does_not_undo_what_torchtitan_has_saved_without_us(case):
+    write_titans_data(case)
+    (hold := case.folder / "hold").touch()
+    script = [LIBRARIES, "torchtitan", "out"]
+    variables = needs("torchtitan") | {"STEPS": 30}
+    run = start(case, "--snapshots=0", *script, HOLD=hold, **variables)
+    run.wait_text("teson keeps a snapshot")
+    run.process.kill()
+    wait_until(lambda: not run.processes(), 60, run.text)
+    torchrun(case, *script, **variables)
+    saved = {each: each.stat().st_mtime_ns for each in case.folder.glob("out/checkpoint/*/*")}
+    again = start(case, "--snapshots=0", *script, **variables)
+    again.wait_text(GIVES_WAY + "the job has saved a later step")
+    again.wait()
+    assert saved and all(each.stat().st_mtime_ns == when for each, when in saved.items())
+
+
 @pytest.mark.waits
 def test_by_default_none_comes_before_the_scripts_first_checkpoint(case):
     (hold := case.folder / "hold").touch()

@@ -30,6 +30,7 @@ CheckpointTimer::CheckpointTimer(const job::Config& config, const FailureRate& r
     : rate_(rate),
       validates_all_(config.checkpoint.keep_best > 0),
       enabled_(config.checkpoint.interval != "off"),
+      every_(config.checkpoint.every),
       fixed_(job::parse_duration(config.checkpoint.interval)),
       shards_(config.cluster.workers_per_replica()),
       validation_steps_(validation_steps(config)) {}
@@ -49,13 +50,15 @@ bool CheckpointTimer::committed(std::int64_t step, double seconds, Instant at, b
   step_seconds_ = seconds;
   if (!calm_) calm_ = {step, at};
   if (requested_ && !pending_) measure_stall({step, at});
-  if (!enabled_ || pending_ || to_seconds(at - *since_) < interval_seconds(is_validating, at))
-    return false;
+  // The workers write those of checkpoint.every unasked, so only their stall is measured.
+  const bool is_due = enabled_ ? to_seconds(at - *since_) >= interval_seconds(is_validating, at)
+                               : every_ > 0 && (step + 1) % every_ == 0;
+  if (pending_ || !is_due) return false;
   pending_ = true;
   requested_ = {step, at};
   since_ = at;
   commits_.clear();
-  return true;
+  return enabled_;
 }
 
 void CheckpointTimer::measure_stall(Commit commit) {
@@ -71,7 +74,7 @@ void CheckpointTimer::measure_stall(Commit commit) {
 }
 
 bool CheckpointTimer::ended(std::int64_t step, bool written, Instant at, Duration copy_time) {
-  const bool is_automatic = std::exchange(pending_, false) && !fixed_;
+  const bool is_automatic = std::exchange(pending_, false) && enabled_ && !fixed_;
   if (const auto commit = commits_.find(step); written && commit != commits_.end()) {
     // One stall of the storage must not stop checkpoints for hours.
     const double seconds = std::max(0.0, to_seconds(at - commit->second + copy_time));

@@ -45,6 +45,7 @@ class CheckpointTimer {
   const FailureRate& rate_;
   bool validates_all_;
   bool enabled_;
+  std::int64_t every_;
   std::optional<Duration> fixed_;
   int shards_;
   double validation_steps_;              ///< the work of one validation, in training steps

@@ -66,9 +66,11 @@ TEST(FailureRate, it_counts_rollbacks_but_neither_stops_nor_the_time_between_ses
   const auto at = [](int seconds, job::EventKind kind) {
     return job::EventRecord{.kind = kind, .wall_ns = second(seconds).time_since_epoch().count()};
   };
+  job::EventRecord planned = at(9200, resumed);
+  planned.is_planned = true;
   FailureRate rate(1,
                    {at(0, started), at(500, resumed), at(1000, finished), at(9000, started),
-                    at(9010, resumed), at(9400, resumed)},
+                    at(9010, resumed), planned, at(9400, resumed)},
                    second(0));
   EXPECT_EQ(rate.mtbf_seconds(second(0)), (600 + 1400) / 2);
   rate.add_failure();
@@ -85,6 +87,17 @@ TEST(CheckpointTimer, the_users_choice_replaces_the_default) {
   for (const char* choice :
        {"checkpoint.interval = 'off'", "checkpoint.every = 0", "checkpoint.every = 9"})
     EXPECT_THAT(saved_steps(choice, 1000, 1), testing::IsEmpty()) << choice;
+}
+
+TEST(CheckpointTimer, it_measures_the_stall_of_checkpoints_that_it_has_not_asked_for) {
+  const FailureRate rate;
+  CheckpointTimer timer(job::parse_config("checkpoint.every = 10", "job").value(), rate);
+  for (int step = 1; step <= 10; ++step)
+    EXPECT_FALSE(timer.committed(step, 1, second(step)));
+  timer.committed(11, 1, second(14));
+  EXPECT_TRUE(timer.ended(10, true, second(14)));
+  timer.committed(12, 1, second(15));
+  EXPECT_EQ(timer.stall_seconds(), 3);
 }
 
 TEST(CheckpointTimer, a_request_is_repeated_after_a_membership_change) {

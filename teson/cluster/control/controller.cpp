@@ -431,13 +431,14 @@ void Controller::on_committed(const job::StepReport& report) {
   const job::StepRecord& step = report.step;
   record(step_order_.add(report));
   if (profile_) profile_->committed(step.step);
-  if (run_.first_commit && report.incarnation > incarnation_) run_.failure_rate.add_failure();
+  if (run_.first_commit && report.incarnation > incarnation_ && !run_.journal.is_restart_planned())
+    run_.failure_rate.add_failure();
   incarnation_ = std::max(incarnation_, report.incarnation);
   if (!run_.first_commit) on_first_commit();
   run_.step = std::max(run_.step, step.step);
   run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
-  workers_.keep_standbys();
+  workers_.keep_standbys(report.replica);
   parts_.stops.budget().committed(step.step, step.seconds, report.committed);
   const bool is_validating = evaluation_ && evaluation_->is_busy();
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed, is_validating))
@@ -464,8 +465,8 @@ void Controller::on_checkpoint(job::CheckpointReport report) {
   if (!supervisor_) report.stall_seconds = checkpoint_timer_.stall_seconds();
   run_.journal.checkpoint(report);
   if (report.is_snapshot) return;
-  const Duration copy_time = workers_.hosts() ? workers_.copy_time() : Duration();
-  const bool is_validated = checkpoint_timer_.ended(report.step, report.written, now(), copy_time);
+  const bool is_validated =
+      checkpoint_timer_.ended(report.step, report.written, now(), workers_.copy_time());
   if (report.written) {
     parts_.stops.on_checkpoint_written(report.step);
     if (workers_.hosts() && recovery_policy(run_.config).owns_checkpoints)

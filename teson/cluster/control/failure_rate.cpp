@@ -22,7 +22,7 @@ FailureRate::FailureRate(int nodes, const std::vector<job::EventRecord>& events,
   for (std::size_t index = 1; index < events.size(); ++index) {
     const job::EventRecord& event = events[index];
     if (event.kind != started) began_ -= Duration(event.wall_ns - events[index - 1].wall_ns);
-    if (event.kind == resumed && !was_stopped) ++failures_;
+    if (event.kind == resumed && !was_stopped && !event.is_planned) ++failures_;
     if (event.kind == resumed || event.kind == finished)
       was_stopped = event.kind == finished && event.cause != "failed";
   }

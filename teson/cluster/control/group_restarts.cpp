@@ -118,7 +118,7 @@ GroupRestarts::Diagnosis GroupRestarts::diagnose_training(const GroupEnd& end,
           .may_be_host = is_one_host && is_seen(end) && step > 0 && end.can_renew,
           .problem = fmt::format(
               "{} tries to get past step {} ended in the same way, the last one in replica {}: {}. "
-              "Mend the cause, then the same command resumes; the replica's log is '{}'",
+              "Fix the cause, then the same command resumes; the replica's log is '{}'",
               tries, step, end.replica, end.cause, end.log.string())};
 }
 

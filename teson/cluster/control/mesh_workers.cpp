@@ -87,10 +87,11 @@ void MeshWorkers::set_nodes(std::size_t nodes) {
   is_elastic_ = true;
 }
 
-void MeshWorkers::keep_standbys() {
+void MeshWorkers::keep_standbys(int replica) {
   if (!standby_delay_ || !respawning_.empty()) return;
   if (!standbys_due_) standbys_due_ = now() + *standby_delay_;
-  if (now() < *standbys_due_) return;
+  if (replica != newest_replacement_ && now() < *standbys_due_) return;
+  newest_replacement_.reset();
   standbys_due_.reset();
   mesh_->keep_standbys(
       {shards_, job::python_settings(config_), folder_.paths().logs() / "standbys.log"});
@@ -116,6 +117,7 @@ StackSurvey::Calls MeshWorkers::ask_for_stacks() {
 // On a thread, so that a machine that does not answer holds up nothing else.
 void MeshWorkers::respawn(int replica, bool moves) {
   standbys_due_.reset();
+  newest_replacement_ = replica;
   respawning_[replica] = Thread("teson-start", [=, this] {
     const auto result =
         moves ? mesh_->move(rank(replica), shards_) : mesh_->replace(rank(replica), shards_);

@@ -34,8 +34,9 @@ class MeshWorkers final : public Workers {
   Result<void> spawn(std::optional<actor::HostMesh>& hosts, int replicas, std::size_t slots_max);
   /// For an elastic `teson torchrun`, before each spawn: its replica will have so many workers.
   void set_nodes(std::size_t nodes);
-  /// After each step. A script gets its standbys once it has trained undisturbed for a while.
-  void keep_standbys();
+  /// After each step of a `replica`. A script gets its standbys once it has trained undisturbed for
+  /// a while, or as soon as a replacement trains, since failures come in bursts.
+  void keep_standbys(int replica);
   /// Ends all workers, and waits for those that are being spawned.
   void close();
   StackSurvey::Calls ask_for_stacks();
@@ -56,7 +57,7 @@ class MeshWorkers final : public Workers {
   void set_right() override {
     if (hosts_) hosts_->copies().set_right();
   }
-  Duration copy_time() const override { return hosts_->copies().copy_time(); }
+  Duration copy_time() const override { return hosts_ ? hosts_->copies().copy_time() : Duration(); }
   bool exist() const override { return mesh_.has_value(); }
   std::string host(int replica, int shard) const override {
     return mesh_->host(rank(replica, shard));
@@ -99,7 +100,8 @@ class MeshWorkers final : public Workers {
   bool is_elastic_ = false;
   std::optional<Duration> standby_delay_;  ///< none: no standbys
   std::optional<Instant> standbys_due_;
-  std::map<int, Thread> respawning_;  ///< by replica
+  std::optional<int> newest_replacement_;  ///< until its first step
+  std::map<int, Thread> respawning_;       ///< by replica
 
   // In the order of their making.
   std::optional<actor::System> system_;

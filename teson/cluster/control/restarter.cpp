@@ -88,6 +88,7 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
     if (!resizer_.forgo(group, why)) stops_.give_up(why, is_mistake);
     return false;
   }
+  run_.journal.set_restart_planned(ended.is_planned);
   supply_.on_restart(ended, *restart, cause);
   run_.journal.decided(group.replica, exit.host, restart->decision);
   const auto stranded = restart->problem.empty() ? Stranded::no : Stranded::cannot_start;
@@ -142,7 +143,7 @@ void Restarter::on_not_respawned(Group& group, const Error& error) {
   // No host has room for it until a lost one comes back, or another joins. The others train on.
   if (next.stranded != Stranded::no_host) {
     run_.journal.warning(
-        fmt::format("replica {} waits for another machine{}", group.replica,
+        fmt::format("{} waits for another machine{}", name_of_replica(run_.config, group.replica),
                     cordon_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`"));
   }
   groups_.tell(group,

@@ -7,15 +7,27 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/base/lines.h"
 #include "teson/cluster/recovery_policy.h"
 
 namespace teson::cluster {
 namespace {
 
 constexpr double seconds_to_go_by = 2;
+
+bool has_replicas(const job::Config& config) {
+  return recovery_policy(config).owns_quorum || config.cluster.replicas > 1;
+}
+
+ino_t inode_of(int fd) {
+  struct stat status{};
+  ::fstat(fd, &status);
+  return status.st_ino;
+}
 
 }  // namespace
 
@@ -37,6 +49,10 @@ std::string message_of(const job::EventRecord& event) {
   return "";
 }
 
+std::string name_of_replica(const job::Config& config, int replica) {
+  return has_replicas(config) ? fmt::format("replica {}", replica) : "the job";
+}
+
 bool is_checking() {
   return std::getenv("TESON_CHECK") != nullptr;
 }
@@ -46,13 +62,9 @@ RunConsole::RunConsole(const job::Config& config, const RunSummary& summary)
       summary_(summary),
       live_({.fd = STDERR_FILENO, .terminal = console::LiveLine::is_terminal(STDERR_FILENO)}) {}
 
-bool RunConsole::has_replicas() const {
-  return recovery_policy(config_).owns_quorum || config_.cluster.replicas > 1;
-}
-
 void RunConsole::pass_on(std::string_view text, int fd) {
   (void)write_all(fd, text, "the output");
-  is_within_line_ = !text.ends_with('\n');
+  if (inode_of(fd) == inode_of(STDERR_FILENO)) is_within_line_ = !text.ends_with('\n');
 }
 
 void RunConsole::message(std::string_view text) {
@@ -64,14 +76,14 @@ void RunConsole::show_failure(job::EventRecord event) {
   const std::string text = message_of(event);
   if (std::exchange(last_failures_[event.replica.value_or(0)], text) == text)
     event.cause = "the same cause";
-  if (has_replicas()) return message(message_of(event));
+  if (has_replicas(config_)) return message(message_of(event));
   message(fmt::format("attempt {} ended after step {}: {}", summary_.figures().restarts + 1,
                       event.step.value_or(0), event.cause));
 }
 
 void RunConsole::show_recovery(reliability::Action action) {
   if (is_checking()) return;
-  if (!has_replicas()) {
+  if (!has_replicas(config_)) {
     message("restarting all ranks");
   } else if (action == reliability::Action::resume) {
     message("no replica has the state, so training restarts from the newest checkpoint, if any");
@@ -84,7 +96,7 @@ void RunConsole::show_recovery(reliability::Action action) {
 
 void RunConsole::show(const job::EventRecord& event) {
   if (event.is_snapshot && event.kind == job::EventKind::checkpoint) return;
-  if (!has_replicas() && event.kind == job::EventKind::rejoin) return;
+  if (!has_replicas(config_) && event.kind == job::EventKind::rejoin) return;
   if (event.kind == job::EventKind::failure) return show_failure(event);
   if (const std::string text = message_of(event); !text.empty()) message(text);
   if (event.kind == job::EventKind::checkpoint && wanted_after_ && event.step > wanted_after_) {
@@ -111,7 +123,14 @@ void RunConsole::show(const job::StepRecord& step) {
 void RunConsole::show(const job::PrintedLine& line) {
   if (line.place && line.place <= printed_) return;
   if (line.place) printed_ = line.place;
-  live_.pass_on(line.text, line.is_error ? STDERR_FILENO : STDOUT_FILENO);
+  std::string_view text = line.text;
+  const std::size_t last_break = text.rfind('\n');
+  if (last_break == text.npos)
+    return live_.pass_on(text, line.is_error ? STDERR_FILENO : STDOUT_FILENO);
+  // The exception's own words may vary, and come again with each failure.
+  if (!tracebacks_.emplace(text.substr(0, last_break)).second) return;
+  while (!text.empty())
+    live_.pass_on(take_line(text), STDERR_FILENO);
 }
 
 // Only the steps so far tell how large the batches of a function are.

@@ -19,6 +19,9 @@ namespace teson::cluster {
 /// Empty unless the kind alone decides how the event is shown.
 std::string message_of(const job::EventRecord& event);
 
+/// "replica 2", or "the job" for a plain torchrun job, which has attempts and ranks instead.
+std::string name_of_replica(const job::Config& config, int replica);
+
 /// Whether this session is one of those of `teson launch --check`, whose figures interest nobody.
 bool is_checking();
 
@@ -51,8 +54,6 @@ class RunConsole {
  private:
   void show_failure(job::EventRecord event);
   double tokens_left() const;
-  /// A plain torchrun job has attempts and ranks instead.
-  bool has_replicas() const;
   bool counts_samples() const { return config_.batch.sequence_length == 1; }
 
   const job::Config& config_;
@@ -60,6 +61,7 @@ class RunConsole {
   console::LiveLine live_;
   std::optional<double> loss_;
   std::optional<job::PrintedLine::Place> printed_;
+  std::set<std::string> tracebacks_;          ///< without their last lines
   bool is_within_line_ = false;               ///< as after a script's progress bar
   std::map<int, std::string> last_failures_;  ///< by replica
   bool time_told_ = false;

@@ -9,7 +9,7 @@
 #include "teson/base/lines.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/job/size_event.h"
-#include "teson/report/timeline.h"
+#include "teson/report/progress.h"
 
 namespace teson::cluster {
 namespace {
@@ -77,8 +77,14 @@ void RunJournal::alert(Alert alert) {
   if (monitor_ != nullptr) monitor_->alerts().add(std::move(alert));
 }
 
-void RunJournal::started(const std::string& how) {
-  write({.kind = EventKind::started, .cause = how});
+void RunJournal::started(const std::string& how, const std::string& successor) {
+  job::EventRecord event{.kind = EventKind::started, .host = successor, .cause = how};
+  // A session that was killed could not record how far it had come.
+  if (const auto newest = report::newest_step(paths_); newest && newest->record.wall_ns != 0) {
+    event.stall_ms = to_ms(Duration(wall_ns() - newest->record.wall_ns));
+    event.newest_step = newest->record.step;
+  }
+  write(event);
 }
 
 void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
@@ -91,7 +97,10 @@ void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
 }
 
 void RunJournal::resumed(std::int64_t step, const std::string& checkpoint) {
-  write({.kind = EventKind::resumed, .step = step, .cause = checkpoint});
+  write({.kind = EventKind::resumed,
+         .step = step,
+         .cause = checkpoint,
+         .is_planned = is_restart_planned_});
 }
 
 void RunJournal::spawned(int replica, Instant at) {
@@ -182,6 +191,7 @@ job::StepRecord RunJournal::with_derived_metrics(const job::StepReport& report) 
     if (seconds > step.seconds) step.tokens_per_s *= step.seconds / seconds;
     step.seconds = std::max(step.seconds, seconds);
   }
+  step.wall_ns = wall_ns() - (now() - report.committed).count();
   step.tflops = utilization_.tflops(step.tokens_per_s);
   step.mfu = utilization_.mfu(step.tokens_per_s);
   return step;
@@ -281,7 +291,8 @@ void RunJournal::decided(int replica, const std::string& host,
   if (!decision.why.empty()) cause += fmt::format(": {}", decision.why);
   write({.kind = EventKind::decision, .host = host, .replica = replica, .cause = cause});
   if (decision.action == reliability::Action::stay && !decision.why.empty())
-    console_.message(fmt::format("replica {} stays on '{}': {}", replica, host, decision.why));
+    console_.message(
+        fmt::format("{} stays on '{}': {}", name_of_replica(config_, replica), host, decision.why));
   if (decision.action > reliability::Action::move && !alive_.contains(replica))
     console_.show_recovery(decision.action);
 }
@@ -290,7 +301,7 @@ void RunJournal::acted(int replica, const std::string& host, reliability::Action
   const std::string cause(to_string(action));
   write({.kind = EventKind::action, .host = host, .replica = replica, .cause = cause});
   if (action != reliability::Action::move) return;
-  console_.message(fmt::format("replica {} moves to '{}'", replica, host));
+  console_.message(fmt::format("{} moves to '{}'", name_of_replica(config_, replica), host));
   coming_back_.insert(replica);
 }
 

@@ -44,12 +44,16 @@ class RunJournal {
   void alert(Alert alert);
 
   /// "new", "resumed" (from a checkpoint) or "repeated" (from nothing, in the folder of before).
-  void started(const std::string& how);
+  /// `successor`: this host, if it takes over from a lost controller.
+  void started(const std::string& how, const std::string& successor = "");
   /// The session's workers are about to load the checkpoint of this step.
   void begins_after(std::int64_t step) { failures_.committed(step, /*epoch=*/0, now()); }
   /// The workers have built a model of so many parameters; people hear it once.
   void model_built(std::int64_t parameters, std::string_view device = {});
   /// The history goes on from this checkpoint.
+  /// Whether the controller itself has ended the replica that restarts now.
+  void set_restart_planned(bool is_planned) { is_restart_planned_ = is_planned; }
+  bool is_restart_planned() const { return is_restart_planned_; }
   void resumed(std::int64_t step, const std::string& checkpoint);
   /// A replica's process was started; the first one is no replacement.
   void spawned(int replica, Instant at);
@@ -154,6 +158,7 @@ class RunJournal {
   std::string checkpoint_trouble_;  ///< that the last checkpoint reported
 
   job::FailureLedger failures_;
+  bool is_restart_planned_ = false;
   std::set<int> spawned_once_, alive_, coming_back_;
   /// Replicas whose failure people have not been told of, with the instant by which they are.
   std::map<int, Instant> unannounced_;

@@ -12,6 +12,7 @@ namespace teson::cluster::torchrun {
 namespace {
 
 constexpr Duration first_import_max = std::chrono::minutes(1);
+constexpr Duration quiet_check_max = std::chrono::minutes(1);
 constexpr Duration first_step_max = std::chrono::minutes(5);
 constexpr std::chrono::minutes first_save_max(30);
 
@@ -27,6 +28,8 @@ void Coverage::look(const Progress& progress, Duration elapsed, bool has_ranks) 
     on_unseen_steps(has_ranks);
   if (told_ == Told::saves || progress.step() == 0) return;
   const Save* const saved = job_.history.newest_complete_save();
+  // A check usually gets its checkpoint soon.
+  if (saved == nullptr && elapsed < quiet_check_max && option(run_.config, "check") == "1") return;
   if (told_ < Told::steps || saved != nullptr) {
     told_ = saved != nullptr ? Told::saves : Told::steps;
     const int ranks = progress.world_size();

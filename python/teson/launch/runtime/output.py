@@ -65,6 +65,13 @@ class Output:
         finally:
             self.is_replaying, self._in_item = before
 
+    def print_traceback(self, text: str) -> None:
+        """The log gets each one, and the terminal only the first of its kind."""
+        with self.aside():
+            self.take(True, text.rstrip()[-_LINE_MAX:])
+            self.is_replaying = True
+            sys.stderr.write(text)
+
     def take(self, is_error: bool, line: str) -> None:
         if self.is_replaying or self._in_item is None or os.getpid() != self._process:
             return

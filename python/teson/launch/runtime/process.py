@@ -88,7 +88,8 @@ class Process:
             trace = error.__traceback__
             while trace and trace.tb_next and _is_ours(trace.tb_frame):
                 trace = trace.tb_next
-            traceback.print_exception(type(error), error, trace)
+            lines = traceback.format_exception(type(error), error, trace)
+            self.output.print_traceback("".join(lines))
             message = words_of(error)
         if self.results and self.results.is_repeating and not isinstance(error, Refusal):
             message += (

@@ -267,7 +267,7 @@ TEST(TimeAccount, a_killed_session_loses_the_steps_after_its_checkpoint) {
       at_step(211, finished, 20),
   });
   using enum TimePart;
-  expect_parts(timeline, {{useful_steps, 20}, {startup, 3}, {detection, 81}, {repeated_steps, 8}});
+  expect_parts(timeline, {{useful_steps, 20}, {startup, 2}, {restarts, 1}, {detection, 81}, {repeated_steps, 8}});
   EXPECT_EQ(timeline.time.steps_lost(), 8);
 }
 

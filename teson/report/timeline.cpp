@@ -129,17 +129,18 @@ class TimelineReader {
   }
 
   void begin_session(const job::EventRecord& event) {
+    // The job has kept its nodes until a takeover, so that time is no pause.
+    const bool is_takeover = event.kind == started && !event.host.empty();
     if (!has_finished_ && !timeline_.sessions.empty() && event.newest_step) {
       Timeline::Session& killed = timeline_.sessions.back();
       const double step_end = time_of(event) - event.stall_ms.value_or(0) / 1000;
-      // The job has kept its nodes until a takeover, so that time is no pause.
-      const bool is_takeover = !event.host.empty();
       killed.end = std::max(killed.end, is_takeover ? time_of(event) : step_end);
       time_.stop(step_end, *event.newest_step, is_takeover ? detection : shutdown, slowdown());
     }
     end_session();
     has_finished_ = false;
     const double begin = timeline_.seconds();
+    if (is_takeover) time_.wait(begin, restarts);
     if (!timeline_.presence.empty()) timeline_.presence.push_back({begin, 0});
     timeline_.sessions.push_back({begin, begin, begin});
     began_ns_ = event.wall_ns;

@@ -84,6 +84,28 @@ for n in job.steps(range(12)):
     assert result_in(text) == [[6, 3.0]] * 4 and "teson: `" not in text, text
 
 
+@pytest.mark.forks("torch")
+def test_a_state_dict_may_know_parameters_by_their_addresses(case):
+    code = """
+class Sums:
+    values = [0.0, 0.0]
+    def state_dict(self):
+        ids = list(map(id, model.parameters()))
+        return {"params": ids, "state": dict(zip(ids, self.values))}
+    def load_state_dict(self, saved):
+        self.values = [saved["state"][number] for number in saved["params"]]
+job.keep(sums=(sums := Sums()))
+for _ in job.steps(range(8)):
+    step()
+    sums.values = [sums.values[0] + 1, sums.values[1] + 2]
+print("RESULT", sums.values)
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    kill = ["kill:replica=0,step=3"]
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, inject=kill).text()
+    assert result_in(text) == [[8, 16]] and "is back" in text, text
+
+
 def test_a_count_that_will_change_the_loss_is_refused_at_once(case):
     text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2, status=1).text()
     assert "`meter.count`" in text and "`teson torchrun --nproc-per-node 2" in text, text

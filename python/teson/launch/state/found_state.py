@@ -33,7 +33,7 @@ from .holders import (
     different_entries,
 )
 from .packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
-from .registry import GENERATORS, StateRegistry, UncomparedState, state_of
+from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attributes, state_of
 from .values import digest, is_data, leaves_of, stamp
 from .variables import ATOMS, is_user_object
 
@@ -174,8 +174,12 @@ class FoundState:
         """Returns the `memory_of` each object that the registry puts into a checkpoint."""
         found: set[object] = set(map(memory_of, self._registry.tensors()))
         pending = list(map(state_of, self._registry.of_type(UncomparedState).values()))
-        for number in self._registry.parts():
-            if holder := self._census.holders.get(number):
+        for number in self._registry.parts(only_saved=True):
+            holder = self._census.holders.get(number)
+            if holder and saves_no_attributes(holder.value):
+                holder.changes.update(state=Change.UNUSED, param_groups=Change.UNUSED)
+                pending.append(holder.get("param_groups"))
+            elif holder:
                 found.add(number)  # Its `state_dict` is taken to be complete.
                 pending += holder.members().values()
         for value in pending:

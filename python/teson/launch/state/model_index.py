@@ -44,6 +44,7 @@ class ModelIndex:
         for name, tensors in self.weights.items():
             for key, tensor in tensors.items():
                 self.names.setdefault(tensor, f"{name}.{key}".rstrip("."))
+        self.names_by_id = {id(tensor): name for tensor, name in self.names.items()}
         self._keys, self._values = self._entries(roots)
 
     def is_current(self, roots: NamedObjects) -> bool:

@@ -89,6 +89,11 @@ def load_state(kept: Any, state: Any) -> None:
                 kept.state[parameter] = saved
 
 
+def saves_no_attributes(kept: object) -> bool:
+    """Whether it has torch's own `state_dict`, which holds only `state` and `param_groups`."""
+    return getattr(type(kept), "state_dict", None) is torch.optim.Optimizer.state_dict
+
+
 def _parameters_of(optimizer: torch.optim.Optimizer) -> dict[Any, torch.Tensor]:
     return dict(enumerate(each for group in optimizer.param_groups for each in group["params"]))
 
@@ -189,15 +194,17 @@ class StateRegistry:
     def of_type(self, kind: Any) -> NamedObjects:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
 
-    def parts(self) -> dict[int, object]:
+    def parts(self, only_saved: bool = False) -> dict[int, object]:
         """Returns by id the kept objects other than modules, and the objects with a `state_dict`
-        that they wrap, as a SequentialLR does."""
+        that they wrap, as a SequentialLR does. `only_saved` omits what a wrapper cannot save."""
         found: dict[int, object] = {}
         pending = list(self.objects.values())
         for each in pending:
             if id(each) in found or isinstance(each, (torch.nn.Module, UncomparedState)):
                 continue
             found[id(each)] = each
+            if only_saved and saves_no_attributes(each):
+                continue
             attributes = dict(getattr(each, "__dict__", {}))
             if isinstance(each, torch.optim.lr_scheduler.LRScheduler):
                 attributes.pop("optimizer", None)
@@ -250,10 +257,12 @@ class StateRegistry:
         """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
         digests: Digests = {}
         tensors: dict[str, list[torch.Tensor]] = {}
-        weights = self.index().weights
+        index = self.index()
         for name, kept in self.objects.items():
             if not isinstance(kept, UncomparedState):
-                state = weights[name] if name in weights else sampled(state_of(kept), step)
+                state: object = index.weights.get(name)
+                if state is None:
+                    state = sampled(state_of(kept), step, index.names_by_id)
                 digests[f"the state of {name}"] = digest(state, tensors.setdefault(name, []))
         return digests, tensors
 

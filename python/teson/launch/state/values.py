@@ -110,18 +110,23 @@ def restore(target: Any, saved: Any) -> Any:
     return target
 
 
-def sampled(value: Any, turn: int = 0) -> Any:
-    """Cuts each long list and dict to its length, its end, and a part that moves with `turn`."""
-    if type(value) is dict and len(value) > _LONG:
-        return len(value), list(itertools.islice(reversed(value.items()), _SAMPLE))
-    if type(value) is list and len(value) > _LONG:
-        stride = len(value) // _SAMPLE
-        return len(value), value[-_SAMPLE:], value[turn % stride :: stride]
-    if type(value) is collections.deque and len(value) > _LONG:
-        return len(value), list(itertools.islice(reversed(value), _SAMPLE))
+def sampled(value: Any, turn: int, names: dict[int, str]) -> object:
+    """Returns the part of a value that is compared between processes.
+
+    Each long list and dict is cut to its length, its end, and a part that moves with `turn`. An
+    address is replaced by its entry in `names`, since some optimizers save `id(parameter)`."""
+    cls = type(value)
+    if cls is int:
+        return names.get(value, value)
+    if cls in (list, dict, collections.deque) and (size := len(value)) > _LONG:
+        if cls is list:
+            stride = size // _SAMPLE
+            return size, value[-_SAMPLE:], value[turn % stride :: stride]
+        entries = value.items() if cls is dict else value
+        return size, list(itertools.islice(reversed(entries), _SAMPLE))
     if isinstance(value, dict):
-        return {key: sampled(item, turn) for key, item in value.items()}
-    return [sampled(item, turn) for item in value] if type(value) is list else value
+        return {names.get(key, key): sampled(item, turn, names) for key, item in value.items()}
+    return [sampled(item, turn, names) for item in value] if cls is list else value
 
 
 def is_ordinary(value: Any) -> bool:
@@ -149,7 +154,7 @@ def stamp(value: Any) -> int:
         return leaf if isinstance(leaf, numpy.generic) else None
 
     try:
-        return digest(map_leaves(reduce, sampled(value)))
+        return digest(map_leaves(reduce, sampled(value, 0, {})))
     except RecursionError:  # It contains itself.
         return 0
 

@@ -89,6 +89,23 @@ for n in job.steps(range(9)):
     assert "Unsupported: a microbatch changes `model.length`, `model.table`" in text, text
 
 
+def long_lists():
+    """A data set is named only if a change inside it is not saved, or cannot be ruled out."""
+    code = """
+samples = [dict(x=torch.ones(2), ids=[1, 2]) for _ in range(2000)] * {}
+for n in job.steps(range(9)):
+    {}
+    step(samples[1500]["x"] * sum(samples[1500]["ids"]))
+"""
+    for change in ("pass", "samples[1500] = dict(x=samples[1500]['x'] + 1, ids=[1, 2])"):
+        text, is_same = after_restarts(code.format(1, change), [5])
+        assert is_same and "teson:" not in text, text
+    unseen = (1, "samples[1500]['x'] += 1"), (1, "samples[1500]['ids'][1] += 1"), (50, "pass")
+    for copies, change in unseen:
+        text, _ = after_restarts(code.format(copies, change), [5])
+        assert "`samples` is too long to be watched in full" in text, text
+
+
 def dynamic_rope():
     """One worker has plain Python's frequencies, and several have those of each item's length."""
     import transformers.models.llama.modeling_llama  # noqa: F401

@@ -5,8 +5,10 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import json
 import os
 import time
+import zlib
 from collections.abc import Hashable, Iterator
 from typing import Any
 
@@ -38,6 +40,8 @@ from .values import digest, is_data, leaves_of, stamp
 from .variables import ATOMS, is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
+_SUMMED_ENTRIES_MAX = 1 << 16
+_SUMMED_BYTES_MAX = 16 << 20
 _CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
 _NUMERIC = (int, float, torch.Tensor, numpy.ndarray)
 
@@ -64,6 +68,7 @@ class FoundState:
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
         # Each has its id, its stamp, and the entries of a list or dict.
         self._first_variables: dict[tuple[Path, Hashable], tuple[int, int, Entries]] = {}
+        self._checksums: dict[Holder, int | None] = {}  # of long containers, as the loop began
 
     def _variables(self) -> Iterator[tuple[Holder, Hashable, Any]]:
         for holder in self._census.find(()).children.values():
@@ -73,6 +78,7 @@ class FoundState:
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
         self._census.update()
+        self._checksums = {each: _checksum(each) for each in self._partly_entered()}
         is_first = not self._first_variables
         for holder, key, value in self._variables():
             inside = self._census.holders.get(id(value)) if type(value) in (list, dict) else None
@@ -106,6 +112,7 @@ class FoundState:
 
     def leave_outermost_loop(self) -> None:
         """Later checkpoints must hold this loop's changes too, since a restart skips it."""
+        self._checksums.clear()
         self._earlier_changes = collections.defaultdict(dict)
         for _, path, key, _ in self.save().values:
             changes = self._census.find(path).changes if key == WHOLE else {key: Change.STATE}
@@ -232,12 +239,40 @@ class FoundState:
                     failed.append(name)
         return failed
 
+    def _partly_entered(self) -> Iterator[Holder]:
+        for each in self._census.holders.values():
+            if each.size() > MEMBERS_MAX and each.children and not (each.changes or each.is_dormant):
+                yield each
+
     def cut_short(self) -> list[str]:
-        """Returns the names of the containers that the census has not entered fully."""
-        holders = list(self._census.holders.values())
-        long = (each for each in holders if each.size() > MEMBERS_MAX and not each.changes)
-        names = [each.name() for each in long if each.children and not each.is_dormant]
-        return names + [each.name() for each in holders[HOLDERS_MAX - 1 :]]
+        """Returns the names of the containers in which the census may have missed a change."""
+        doubtful = list(self._census.holders.values())[HOLDERS_MAX - 1 :]
+        for holder in self._partly_entered():
+            first = self._checksums.get(holder)
+            if not first or first != _checksum(holder):
+                doubtful.append(holder)
+        return [each.name() for each in doubtful]
+
+
+def _checksum(holder: Holder) -> int | None:
+    """Tells this process whether anything in a data set has changed, but not what.
+
+    Returns None if that takes too long, or if the entries are not plain data."""
+
+    def describe(leaf: object) -> object:
+        return (id(leaf), leaf._version) if isinstance(leaf, torch.Tensor) else vars(leaf)
+
+    if holder.size() > _SUMMED_ENTRIES_MAX:
+        return None
+    text = bytearray()
+    try:
+        for entry in holder.recorded.values() or holder.value:
+            text += json.dumps(entry, default=describe).encode()
+            if len(text) > _SUMMED_BYTES_MAX:
+                return None
+    except Exception:
+        return None
+    return zlib.crc32(text)
 
 
 def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:

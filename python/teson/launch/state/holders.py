@@ -1,6 +1,7 @@
 """The kinds of object that can hold state: how each is read, compared and written.
 
-None of this calls a property or a `__getattr__` of the script's, which could have effects.
+None of this calls a property or a `__getattr__` of the script's, which could have effects. Only a
+replaced element of a long list is asked whether it equals the old one.
 """
 
 from __future__ import annotations
@@ -266,7 +267,15 @@ class Elements(Holder):
     def has_changed(self, is_thorough: bool) -> bool:
         if len(self.value) > LONG and not is_thorough and not self.changes:
             return len(self.value) != len(self._elements)
-        return not are_identical(self.value, self._elements)
+        if type(self.value) is not list or self.size() <= MEMBERS_MAX:
+            return not are_identical(self.value, self._elements)
+        # `!=` skips identical elements without touching their memory, which is many times faster.
+        # Only those that the census has entered must be the very same objects.
+        try:
+            is_head_replaced = not are_identical(self.value[:LONG], self._elements[:LONG])
+            return is_head_replaced or self.value != self._elements
+        except Exception:  # A replaced tensor has no truth value.
+            return True
 
     def differences(self) -> Entries:
         old = self._elements

@@ -56,17 +56,19 @@ class ItemIsolation:
             if isinstance(module, torch.nn.modules.batchnorm._NormBase)
             and module.track_running_stats
         ]
-        statistics = {buffer for norm in self._norms for buffer in norm.buffers()}
-        self._names = {t: name for t, name in index.names.items() if t not in statistics}
+        self._names = index.names.copy()  # That calls no tensor's slow `__hash__`.
+        for norm in self._norms:
+            for statistic in norm.buffers():
+                self._names.pop(statistic, None)
         self._vectors = {getattr(*each) for each in power_iteration_vectors(self._modules)}
         self._compared = [
             t for t in self._names if compares and not isinstance(t, torch.nn.Parameter)
         ]
 
-    def _refuse(self, name: str) -> None:
+    def _refuse(self, tensor: torch.Tensor) -> None:
         raise Unsupported(
-            f"a microbatch of {self._call} has changed {name} on one worker only; make that "
-            "change between steps"
+            f"a microbatch of {self._call} has changed {self._names[tensor]} on one worker only; "
+            "make that change between steps"
         )
 
     @contextmanager
@@ -91,22 +93,23 @@ class ItemIsolation:
                 for key, each in old.items():
                     getattr(norm, key).copy_(each)
         for index, (tensor, (version, is_trained)) in enumerate(zip(self._names, tensors)):
-            if tensor._version != version and tensor in vectors:
-                # They follow from the weights, so all items make the same update, as under DDP.
-                changes["tensors"][index] = tensor.clone()
-                tensor.copy_(vectors[tensor])
-                continue
             if tensor._version != version:
-                changes["tensors"][index] = tensor.detach()
+                if tensor in vectors:
+                    # They follow from the weights, so all items make the same update, as under DDP.
+                    changes["tensors"][index] = tensor.clone()
+                    tensor.copy_(vectors[tensor])
+                elif self._may_write:
+                    changes["tensors"][index] = tensor.detach()
+                else:
+                    self._refuse(tensor)
             if tensor.requires_grad != is_trained:
-                changes["trainable"][index] = tensor.requires_grad
-            if tensor._version != version and not self._may_write:
-                self._refuse(self._names[tensor])
-            if not self._may_write and index in changes["trainable"]:
-                tensor.requires_grad_(not changes["trainable"].pop(index))
+                if self._may_write:
+                    changes["trainable"][index] = tensor.requires_grad
+                else:
+                    tensor.requires_grad_(is_trained)
         for tensor, before in zip(self._compared, stamps):
             if stamp(tensor) != before:
-                self._refuse(self._names[tensor])
+                self._refuse(tensor)
 
     @torch.no_grad()
     def merge(self, by_item: list[Changes]) -> None:

@@ -328,6 +328,7 @@ def trainers():
         ("seeded stream", [7, 12]),
         ("seeded workers", [7]),
         ("seeded workers persistent", [7, 12]),
+        ("by_identity", [3, 7]),
         ("resumes", [-7]),
     ):
         expected, found = (restarted([TRAINER, *kinds.split()], each) for each in ([], stops))

@@ -44,6 +44,13 @@ class Callback(transformers.TrainerCallback):
             slow.lerp_(fast.detach(), 0.1)
         if "settings" in kinds and state.global_step == 2:
             args.max_grad_norm = 0.01
+        if "by_identity" in kinds:
+            model = trainer.model
+            if state.global_step == 1:
+                self.tables = {model: torch.zeros(())}, {model.weight: 0}
+            self.tables[0][model] += 1
+            self.tables[1][model.weight] += 2
+            self.average[0] += self.tables[0][model] * self.tables[1][model.weight]
         calls["count"] += "global" in kinds
 
 

@@ -20,6 +20,7 @@ from teson.launch.tensor.sharded_tensor import owner_of
 from .model_index import ModelIndex, tensors_of
 from .originals import OriginalTensors
 from .values import (
+    MODEL_PARTS,
     Digests,
     TensorNames,
     TensorSlot,
@@ -225,7 +226,7 @@ class StateRegistry:
             self._index = None
 
     def index(self) -> ModelIndex:
-        roots = self.of_type((torch.nn.Module, torch.Tensor))
+        roots = self.of_type(MODEL_PARTS)
         index = self._index
         if index is None or not index.is_current(roots):
             index = ModelIndex(roots)
@@ -323,7 +324,7 @@ class StateRegistry:
         for name, kept in self.objects.items():
             if isinstance(kept, torch.optim.Optimizer):
                 structure[name] = [list(map(names.get, g["params"])) for g in kept.param_groups]
-            elif not isinstance(kept, (torch.nn.Module, torch.Tensor)):
+            elif not isinstance(kept, MODEL_PARTS):
                 structure[name] = self._originals[name].locate(states[name])
         return structure
 

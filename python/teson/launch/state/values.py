@@ -30,6 +30,7 @@ from teson.program import LIBRARY
 Digests = dict[str, int]  # by the name of what was digested
 TensorNames = dict[torch.Tensor, str]  # tensors by identity, with their names for messages
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
+MODEL_PARTS = torch.nn.Module, torch.Tensor
 _LENGTH_BYTES = 8
 _PINNED_BYTES_MAX = 1 << 20
 _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
@@ -50,6 +51,11 @@ class TensorSlot:
     owner: Owner | None = None  # If it has one, `offset` counts from the end of that one's part.
 
 
+def _is_sequence(value: object) -> bool:
+    is_named = isinstance(value, tuple) and hasattr(value, "_fields")
+    return is_named or type(value) in (list, tuple, collections.deque)
+
+
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     """Copies containers. Mappings of other classes, such as a model's output, become dicts."""
     cls = type(value)
@@ -60,13 +66,12 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     if isinstance(value, Mapping):
         entries = {key: map_leaves(function, item) for key, item in value.items()}
         return cls(entries) if cls in (collections.OrderedDict, collections.Counter) else entries
-    is_named = isinstance(value, tuple) and hasattr(cls, "_fields")
-    if cls not in (list, tuple, collections.deque) and not is_named:
+    if not _is_sequence(value):
         return copy.copy(value) if isinstance(value, ProcessRole) else function(value)
     items = [map_leaves(function, item) for item in value]
     if cls is collections.deque:
         return cls(items, value.maxlen)
-    return cls(*items) if is_named else cls(items)
+    return cls(items) if cls in (list, tuple) else cls(*items)
 
 
 def leaves_of(value: Any) -> list[Any]:
@@ -77,12 +82,17 @@ def leaves_of(value: Any) -> list[Any]:
 
 
 def is_data(value: Any) -> bool:
-    """Whether a value can be saved as a copy. A parameter cannot, since it belongs to a model."""
-    kinds = (torch.Tensor, numpy.ndarray, numpy.generic, set)
-    return all(
-        isinstance(each, kinds) and not isinstance(each, torch.nn.Parameter)
-        for each in leaves_of(value)
-    )
+    """Whether a value can be saved as a copy. A parameter cannot, since it belongs to a model, and
+    neither can a dict that is indexed by modules or tensors, which it knows by their identity."""
+    if type(value) in ATOMS:
+        return True
+    if isinstance(value, Mapping):
+        is_by_identity = any(isinstance(key, MODEL_PARTS) for key in value)
+        return not is_by_identity and all(map(is_data, value.values()))
+    if _is_sequence(value):
+        return all(map(is_data, value))
+    kinds = torch.Tensor, numpy.ndarray, numpy.generic, set, ProcessRole
+    return isinstance(value, kinds) and not isinstance(value, torch.nn.Parameter)
 
 
 def as_data(value: Any) -> Any:

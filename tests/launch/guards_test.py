@@ -98,3 +98,30 @@ def test_a_change_that_the_others_miss_in_a_loop_is_named(case):
     text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=1).text()
     assert f"the guard at a.py:{line} is in a loop" in text, text
     assert "but it changes `model.weight`" in text, text
+
+
+def test_a_new_leader_has_the_tracker_that_a_helper_has_opened(case):
+    (case.folder / "wandb.py").write_text("""
+import os, types
+def init(mode="online", **_):
+    os.environ["MODE"] = mode  # out of the census's sight, like the state of the real library
+    return run
+def log(step):
+    with open(os.environ["MODE"], "a") as file:
+        print(step, file=file)
+run = types.SimpleNamespace(config={}, finish=print)
+""")
+    (case.folder / "helpers.py").write_text("import wandb\ndef anything(): wandb.init()")
+    (case.folder / "a.py").write_text("""
+import os, torch, teson, helpers, wandb
+if int(os.environ.get("RANK", 0)) == 0:
+    helpers.anything()
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+for step in job.steps(range(10)):
+    job.accumulate(lambda x: (weight * x).backward(), [1, 2])
+    job.once(lambda: wandb.log(step))
+""")
+    kills = ["kill:replica=0,step=3", "kill:replica=1,step=7"]
+    launch(case, "run", ["a.py"], replicas=2, sets=WAITING, inject=kills)
+    assert (case.folder / "online").read_text().split() == list("0123456789")

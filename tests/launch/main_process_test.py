@@ -60,6 +60,7 @@ def test_guarded_blocks_are_told_apart(case):
         "if m: import a, b\nb.f()": "PREPARES",
         "if m: wandb.init()": "PREPARES",
         "if not m: dist.barrier()": "BARRIER",
+        "if not m: g()\ndef g(): dist.barrier()": "BARRIER",
         "if not m: sys.exit()\nsave()": "WRITES",
         "if m: model.merge_and_unload().save_pretrained(p)": "CHANGES_MODEL",
         "if m:\n for g in groups: g[0] = 1": "WRITES",

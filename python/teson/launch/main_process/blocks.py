@@ -13,7 +13,7 @@ import enum
 import functools
 import linecache
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -117,7 +117,7 @@ def _block_at(file: str, line: int) -> GuardedBlock | None:
         return GuardedBlock(Kind.EVERYWHERE)
 
     # After `if not is_main: return`, the block is the rest of the function, iteration or script.
-    scope = [tree, *(node for node in path if isinstance(node, _FUNCTIONS))][-1]
+    scope = [tree, *_functions_in(path)][-1]
     loops = [node for node in path[path.index(scope) :] if isinstance(node, (ast.For, ast.While))]
     jumps = set(_jumps(statement))
     if jumps - {"Continue" if loops else "exit" if scope is tree else "Return"}:
@@ -134,7 +134,9 @@ def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> Gua
     calls = list(filter(None, map(_called, nodes)))
     if any(isinstance(node, (ast.Yield, ast.YieldFrom, ast.Await)) for node in own):
         return GuardedBlock(Kind.EVERYWHERE, reason="it yields")
-    if calls and all(map(_BARRIER.fullmatch, calls)):
+    # A function of this file counts by what it calls, whatever its own name.
+    foreign_calls = set(calls).difference(map(_assigned, _functions_in(nodes)))
+    if foreign_calls and all(map(_BARRIER.fullmatch, foreign_calls)):
         return GuardedBlock(Kind.BARRIER)
 
     changes = [
@@ -213,9 +215,9 @@ def _is_read(name: str, scope: Any, lines: range) -> bool:
     return bool(uses) and not min(uses)[1]
 
 
-def _with_callees(own: Sequence[ast.AST], tree: ast.AST) -> list[ast.AST]:
+def _with_callees(own: Iterable[ast.AST], tree: ast.AST) -> list[ast.AST]:
     """Adds the nodes of the file's functions that these call, directly or not."""
-    functions = [node for node in ast.walk(tree) if isinstance(node, _FUNCTIONS)]
+    functions = _functions_in(ast.walk(tree))
     nodes = list(own)
     for node in nodes:
         for callee in [f for f in functions if _called(node) in (f.name, f"self.{f.name}")]:
@@ -245,6 +247,10 @@ def _jumps(node: ast.AST) -> Iterator[str]:
     own = {"Break", "Continue"} if isinstance(node, (ast.For, ast.While)) else set()
     for child in () if isinstance(node, _FUNCTIONS) else ast.iter_child_nodes(node):
         yield from set(_jumps(child)) - own
+
+
+def _functions_in(nodes: Iterable[ast.AST]) -> list[Any]:
+    return [node for node in nodes if isinstance(node, _FUNCTIONS)]
 
 
 def _called(node: ast.AST | None) -> str:

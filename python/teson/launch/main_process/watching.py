@@ -9,7 +9,7 @@ from types import FrameType
 from typing import Callable
 
 from teson.launch import compat
-from teson.launch.runtime import randomness
+from teson.launch.runtime import process, randomness
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.holders import Array, Cursor, Holder, Locals, is_declared
 from teson.launch.step.rounds import is_power_of_two
@@ -29,12 +29,16 @@ def watching(
     visits = runner.script.surroundings.findings.rounds
     visits[note.name] += 1
     random_state = randomness.get_state()
+    trackers = process.worker().leader_listeners
+    tracker_count = len(trackers)
     with closing(Census(lambda: script_roots(runner.registry))) as census:
         if on_change and is_power_of_two(visits[note.name]):
             census.update()
         yield
         changed = (each for each in census.changed(is_thorough=True) if _matters(each, frame))
         names = [holder.name(key) for holder in changed for key in holder.differences()]
+    if trackers[tracker_count:] and not runner.script.has_joined:  # Any worker may lead later.
+        names.append("wandb.run")
     if names and on_change:
         on_change(f"it changes {listed(names)}")
     if not (on_change and note.exists()):

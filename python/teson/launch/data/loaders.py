@@ -21,8 +21,8 @@ from .starter import PassStarter
 from .streams import note_pass
 from .tape import Tape, TapedIterator
 
-journals: weakref.WeakValueDictionary[str, LoaderJournal] = weakref.WeakValueDictionary()
-_made: collections.Counter[str] = collections.Counter()
+journals = weakref.WeakValueDictionary[str, "LoaderJournal"]()
+_made = collections.Counter[str]()
 
 
 def journal_of(loader: Any) -> LoaderJournal | None:
@@ -118,7 +118,7 @@ class LoaderJournal:
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
         self._count = 0
-        self._passes: weakref.WeakValueDictionary[int, LoaderPass] = weakref.WeakValueDictionary()
+        self._passes = weakref.WeakValueDictionary[int, LoaderPass]()
         self._latest: tuple[Tape, StateDict] | None = None
         # A generator that held a pass of a kept loader starts anew in a restarted worker, and its
         # `iter` must continue that pass. Until then, this is the saved journal.

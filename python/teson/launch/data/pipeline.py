@@ -93,21 +93,18 @@ class Pipeline:
         """Restores what `state` has returned, in this process or in another."""
         self._changed |= state.keys()
         for path in state.keys() & self._variables.keys():
-            (kind, saved), variable = state[path], self._variables[path]
+            kind, saved = state[path]
+            variable = self._variables[path]
             value = variable.read()
-            if kind == "order" and are_equal(state[path], _saved(variable, with_orders=True)):
-                continue  # A running pass may hold it.
             if kind == "order":
-                is_tensor = isinstance(value, torch.Tensor)
-                is_list = type(value) is list
-                order = (
-                    torch.tensor(saved)
-                    if is_tensor
-                    else list(numpy.asarray(saved, object))
-                    if is_list
-                    else saved
-                )
-                variable.assign(order.copy() if order is saved else order)
+                if are_equal(state[path], _saved(variable, with_orders=True)):
+                    continue  # A running pass may hold it.
+                if isinstance(value, torch.Tensor):
+                    variable.assign(torch.tensor(saved))
+                elif type(value) is list:
+                    variable.assign(list(numpy.asarray(saved, object)))
+                else:
+                    variable.assign(saved.copy())
             elif isinstance(kind, str):
                 variable.assign(os.getpid() if kind == "pid" else saved)
             else:

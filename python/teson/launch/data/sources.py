@@ -27,18 +27,15 @@ _OBSERVED_CALLS_MAX = 64  # between two calls of the job
 Progress = Callable[[], tuple[int, tuple[int, ...]]]
 
 
-class _Generators:
+class _Generators(NamedObjects):
     """Random number generators by path."""
 
-    def __init__(self) -> None:
-        self.found: NamedObjects = {}
-
     def state(self) -> StateDict:
-        return {path: state_of(each) for path, each in self.found.items()}
+        return {path: state_of(each) for path, each in self.items()}
 
     def load(self, state: StateDict) -> None:
-        for path in state.keys() & self.found.keys():
-            load_state(self.found[path], state[path])
+        for path in state.keys() & self:
+            load_state(self[path], state[path])
 
 
 class _FoundIterator(TapedIterator):
@@ -108,10 +105,12 @@ class DataSources:
         parts = [part for each in _journals() for part in each.parts().values()]
         excluded = (id(each) for each in kept + parts if type(each) not in GENERATORS)
         found = list(walk(roots, _VARIABLES_MAX, opens, excluded))
-        self._generators.found = {v.path: v.value for v in found if type(v.value) in GENERATORS}
+        self._generators.clear()
+        self._generators |= {v.path: v.value for v in found if type(v.value) in GENERATORS}
         for index, module in enumerate(self._registry.modules()):
-            own = (pair for pair in vars(module).items() if type(pair[1]) in GENERATORS)
-            self._generators.found |= {f"module {index}.{name}": each for name, each in own}
+            for name, each in vars(module).items():
+                if type(each) in GENERATORS:
+                    self._generators[f"module {index}.{name}"] = each
         return found
 
     def _is_untaped_iterator(self, value: Any) -> bool:
@@ -143,10 +142,7 @@ class DataSources:
 
     def _finds_its_place(self, loader: Any) -> bool:
         is_stream = isinstance(loader.dataset, torch.utils.data.IterableDataset)
-        is_kept = id(loader) in map(id, self._registry.objects.values())
-        return is_kept or (
-            is_stream and not loader.num_workers and self._needs_loaded_state(loader.dataset)
-        )
+        return is_stream and not loader.num_workers and self._needs_loaded_state(loader.dataset)
 
     def random_state(self) -> Any:
         """Returns the state of the global generators, and of those that were found last."""
@@ -193,6 +189,7 @@ class DataSources:
     def _restore_loaders(self, found: list[Variable], saved: StateDict) -> list[str]:
         failed = []
         states = saved["loaders"]
+        kept = set(map(id, self._registry.objects.values()))
         for journal in (each for each in _journals() if each.key in states):
             state = states[journal.key]
             loader = journal.loader()
@@ -200,8 +197,7 @@ class DataSources:
             variables = [each for each in found if each.path in named]
             if named and not variables and all(map(str.isidentifier, named)):
                 state = state | {"kept": None}  # The script has left that pass, and begins another.
-            if variables and self._finds_its_place(loader):
-                kept = set(map(id, self._registry.objects.values()))
+            if variables and (id(loader) in kept or self._finds_its_place(loader)):
                 failed += [] if kept & {id(loader), id(loader.dataset)} else list(named)
                 continue
             goal = self._goal.get(journal.key, state)

@@ -21,8 +21,7 @@ class PassStarter:
         self.is_kept = self._has_cursor = False
         self.worker_states: list[bytes] | None = None  # at the start of the latest pass
         self.first_random: randomness.State | None = None  # from which the workers got seeds
-        self._probes: weakref.WeakKeyDictionary[Any, WorkerProbe]  # by the loader's iterator
-        self._probes = weakref.WeakKeyDictionary()
+        self._probes = weakref.WeakKeyDictionary[object, WorkerProbe]()  # by the loader's iterator
 
     def stateful_source(self) -> Any:
         """Returns the loader or its data set, if its `state_dict` tells how far a pass has got.

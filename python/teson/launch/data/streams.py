@@ -9,7 +9,7 @@ from typing import Any
 from teson.launch.state.variables import Variable, walk
 
 _VARIABLES_MAX = 400
-_sought: weakref.WeakSet[Any] = weakref.WeakSet()
+_sought = weakref.WeakSet[object]()
 
 
 def is_stream(dataset: Any) -> bool:

@@ -7,7 +7,9 @@ import random
 from typing import Any, Callable
 
 from teson.common.imports import AfterImport
-from teson.launch.compat import RANKS
+from teson.launch.compat import PEFT, PRETRAINED, RANKS, TORCHDATA
+
+_SAVING = "transformers.pretrained.save_on_leader"
 
 
 def adapt_libraries(seed: int, is_sharded: bool) -> None:
@@ -25,15 +27,26 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         "torch._dynamo": adapter("dynamo.adapt", is_sharded),
         "transformers.trainer": adapter("transformers.subclassing.adapt"),
         "transformers.modeling_utils": adapter("transformers.pretrained.adapt_models", is_sharded),
-        "transformers.tokenization_utils_base": adapter("transformers.pretrained.adapt_tokenizers"),
-        "transformers.processing_utils": adapter("transformers.pretrained.adapt_processors"),
+        "transformers.tokenization_utils_base": adapter(
+            _SAVING, PRETRAINED, "transformers.tokenization_utils_base:PreTrainedTokenizerBase"
+        ),
+        "transformers.processing_utils": adapter(
+            _SAVING, PRETRAINED, "transformers.processing_utils:ProcessorMixin"
+        ),
         "transformers.training_args": adapter("transformers.sharding_settings.adapt"),
         **{name: adapter(f"trackers.adapt_{name}") for name in ("wandb", "mlflow", "trackio")},
         "yaml.representer": adapter("ranks.adapt_yaml"),
-        "peft.peft_model": adapter("peft.adapt"),
+        "peft.peft_model": adapter(_SAVING, PEFT, "peft.peft_model:PeftModel"),
         "safetensors.torch": adapter("safetensors.adapt", is_sharded),
-        "torchdata.stateful_dataloader": adapter("torchdata.adapt"),
+        # It calls neither of the patched methods of its base class.
+        "torchdata.stateful_dataloader": adapter(
+            "torch.journal_loaders", TORCHDATA, "torchdata.stateful_dataloader:StatefulDataLoader"
+        ),
     }
     AfterImport(hooks)
-    owners = [owner for library in RANKS for owner in library.names]
-    AfterImport({owner.partition(":")[0]: adapter("ranks.adapt", owner) for owner in owners})
+    guards = {
+        owner.partition(":")[0]: adapter("ranks.adapt", library, owner)
+        for library in RANKS
+        for owner in library.names
+    }
+    AfterImport(guards)

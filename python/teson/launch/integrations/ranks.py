@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from teson.launch import Unsupported
-from teson.launch.compat import COLLECTIVES, DISTRIBUTED, RANKS
+from teson.launch.compat import COLLECTIVES, DISTRIBUTED, Dependency
 from teson.launch.main_process import turns
 from teson.launch.main_process.guards import IsMain, Rank, RankText, plain
 from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
@@ -45,9 +45,8 @@ class _Guard:
         return IsMain(True, per_host) if type(value) is bool else value
 
 
-def adapt(owner: str) -> None:
+def adapt(library: Dependency, owner: str) -> None:
     """Patches the members that compat.RANKS lists for a class."""
-    library = next(each for each in RANKS if owner in each.names)
     for name in library.names[owner].replace("=", "").split():
         path = f"{owner}.{name}"
         if name.endswith("_first"):

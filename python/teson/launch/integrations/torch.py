@@ -41,7 +41,7 @@ def adapt(seed: int, is_sharded: bool) -> None:
     TORCH.wrap("torch.nn.utils.parametrize:_maybe_set")(
         lambda assign, weight, value: weight is value or assign(weight, value)
     )
-    journal_loaders(TORCH, "torch.utils.data:DataLoader", torch.utils.data.DataLoader)
+    journal_loaders(TORCH, "torch.utils.data:DataLoader")
     TORCH.wrap("torch:save")(_save)
     TORCH.wrap("torch:load")(_load)
     clip_by_expert()
@@ -58,9 +58,9 @@ def _load(original: Any, f: Any, *others: Any, **keywords: Any) -> Any:
     return original(private_copies.find(f) or f, *others, **keywords)
 
 
-def journal_loaders(library: Dependency, path: str, cls: Any) -> None:
+def journal_loaders(library: Dependency, path: str) -> None:
     """Journals the loaders of the class at `path`, as far as all workers make and read them."""
-    iterate = cls.__iter__
+    iterate = library.original(f"{path}.__iter__")
 
     def is_shared() -> bool:
         from teson.launch import current

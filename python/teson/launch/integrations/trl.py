@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from teson.launch import Unsupported, compat, current
 from teson.launch.step.rounds import RoundKind
 
-from . import vllm
+from . import MixinBase, vllm
 
-_Base: Any = Any if TYPE_CHECKING else object
 _BY_ROW = ("input_ids", "attention_mask", "sampling_mask")
 
 
@@ -45,7 +44,7 @@ def prepare_vllm(trainer: Any) -> None:
     vllm.adapt()
 
 
-class MetricsMixin(_Base):  # type: ignore[misc]
+class MetricsMixin(MixinBase):  # type: ignore[misc]
     """Keeps TRL's running counts right, and lets only the leader write completions."""
 
     def _teson_divide(self, *arguments: Any) -> Any:
@@ -65,7 +64,7 @@ class MetricsMixin(_Base):  # type: ignore[misc]
             self.log_completions = writes
 
 
-class BufferedMixin(_Base):  # type: ignore[misc]
+class BufferedMixin(MixinBase):  # type: ignore[misc]
     """On-policy trainers generate within a step's first microbatch, and count their way through
     that buffer. Here it is filled before the step."""
 

@@ -162,11 +162,12 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
         _explain(frame, block.reason, location(frame))
     if block.kind == Kind.CHANGES_MODEL and (not runner or runner.sharding):
         return True
-    if block.kind == Kind.BARRIER and _between_barriers:
-        _between_barriers.pop().close()
-    elif block.kind == Kind.BARRIER:
-        _between_barriers.append(ExitStack())
-        _between_barriers[0].enter_context(turns.going_first(per_host))
+    if block.kind == Kind.BARRIER:
+        if _between_barriers:
+            _between_barriers.pop().close()
+        else:
+            _between_barriers.append(ExitStack())
+            _between_barriers[0].enter_context(turns.going_first(per_host))
     return not block.lines or _enter(frame, block, per_host, runner)
 
 
@@ -182,9 +183,10 @@ def _enter(
 ) -> bool:
     """Waits for this worker's turn, and returns whether it is to run the block."""
     has_joined = runner and runner.script.has_joined
-    others_wait = block.kind != Kind.LOGS and not turns.is_in_loop(runner)
+    has_effects = block.kind != Kind.LOGS
+    others_wait = has_effects and not turns.is_in_loop(runner)
     stack = ExitStack()
-    is_main = stack.enter_context(turns.turn(per_host, waits=block.kind != Kind.LOGS))
+    is_main = stack.enter_context(turns.turn(per_host, waits=has_effects))
     for call in () if is_main or has_joined else block.folders:  # Their names may have the time.
         with suppress(Exception):
             eval(call, frame.f_globals, frame.f_locals)

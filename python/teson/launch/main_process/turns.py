@@ -16,7 +16,7 @@ from teson.launch.runtime.call_site import caller, location
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
 
-_visits: collections.Counter[object] = collections.Counter()
+_visits = collections.Counter[object]()
 
 
 def runner_if_any() -> StepRunner | None:

@@ -13,13 +13,12 @@ import threading
 import traceback
 from collections.abc import Collection, Hashable, Iterable
 from types import FrameType
-from typing import Any, Callable
+from typing import Callable
 
 import torch
 
 from teson.launch import NamedObjects
 from teson.launch.runtime.call_site import caller, is_adapted, is_user_file
-from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from .holders import (
     LONG,
@@ -34,7 +33,7 @@ from .holders import (
     kind_of,
 )
 from .registry import StateRegistry, UncomparedState
-from .values import is_ordinary
+from .values import memory_of
 from .variables import ATOMS, is_user_object
 
 HOLDERS_MAX = 300_000
@@ -64,7 +63,6 @@ class Census:
         for holder in self.holders.values():
             holder.children = {}  # Without cycles, they are freed at once.
         self._root = Table({})
-        self._weights: Collection[torch.Tensor] = ()
         self._weight_memory: set[object] = set()
         self._awake: dict[int, Holder] = {}  # those that every comparison asks
         self._idle: dict[int, Collection[object]] = {}  # views of those that have never changed
@@ -156,7 +154,7 @@ class Census:
         referrers = {number for each in loose.values() for number in each.referrers}
         pending = [self.holders[number] for number in referrers if number in self.holders]
         pending += (each for each in changed if id(each.value) not in loose)
-        self._note_weights()
+        self._weight_memory = self._registry.weight_memory()
         self._walk(pending, loose, self.temporaries)
         return pending + self._walk([each for each in pending if each.is_namespace], loose, ())
 
@@ -180,12 +178,6 @@ class Census:
                     self._attach(child, parent, key)
                     pending.append(child)
         return pending
-
-    def _note_weights(self) -> None:
-        weights = self._registry.latest_tensors()
-        if weights is not self._weights:
-            self._weights = weights
-            self._weight_memory = set(map(memory_of, weights))
 
     def _make(self, value: object, parent: Holder) -> Holder:
         kind = kind_of(value)
@@ -255,13 +247,6 @@ def runs_in_threads() -> bool:
     others = (top for top in sys._current_frames().values() if top.f_globals is not globals())
     frames = (frame for top in others for frame, _ in traceback.walk_stack(top))
     return any(is_user_file(frame.f_code.co_filename) for frame in frames)
-
-
-def memory_of(value: Any) -> object:
-    """Returns what a tensor has in common with its views, or the id of anything else."""
-    if type(value) is ShardedTensor:
-        return id(value.backing)
-    return (is_ordinary(value) and value.untyped_storage().data_ptr()) or id(value)
 
 
 def listed(names: Iterable[str]) -> str:

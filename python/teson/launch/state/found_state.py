@@ -8,7 +8,6 @@ import dataclasses
 import json
 import os
 import time
-import zlib
 from collections.abc import Hashable, Iterator
 from typing import Any
 
@@ -17,7 +16,7 @@ import torch
 
 from teson.launch import Refusal
 
-from .census import HOLDERS_MAX, Census, memory_of
+from .census import HOLDERS_MAX, Census
 from .holders import (
     LONG,
     MEMBERS_MAX,
@@ -36,12 +35,12 @@ from .holders import (
 )
 from .packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attributes, state_of
-from .values import digest, is_data, leaves_of, stamp
+from .values import digest, is_data, leaves_of, memory_of, stamp
 from .variables import ATOMS, is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
-_SUMMED_ENTRIES_MAX = 1 << 16
-_SUMMED_BYTES_MAX = 16 << 20
+_SUMMED_ENTRIES_MAX = 65_536
+_SUMMED_BYTES_MAX = 16_000_000
 _CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
 _NUMERIC = (int, float, torch.Tensor, numpy.ndarray)
 
@@ -184,7 +183,8 @@ class FoundState:
         for number in self._registry.parts(only_saved=True):
             holder = self._census.holders.get(number)
             if holder and saves_no_attributes(holder.value):
-                holder.changes.update(state=Change.UNUSED, param_groups=Change.UNUSED)
+                holder.changes.pop("state", None)
+                holder.changes.pop("param_groups", None)
                 pending.append(holder.get("param_groups"))
             elif holder:
                 found.add(number)  # Its `state_dict` is taken to be complete.
@@ -241,7 +241,11 @@ class FoundState:
 
     def _partly_entered(self) -> Iterator[Holder]:
         for each in self._census.holders.values():
-            if each.size() > MEMBERS_MAX and each.children and not (each.changes or each.is_dormant):
+            if (
+                each.size() > MEMBERS_MAX
+                and each.children
+                and not (each.changes or each.is_dormant)
+            ):
                 yield each
 
     def cut_short(self) -> list[str]:
@@ -264,15 +268,15 @@ def _checksum(holder: Holder) -> int | None:
 
     if holder.size() > _SUMMED_ENTRIES_MAX:
         return None
-    text = bytearray()
+    text = ""
     try:
         for entry in holder.recorded.values() or holder.value:
-            text += json.dumps(entry, default=describe).encode()
+            text += json.dumps(entry, default=describe)
             if len(text) > _SUMMED_BYTES_MAX:
                 return None
     except Exception:
         return None
-    return zlib.crc32(text)
+    return hash(text)
 
 
 def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy
 import torch
+from torch.nn import Module
 
 from teson.launch import compat
 from teson.launch.runtime.call_site import is_user_file
@@ -38,7 +39,7 @@ MEMBERS_MAX = 1024  # Of a container with more entries, only the first LONG are 
 _COPIED_BYTES_MAX = 1 << 20
 _HASHED_BYTES_MAX = 64 << 20
 _MODULE_TABLES = {"_modules", "_parameters", "_buffers", "_forward_hooks", "_forward_pre_hooks"}
-_MODULE_INTERNALS = vars(torch.nn.Module()).keys() - _MODULE_TABLES
+_MODULE_INTERNALS = vars(Module()).keys() - _MODULE_TABLES
 
 
 class Change(enum.Enum):
@@ -221,7 +222,7 @@ class Attributes(Table):
         return self._watched(self.recorded) | _implied_by(self.value)
 
     def _watched(self, entries: Entries) -> Entries:
-        internals = _MODULE_INTERNALS if issubclass(type(self.value), torch.nn.Module) else ()
+        internals = _MODULE_INTERNALS if issubclass(type(self.value), Module) else ()
         return {
             name: value
             for name, value in entries.items()
@@ -425,7 +426,7 @@ def _is_within(name: str, declared: frozenset[str]) -> bool:
 def is_unwatched(value: Any) -> bool:
     """Whether it is one of Tesón's own objects, or is declared not to be state."""
     cls = type(value)
-    if issubclass(cls, torch.nn.Module) or cls is ShardedTensor:
+    if issubclass(cls, Module) or cls is ShardedTensor:
         return False
     is_ours = str(cls.__module__).startswith("teson.")
     return is_ours or is_declared(value, compat.NOT_WATCHED)

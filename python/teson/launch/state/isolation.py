@@ -16,7 +16,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from teson.launch import Unsupported
 
-from .model_index import persistent_buffers
+from .model_index import Weights, persistent_buffers
 from .registry import StateRegistry
 from .values import stamp
 
@@ -77,7 +77,7 @@ class ItemIsolation:
         tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
         orders = [list(module._parameters.keys()) for module in self._modules]
         modes = [module.training for module in self._modules]
-        norms = [{key: each.clone() for key, each in persistent_buffers(n)} for n in self._norms]
+        norms = list(map(_statistics_of, self._norms))
         # "numbers" is empty, but part of what stored witnesses have hashed.
         changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
         vectors = {vector: vector.clone() for vector in self._vectors}
@@ -89,7 +89,7 @@ class ItemIsolation:
             _restore_order(module._parameters, order)
         for index, (norm, old) in enumerate(zip(self._norms, norms)):
             if not all(torch.equal(getattr(norm, key), each) for key, each in old.items()):
-                changes["statistics"][index] = {key: getattr(norm, key).clone() for key in old}
+                changes["statistics"][index] = _statistics_of(norm)
                 for key, each in old.items():
                     getattr(norm, key).copy_(each)
         for index, (tensor, (version, is_trained)) in enumerate(zip(self._names, tensors)):
@@ -122,12 +122,16 @@ class ItemIsolation:
                 tensors[index].requires_grad_(is_trained)
         for index, norm in enumerate(self._norms):
             news = [each["statistics"][index] for each in by_item if index in each["statistics"]]
-            old = {key: each.clone() for key, each in persistent_buffers(norm)} if news else {}
+            old = _statistics_of(norm) if news else {}
             for new in news:
                 _add_statistics(norm, old, new)
 
 
-def _add_statistics(norm: Any, old: dict[str, torch.Tensor], new: dict[str, torch.Tensor]) -> None:
+def _statistics_of(norm: torch.nn.Module) -> Weights:
+    return {key: each.clone() for key, each in persistent_buffers(norm)}
+
+
+def _add_statistics(norm: Any, old: Weights, new: Weights) -> None:
     """An item has turned `old` into `new`. Earlier items have changed `norm` since."""
     before = int(old["num_batches_tracked"])
     tracked = int(norm.num_batches_tracked)

@@ -8,24 +8,26 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
+from torch.nn import Module
 
 from teson.launch import NamedObjects
 
-from .values import TensorNames
+from .values import TensorNames, memory_of
 
+Weights = dict[str, torch.Tensor]  # parameters or buffers, by their names in a module
 _TABLES = operator.attrgetter("_modules", "_parameters", "_buffers")
 
 
-def persistent_buffers(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+def persistent_buffers(module: Module) -> Iterator[tuple[str, torch.Tensor]]:
     for name, buffer in module._buffers.items():
         if buffer is not None and name not in module._non_persistent_buffers_set:
             yield name, buffer
 
 
-def tensors_of(kept: torch.nn.Module | torch.Tensor) -> dict[str, torch.Tensor]:
+def tensors_of(kept: Module | torch.Tensor) -> Weights:
     if isinstance(kept, torch.Tensor):
         return {"": kept}
-    tensors: dict[str, torch.Tensor] = dict(kept.named_parameters())
+    tensors: Weights = dict(kept.named_parameters())
     for path, module in kept.named_modules():
         tensors |= {f"{path}.{name}".lstrip("."): each for name, each in persistent_buffers(module)}
     return tensors
@@ -37,13 +39,14 @@ class ModelIndex:
 
     def __init__(self, roots: NamedObjects) -> None:
         """`roots`: modules and tensors, by name."""
-        models = (each for each in roots.values() if isinstance(each, torch.nn.Module))
+        models = (each for each in roots.values() if isinstance(each, Module))
         self.modules = list(dict.fromkeys(module for each in models for module in each.modules()))
         self.weights = {name: tensors_of(each) for name, each in roots.items()}
         self.names: TensorNames = {}
         for name, tensors in self.weights.items():
             for key, tensor in tensors.items():
                 self.names.setdefault(tensor, f"{name}.{key}".rstrip("."))
+        self.memory = set(map(memory_of, self.names))
         self.names_by_id = {id(tensor): name for tensor, name in self.names.items()}
         self._keys, self._values = self._entries(roots)
 

@@ -12,12 +12,14 @@ from typing import Any, Callable
 
 import numpy
 import torch
+from torch.nn import Module
+from torch.optim import Optimizer
 
 from teson.common.devices import host_chunks
 from teson.launch import NamedObjects, Refusal, StateDict
 from teson.launch.tensor.sharded_tensor import owner_of
 
-from .model_index import ModelIndex, tensors_of
+from .model_index import ModelIndex, Weights, tensors_of
 from .originals import OriginalTensors
 from .values import (
     MODEL_PARTS,
@@ -71,15 +73,14 @@ def load_state(kept: Any, state: Any) -> None:
         kept.setstate(state)
     elif isinstance(kept, (dict, list)):
         restore(kept, state)
-    elif isinstance(kept, torch.optim.Optimizer):
+    elif isinstance(kept, Optimizer):
         groups = kept.param_groups  # The script may hold on to them, and loading makes new ones.
         kept.load_state_dict(state)
         for group, loaded in zip(groups, kept.param_groups):
             group.update(loaded)
         kept.param_groups[:] = groups
-    else:
-        kept.load_state_dict(state)
-    if isinstance(kept, torch.optim.Optimizer) and "state" in state:
+        if "state" not in state:
+            return
         # load_state_dict has rounded fp32 state to the dtype of a bf16 parameter.
         for index, parameter in _parameters_of(kept).items():
             saved = state["state"].get(index)
@@ -88,31 +89,33 @@ def load_state(kept: Any, state: Any) -> None:
                 live.update({key: saved[key] for key in saved.keys() & live.keys()})
             elif saved is not None:
                 kept.state[parameter] = saved
+    else:
+        kept.load_state_dict(state)
 
 
 def saves_no_attributes(kept: object) -> bool:
     """Whether it has torch's own `state_dict`, which holds only `state` and `param_groups`."""
-    return getattr(type(kept), "state_dict", None) is torch.optim.Optimizer.state_dict
+    return getattr(type(kept), "state_dict", None) is Optimizer.state_dict
 
 
-def _parameters_of(optimizer: torch.optim.Optimizer) -> dict[Any, torch.Tensor]:
+def _parameters_of(optimizer: Optimizer) -> dict[Any, torch.Tensor]:
     return dict(enumerate(each for group in optimizer.param_groups for each in group["params"]))
 
 
 def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
-    if not isinstance(kept, torch.optim.Optimizer) or "state" not in saved:
+    if not isinstance(kept, Optimizer) or "state" not in saved:
         return source.load(saved)
     owners = {index: owner_of(each) for index, each in _parameters_of(kept).items()}
     state = {index: source.load(each, owners.get(index)) for index, each in saved["state"].items()}
     return source.load({**saved, "state": None}) | {"state": state}
 
 
-def _settings_of(module: torch.nn.Module, latches: Container[str]) -> StateDict:
+def _settings_of(module: Module, latches: Container[str]) -> StateDict:
     """Returns a module's mode, its numbers such as a scheduled dropout rate, and extra state."""
     numbers = (item for item in vars(module).items() if type(item[1]) in (bool, int, float))
     settings = {key: each for key, each in numbers if key not in latches}
     settings["training"] = module.training  # TorchScript has it outside vars().
-    if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
+    if type(module).get_extra_state is not Module.get_extra_state:
         settings[_EXTRA] = module.get_extra_state()
     return settings
 
@@ -125,7 +128,7 @@ def load_changed(attributes: NamedObjects, changes: Any) -> None:
         attributes[name] = restore(attributes.get(name), value)
 
 
-def _load_settings(module: torch.nn.Module, settings: StateDict) -> None:
+def _load_settings(module: Module, settings: StateDict) -> None:
     module.training = settings.pop("training", module.training)
     if _EXTRA in settings:
         module.set_extra_state(settings.pop(_EXTRA))
@@ -146,8 +149,7 @@ class StateRegistry:
         # A trainer is not kept outside its training, but its evaluations have side effects too.
         self.evaluating: list[tuple[str, object]] = []
         # Flags by which a module notes what it has set up in this process, such as its hooks.
-        self.latches: weakref.WeakKeyDictionary[torch.nn.Module, set[str]]
-        self.latches = weakref.WeakKeyDictionary()
+        self.latches = weakref.WeakKeyDictionary[Module, set[str]]()
         self._constants: dict[str, Digests] = {}  # checksums, by object and parameter
         self._originals: dict[str, OriginalTensors] = {}
         self._retired: dict[str, tuple[weakref.ref[Any], Digests]] = {}
@@ -183,7 +185,7 @@ class StateRegistry:
         self._prepare(kept)
         self._originals[name] = OriginalTensors()
         self.note_originals()
-        if is_initial and isinstance(kept, torch.nn.Module):
+        if is_initial and isinstance(kept, Module):
             frozen = {key: p for key, p in kept.named_parameters() if not p.requires_grad}
             self._constants[name] = dict(zip(frozen, checksums(frozen.values())))
 
@@ -201,7 +203,7 @@ class StateRegistry:
         found: dict[int, object] = {}
         pending = list(self.objects.values())
         for each in pending:
-            if id(each) in found or isinstance(each, (torch.nn.Module, UncomparedState)):
+            if id(each) in found or isinstance(each, (Module, UncomparedState)):
                 continue
             found[id(each)] = each
             if only_saved and saves_no_attributes(each):
@@ -233,16 +235,16 @@ class StateRegistry:
         self._index = index if self._loops else None
         return index
 
-    def modules(self) -> list[torch.nn.Module]:
+    def modules(self) -> list[Module]:
         return self.index().modules
 
     def tensors(self) -> TensorNames:
         """Parameters and buffers with their names, each once."""
         return self.index().names
 
-    def latest_tensors(self) -> TensorNames:
-        """Works like `tensors`, but trusts the index of the running round."""
-        return (self._index or self.index()).names
+    def weight_memory(self) -> set[object]:
+        """Returns the `memory_of` all `tensors`. It trusts the index of the running round."""
+        return (self._index or self.index()).memory
 
     def advice(self) -> str:
         """Returns how this kind of script has its state saved, for the end of a message."""
@@ -269,21 +271,20 @@ class StateRegistry:
 
     def check(self) -> None:
         """Raises Refusal if some state is not data, or an optimizer trains what is not kept."""
-        weights = self.index().weights
-        tensors = self.tensors()
+        index = self.index()
         for name, kept in self.objects.items():
-            if name not in weights:
+            if name not in index.weights:
                 ValueWriter(state_of(kept), f"the state of {name}")
-        for name, optimizer in self.of_type(torch.optim.Optimizer).items():
-            for index, each in _parameters_of(optimizer).items():
-                if each not in tensors:
+        for name, optimizer in self.of_type(Optimizer).items():
+            for number, each in _parameters_of(optimizer).items():
+                if each not in index.names:
                     raise Refusal(
-                        f"{name} has a parameter that is in no kept module: number {index}, of "
+                        f"{name} has a parameter that is in no kept module: number {number}, of "
                         f"shape {list(each.shape)}. Pass its module or the tensor to job.keep(), "
                         "or make it an attribute of the Trainer"
                     )
 
-    def _changed_weights(self) -> dict[str, dict[str, torch.Tensor]]:
+    def _changed_weights(self) -> dict[str, Weights]:
         weights = dict(self.index().weights)
         for name, tensors in weights.items():
             known = {key: value for key, value in self._constants[name].items() if key in tensors}
@@ -308,7 +309,7 @@ class StateRegistry:
                 states[name] = state_of(kept)
                 continue
             tensors = tensors_of(kept)
-            modules = kept.named_modules() if isinstance(kept, torch.nn.Module) else ()
+            modules = kept.named_modules() if isinstance(kept, Module) else ()
             states[name] = {
                 "tensors": changed[name],
                 "constants": self._constants[name],
@@ -322,7 +323,7 @@ class StateRegistry:
         structure: StateDict = {}
         names = self.tensors()
         for name, kept in self.objects.items():
-            if isinstance(kept, torch.optim.Optimizer):
+            if isinstance(kept, Optimizer):
                 structure[name] = [list(map(names.get, g["params"])) for g in kept.param_groups]
             elif not isinstance(kept, MODEL_PARTS):
                 structure[name] = self._originals[name].locate(states[name])
@@ -342,20 +343,20 @@ class StateRegistry:
             self._load_weights(name, tensors, states[name], source)
         for name, kept in self.objects.items():
             details = source.load(structure.get(name, {}))
-            if isinstance(kept, torch.nn.Module):
+            if isinstance(kept, Module):
                 for path, changes in details.items():
                     module = kept.get_submodule(path)
                     values = vars(module) | module._buffers
                     load_changed(values, changes)
                     for key in changes[0]:
                         setattr(module, key, values[key])
-            elif isinstance(kept, torch.optim.Optimizer):
+            elif isinstance(kept, Optimizer):
                 self._regroup(kept, details)
                 load_state(kept, _read_state(kept, states[name], source))
             elif name not in weights:
                 load_state(kept, self._originals[name].fill(source.load(states[name]), details))
 
-    def _regroup(self, optimizer: torch.optim.Optimizer, groups: list[list[str]]) -> None:
+    def _regroup(self, optimizer: Optimizer, groups: list[list[str]]) -> None:
         """Repeats changes of the parameter groups that the script made in skipped iterations."""
         tensors = {name: tensor for tensor, name in self.tensors().items()}
         if groups and all(name in tensors for group in groups for name in group):
@@ -365,9 +366,7 @@ class StateRegistry:
                 group["params"] = [tensors[name] for name in names]
 
     @torch.no_grad()
-    def _load_weights(
-        self, name: str, tensors: dict[str, torch.Tensor], state: Any, source: ValueReader
-    ) -> None:
+    def _load_weights(self, name: str, tensors: Weights, state: Any, source: ValueReader) -> None:
         slots: dict[str, TensorSlot] = state["tensors"]
         constants = self._constants[name] = state["constants"]
         different = tensors.keys() ^ {*slots, *constants}
@@ -375,10 +374,8 @@ class StateRegistry:
             tensor = tensors[key]
             if key in constants and checksums([tensor]) != [constants[key]]:
                 different.add(key)
-            if key in slots and (slots[key].shape, slots[key].dtype) != (
-                tensor.shape,
-                tensor.dtype,
-            ):
+            slot = slots.get(key, tensor)
+            if slot.shape != tensor.shape or slot.dtype != tensor.dtype:
                 different.add(key)
         if different:
             raise Refusal(
@@ -404,10 +401,10 @@ class StateRegistry:
         for name, (reference, constants) in self._retired.items():
             kept = reference()
             if kept is not None and all(kept is not each for each in self.objects.values()):
-                found[name] = StateRegistry()
-                found[name].latches = self.latches
-                found[name].objects[name] = kept
-                found[name]._constants[name] = constants
+                registry = found[name] = StateRegistry()
+                registry.latches = self.latches
+                registry.objects[name] = kept
+                registry._constants[name] = constants
         return found
 
 

@@ -146,6 +146,13 @@ def is_ordinary(value: Any) -> bool:
     return not (value.is_meta or value.is_nested or value.is_quantized)
 
 
+def memory_of(value: Any) -> object:
+    """Returns what a tensor has in common with its views, or the id of anything else."""
+    if type(value) is ShardedTensor:
+        return id(value.backing)
+    return (is_ordinary(value) and value.untyped_storage().data_ptr()) or id(value)
+
+
 def stamp(value: Any) -> int:
     """A quick digest that tells whether a value has changed. It samples what is large, and asks
     no other worker."""
@@ -178,8 +185,7 @@ def on_host(value: Any) -> Any:
     streams = set()
 
     def fetch(leaf: Any) -> Any:
-        is_plain = type(leaf) is torch.Tensor and leaf.layout == torch.strided
-        if not (is_plain and leaf.is_cuda and leaf.nbytes <= _PINNED_BYTES_MAX):
+        if not (is_ordinary(leaf) and leaf.is_cuda and leaf.nbytes <= _PINNED_BYTES_MAX):
             return leaf
         streams.add(torch.cuda.current_stream(leaf.device))
         return dense(leaf).to("cpu", non_blocking=True)
@@ -427,6 +433,5 @@ def _checksum(tensor: torch.Tensor) -> Any:
 
 def _is_in_host_memory(tensor: torch.Tensor) -> bool:
     """Whether its elements lie at its `data_ptr()`, in order."""
-    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
     is_lazy = tensor.is_conj() or tensor.is_neg()
-    return is_plain and tensor.is_cpu and tensor.is_contiguous() and not is_lazy
+    return is_ordinary(tensor) and tensor.is_cpu and tensor.is_contiguous() and not is_lazy

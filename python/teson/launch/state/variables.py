@@ -10,6 +10,7 @@ import dis
 import functools
 import itertools
 import sys
+import traceback
 import types
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, NamedTuple
@@ -68,14 +69,12 @@ def is_user_object(value: object) -> bool:
 def frame_variables(frame: types.FrameType) -> list[Variable]:
     """Returns the locals and globals of a frame, and then those of the script's calling frames."""
     found: dict[str, Variable] = {}
-    each: types.FrameType | None = frame
-    while each:
+    for each, _ in traceback.walk_stack(frame):
         if each is frame or is_user_file(each.f_code.co_filename):
             for owner, values in ((each, each.f_locals), (each.f_globals, each.f_globals)):
                 for name, value in list(values.items()):
                     if not name.startswith("__"):
                         found.setdefault(name, Variable(name, value, owner, name))
-        each = each.f_back
     return list(found.values())
 
 
@@ -141,7 +140,8 @@ def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Varia
             if len(value) == 1 or type(item) not in ATOMS:
                 yield Variable(f"{path}[{key}]", item, owner, key)
     elif type(value).__dictoffset__ and not issubclass(type(value), (type, types.ModuleType)):
-        yield from _named(path, vars(value), vars(value)) if opens(value) else ()
+        if opens(value):
+            yield from _named(path, vars(value), vars(value))
 
 
 def _referents(path: str, value: Any) -> Iterator[Variable]:

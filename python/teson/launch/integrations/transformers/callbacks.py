@@ -104,9 +104,9 @@ class JobCallbackHandler(CallbackHandler):
     ) -> Any:
         runner = current.runner()
         leads = runner.workers.leads and not runner.workers.rehearses
-        is_main = (
-            not runner.defers_to_leader if runner.is_local and not runner.is_in_item else leads
-        )
+        is_main = leads
+        if runner.is_local and not runner.is_in_item:
+            is_main = not runner.defers_to_leader
 
         def tell(listeners: list[Any], name: str, **keywords: Any) -> Any:
             handler = copy.copy(self)
@@ -139,7 +139,7 @@ class JobCallbackHandler(CallbackHandler):
         first_line = max(len(state.log_history) - 1, 0)
         has_run_here = False
 
-        def report() -> dict[str, Any]:
+        def report() -> StateDict:
             nonlocal has_run_here
             has_run_here = True
             mark = partial(change_marker, held=[])

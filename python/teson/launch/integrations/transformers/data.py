@@ -39,7 +39,7 @@ class SeededDataset(_Wrapper):
         self._pipeline: Pipeline | None = None
         self._may_be_pinned = False  # the last batch, whose copy to the GPU may still be queued
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> object:
         return vars(self) | {"_pipeline": None}
 
     def _teson_parts(self) -> tuple[Any, Any]:
@@ -102,7 +102,7 @@ def skip_batches(skip: Callable[[Any, int], Any], dataloader: Any, num_batches: 
     return dataloader
 
 
-class Lookahead:
+class Lookahead(Iterator[Any]):
     """Reads a step's batches before the trainer asks for them, and counts those that it takes."""
 
     def __init__(self, source: Iterator[Any]) -> None:
@@ -114,9 +114,6 @@ class Lookahead:
         """Returns up to so many of the next batches."""
         self._ahead += islice(self.source, max(batches - len(self._ahead), 0))
         return self._ahead[:batches]
-
-    def __iter__(self) -> Iterator[Any]:
-        return self
 
     def __next__(self) -> Any:
         batch = self._ahead.pop(0) if self._ahead else next(self.source)

@@ -7,10 +7,10 @@ import os
 import pathlib
 import re
 import shutil
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from teson.launch import Refusal, Unsupported, current
-from teson.launch.integrations import files, trl
+from teson.launch.integrations import MixinBase, files, trl
 from teson.launch.main_process.turns import on_main
 from teson.launch.runtime import process, settings
 from teson.launch.step.loop_scope import LoopScope
@@ -22,7 +22,6 @@ from .checkpoints import check_best_model, starting_point
 from .output_dir import agree_on_output_dir, follow_output_dir
 from .sharding_settings import keep_master_weights
 
-_Base: Any = Any if TYPE_CHECKING else object
 _UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size")
 
 
@@ -36,14 +35,14 @@ def _check_optim(name: str) -> None:
         raise Unsupported(f"`teson launch` cannot save the state of optim={name}; try adamw_8bit")
 
 
-class LifecycleMixin(_Base):  # type: ignore[misc]
+class LifecycleMixin(MixinBase):  # type: ignore[misc]
     """Stands right before Trainer in the MRO, so that subclasses reach it through super()."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
-        workers = current.runner().workers
+        runner = current.runner()
         os.environ.setdefault("ACCELERATE_DYNAMO_USE_DYNAMIC", "1")  # Batches vary in length.
         args = keywords.get("args") or next(iter(arguments[1:]), None)
-        if args and not current.runner().is_local and not process.CHECKED_EPOCH_STEPS:
+        if args and not runner.is_local and not process.CHECKED_EPOCH_STEPS:
             agree_on_output_dir(args)
         super().__init__(*arguments, **keywords)
         for name in _UNSUPPORTED:
@@ -56,7 +55,7 @@ class LifecycleMixin(_Base):  # type: ignore[misc]
         trl.prepare_vllm(self)
         if process.CHECKED_EPOCH_STEPS and process.current:
             prepare_check(self, process.current.settings["run_dir"])
-        scale_batch(self.args, workers.lanes)
+        scale_batch(self.args, runner.workers.lanes)
 
     def train(self, resume_from_checkpoint: Any = None, *others: Any, **keywords: Any) -> Any:
         from transformers.trainer_utils import TrainOutput

@@ -22,17 +22,6 @@ def adapt_models(is_sharded: bool) -> None:
         PRETRAINED.wrap(f"{module}:PreTrainedModel.from_pretrained")(_load_on_own_device)
 
 
-def adapt_tokenizers() -> None:
-    """Lets only the leader save a tokenizer."""
-    module = "transformers.tokenization_utils_base"
-    save_on_leader(PRETRAINED, f"{module}:PreTrainedTokenizerBase")
-
-
-def adapt_processors() -> None:
-    """Lets only the leader save a processor."""
-    save_on_leader(PRETRAINED, "transformers.processing_utils:ProcessorMixin")
-
-
 def save_on_leader(library: Dependency, owner: str) -> None:
     """Patches the methods by which a class saves and uploads itself."""
     library.wrap(f"{owner}.save_pretrained")(_save_once)

@@ -33,6 +33,7 @@ from .data import (
 from .output_dir import follow_output_dir
 
 _NAME = "trainer"
+_TRAINABLE = torch.nn.Module, torch.nn.Parameter
 _VARIABLES_MAX = 2000
 _trainings = itertools.count(1)
 
@@ -62,7 +63,7 @@ class TrainerRun(UncomparedState):
         self.microbatches: list[Any] = []
         self.counters: list[dict[str, int]] = []  # of TRL, as each microbatch is to see them
         self.flops_per_token = -1, 0  # with the step in which they were counted
-        self.losses: collections.deque[Any] = collections.deque()
+        self.losses = collections.deque[torch.Tensor]()
         # Of an item, an evaluation and a checkpoint, while there is one.
         self.calls: list[DeferredCall] | None = None
         self.logs: list[dict[str, Any]] = []
@@ -70,7 +71,7 @@ class TrainerRun(UncomparedState):
         self.preprocess: Any = None
         self.staging: str | None = None
 
-    def _keep(self, **objects: Any) -> None:
+    def _keep(self, **objects: object) -> None:
         current.runner().keep(objects)
         self._names += objects
 
@@ -82,13 +83,13 @@ class TrainerRun(UncomparedState):
             variables |= {f"{owner}.{k}": v for k, v in getattr(callback, "__dict__", {}).items()}
         names: dict[Any, str] = {}
         for name, value in variables.items():
-            if isinstance(value, (torch.nn.Module, torch.nn.Parameter)):
+            if isinstance(value, _TRAINABLE):
                 names.setdefault(value, name)
         # Such as losses by task. Most only wrap the model, and so need no name.
         known = {tensor for each in names for tensor in tensors_of(each).values()}
         roots = (Variable(*pair) for pair in variables.items() if pair[0] not in NOT_STATE)
         for path, value, *_ in walk(roots, _VARIABLES_MAX, lambda _: False, enters_code=False):
-            if isinstance(value, (torch.nn.Module, torch.nn.Parameter)):
+            if isinstance(value, _TRAINABLE):
                 is_new = not known.issuperset(tensors_of(value).values())
                 if is_new and not current.runner().script.was_saved_without(path):
                     names.setdefault(value, path)
@@ -145,14 +146,14 @@ class TrainerRun(UncomparedState):
 
     def begin_step(self, microbatches: list[Any]) -> None:
         self.microbatches = microbatches
-        self.losses = collections.deque()
+        self.losses.clear()
         next(self.steps)
 
     def end(self) -> None:
         runner = current.runner()
         number = next(_trainings)
         for name in dict.fromkeys(self._names):
-            if isinstance(runner.registry.objects[name], (torch.nn.Module, torch.nn.Parameter)):
+            if isinstance(runner.registry.objects[name], _TRAINABLE):
                 runner.script.retire(name, f"{name} of training {number}")
             else:
                 del runner.registry.objects[name]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 
-from teson.launch import compat
+from teson.launch.compat import ACCELERATE, TRAINER
 from teson.launch.integrations import trl
 
 from .callbacks import JobCallbackHandler, LineProgressCallback
@@ -28,10 +28,10 @@ def adapt() -> None:
     def adapted(cls: type) -> type:
         if issubclass(cls, DistributedStepMixin):
             return cls
-        compat.TRAINER.check()
-        compat.ACCELERATE.check()
+        TRAINER.check()
+        ACCELERATE.check()
         if not hasattr(Trainer, "get_resumed_dataloader"):  # before 5.25
-            compat.TRAINER.wrap("transformers.trainer:skip_first_batches")(skip_batches)
+            TRAINER.wrap("transformers.trainer:skip_first_batches")(skip_batches)
         bases = (
             *trl.mixins_for(cls),
             DistributedStepMixin,
@@ -42,6 +42,6 @@ def adapt() -> None:
         return type(cls)(cls.__name__, bases, names)  # type: ignore[no-any-return, misc]
 
     new: object = staticmethod(lambda cls, *_, **__: object.__new__(adapted(cls)))
-    compat.TRAINER.replace("transformers.trainer:Trainer.__new__", new)
-    compat.TRAINER.replace("transformers.trainer:CallbackHandler", JobCallbackHandler)
-    compat.TRAINER.replace("transformers.trainer:DEFAULT_PROGRESS_CALLBACK", LineProgressCallback)
+    TRAINER.replace("transformers.trainer:Trainer.__new__", new)
+    TRAINER.replace("transformers.trainer:CallbackHandler", JobCallbackHandler)
+    TRAINER.replace("transformers.trainer:DEFAULT_PROGRESS_CALLBACK", LineProgressCallback)

@@ -5,19 +5,17 @@ from __future__ import annotations
 import collections
 import functools
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Callable
+from typing import Any, Callable
 
 import torch
 
 from teson.launch import Refusal, Unsupported, current
-from teson.launch.integrations import files
+from teson.launch.integrations import MixinBase, files
 from teson.launch.step.rounds import RoundKind
 
 from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
 from .losses import mirrored
 from .state import DeferredCall, TrainerRun
-
-_Base: Any = Any if TYPE_CHECKING else object
 
 _JOINING = "the job's state"  # in the place of a checkpoint to resume from
 
@@ -43,7 +41,7 @@ def _after_items(name: str, *keys: str) -> Callable[..., Any]:
     return method
 
 
-class DistributedStepMixin(_Base):  # type: ignore[misc]
+class DistributedStepMixin(MixinBase):  # type: ignore[misc]
     """Makes the microbatches of gradient accumulation the items of a step. Mixins for other
     libraries' trainers override the members that begin with `_teson_`."""
 

@@ -185,7 +185,8 @@ def on_host(value: Any) -> Any:
     streams = set()
 
     def fetch(leaf: Any) -> Any:
-        if not (is_ordinary(leaf) and leaf.is_cuda and leaf.nbytes <= _PINNED_BYTES_MAX):
+        is_plain = type(leaf) is torch.Tensor and leaf.layout == torch.strided
+        if not (is_plain and leaf.is_cuda and leaf.nbytes <= _PINNED_BYTES_MAX):
             return leaf
         streams.add(torch.cuda.current_stream(leaf.device))
         return dense(leaf).to("cpu", non_blocking=True)
